@@ -452,6 +452,97 @@ pub struct ScanResponse {
     #[prost(bytes = "bytes", tag = "8")]
     pub resume_border: ::prost::bytes::Bytes,
 }
+/// One version of a key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyVersion {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The value. Not set: the key was deleted.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub value: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The timestamp of the write.
+    #[prost(fixed64, tag = "3")]
+    pub version: u64,
+}
+/// Watches keys. In a hash keyspace, the right to read the whole keyspace is needed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchRequest {
+    /// The keys, together with those of prefixes; up to 1,000 ranges and prefixes. Default: all keys.
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<KeyRange>,
+    /// Also watches the keys that start with one of these prefixes; up to 2,048 bytes each. Default: none.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub prefixes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The keyspace of the keys: 1 to 64 characters of a-z, 0-9, dot, underscore and dash. NOT_FOUND if it does
+    /// not exist. Default: none; the keys are stored keys.
+    #[prost(string, tag = "3")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// First sends the current keys with their versions. Cannot be combined with after. Default: false.
+    #[prost(bool, tag = "4")]
+    pub current: bool,
+    /// Continues after this timestamp: the last WatchResponse.resolved, or the version of a key. Changes that were sent after
+    /// the last resolved timestamp are sent again. Default: begins now.
+    #[prost(fixed64, tag = "5")]
+    pub after: u64,
+    /// How often resolved rises if some shards have no writes, in milliseconds; at least 100. Default: 60,000.
+    #[prost(uint32, tag = "6")]
+    pub progress_ms: u32,
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub cluster_id: ::prost::bytes::Bytes,
+}
+/// Changes of watched keys.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchResponse {
+    /// The versions. All changes of one write have the same version. Can be empty.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<KeyVersion>,
+    /// All changes up to this timestamp were sent, from all shards. Rises. 0: no news.
+    #[prost(fixed64, tag = "2")]
+    pub resolved: u64,
+}
+/// Follows the keys of one shard. The first answer has a timestamp and no versions. Send it with the next request, and so
+/// on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowRequest {
+    /// The keys. Default: all keys.
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// The part of the range that belongs to the shard. Default: all keys. When an answer has an end, its part ends there, and
+    /// the rest is followed with further requests.
+    #[prost(message, optional, tag = "2")]
+    pub part: ::core::option::Option<KeyRange>,
+    /// Only versions above this timestamp are returned: up_to of the last answer for the part. Default: asks for a timestamp.
+    #[prost(fixed64, optional, tag = "3")]
+    pub after: ::core::option::Option<u64>,
+    /// How long to wait for a version, in milliseconds; up to 60,000. Default: answers at once.
+    #[prost(uint32, tag = "4")]
+    pub wait_ms: u32,
+    /// Without a version, up_to is at most this old, in milliseconds; at least 100. Default: 60,000.
+    #[prost(uint32, tag = "5")]
+    pub age_max_ms: u32,
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The keyspace of the keys: 1 to 64 characters of a-z, 0-9, dot, underscore and dash. NOT_FOUND if it does
+    /// not exist. Default: none; the keys are stored keys.
+    #[prost(string, tag = "7")]
+    pub keyspace: ::prost::alloc::string::String,
+}
+/// The response to FollowRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FollowResponse {
+    /// The versions, in the order of their timestamps.
+    #[prost(message, repeated, tag = "1")]
+    pub versions: ::prost::alloc::vec::Vec<KeyVersion>,
+    /// All versions up to this timestamp were returned, now or before.
+    #[prost(fixed64, tag = "2")]
+    pub up_to: u64,
+    /// Where the part of the next shard begins. Opaque in a hash keyspace. Empty: the whole part was read.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub end: ::prost::bytes::Bytes,
+}
 /// The consistency of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -762,6 +853,51 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Kv", "Scan"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Sends the changes of keys in all shards, as they happen. Every version of every key after the start is sent, and the
+        /// versions of a key rise. Changes of different keys come in any order. The call has no deadline. When it ends with
+        /// UNAVAILABLE, continue at any node with the last resolved timestamp as after. INVALID_ARGUMENT if the history after
+        /// that timestamp is no longer there, which is kept for 10 minutes by default: begin with the current keys again.
+        pub async fn watch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::WatchResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/quorate.v1.Kv/Watch");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Kv", "Watch"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Returns the next versions in one shard, or waits for them. The library for Rust builds its watches on it. Other
+        /// programs use Watch.
+        pub async fn follow(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FollowRequest>,
+        ) -> std::result::Result<tonic::Response<super::FollowResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/quorate.v1.Kv/Follow");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Kv", "Follow"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -832,6 +968,26 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::ScanRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScanStream>, tonic::Status>;
+        /// Server streaming response type for the Watch method.
+        type WatchStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::WatchResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Sends the changes of keys in all shards, as they happen. Every version of every key after the start is sent, and the
+        /// versions of a key rise. Changes of different keys come in any order. The call has no deadline. When it ends with
+        /// UNAVAILABLE, continue at any node with the last resolved timestamp as after. INVALID_ARGUMENT if the history after
+        /// that timestamp is no longer there, which is kept for 10 minutes by default: begin with the current keys again.
+        async fn watch(
+            &self,
+            request: tonic::Request<super::WatchRequest>,
+        ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
+        /// Returns the next versions in one shard, or waits for them. The library for Rust builds its watches on it. Other
+        /// programs use Watch.
+        async fn follow(
+            &self,
+            request: tonic::Request<super::FollowRequest>,
+        ) -> std::result::Result<tonic::Response<super::FollowResponse>, tonic::Status>;
     }
     /// Reads and writes keys.
     #[derive(Debug)]
@@ -1212,6 +1368,95 @@ pub mod kv_server {
                     };
                     Box::pin(fut)
                 }
+                "/quorate.v1.Kv/Watch" => {
+                    #[allow(non_camel_case_types)]
+                    struct WatchSvc<T: Kv>(pub Arc<T>);
+                    impl<
+                        T: Kv,
+                    > tonic::server::ServerStreamingService<super::WatchRequest>
+                    for WatchSvc<T> {
+                        type Response = super::WatchResponse;
+                        type ResponseStream = T::WatchStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WatchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::watch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WatchSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Kv/Follow" => {
+                    #[allow(non_camel_case_types)]
+                    struct FollowSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::FollowRequest>
+                    for FollowSvc<T> {
+                        type Response = super::FollowResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FollowRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::follow(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FollowSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -1506,19 +1751,6 @@ pub struct ReadChangesRequest {
     /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
     #[prost(bytes = "bytes", tag = "5")]
     pub cluster_id: ::prost::bytes::Bytes,
-}
-/// One version of a key.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeyVersion {
-    /// The key.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: ::prost::bytes::Bytes,
-    /// The value. Not set: the key was deleted.
-    #[prost(bytes = "bytes", optional, tag = "2")]
-    pub value: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The timestamp of the write.
-    #[prost(fixed64, tag = "3")]
-    pub version: u64,
 }
 /// The response to ReadChangesRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -127,7 +127,7 @@ impl KeyspaceArgs {
     }
 
     /// The parts of a range to list: without the internal keys of etcd clients, unless the range has only these.
-    fn parts(&self, range: &KeyRange) -> Vec<KeyRange> {
+    pub fn parts(&self, range: &KeyRange) -> Vec<KeyRange> {
         let parts = if self.keyspace.is_none() { outside_etcd(range) } else { Vec::new() };
         if parts.is_empty() { vec![range.clone()] } else { parts }
     }

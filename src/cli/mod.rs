@@ -17,6 +17,7 @@ pub mod context;
 pub mod waiting;
 pub mod keys;
 pub mod add;
+pub mod watch;
 pub mod keyspace_map;
 pub mod input;
 pub mod txn;
@@ -188,6 +189,8 @@ pub enum Command {
     Txn(txn::TxnArgs),
     /// List keys in order
     Scan(keys::ScanArgs),
+    /// Print changes of keys as they happen
+    Watch(watch::WatchArgs),
     /// Import records from a JSON Lines file, such as an export
     Import(import::ImportArgs),
     /// Export all records, or a range of them, as JSON Lines
@@ -295,6 +298,7 @@ async fn run_command(cli: Cli, environment: Environment) -> Result<(), Failure> 
         Command::Add(args) => add::run(args, &context).await,
         Command::Txn(args) => txn::run(args, &context).await,
         Command::Scan(args) => keys::scan(args, &context).await,
+        Command::Watch(args) => watch::run(args, &context).await,
         Command::Import(args) => import::run(args, &context).await,
         Command::Export(args) => export::run(args, &context).await,
         Command::Backup(command) => backup::run(command, &context).await,

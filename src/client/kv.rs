@@ -3,17 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt};
 
 use crate::client::retry;
 use crate::client::sender::Sender;
+use crate::client::watch;
+use crate::client::watch::{WatchBatch, WatchOptions};
 use crate::error::{Error, Result};
 use crate::types::keyspace::KeyspaceName;
 use crate::types::request::{
     Answered, Condition, Operation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Value};
-use crate::wire::request::{BatchGet, ConsistentSnapshot, Get, KeyRequest, Page, Place, Scan};
+use crate::wire::request::{
+    BatchGet, ConsistentSnapshot, Get, KeyRequest, KeyResponse, Page, Place, Scan, TypedRequest,
+};
 
 /// Options of a read.
 #[derive(Debug, Clone, Copy, Default)]
@@ -340,6 +346,15 @@ impl Kv {
         Ok(answered)
     }
 
+    /// Follows the changes of keys in all shards: every version of every key after the start. The versions of a key rise.
+    ///
+    /// The stream has no end. After an error that can pass, such as the loss of a majority, the next item continues
+    /// without a gap. After any other error the stream ends, for example if the history after
+    /// [`WatchStart::After`](crate::types::read::WatchStart::After) is no longer there.
+    pub fn watch(&self, options: WatchOptions) -> BoxStream<'static, Result<WatchBatch>> {
+        watch::start(Arc::new(self.clone()), options)
+    }
+
     async fn send_write(
         &self,
         kind: WriteKind,
@@ -357,6 +372,15 @@ impl Kv {
             }
         };
         Ok((id, outcome, answered))
+    }
+}
+
+impl watch::Source for Kv {
+    fn ask(&self, request: KeyRequest, resume: Option<Key>) -> BoxFuture<'static, Result<KeyResponse>> {
+        let kv = self.clone();
+        let deadline = kv.sender.deadline() + request.wait();
+        let request = TypedRequest::from(request).within(kv.place(resume));
+        async move { kv.sender.send(request, Some(deadline)).await }.boxed()
     }
 }
 

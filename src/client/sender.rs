@@ -219,7 +219,7 @@ impl Sender {
     }
 
     async fn attempt(&self, address: &str, request: &Request, left: Duration) -> Result<Response> {
-        let deadline = left.min(self.options.attempt);
+        let deadline = left.min(self.options.attempt + request.wait());
         let learned_from = self.with_routes(|routes| routes.cluster_at(address));
         let call = Call {
             request: request.clone(),

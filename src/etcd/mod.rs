@@ -17,7 +17,6 @@
 //! | [`leases`] | grants and revokes, and when a lease ends |
 //! | [`command`] | evaluates any request that is ordered by the writer |
 //! | [`watch`] | one watch and its responses |
-//! | [`interests`] | which streams of watches a change concerns |
 //! | [`election`] | locks and elections |
 //! | [`native`] | keeps native writes out of the keyspaces |
 //!
@@ -33,6 +32,5 @@ pub mod txn;
 pub mod leases;
 pub mod command;
 pub mod watch;
-pub mod interests;
 pub mod election;
 pub mod native;

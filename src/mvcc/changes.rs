@@ -3,6 +3,10 @@
 //! A key that has changed after a timestamp has a newest version above it: the tombstone of a deleted key stays as long
 //! as the history of that time. So only the newest versions are searched, and the history of the changed keys is read.
 //! As in [`crate::mvcc::read`], batches can be written meanwhile, and the caller must check the floor afterwards.
+//!
+//! The caller often knows which keys have changed. Then nothing is searched.
+
+use std::collections::BinaryHeap;
 
 use crate::codec::layout;
 use crate::codec::layout::{Family, KeyParts, Slot};
@@ -12,8 +16,8 @@ use crate::mvcc::history;
 use crate::mvcc::read::read_chunks;
 use crate::mvcc::version::{Content, Header, Version};
 use crate::types::read::ReadChanges;
-use crate::types::request::KeyVersion;
-use crate::types::{Key, Timestamp};
+use crate::types::request::{DELETE_RANGE_KEYS_MAX, KeyVersion};
+use crate::types::{Key, KeyRange, Timestamp};
 
 /// Most versions in one page.
 const VERSIONS_MAX: usize = 10_000;
@@ -61,14 +65,43 @@ impl ChangedVersions {
             if is_full {
                 return Ok(Some(Rest { start: key, below: None }));
             }
-            let below = wanted.below.filter(|_| key == wanted.range.start);
-            let up_to = below.map_or(wanted.up_to, |below| wanted.up_to.min(before(below)));
-            let span = (wanted.after, up_to);
-            if let Some(left) = self.read_key(view, slot, &key, newest, span)? {
-                return Ok(Some(Rest { start: key, below: Some(left.plus(1)) }));
+            if let Some(rest) = self.read_changed(view, slot, wanted, key, newest)? {
+                return Ok(Some(rest));
             }
         }
         Ok(None)
+    }
+
+    /// Like [`ChangedVersions::read`], for keys that have changed in the span of time. They must rise and be in the range.
+    pub fn read_keys<V: View + ?Sized>(
+        &mut self,
+        view: &V,
+        slot: Slot,
+        wanted: &ReadChanges,
+        keys: impl Iterator<Item = Key>,
+    ) -> Result<Option<Rest>, MachineError> {
+        for key in keys {
+            if let Some(newest) = view.get(&layout::newest(slot, &key))?
+                && let Some(rest) = self.read_changed(view, slot, wanted, key, newest)?
+            {
+                return Ok(Some(rest));
+            }
+        }
+        Ok(None)
+    }
+
+    fn read_changed<V: View + ?Sized>(
+        &mut self,
+        view: &V,
+        slot: Slot,
+        wanted: &ReadChanges,
+        key: Key,
+        newest: Vec<u8>,
+    ) -> Result<Option<Rest>, MachineError> {
+        let below = wanted.below.filter(|_| key == wanted.range.start);
+        let up_to = below.map_or(wanted.up_to, |below| wanted.up_to.min(before(below)));
+        let left = self.read_key(view, slot, &key, newest, (wanted.after, up_to))?;
+        Ok(left.map(|left| Rest { start: key, below: Some(left.plus(1)) }))
     }
 
     /// Adds the versions of a key above the first timestamp, up to the second one. Returns the next one if the page is
@@ -111,21 +144,114 @@ impl ChangedVersions {
             return Ok(false);
         }
         self.bytes += bytes;
-        let Version { author, content } = Version::decode(record.into())?;
-        let version = author.timestamp;
-        let value = match content {
-            Content::Tombstone => None,
-            Content::Value(value) => Some(value),
-            Content::Chunked { chunks, bytes } => {
-                let value = read_chunks(view, slot, key, version, chunks, bytes as usize)?;
-                // It was collected meanwhile, or the engine is damaged. The caller finds out.
-                let missing =
-                    || format!("a chunk of version {version} of key {} is missing", key.escape_ascii());
-                Some(value.ok_or_else(|| MachineError(missing()))?)
-            }
-        };
-        self.versions.push(KeyVersion { key: key.clone(), value, version });
+        self.versions.push(decoded(view, slot, key, record)?);
         Ok(true)
+    }
+}
+
+/// The version of a key with exactly this timestamp. `None`: it was collected, or there was none.
+pub fn version_at<V: View + ?Sized>(
+    view: &V,
+    slot: Slot,
+    key: &Key,
+    at: Timestamp,
+) -> Result<Option<KeyVersion>, MachineError> {
+    let is_wanted = |record: &[u8]| Ok::<_, MachineError>(Header::of(record)?.author.timestamp == at);
+    if let Some(newest) = view.get(&layout::newest(slot, key))?
+        && is_wanted(&newest)?
+    {
+        return decoded(view, slot, key, newest).map(Some);
+    }
+    let (start, end) = layout::history_from(slot, key, at);
+    match history::between(view, (&start, &end), at, true).next().transpose()? {
+        Some((_, older)) if is_wanted(&older)? => decoded(view, slot, key, older).map(Some),
+        Some(_) | None => Ok(None),
+    }
+}
+
+fn decoded<V: View + ?Sized>(
+    view: &V,
+    slot: Slot,
+    key: &Key,
+    record: Vec<u8>,
+) -> Result<KeyVersion, MachineError> {
+    let Version { author, content } = Version::decode(record.into())?;
+    let version = author.timestamp;
+    let value = match content {
+        Content::Tombstone => None,
+        Content::Value(value) => Some(value),
+        Content::Chunked { chunks, bytes } => {
+            let value = read_chunks(view, slot, key, version, chunks, bytes as usize)?;
+            // It was collected meanwhile, or the engine is damaged. The caller finds out.
+            let missing = || format!("a chunk of version {version} of key {} is missing", key.escape_ascii());
+            Some(value.ok_or_else(|| MachineError(missing()))?)
+        }
+    };
+    Ok(KeyVersion { key: key.clone(), value, version })
+}
+
+/// The first versions after a timestamp, by their timestamps, without their values.
+#[derive(Debug)]
+pub struct FirstVersions {
+    found: BinaryHeap<(Timestamp, Key)>,
+    after: Timestamp,
+    up_to: Timestamp,
+}
+
+impl FirstVersions {
+    /// Most versions. One write has fewer.
+    const VERSIONS_MAX: usize = 2 * DELETE_RANGE_KEYS_MAX as usize;
+
+    /// For versions above the first timestamp, up to the second one.
+    pub fn new(after: Timestamp, up_to: Timestamp) -> FirstVersions {
+        FirstVersions { found: BinaryHeap::new(), after, up_to }
+    }
+
+    /// Adds a version if it is one of the first.
+    pub fn add(&mut self, at: Timestamp, key: impl FnOnce() -> Key) {
+        if at <= self.after || at > self.up_to {
+            return;
+        }
+        self.found.push((at, key()));
+        if self.found.len() > FirstVersions::VERSIONS_MAX
+            && let Some((last, _)) = self.found.pop()
+        {
+            // All versions of a write have the same timestamp, and belong together.
+            self.up_to = before(last);
+            while self.found.peek().is_some_and(|(at, _)| *at > self.up_to) {
+                self.found.pop();
+            }
+        }
+    }
+
+    /// Searches the newest versions of a slot, and the history of the changed keys.
+    pub fn search<V: View + ?Sized>(
+        &mut self,
+        view: &V,
+        slot: Slot,
+        range: &KeyRange,
+    ) -> Result<(), MachineError> {
+        let (start, end) = layout::family(slot, Family::Newest, range);
+        for pair in view.scan(&start, &end, false) {
+            let (location, newest) = pair?;
+            let newest_at = Header::of(&newest)?.author.timestamp;
+            if newest_at <= self.after {
+                continue;
+            }
+            let key = Key::from(KeyParts::of(&location)?.key);
+            let (start, _) = layout::history_from(slot, &key, self.up_to.min(before(newest_at)));
+            let end = layout::history(slot, &key, self.after);
+            for older in history::between(view, (&start, &end), self.after, true) {
+                self.add(Header::of(&older?.1)?.author.timestamp, || key.clone());
+            }
+            self.add(newest_at, || key);
+        }
+        Ok(())
+    }
+
+    /// The versions in their order, and the timestamp up to which they are complete.
+    pub fn into_sorted(self) -> (Vec<(Timestamp, Key)>, Timestamp) {
+        (self.found.into_sorted_vec(), self.up_to)
     }
 }
 
@@ -141,7 +267,7 @@ mod tests {
     use crate::engine::{Engine, MemoryEngine, Overlay};
     use crate::mvcc::Author;
     use crate::mvcc::write::Current;
-    use crate::types::{KeyRange, RequestId};
+    use crate::types::RequestId;
 
     const SLOT: Slot = Slot(1);
 
@@ -204,6 +330,30 @@ mod tests {
         let engine = engine("a@1 a@2 b@3 a@4 a@5 b@6", 400_000);
         assert_eq!(read(&engine, 0, 9), "a@5 a@4 | a@2 a@1 | b@6 b@3");
         assert_eq!(read(&engine, 1, 4), "a@4 a@2 | b@3");
+    }
+
+    #[test]
+    fn the_first_versions_are_found_by_their_timestamps() {
+        let engine = engine("a@1 b@2 a@4 -b@5 a@6 d@7 b@8", 10);
+        let mut first = FirstVersions::new(Timestamp(2), Timestamp(7));
+        first.search(&engine, SLOT, &KeyRange::ALL).unwrap();
+        let (found, up_to) = first.into_sorted();
+        let versions = found.iter().map(|(at, key)| version_at(&engine, SLOT, key, *at).unwrap().unwrap());
+        let shown = versions.map(|one| format!("{}@{}", one.key.escape_ascii(), one.version.0));
+        assert_eq!(shown.collect::<Vec<_>>().join(" "), "a@4 b@5 a@6 d@7");
+        assert_eq!(up_to, Timestamp(7));
+        assert_eq!(version_at(&engine, SLOT, &"a".into(), Timestamp(5)).unwrap(), None);
+    }
+
+    #[test]
+    fn a_write_is_among_the_first_versions_completely_or_not_at_all() {
+        let mut first = FirstVersions::new(Timestamp(0), Timestamp(9));
+        let half = FirstVersions::VERSIONS_MAX / 2;
+        for (at, keys) in [(3, half), (1, half - 5), (2, 10)] {
+            (0..keys).for_each(|number| first.add(Timestamp(at), || number.to_string().into()));
+        }
+        let (found, up_to) = first.into_sorted();
+        assert_eq!((found.len(), up_to), (half + 5, Timestamp(2)));
     }
 
     #[test]

@@ -285,8 +285,10 @@ impl Host {
         let (request, answer_of) = request.into_parts();
         let left = until.saturating_duration_since(Instant::now());
         let deadline = match request {
-            // Do not cancel a write early: its outcome would be unknown until the client repeats it.
-            Request::Keys(KeyRequest::Write(_)) | Request::Internal(InternalRequest::Etcd(_)) => left,
+            // Do not cancel a write early: its outcome would be unknown until the client repeats it. The other one waits on
+            // purpose.
+            Request::Keys(KeyRequest::Write(_) | KeyRequest::Follow(_))
+            | Request::Internal(InternalRequest::Etcd(_)) => left,
             // Leave time for another attempt if this node does not answer.
             _ => left / 2,
         };

@@ -21,7 +21,7 @@ use crate::server::context::Context;
 use crate::server::host::Host;
 use crate::server::repeat::{Repeatable, repeat};
 use crate::server::transactions::Extent;
-use crate::server::{rights, scan_part, transactions};
+use crate::server::{follow, rights, scan_part, transactions};
 use crate::types::node::DiskSpace;
 use crate::types::report::TRANSACTION_FEATURE_LEVEL;
 use crate::types::request::{ReadKind, Write, WriteAnswer};
@@ -58,6 +58,8 @@ pub(super) async fn serve_keys(
                     .await?;
             with_numbers(host, write, written, context).await
         }
+        // The caller repeats it, maybe at another node.
+        KeyRequest::Follow(_) => attempt(host, &request, context).await,
         KeyRequest::Get(_)
         | KeyRequest::Scan(_)
         | KeyRequest::ReadChanges(_)
@@ -178,7 +180,9 @@ fn other_leader(replica: &Replica) -> Option<NodeId> {
 fn needs_leader(host: &Host, replica: &Replica, request: &KeyRequest) -> bool {
     match request.read_kind() {
         None => true,
-        Some(ReadKind::Follower) => false,
+        Some(ReadKind::Follower) => {
+            matches!(request, KeyRequest::Follow(_)) && host.space.disk_space() == DiskSpace::Full
+        }
         Some(ReadKind::Linearizable) => {
             let needs_fresh_timestamp =
                 matches!(request, KeyRequest::Scan(scan) if replica.needs_fresh_timestamp(scan));
@@ -228,6 +232,9 @@ async fn answer_here(
             let part = ReadChanges { range: wanted.range.intersect(&shard), ..wanted.clone() };
             let page = replica.changes(part).await?;
             Ok(KeyResponse::ReadChanges(scan_part::combined_changes(&wanted.range, &shard, page)))
+        }
+        KeyRequest::Follow(wanted) => {
+            follow::follow(host, replica, wanted, until).await.map(KeyResponse::Follow)
         }
         KeyRequest::RaiseTimestamp(raise) => {
             let raised = host.raise_timestamp(replica, raise.at_least).await?;

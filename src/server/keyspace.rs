@@ -3,8 +3,9 @@
 use crate::error::{Error, Result};
 use crate::types::bucket_scan::BucketScan;
 use crate::types::key::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
-use crate::types::keyspace::Keyspace;
-use crate::types::request::{Answered, Condition, KeyValue, Operation, WriteKind};
+use crate::types::keyspace::{Keyspace, Layout};
+use crate::types::read::{Follow, Followed};
+use crate::types::request::{Answered, Condition, KeyValue, KeyVersion, Operation, WriteKind};
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::{BatchGet, Get, Page, Scan, Unordered};
 
@@ -66,6 +67,25 @@ impl KeyMapper<'_> {
         let lengths = bounds.into_iter().flatten().map(|bound| bound.len());
         let longest = lengths.max().unwrap_or(0);
         self.check_length("range", longest, KEY_BYTES_MAX + 1)
+    }
+
+    /// In a hash keyspace, the range has keys in every bucket. So all keys of the part are followed.
+    pub(super) fn follow(&self, follow: &Follow) -> Result<Follow> {
+        self.check_range(&follow.range)?;
+        let keys = match self.0.layout {
+            Layout::Ordered => follow.keys(),
+            Layout::Hash(_) => follow.part.clone(),
+        };
+        Ok(Follow { range: self.0.stored_range(&keys), part: KeyRange::ALL, ..follow.clone() })
+    }
+
+    pub(super) fn followed(&self, range: &KeyRange, followed: Followed) -> Followed {
+        let versions = followed.versions.into_iter().filter_map(|one| {
+            let key = self.0.user_key(&one.key).filter(|key| range.contains(key))?;
+            Some(KeyVersion { key, ..one })
+        });
+        let end = followed.end.and_then(|end| self.0.strip_prefix(&end));
+        Followed { versions: versions.collect(), end, ..followed }
     }
 
     fn stored_key(&self, field: &str, key: &Key) -> Result<Key> {

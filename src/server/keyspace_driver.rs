@@ -47,6 +47,10 @@ pub(super) async fn serve(host: &Host, within: KeyspaceRequest, context: Context
             let written = write_keys(host, mapper, write, within.resume, context).await;
             written.map(|(outcome, answered)| KeyResponse::Write(outcome, answered))
         }
+        KeyRequest::Follow(follow) => {
+            let followed = ask_keys(host, KeyRequest::follow(mapper.follow(&follow)?), context).await;
+            followed.map(|followed| KeyResponse::Follow(mapper.followed(&follow.range, followed)))
+        }
         KeyRequest::ReadChanges(_) | KeyRequest::RaiseTimestamp(_) => {
             return Err(Error::invalid("keyspace", "the request has stored keys"));
         }
@@ -61,7 +65,7 @@ fn check_whole_ranges(keyspace: &Keyspace, request: &KeyRequest, subject: &Subje
         KeyRequest::Get(_) | KeyRequest::BatchGet(_) | KeyRequest::RaiseTimestamp(_) => {
             (KeyAccess::Read, false)
         }
-        KeyRequest::Scan(_) | KeyRequest::ReadChanges(_) => (KeyAccess::Read, true),
+        KeyRequest::Scan(_) | KeyRequest::ReadChanges(_) | KeyRequest::Follow(_) => (KeyAccess::Read, true),
         KeyRequest::Write(Write { kind: WriteKind::Keys { .. }, .. }) => (KeyAccess::Write, false),
         KeyRequest::Write(Write { kind: WriteKind::Range { .. }, .. }) => (KeyAccess::Write, true),
     };

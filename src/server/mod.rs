@@ -25,6 +25,7 @@ mod keyspace;
 mod request_kind;
 mod repeat;
 mod transactions;
+mod follow;
 mod key_requests;
 mod keyspace_driver;
 pub mod handler;

@@ -22,6 +22,8 @@ fn kind_of_keys(request: &KeyRequest) -> RequestKind {
         KeyRequest::Scan(_) => RequestKind::Scan,
         KeyRequest::Write(Write { kind: WriteKind::Keys { .. }, .. }) => RequestKind::Write,
         KeyRequest::Write(Write { kind: WriteKind::Range { .. }, .. }) => RequestKind::DeleteRange,
-        KeyRequest::ReadChanges(_) | KeyRequest::RaiseTimestamp(_) => RequestKind::Control,
+        KeyRequest::ReadChanges(_) | KeyRequest::Follow(_) | KeyRequest::RaiseTimestamp(_) => {
+            RequestKind::Control
+        }
     }
 }

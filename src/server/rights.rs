@@ -130,6 +130,7 @@ pub fn check_keys(subject: &Subject, request: &KeyRequest) -> Result<()> {
         KeyRequest::BatchGet(get) => get.keys.iter().try_for_each(|key| read(key)),
         KeyRequest::Scan(scan) => check_range(subject, KeyAccess::Read, &scan.range),
         KeyRequest::ReadChanges(wanted) => check_range(subject, KeyAccess::Read, &wanted.range),
+        KeyRequest::Follow(follow) => check_range(subject, KeyAccess::Read, &follow.keys()),
         KeyRequest::RaiseTimestamp(_) => check_level(subject, Level::Operate),
         KeyRequest::Write(write) => match &write.kind {
             WriteKind::Keys { conditions, operations } => {

@@ -24,7 +24,7 @@ use crate::types::log::{LogEntry, Payload};
 use crate::types::request::{Write, WriteOutcome};
 use crate::types::shard::{Epoch, HashAtPosition};
 use crate::types::transaction::StepOutcome;
-use crate::types::{Position, ReplicaId};
+use crate::types::{Key, Position, ReplicaId, Timestamp};
 
 /// The state of the other replicas on this node.
 pub trait OtherReplicas: Send + Sync {
@@ -53,6 +53,8 @@ pub(crate) struct Applying<'e> {
     pub(super) row: Row,
     pub(super) overlay: Overlay<'e>,
     rolling_hashes: Vec<HashAtPosition>,
+    /// The versions that were made, in the order of the log.
+    pub(super) changed: Vec<(Timestamp, Key)>,
     split: Option<SplitChild>,
     pub(super) absorbed: Option<AbsorbedReplica>,
     pub(super) unreadable: Option<MachineError>,
@@ -65,6 +67,8 @@ pub(crate) struct Changes {
     pub(crate) row: Row,
     /// The rolling hashes to keep for comparisons with other replicas.
     pub(crate) rolling_hashes: Vec<HashAtPosition>,
+    /// The versions that were made, in the order of the log.
+    pub(super) changed: Vec<(Timestamp, Key)>,
     /// Set if the last entry split the shard.
     pub(crate) split: Option<SplitChild>,
     /// Set if the last entry absorbed the right neighbour.
@@ -95,6 +99,7 @@ impl<'e> Applying<'e> {
             row,
             overlay: Overlay::counting(engine, rolling_hash::hashed_key),
             rolling_hashes: Vec::new(),
+            changed: Vec::new(),
             split: None,
             absorbed: None,
             unreadable: None,
@@ -120,6 +125,7 @@ impl<'e> Applying<'e> {
             batch: self.overlay.take_batch(),
             row: self.row.clone(),
             rolling_hashes: std::mem::take(&mut self.rolling_hashes),
+            changed: std::mem::take(&mut self.changed),
             split: self.split.take(),
             absorbed: self.absorbed.take(),
             unreadable: self.unreadable.take(),

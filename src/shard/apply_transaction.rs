@@ -234,6 +234,9 @@ impl Applying<'_> {
 
     fn change_key(&mut self, decided: Decided<'_>) {
         let Decided { key, current, size, author, change } = decided;
+        if change != Change::Protect {
+            self.changed.push((author.timestamp, key.clone()));
+        }
         match change {
             Change::Protect => {}
             Change::Delete => {

@@ -141,6 +141,7 @@ impl Applying<'_> {
             };
             deleted += removed;
             has_changed = true;
+            self.changed.push((timestamp, key.clone()));
             if key == first_key {
                 outcome_from_version = Some(done(timestamp, removed));
             }
@@ -235,6 +236,7 @@ impl Applying<'_> {
             self.row.size = self.row.size.without(size);
             current.delete(&mut self.overlay, author);
         }
+        self.changed.extend(keys.into_iter().map(|key| (author.timestamp, key)));
         Ok(())
     }
 

@@ -273,7 +273,7 @@ impl ShardMachine {
     }
 
     fn commit(&mut self, applying: &mut Applying<'_>) -> Result<(), MachineError> {
-        let Changes { batch, row, rolling_hashes, split, absorbed, unreadable } = applying.take();
+        let Changes { batch, row, rolling_hashes, changed, split, absorbed, unreadable } = applying.take();
         if let Some(why) = unreadable {
             // Before the changes are written: they lack a write that other replicas have.
             self.quarantine(&row, &why)?;
@@ -290,7 +290,7 @@ impl ShardMachine {
         if absorbed.is_some_and(|absorbed| absorbed.is_quarantined) {
             self.reader.quarantine();
         }
-        self.reader.publish(row, rolling_hashes);
+        self.reader.publish(row, rolling_hashes, absorbed.is_none().then_some(changed));
         drop(held);
         if split.is_some() || absorbed.is_some() {
             // After a split the pass would continue in the child's keys; after a merge it would miss the

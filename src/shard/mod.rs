@@ -11,6 +11,7 @@
 //! | [`split`], [`merge`] | compute the rows after a split or a merge |
 //! | [`transaction`] | decisions about writes to several shards |
 //! | [`read`], [`measure`] | read and measure a replica while entries are applied |
+//! | [`recent`], [`follow`], [`interests`] | find the next versions of some keys, and who waits for them |
 //! | [`rolling_hash`] | hash of everything applied, to compare replicas at one position |
 //! | [`walk`] | reads the state as of one position, for [`snapshot`] and [`range_hash`] |
 //! | [`needed`] | which older versions readers can still request |
@@ -25,6 +26,8 @@ pub mod command;
 pub mod rolling_hash;
 pub mod undecided;
 pub mod row;
+pub mod recent;
+pub mod interests;
 pub mod slots;
 pub mod needed;
 pub mod split;
@@ -35,6 +38,7 @@ pub mod apply_write;
 pub mod apply_transaction;
 pub mod apply_merge;
 pub mod read;
+pub mod follow;
 pub mod measure;
 pub mod walk;
 pub mod range_hash;

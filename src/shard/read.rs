@@ -23,6 +23,7 @@ use crate::mvcc::read::{Limits, ScanPage};
 use crate::mvcc::version::Header;
 use crate::mvcc::{Seen, read};
 use crate::shard::range_hash::hash_all;
+use crate::shard::recent::RecentChanges;
 use crate::shard::rolling_hash::RecentHashes;
 use crate::shard::row::{Row, SlotRange};
 use crate::shard::slots::Slots;
@@ -173,6 +174,7 @@ pub struct ShardReader {
     ended: Arc<AtomicBool>,
     row: Arc<RwLock<Arc<Row>>>,
     recent_hashes: Arc<Mutex<RecentHashes>>,
+    recent_changes: Arc<Mutex<RecentChanges>>,
     quarantined: Arc<AtomicBool>,
 }
 
@@ -183,32 +185,54 @@ impl ShardReader {
         replica: ReplicaId,
         row: Row,
     ) -> ShardReader {
+        let recent_changes = RecentChanges::new(slots.list_memory(), row.last_timestamp);
         ShardReader {
             engine,
             ended: slots.ended(replica),
             slots,
             row: Arc::new(RwLock::new(Arc::new(row))),
             recent_hashes: Arc::default(),
+            recent_changes: Arc::new(Mutex::new(recent_changes)),
             quarantined: Arc::default(),
         }
     }
 
-    /// Publishes a row and the rolling hashes at positions that its batch has passed. The batch must be in
-    /// the engine.
-    pub(crate) fn publish(&self, row: Row, hashes: Vec<HashAtPosition>) {
+    /// Publishes a row, the rolling hashes at positions that its batch has passed, and the changes in the batch; `None` if
+    /// the replica has got further keys. The batch must be in the engine.
+    pub(crate) fn publish(
+        &self,
+        row: Row,
+        hashes: Vec<HashAtPosition>,
+        changes: Option<Vec<(Timestamp, Key)>>,
+    ) {
+        // Locked until the row is published: who is woken by a change must find it.
+        let mut recent_changes = self.recent_changes();
+        match changes {
+            Some(changes) => recent_changes.add(changes),
+            None => recent_changes.restart(row.last_timestamp),
+        }
         self.set_row(row);
+        drop(recent_changes);
         let mut recent_hashes = self.recent_hashes();
         hashes.into_iter().for_each(|hash| recent_hashes.add(hash));
     }
 
     /// Publishes the row of an installed snapshot, which does not continue the previous state.
     pub(crate) fn replace(&self, row: Row) {
+        let mut recent_changes = self.recent_changes();
+        recent_changes.restart(row.last_timestamp);
         self.set_row(row);
+        drop(recent_changes);
         self.recent_hashes().clear();
     }
 
     fn recent_hashes(&self) -> MutexGuard<'_, RecentHashes> {
         self.recent_hashes.lock().expect("no holder of the lock panics")
+    }
+
+    /// The latest changes. Do not read the engine while this is locked.
+    pub(super) fn recent_changes(&self) -> MutexGuard<'_, RecentChanges> {
+        self.recent_changes.lock().expect("no holder of the lock panics")
     }
 
     fn set_row(&self, row: Row) {
@@ -375,10 +399,18 @@ impl ShardReader {
 
     fn changes_at(&self, row: &Row, wanted: &ReadChanges) -> Result<ChangesPage, MachineError> {
         let mut changed = ChangedVersions::default();
+        let known = self.recent_changes().keys(&wanted.range, wanted.after);
         for SlotRange { range, slot } in row.slot_ranges_in(&wanted.range) {
             let below = wanted.below.filter(|_| range.start == wanted.range.start);
             let part = ReadChanges { range, below, ..wanted.clone() };
-            if let Some(rest) = changed.read(&*self.engine, slot, &part)? {
+            let rest = match &known {
+                Some(keys) => {
+                    let keys = keys.iter().filter(|key| part.range.contains(key)).cloned();
+                    changed.read_keys(&*self.engine, slot, &part, keys)?
+                }
+                None => changed.read(&*self.engine, slot, &part)?,
+            };
+            if let Some(rest) = rest {
                 let unread = KeyRange { start: rest.start, end: wanted.range.end.clone() };
                 let versions = changed.versions;
                 return Ok(ChangesPage { versions, rest: Some(unread), rest_below: rest.below });
@@ -411,9 +443,19 @@ impl ShardReader {
 
     /// The last timestamp at which these keys can be read without waiting for a write to several shards.
     pub fn last_decided(&self, scope: Scope<'_>) -> Timestamp {
-        let row = self.row();
-        let before = scope.first_change(&row.undecided).map(|timestamp| Timestamp(timestamp.0 - 1));
-        before.unwrap_or(row.last_timestamp)
+        resolved(&self.row(), scope)
+    }
+
+    /// Whether the replica has all its keys. Call it after a read: the replica may have been quarantined or removed
+    /// meanwhile.
+    pub(super) fn check_serves(&self) -> Result<(), ReadError> {
+        if self.is_quarantined() {
+            return Err(ReadError::Quarantined);
+        }
+        match self.ended.load(Ordering::SeqCst) {
+            true => Err(ReadError::Ended),
+            false => Ok(()),
+        }
     }
 
     /// Reads until no relevant change happened during the read.
@@ -440,13 +482,7 @@ impl ShardReader {
                 return Err(ReadError::Undecided);
             }
             let value = read(&row, at);
-            // Check after the read: the replica may have been quarantined or removed meanwhile.
-            if self.is_quarantined() {
-                return Err(ReadError::Quarantined);
-            }
-            if self.ended.load(Ordering::SeqCst) {
-                return Err(ReadError::Ended);
-            }
+            self.check_serves()?;
             let after = self.row();
             if is_still_valid(&row, &after, at) {
                 let value = value?;
@@ -492,6 +528,12 @@ impl ShardReader {
         }
         Ok(ScanPage { items, rest: None })
     }
+}
+
+/// The last timestamp at or below which no further version of these keys can appear.
+pub(super) fn resolved(row: &Row, scope: Scope<'_>) -> Timestamp {
+    let before = scope.first_change(&row.undecided).map(|timestamp| Timestamp(timestamp.0 - 1));
+    before.unwrap_or(row.last_timestamp)
 }
 
 fn item_bytes(item: &KeyValue) -> usize {
@@ -563,7 +605,7 @@ mod tests {
             if reads.get() == 1 {
                 let mut row = row.clone();
                 change(&reader, &mut row);
-                reader.publish(row, Vec::new());
+                reader.publish(row, Vec::new(), Some(Vec::new()));
             }
             Ok(reads.get())
         });

@@ -16,6 +16,7 @@ use crate::codec::{layout, ordered, value};
 use crate::engine::{Batch, Engine};
 use crate::machine::MachineError;
 use crate::mvcc::Floors;
+use crate::shard::recent::ListMemory;
 use crate::shard::row::SlotRange;
 use crate::types::{KeyRange, ReplicaId};
 
@@ -31,6 +32,7 @@ pub struct Slots {
     engine: Arc<dyn Engine>,
     state: Mutex<SlotsState>,
     clearing: Mutex<()>,
+    list_memory: Arc<ListMemory>,
 }
 
 #[derive(Default)]
@@ -70,6 +72,7 @@ impl Slots {
             engine,
             state: Mutex::new(SlotsState { next, ..SlotsState::default() }),
             clearing: Mutex::new(()),
+            list_memory: Arc::default(),
         }))
     }
 
@@ -88,6 +91,11 @@ impl Slots {
         drop(state);
         let in_use = InUse { slots: self.clone(), guard };
         Ok(Fresh { slot, _in_use: in_use })
+    }
+
+    /// The memory that the replicas share for their lists of changes.
+    pub(super) fn list_memory(&self) -> Arc<ListMemory> {
+        Arc::clone(&self.list_memory)
     }
 
     /// A flag that is set when the replica ends.

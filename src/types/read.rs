@@ -1,5 +1,7 @@
 //! Reads of a shard's stored keys.
 
+use std::time::Duration;
+
 use crate::types::key::Anchor;
 use crate::types::request::{KeyVersion, ReadKind};
 use crate::types::{Key, KeyRange, Timestamp};
@@ -83,6 +85,52 @@ pub struct ChangesPage {
     pub rest: Option<KeyRange>,
     /// [`ReadChanges::below`] for the rest.
     pub rest_below: Option<Timestamp>,
+}
+
+/// Requests the next versions of some keys, or waits for them. Any replica answers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Follow {
+    pub range: KeyRange,
+    /// Only the keys of this part, as stored without the prefix of the keyspace. Selects the shard. Outside hash keyspaces,
+    /// these are the same keys as those of the range.
+    pub part: KeyRange,
+    /// The timestamp of the last answer, up to which all versions are known. `None`: at once returns a timestamp with
+    /// which to begin. All later writes are above it.
+    pub after: Option<Timestamp>,
+    /// How long the answer may wait for a version.
+    pub wait: Duration,
+    /// How old the timestamp in an answer without versions may be.
+    pub age_max: Duration,
+}
+
+impl Follow {
+    /// The keys, outside hash keyspaces.
+    pub fn keys(&self) -> KeyRange {
+        self.range.intersect(&self.part)
+    }
+}
+
+/// The next versions in a shard.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Followed {
+    /// In the order of their timestamps. The versions of one write are complete.
+    pub versions: Vec<KeyVersion>,
+    /// No further version can appear at or below this timestamp.
+    pub up_to: Timestamp,
+    /// Where the part of the next shard begins. `None`: the whole part was read.
+    pub end: Option<Key>,
+}
+
+/// Where a watch begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum WatchStart {
+    /// With the changes from now on.
+    #[default]
+    Now,
+    /// With the current keys. Their changes follow.
+    Current,
+    /// With the changes after a timestamp.
+    After(Timestamp),
 }
 
 /// A key range at a timestamp. Its state is equal on all replicas that have not diverged.

@@ -111,6 +111,11 @@ impl Outgoing {
                 };
                 Ok(KeyResponse::Write(outcome, answered))
             }
+            KeyRequest::Follow(follow) => {
+                let request = v1::FollowRequest { keyspace, ..kv::follow_out(follow, self.cluster) };
+                let response = self.kv().follow(self.wrap(request)).await?;
+                Ok(KeyResponse::Follow(kv::followed_of(response.into_inner())?))
+            }
             KeyRequest::RaiseTimestamp(_) | KeyRequest::ReadChanges(_) if !keyspace.is_empty() => {
                 Err(Error::invalid("keyspace", "the request has stored keys").into())
             }

@@ -40,6 +40,9 @@ const KV: &[Reader] = &[
     |bytes| read(bytes, kv::page_of),
     |bytes| read(bytes, kv::range_done_of),
     |bytes| read(bytes, kv::written_of),
+    |bytes| read(bytes, kv::follow_of),
+    |bytes| read(bytes, kv::followed_of),
+    |bytes| read(bytes, kv::watch_of),
 ];
 
 const CLUSTER: &[Reader] = &[

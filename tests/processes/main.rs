@@ -32,3 +32,4 @@ mod tls;
 mod transactions;
 mod users;
 mod verify;
+mod watch;

@@ -9,6 +9,7 @@ mod incremental;
 mod placing;
 mod txn;
 mod users;
+mod watching;
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};

@@ -1,6 +1,7 @@
 //! Every gRPC call has a row here with the right that it needs, and a caller without that right is refused.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
@@ -21,7 +22,7 @@ use quorate::types::{
 };
 use quorate::wire::proto::DESCRIPTORS;
 use quorate::wire::request::{
-    AddReplica, AdminRequest, AdminResponse, BatchGet, Get, GroupStatus, KeyRequest, NodeStatus,
+    AddReplica, AdminRequest, AdminResponse, BatchGet, Follow, Get, GroupStatus, KeyRequest, NodeStatus,
     OverviewQuery, RaiseTimestamp, ReadChanges, ReplicaName, Request, Response, RoutingRequest,
     RoutingResponse, Scan, ShardRoute, SplitShard, StatusQuery, TransferLeader,
 };
@@ -61,6 +62,8 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
             admin(AdminRequest::SplitShard(SplitShard { shard, at: "k".into() })),
         ),
         ("Cluster/RaiseTimestamp", Need::Keys, Request::Keys(raise_timestamp())),
+        ("Kv/Watch", Need::Keys, Request::Keys(follow(KeyRange::ALL))),
+        ("Kv/Follow", Need::Keys, Request::Keys(follow(KeyRange::ALL))),
         ("Cluster/ReadChanges", Need::Keys, Request::Keys(read_changes(KeyRange::ALL))),
         ("Cluster/AddReplica", OPERATE, admin(AdminRequest::AddReplica(AddReplica { shard, node }))),
         ("Cluster/RemoveReplica", OPERATE, admin(AdminRequest::RemoveReplica(replica_name))),
@@ -88,6 +91,11 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
 fn read_changes(range: KeyRange) -> KeyRequest {
     let (after, up_to) = (Timestamp(1), Timestamp(2));
     KeyRequest::ReadChanges(ReadChanges { range, after, up_to, below: None })
+}
+
+fn follow(range: KeyRange) -> KeyRequest {
+    let (wait, age_max) = (Duration::ZERO, Duration::ZERO);
+    KeyRequest::Follow(Follow { range, part: KeyRange::ALL, after: None, wait, age_max })
 }
 
 fn raise_timestamp() -> KeyRequest {
@@ -185,6 +193,7 @@ fn every_key_of_a_request_needs_a_right() {
         keys_written(exists("r/1"), vec![put("w/1"), put("w/2")]),
         delete_range(KeyRange::of_prefix(b"w/")),
         read_changes(KeyRange::of_prefix(b"r/")),
+        follow(KeyRange::of_prefix(b"r/")),
         raise_timestamp(),
     ];
     for request in allowed {
@@ -200,6 +209,7 @@ fn every_key_of_a_request_needs_a_right() {
         delete_range(KeyRange::of_prefix(b"r/")),
         delete_range(KeyRange::of_prefix(b"w")),
         read_changes(KeyRange::of_prefix(b"w/")),
+        follow(KeyRange::ALL),
     ];
     for request in refused {
         let error = check_keys(&ann, &request).unwrap_err();

@@ -41,11 +41,12 @@ use quorate::wire::proto::v1::placement_client::PlacementClient;
 use quorate::wire::request::{
     APPENDS_IN_FLIGHT_MAX, AddReplica, AdminRequest, AdminResponse, AppendRequest, AppendResponse, BatchGet,
     BecomeLeader, Call, ChangesPage, Channel, Check, CheckResult, Confirmation, ConsistentSnapshot,
-    CreateReplica, Creation, FormRequest, FormResponse, Get, GroupStatus, HashedRange, InitialNode,
-    InternalRequest, InternalResponse, JoinRequest, JoinResponse, KeyRequest, KeyResponse, MembershipStatus,
-    NodeStatus, Page, QuietHeartbeat, RaftRequest, RaftResponse, RaiseTimestamp, ReadChanges, ReadableShard,
-    ReplicaName, Request, Response, Route, RoutingRequest, RoutingResponse, Scan, Service, ShardRoute,
-    SnapshotHeader, SplitShard, StatusQuery, TransferLeader, Unordered, VoteRequest, VoteResponse,
+    CreateReplica, Creation, Follow, Followed, FormRequest, FormResponse, Get, GroupStatus, HashedRange,
+    InitialNode, InternalRequest, InternalResponse, JoinRequest, JoinResponse, KeyRequest, KeyResponse,
+    MembershipStatus, NodeStatus, Page, QuietHeartbeat, RaftRequest, RaftResponse, RaiseTimestamp,
+    ReadChanges, ReadableShard, ReplicaName, Request, Response, Route, RoutingRequest, RoutingResponse, Scan,
+    Service, ShardRoute, SnapshotHeader, SplitShard, StatusQuery, TransferLeader, Unordered, VoteRequest,
+    VoteResponse,
 };
 use quorate::wire::status;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -290,6 +291,14 @@ impl RecordingNode {
                     versions: vec![version(Some(Bytes::new())), version(None)],
                     rest: Some(wanted.range),
                     rest_below: wanted.below,
+                }))
+            }
+            Request::Keys(KeyRequest::Follow(follow)) => {
+                let version = |value| KeyVersion { key: "k".into(), value, version: Timestamp(3) };
+                Response::Keys(KeyResponse::Follow(Followed {
+                    versions: vec![version(Some(Bytes::new())), version(None)],
+                    up_to: follow.after.unwrap_or(Timestamp(4)),
+                    end: follow.part.end,
                 }))
             }
             Request::Keyspace(within) => {
@@ -738,6 +747,12 @@ fn one_of_each_request() -> Vec<Request> {
         let (range, after, up_to) = (KeyRange::of_prefix(b"k"), Timestamp(5), Timestamp(9));
         Request::Keys(KeyRequest::ReadChanges(ReadChanges { range, after, up_to, below }))
     };
+    let follow = |after, end: Option<&'static str>| {
+        let part = KeyRange { start: Key::new(), end: end.map(Key::from) };
+        let (range, wait, age_max) =
+            (KeyRange::of_prefix(b"k"), Duration::from_secs(2), Duration::from_secs(3));
+        Request::Keys(KeyRequest::Follow(Follow { range, part, after, wait, age_max }))
+    };
     let requests = vec![
         put("k", "v"),
         get("k"),
@@ -755,6 +770,8 @@ fn one_of_each_request() -> Vec<Request> {
         Request::Keys(KeyRequest::RaiseTimestamp(RaiseTimestamp { key: key(), at_least: Timestamp(9) })),
         read_changes(None),
         read_changes(Some(Timestamp(7))),
+        follow(None, None),
+        follow(Some(Timestamp(7)), Some("m")),
         Request::Internal(InternalRequest::ReadPosition(GroupId::Placement, None)),
         Request::Internal(InternalRequest::ReadPosition(shard, Some(confirmation))),
         Request::Raft(route(shard), RaftRequest::Vote(ask)),
@@ -810,6 +827,7 @@ fn within(request: &Request) -> Option<Request> {
         Request::Keys(KeyRequest::Get(get)) => (KeyRequest::Get(get), None),
         Request::Keys(KeyRequest::BatchGet(get)) => (KeyRequest::BatchGet(get), None),
         Request::Keys(KeyRequest::Scan(scan)) => (KeyRequest::Scan(scan), place()),
+        Request::Keys(KeyRequest::Follow(follow)) => (KeyRequest::Follow(follow), None),
         Request::Keys(KeyRequest::Write(write)) => {
             let is_range = matches!(write.kind, WriteKind::Range { .. });
             let resume = place().filter(|_| is_range);

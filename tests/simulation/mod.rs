@@ -12,3 +12,4 @@ pub mod seeds;
 pub mod steps;
 pub mod trace;
 pub mod watch;
+pub mod watchers;

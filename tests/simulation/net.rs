@@ -476,6 +476,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Internal(InternalRequest::Report(_)) => "report",
         Request::Keys(KeyRequest::RaiseTimestamp(_)) => "raise timestamp",
         Request::Keys(KeyRequest::ReadChanges(_)) => "read changes",
+        Request::Keys(KeyRequest::Follow(_)) => "follow",
         Request::Admin(_) => "administration",
         Request::Keyspace(_) => "within",
         Request::Routing(RoutingRequest::Locate(_)) => "locate",

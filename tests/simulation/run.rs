@@ -38,6 +38,7 @@ use super::net::{CLIENTS, LinkState, Net};
 use super::seeds;
 use super::trace::Trace;
 use super::watch::{Event, Statistics, Watch};
+use super::watchers::{Found, Watcher};
 
 /// Interval between observations of the cluster.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(25);
@@ -161,6 +162,7 @@ impl Run {
             pause: Duration::from_millis(15),
             ..mix::Options::default()
         };
+        let watcher = Watcher::start(&target).await;
         let mix = Mix::start(&target, &options).expect("there are addresses");
         let (copies, bank) = (Copies::start(&target), Bank::start(&target));
         bank::borders().into_iter().for_each(|border| self.split_at(border));
@@ -191,8 +193,17 @@ impl Run {
         };
         self.wait_for("clients can write to several shards", PATIENCE, reached).await;
         self.transfers = bank.transfers();
+        let goal = watcher.changes().map(|changes| changes + PROGRESS);
+        let reached = |_: &Run| match watcher.changes() {
+            Some(changes) if Some(changes) < goal => Err(format!("{changes} changes of {goal:?}")),
+            Some(_) | None => Ok(()),
+        };
+        self.wait_for("a watch returns changes", PATIENCE, reached).await;
         let history = mix.stop().await;
         let sums = bank.stop().await.into_iter();
+        let Found { states, violations, .. } = watcher.stop();
+        violations.into_iter().for_each(|violation| self.watch.report(violation));
+        copies.extend(states);
         let copied = copies.iter_mut().filter_map(|copy| {
             let violation = bank::take_accounts(&mut copy.keys)?;
             Some(format!("copy at {}: {violation}", copy.at))

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `proposer.rs`, `barrier.rs` | batches writes into log entries; shares quorum round trips among reads |
 //! | `load_counter.rs` | counts a replica's operations and samples their keys |
-//! | `decided.rs` | waits for writes to several shards |
+//! | `decided.rs`, `followers.rs` | waits for writes to several shards; waits for the next versions of keys |
 //! | `replica.rs`, `registry.rs` | one replica of a shard; all replicas, by group and by key |
 //! | `origin.rs`, `opener.rs` | a replica's creation record; creates, opens and destroys one replica |
 //! | `manager.rs` | owns the tasks of all replicas |
@@ -18,6 +18,7 @@ pub mod proposer;
 pub mod load_counter;
 pub mod replica;
 pub mod decided;
+pub mod followers;
 pub mod registry;
 pub mod origin;
 pub mod opener;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -15,6 +15,7 @@ use crate::hlc::OBSERVE_AHEAD_MS_MAX;
 use crate::mvcc::read::ScanPage;
 use crate::node::replicas::barrier::Barrier;
 use crate::node::replicas::decided::WantedKeys;
+use crate::node::replicas::followers::Followers;
 use crate::node::replicas::load_counter::LoadCounter;
 use crate::node::replicas::proposer::{
     CHANGES_WAITING_MAX, PendingChange, PendingWrite, Proposer, WRITES_WAITING_MAX,
@@ -48,6 +49,9 @@ struct Inner {
     barrier: Barrier,
     load_counter: LoadCounter,
     wanted_keys: WantedKeys,
+    followers: Followers,
+    /// For searches that take long.
+    searches: Semaphore,
 }
 
 impl Replica {
@@ -72,8 +76,18 @@ impl Replica {
             stop.run_until_cancelled(rounds).await;
             Ok(())
         });
-        let (load_counter, wanted_keys) = Default::default();
-        let inner = Inner { group, reader, clock, writes, changes, barrier, load_counter, wanted_keys };
+        let inner = Inner {
+            group,
+            reader,
+            clock,
+            writes,
+            changes,
+            barrier,
+            load_counter: LoadCounter::default(),
+            wanted_keys: WantedKeys::default(),
+            followers: Followers::default(),
+            searches: Semaphore::new(1),
+        };
         Replica { inner: Arc::new(inner) }
     }
 
@@ -95,6 +109,14 @@ impl Replica {
 
     pub(super) fn wanted_keys(&self) -> &WantedKeys {
         &self.inner.wanted_keys
+    }
+
+    pub(super) fn followers(&self) -> &Followers {
+        &self.inner.followers
+    }
+
+    pub(super) fn searches(&self) -> &Semaphore {
+        &self.inner.searches
     }
 
     /// Reads the applied state.
@@ -364,6 +386,12 @@ impl Replica {
             && age_ms > row.history_retention_ms / 10
     }
 
+    /// The timestamp that the clock had this long ago.
+    pub fn time_ago(&self, age: Duration) -> Timestamp {
+        let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        Timestamp::from_wall(self.inner.clock.wall_ms().saturating_sub(age_ms))
+    }
+
     /// Proposes an entry without writes.
     async fn raise_timestamp(&self) -> Result<()> {
         let planned = self.reader().descriptor().epoch;
@@ -431,7 +459,7 @@ impl Replica {
         self.group().read_position_for(confirmation).await
     }
 
-    async fn ready(&self, read: ReadKind) -> Result<()> {
+    pub(super) async fn ready(&self, read: ReadKind) -> Result<()> {
         match read {
             ReadKind::Linearizable => {
                 let position = self.inner.barrier.position().await?;
@@ -448,7 +476,7 @@ impl Replica {
         }
     }
 
-    fn read_error(&self, error: ReadError) -> Error {
+    pub(super) fn read_error(&self, error: ReadError) -> Error {
         error.into_error(self.group().id())
     }
 

@@ -14,12 +14,12 @@ use tracing::debug;
 
 use crate::env::tasks::spawn;
 use crate::error::{Error, Result};
-use crate::etcd::interests::{Interests, StreamNumber};
 use crate::etcd::names;
 use crate::etcd::names::Change;
 use crate::raft::Group;
 use crate::server::etcd::EtcdApi;
 use crate::server::etcd::range::scan;
+use crate::shard::interests::{Interests, StreamNumber};
 use crate::types::request::ReadKind;
 use crate::types::{KeyRange, Timestamp};
 use crate::wire::request::Scan;

@@ -8,12 +8,15 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::client::retry;
+use crate::client::{WatchOptions, retry};
 use crate::error::{Error, Result};
 use crate::server::grpc::SCANS_OPEN_MAX;
 use crate::server::grpc::endpoint::{CallContext, DEADLINE_DEFAULT, Endpoint, OVERLOADED_RETRY, overloaded};
+use crate::server::grpc::watches;
+use crate::server::grpc::watches::Watcher;
 use crate::types::request::{Answered, Write, WriteAnswer};
 use crate::types::{ClusterId, Key, RequestId};
 use crate::wire::convert::kv;
@@ -32,6 +35,7 @@ pub const PAGE_BYTES_MAX: u32 = 256 * 1024;
 pub struct KvService {
     endpoint: Arc<Endpoint>,
     scans: Arc<Semaphore>,
+    closing: CancellationToken,
 }
 
 #[derive(Clone, Copy)]
@@ -42,10 +46,14 @@ struct WriteId {
 }
 
 impl KvService {
-    /// Creates the service.
-    pub fn new(endpoint: Arc<Endpoint>) -> KvService {
+    /// Creates the service. Watches end when `closing` is cancelled.
+    pub fn new(endpoint: Arc<Endpoint>, closing: CancellationToken) -> KvService {
         let scans = Arc::new(Semaphore::new(SCANS_OPEN_MAX));
-        KvService { endpoint, scans }
+        KvService { endpoint, scans, closing }
+    }
+
+    fn stopping() -> Status {
+        Error::unavailable("the node", "it is stopping").into()
     }
 
     fn write_id(&self, bytes: &[u8]) -> Result<WriteId, Status> {
@@ -190,6 +198,34 @@ impl Kv for KvService {
         };
         let later = stream::unfold(left, Pages::next);
         Ok(Response::new(stream::once(ready(first)).chain(later).boxed()))
+    }
+
+    type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
+
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let caller = self.endpoint.admit(&request)?;
+        let keyspace = kv::keyspace_of(&request.get_ref().keyspace)?;
+        let (kv::Watch { ranges, start, progress }, cluster) = kv::watch_of(request.into_inner())?;
+        let watcher = Watcher { endpoint: self.endpoint.clone(), caller, cluster, keyspace };
+        let messages = watches::messages(watcher, WatchOptions { ranges, start, progress });
+        let closing = self.closing.clone();
+        let end = stream::once(async move { closing.is_cancelled().then(|| Err(KvService::stopping())) });
+        let messages = messages.take_until(self.closing.clone().cancelled_owned());
+        Ok(Response::new(messages.chain(end.filter_map(ready)).boxed()))
+    }
+
+    async fn follow(
+        &self,
+        request: Request<v1::FollowRequest>,
+    ) -> Result<Response<v1::FollowResponse>, Status> {
+        // It takes no place of the requests in progress, because it usually waits.
+        let read = |message: v1::FollowRequest| {
+            let place = place(&message.keyspace)?;
+            kv::follow_of(message).map(|(follow, cluster)| ((follow, place), cluster))
+        };
+        let ask = |(follow, place)| KeyRequest::follow(follow).within(place);
+        let followed = self.endpoint.serve(request, read, ask, kv::followed_out);
+        self.closing.run_until_cancelled(followed).await.unwrap_or_else(|| Err(KvService::stopping()))
     }
 }
 

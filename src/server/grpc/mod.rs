@@ -5,6 +5,7 @@ pub mod gathering;
 pub mod accept;
 pub mod request_budget;
 pub mod endpoint;
+mod watches;
 pub mod kv;
 pub mod cluster;
 pub mod admin;
@@ -172,7 +173,7 @@ impl GrpcServer {
             .add_service(OtherPort)
             .add_service(
                 budget.limited(
-                    KvServer::new(kv::KvService::new(endpoint.clone()))
+                    KvServer::new(kv::KvService::new(endpoint.clone(), stop.token.clone()))
                         .max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX),
                 ),
             )
@@ -225,7 +226,7 @@ impl GrpcServer {
             )
             .add_service(
                 budget.limited(
-                    KvServer::new(kv::KvService::new(endpoint.clone()))
+                    KvServer::new(kv::KvService::new(endpoint.clone(), stop.token.clone()))
                         .max_decoding_message_size(MESSAGE_BYTES_MAX),
                 ),
             )

@@ -2,9 +2,9 @@
 
 use crate::error::{Error, Result};
 use crate::types::node::Member;
-use crate::types::request::KeyVersion;
 use crate::types::shard::{Epoch, Replica, ShardDescriptor};
 use crate::types::{ClusterId, Incarnation, NodeId, ReplicaId, ShardId, Timestamp};
+use crate::wire::convert::kv;
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{
     Size, cluster_bytes, cluster_of, group_number, group_of, node_of, range_of, range_out, required, sixteen,
@@ -118,24 +118,16 @@ pub(crate) fn changes_request_out(wanted: ReadChanges, cluster: Option<ClusterId
 }
 
 pub(crate) fn changes_out(page: ChangesPage) -> v1::ReadChangesResponse {
-    let versions = page.versions.into_iter();
-    let versions =
-        versions.map(|KeyVersion { key, value, version }| v1::KeyVersion { key, value, version: version.0 });
     v1::ReadChangesResponse {
-        versions: versions.collect(),
+        versions: page.versions.into_iter().map(kv::version_out).collect(),
         resume: page.rest.map(range_out),
         resume_below: page.rest_below.unwrap_or_default().0,
     }
 }
 
 pub(crate) fn changes_of(response: v1::ReadChangesResponse) -> Result<ChangesPage> {
-    let versions = response.versions.into_iter();
-    let versions = versions.map(|one| {
-        let version = Timestamp(one.version);
-        KeyVersion { key: one.key, value: one.value, version }
-    });
     Ok(ChangesPage {
-        versions: versions.collect(),
+        versions: response.versions.into_iter().map(kv::version_of).collect(),
         rest: response.resume.map(|range| range_of("resume", range)).transpose()?,
         rest_below: below_of(response.resume_below),
     })

@@ -1,10 +1,11 @@
 //! Requests that read and write keys, and their responses. Pure.
 
 use std::slice;
+use std::time::Duration;
 
 use crate::types::key::Anchor;
 use crate::types::keyspace::KeyspaceName;
-use crate::types::read::{ChangesPage, ConsistentSnapshot, ReadChanges, Scan};
+use crate::types::read::{ChangesPage, ConsistentSnapshot, Follow, Followed, ReadChanges, Scan};
 use crate::types::request::{Answered, KeyValue, ReadKind, Versioned, Write, WriteAnswer};
 use crate::types::shard::ShardDescriptor;
 use crate::types::{Key, KeyRange, Timestamp};
@@ -100,6 +101,8 @@ requests! {
     write: Write(write: Write) -> outcome: WriteAnswer, answered: Answered;
     /// Returns one page of the versions that were made in a span of time. Has stored keys.
     read_changes: ReadChanges(wanted: ReadChanges) -> page: ChangesPage;
+    /// Returns the next versions in a shard, or waits for them.
+    follow: Follow(follow: Follow) -> followed: Followed;
     /// Returns the last timestamp of a shard, and raises it if necessary. Has a stored key.
     raise_timestamp: RaiseTimestamp(raise: RaiseTimestamp) -> raised: Box<ReadableShard>;
 }
@@ -150,8 +153,16 @@ impl KeyRequest {
             KeyRequest::Get(get) => Some(get.read),
             KeyRequest::BatchGet(get) => Some(get.read),
             KeyRequest::Scan(scan) => Some(scan.read),
-            KeyRequest::ReadChanges(_) => Some(ReadKind::Follower),
+            KeyRequest::ReadChanges(_) | KeyRequest::Follow(_) => Some(ReadKind::Follower),
             KeyRequest::Write(_) | KeyRequest::RaiseTimestamp(_) => None,
+        }
+    }
+
+    /// How long a node may wait on purpose before it answers.
+    pub fn wait(&self) -> Duration {
+        match self {
+            KeyRequest::Follow(follow) => follow.wait,
+            _ => Duration::ZERO,
         }
     }
 
@@ -163,6 +174,7 @@ impl KeyRequest {
             KeyRequest::Scan(scan) => Some(scan.anchor()),
             KeyRequest::Write(write) => Some(Anchor::At(write.first_key())),
             KeyRequest::ReadChanges(wanted) => Some(Anchor::At(&wanted.range.start)),
+            KeyRequest::Follow(follow) => Some(Anchor::At((&follow.range.start).max(&follow.part.start))),
             KeyRequest::RaiseTimestamp(raise) => Some(Anchor::At(&raise.key)),
         }
     }
@@ -175,7 +187,7 @@ impl KeyResponse {
             KeyResponse::Get(_, answered) | KeyResponse::Write(_, answered) => slice::from_ref(answered),
             KeyResponse::BatchGet(_, answered) => answered,
             KeyResponse::Scan(page) => slice::from_ref(&page.answered),
-            KeyResponse::ReadChanges(_) | KeyResponse::RaiseTimestamp(_) => &[],
+            KeyResponse::ReadChanges(_) | KeyResponse::Follow(_) | KeyResponse::RaiseTimestamp(_) => &[],
         }
     }
 }

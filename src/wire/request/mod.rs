@@ -28,10 +28,14 @@ pub use transaction::*;
 pub(crate) use typed::requests;
 pub use typed::{Audience, Requests, TypedRequest};
 
+use std::time::Duration;
+
 use crate::types::RequestId;
 use crate::types::key::Anchor;
 /// Parts of requests that the storage uses too.
-pub use crate::types::read::{ChangesPage, ConsistentSnapshot, HashedRange, ReadChanges, Scan};
+pub use crate::types::read::{
+    ChangesPage, ConsistentSnapshot, Follow, Followed, HashedRange, ReadChanges, Scan, WatchStart,
+};
 
 /// A request. The receiver checks keys, values and limits.
 #[derive(Debug, Clone)]
@@ -73,6 +77,14 @@ impl Request {
             | Request::Keyspace(KeyspaceRequest { request: KeyRequest::Write(write), .. }) => Some(write.id),
             Request::Internal(InternalRequest::Etcd(request)) => Some(request.id),
             _ => None,
+        }
+    }
+
+    /// How long a node may wait on purpose before it answers.
+    pub fn wait(&self) -> Duration {
+        match self {
+            Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. }) => request.wait(),
+            _ => Duration::ZERO,
         }
     }
 

@@ -70,7 +70,10 @@ impl State {
                 }
                 Request::Keys(KeyRequest::Write(write))
             }
-            KeyRequest::BatchGet(_) | KeyRequest::ReadChanges(_) | KeyRequest::RaiseTimestamp(_) => {
+            KeyRequest::BatchGet(_)
+            | KeyRequest::ReadChanges(_)
+            | KeyRequest::Follow(_)
+            | KeyRequest::RaiseTimestamp(_) => {
                 return Err(Error::invalid("keys", "not in this cluster"));
             }
         })

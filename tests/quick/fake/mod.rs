@@ -31,8 +31,9 @@ use quorate::types::{
 };
 use quorate::wire::request::{
     AdminRequest, AdminResponse, AppendRequest, AppendResponse, Call, ChangesPage, Channel,
-    ConsistentSnapshot, GroupStatus, KeyRequest, KeyResponse, NodeStatus, Page, ReadChanges, ReadableShard,
-    Request, Response, Route, RoutingRequest, RoutingResponse, Scan, Service, ShardRoute, SnapshotHeader,
+    ConsistentSnapshot, Follow, Followed, GroupStatus, KeyRequest, KeyResponse, NodeStatus, Page,
+    ReadChanges, ReadableShard, Request, Response, Route, RoutingRequest, RoutingResponse, Scan, Service,
+    ShardRoute, SnapshotHeader,
 };
 
 /// The cluster's time at the start.
@@ -278,6 +279,7 @@ impl State {
             Request::Admin(AdminRequest::ListAccess) => "access",
             Request::Keys(KeyRequest::RaiseTimestamp(_)) => "raise",
             Request::Keys(KeyRequest::ReadChanges(_)) => "changes",
+            Request::Keys(KeyRequest::Follow(_)) => "follow",
             Request::Keyspace(_) => "within",
             Request::Admin(AdminRequest::Arrange(_)) => "arrange",
             Request::Routing(RoutingRequest::Locate(_)) => "locate",
@@ -394,6 +396,9 @@ impl State {
             }
             Request::Keys(KeyRequest::ReadChanges(wanted)) => {
                 Ok(Response::Keys(KeyResponse::ReadChanges(self.read_changes(&wanted)?)))
+            }
+            Request::Keys(KeyRequest::Follow(wanted)) => {
+                Ok(Response::Keys(KeyResponse::Follow(self.follow(&wanted))))
             }
             Request::Routing(RoutingRequest::Locate(key)) => {
                 let shard = self.shards[self.shard_at(Anchor::At(&key))].clone();
@@ -624,6 +629,18 @@ impl State {
             rest: start.map(|start| KeyRange { start, end: wanted.range.end.clone() }),
             rest_below: next.map(|next| next.version.plus(1)),
         })
+    }
+
+    /// Never waits.
+    fn follow(&self, wanted: &Follow) -> Followed {
+        let keys = wanted.keys();
+        let shard = &self.shards[self.shard_at(Anchor::At(&keys.start))].range;
+        let part = keys.intersect(shard);
+        let after = wanted.after.unwrap_or(Timestamp::MAX);
+        let is_wanted = |one: &&KeyVersion| part.contains(&one.key) && one.version > after;
+        let versions = self.history.iter().filter(is_wanted).cloned().collect();
+        let end = shard.end.clone().filter(|end| keys.has_inside(end));
+        Followed { versions, up_to: self.timestamp, end }
     }
 
     fn nodes(&self) -> RangeInclusive<u64> {

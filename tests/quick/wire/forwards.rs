@@ -8,6 +8,7 @@ use quorate::server::grpc::kv::KvService;
 use quorate::wire::proto::v1::kv_server::KvServer;
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::TcpListenerStream;
+use tokio_util::sync::CancellationToken;
 
 use super::*;
 
@@ -142,8 +143,8 @@ async fn start_earlier_version() -> (Arc<RecordingNode>, SocketAddr) {
     let guard = Guard::Nodes(IdentityCell::of(identity(2)));
     let endpoint = Endpoint::new(service, Arc::new(made_id), Arc::new(Semaphore::new(100)), guard);
     let (listener, address) = listen().await;
-    let router =
-        tonic::transport::Server::builder().add_service(KvServer::new(KvService::new(Arc::new(endpoint))));
+    let kv = KvService::new(Arc::new(endpoint), CancellationToken::new());
+    let router = tonic::transport::Server::builder().add_service(KvServer::new(kv));
     tokio::spawn(router.serve_with_incoming(TcpListenerStream::new(listener)));
     (fake, address)
 }

@@ -2,6 +2,8 @@
 
 mod requests;
 mod responses;
+mod follow;
 
+pub(crate) use follow::*;
 pub(crate) use requests::*;
 pub(crate) use responses::*;

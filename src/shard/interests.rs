@@ -1,10 +1,10 @@
-//! Which streams of watches a change concerns. Pure.
+//! Which watches a change concerns. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::{Key, KeyRange};
 
-/// The number of a stream on its node.
+/// The number of a stream of watches, or of one that waits.
 pub type StreamNumber = u64;
 
 /// The ranges that streams watch. Most watches are for one key, so these are found in a map.

@@ -1,0 +1,121 @@
+//! `quorate watch`: prints changes of keys as they happen.
+
+use std::time::Duration;
+
+use clap::Args;
+use futures::StreamExt;
+use serde_json::{Map, Value as Json};
+
+use crate::cli::context::Context;
+use crate::cli::failure::Failure;
+use crate::cli::keys::{EncodingArgs, KeyspaceArgs, RangeArgs};
+use crate::cli::{parse_time, text};
+use crate::client::WatchOptions;
+use crate::client::watch::PROGRESS_DEFAULT;
+use crate::error::Advice;
+use crate::types::read::WatchStart;
+use crate::types::request::KeyVersion;
+use crate::types::{KeyRange, Timestamp};
+
+/// `quorate watch`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Prints `put` with the key, the value and the version, or `delete` with the key and the version, separated by
+tabs. Every change of a key is printed, and its versions rise. Changes of different keys can come in any
+order. With -o json, lines with `resolved` say that everything up to this timestamp has been printed: pass it
+to --after to continue there later. That works for 10 minutes by default.
+
+Keys of etcd clients are left out: use etcdctl. In a hash keyspace, the right to read the whole keyspace is
+needed.
+
+Example:
+  quorate watch --prefix user/ --current
+  quorate watch lock --limit 1
+  quorate watch --keyspace orders --after 117819895350558720 -o json")]
+pub struct WatchArgs {
+    /// Key to watch; without it and without a range, all keys
+    #[arg(conflicts_with_all = ["prefix", "start", "end"])]
+    key: Option<String>,
+    #[command(flatten)]
+    range: RangeArgs,
+    /// First print the current keys
+    #[arg(long, conflicts_with = "after")]
+    current: bool,
+    /// Begin with the changes after this version or resolved timestamp
+    #[arg(long, value_name = "VERSION")]
+    after: Option<u64>,
+    /// End after this number of changes
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+    /// Print the resolved timestamp in this interval, also if no key changes [default: 60s, only with -o json]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    progress: Option<Duration>,
+    #[command(flatten)]
+    keyspace: KeyspaceArgs,
+    #[command(flatten)]
+    encoding: EncodingArgs,
+}
+
+impl WatchArgs {
+    fn options(&self) -> Result<WatchOptions, Failure> {
+        let range = match &self.key {
+            Some(key) => KeyRange::of_key(&self.encoding.decode("KEY", key)?),
+            None => self.range.range(&self.encoding)?,
+        };
+        let start = match self.after {
+            Some(after) => WatchStart::After(Timestamp(after)),
+            None if self.current => WatchStart::Current,
+            None => WatchStart::Now,
+        };
+        let progress = self.progress.unwrap_or(PROGRESS_DEFAULT);
+        Ok(WatchOptions { ranges: self.keyspace.parts(&range), start, progress })
+    }
+}
+
+/// Prints changes until the limit is reached.
+pub async fn run(args: WatchArgs, context: &Context) -> Result<(), Failure> {
+    let mut batches = args.keyspace.kv(context)?.watch(args.options()?);
+    let mut left = args.limit.unwrap_or(u64::MAX);
+    let mut has_begun = false;
+    while let Some(batch) = batches.next().await {
+        let batch = match batch {
+            Ok(batch) => batch,
+            Err(error) if has_begun && !matches!(error.advice(), Advice::Fix | Advice::Stop) => {
+                context.environment.notify(format!("{error}; the watch continues as soon as possible"));
+                continue;
+            }
+            Err(error) => return Err(error.into()),
+        };
+        has_begun = true;
+        for change in &batch.changes {
+            print(change, context)?;
+            left -= 1;
+            if left == 0 {
+                return Ok(());
+            }
+        }
+        if let Some(resolved) = batch.resolved.filter(|_| context.is_json() || args.progress.is_some()) {
+            let resolved = text::timestamp(resolved);
+            let object = Map::from_iter([("resolved".to_owned(), Json::from(resolved.clone()))]);
+            context.print_result(object, &format!("resolved\t{resolved}"))?;
+        }
+        context.environment.flush()?;
+    }
+    Ok(())
+}
+
+fn print(KeyVersion { key, value, version }: &KeyVersion, context: &Context) -> Result<(), Failure> {
+    let version = text::timestamp(*version);
+    let line = match value {
+        Some(value) => format!("put\t{}\t{}\t{version}", text::shown(key), text::shown(value)),
+        None => format!("delete\t{}\t{version}", text::shown(key)),
+    };
+    let mut object = Map::new();
+    text::insert_bytes(&mut object, "key", key);
+    match value {
+        Some(value) => text::insert_bytes(&mut object, "value", value),
+        None => drop(object.insert("deleted".to_owned(), true.into())),
+    }
+    object.insert("version".to_owned(), version.into());
+    context.print_result(object, &line)
+}

@@ -1,0 +1,186 @@
+//! Reads that wait for the next version of some keys.
+//!
+//! One task for each replica looks at its new changes and wakes the reads that they concern. It runs while reads wait. A
+//! read registers before it looks for versions, so that it misses none in between.
+//!
+//! A replica that hears nothing from its leader may be cut off. Then its reads end, so that the callers ask another one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::env::tasks::{offload, spawn};
+use crate::error::{Error, Result};
+use crate::node::replicas::replica::Replica;
+use crate::shard::ReadError;
+use crate::shard::follow::{NextVersions, Search};
+use crate::shard::interests::{Interests, StreamNumber};
+use crate::types::request::ReadKind;
+use crate::types::{Key, KeyRange, Position, Timestamp};
+
+/// How long the leader may be silent.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// How often that is checked.
+const SILENCE_CHECK: Duration = Duration::from_secs(1);
+/// How often a read looks for versions that a write to several shards keeps back.
+const DECISION_CHECK: Duration = Duration::from_millis(10);
+
+/// The waiting reads of a replica.
+#[derive(Default)]
+pub(super) struct Followers(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    interests: Interests,
+    waiting: BTreeMap<StreamNumber, Arc<Notify>>,
+    last_number: StreamNumber,
+    is_running: bool,
+}
+
+/// A read that waits. Dropping it ends that.
+struct Waiting<'a> {
+    followers: &'a Followers,
+    number: StreamNumber,
+    range: &'a KeyRange,
+    woken: Arc<Notify>,
+}
+
+impl Followers {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Wakes the reads of these keys; `None`: all.
+    fn wake(&self, changed: Option<Vec<Key>>) {
+        let state = self.state();
+        let Some(changed) = changed else {
+            state.waiting.values().for_each(|woken| woken.notify_one());
+            return;
+        };
+        let concerned: BTreeSet<StreamNumber> =
+            changed.iter().flat_map(|key| state.interests.of_key(key)).collect();
+        concerned.iter().filter_map(|number| state.waiting.get(number)).for_each(|woken| woken.notify_one());
+    }
+
+    fn stop_if_unused(&self) -> bool {
+        let mut state = self.state();
+        state.is_running = !state.waiting.is_empty();
+        !state.is_running
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let mut state = self.followers.state();
+        state.waiting.remove(&self.number);
+        state.interests.remove(self.number, self.range);
+    }
+}
+
+impl Replica {
+    /// A timestamp from which these keys can be followed. All writes that begin after this call are above it. Cancel-safe.
+    pub async fn begin_following(&self, range: &KeyRange) -> Result<NextVersions> {
+        self.ready(ReadKind::Linearizable).await?;
+        let up_to = self.reader().resolved(range).map_err(|error| self.read_error(error))?;
+        Ok(NextVersions { versions: Vec::new(), up_to })
+    }
+
+    /// The next versions of a range, which must be within the shard's range. Without any, waits for the given time. Then
+    /// the answer has only a timestamp. Cancel-safe.
+    pub async fn follow(&self, range: &KeyRange, after: Timestamp, wait: Duration) -> Result<NextVersions> {
+        let until = Instant::now() + wait;
+        let waiting = self.wait_for(range);
+        loop {
+            let next = self.next_versions(range, after).await?;
+            let now = Instant::now();
+            if !next.versions.is_empty() || now >= until {
+                return Ok(next);
+            }
+            if !self.group().is_served(SILENCE_MAX) {
+                return Err(Error::unavailable(self.group().id(), "this replica does not hear its leader"));
+            }
+            let next_look = match self.reader().has_undecided(range) {
+                true => until.min(now + DECISION_CHECK),
+                false => until,
+            };
+            tokio::select! {
+                biased;
+                () = waiting.woken.notified() => {}
+                () = sleep_until(next_look) => {}
+            }
+        }
+    }
+
+    async fn next_versions(&self, range: &KeyRange, after: Timestamp) -> Result<NextVersions> {
+        let found = self.reader().next_versions(range, after, Search::Refused);
+        let found = match found.map_err(|error| self.follow_error(error))? {
+            Some(found) => found,
+            None => {
+                // One at a time, so that many readers that are behind do not take all threads.
+                let _alone = self.searches().acquire().await;
+                let (reader, range) = (self.reader().clone(), range.clone());
+                let found = offload(move || reader.next_versions(&range, after, Search::Allowed)).await;
+                let found = found.map_err(|error| self.follow_error(error))?;
+                found.ok_or_else(|| Error::Internal("a search found no timestamp".to_owned()))?
+            }
+        };
+        let bytes =
+            found.versions.iter().map(|one| one.key.len() + one.value.as_ref().map_or(0, |it| it.len()));
+        if !found.versions.is_empty() {
+            self.load_counter().count(&range.start, bytes.sum());
+        }
+        Ok(found)
+    }
+
+    fn follow_error(&self, error: ReadError) -> Error {
+        match error {
+            ReadError::TooOld { as_of, .. } => {
+                let reason =
+                    format!("some changes after {} were removed; begin with the current keys", as_of.0);
+                Error::invalid("after", reason)
+            }
+            error => self.read_error(error),
+        }
+    }
+
+    fn wait_for<'a>(&'a self, range: &'a KeyRange) -> Waiting<'a> {
+        let followers = self.followers();
+        let mut state = followers.state();
+        state.last_number += 1;
+        let (number, woken) = (state.last_number, Arc::new(Notify::new()));
+        state.interests.add(number, range);
+        state.waiting.insert(number, Arc::clone(&woken));
+        if !state.is_running {
+            state.is_running = true;
+            spawn(self.clone().wake_followers(self.group().applied(), self.reader().changes_added()));
+        }
+        Waiting { followers, number, range, woken }
+    }
+
+    /// Looks at all changes after the first `seen` ones.
+    async fn wake_followers(self, mut applied: watch::Receiver<Option<Position>>, mut seen: u64) {
+        loop {
+            match timeout(SILENCE_CHECK, applied.changed()).await {
+                Ok(Ok(())) => {
+                    let (changed, added) = self.reader().changed_since(seen);
+                    seen = added;
+                    self.followers().wake(changed);
+                }
+                Err(_elapsed) if self.group().is_served(SILENCE_MAX) => {}
+                // It may be cut off.
+                Err(_elapsed) => self.followers().wake(None),
+                Ok(Err(_removed)) => {
+                    self.followers().wake(None);
+                    self.followers().state().is_running = false;
+                    return;
+                }
+            }
+            if self.followers().stop_if_unused() {
+                return;
+            }
+        }
+    }
+}

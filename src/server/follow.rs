@@ -1,0 +1,61 @@
+//! Answers requests for the next versions in a shard.
+//!
+//! If the shard has no writes, its leader adds an empty log entry from time to time. Then the caller knows that it has
+//! everything up to that moment.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::error::{Error, Result};
+use crate::node::replicas::replica::Replica;
+use crate::server::host::Host;
+use crate::types::read::{Follow, Followed};
+use crate::types::{Key, Timestamp};
+use crate::wire::request::{KeyRequest, RaiseTimestamp};
+
+/// Reads the versions from the replica here, which may follow another leader.
+pub(super) async fn follow(
+    host: &Host,
+    replica: &Replica,
+    wanted: &Follow,
+    until: Instant,
+) -> Result<Followed> {
+    let (shard, keys) = (replica.reader().descriptor().range, wanted.keys());
+    let range = keys.intersect(&shard);
+    let next = match wanted.after {
+        None => replica.begin_following(&range).await?,
+        Some(after) => {
+            let next = replica.follow(&range, after, wanted.wait).await?;
+            let is_recent = !next.versions.is_empty() || next.up_to >= replica.time_ago(wanted.age_max);
+            // Others that ask for the same soon do not need another entry.
+            let at_least = replica.time_ago(wanted.age_max / 2);
+            // Without a majority or with a full disk, the timestamp stays as it is.
+            match is_recent || raise(host, replica, (&range.start, at_least), until).await.is_err() {
+                true => next,
+                false => {
+                    replica.begin_following(&range).await?;
+                    replica.follow(&range, after, Duration::ZERO).await?
+                }
+            }
+        }
+    };
+    let end = shard.end.filter(|end| keys.has_inside(end));
+    Ok(Followed { versions: next.versions, up_to: next.up_to, end })
+}
+
+async fn raise(
+    host: &Host,
+    replica: &Replica,
+    (key, at_least): (&Key, Timestamp),
+    until: Instant,
+) -> Result<()> {
+    match replica.group().leading() {
+        Err(Error::NotLeader { leader: Some(leader), .. }) => {
+            let raise = KeyRequest::raise_timestamp(RaiseTimestamp { key: key.clone(), at_least });
+            host.forward_to_leader(replica, leader, raise, until).await.map(drop)
+        }
+        Ok(_) => host.raise_timestamp(replica, at_least).await.map(drop),
+        Err(error) => Err(error),
+    }
+}

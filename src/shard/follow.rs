@@ -1,0 +1,149 @@
+//! Reads the next versions of some keys, in the order of their timestamps. Pure.
+//!
+//! A timestamp is *resolved* for some keys when no further version of them can appear at or below it: the last timestamp
+//! that the replica has applied, or the one before the first undecided change.
+
+use std::sync::Arc;
+
+use crate::machine::MachineError;
+use crate::mvcc::changes::{FirstVersions, version_at};
+use crate::shard::read::{ReadError, Scope, ShardReader, resolved};
+use crate::shard::row::{Row, SlotRange};
+use crate::types::request::KeyVersion;
+use crate::types::{Key, KeyRange, Timestamp};
+
+/// Most bytes of keys and values in one answer. All versions of one write are returned, even if they are longer.
+const BYTES_MAX: usize = 1024 * 1024;
+
+/// The next versions of some keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NextVersions {
+    /// In the order of their timestamps.
+    pub versions: Vec<KeyVersion>,
+    /// All versions up to this timestamp were returned, now or before.
+    pub up_to: Timestamp,
+}
+
+/// Whether the versions may be searched among all keys if the list of recent changes does not have them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Search {
+    Allowed,
+    /// Returns `None` instead.
+    Refused,
+}
+
+impl ShardReader {
+    /// The resolved timestamp of a range, which must be within the shard's range.
+    pub fn resolved(&self, range: &KeyRange) -> Result<Timestamp, ReadError> {
+        let row = self.row_with(range)?;
+        self.check_serves()?;
+        Ok(resolved(&row, Scope::Range(range)))
+    }
+
+    /// Number of changes that were applied here, for [`ShardReader::changed_since`].
+    pub fn changes_added(&self) -> u64 {
+        self.recent_changes().added()
+    }
+
+    /// The keys of the changes after the first `added` ones, and the number of all. `None`: any key can have changed.
+    pub fn changed_since(&self, added: u64) -> (Option<Vec<Key>>, u64) {
+        let changes = self.recent_changes();
+        (changes.keys_since(added), changes.added())
+    }
+
+    /// Whether a write to several shards changes one of the keys and is not decided yet.
+    pub fn has_undecided(&self, range: &KeyRange) -> bool {
+        self.row().undecided.intents(range).next().is_some()
+    }
+
+    /// Reads the versions of a range after a timestamp that was resolved before. The range must be within the shard's
+    /// range.
+    ///
+    /// Old versions are found as long as they exist. [`ReadError::TooOld`] means that some were collected.
+    pub fn next_versions(
+        &self,
+        range: &KeyRange,
+        after: Timestamp,
+        search: Search,
+    ) -> Result<Option<NextVersions>, ReadError> {
+        loop {
+            let row = self.row_with(range)?;
+            let up_to = resolved(&row, Scope::Range(range));
+            if up_to <= after {
+                self.check_serves()?;
+                return Ok(Some(NextVersions { versions: Vec::new(), up_to: after }));
+            }
+            let listed = self.recent_changes().first(range, after, up_to);
+            let is_searched = listed.is_none();
+            let found = match (listed, search) {
+                (Some(listed), _) => Ok(listed),
+                (None, Search::Refused) => return Ok(None),
+                (None, Search::Allowed) => self.search(&row, range, FirstVersions::new(after, up_to)),
+            };
+            let read = found.and_then(|found| self.read_versions(&row, found));
+            self.check_serves()?;
+            let now = self.row();
+            // After a snapshot, the keys are in another slot.
+            if now.slot_ranges_in(range) != row.slot_ranges_in(range) {
+                continue;
+            }
+            let is_collected = after < now.floors.history;
+            return match read {
+                Ok(Some(next)) if !(is_searched && is_collected) => Ok(Some(next)),
+                Ok(_) | Err(_) if is_collected => {
+                    Err(ReadError::TooOld { as_of: after, oldest: now.floors.history })
+                }
+                Ok(_) => {
+                    Err(MachineError("a version in the list of recent changes is missing".to_owned()).into())
+                }
+                Err(error) => Err(error.into()),
+            };
+        }
+    }
+
+    fn row_with(&self, range: &KeyRange) -> Result<Arc<Row>, ReadError> {
+        let row = self.row();
+        match row.descriptor.range.covers(range) {
+            true => Ok(row),
+            false => Err(ReadError::OutOfBounds { descriptor: Box::new(row.descriptor.clone()) }),
+        }
+    }
+
+    fn search(
+        &self,
+        row: &Row,
+        range: &KeyRange,
+        mut first: FirstVersions,
+    ) -> Result<FirstVersions, MachineError> {
+        for SlotRange { range, slot } in row.slot_ranges_in(range) {
+            first.search(&**self.engine(), slot, &range)?;
+        }
+        Ok(first)
+    }
+
+    /// `None`: one of them was collected.
+    fn read_versions(&self, row: &Row, found: FirstVersions) -> Result<Option<NextVersions>, MachineError> {
+        let (found, mut up_to) = found.into_sorted();
+        let (mut versions, mut bytes) = (Vec::with_capacity(found.len()), 0);
+        for (at, key) in found {
+            let last = versions.last().map(|last: &KeyVersion| last.version);
+            if let Some(last) = last.filter(|last| bytes > BYTES_MAX && *last < at) {
+                up_to = last;
+                break;
+            }
+            let Some(version) = self.version_at(row, &key, at)? else {
+                return Ok(None);
+            };
+            bytes += key.len() + version.value.as_ref().map_or(0, |value| value.len());
+            versions.push(version);
+        }
+        Ok(Some(NextVersions { versions, up_to }))
+    }
+
+    fn version_at(&self, row: &Row, key: &Key, at: Timestamp) -> Result<Option<KeyVersion>, MachineError> {
+        match row.slot_of(key) {
+            Some(slot) => version_at(&**self.engine(), slot, key, at),
+            None => Ok(None),
+        }
+    }
+}
