@@ -47,6 +47,9 @@ pub struct KeyValue {
     /// The timestamp of the write that stored the value.
     #[prost(fixed64, tag = "3")]
     pub version: u64,
+    /// The time to live with which the value was stored, in seconds. 0: none.
+    #[prost(uint32, tag = "4")]
+    pub ttl_s: u32,
 }
 /// The keys from start (included) to end (excluded).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -254,7 +257,7 @@ pub mod condition {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Operation {
     /// The change. Exactly one field must be set.
-    #[prost(oneof = "operation::Kind", tags = "1, 2, 3")]
+    #[prost(oneof = "operation::Kind", tags = "1, 2, 3, 4")]
     pub kind: ::core::option::Option<operation::Kind>,
 }
 /// Nested message and enum types in `Operation`.
@@ -278,6 +281,7 @@ pub mod operation {
     }
     /// Adds to a number. The value of the key must be a whole number of 64 bits as decimal text, such as "-5".
     /// An absent key counts as 0. NoSumError if the value is not a number, or the sum does not fit into 64 bits.
+    /// A time to live of the key begins again.
     /// Needs the right to read the key, too. UNAVAILABLE until all nodes have a version that supports it.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Add {
@@ -287,6 +291,21 @@ pub mod operation {
         /// What is added; may be negative.
         #[prost(sint64, tag = "2")]
         pub amount: i64,
+    }
+    /// Stores a value that is deleted after its time to live, unless it is replaced before. The key exists at least this
+    /// long after the first attempt of the write was sent. With a condition, this is a lock that a dead worker loses; give a
+    /// lock at most 600 seconds. UNAVAILABLE until all nodes have a version that supports it.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct PutWithTtl {
+        /// The key; 1 to 2,048 bytes.
+        #[prost(bytes = "bytes", tag = "1")]
+        pub key: ::prost::bytes::Bytes,
+        /// The new value; 0 to 1,048,576 bytes.
+        #[prost(bytes = "bytes", tag = "2")]
+        pub value: ::prost::bytes::Bytes,
+        /// The time to live in seconds; at least 1.
+        #[prost(uint32, tag = "3")]
+        pub ttl_s: u32,
     }
     /// The change. Exactly one field must be set.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
@@ -300,6 +319,9 @@ pub mod operation {
         /// Adds to a number.
         #[prost(message, tag = "3")]
         Add(Add),
+        /// Stores a value with a time to live.
+        #[prost(message, tag = "4")]
+        PutWithTtl(PutWithTtl),
     }
 }
 /// Changes several keys atomically.
@@ -464,6 +486,9 @@ pub struct KeyVersion {
     /// The timestamp of the write.
     #[prost(fixed64, tag = "3")]
     pub version: u64,
+    /// The time to live with which the value was stored, in seconds. 0: none.
+    #[prost(uint32, tag = "4")]
+    pub ttl_s: u32,
 }
 /// Watches keys. In a hash keyspace, the right to read the whole keyspace is needed.
 #[derive(Clone, PartialEq, ::prost::Message)]

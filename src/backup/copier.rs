@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::stream;
 use futures::stream::{StreamExt, TryStreamExt};
 use tokio::time::Instant;
@@ -25,7 +24,7 @@ use crate::client::{Admin, Kv};
 use crate::error::{Error, Result};
 use crate::raft::SnapshotThrottle;
 use crate::types::keyspace::in_etcd_keyspace;
-use crate::types::request::{KeyValue, KeyVersion, ReadKind};
+use crate::types::request::{KeyVersion, ReadKind};
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::ReadChanges;
 
@@ -92,6 +91,8 @@ pub struct Copied {
     pub in_full: Vec<(KeyRange, String)>,
     /// The names of the keyspaces of etcd clients that have keys.
     pub etcd_keyspaces: BTreeSet<String>,
+    /// Whether some records have a time to live.
+    pub has_ttls: bool,
 }
 
 /// Where and when a part of the range is read.
@@ -119,6 +120,7 @@ impl Copier<'_> {
                 all.outside.extend(group.outside);
                 all.in_full.extend(group.in_full);
                 all.etcd_keyspaces.extend(group.etcd_keyspaces);
+                all.has_ttls |= group.has_ttls;
                 Ok(all)
             })
             .await
@@ -283,13 +285,8 @@ impl Group<'_> {
         // Any replica returns the same at this timestamp.
         options.options = ReadOptions { read: ReadKind::Follower, deadline: Some(PAGE_WAIT) };
         let mut pages = self.node.kv.scan_at(options, at);
-        while let Some(page) = pages.try_next().await? {
-            let items = page.items.into_iter().map(|KeyValue { key, versioned }| KeyVersion {
-                key,
-                value: Some(versioned.value),
-                version: versioned.version,
-            });
-            self.add(items.collect()).await?;
+        while let Some(mut page) = pages.try_next().await? {
+            self.add(page.take_versions()).await?;
         }
         Ok(())
     }
@@ -345,7 +342,8 @@ impl Group<'_> {
 
     /// Adds a page to the current file, and begins another one when it is full.
     async fn add(&mut self, items: Vec<KeyVersion>) -> Result<()> {
-        let sizes = items.iter().map(|item| item.key.len() + item.value.as_ref().map_or(0, Bytes::len));
+        let sizes = items.iter().map(KeyVersion::bytes);
+        self.copied.has_ttls |= items.iter().any(|item| item.ttl.is_some());
         self.copier.count(items.len() as u64, sizes.sum()).await?;
         let mut of_etcd: Vec<&[u8]> =
             items.iter().filter_map(|item| Some(in_etcd_keyspace(&item.key)?.0)).collect();

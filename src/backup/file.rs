@@ -6,7 +6,7 @@
 //! A file is a sequence of frames with checksums ([`crate::codec::frame`]): a head, batches of records that are
 //! compressed with LZ4, and the number of records. The manifest has the SHA-256 of the whole file.
 //!
-//! `extra` of a record is reserved. A reader refuses a record in which it or an unknown flag is set, so new kinds of
+//! `extra` of a record is empty, or has its time to live. A reader refuses anything else and unknown flags, so new kinds of
 //! records also need a word in [`crate::backup::manifest::Manifest::needs`].
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -17,7 +17,7 @@ use crate::codec::frame::{FRAME_BYTES, FrameKind, FrameReader, FrameWriter};
 use crate::codec::value;
 use crate::types::key::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::types::request::KeyVersion;
-use crate::types::{Key, KeyRange, Timestamp, Value};
+use crate::types::{Key, KeyRange, Timestamp, Ttl, Value};
 
 /// Format of the head and of a batch.
 const FORMAT: u8 = 1;
@@ -49,7 +49,7 @@ struct Record {
     key: Key,
     value: Value,
     version: Timestamp,
-    /// Reserved; empty.
+    /// The time to live in seconds, in four bytes; empty without one.
     extra: Bytes,
 }
 
@@ -102,9 +102,12 @@ impl FileWriter {
 
     /// Adds a record. Keys must rise, and versions of the same key must fall.
     pub fn add(&mut self, item: KeyVersion) {
-        let KeyVersion { key, value, version } = item;
+        let KeyVersion { key, value, version, ttl } = item;
         let flags = if value.is_some() { 0 } else { DELETED };
-        let (value, extra) = (value.unwrap_or_default(), Bytes::new());
+        let (value, extra) = (
+            value.unwrap_or_default(),
+            ttl.map(|ttl| ttl.seconds().to_be_bytes().to_vec().into()).unwrap_or_default(),
+        );
         self.records += 1;
         self.longest_key = self.longest_key.max(key.len());
         let bytes = key.len() + value.len() + RECORD_BYTES;
@@ -217,7 +220,8 @@ impl FileReader {
             DELETED if self.has_changes => None,
             _ => return Err("it has records of a later version".to_owned()),
         };
-        if !extra.is_empty() {
+        let ttl = extra[..].try_into().ok().map(u32::from_be_bytes).and_then(Ttl::from_seconds);
+        if !extra.is_empty() && ttl.is_none() {
             return Err("it has records of a later version".to_owned());
         }
         let is_next = self.last.as_ref().is_none_or(|(last, newer)| match key == *last {
@@ -229,7 +233,7 @@ impl FileReader {
         }
         self.last = Some((key.clone(), version));
         self.records += 1;
-        Ok(KeyVersion { key, value, version })
+        Ok(KeyVersion { key, value, version, ttl })
     }
 }
 
@@ -241,7 +245,7 @@ mod tests {
 
     fn record(key: &str, value_bytes: usize) -> KeyVersion {
         let value = Some(Value::from(vec![b'v'; value_bytes]));
-        KeyVersion { key: Key::copy_from_slice(key.as_bytes()), value, version: Timestamp(3) }
+        KeyVersion { ttl: None, key: Key::copy_from_slice(key.as_bytes()), value, version: Timestamp(3) }
     }
 
     fn version(key: &str, version: u64, value: Option<Value>) -> KeyVersion {

@@ -29,6 +29,8 @@ pub const NEEDS_ETCD: &str = "etcd";
 pub const NEEDS_CHANGES: &str = "changes";
 /// The same for other keyspaces than `etcd`.
 pub const NEEDS_TENANTS: &str = "etcd-tenants";
+/// Some records have a time to live.
+pub const NEEDS_TTL: &str = "ttl";
 
 /// The content of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -172,7 +174,7 @@ impl Manifest {
             return Err(format!("{MANIFEST} is damaged: its checksum is wrong"));
         }
         let Version { format, mut needs, program } = serde_json::from_slice(bytes).map_err(damaged)?;
-        needs.retain(|need| ![NEEDS_ETCD, NEEDS_TENANTS, NEEDS_CHANGES].contains(&need.as_str()));
+        needs.retain(|need| ![NEEDS_ETCD, NEEDS_TENANTS, NEEDS_CHANGES, NEEDS_TTL].contains(&need.as_str()));
         if format > FORMAT || !needs.is_empty() {
             let needs = [vec![format!("format {format}")], needs].concat().join(", ");
             return Err(format!("Quorate {program} wrote it; use a program that supports {needs}"));

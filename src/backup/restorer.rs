@@ -12,7 +12,7 @@ use futures::TryStreamExt;
 use crate::client::Kv;
 use crate::client::kv::{Outcome, ScanOptions, WriteOptions};
 use crate::error::{Error, Result};
-use crate::types::request::{Condition, KeyValue, Operation};
+use crate::types::request::{Condition, KeyVersion};
 use crate::types::{Key, KeyRange, Timestamp};
 
 /// Time limit of a request, for all attempts. Longer than any failover.
@@ -39,7 +39,7 @@ impl AddAssign for Stored {
 }
 
 /// Stores the records whose keys are absent. The records must be in key order.
-pub async fn store_absent(kv: &Kv, records: Vec<KeyValue>) -> Result<Stored> {
+pub async fn store_absent(kv: &Kv, records: Vec<KeyVersion>) -> Result<Stored> {
     let total = records.len() as u64;
     let mut stored = 0;
     let mut waiting = VecDeque::from(batches(kv, absent(kv, records).await?));
@@ -64,19 +64,19 @@ pub async fn store_absent(kv: &Kv, records: Vec<KeyValue>) -> Result<Stored> {
 }
 
 /// Divides records into writes that probably concern one shard each.
-fn batches(kv: &Kv, records: Vec<KeyValue>) -> Vec<Vec<KeyValue>> {
-    let mut batches: Vec<Vec<KeyValue>> = Vec::new();
+fn batches(kv: &Kv, records: Vec<KeyVersion>) -> Vec<Vec<KeyVersion>> {
+    let mut batches: Vec<Vec<KeyVersion>> = Vec::new();
     let (mut bytes, mut shard) = (0, None);
     for record in records {
         let is_inside = shard.as_ref().is_none_or(|range: &KeyRange| range.contains(&record.key));
-        let is_fitting = bytes + bytes_of(&record) <= BATCH_BYTES_MAX;
+        let is_fitting = bytes + record.bytes() <= BATCH_BYTES_MAX;
         match batches.last_mut().filter(|last| is_inside && is_fitting && last.len() < BATCH_RECORDS_MAX) {
             Some(last) => {
-                bytes += bytes_of(&record);
+                bytes += record.bytes();
                 last.push(record);
             }
             None => {
-                bytes = bytes_of(&record);
+                bytes = record.bytes();
                 shard = kv.shard_range(&record.key);
                 batches.push(vec![record]);
             }
@@ -85,19 +85,12 @@ fn batches(kv: &Kv, records: Vec<KeyValue>) -> Vec<Vec<KeyValue>> {
     batches
 }
 
-fn bytes_of(record: &KeyValue) -> usize {
-    record.key.len() + record.versioned.value.len()
-}
-
-async fn store_batch(kv: &Kv, batch: &[KeyValue]) -> Result<Outcome> {
+async fn store_batch(kv: &Kv, batch: &[KeyVersion]) -> Result<Outcome> {
     let conditions = batch
         .iter()
         .map(|record| Condition::Version { key: record.key.clone(), version: Timestamp::ZERO })
         .collect();
-    let operations = batch
-        .iter()
-        .map(|record| Operation::Put { key: record.key.clone(), value: record.versioned.value.clone() })
-        .collect();
+    let operations = batch.iter().cloned().map(KeyVersion::into_operation).collect();
     let options = WriteOptions { id: None, deadline: Some(WAIT) };
     let written = loop {
         match kv.write(Vec::clone(&conditions), Vec::clone(&operations), options).await {
@@ -117,7 +110,7 @@ async fn store_batch(kv: &Kv, batch: &[KeyValue]) -> Result<Outcome> {
 }
 
 /// The records whose keys do not exist.
-async fn absent(kv: &Kv, mut batch: Vec<KeyValue>) -> Result<Vec<KeyValue>> {
+async fn absent(kv: &Kv, mut batch: Vec<KeyVersion>) -> Result<Vec<KeyVersion>> {
     let (Some(first), Some(last)) = (batch.first(), batch.last()) else {
         return Ok(batch);
     };

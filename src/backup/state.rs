@@ -12,7 +12,7 @@ use crate::backup::chain::{Chain, FileOf, Part, Section};
 use crate::backup::file::FileReader;
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
-use crate::types::request::{KeyValue, KeyVersion, Versioned};
+use crate::types::request::KeyVersion;
 use crate::types::{Key, KeyRange};
 
 /// Files with changes that are read at the same time.
@@ -83,7 +83,7 @@ impl<'a> PartReader<'a> {
     }
 
     /// The next keys; `None` at the end.
-    pub fn batch(&mut self) -> Result<Option<Vec<KeyValue>>, ReadError> {
+    pub fn batch(&mut self) -> Result<Option<Vec<KeyVersion>>, ReadError> {
         let (backup, file) = self.part.full;
         let mut found = Vec::new();
         let Some(batch) = self.full.batch().map_err(|reason| backup.damaged(file, reason))? else {
@@ -102,8 +102,7 @@ impl<'a> PartReader<'a> {
     }
 }
 
-/// The key, unless it was deleted.
-fn existing(KeyVersion { key, value, version }: KeyVersion) -> Option<KeyValue> {
-    let versioned = Versioned { value: value?, version };
-    Some(KeyValue { key, versioned })
+/// The version, unless it is a deletion.
+fn existing(version: KeyVersion) -> Option<KeyVersion> {
+    version.value.is_some().then_some(version)
 }

@@ -20,7 +20,9 @@ use tokio::time::Instant;
 use crate::backup::catalog::Folder;
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::copier::{Copied, Copier, Node, rate_needed, time_limit};
-use crate::backup::manifest::{FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ETCD, NEEDS_TENANTS};
+use crate::backup::manifest::{
+    FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL,
+};
 use crate::backup::reader::{ReadError, Wanted, WantedKeys};
 use crate::backup::state::PartReader;
 use crate::backup::store::{Store, StoreError};
@@ -340,6 +342,7 @@ fn manifest(
     }
     let mut needs = needs_of(&etcd_keyspaces);
     needs.extend(previous.is_some().then(|| NEEDS_CHANGES.to_owned()));
+    needs.extend(copied.has_ttls.then(|| NEEDS_TTL.to_owned()));
     Manifest {
         format: FORMAT,
         needs,
@@ -596,7 +599,12 @@ async fn hash_of(store: &Store, chain: &Chain, context: &Context) -> Result<(Str
             while let Some(batch) = reader.batch()? {
                 count += batch.len() as u64;
                 for record in &batch {
-                    hash.update(records::format(&record.key, &record.versioned.value, None));
+                    hash.update(records::format(
+                        &record.key,
+                        record.value.as_deref().unwrap_or_default(),
+                        record.ttl,
+                        None,
+                    ));
                     hash.update("\n");
                 }
             }

@@ -22,8 +22,8 @@ use crate::cli::{record_mapper, records, text};
 use crate::client::kv::ScanOptions;
 use crate::types::command::shell_word;
 use crate::types::keyspace::{Keyspace, KeyspaceName, Layout, outside_etcd};
-use crate::types::request::KeyValue;
-use crate::types::{Key, KeyRange, Timestamp};
+use crate::types::request::KeyVersion;
+use crate::types::{Key, KeyRange, Timestamp, Ttl};
 
 /// Time limit for loading the keyspaces, if they are needed only for a warning.
 const KEYSPACES_WAIT: Duration = Duration::from_secs(3);
@@ -189,10 +189,10 @@ async fn copy(
         }
     });
     while let Some(page) = pages.next().await {
-        let page = page?;
+        let mut page = page?;
         let last_key = page.items.last().map(|item| item.key.clone());
-        for KeyValue { key, versioned } in page.items {
-            let Some(mut line) = scope.line(&key, &versioned.value) else {
+        for KeyVersion { key, value, ttl, .. } in page.take_versions() {
+            let Some(mut line) = scope.line(&key, &value.unwrap_or_default(), ttl) else {
                 continue;
             };
             line.push('\n');
@@ -249,16 +249,16 @@ impl Scope {
         }
     }
 
-    fn line(&self, stored: &Key, value: &[u8]) -> Option<String> {
+    fn line(&self, stored: &Key, value: &[u8], ttl: Option<Ttl>) -> Option<String> {
         match self {
             Scope::Stored { keyspaces, .. } => {
                 let keyspace = keyspaces.hash_keyspace_of(stored);
                 let name = keyspace.map(|keyspace| &keyspace.name);
-                Some(records::format(stored, value, name))
+                Some(records::format(stored, value, ttl, name))
             }
             Scope::Within { range, keyspace } => {
                 let key = keyspace.user_key(stored).filter(|key| range.contains(key))?;
-                Some(records::format(&key, value, None))
+                Some(records::format(&key, value, ttl, None))
             }
         }
     }

@@ -262,10 +262,7 @@ struct Stored {
 /// records one by one instead.
 async fn store(kv: Kv, batch: Batch) -> Stored {
     if batch.entries.len() > 1 {
-        let puts = batch
-            .entries
-            .iter()
-            .map(|entry| Operation::Put { key: entry.record.key.clone(), value: entry.record.value.clone() });
+        let puts = batch.entries.iter().map(|entry| put_of(&entry.record));
         let written = kv.write(Vec::new(), puts.collect(), WriteOptions::default());
         match written.await {
             Ok(_) => {
@@ -279,8 +276,7 @@ async fn store(kv: Kv, batch: Batch) -> Stored {
     }
     let (mut stored, mut refused) = (0, None);
     for entry in &batch.entries {
-        let Record { key, value, .. } = entry.record.clone();
-        match kv.put(key, value, WriteOptions::default()).await {
+        match kv.write(Vec::new(), vec![put_of(&entry.record)], WriteOptions::default()).await {
             Ok(_) => stored += 1,
             Err(error) => {
                 refused = Some(error);
@@ -289,6 +285,10 @@ async fn store(kv: Kv, batch: Batch) -> Stored {
         }
     }
     Stored { batch, stored, refused }
+}
+
+fn put_of(record: &Record) -> Operation {
+    Operation::put(record.key.clone(), record.value.clone(), record.ttl)
 }
 
 /// Whether a refused write may succeed record by record.

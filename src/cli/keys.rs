@@ -10,6 +10,7 @@ use bytes::Bytes;
 use clap::Args;
 use futures::StreamExt;
 use serde_json::{Map, Value as Json, json};
+use tokio::time::Instant;
 
 use crate::cli::context::{Context, until_interrupted};
 use crate::cli::failure::{EXIT_UNKNOWN, Failure, Retry};
@@ -17,12 +18,12 @@ use crate::cli::render::counted;
 use crate::cli::text;
 use crate::cli::text::Encoding;
 use crate::client::Kv;
-use crate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions, Written};
+use crate::client::kv::{Expiring, Outcome, ReadOptions, ScanOptions, WriteOptions, Written};
 use crate::error::{Effect, Error};
 use crate::types::key::VALUE_BYTES_MAX;
 use crate::types::keyspace::{KeyspaceName, outside_etcd};
 use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, KeyValue, Operation, ReadKind};
-use crate::types::{Key, KeyRange, RequestId, Timestamp, Value};
+use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 use crate::wire::request::Page;
 
 /// Encoding of keys and values in arguments.
@@ -275,6 +276,7 @@ Example:
   quorate put picture --file cat.png
   quorate put --keyspace orders 1001 shipped
   quorate put temperature -5
+  quorate put session/7 alice --ttl 30m
   quorate put flag -- --hex
   echo -n hello | quorate put greeting -")]
 pub struct PutArgs {
@@ -282,6 +284,9 @@ pub struct PutArgs {
     key: String,
     #[command(flatten)]
     value: ValueArgs,
+    /// Delete the key after this time, such as 30s or 12h, unless it is written again
+    #[arg(long, value_name = "TIME", value_parser = text::decode_ttl)]
+    ttl: Option<Ttl>,
     #[command(flatten)]
     keyspace: KeyspaceArgs,
     #[command(flatten)]
@@ -296,7 +301,7 @@ pub async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
     let value = args.value.read(&args.encoding, context)?;
     let options = args.retry.options();
     let kv = args.keyspace.kv(context)?;
-    let written = kv.put(key.clone(), value, options).await?;
+    let written = kv.write(Vec::new(), vec![Operation::put(key.clone(), value, args.ttl)], options).await?;
     print_written(&key, written, context)
 }
 
@@ -387,9 +392,13 @@ async fn delete_all(kv: &Kv, range: &KeyRange, deleted: &mut u64) -> Result<(), 
 Exits with 1 and prints the current version if the key is not as expected. Exits with 5 if it is
 unknown whether the value was stored: then repeat the command with the --request-id that it prints.
 
+With --ttl, the time counts from the start of the command. Exits with 1 if it is over when the answer
+arrives.
+
 Example:
   quorate cas greeting 'good evening' --expect hello
   quorate cas lock mine --expect-absent
+  quorate cas lock mine --expect mine --ttl 10s
   quorate cas --keyspace orders 1001 paid --expect new")]
 pub struct CasArgs {
     /// Key to write
@@ -398,6 +407,9 @@ pub struct CasArgs {
     value: ValueArgs,
     #[command(flatten)]
     expected: Expected,
+    /// Delete the key after this time, unless it is written again. Give a lock at most 10m
+    #[arg(long, value_name = "TIME", value_parser = text::decode_ttl)]
+    ttl: Option<Ttl>,
     #[command(flatten)]
     keyspace: KeyspaceArgs,
     #[command(flatten)]
@@ -446,11 +458,22 @@ pub async fn cas(args: CasArgs, context: &Context) -> Result<(), Failure> {
     let key = args.encoding.decode("KEY", &args.key)?;
     let condition = args.expected.condition(key.clone(), &args.encoding)?;
     let value = args.value.read(&args.encoding, context)?;
-    let put = Operation::Put { key: key.clone(), value };
     let options = args.retry.options();
     let kv = args.keyspace.kv(context)?;
-    let written = kv.write(vec![condition], vec![put], options).await;
-    print_written(&key, written.map_err(failure_of_conditional)?, context)
+    let Some(ttl) = args.ttl else {
+        let written =
+            kv.write(vec![condition], vec![Operation::Put { key: key.clone(), value }], options).await;
+        return print_written(&key, written.map_err(failure_of_conditional)?, context);
+    };
+    let written = kv.put_with_ttl(vec![condition], (key.clone(), value), ttl, options).await;
+    let Expiring { written, until } = written.map_err(failure_of_conditional)?;
+    if matches!(written.outcome, Outcome::Done { .. }) && Instant::now() >= until {
+        let key = text::shown(&key);
+        let reason =
+            format!("key {key} was stored, but its time to live is over; another client may have it by now");
+        return Err(Failure::error(reason).with_kind("EXPIRED"));
+    }
+    print_written(&key, written, context)
 }
 
 /// The failure of a write with conditions. An unknown outcome has an exit code of its own.
@@ -536,6 +559,7 @@ fn print_page(page: &Page, keys_only: bool, context: &Context) -> Result<(), Fai
             if !keys_only {
                 text::insert_bytes(&mut object, "value", &versioned.value);
             }
+            text::insert_ttl(&mut object, page.ttls.get(key).copied());
             object.insert("version".into(), text::timestamp(versioned.version).into());
             context.print_json(object)?;
             continue;

@@ -123,6 +123,7 @@ mod tests {
     #[test]
     fn records_that_reads_would_not_find_are_refused() {
         let record = |key: Key, hash_keyspace: Option<&str>| Record {
+            ttl: None,
             key,
             value: "v".into(),
             hash_keyspace: hash_keyspace.map(|name| name.parse().unwrap()),

@@ -379,8 +379,8 @@ fn read_line(bytes: &[u8]) -> bool {
     };
     let again = match &line {
         Line::Record(record) => {
-            let Record { key, value, hash_keyspace } = record;
-            records::format(key, value, hash_keyspace.as_ref())
+            let Record { key, value, ttl, hash_keyspace } = record;
+            records::format(key, value, *ttl, hash_keyspace.as_ref())
         }
         Line::Keyspace(keyspace) => records::format_keyspace(keyspace),
     };

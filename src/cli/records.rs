@@ -14,7 +14,7 @@ use crate::types::key::KEY_BYTES_MAX;
 use crate::types::keyspace::{
     Buckets, ETCD_RECORD_BYTES_MAX, Keyspace, KeyspaceName, Layout, value_bytes_max,
 };
-use crate::types::{Key, Value};
+use crate::types::{Key, Ttl, Value};
 
 /// Maximum line length: the longest value with every byte written as `\u0000`, plus 64 KiB for the key.
 pub const LINE_BYTES_MAX: usize = 6 * ETCD_RECORD_BYTES_MAX + 64 * 1024;
@@ -35,6 +35,8 @@ pub struct Record {
     pub key: Key,
     /// The value.
     pub value: Value,
+    /// Its time to live, which begins when it is stored.
+    pub ttl: Option<Ttl>,
     /// Set if the key is stored in the form of this hash keyspace. Reads find the record only in a keyspace
     /// with the same prefix and buckets.
     pub hash_keyspace: Option<KeyspaceName>,
@@ -47,6 +49,7 @@ struct Fields {
     key_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
+    ttl_s: Option<Ttl>,
     hash_keyspace: Option<String>,
     keyspace: Option<KeyspaceFields>,
     // Printed by `get` and `scan`, and ignored: a stored record gets a new version.
@@ -102,7 +105,7 @@ pub fn parse(line: &[u8]) -> Result<Line, String> {
         return Err(format!("the value has {length} bytes; at most {value_bytes_max} are allowed"));
     }
     let hash_keyspace = fields.hash_keyspace.map(|name| name.parse()).transpose()?;
-    Ok(Line::Record(Record { key, value, hash_keyspace }))
+    Ok(Line::Record(Record { key, value, ttl: fields.ttl_s, hash_keyspace }))
 }
 
 /// Recognizes other formats by the first line. Returns an error that says how to convert the file.
@@ -123,10 +126,11 @@ pub fn other_format(first_line: &[u8]) -> Option<&'static str> {
 }
 
 /// Formats a record, without the line end.
-pub fn format(key: &[u8], value: &[u8], hash_keyspace: Option<&KeyspaceName>) -> String {
+pub fn format(key: &[u8], value: &[u8], ttl: Option<Ttl>, hash_keyspace: Option<&KeyspaceName>) -> String {
     let mut object = Map::new();
     text::insert_bytes(&mut object, "key", key);
     text::insert_bytes(&mut object, "value", value);
+    text::insert_ttl(&mut object, ttl);
     if let Some(name) = hash_keyspace {
         object.insert("hash_keyspace".into(), name.as_str().into());
     }
@@ -196,6 +200,7 @@ mod tests {
 
     fn check(line: &str, key: &[u8], value: &[u8]) {
         let expected = Record {
+            ttl: None,
             key: Key::copy_from_slice(key),
             value: Value::copy_from_slice(value),
             hash_keyspace: None,
@@ -280,7 +285,7 @@ mod tests {
             word: String,
         ) {
             for value in [value.as_slice(), word.as_bytes()] {
-                let line = format(&key, value, None);
+                let line = format(&key, value, None, None);
                 prop_assert!(!line.contains('\n'));
                 let Ok(Line::Record(record)) = parse(line.as_bytes()) else {
                     return Err(TestCaseError::fail(line));

@@ -31,7 +31,7 @@ use crate::client::{Admin, Kv};
 use crate::etcd::names;
 use crate::types::keyspace::{Keyspace, KeyspaceName, in_etcd_keyspace};
 use crate::types::overview::Arrangement;
-use crate::types::request::KeyValue;
+use crate::types::request::KeyVersion;
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::OverviewQuery;
 
@@ -365,7 +365,7 @@ impl Restoring<'_, '_> {
         let mut reader = PartReader::open(self.store, part, changes).await?;
         let mut stored = Stored::default();
         while let Some(mut batch) = reader.batch()? {
-            batch.retain(|record: &KeyValue| self.selection.takes(&record.key));
+            batch.retain(|record: &KeyVersion| self.selection.takes(&record.key));
             let records = batch.len() as u64;
             if let Some(kv) = self.kv {
                 stored += store_absent(kv, batch).await?;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use clap::ValueEnum;
 use serde_json::{Map, Value as Json};
 
-use crate::types::{GroupId, NodeId, RequestId, ShardId, Timestamp};
+use crate::types::{GroupId, NodeId, RequestId, ShardId, Timestamp, Ttl};
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Default)]
@@ -119,6 +119,20 @@ pub fn insert_bytes(object: &mut Map<String, Json>, name: &str, bytes: &[u8]) {
         Ok(text) => object.insert(name.to_string(), text.into()),
         Err(_) => object.insert(format!("{name}_base64"), BASE64.encode(bytes).into()),
     };
+}
+
+/// Adds a time to live to a JSON object, if there is one.
+pub fn insert_ttl(object: &mut Map<String, serde_json::Value>, ttl: Option<Ttl>) {
+    object.extend(ttl.map(|ttl| ("ttl_s".to_owned(), ttl.seconds().into())));
+}
+
+/// Parses a time to live, such as `30s`.
+pub fn decode_ttl(text: &str) -> Result<Ttl, String> {
+    let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let seconds = u32::try_from(time.as_secs()).ok().filter(|_| time.subsec_nanos() == 0);
+    seconds
+        .and_then(Ttl::from_seconds)
+        .ok_or_else(|| "must be whole seconds, from 1s to 136 years".to_owned())
 }
 
 /// A timestamp as a string of digits: many JSON readers round numbers of this size.

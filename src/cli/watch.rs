@@ -104,7 +104,7 @@ pub async fn run(args: WatchArgs, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-fn print(KeyVersion { key, value, version }: &KeyVersion, context: &Context) -> Result<(), Failure> {
+fn print(KeyVersion { key, value, version, ttl }: &KeyVersion, context: &Context) -> Result<(), Failure> {
     let version = text::timestamp(*version);
     let line = match value {
         Some(value) => format!("put\t{}\t{}\t{version}", text::shown(key), text::shown(value)),
@@ -116,6 +116,7 @@ fn print(KeyVersion { key, value, version }: &KeyVersion, context: &Context) -> 
         Some(value) => text::insert_bytes(&mut object, "value", value),
         None => drop(object.insert("deleted".to_owned(), true.into())),
     }
+    text::insert_ttl(&mut object, *ttl);
     object.insert("version".to_owned(), version.into());
     context.print_result(object, &line)
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt};
+use tokio::time::Instant;
 
 use crate::client::retry;
 use crate::client::sender::Sender;
@@ -16,7 +17,7 @@ use crate::types::keyspace::KeyspaceName;
 use crate::types::request::{
     Answered, Condition, Operation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
-use crate::types::{Key, KeyRange, RequestId, Timestamp, Value};
+use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 use crate::wire::request::{
     BatchGet, ConsistentSnapshot, Get, KeyRequest, KeyResponse, Page, Place, Scan, TypedRequest,
 };
@@ -121,6 +122,15 @@ pub enum Outcome {
     },
 }
 
+/// The result of a write with a time to live.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Expiring {
+    /// The result of the write.
+    pub written: Written,
+    /// If the value was stored, it does not expire before this moment, which may have passed.
+    pub until: Instant,
+}
+
 /// The result of an addition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Added {
@@ -202,6 +212,27 @@ impl Kv {
     pub async fn put(&self, key: Key, value: Value, options: WriteOptions) -> Result<Written> {
         let put = Operation::Put { key, value };
         self.write(Vec::new(), vec![put], options).await
+    }
+
+    /// Stores a value that is deleted after its time to live, if all conditions hold. A later put replaces the time to
+    /// live or removes it. With the condition that the key is absent, this takes a lock; with its version, it renews the
+    /// lock. Stop using the lock at [`Expiring::until`].
+    ///
+    /// With the [`WriteOptions::id`] of an earlier attempt, `until` depends on the clock of this machine.
+    pub async fn put_with_ttl(
+        &self,
+        conditions: Vec<Condition>,
+        (key, value): (Key, Value),
+        ttl: Ttl,
+        options: WriteOptions,
+    ) -> Result<Expiring> {
+        // From the first attempt: a repeated one returns the first result, when another client may have the lock.
+        let since_ms =
+            options.id.map_or(0, |id| self.sender.ids().next().wall_ms().saturating_sub(id.wall_ms()));
+        let until = Instant::now() + ttl.duration().saturating_sub(Duration::from_millis(since_ms));
+        let written =
+            self.write(conditions, vec![Operation::PutWithTtl { key, value, ttl }], options).await?;
+        Ok(Expiring { written, until })
     }
 
     /// Deletes a key. If the call is dropped, the write may have been applied.

@@ -15,7 +15,7 @@ use crate::client::kv::{Outcome, ReadOptions, WriteOptions};
 use crate::error::{Error, Result};
 use crate::types::number::NoSum;
 use crate::types::request::{Condition, Operation, Versioned};
-use crate::types::{Key, Timestamp, Value, number};
+use crate::types::{Key, Timestamp, Ttl, Value, number};
 
 /// The longest pause before the second run of a function.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
@@ -113,6 +113,13 @@ impl Transaction {
         lock(&self.run).changes.insert(key, put);
     }
 
+    /// Like [`Transaction::put`], for a value that is deleted after its time to live.
+    pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Value>, ttl: Ttl) {
+        let key = Key::copy_from_slice(key.as_ref());
+        let put = Operation::PutWithTtl { key: key.clone(), value: value.into(), ttl };
+        lock(&self.run).changes.insert(key, put);
+    }
+
     /// Deletes a key at the end of the transaction.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
         let key = Key::copy_from_slice(key.as_ref());
@@ -137,6 +144,9 @@ impl Transaction {
             Some(Operation::Put { value, .. }) => {
                 Operation::Put { key: key.clone(), value: sum(&key, Some(value), amount)? }
             }
+            Some(Operation::PutWithTtl { value, ttl, .. }) => {
+                Operation::PutWithTtl { key: key.clone(), value: sum(&key, Some(value), amount)?, ttl: *ttl }
+            }
             Some(Operation::Delete { .. }) => {
                 Operation::Put { key: key.clone(), value: sum(&key, None, amount)? }
             }
@@ -155,7 +165,7 @@ impl Run {
     fn value(&self, key: &Key) -> Result<Option<Value>> {
         let read = self.read.get(key).and_then(|found| found.as_ref()).map(|found| &found.value);
         Ok(match self.changes.get(key) {
-            Some(Operation::Put { value, .. }) => Some(value.clone()),
+            Some(Operation::Put { value, .. } | Operation::PutWithTtl { value, .. }) => Some(value.clone()),
             Some(Operation::Delete { .. }) => None,
             Some(Operation::Add { amount, .. }) => Some(sum(key, read, *amount)?),
             None => read.cloned(),

@@ -272,23 +272,18 @@ impl Reader {
         };
         let resume = (scanned.is_hash && !scanned.next.is_empty()).then(|| scanned.next.clone());
         let (request, answer_of) = KeyRequest::scan(scan).split();
-        let page: Page = answer_of(self.source.ask(request, resume).await?)?;
+        let mut page: Page = answer_of(self.source.ask(request, resume).await?)?;
         if page.unordered.is_some() && !scanned.is_hash {
             // Only a scan of the whole keyspace reads each shard at one timestamp.
             let state = State::Scan(Scanned { is_hash: true, ..scanned });
             return Ok(Step { changes: Vec::new(), parts: vec![Part { state, ..part.clone() }] });
         }
+        let mut changes = page.take_versions();
+        changes.retain(|change| part.range.contains(&change.key));
         let next = match page.unordered {
             Some(unordered) => unordered.resume,
             None => page.rest.map(|rest| rest.start),
         };
-        let items = page.items.into_iter().filter(|item| part.range.contains(&item.key));
-        let changes = items.map(|item| KeyVersion {
-            key: item.key,
-            value: Some(item.versioned.value),
-            version: item.versioned.version,
-        });
-        let changes = changes.collect();
         let parts = match (next, page.rest_snapshot) {
             (Some(next), Some(snapshot)) if scanned.began.elapsed() < SNAPSHOT_MAX => {
                 let state = State::Scan(Scanned { next, snapshot: Some(snapshot), ..scanned });

@@ -20,6 +20,7 @@
 //! | `10` | slot, `50`, key, attempt, number | part of a commit record |
 //! | `10` | slot, `60`, key, request id | stored result of a write |
 //! | `10` | slot, `70`, key, timestamp (newest first), number | chunk of a long value |
+//! | `10` | slot, `80`, key | empty; the newest version has a time to live |
 //!
 //! Replica ids, slots and numbers are big-endian. Keys are escaped and terminated
 //! ([`crate::codec::ordered`]). Data in a slot is ordered by user key and does not contain the shard, so that
@@ -77,12 +78,14 @@ pub enum Family {
     Outcome = 0x60,
     /// Chunks of long values.
     Chunk = 0x70,
+    /// Lists the keys whose newest version has a time to live.
+    Expiring = 0x80,
 }
 
 impl Family {
     /// The order in which a range is cleared. Versions come before chunks, so that a version that can be read
     /// always has its chunks.
-    pub const CLEARED: [Family; 8] = [
+    pub const CLEARED: [Family; 9] = [
         Family::Newest,
         Family::History,
         Family::Ended,
@@ -91,6 +94,7 @@ impl Family {
         Family::Commit,
         Family::Outcome,
         Family::Chunk,
+        Family::Expiring,
     ];
 
     /// The family with this byte.
@@ -228,6 +232,11 @@ pub fn row_replica(key: &[u8]) -> Result<ReplicaId, OrderedError> {
 /// Key of the newest version of a user's key.
 pub fn newest(slot: Slot, key: &[u8]) -> Vec<u8> {
     of_key(slot, Family::Newest, key, 0)
+}
+
+/// Key of the record that lists a user's key as expiring.
+pub fn expiring(slot: Slot, key: &[u8]) -> Vec<u8> {
+    of_key(slot, Family::Expiring, key, 0)
 }
 
 /// Key of an older version of a user's key.

@@ -175,7 +175,7 @@ fn decoded<V: View + ?Sized>(
     key: &Key,
     record: Vec<u8>,
 ) -> Result<KeyVersion, MachineError> {
-    let Version { author, content } = Version::decode(record.into())?;
+    let Version { author, content, ttl } = Version::decode(record.into())?;
     let version = author.timestamp;
     let value = match content {
         Content::Tombstone => None,
@@ -187,7 +187,7 @@ fn decoded<V: View + ?Sized>(
             Some(value.ok_or_else(|| MachineError(missing()))?)
         }
     };
-    Ok(KeyVersion { key: key.clone(), value, version })
+    Ok(KeyVersion { key: key.clone(), value, version, ttl })
 }
 
 /// The first versions after a timestamp, by their timestamps, without their values.
@@ -286,7 +286,7 @@ mod tests {
                 }
                 None => {
                     let current = Current::of(&overlay, SLOT, key.as_bytes()).unwrap();
-                    current.put(&mut overlay, author, &Bytes::from(vec![b'v'; value_bytes]));
+                    current.put(&mut overlay, author, &Bytes::from(vec![b'v'; value_bytes]), None);
                 }
             }
             let batch = overlay.take_batch();
@@ -303,7 +303,7 @@ mod tests {
         loop {
             let mut page = ChangedVersions::default();
             let rest = page.read(engine, SLOT, &wanted).unwrap();
-            let versions = page.versions.iter().map(|KeyVersion { key, value, version }| {
+            let versions = page.versions.iter().map(|KeyVersion { key, value, version, .. }| {
                 let sign = if value.is_some() { "" } else { "-" };
                 format!("{sign}{}@{}", key.escape_ascii(), version.0)
             });

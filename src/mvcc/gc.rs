@@ -245,7 +245,7 @@ mod tests {
         let key = [key];
         let current = Current::of(&overlay, SLOT, &key).unwrap();
         match value {
-            Some(value) => current.put(&mut overlay, author, &Bytes::from(value)),
+            Some(value) => current.put(&mut overlay, author, &Bytes::from(value), None),
             None if current.version() == Timestamp::ZERO => return,
             None => current.delete(&mut overlay, author),
         }

@@ -14,7 +14,7 @@ use crate::engine::Overlay;
 use crate::engine::overlay::View;
 use crate::machine::MachineError;
 use crate::types::transaction::Attempt;
-use crate::types::{Key, KeyRange, RequestId, Timestamp, Value};
+use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 
 const FORMAT: u8 = 1;
 
@@ -40,6 +40,17 @@ pub enum Change {
     Delete,
     /// It gets this value.
     Put(Value),
+    /// It gets this value with a time to live.
+    PutWithTtl(Value, Ttl),
+}
+
+impl Change {
+    pub fn put(value: Value, ttl: Option<Ttl>) -> Change {
+        match ttl {
+            None => Change::Put(value),
+            Some(ttl) => Change::PutWithTtl(value, ttl),
+        }
+    }
 }
 
 /// A committed write whose changes in other shards are not finished.

@@ -11,6 +11,8 @@
 //!
 //! After the read, the caller must check the floor, the key range and the slot again.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use crate::codec::layout;
@@ -21,7 +23,7 @@ use crate::mvcc::history;
 use crate::mvcc::version::{Content, Header, Version};
 use crate::types::key::VALUE_BYTES_MAX;
 use crate::types::request::{KeyValue, Versioned};
-use crate::types::{Key, KeyRange, RequestId, Timestamp};
+use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl};
 
 /// Result of a read. Transactions will add a third case, an undecided version.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,6 +65,8 @@ pub struct Limits {
 pub struct ScanPage {
     /// The keys found, in the requested order.
     pub items: Vec<KeyValue>,
+    /// The times to live of the items that have one.
+    pub ttls: BTreeMap<Key, Ttl>,
     /// The part of the range that was not read; `None` at the end of the range.
     pub rest: Option<KeyRange>,
 }
@@ -75,7 +79,10 @@ pub fn get<V: View + ?Sized>(
     as_of: Timestamp,
 ) -> Result<Seen, MachineError> {
     match view.get(&layout::newest(slot, key))? {
-        Some(record) => resolve(view, slot, key, record, as_of),
+        Some(record) => {
+            Ok(resolve(view, slot, key, record, as_of)?
+                .map_or(Seen::Absent, |(found, _)| Seen::Present(found)))
+        }
         None => Ok(Seen::Absent),
     }
 }
@@ -89,7 +96,7 @@ pub fn scan<V: View + ?Sized>(
     limits: Limits,
 ) -> Result<ScanPage, MachineError> {
     let mut items: Vec<KeyValue> = Vec::new();
-    let mut bytes = 0;
+    let (mut bytes, mut ttls) = (0, BTreeMap::new());
     let (start, end) = layout::family(slot, Family::Newest, range);
     for (looked_at, pair) in view.scan(&start, &end, limits.reverse).enumerate() {
         let (location, record) = pair?;
@@ -102,23 +109,24 @@ pub fn scan<V: View + ?Sized>(
         let key = Key::from(KeyParts::of(&location)?.key);
         let rest = || Some(rest_from(range, &key, limits.reverse));
         if is_full {
-            return Ok(ScanPage { items, rest: rest() });
+            return Ok(ScanPage { items, ttls, rest: rest() });
         }
         let seen = if limits.keys_only {
             resolve_key(view, slot, &key, &record, as_of)?
         } else {
             resolve(view, slot, &key, record, as_of)?
         };
-        let Seen::Present(versioned) = seen else {
+        let Some((versioned, ttl)) = seen else {
             continue;
         };
         bytes += key.len() + versioned.value.len();
         if bytes > limits.bytes_max && !items.is_empty() {
-            return Ok(ScanPage { items, rest: rest() });
+            return Ok(ScanPage { items, ttls, rest: rest() });
         }
+        ttls.extend(ttl.map(|ttl| (key.clone(), ttl)));
         items.push(KeyValue { key, versioned });
     }
-    Ok(ScanPage { items, rest: None })
+    Ok(ScanPage { items, ttls, rest: None })
 }
 
 /// The part of a range that remains if `key` is read next.
@@ -138,31 +146,30 @@ fn after(key: &[u8]) -> Key {
     Key::from(next)
 }
 
-/// The result for a key whose newest version was just read.
+/// The value and time to live of a key whose newest version was just read.
 fn resolve<V: View + ?Sized>(
     view: &V,
     slot: Slot,
     key: &[u8],
     newest: Vec<u8>,
     as_of: Timestamp,
-) -> Result<Seen, MachineError> {
+) -> Result<Option<(Versioned, Option<Ttl>)>, MachineError> {
     let mut newest = Some(newest);
     let mut incomplete = None;
     while let Some(record) = newest {
         let Some(version) = in_force(view, slot, key, record, as_of)? else {
-            return Ok(Seen::Absent);
+            return Ok(None);
         };
         let timestamp = version.author.timestamp;
         let value = match version.content {
-            Content::Tombstone => return Ok(Seen::Absent),
+            Content::Tombstone => return Ok(None),
             Content::Value(value) => Some(value),
             Content::Chunked { chunks, bytes } => {
                 read_chunks(view, slot, key, timestamp, chunks, bytes as usize)?
             }
         };
         if let Some(value) = value {
-            let version = timestamp;
-            return Ok(Seen::Present(Versioned { value, version }));
+            return Ok(Some((Versioned { value, version: timestamp }, version.ttl)));
         }
         // The version was collected meanwhile. It must not be found again.
         if incomplete == Some(timestamp) {
@@ -174,7 +181,7 @@ fn resolve<V: View + ?Sized>(
         incomplete = Some(timestamp);
         newest = view.get(&layout::newest(slot, key))?;
     }
-    Ok(Seen::Absent)
+    Ok(None)
 }
 
 /// Like [`resolve`], but without the value.
@@ -184,7 +191,7 @@ fn resolve_key<V: View + ?Sized>(
     key: &[u8],
     newest: &[u8],
     as_of: Timestamp,
-) -> Result<Seen, MachineError> {
+) -> Result<Option<(Versioned, Option<Ttl>)>, MachineError> {
     let mut header = Some(Header::of(newest)?);
     if header.is_some_and(|header| header.author.timestamp > as_of) {
         let older = older(view, slot, key, as_of)?;
@@ -192,9 +199,9 @@ fn resolve_key<V: View + ?Sized>(
     }
     Ok(match header {
         Some(header) if !header.is_tombstone() => {
-            Seen::Present(Versioned { value: Bytes::new(), version: header.author.timestamp })
+            Some((Versioned { value: Bytes::new(), version: header.author.timestamp }, header.ttl))
         }
-        _ => Seen::Absent,
+        _ => None,
     })
 }
 
@@ -278,7 +285,7 @@ mod tests {
         let mut overlay = Overlay::new(&engine);
         let author = Author { timestamp: Timestamp(5), command: Timestamp(5), request: RequestId([0; 16]) };
         let current = Current::of(&overlay, Slot(1), b"key").unwrap();
-        current.put(&mut overlay, author, &Bytes::from(vec![1; 20_000]));
+        current.put(&mut overlay, author, &Bytes::from(vec![1; 20_000]), None);
         let batch = overlay.take_batch();
         engine.write(batch).unwrap();
         assert!(get(&engine, Slot(1), b"key", Timestamp(5)).is_ok());

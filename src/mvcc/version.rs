@@ -1,14 +1,14 @@
 //! The stored form of a version. Pure.
 //!
 //! It consists of a format byte, flags, the timestamp of the version, the timestamp of the command if it
-//! differs, and the request id. Then follows the value, or the number of its chunks and its length, or
+//! differs, the request id, and the time to live if there is one. Then follows the value, or the number of its chunks and its length, or
 //! nothing. Timestamps of commands rise along the log. Timestamps of versions rise only per key, because a
 //! transaction chooses its timestamp later.
 
 use bytes::{Buf, Bytes};
 
 use crate::machine::MachineError;
-use crate::types::{RequestId, Timestamp, Value};
+use crate::types::{RequestId, Timestamp, Ttl, Value};
 
 /// Older programs report another format as damage. A new format therefore needs a new format of the node's
 /// directory, which older programs refuse to open.
@@ -18,10 +18,12 @@ const VALUE: u8 = 1;
 const TOMBSTONE: u8 = 1 << 1;
 const CHUNKED: u8 = 1 << 2;
 const COMMAND_TIMESTAMP: u8 = 1 << 3;
-const KNOWN_FLAGS: u8 = VALUE | TOMBSTONE | CHUNKED | COMMAND_TIMESTAMP;
+const TTL: u8 = 1 << 4;
+const KNOWN_FLAGS: u8 = VALUE | TOMBSTONE | CHUNKED | COMMAND_TIMESTAMP | TTL;
 
-/// Longest encoded version without its value, in bytes.
+/// Longest encoded version without its value and its time to live, in bytes.
 pub(crate) const HEADER_BYTES_MAX: usize = 1 + 1 + 8 + 8 + 16;
+pub(crate) const TTL_BYTES: usize = 4;
 
 /// The write that created a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +55,7 @@ pub struct Version {
     /// The write that created it.
     pub author: Author,
     pub content: Content,
+    pub ttl: Option<Ttl>,
 }
 
 impl Version {
@@ -66,12 +69,15 @@ impl Version {
         let own_command = self.author.command != self.author.timestamp;
         let mut out = Vec::with_capacity(HEADER_BYTES_MAX + 8 + tail.len());
         out.push(FORMAT);
-        out.push(flag | if own_command { COMMAND_TIMESTAMP } else { 0 });
+        out.push(flag | if own_command { COMMAND_TIMESTAMP } else { 0 } | self.ttl.map_or(0, |_| TTL));
         out.extend_from_slice(&self.author.timestamp.0.to_be_bytes());
         if own_command {
             out.extend_from_slice(&self.author.command.0.to_be_bytes());
         }
         out.extend_from_slice(&self.author.request.0);
+        if let Some(ttl) = self.ttl {
+            out.extend_from_slice(&ttl.seconds().to_be_bytes());
+        }
         if let Content::Chunked { chunks, bytes } = &self.content {
             out.extend_from_slice(&chunks.to_be_bytes());
             out.extend_from_slice(&bytes.to_be_bytes());
@@ -93,7 +99,7 @@ impl Version {
         } else {
             Content::Value(tail)
         };
-        Ok(Version { author: header.author, content })
+        Ok(Version { author: header.author, content, ttl: header.ttl })
     }
 }
 
@@ -102,6 +108,7 @@ impl Version {
 pub struct Header {
     /// The write that created the version.
     pub author: Author,
+    pub ttl: Option<Ttl>,
     flags: u8,
     bytes: usize,
 }
@@ -124,9 +131,16 @@ impl Header {
         };
         let own = timestamp()?;
         let command = if flags & COMMAND_TIMESTAMP != 0 { timestamp()? } else { own };
-        let (request, rest) = rest.split_first_chunk::<16>().ok_or_else(short)?;
+        let (request, mut rest) = rest.split_first_chunk::<16>().ok_or_else(short)?;
+        let mut ttl = None;
+        if flags & TTL != 0 {
+            let (seconds, after) = rest.split_first_chunk::<TTL_BYTES>().ok_or_else(short)?;
+            let is_zero = || MachineError("a stored version has the time to live 0".to_owned());
+            (ttl, rest) = (Some(Ttl::from_seconds(u32::from_be_bytes(*seconds)).ok_or_else(is_zero)?), after);
+        }
         Ok(Header {
             author: Author { timestamp: own, command, request: RequestId(*request) },
+            ttl,
             flags,
             bytes: record.len() - rest.len(),
         })
@@ -193,7 +207,7 @@ mod tests {
                 command: Timestamp(if same { timestamp } else { command }),
                 request: RequestId(id),
             };
-            let version = Version { author, content };
+            let version = Version { author, content, ttl: None };
             prop_assert_eq!(Version::decode(version.encode().into()).unwrap(), version);
         }
 

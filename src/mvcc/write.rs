@@ -7,9 +7,9 @@ use crate::codec::layout::{STORED_BYTES_MAX, Slot};
 use crate::engine::Overlay;
 use crate::engine::overlay::View;
 use crate::machine::MachineError;
-use crate::mvcc::version::{Author, Content, HEADER_BYTES_MAX, Header, Version};
-use crate::types::Timestamp;
+use crate::mvcc::version::{Author, Content, HEADER_BYTES_MAX, Header, TTL_BYTES, Version};
 use crate::types::shard::Size;
+use crate::types::{Timestamp, Ttl};
 
 /// The newest version of a key, read before a write.
 pub struct Current<'k> {
@@ -53,6 +53,11 @@ impl<'k> Current<'k> {
         }
     }
 
+    /// The time to live of the current value.
+    pub fn ttl(&self) -> Option<Ttl> {
+        self.header().and_then(|header| header.ttl)
+    }
+
     /// Size of the key and its value; zero if it has no value.
     pub fn size(&self) -> Result<Size, MachineError> {
         match &self.newest {
@@ -64,21 +69,21 @@ impl<'k> Current<'k> {
     }
 
     /// Stores a value. Long values are stored in chunks.
-    pub fn put(self, overlay: &mut Overlay<'_>, author: Author, value: &Bytes) {
-        let record_bytes_max = STORED_BYTES_MAX - HEADER_BYTES_MAX;
+    pub fn put(self, overlay: &mut Overlay<'_>, author: Author, value: &Bytes, ttl: Option<Ttl>) {
+        let record_bytes_max = STORED_BYTES_MAX - HEADER_BYTES_MAX - ttl.map_or(0, |_| TTL_BYTES);
         let fits = self.location.len() + value.len() <= record_bytes_max;
         let content = if fits {
             Content::Value(value.clone())
         } else {
             self.put_chunks(overlay, author.timestamp, value)
         };
-        self.replace(overlay, Version { author, content });
+        self.replace(overlay, Version { author, content, ttl });
     }
 
     /// Adds a tombstone. The caller must have checked that the key has a value.
     pub fn delete(self, overlay: &mut Overlay<'_>, author: Author) {
         let content = Content::Tombstone;
-        self.replace(overlay, Version { author, content });
+        self.replace(overlay, Version { author, content, ttl: None });
     }
 
     fn put_chunks(&self, overlay: &mut Overlay<'_>, timestamp: Timestamp, value: &Bytes) -> Content {
@@ -93,6 +98,11 @@ impl<'k> Current<'k> {
     }
 
     fn replace(self, overlay: &mut Overlay<'_>, version: Version) {
+        match (self.ttl(), version.ttl) {
+            (None, Some(_)) => overlay.put(layout::expiring(self.slot, self.key), Vec::new()),
+            (Some(_), None) => overlay.delete(layout::expiring(self.slot, self.key)),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
         let aside = self.newest.as_ref().map(|(header, record)| self.aside(*header, record.len(), &version));
         if let Some((aside, (_, record))) = aside.zip(self.newest) {
             overlay.put(aside, record);

@@ -34,7 +34,7 @@ use crate::server::host_cell::HostCell;
 use crate::server::readiness_state::Readiness;
 use crate::server::space::Space;
 use crate::server::transaction_jobs::Transactions;
-use crate::server::{space_driver, transactions};
+use crate::server::{expiry, space_driver, transactions};
 use crate::types::node::{DiskSpace, Identity, Member, Role};
 use crate::types::rule::Labels;
 
@@ -210,6 +210,8 @@ impl Assembly {
         let (coordinating, recovering) = (node.clone(), node.clone());
         tasks.spawn("writes to several shards", |stop| transactions::run(coordinating, pending_writes, stop));
         tasks.spawn("undecided writes", |stop| transactions::recover(recovering, stop));
+        let expiring = node.clone();
+        tasks.spawn("expiring keys", |stop| expiry::run(expiring, stop));
         let writers = Writers::new(node.clone(), writer_clock, etcd_jobs, tasks.branch());
         tasks.spawn("etcd writers", |stop| writers.run(stop));
         Ok(stores)

@@ -34,7 +34,7 @@ use crate::server::space::{Space, majority_has};
 use crate::server::transaction_jobs::Transactions;
 use crate::types::keyspace::Definition;
 use crate::types::node::{DiskSpace, Identity, JoiningNode, Member};
-use crate::types::report::{TENANT_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL};
+use crate::types::report::{TENANT_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL, TTL_FEATURE_LEVEL};
 use crate::types::request::{Operation, Write, WriteKind};
 use crate::types::shard::ShardDescriptor;
 use crate::types::transaction::{Prepare, Step};
@@ -118,13 +118,17 @@ impl Host {
 
     /// Rejects a write that some nodes cannot apply yet, see [`Members::all_support`].
     pub fn check_supported(&self, write: &Write) -> Result<()> {
-        let is_new = write.added_keys().next().is_some();
-        match is_new && !self.members.all_support(TRANSACTION_FEATURE_LEVEL) {
-            true => {
-                let reason = "not all nodes are known to support it; upgrade them, then retry";
-                Err(Error::unavailable("adding to a number", reason))
-            }
-            false => Ok(()),
+        let mut needed = write.operations().iter().filter_map(|operation| match operation {
+            Operation::Put { .. } | Operation::Delete { .. } => None,
+            Operation::Add { .. } => Some((TRANSACTION_FEATURE_LEVEL, "adding to a number")),
+            Operation::PutWithTtl { .. } => Some((TTL_FEATURE_LEVEL, "a time to live")),
+        });
+        match needed.find(|(level, _)| !self.members.all_support(*level)) {
+            Some((_, what)) => Err(Error::unavailable(
+                what,
+                "not all nodes are known to support it; upgrade them, then retry",
+            )),
+            None => Ok(()),
         }
     }
 

@@ -1,12 +1,14 @@
 //! Converts between the keys of a keyspace and stored keys, in requests and responses. Pure.
 
+use std::collections::BTreeMap;
+
 use crate::error::{Error, Result};
 use crate::types::bucket_scan::BucketScan;
 use crate::types::key::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::types::keyspace::{Keyspace, Layout};
 use crate::types::read::{Follow, Followed};
 use crate::types::request::{Answered, Condition, KeyValue, KeyVersion, Operation, WriteKind};
-use crate::types::{Key, KeyRange, Timestamp};
+use crate::types::{Key, KeyRange, Timestamp, Ttl};
 use crate::wire::request::{BatchGet, Get, Page, Scan, Unordered};
 
 /// Converts requests and responses of one keyspace.
@@ -30,15 +32,8 @@ impl KeyMapper<'_> {
         let conditions = conditions.collect::<Result<Vec<_>>>()?;
         let operations = operations.into_iter().map(|it| self.operation(it));
         let operations = operations.collect::<Result<Vec<_>>>()?;
-        let sizes = conditions.iter().map(|condition| match condition {
-            Condition::Value { key, value } => key.len() + value.len(),
-            Condition::Version { key, .. } | Condition::Exists { key } => key.len(),
-        });
-        let changes = operations.iter().map(|operation| match operation {
-            Operation::Put { key, value } => key.len() + value.len(),
-            Operation::Delete { key } | Operation::Add { key, .. } => key.len(),
-        });
-        check_size(sizes.chain(changes).sum())?;
+        let sizes = conditions.iter().map(Condition::bytes);
+        check_size(sizes.chain(operations.iter().map(Operation::bytes)).sum())?;
         Ok(WriteKind::Keys { conditions, operations })
     }
 
@@ -55,6 +50,7 @@ impl KeyMapper<'_> {
         let stored = self.stored_key("operations.key", operation.key())?;
         Ok(match operation {
             Operation::Put { value, .. } => Operation::Put { key: stored, value },
+            Operation::PutWithTtl { value, ttl, .. } => Operation::PutWithTtl { key: stored, value, ttl },
             Operation::Delete { .. } => Operation::Delete { key: stored },
             Operation::Add { amount, .. } => Operation::Add { key: stored, amount },
         })
@@ -127,9 +123,18 @@ impl KeyMapper<'_> {
         items.into_iter().filter_map(|it| self.item(it)).collect()
     }
 
+    fn ttls(&self, ttls: BTreeMap<Key, Ttl>) -> BTreeMap<Key, Ttl> {
+        ttls.into_iter().filter_map(|(key, ttl)| Some((self.0.user_key(&key)?, ttl))).collect()
+    }
+
     /// Converts a page of an ordered keyspace.
     pub(super) fn ordered(&self, page: Page) -> Page {
-        Page { items: self.items(page.items), rest: page.rest.map(|rest| self.0.user_range(&rest)), ..page }
+        Page {
+            items: self.items(page.items),
+            ttls: self.ttls(page.ttls),
+            rest: page.rest.map(|rest| self.0.user_range(&rest)),
+            ..page
+        }
     }
 
     /// Converts a page of a scan over all keys of a hash keyspace.
@@ -137,6 +142,7 @@ impl KeyMapper<'_> {
         let resume = page.rest.as_ref().and_then(|rest| walk.cursor_of_rest(rest));
         Page {
             items: self.items(page.items),
+            ttls: self.ttls(page.ttls),
             rest: resume.as_ref().map(|_| KeyRange::ALL),
             rest_snapshot: page.rest_snapshot.filter(|_| resume.is_some()),
             unordered: Some(Unordered { resume }),
@@ -173,6 +179,8 @@ pub(super) struct BucketPage<'a> {
     keys_max: usize,
     bytes_max: usize,
     items: Vec<KeyValue>,
+    /// By stored key.
+    ttls: BTreeMap<Key, Ttl>,
     bytes: usize,
     /// Where the scan continues. `None` at its beginning.
     place: Option<Key>,
@@ -205,6 +213,7 @@ impl<'a> BucketPage<'a> {
             keys_max: asked.keys_max as usize,
             bytes_max: asked.bytes_max as usize,
             items: Vec::new(),
+            ttls: BTreeMap::new(),
             bytes: 0,
             place,
             state: BucketPageState::Open,
@@ -233,6 +242,7 @@ impl<'a> BucketPage<'a> {
             }
             self.bytes += bytes;
             self.place = self.walk.cursor_after_key(&item.key);
+            self.ttls.extend(page.ttls.get(&item.key).map(|ttl| (item.key.clone(), *ttl)));
             self.items.extend(self.mapper.item(item));
         }
         let place = match &page.rest {
@@ -262,6 +272,7 @@ impl<'a> BucketPage<'a> {
         let resume = self.place.filter(|_| !is_done);
         Some(Page {
             items: self.items,
+            ttls: self.mapper.ttls(self.ttls),
             rest: resume.as_ref().map(|_| range.clone()),
             as_of,
             rest_snapshot: None,

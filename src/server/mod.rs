@@ -26,6 +26,7 @@ mod request_kind;
 mod repeat;
 mod transactions;
 mod follow;
+mod expiry;
 mod key_requests;
 mod keyspace_driver;
 pub mod handler;

@@ -94,6 +94,7 @@ mod tests {
         let part = part_in_shard(&requested, &range(shard)).unwrap();
         let rest = (left != "-").then(|| range(left));
         let page = Page {
+            ttls: Default::default(),
             items: Vec::new(),
             rest_snapshot: rest.as_ref().map(|_| part.snapshot_at(AS_OF)),
             rest,

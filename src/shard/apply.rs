@@ -17,6 +17,7 @@ use crate::machine::{MachineError, Membership};
 use crate::shard::apply_merge::AbsorbedReplica;
 use crate::shard::command::{Answer, Body, Command, Split, SplitOutcome};
 use crate::shard::merge_command::MergeOutcome;
+use crate::shard::recent::NewVersion;
 use crate::shard::rolling_hash::RecentHashes;
 use crate::shard::row::{MergeRole, Row, SlotRange};
 use crate::shard::{rolling_hash, slots, split};
@@ -24,7 +25,7 @@ use crate::types::log::{LogEntry, Payload};
 use crate::types::request::{Write, WriteOutcome};
 use crate::types::shard::{Epoch, HashAtPosition};
 use crate::types::transaction::StepOutcome;
-use crate::types::{Key, Position, ReplicaId, Timestamp};
+use crate::types::{Position, ReplicaId};
 
 /// The state of the other replicas on this node.
 pub trait OtherReplicas: Send + Sync {
@@ -54,7 +55,7 @@ pub(crate) struct Applying<'e> {
     pub(super) overlay: Overlay<'e>,
     rolling_hashes: Vec<HashAtPosition>,
     /// The versions that were made, in the order of the log.
-    pub(super) changed: Vec<(Timestamp, Key)>,
+    pub(super) changed: Vec<NewVersion>,
     split: Option<SplitChild>,
     pub(super) absorbed: Option<AbsorbedReplica>,
     pub(super) unreadable: Option<MachineError>,
@@ -68,7 +69,7 @@ pub(crate) struct Changes {
     /// The rolling hashes to keep for comparisons with other replicas.
     pub(crate) rolling_hashes: Vec<HashAtPosition>,
     /// The versions that were made, in the order of the log.
-    pub(super) changed: Vec<(Timestamp, Key)>,
+    pub(super) changed: Vec<NewVersion>,
     /// Set if the last entry split the shard.
     pub(crate) split: Option<SplitChild>,
     /// Set if the last entry absorbed the right neighbour.

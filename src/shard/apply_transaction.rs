@@ -21,6 +21,7 @@ use crate::mvcc::intent::{Change, CommitRecord, Intent, Place};
 use crate::mvcc::write::Current;
 use crate::shard::apply::Applying;
 use crate::shard::apply_write::{ChangesElsewhere, last_operation_per_key};
+use crate::shard::recent::NewVersion;
 use crate::shard::undecided::KeyIntent;
 use crate::types::number::NoSum;
 use crate::types::request::{Operation, WriteOutcome};
@@ -93,11 +94,15 @@ impl Applying<'_> {
     fn change(&self, operation: &Operation) -> Result<Result<Change, NoSum>, MachineError> {
         Ok(match operation {
             Operation::Put { value, .. } => Ok(Change::Put(value.clone())),
+            Operation::PutWithTtl { value, ttl, .. } => Ok(Change::PutWithTtl(value.clone(), *ttl)),
             Operation::Delete { key } if self.current(key)?.version() == Timestamp::ZERO => {
                 Ok(Change::Protect)
             }
             Operation::Delete { .. } => Ok(Change::Delete),
-            Operation::Add { key, amount } => self.sum(key, *amount)?.map(Change::Put),
+            Operation::Add { key, amount } => {
+                let ttl = self.current(key)?.ttl();
+                self.sum(key, *amount)?.map(|sum| Change::put(sum, ttl))
+            }
         })
     }
 
@@ -234,18 +239,19 @@ impl Applying<'_> {
 
     fn change_key(&mut self, decided: Decided<'_>) {
         let Decided { key, current, size, author, change } = decided;
-        if change != Change::Protect {
-            self.changed.push((author.timestamp, key.clone()));
-        }
-        match change {
-            Change::Protect => {}
-            Change::Delete => {
-                self.row.size = self.row.size.without(size);
-                current.delete(&mut self.overlay, author);
-            }
-            Change::Put(value) => {
-                self.row.size = self.row.size.without(size).with(Size::of(key, value.len() as u64));
-                current.put(&mut self.overlay, author, &value);
+        let (value, ttl) = match change {
+            Change::Protect => return,
+            Change::Delete => (None, None),
+            Change::Put(value) => (Some(value), None),
+            Change::PutWithTtl(value, ttl) => (Some(value), Some(ttl)),
+        };
+        self.changed.push(NewVersion { key: key.clone(), version: author.timestamp, ttl });
+        self.row.size = self.row.size.without(size);
+        match value {
+            None => current.delete(&mut self.overlay, author),
+            Some(value) => {
+                self.row.size = self.row.size.with(Size::of(key, value.len() as u64));
+                current.put(&mut self.overlay, author, &value, ttl);
             }
         }
     }

@@ -14,10 +14,11 @@ use crate::mvcc::version::Header;
 use crate::mvcc::write::Current;
 use crate::mvcc::{Author, Seen, read};
 use crate::shard::apply::Applying;
+use crate::shard::recent::NewVersion;
 use crate::types::number::NoSum;
 use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Operation, Write, WriteKind, WriteOutcome};
 use crate::types::shard::Size;
-use crate::types::{Key, KeyRange, RequestId, Timestamp, Value, number};
+use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value, number};
 
 const OUTCOME_FORMAT: u8 = 1;
 
@@ -124,12 +125,12 @@ impl Applying<'_> {
         let ChangesElsewhere { mut deleted, has_versions: mut has_changed } = elsewhere;
         // The outcome that a repeat will derive from the version at the first key.
         let mut outcome_from_version = None;
-        for KeyChange { key, current, size, value } in changes {
+        for KeyChange { key, current, size, value, ttl } in changes {
             let removed = match value {
                 Some(value) => {
                     let new = Size::of(key, value.len() as u64);
                     self.row.size = self.row.size.without(size).with(new);
-                    current.put(&mut self.overlay, author, &value);
+                    current.put(&mut self.overlay, author, &value, ttl);
                     0
                 }
                 None if current.version() == Timestamp::ZERO => continue,
@@ -141,7 +142,7 @@ impl Applying<'_> {
             };
             deleted += removed;
             has_changed = true;
-            self.changed.push((timestamp, key.clone()));
+            self.changed.push(NewVersion { key: key.clone(), version: timestamp, ttl });
             if key == first_key {
                 outcome_from_version = Some(done(timestamp, removed));
             }
@@ -169,15 +170,16 @@ impl Applying<'_> {
                 Some(first) => first,
                 None => self.current(key)?,
             };
-            let value = match operation {
-                Operation::Put { value, .. } => Some(value.clone()),
-                Operation::Delete { .. } => None,
+            let (value, ttl) = match operation {
+                Operation::Put { value, .. } => (Some(value.clone()), None),
+                Operation::PutWithTtl { value, ttl, .. } => (Some(value.clone()), Some(*ttl)),
+                Operation::Delete { .. } => (None, None),
                 Operation::Add { amount, .. } => match self.sum(key, *amount)? {
-                    Ok(sum) => Some(sum),
+                    Ok(sum) => (Some(sum), current.ttl()),
                     Err(reason) => return Ok(Err((key, reason))),
                 },
             };
-            changes.push(KeyChange { key, size: current.size()?, current, value });
+            changes.push(KeyChange { key, size: current.size()?, current, value, ttl });
         }
         Ok(Ok(changes))
     }
@@ -236,7 +238,11 @@ impl Applying<'_> {
             self.row.size = self.row.size.without(size);
             current.delete(&mut self.overlay, author);
         }
-        self.changed.extend(keys.into_iter().map(|key| (author.timestamp, key)));
+        self.changed.extend(keys.into_iter().map(|key| NewVersion {
+            key,
+            version: author.timestamp,
+            ttl: None,
+        }));
         Ok(())
     }
 
@@ -377,6 +383,7 @@ struct KeyChange<'k> {
     current: Current<'k>,
     size: Size,
     value: Option<Value>,
+    ttl: Option<Ttl>,
 }
 
 /// What a write changes in other shards.

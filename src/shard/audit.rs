@@ -117,6 +117,7 @@ impl Audit {
                 let place = Place::of_commit(slot, &place.key, place.attempt()?.0);
                 check_timestamp(place.read::<CommitRecord>(engine)?.timestamp, last)
             }
+            Family::Expiring => Ok(()),
             Family::SharedLock => Err(MachineError("unexpected kind of record".to_owned())),
         }
     }

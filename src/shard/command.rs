@@ -9,7 +9,7 @@ use crate::codec::value;
 use crate::codec::value::ValueError;
 use crate::machine::MachineError;
 use crate::shard::merge_command::{MergeOutcome, MergeStep};
-use crate::types::request::{Write, WriteOutcome};
+use crate::types::request::{Operation, Write, WriteOutcome};
 use crate::types::shard::{Epoch, Replica, ShardDescriptor, Size};
 use crate::types::transaction::{Step, StepOutcome};
 use crate::types::{Key, ShardId, Timestamp};
@@ -38,6 +38,10 @@ pub mod kind {
     pub const RETENTION: u8 = 13;
     /// Client writes of which some add to numbers.
     pub const ADDING_WRITES: u8 = 14;
+    /// Client writes of which some have a time to live.
+    pub const EXPIRING_WRITES: u8 = 15;
+    /// The same for steps of writes to several shards.
+    pub const EXPIRING_STEPS: u8 = 16;
 }
 
 const FORMAT: u8 = 1;
@@ -102,6 +106,12 @@ impl Body {
     fn kind(&self) -> u8 {
         match self {
             // Only an unknown kind makes an earlier release ask for an upgrade.
+            Body::Writes(writes) if writes.iter().flat_map(Write::operations).any(Operation::has_ttl) => {
+                kind::EXPIRING_WRITES
+            }
+            Body::Steps(steps) if steps.iter().flat_map(Step::operations).any(Operation::has_ttl) => {
+                kind::EXPIRING_STEPS
+            }
             Body::Writes(writes) if writes.iter().any(|write| write.added_keys().next().is_some()) => {
                 kind::ADDING_WRITES
             }
@@ -182,10 +192,12 @@ impl Command {
             .split_at_checked(HEADER_BYTES)
             .ok_or_else(|| MachineError(format!("{} bytes are too short for a command", bytes.len())))?;
         let body = match (header[0], header[1]) {
-            (FORMAT, kind::WRITE | kind::ADDING_WRITES) => {
+            (FORMAT, kind::WRITE | kind::ADDING_WRITES | kind::EXPIRING_WRITES) => {
                 Body::Writes(value::decode_fields("the writes of a command", body)?)
             }
-            (FORMAT, kind::STEPS) => Body::Steps(value::decode_fields("the steps of a command", body)?),
+            (FORMAT, kind::STEPS | kind::EXPIRING_STEPS) => {
+                Body::Steps(value::decode_fields("the steps of a command", body)?)
+            }
             (FORMAT, kind::SPLIT) => Body::Split(value::decode_fields("a split", body)?),
             (FORMAT, kind) => match decode_step(kind, body)? {
                 Some(step) => Body::Merge(step),
@@ -223,12 +235,13 @@ fn decode_step(kind: u8, body: &[u8]) -> Result<Option<MergeStep>, ValueError> {
 fn of_newer_program(format: u8, kind: u8) -> MachineError {
     MachineError(format!(
         "a command with format {format} and kind {kind} comes from a newer version; this one supports \
-         format {FORMAT}, kinds {}, {}, {} to {}, and {}: upgrade this node",
+         format {FORMAT}, kinds {}, {}, {} to {}, and {} to {}: upgrade this node",
         kind::WRITE,
         kind::STEPS,
         kind::SPLIT,
         kind::UNFREEZE,
-        kind::ADDING_WRITES
+        kind::ADDING_WRITES,
+        kind::EXPIRING_STEPS
     ))
 }
 

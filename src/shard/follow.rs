@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use crate::codec::layout;
+use crate::codec::layout::Family;
 use crate::machine::MachineError;
 use crate::mvcc::changes::{FirstVersions, version_at};
 use crate::shard::read::{ReadError, Scope, ShardReader, resolved};
@@ -14,6 +16,11 @@ use crate::types::{Key, KeyRange, Timestamp};
 
 /// Most bytes of keys and values in one answer. All versions of one write are returned, even if they are longer.
 const BYTES_MAX: usize = 1024 * 1024;
+
+/// Most changes in the list that a reader looks at without further checks. Entries cannot be applied meanwhile.
+const LISTED_MAX: usize = 4_096;
+/// A range with up to this many keys is searched sooner than a longer list.
+const FEW_KEYS: usize = 64;
 
 /// The next versions of some keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,7 +80,14 @@ impl ShardReader {
                 self.check_serves()?;
                 return Ok(Some(NextVersions { versions: Vec::new(), up_to: after }));
             }
-            let listed = self.recent_changes().first(range, after, up_to);
+            let is_far_behind = self.recent_changes().count_after(after) > LISTED_MAX;
+            let listed = match (is_far_behind, search) {
+                (true, Search::Refused) => return Ok(None),
+                (true, Search::Allowed) if after >= row.floors.history && self.has_few_keys(&row, range) => {
+                    None
+                }
+                (true, Search::Allowed) | (false, _) => self.recent_changes().first(range, after, up_to),
+            };
             let is_searched = listed.is_none();
             let found = match (listed, search) {
                 (Some(listed), _) => Ok(listed),
@@ -109,6 +123,13 @@ impl ShardReader {
         }
     }
 
+    fn has_few_keys(&self, row: &Row, range: &KeyRange) -> bool {
+        row.slot_ranges_in(range).into_iter().all(|SlotRange { range, slot }| {
+            let (start, end) = layout::family(slot, Family::Newest, &range);
+            self.engine().scan(&start, &end, false).nth(FEW_KEYS).is_none()
+        })
+    }
+
     fn search(
         &self,
         row: &Row,
@@ -134,7 +155,7 @@ impl ShardReader {
             let Some(version) = self.version_at(row, &key, at)? else {
                 return Ok(None);
             };
-            bytes += key.len() + version.value.as_ref().map_or(0, |value| value.len());
+            bytes += version.bytes();
             versions.push(version);
         }
         Ok(Some(NextVersions { versions, up_to }))

@@ -9,6 +9,7 @@
 //! has an intent with a change at or below it. The caller waits and repeats the read: see
 //! [`node::replicas::decided`](crate::node::replicas::decided).
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
@@ -23,7 +24,7 @@ use crate::mvcc::read::{Limits, ScanPage};
 use crate::mvcc::version::Header;
 use crate::mvcc::{Seen, read};
 use crate::shard::range_hash::hash_all;
-use crate::shard::recent::RecentChanges;
+use crate::shard::recent::{NewVersion, RecentChanges};
 use crate::shard::rolling_hash::RecentHashes;
 use crate::shard::row::{Row, SlotRange};
 use crate::shard::slots::Slots;
@@ -199,12 +200,7 @@ impl ShardReader {
 
     /// Publishes a row, the rolling hashes at positions that its batch has passed, and the changes in the batch; `None` if
     /// the replica has got further keys. The batch must be in the engine.
-    pub(crate) fn publish(
-        &self,
-        row: Row,
-        hashes: Vec<HashAtPosition>,
-        changes: Option<Vec<(Timestamp, Key)>>,
-    ) {
+    pub(crate) fn publish(&self, row: Row, hashes: Vec<HashAtPosition>, changes: Option<Vec<NewVersion>>) {
         // Locked until the row is published: who is woken by a change must find it.
         let mut recent_changes = self.recent_changes();
         match changes {
@@ -510,23 +506,24 @@ impl ShardReader {
             keys_only: scan.keys_only,
             looks_max,
         };
-        let mut items = Vec::new();
+        let (mut items, mut ttls) = (Vec::new(), BTreeMap::new());
         for slot_range in slot_ranges {
             if left.keys_max == 0 || (left.bytes_max == 0 && !items.is_empty()) {
                 let rest = Some(rest_of(scan, &slot_range.range));
-                return Ok(ScanPage { items, rest });
+                return Ok(ScanPage { items, ttls, rest });
             }
             let page = read::scan(&*self.engine, slot_range.slot, &slot_range.range, as_of, left)?;
             left.keys_max = left.keys_max.saturating_sub(page.items.len());
             let sizes = page.items.iter().map(item_bytes);
             left.bytes_max = left.bytes_max.saturating_sub(sizes.sum());
             items.extend(page.items);
+            ttls.extend(page.ttls);
             if let Some(rest) = page.rest {
                 let rest = Some(rest_of(scan, &rest));
-                return Ok(ScanPage { items, rest });
+                return Ok(ScanPage { items, ttls, rest });
             }
         }
-        Ok(ScanPage { items, rest: None })
+        Ok(ScanPage { items, ttls, rest: None })
     }
 }
 

@@ -15,10 +15,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::mvcc::changes::FirstVersions;
-use crate::types::{Key, KeyRange, Timestamp};
+use crate::types::{Key, KeyRange, Timestamp, Ttl};
 
 /// Bytes of all lists on a node, approximately. They can take twice as much while shares are divided anew.
 const BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// A version that was made.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewVersion {
+    pub key: Key,
+    pub version: Timestamp,
+    pub ttl: Option<Ttl>,
+}
 
 /// The memory of all lists on a node.
 #[derive(Debug, Default)]
@@ -46,6 +54,7 @@ struct Change {
     highest: Timestamp,
     /// A copy, because a slice would keep the whole log entry in memory.
     key: Box<[u8]>,
+    ttl: Option<Ttl>,
 }
 
 impl Change {
@@ -62,11 +71,11 @@ impl RecentChanges {
     }
 
     /// Adds the changes of some log entries.
-    pub fn add(&mut self, changes: impl IntoIterator<Item = (Timestamp, Key)>) {
+    pub fn add(&mut self, changes: impl IntoIterator<Item = NewVersion>) {
         let before = self.bytes;
-        for (timestamp, key) in changes {
+        for NewVersion { key, version: timestamp, ttl } in changes {
             let highest = self.changes.back().map_or(Timestamp::ZERO, |last| last.highest).max(timestamp);
-            let change = Change { timestamp, highest, key: Box::from(&key[..]) };
+            let change = Change { timestamp, highest, key: Box::from(&key[..]), ttl };
             self.bytes += change.bytes();
             self.changes.push_back(change);
             self.added += 1;
@@ -127,9 +136,25 @@ impl RecentChanges {
 
     /// The keys of the changes after the first `added` ones. `None`: some are missing.
     pub fn keys_since(&self, added: u64) -> Option<Vec<Key>> {
+        Some(self.added_since(added)?.map(|change| Key::copy_from_slice(&change.key)).collect())
+    }
+
+    /// Like [`RecentChanges::keys_since`], for the versions with a time to live.
+    pub fn expiring_since(&self, added: u64) -> Option<Vec<NewVersion>> {
+        let expiring = self.added_since(added)?.filter(|change| change.ttl.is_some()).map(|change| {
+            NewVersion { key: Key::copy_from_slice(&change.key), version: change.timestamp, ttl: change.ttl }
+        });
+        Some(expiring.collect())
+    }
+
+    fn added_since(&self, added: u64) -> Option<impl Iterator<Item = &Change>> {
         let count = usize::try_from(self.added - added).ok()?;
-        let first = self.changes.len().checked_sub(count)?;
-        Some(self.changes.range(first..).map(|change| Key::copy_from_slice(&change.key)).collect())
+        Some(self.changes.range(self.changes.len().checked_sub(count)?..))
+    }
+
+    /// Number of changes that a reader after this timestamp must look at.
+    pub fn count_after(&self, after: Timestamp) -> usize {
+        self.changes.len() - self.changes.partition_point(|change| change.highest <= after)
     }
 }
 
@@ -145,7 +170,11 @@ mod tests {
     use super::*;
 
     fn add(list: &mut RecentChanges, changes: &[(u64, &'static str)]) {
-        list.add(changes.iter().map(|(at, key)| (Timestamp(*at), Key::from(*key))));
+        list.add(changes.iter().map(|(at, key)| NewVersion {
+            key: Key::from(*key),
+            version: Timestamp(*at),
+            ttl: None,
+        }));
     }
 
     fn shown(list: &RecentChanges, after: u64, up_to: u64) -> Option<String> {
@@ -164,6 +193,7 @@ mod tests {
         assert_eq!(shown(&list, 3, 9).unwrap(), "k3@4 k1@5 k2@8 k1@9");
         assert_eq!(shown(&list, 5, 8).unwrap(), "k2@8");
         assert_eq!(shown(&list, 2, 9), None);
+        assert_eq!(list.count_after(Timestamp(6)), 3);
         assert_eq!(list.keys(&KeyRange::ALL, Timestamp(7)).unwrap().len(), 2);
         assert_eq!(list.keys_since(3).unwrap(), ["k3", "k1"]);
         list.restart(Timestamp(9));
@@ -174,8 +204,13 @@ mod tests {
     fn a_busy_shard_leaves_the_others_their_share() {
         let memory = Arc::<ListMemory>::default();
         let [mut busy, mut quiet] = [(); 2].map(|()| RecentChanges::new(memory.clone(), Timestamp::ZERO));
-        let many =
-            |first: u64| (first..first + 200_000).map(|at| (Timestamp(at), Key::from_static(&[b'k'; 100])));
+        let many = |first: u64| {
+            (first..first + 200_000).map(|at| NewVersion {
+                key: Key::from_static(&[b'k'; 100]),
+                version: Timestamp(at),
+                ttl: None,
+            })
+        };
         busy.add(many(1));
         assert!(busy.bytes <= BYTES_MAX && busy.complete_above > Timestamp::ZERO);
         quiet.add(many(1));

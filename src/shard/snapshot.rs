@@ -10,12 +10,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::codec::frame::{FRAME_BYTES, FrameError, FrameKind, FrameReader, FrameWriter};
-use crate::codec::layout::KeyParts;
+use crate::codec::layout::{Family, KeyParts};
 use crate::codec::{layout, value};
 use crate::engine::{Batch, Engine, Pair};
 use crate::machine::{
     Applied, MachineError, Received, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReceiver, SnapshotSink, SnapshotSource,
 };
+use crate::mvcc::version::Header;
 use crate::shard::read::ShardReader;
 use crate::shard::row::Row;
 use crate::shard::slots::{Fresh, Slots};
@@ -164,7 +165,11 @@ impl Sink {
             let (pair, after) = take_pair(rest)?;
             rest = after;
             // Rejects keys that this version does not support.
-            KeyParts::without_slot(&pair.0)?;
+            let KeyParts { family, key, .. } = KeyParts::without_slot(&pair.0)?;
+            // The list of expiring keys is not sent: it has no history, so it cannot be read as of one position.
+            if family == Family::Newest && Header::of(&pair.1)?.ttl.is_some() {
+                batch.put(layout::expiring(self.slot.slot(), &key), Vec::new());
+            }
             self.count.add(&pair);
             batch.put(layout::in_other_slot(self.slot.slot(), &pair.0), pair.1);
         }

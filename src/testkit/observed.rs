@@ -75,7 +75,7 @@ pub enum Answer {
 /// to know the value of each write.
 pub fn value_left(operation: &Operation) -> Option<&Value> {
     match operation {
-        Operation::Put { value, .. } => Some(value),
+        Operation::Put { value, .. } | Operation::PutWithTtl { value, .. } => Some(value),
         Operation::Delete { .. } => None,
         Operation::Add { .. } => unreachable!("no workload adds to numbers"),
     }

@@ -6,6 +6,7 @@ pub mod hash;
 pub mod keyspace;
 pub mod bucket_scan;
 pub mod timestamp;
+pub mod ttl;
 pub mod log;
 pub mod shard;
 pub mod number;
@@ -28,3 +29,4 @@ pub use id::{ClusterId, GroupId, Incarnation, NodeId, ReplicaId, RequestId, Shar
 pub use key::{Key, KeyRange, Value};
 pub use log::Position;
 pub use timestamp::Timestamp;
+pub use ttl::Ttl;

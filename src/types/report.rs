@@ -48,7 +48,7 @@ pub struct NodeReport {
 }
 
 /// The feature level of this program.
-pub const FEATURE_LEVEL: u32 = 4;
+pub const FEATURE_LEVEL: u32 = 5;
 /// The first feature level with users and roles.
 pub const ACCESS_FEATURE_LEVEL: u32 = 1;
 /// The first feature level with passwords.
@@ -60,6 +60,8 @@ pub const TOKEN_HASH_FEATURE_LEVEL: u32 = 3;
 /// The first feature level that applies writes to several shards and the operation `Add`. Leaders of shards
 /// ask `Members::all_support` before they propose them.
 pub const TRANSACTION_FEATURE_LEVEL: u32 = 4;
+/// The first feature level with keys that expire.
+pub const TTL_FEATURE_LEVEL: u32 = 5;
 
 /// The state of a shard, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,6 +6,7 @@ use crate::types::id::{ReplicaId, RequestId, ShardId};
 use crate::types::key::{Key, KeyRange, Value};
 use crate::types::number::NoSum;
 use crate::types::timestamp::Timestamp;
+use crate::types::ttl::Ttl;
 
 /// How fresh a read must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Default)]
@@ -80,13 +81,28 @@ pub enum Operation {
         /// What is added; may be negative.
         amount: i64,
     },
+    /// Store a value that is deleted after its time to live, unless it is replaced before.
+    PutWithTtl { key: Key, value: Value, ttl: Ttl },
 }
 
 impl Operation {
+    /// Stores a value, with or without a time to live.
+    pub fn put(key: Key, value: Value, ttl: Option<Ttl>) -> Operation {
+        match ttl {
+            None => Operation::Put { key, value },
+            Some(ttl) => Operation::PutWithTtl { key, value, ttl },
+        }
+    }
+
+    /// Whether the operation gives its key a time to live.
+    pub fn has_ttl(&self) -> bool {
+        matches!(self, Operation::PutWithTtl { .. })
+    }
+
     /// Whether the key has a value afterwards.
     pub fn leaves_value(&self) -> bool {
         match self {
-            Operation::Put { .. } | Operation::Add { .. } => true,
+            Operation::Put { .. } | Operation::Add { .. } | Operation::PutWithTtl { .. } => true,
             Operation::Delete { .. } => false,
         }
     }
@@ -94,14 +110,19 @@ impl Operation {
     /// The key to change.
     pub fn key(&self) -> &Key {
         match self {
-            Operation::Put { key, .. } | Operation::Delete { key } | Operation::Add { key, .. } => key,
+            Operation::Put { key, .. }
+            | Operation::PutWithTtl { key, .. }
+            | Operation::Delete { key }
+            | Operation::Add { key, .. } => key,
         }
     }
 
     /// Bytes of its key and value.
     pub fn bytes(&self) -> usize {
         match self {
-            Operation::Put { key, value } => key.len() + value.len(),
+            Operation::Put { key, value } | Operation::PutWithTtl { key, value, .. } => {
+                key.len() + value.len()
+            }
             Operation::Delete { key } | Operation::Add { key, .. } => key.len(),
         }
     }
@@ -151,15 +172,19 @@ impl Write {
         }
     }
 
+    /// The changes of single keys.
+    pub fn operations(&self) -> &[Operation] {
+        match &self.kind {
+            WriteKind::Keys { operations, .. } => operations,
+            WriteKind::Range { .. } => &[],
+        }
+    }
+
     /// The keys whose numbers the write adds to, in the order of the operations.
     pub fn added_keys(&self) -> impl Iterator<Item = &Key> {
-        let operations = match &self.kind {
-            WriteKind::Keys { operations, .. } => operations.as_slice(),
-            WriteKind::Range { .. } => &[],
-        };
-        operations.iter().filter_map(|operation| match operation {
+        self.operations().iter().filter_map(|operation| match operation {
             Operation::Add { key, .. } => Some(key),
-            Operation::Put { .. } | Operation::Delete { .. } => None,
+            Operation::Put { .. } | Operation::PutWithTtl { .. } | Operation::Delete { .. } => None,
         })
     }
 
@@ -199,6 +224,23 @@ pub struct KeyVersion {
     pub value: Option<Value>,
     /// The timestamp of the version.
     pub version: Timestamp,
+    /// The time to live with which the value was stored.
+    pub ttl: Option<Ttl>,
+}
+
+impl KeyVersion {
+    /// Bytes of its key and value.
+    pub fn bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Value::len)
+    }
+
+    /// The change that makes such a version.
+    pub fn into_operation(self) -> Operation {
+        match self.value {
+            Some(value) => Operation::put(self.key, value, self.ttl),
+            None => Operation::Delete { key: self.key },
+        }
+    }
 }
 
 /// The answer to a write. It is the same for every attempt with the same id.

@@ -79,6 +79,14 @@ impl Step {
         }
     }
 
+    /// The changes of keys in the step.
+    pub fn operations(&self) -> &[Operation] {
+        match self {
+            Step::Prepare(Prepare { part, .. }) | Step::Commit(Commit { part, .. }) => &part.operations,
+            Step::Finish(_) | Step::Forget(_) => &[],
+        }
+    }
+
     /// The step needs a timestamp above this one.
     pub fn above(&self) -> Timestamp {
         match self {

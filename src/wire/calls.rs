@@ -142,6 +142,7 @@ impl Outgoing {
         while let Some(next) = pages.message().await? {
             let next = kv::page_of(next)?;
             page.items.extend(next.items);
+            page.ttls.extend(next.ttls);
             page.rest = next.rest;
             page.rest_snapshot = next.rest_snapshot;
             page.unordered = next.unordered;

@@ -19,6 +19,7 @@ mod etcd_json;
 mod etcd_locks;
 #[allow(unreachable_pub)]
 mod example;
+mod expiry;
 mod hostile;
 mod keyspace;
 mod levels;

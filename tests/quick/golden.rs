@@ -361,7 +361,7 @@ impl MvccScript {
             Author { timestamp: timestamp(at), command: timestamp(at), request: RequestId::new(1, [0; 10]) };
         let current = Current::of(&overlay, Slot(1), &key).unwrap();
         match content {
-            Some(content) => current.put(&mut overlay, author, &content),
+            Some(content) => current.put(&mut overlay, author, &content, None),
             None => current.delete(&mut overlay, author),
         }
         let batch = overlay.take_batch();

@@ -153,6 +153,7 @@ impl RecordingNode {
             items.push(KeyValue { key: key.clone(), versioned: Versioned { value, version } });
         }
         Page {
+            ttls: Default::default(),
             items,
             rest_snapshot: rest.is_some().then(|| scan.snapshot_at(as_of)),
             rest,
@@ -286,7 +287,7 @@ impl RecordingNode {
                 })))
             }
             Request::Keys(KeyRequest::ReadChanges(wanted)) => {
-                let version = |value| KeyVersion { key: "k".into(), value, version: wanted.up_to };
+                let version = |value| KeyVersion { key: "k".into(), value, version: wanted.up_to, ttl: None };
                 Response::Keys(KeyResponse::ReadChanges(ChangesPage {
                     versions: vec![version(Some(Bytes::new())), version(None)],
                     rest: Some(wanted.range),
@@ -294,7 +295,12 @@ impl RecordingNode {
                 }))
             }
             Request::Keys(KeyRequest::Follow(follow)) => {
-                let version = |value| KeyVersion { key: "k".into(), value, version: Timestamp(3) };
+                let version = |value| KeyVersion {
+                    key: "k".into(),
+                    value,
+                    version: Timestamp(3),
+                    ttl: quorate::types::Ttl::from_seconds(7),
+                };
                 Response::Keys(KeyResponse::Follow(Followed {
                     versions: vec![version(Some(Bytes::new())), version(None)],
                     up_to: follow.after.unwrap_or(Timestamp(4)),

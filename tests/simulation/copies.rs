@@ -107,7 +107,7 @@ impl Reader {
             next = page.rest.map(|range| ReadChanges { range, after, up_to: at, below: page.rest_below });
         }
         versions.sort_by_key(|one| one.version);
-        for KeyVersion { key, value, version } in versions {
+        for KeyVersion { key, value, version, .. } in versions {
             match value {
                 Some(value) => drop(keys.insert(key, Versioned { value, version })),
                 None => drop(keys.remove(&key)),

@@ -4,6 +4,7 @@ pub mod bank;
 pub mod cluster;
 pub mod copies;
 pub mod fault;
+pub mod locks;
 pub mod net;
 pub mod run;
 pub mod seeds;

@@ -34,6 +34,7 @@ use super::bank::Bank;
 use super::cluster::{Cluster, Opened};
 use super::copies::Copies;
 use super::fault::{Crash, Fault, Plan, What};
+use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
 use super::seeds;
 use super::trace::Trace;
@@ -165,6 +166,7 @@ impl Run {
         let watcher = Watcher::start(&target).await;
         let mix = Mix::start(&target, &options).expect("there are addresses");
         let (copies, bank) = (Copies::start(&target), Bank::start(&target));
+        let locks = Locks::start(&target);
         bank::borders().into_iter().for_each(|border| self.split_at(border));
         self.inject_faults(plan).await;
         let mut copies = copies.stop();
@@ -199,12 +201,18 @@ impl Run {
             Some(_) | None => Ok(()),
         };
         self.wait_for("a watch returns changes", PATIENCE, reached).await;
+        let taken = locks.taken();
+        let reached =
+            |_: &Run| (locks.taken() > taken).then_some(()).ok_or_else(|| "it has not ended".to_owned());
+        self.wait_for("a lock is taken again", PATIENCE, reached).await;
+        locks.stop().into_iter().for_each(|violation| self.watch.report(violation));
         let history = mix.stop().await;
         let sums = bank.stop().await.into_iter();
         let Found { states, violations, .. } = watcher.stop();
         violations.into_iter().for_each(|violation| self.watch.report(violation));
         copies.extend(states);
         let copied = copies.iter_mut().filter_map(|copy| {
+            copy.keys.remove(&locks::KEY);
             let violation = bank::take_accounts(&mut copy.keys)?;
             Some(format!("copy at {}: {violation}", copy.at))
         });

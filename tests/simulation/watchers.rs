@@ -128,7 +128,7 @@ impl Watched {
     fn resolve(&mut self, at: Timestamp) {
         self.later.sort_by_key(|change| change.version);
         let count = self.later.partition_point(|change| change.version <= at);
-        for KeyVersion { key, value, version } in self.later.drain(..count) {
+        for KeyVersion { key, value, version, .. } in self.later.drain(..count) {
             match value {
                 Some(value) => drop(self.keys.insert(key, Versioned { value, version })),
                 None => drop(self.keys.remove(&key)),

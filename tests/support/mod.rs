@@ -126,6 +126,12 @@ impl Rig {
         client_of(nodes.iter().map(|node| self.processes.client_address(*node)).collect())
     }
 
+    /// The client addresses of all nodes, for `--endpoints`.
+    pub fn endpoints(&self) -> String {
+        let addresses = (0..self.processes.count()).map(|node| self.processes.client_address(node));
+        addresses.collect::<Vec<_>>().join(",")
+    }
+
     /// The leader of the shard.
     pub async fn leader(&mut self) -> usize {
         for _ in 0..100 {
@@ -144,6 +150,36 @@ impl Drop for Rig {
         if std::thread::panicking() {
             eprintln!("{}", self.processes.logs());
         }
+    }
+}
+
+/// The program with these words as arguments, as a client of some nodes.
+pub fn command(endpoints: &str, words: &str) -> tokio::process::Command {
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+    command.args(words.split(' ')).env("QUORATE_ENDPOINTS", endpoints).kill_on_drop(true);
+    command
+}
+
+/// Runs a command. Returns its output, or its exit code and its errors.
+pub async fn try_run(endpoints: &str, words: &str) -> Result<String, (i32, String)> {
+    let output = command(endpoints, words).output().await.unwrap();
+    match output.status.code().unwrap() {
+        0 => Ok(String::from_utf8(output.stdout).unwrap()),
+        code => Err((code, String::from_utf8(output.stderr).unwrap())),
+    }
+}
+
+/// Runs a command that must succeed, and returns its output.
+pub async fn run(endpoints: &str, words: &str) -> String {
+    try_run(endpoints, words).await.unwrap_or_else(|error| panic!("quorate {words}: {error:?}"))
+}
+
+/// Waits until a condition holds.
+pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let end = Instant::now() + READY;
+    while !holds().await {
+        assert!(Instant::now() < end, "waited in vain: {what}");
+        sleep(Duration::from_millis(100)).await;
     }
 }
 

@@ -18,7 +18,7 @@ use crate::node::replicas::replica::Replica;
 use crate::shard::ReadError;
 use crate::shard::follow::{NextVersions, Search};
 use crate::shard::interests::{Interests, StreamNumber};
-use crate::types::request::ReadKind;
+use crate::types::request::{KeyVersion, ReadKind};
 use crate::types::{Key, KeyRange, Position, Timestamp};
 
 /// How long the leader may be silent.
@@ -127,8 +127,7 @@ impl Replica {
                 found.ok_or_else(|| Error::Internal("a search found no timestamp".to_owned()))?
             }
         };
-        let bytes =
-            found.versions.iter().map(|one| one.key.len() + one.value.as_ref().map_or(0, |it| it.len()));
+        let bytes = found.versions.iter().map(KeyVersion::bytes);
         if !found.versions.is_empty() {
             self.load_counter().count(&range.start, bytes.sum());
         }

@@ -25,10 +25,12 @@ use crate::shard::command::{Answer, Body, Split, SplitOutcome};
 use crate::shard::merge_command::{MergeOutcome, MergeStep};
 use crate::shard::read::Scope;
 use crate::shard::{ReadAt, ReadError, ShardReader};
-use crate::types::request::{Answered, ReadKind, Versioned, Write, WriteAnswer, WriteKind, WriteOutcome};
+use crate::types::request::{
+    Answered, KeyVersion, ReadKind, Versioned, Write, WriteAnswer, WriteKind, WriteOutcome,
+};
 use crate::types::shard::Epoch;
 use crate::types::transaction::{Step, StepOutcome};
-use crate::types::{Key, Position, RequestId, Timestamp, Value};
+use crate::types::{Key, Position, RequestId, Timestamp};
 use crate::wire::request::{
     BatchGet, ChangesPage, Channel, Confirmation, ConsistentSnapshot, Get, Page, ReadChanges, ReadableShard,
     Scan,
@@ -324,6 +326,7 @@ impl Replica {
         let rest = read.value.rest;
         Ok(Page {
             items: read.value.items,
+            ttls: read.value.ttls,
             rest_snapshot: rest.as_ref().map(|_| scan.snapshot_at(read.as_of)),
             rest,
             as_of: read.as_of,
@@ -337,7 +340,7 @@ impl Replica {
         self.wait_decided(Scope::Range(&wanted.range), wanted.up_to).await?;
         let (reader, start) = (self.reader().clone(), wanted.range.start.clone());
         let page = offload(move || reader.changes(&wanted)).await.map_err(|error| self.read_error(error))?;
-        let bytes = page.versions.iter().map(|one| one.key.len() + one.value.as_ref().map_or(0, Value::len));
+        let bytes = page.versions.iter().map(KeyVersion::bytes);
         self.load_counter().count(&start, bytes.sum());
         Ok(page)
     }

@@ -296,7 +296,7 @@ mod tests {
         };
         let page = |items, rest| {
             let (as_of, rest_snapshot, unordered) = (Timestamp(1), None, None);
-            Page { items, rest, as_of, rest_snapshot, answered, unordered }
+            Page { ttls: Default::default(), items, rest, as_of, rest_snapshot, answered, unordered }
         };
         let versioned = Versioned { value: "1".into(), version: Timestamp(1) };
         let found = vec![StoredValue { key: Key::from("k"), versioned }];

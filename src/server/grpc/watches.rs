@@ -13,7 +13,6 @@ use crate::client::watch::{Source, WatchBatch, WatchOptions};
 use crate::error::Result;
 use crate::server::grpc::endpoint::{CallContext, Endpoint};
 use crate::types::keyspace::KeyspaceName;
-use crate::types::request::KeyVersion;
 use crate::types::{ClusterId, Key};
 use crate::wire::convert::kv;
 use crate::wire::proto::v1::WatchResponse;
@@ -70,13 +69,9 @@ fn divided(WatchBatch { changes, resolved }: WatchBatch) -> Vec<WatchResponse> {
             messages.push(WatchResponse::default());
             bytes = 0;
         }
-        bytes += bytes_of(&change);
+        bytes += change.bytes();
         messages.last_mut().expect("it begins with one").changes.push(kv::version_out(change));
     }
     messages.last_mut().expect("it begins with one").resolved = resolved.unwrap_or_default().0;
     messages
-}
-
-fn bytes_of(change: &KeyVersion) -> usize {
-    change.key.len() + change.value.as_ref().map_or(0, Key::len)
 }

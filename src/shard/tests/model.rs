@@ -76,7 +76,7 @@ impl Model {
                 let mut changed = false;
                 for operation in operations {
                     match operation {
-                        Operation::Put { key, value } => {
+                        Operation::Put { key, value } | Operation::PutWithTtl { key, value, .. } => {
                             self.add(key, timestamp, Some(value.clone()));
                             changed = true;
                         }

@@ -76,7 +76,9 @@ pub(super) fn asked(asked: &Asked) -> String {
 
 fn operation(operation: &Operation) -> String {
     match operation {
-        Operation::Put { key, value } => format!("put {}={}", show(key), show(value)),
+        Operation::Put { key, value } | Operation::PutWithTtl { key, value, .. } => {
+            format!("put {}={}", show(key), show(value))
+        }
         Operation::Delete { key } => format!("delete {}", show(key)),
         Operation::Add { key, amount } => format!("add {amount} to {}", show(key)),
     }

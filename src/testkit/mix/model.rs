@@ -228,6 +228,7 @@ impl State {
             rest
         });
         Page {
+            ttls: Default::default(),
             items,
             rest_snapshot: rest.as_ref().map(|_| ConsistentSnapshot::at(as_of)),
             rest,

@@ -76,6 +76,11 @@ fn operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
         (key(), value()).prop_map(|(key, value)| Operation::Put { key, value }),
         key().prop_map(|key| Operation::Delete { key }),
+        (key(), value(), 1..u32::MAX).prop_map(|(key, value, ttl)| Operation::put(
+            key,
+            value,
+            crate::types::Ttl::from_seconds(ttl)
+        )),
         (key(), any::<i64>()).prop_map(|(key, amount)| Operation::Add { key, amount }),
     ]
 }
@@ -255,7 +260,7 @@ proptest! {
         let batch = kv::batch_got_out((found.clone(), all.clone())).unwrap();
         prop_assert_eq!(kv::batch_got_of(sent(&batch), found.len()), Ok((found, all)));
         let items = items.into_iter().map(|(key, versioned)| KeyValue { key, versioned });
-        let page = Page { items: items.collect(), rest, as_of, rest_snapshot, answered, unordered };
+        let page = Page { ttls: Default::default(), items: items.collect(), rest, as_of, rest_snapshot, answered, unordered };
         prop_assert_eq!(kv::page_of(sent(&kv::page_out(page.clone()))), Ok(page));
         let done = WriteAnswer::done(version, number, resume);
         let range_done = kv::range_done_of(sent(&kv::range_done_out(done.clone(), answered, id).unwrap()));

@@ -1,14 +1,15 @@
 //! Requests that read and write keys, and their responses. Pure.
 
+use std::collections::BTreeMap;
 use std::slice;
 use std::time::Duration;
 
 use crate::types::key::Anchor;
 use crate::types::keyspace::KeyspaceName;
 use crate::types::read::{ChangesPage, ConsistentSnapshot, Follow, Followed, ReadChanges, Scan};
-use crate::types::request::{Answered, KeyValue, ReadKind, Versioned, Write, WriteAnswer};
+use crate::types::request::{Answered, KeyValue, KeyVersion, ReadKind, Versioned, Write, WriteAnswer};
 use crate::types::shard::ShardDescriptor;
-use crate::types::{Key, KeyRange, Timestamp};
+use crate::types::{Key, KeyRange, Timestamp, Ttl};
 use crate::wire::request::{Audience, Request, Requests, Response, TypedRequest, requests};
 
 /// Reads one key.
@@ -33,6 +34,8 @@ pub struct BatchGet {
 pub struct Page {
     /// The keys found.
     pub items: Vec<KeyValue>,
+    /// The times to live of the items that have one.
+    pub ttls: BTreeMap<Key, Ttl>,
     /// The unread part of the range. `None`: the scan is complete.
     pub rest: Option<KeyRange>,
     /// The timestamp at which this page was read.
@@ -44,6 +47,17 @@ pub struct Page {
     pub answered: Answered,
     /// Set for a hash keyspace only, whose keys are not in key order.
     pub unordered: Option<Unordered>,
+}
+
+impl Page {
+    /// Takes the items, each with its time to live.
+    pub fn take_versions(&mut self) -> Vec<KeyVersion> {
+        let versions = std::mem::take(&mut self.items).into_iter().map(|KeyValue { key, versioned }| {
+            let ttl = self.ttls.remove(&key);
+            KeyVersion { key, value: Some(versioned.value), version: versioned.version, ttl }
+        });
+        versions.collect()
+    }
 }
 
 /// Marks a page of a hash keyspace, which returns keys bucket by bucket.

@@ -22,7 +22,8 @@ async fn changes_are_printed_with_their_versions() {
         (&lines[0][..3], &lines[1][..2]),
         (&["put", "user/alice", "a\\tb"][..], &["delete", "user/alice"][..])
     );
-    let printed = run_command(&cluster, &[&watch[..], &["-o", "json"]].concat()).await.json_lines();
+    let mut printed = run_command(&cluster, &[&watch[..], &["-o", "json"]].concat()).await.json_lines();
+    printed.retain(|line| line.get("resolved").is_none());
     assert_eq!((&printed[0]["value"], &printed[1]["deleted"]), (&json!("a\tb"), &json!(true)));
     assert_eq!(printed[1]["version"], json!(lines[1][2]));
 }

@@ -56,6 +56,7 @@ impl State {
                     WriteKind::Keys { conditions, operations } => {
                         for operation in operations {
                             let (Operation::Put { key, .. }
+                            | Operation::PutWithTtl { key, .. }
                             | Operation::Delete { key }
                             | Operation::Add { key, .. }) = operation;
                             *key = stored(key);

@@ -523,7 +523,7 @@ impl State {
         for operation in operations {
             let key = operation.key();
             let value = match operation {
-                Operation::Put { value, .. } => Some(value.clone()),
+                Operation::Put { value, .. } | Operation::PutWithTtl { value, .. } => Some(value.clone()),
                 Operation::Delete { .. } => None,
                 Operation::Add { amount, .. } => {
                     let stored = self.data.get(key).map(|found| &found.value[..]);
@@ -531,7 +531,7 @@ impl State {
                     numbers.last().map(|number| Bytes::from(number.to_string()))
                 }
             };
-            self.history.push(KeyVersion { key: key.clone(), value: value.clone(), version });
+            self.history.push(KeyVersion { key: key.clone(), value: value.clone(), version, ttl: None });
             match value {
                 Some(value) => {
                     self.data.insert(key.clone(), Versioned { value, version });
@@ -557,7 +557,12 @@ impl State {
         let mut keys: Vec<Key> = keys.take(limit as usize + 1).cloned().collect();
         let resume = (keys.len() > limit as usize).then(|| keys.pop()).flatten();
         for key in &keys {
-            self.history.push(KeyVersion { key: key.clone(), value: None, version: self.timestamp });
+            self.history.push(KeyVersion {
+                key: key.clone(),
+                value: None,
+                version: self.timestamp,
+                ttl: None,
+            });
             self.data.remove(key);
         }
         WriteAnswer::done(self.timestamp, keys.len() as u32, resume.or(behind))
@@ -598,6 +603,7 @@ impl State {
         }
         let as_of = scan.snapshot.as_ref().map_or(self.timestamp, |snapshot| snapshot.as_of);
         Ok(Page {
+            ttls: Default::default(),
             items: inside,
             rest_snapshot: rest_here.is_some().then(|| ConsistentSnapshot::at(as_of)),
             rest: rest_here.or(rest_elsewhere),

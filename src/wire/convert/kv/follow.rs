@@ -6,7 +6,7 @@ use crate::error::{Error, Result};
 use crate::types::key::KEY_BYTES_MAX;
 use crate::types::read::{Follow, Followed, WatchStart};
 use crate::types::request::KeyVersion;
-use crate::types::{ClusterId, KeyRange, Timestamp};
+use crate::types::{ClusterId, KeyRange, Timestamp, Ttl};
 use crate::wire::convert::kv::requests::ForCluster;
 use crate::wire::convert::{KEYS_MAX, at_most, check_bound, cluster_bytes, cluster_of, range_of, range_out};
 use crate::wire::proto::v1;
@@ -24,12 +24,17 @@ pub(crate) struct Watch {
     pub(crate) progress: Duration,
 }
 
-pub(crate) fn version_out(KeyVersion { key, value, version }: KeyVersion) -> v1::KeyVersion {
-    v1::KeyVersion { key, value, version: version.0 }
+pub(crate) fn version_out(KeyVersion { key, value, version, ttl }: KeyVersion) -> v1::KeyVersion {
+    v1::KeyVersion { key, value, version: version.0, ttl_s: ttl.map_or(0, Ttl::seconds) }
 }
 
 pub(crate) fn version_of(message: v1::KeyVersion) -> KeyVersion {
-    KeyVersion { key: message.key, value: message.value, version: Timestamp(message.version) }
+    KeyVersion {
+        key: message.key,
+        value: message.value,
+        version: Timestamp(message.version),
+        ttl: Ttl::from_seconds(message.ttl_s),
+    }
 }
 
 pub(crate) fn follow_of(request: v1::FollowRequest) -> Result<ForCluster<Follow>> {

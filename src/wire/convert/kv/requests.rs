@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 use crate::types::key::KEY_BYTES_MAX;
 use crate::types::keyspace::KeyspaceName;
 use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Operation, ReadKind, Write, WriteKind};
-use crate::types::{ClusterId, Key, KeyRange, RequestId, Timestamp};
+use crate::types::{ClusterId, Key, KeyRange, RequestId, Timestamp, Ttl};
 use crate::wire::convert::{
     KEYS_MAX, Size, at_most, check_bound, cluster_bytes, cluster_of, range_of, range_out, required, sixteen,
     sixteen_bytes,
@@ -187,6 +187,12 @@ fn operation_of(operation: v1::Operation, size: &mut Size) -> Result<Operation> 
             let value = size.value("operations.put.value", &key, put.value)?;
             Ok(Operation::Put { key, value })
         }
+        Kind::PutWithTtl(put) => {
+            let key = size.key("operations.put_with_ttl.key", put.key)?;
+            let value = size.value("operations.put_with_ttl.value", &key, put.value)?;
+            let is_zero = || Error::invalid("operations.put_with_ttl.ttl_s", "must be at least 1");
+            Ok(Operation::PutWithTtl { key, value, ttl: Ttl::from_seconds(put.ttl_s).ok_or_else(is_zero)? })
+        }
         Kind::Delete(delete) => {
             let key = size.key("operations.delete.key", delete.key)?;
             Ok(Operation::Delete { key })
@@ -306,6 +312,9 @@ fn operation_out(operation: Operation) -> v1::Operation {
     use v1::operation;
     let kind = match operation {
         Operation::Put { key, value } => operation::Kind::Put(operation::Put { key, value }),
+        Operation::PutWithTtl { key, value, ttl } => {
+            operation::Kind::PutWithTtl(operation::PutWithTtl { key, value, ttl_s: ttl.seconds() })
+        }
         Operation::Delete { key } => operation::Kind::Delete(operation::Delete { key }),
         Operation::Add { key, amount } => operation::Kind::Add(operation::Add { key, amount }),
     };

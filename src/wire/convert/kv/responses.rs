@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::error::{Error, Result};
 use crate::types::request::{Answered, KeyValue, Versioned, WriteAnswer};
-use crate::types::{ReplicaId, RequestId, ShardId, Timestamp};
+use crate::types::{ReplicaId, RequestId, ShardId, Timestamp, Ttl};
 use crate::wire::convert::kv::requests::{resume_of, snapshot_of, snapshot_out};
 use crate::wire::convert::{range_of, range_out, required, sixteen_bytes};
 use crate::wire::proto::v1;
@@ -40,6 +40,7 @@ pub(crate) fn batch_got_out(
 pub(crate) fn page_out(page: Page) -> v1::ScanResponse {
     let (resume_as_of, resume_border) = snapshot_out(page.rest_snapshot);
     let items = page.items.into_iter().map(|item| v1::KeyValue {
+        ttl_s: page.ttls.get(&item.key).map_or(0, |ttl| ttl.seconds()),
         key: item.key,
         value: item.versioned.value,
         version: item.versioned.version.0,
@@ -153,6 +154,8 @@ pub(crate) fn batch_got_of(
 }
 
 pub(crate) fn page_of(response: v1::ScanResponse) -> Result<Page> {
+    let ttl_of = |item: &v1::KeyValue| Ttl::from_seconds(item.ttl_s).map(|ttl| (item.key.clone(), ttl));
+    let ttls = response.items.iter().filter_map(ttl_of).collect();
     let items = response.items.into_iter().map(|item| KeyValue {
         key: item.key,
         versioned: Versioned { value: item.value, version: Timestamp(item.version) },
@@ -164,6 +167,7 @@ pub(crate) fn page_of(response: v1::ScanResponse) -> Result<Page> {
     Ok(Page {
         unordered: response.unordered.then_some(Unordered { resume }),
         items: items.collect(),
+        ttls,
         rest: rest.transpose()?,
         as_of: Timestamp(response.as_of),
         rest_snapshot: snapshot,

@@ -1,0 +1,84 @@
+//! Keys with a time to live.
+
+#![allow(clippy::unwrap_used)]
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::support::{Rig, SMALL_LOG, run, try_run, until};
+
+async fn is_gone(nodes: &str, key: &str) -> bool {
+    matches!(try_run(nodes, &format!("get {key}")).await, Err((4, _)))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_ends_after_its_time_but_not_during_a_pause_of_all_nodes() {
+    let rig = Rig::start(&[]).await;
+    let nodes = &rig.endpoints();
+    run(nodes, "put kept 1 --ttl 2s").await;
+    run(nodes, "put kept 2").await;
+    let began = Instant::now();
+    let version = run(nodes, "put counter 1 --ttl 2s").await.replace("version ", "");
+    run(nodes, "add counter 1").await;
+    let changes = run(nodes, &format!("watch counter --limit 2 --after {}", version.trim())).await;
+    assert!(changes.lines().last().unwrap().starts_with("delete\tcounter"), "{changes}");
+    assert!(began.elapsed() >= Duration::from_secs(2));
+    assert_eq!(run(nodes, "get kept").await, "2");
+
+    run(nodes, "cas lock a --expect-absent --ttl 6s").await;
+    sleep(Duration::from_secs(1)).await;
+    (0..3).for_each(|node| rig.processes.pause(node).unwrap());
+    sleep(Duration::from_secs(7)).await;
+    (0..3).for_each(|node| rig.processes.resume(node).unwrap());
+    sleep(Duration::from_secs(1)).await;
+    let renewed = run(nodes, "cas lock a --expect a --ttl 2s -o json").await;
+    until("the lock ends", async || is_gone(nodes, "lock").await).await;
+    // A repeated request gets its first result, although the lock is gone.
+    let id = serde_json::from_str::<serde_json::Value>(&renewed).unwrap()["request_id"].take();
+    let repeated = format!("cas lock a --expect a --ttl 2s --request-id {}", id.as_str().unwrap());
+    let (code, error) = try_run(nodes, &repeated).await.unwrap_err();
+    assert!(code == 1 && error.contains("its time to live is over"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_was_filled_by_a_snapshot_ends_its_keys() {
+    let mut rig = Rig::start_nodes(1, SMALL_LOG).await;
+    let nodes = &rig.endpoints();
+    run(nodes, "placement pause").await;
+    let added = rig.add(quorate::testkit::processes::TOKEN);
+    rig.processes.start(added).unwrap();
+    rig.ready(&[added]).await;
+    run(nodes, "put lock a --ttl 12s").await;
+    run(nodes, "bench put --clients 1 --keys 10 --duration 2s").await;
+    until("the log is compacted", async || {
+        crate::support::shard(&rig.ready(&[0]).await[0]).purged_index > 20
+    })
+    .await;
+    run(nodes, "shard add-replica s1 --node n2").await;
+    run(nodes, "shard transfer-leader s1 --to n2").await;
+    assert_eq!(run(nodes, "get lock").await, "a");
+    until("the lock ends", async || is_gone(nodes, "lock").await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exports_and_backups_keep_the_time_to_live() {
+    let rig = Rig::start_nodes(1, &[]).await;
+    let (nodes, directory) = (&rig.endpoints(), tempfile::tempdir().unwrap());
+    let place = directory.path().display();
+    run(nodes, "keyspace create k --hash --parts 1").await;
+    run(nodes, "put a 1 --ttl 1h").await;
+    run(nodes, &format!("backup create {place}/backups")).await;
+    run(nodes, "put --keyspace k b 2 --ttl 2h").await;
+    run(nodes, &format!("backup create {place}/backups --incremental")).await;
+    run(nodes, &format!("export {place}/all.jsonl --keyspaces")).await;
+    for command in [format!("restore {place}/backups"), format!("import {place}/all.jsonl")] {
+        run(nodes, "delete --all").await;
+        run(nodes, &command).await;
+        assert!(run(nodes, "scan --prefix a -o json").await.contains(r#""ttl_s":3600"#), "{command}");
+        assert!(
+            run(nodes, "scan --keyspace k --prefix b -o json").await.contains(r#""ttl_s":7200"#),
+            "{command}"
+        );
+    }
+}
