@@ -12,17 +12,17 @@ use futures::stream::StreamExt;
 
 use crate::cli::context::{Context, until_interrupted};
 use crate::cli::failure::{Failure, Retry};
-use crate::cli::keys::{EncodingArgs, FreshnessArgs, RangeArgs};
+use crate::cli::keys::{EncodingArgs, RangeArgs};
 use crate::cli::keyspace_map::KeyspaceMap;
 use crate::cli::output::Output;
 use crate::cli::progress::Progress;
 use crate::cli::records::{Line, Record};
 use crate::cli::render::counted;
 use crate::cli::{record_mapper, records, text};
-use crate::client::kv::ScanOptions;
+use crate::client::kv::{ReadOptions, ScanOptions};
 use crate::types::command::shell_word;
 use crate::types::keyspace::{Keyspace, KeyspaceName, Layout, outside_etcd};
-use crate::types::request::KeyVersion;
+use crate::types::request::{KeyVersion, ReadKind};
 use crate::types::{Key, KeyRange, Timestamp, Ttl};
 
 /// Time limit for loading the keyspaces, if they are needed only for a warning.
@@ -81,8 +81,9 @@ pub struct ExportArgs {
     /// Read all shards at one timestamp: now, or the timestamp of an earlier export
     #[arg(long, value_name = "now|TIMESTAMP", value_parser = parse_moment)]
     at: Option<Moment>,
-    #[command(flatten)]
-    freshness: FreshnessArgs,
+    /// Read from any replica. The result can be outdated by any time
+    #[arg(long)]
+    follower: bool,
     #[command(flatten)]
     encoding: EncodingArgs,
 }
@@ -182,7 +183,8 @@ async fn copy(
     let parts = if args.without_etcd { outside_etcd(&range) } else { vec![range] };
     let (kv, snapshots) = (context.kv()?, context.snapshots()?);
     let mut pages = stream::iter(parts).flat_map(|part| {
-        let options = ScanOptions { options: args.freshness.options(), ..ScanOptions::of(part) };
+        let read = if args.follower { ReadKind::Follower } else { ReadKind::Linearizable };
+        let options = ScanOptions { options: ReadOptions { read, deadline: None }, ..ScanOptions::of(part) };
         match args.timestamp() {
             Some(at) => snapshots.scan(options, at),
             None => kv.scan(options),
@@ -315,19 +317,23 @@ fn next_step(
     flags.push(("start", hex(&rest.start)));
     flags.extend(rest.end.as_ref().map(|end| ("end", hex(end))));
     flags.extend(args.at_flag());
-    let command = format!("export --hex{}{}", etcd_flag(args), args.freshness.flag());
+    let command = format!("export --hex{}{}", etcd_flag(args), follower_flag(args));
     format!("to get the remaining records: {}", context.command(&command, &flags))
 }
 
 /// The same export with `--resume`.
 fn resume_command(args: &ExportArgs, context: &Context) -> String {
     let keyspaces = if args.keyspaces { " --keyspaces" } else { "" };
-    let (encoding, freshness) = (args.encoding.flag(), args.freshness.flag());
+    let (encoding, freshness) = (args.encoding.flag(), follower_flag(args));
     let (file, etcd) = (shell_word(&args.file), etcd_flag(args));
     let command = format!("export {file} --resume{keyspaces}{etcd}{encoding}{freshness}");
     let mut flags = [keyspace_flag(args), args.range.flags()].concat();
     flags.extend(args.at_flag());
     context.command(&command, &flags)
+}
+
+fn follower_flag(args: &ExportArgs) -> &'static str {
+    if args.follower { " --follower" } else { "" }
 }
 
 fn etcd_flag(args: &ExportArgs) -> &'static str {

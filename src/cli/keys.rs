@@ -12,17 +12,18 @@ use futures::StreamExt;
 use serde_json::{Map, Value as Json, json};
 use tokio::time::Instant;
 
+use crate::cli::consistency::ConsistencyArgs;
 use crate::cli::context::{Context, until_interrupted};
 use crate::cli::failure::{EXIT_UNKNOWN, Failure, Retry};
 use crate::cli::render::counted;
 use crate::cli::text;
 use crate::cli::text::Encoding;
 use crate::client::Kv;
-use crate::client::kv::{Expiring, Outcome, ReadOptions, ScanOptions, WriteOptions, Written};
+use crate::client::kv::{Expiring, Outcome, ScanOptions, WriteOptions, Written};
 use crate::error::{Effect, Error};
 use crate::types::key::VALUE_BYTES_MAX;
 use crate::types::keyspace::{KeyspaceName, outside_etcd};
-use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, KeyValue, Operation, ReadKind};
+use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, KeyValue, Operation};
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 use crate::wire::request::Page;
 
@@ -134,27 +135,6 @@ impl KeyspaceArgs {
     }
 }
 
-/// Consistency of reads.
-#[derive(Debug, Clone, Copy, Args)]
-pub struct FreshnessArgs {
-    /// Read from any replica. The result may be old; `-o json` includes its time
-    #[arg(long)]
-    follower: bool,
-}
-
-impl FreshnessArgs {
-    /// The flag as it was given, for a suggested command.
-    pub fn flag(self) -> &'static str {
-        if self.follower { " --follower" } else { "" }
-    }
-
-    /// The client's options for this consistency.
-    pub fn options(self) -> ReadOptions {
-        let read = if self.follower { ReadKind::Follower } else { ReadKind::Linearizable };
-        ReadOptions { read, deadline: None }
-    }
-}
-
 /// Repeats a write.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct RetryArgs {
@@ -179,12 +159,14 @@ does not exist.
 Example:
   quorate get greeting
   quorate get greeting --follower -o json
+  quorate get greeting --max-staleness 5s
+  quorate get greeting --at 5m
   quorate get --keyspace orders 1001")]
 pub struct GetArgs {
     /// Key to read
     key: String,
     #[command(flatten)]
-    freshness: FreshnessArgs,
+    consistency: ConsistencyArgs,
     #[command(flatten)]
     keyspace: KeyspaceArgs,
     #[command(flatten)]
@@ -194,8 +176,9 @@ pub struct GetArgs {
 /// Prints the value of a key. Fails if it does not exist.
 pub async fn get(args: GetArgs, context: &Context) -> Result<(), Failure> {
     let key = args.encoding.decode("KEY", &args.key)?;
-    let options = args.freshness.options();
-    let read = args.keyspace.kv(context)?.get(key.clone(), options).await?;
+    let kv = args.keyspace.kv(context)?;
+    let options = args.consistency.options(&kv, KeyRange::of_key(&key)).await?;
+    let read = kv.get(key.clone(), options).await?;
     let Some(versioned) = read.found else {
         return Err(Failure::not_found(format!("key {} does not exist", text::shown(&key))));
     };
@@ -494,6 +477,7 @@ sorted only within each bucket. Keys of etcd clients are left out: read them wit
 
 Example:
   quorate scan --prefix user/ --limit 10
+  quorate scan --prefix account/ --at now
   quorate scan --start a --end m --reverse --keys-only -o json
   quorate scan --keyspace orders --prefix 2024-")]
 pub struct ScanArgs {
@@ -509,7 +493,7 @@ pub struct ScanArgs {
     #[arg(long)]
     keys_only: bool,
     #[command(flatten)]
-    freshness: FreshnessArgs,
+    consistency: ConsistencyArgs,
     #[command(flatten)]
     keyspace: KeyspaceArgs,
     #[command(flatten)]
@@ -522,8 +506,8 @@ pub async fn scan(args: ScanArgs, context: &Context) -> Result<(), Failure> {
     options.limit = (args.limit > 0).then_some(args.limit);
     options.reverse = args.reverse;
     options.keys_only = args.keys_only;
-    options.options = args.freshness.options();
     let kv = args.keyspace.kv(context)?;
+    options.options = args.consistency.options(&kv, options.range.clone()).await?;
     let mut parts = args.keyspace.parts(&options.range);
     if args.reverse {
         parts.reverse();

@@ -15,6 +15,7 @@ pub mod environment;
 pub mod progress;
 pub mod context;
 pub mod waiting;
+pub mod consistency;
 pub mod keys;
 pub mod add;
 pub mod watch;

@@ -1,7 +1,7 @@
 //! Splits the keys of a batch read by shard, and returns the results in the requested order. Pure.
 
 use crate::error::{Error, Result};
-use crate::types::request::{Answered, Versioned};
+use crate::types::request::{Answered, ReadKind, Versioned};
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::BatchGet;
 
@@ -88,6 +88,11 @@ impl BatchRead {
     /// The keys of each response, and the timestamp at which they were read.
     pub fn parts(&self) -> Vec<(Vec<Key>, Timestamp)> {
         self.parts.clone()
+    }
+
+    /// Whether all keys must be of one moment in the present.
+    pub fn is_linearizable(&self) -> bool {
+        self.requested.read == ReadKind::Linearizable
     }
 
     /// Forgets all results, so that the keys are read again.

@@ -1,6 +1,7 @@
 //! Reads and writes keys.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -19,7 +20,7 @@ use crate::types::request::{
 };
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 use crate::wire::request::{
-    BatchGet, ConsistentSnapshot, Get, KeyRequest, KeyResponse, Page, Place, Scan, TypedRequest,
+    BatchGet, ConsistentSnapshot, Follow, Get, KeyRequest, KeyResponse, Page, Place, Scan, TypedRequest,
 };
 
 /// Options of a read.
@@ -159,18 +160,73 @@ pub struct DeletedRange {
 pub struct Kv {
     sender: Arc<Sender>,
     keyspace: Option<KeyspaceName>,
+    /// The highest timestamp that the session has seen.
+    session: Option<Arc<AtomicU64>>,
 }
 
 impl Kv {
     /// Uses the given sender.
     pub fn new(sender: Arc<Sender>) -> Kv {
-        Kv { sender, keyspace: None }
+        Kv { sender, keyspace: None, session: None }
     }
 
     /// Reads and writes the keys of a keyspace. Requests fail with [`Error::NoKeyspace`] if it does not
     /// exist.
     pub fn within(&self, keyspace: KeyspaceName) -> Kv {
-        Kv { sender: Arc::clone(&self.sender), keyspace: Some(keyspace) }
+        Kv { keyspace: Some(keyspace), ..self.clone() }
+    }
+
+    /// A client whose reads of the kind [`ReadKind::Follower`] see its own writes and never go back in time. Its clones
+    /// belong to the same session.
+    pub fn session(&self) -> Kv {
+        Kv { session: Some(Arc::default()), ..self.clone() }
+    }
+
+    /// The consistency with which a read is sent.
+    fn read_kind(&self, read: ReadKind) -> ReadKind {
+        match (&self.session, read) {
+            (Some(seen), ReadKind::Follower) => ReadKind::After(Timestamp(seen.load(Ordering::SeqCst))),
+            _ => read,
+        }
+    }
+
+    /// Notes the time of an answer for the session, and checks that it is the requested one.
+    fn received(&self, read: ReadKind, as_of: Timestamp) -> Result<()> {
+        if let Some(seen) = &self.session {
+            seen.fetch_max(as_of.0, Ordering::SeqCst);
+        }
+        match read.at() {
+            Some(at) if at != as_of => {
+                Err(Error::invalid("at", "the node has an earlier version; upgrade it"))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// The clock of a node that has the first keys of a range. Cancel-safe.
+    pub async fn clock(&self, range: KeyRange) -> Result<Timestamp> {
+        let options = ReadOptions { read: ReadKind::Follower, deadline: None };
+        let page = self
+            .scan(ScanOptions { limit: Some(1), keys_only: true, options, ..ScanOptions::of(range) })
+            .next()
+            .await;
+        Ok(page.ok_or_else(|| Error::Internal("a scan has returned no page".to_owned()))??.answered.timestamp)
+    }
+
+    /// A timestamp for [`ReadKind::At`] at which a range has every write that was acknowledged before this call. Needs only
+    /// the right to read it. Cancel-safe.
+    pub async fn now(&self, range: KeyRange) -> Result<Timestamp> {
+        // The last write can be so old that the next one removes its history.
+        let mut now = self.clock(range.clone()).await?;
+        let mut next = Some(Key::new());
+        while let Some(start) = next {
+            let (part, wait) = (KeyRange { start, end: None }, Duration::ZERO);
+            let follow =
+                Follow { range: range.clone(), part, after: None, wait, age_max: watch::PROGRESS_DEFAULT };
+            let shard = self.sender.send(KeyRequest::follow(follow).within(self.place(None)), None).await?;
+            (now, next) = (now.max(shard.up_to), shard.end);
+        }
+        Ok(now)
     }
 
     pub(super) fn sender(&self) -> &Sender {
@@ -183,8 +239,10 @@ impl Kv {
 
     /// Reads a key. Cancel-safe.
     pub async fn get(&self, key: Key, options: ReadOptions) -> Result<Found<Option<Versioned>>> {
-        let request = KeyRequest::get(Get { key, read: options.read }).within(self.place(None));
+        let request =
+            KeyRequest::get(Get { key, read: self.read_kind(options.read) }).within(self.place(None));
         let (found, answered) = self.sender.send(request, options.deadline).await?;
+        self.received(options.read, answered.as_of)?;
         Ok(Found { found, answered })
     }
 
@@ -193,9 +251,10 @@ impl Kv {
     /// # Errors
     /// The first error of any shard. Then nothing is returned.
     pub async fn batch_get(&self, keys: Vec<Key>, options: ReadOptions) -> Result<FoundAll> {
-        let get = BatchGet { keys, read: options.read };
+        let get = BatchGet { keys, read: self.read_kind(options.read) };
         let request = KeyRequest::batch_get(get).within(self.place(None));
         let (found, answered) = self.sender.send(request, options.deadline).await?;
+        answered.iter().try_for_each(|answered| self.received(options.read, answered.as_of))?;
         Ok(FoundAll { found, answered })
     }
 
@@ -402,6 +461,7 @@ impl Kv {
                 sent.await.map_err(|error| retry::final_error(error, id, true))?
             }
         };
+        self.received(ReadKind::Linearizable, answered.as_of)?;
         Ok((id, outcome, answered))
     }
 }
@@ -441,11 +501,12 @@ impl ScanState {
             bytes_max: self.scan.page_bytes,
             reverse: self.scan.reverse,
             keys_only: self.scan.keys_only,
-            read: self.scan.options.read,
+            read: self.kv.read_kind(self.scan.options.read),
             snapshot: self.snapshot.take(),
         };
         let request = KeyRequest::scan(scan).within(self.kv.place(self.resume.take()));
         let page = self.kv.sender.send(request, self.scan.options.deadline).await?;
+        self.kv.received(self.scan.options.read, page.as_of)?;
         // A snapshot of all shards has no border: each shard had reached its timestamp before any merge.
         self.snapshot = self.at.map(ConsistentSnapshot::at).or(page.rest_snapshot.clone());
         self.resume = page.unordered.as_ref().and_then(|it| it.resume.clone());

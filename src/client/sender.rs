@@ -13,7 +13,7 @@ use crate::client::retry::{AttemptState, Next, Target};
 use crate::client::routes::Routes;
 use crate::error::{Error, Result};
 use crate::types::key::Anchor;
-use crate::types::request::{Answered, ReadKind};
+use crate::types::request::Answered;
 use crate::types::{ClusterId, GroupId, Key, KeyRange, RequestId};
 use crate::wire::request::{
     AdminRequest, AdminResponse, Audience, Call, Channel, KeyspaceRequest, Request, Response, RoutingRequest,
@@ -418,7 +418,7 @@ fn group_of(request: &Request) -> Option<GroupId> {
 
 /// Whether any replica can respond.
 fn is_for_any(request: &Request) -> bool {
-    matches!(request, Request::Keys(request) if request.read_kind() == Some(ReadKind::Follower))
+    matches!(request, Request::Keys(request) if request.is_weak_read())
 }
 
 /// The replicas that have responded, one for each shard.

@@ -1,4 +1,4 @@
-//! Answers requests for the next versions in a shard.
+//! Answers requests for the next versions in a shard, and prepares reads at a given timestamp.
 //!
 //! If the shard has no writes, its leader adds an empty log entry from time to time. Then the caller knows that it has
 //! everything up to that moment.
@@ -42,6 +42,17 @@ pub(super) async fn follow(
     };
     let end = shard.end.filter(|end| keys.has_inside(end));
     Ok(Followed { versions: next.versions, up_to: next.up_to, end })
+}
+
+/// Makes sure that the shard will have no further version at or below a timestamp.
+pub(super) async fn reach(host: &Host, replica: &Replica, at: Timestamp, until: Instant) -> Result<()> {
+    if replica.reader().last_timestamp() >= at {
+        return Ok(());
+    }
+    match raise(host, replica, (&replica.reader().descriptor().range.start, at), until).await {
+        Err(Error::Invalid { reason, .. }) => Err(Error::invalid("at", reason)),
+        raised => raised,
+    }
 }
 
 async fn raise(

@@ -124,10 +124,7 @@ impl Host {
             Operation::PutWithTtl { .. } => Some((TTL_FEATURE_LEVEL, "a time to live")),
         });
         match needed.find(|(level, _)| !self.members.all_support(*level)) {
-            Some((_, what)) => Err(Error::unavailable(
-                what,
-                "not all nodes are known to support it; upgrade them, then retry",
-            )),
+            Some((_, what)) => Err(not_supported(what)),
             None => Ok(()),
         }
     }
@@ -533,6 +530,11 @@ impl Host {
             state_hash: None,
         }
     }
+}
+
+/// The error for a feature whose level not all nodes have reported.
+pub(super) fn not_supported(what: &str) -> Error {
+    Error::unavailable(what, "not all nodes are known to support it; upgrade them, then retry")
 }
 
 /// Returns when a replica leads, or follows another leader than `leader`. Cancel-safe.

@@ -18,12 +18,12 @@ use crate::client::batch_read::BatchRead;
 use crate::error::{Error, Result};
 use crate::node::replicas::replica::Replica;
 use crate::server::context::Context;
-use crate::server::host::Host;
+use crate::server::host::{Host, not_supported};
 use crate::server::repeat::{Repeatable, repeat};
 use crate::server::transactions::Extent;
 use crate::server::{follow, rights, scan_part, transactions};
 use crate::types::node::DiskSpace;
-use crate::types::report::TRANSACTION_FEATURE_LEVEL;
+use crate::types::report::{PAST_READ_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL};
 use crate::types::request::{ReadKind, Write, WriteAnswer};
 use crate::types::{Key, KeyRange, NodeId, Timestamp, number};
 use crate::wire::request::{
@@ -37,6 +37,11 @@ pub(super) async fn serve_keys(
     context: Context<'_>,
 ) -> Result<KeyResponse> {
     rights::check_keys(context.subject, &request)?;
+    if request.read_kind().and_then(ReadKind::at).is_some()
+        && !host.members.all_support(PAST_READ_FEATURE_LEVEL)
+    {
+        return Err(not_supported("a read at a timestamp"));
+    }
     if !is_for_any_replica(&request) {
         check_majority(host, &request)?;
     }
@@ -124,7 +129,7 @@ async fn number_at(host: &Host, key: &Key, version: Timestamp, context: Context<
 /// Whether a replica can answer the request without its leader.
 fn is_for_any_replica(request: &KeyRequest) -> bool {
     let continues_snapshot = matches!(request, KeyRequest::Scan(scan) if scan.snapshot.is_some());
-    continues_snapshot || request.read_kind() == Some(ReadKind::Follower)
+    continues_snapshot || request.is_weak_read()
 }
 
 fn check_majority(host: &Host, request: &KeyRequest) -> Result<()> {
@@ -183,7 +188,7 @@ fn needs_leader(host: &Host, replica: &Replica, request: &KeyRequest) -> bool {
         Some(ReadKind::Follower) => {
             matches!(request, KeyRequest::Follow(_)) && host.space.disk_space() == DiskSpace::Full
         }
-        Some(ReadKind::Linearizable) => {
+        Some(ReadKind::Linearizable | ReadKind::MaxStaleness(_) | ReadKind::After(_) | ReadKind::At(_)) => {
             let needs_fresh_timestamp =
                 matches!(request, KeyRequest::Scan(scan) if replica.needs_fresh_timestamp(scan));
             needs_fresh_timestamp || host.space.disk_space() == DiskSpace::Full
@@ -197,6 +202,9 @@ async fn answer_here(
     request: &KeyRequest,
     until: Instant,
 ) -> Result<KeyResponse> {
+    if let Some(at) = request.read_kind().and_then(ReadKind::at) {
+        follow::reach(host, replica, at, until).await?;
+    }
     match request {
         KeyRequest::Get(get) => {
             let (found, answered) = replica.get(get.clone()).await?;
@@ -243,14 +251,14 @@ async fn answer_here(
     }
 }
 
-/// Reads all keys at one moment. If they are in several shards, it asks all of them again whether a key has changed since
+/// Reads all keys. If a linearizable read has keys in several shards, it asks all of them again whether a key has changed since
 /// it was read. If none has, all values were there between the last answer to the read and the first question.
 async fn read_together(host: &Host, batch: &Mutex<BatchRead>, context: Context<'_>) -> Result<()> {
     loop {
         read_missing(host, batch, context).await?;
         let parts = lock(batch).parts();
         // The node that has forwarded the request asks the questions.
-        if parts.len() < 2 || context.is_forwarded {
+        if parts.len() < 2 || context.is_forwarded || !lock(batch).is_linearizable() {
             return Ok(());
         }
         let changed = parts.into_iter().map(|(keys, since)| has_changed(host, keys, since, context));

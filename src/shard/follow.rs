@@ -40,11 +40,12 @@ pub enum Search {
 }
 
 impl ShardReader {
-    /// The resolved timestamp of a range, which must be within the shard's range.
-    pub fn resolved(&self, range: &KeyRange) -> Result<Timestamp, ReadError> {
-        let row = self.row_with(range)?;
-        self.check_serves()?;
-        Ok(resolved(&row, Scope::Range(range)))
+    /// Fails if the latest writes to a range can be in another shard.
+    pub fn check_has_latest(&self, range: &KeyRange) -> Result<(), ReadError> {
+        match self.row_with(range)?.frozen() {
+            Some(_) => Err(ReadError::Frozen),
+            None => self.check_serves(),
+        }
     }
 
     /// Number of changes that were applied here, for [`ShardReader::changed_since`].

@@ -1,5 +1,7 @@
 //! Requests to a shard, and their results. Pure.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::types::id::{ReplicaId, RequestId, ShardId};
@@ -16,6 +18,20 @@ pub enum ReadKind {
     Linearizable,
     /// The state that the responding replica has applied. The response contains the time of that state.
     Follower,
+    /// Includes every write that was acknowledged this long before the request was sent. A replica that has asked its
+    /// leader recently enough answers alone.
+    MaxStaleness(Duration),
+    /// Includes every write up to this version. A replica that has applied them answers alone.
+    After(Timestamp),
+    /// The state at this timestamp, in all shards. Fails if their history does not reach back to it.
+    At(Timestamp),
+}
+
+impl ReadKind {
+    /// The timestamp that is read, unless it is the last one of the replica.
+    pub fn at(self) -> Option<Timestamp> {
+        if let ReadKind::At(at) = self { Some(at) } else { None }
+    }
 }
 
 /// A condition of a write. All conditions are checked against the state before the write.

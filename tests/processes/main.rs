@@ -26,6 +26,7 @@ mod levels;
 mod members;
 mod moves;
 mod numbers;
+mod reads;
 mod service;
 mod split;
 mod tenants;

@@ -14,3 +14,4 @@ pub mod steps;
 pub mod trace;
 pub mod watch;
 pub mod watchers;
+pub mod weak_reads;

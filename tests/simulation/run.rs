@@ -40,6 +40,7 @@ use super::seeds;
 use super::trace::Trace;
 use super::watch::{Event, Statistics, Watch};
 use super::watchers::{Found, Watcher};
+use super::weak_reads::{self, WeakReads};
 
 /// Interval between observations of the cluster.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(25);
@@ -166,7 +167,7 @@ impl Run {
         let watcher = Watcher::start(&target).await;
         let mix = Mix::start(&target, &options).expect("there are addresses");
         let (copies, bank) = (Copies::start(&target), Bank::start(&target));
-        let locks = Locks::start(&target);
+        let (locks, weak_reads) = (Locks::start(&target), WeakReads::start(&target));
         bank::borders().into_iter().for_each(|border| self.split_at(border));
         self.inject_faults(plan).await;
         let mut copies = copies.stop();
@@ -205,7 +206,7 @@ impl Run {
         let reached =
             |_: &Run| (locks.taken() > taken).then_some(()).ok_or_else(|| "it has not ended".to_owned());
         self.wait_for("a lock is taken again", PATIENCE, reached).await;
-        locks.stop().into_iter().for_each(|violation| self.watch.report(violation));
+        locks.stop().into_iter().chain(weak_reads.stop()).for_each(|violation| self.watch.report(violation));
         let history = mix.stop().await;
         let sums = bank.stop().await.into_iter();
         let Found { states, violations, .. } = watcher.stop();
@@ -213,6 +214,7 @@ impl Run {
         copies.extend(states);
         let copied = copies.iter_mut().filter_map(|copy| {
             copy.keys.remove(&locks::KEY);
+            copy.keys.remove(&weak_reads::KEY);
             let violation = bank::take_accounts(&mut copy.keys)?;
             Some(format!("copy at {}: {violation}", copy.at))
         });

@@ -81,6 +81,9 @@ impl Replica {
         if read == ReadKind::Follower {
             return Ok(self.reader().last_decided(scope));
         }
+        if let Some(at) = read.at() {
+            return self.wait_decided(scope, at).await.map(|()| at);
+        }
         self.wait_decided(scope, self.reader().last_timestamp()).await?;
         let at = self.reader().last_timestamp();
         self.wait_decided(scope, at).await?;

@@ -18,6 +18,7 @@ use crate::node::replicas::replica::Replica;
 use crate::shard::ReadError;
 use crate::shard::follow::{NextVersions, Search};
 use crate::shard::interests::{Interests, StreamNumber};
+use crate::shard::read::Scope;
 use crate::types::request::{KeyVersion, ReadKind};
 use crate::types::{Key, KeyRange, Position, Timestamp};
 
@@ -81,10 +82,12 @@ impl Drop for Waiting<'_> {
 }
 
 impl Replica {
-    /// A timestamp from which these keys can be followed. All writes that begin after this call are above it. Cancel-safe.
+    /// A timestamp from which these keys can be followed. It is not below any write that was acknowledged before
+    /// this call, and below all that begin after it. Cancel-safe.
     pub async fn begin_following(&self, range: &KeyRange) -> Result<NextVersions> {
-        self.ready(ReadKind::Linearizable).await?;
-        let up_to = self.reader().resolved(range).map_err(|error| self.read_error(error))?;
+        self.wait_current().await?;
+        let up_to = self.decided_at(ReadKind::Linearizable, Scope::Range(range)).await?;
+        self.reader().check_has_latest(range).map_err(|error| self.read_error(error))?;
         Ok(NextVersions { versions: Vec::new(), up_to })
     }
 

@@ -5,6 +5,7 @@
 //! | `proposer.rs`, `barrier.rs` | batches writes into log entries; shares quorum round trips among reads |
 //! | `load_counter.rs` | counts a replica's operations and samples their keys |
 //! | `decided.rs`, `followers.rs` | waits for writes to several shards; waits for the next versions of keys |
+//! | `freshness.rs` | answers reads that may be outdated by a given time |
 //! | `replica.rs`, `registry.rs` | one replica of a shard; all replicas, by group and by key |
 //! | `origin.rs`, `opener.rs` | a replica's creation record; creates, opens and destroys one replica |
 //! | `manager.rs` | owns the tasks of all replicas |
@@ -19,6 +20,7 @@ pub mod load_counter;
 pub mod replica;
 pub mod decided;
 pub mod followers;
+pub mod freshness;
 pub mod registry;
 pub mod origin;
 pub mod opener;

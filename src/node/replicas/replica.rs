@@ -16,6 +16,7 @@ use crate::mvcc::read::ScanPage;
 use crate::node::replicas::barrier::Barrier;
 use crate::node::replicas::decided::WantedKeys;
 use crate::node::replicas::followers::Followers;
+use crate::node::replicas::freshness::Freshness;
 use crate::node::replicas::load_counter::LoadCounter;
 use crate::node::replicas::proposer::{
     CHANGES_WAITING_MAX, PendingChange, PendingWrite, Proposer, WRITES_WAITING_MAX,
@@ -52,6 +53,7 @@ struct Inner {
     load_counter: LoadCounter,
     wanted_keys: WantedKeys,
     followers: Followers,
+    freshness: Freshness,
     /// For searches that take long.
     searches: Semaphore,
 }
@@ -88,6 +90,7 @@ impl Replica {
             load_counter: LoadCounter::default(),
             wanted_keys: WantedKeys::default(),
             followers: Followers::default(),
+            freshness: Freshness::default(),
             searches: Semaphore::new(1),
         };
         Replica { inner: Arc::new(inner) }
@@ -115,6 +118,10 @@ impl Replica {
 
     pub(super) fn followers(&self) -> &Followers {
         &self.inner.followers
+    }
+
+    pub(super) fn freshness(&self) -> &Freshness {
+        &self.inner.freshness
     }
 
     pub(super) fn searches(&self) -> &Semaphore {
@@ -260,7 +267,7 @@ impl Replica {
     /// The newest version of a key.
     pub async fn get(&self, get: Get) -> Result<(Option<Versioned>, Answered)> {
         self.ready(get.read).await?;
-        let read = match self.reader().get(&get.key, None) {
+        let read = match self.reader().get(&get.key, get.read.at()) {
             Err(ReadError::Undecided) => {
                 let at = self.decided_at(get.read, Scope::Key(&get.key)).await?;
                 self.reader().get(&get.key, Some(at))
@@ -281,7 +288,7 @@ impl Replica {
             let (reader, keys) = (self.reader().clone(), get.keys.clone());
             offload(move || reader.get_many(&keys, at)).await
         };
-        let read = match read_at(None).await {
+        let read = match read_at(get.read.at()).await {
             Err(ReadError::Undecided) => {
                 read_at(Some(self.decided_at(get.read, Scope::Keys(&get.keys)).await?)).await
             }
@@ -303,7 +310,8 @@ impl Replica {
     }
 
     /// A page of a range. The first page begins a new consistent snapshot.
-    pub async fn scan(&self, scan: Scan) -> Result<Page> {
+    pub async fn scan(&self, mut scan: Scan) -> Result<Page> {
+        scan.snapshot = scan.snapshot.or(scan.read.at().map(ConsistentSnapshot::at));
         match &scan.snapshot {
             // Any replica that has applied the snapshot's timestamp can read the snapshot.
             Some(snapshot) if self.reader().last_timestamp() >= snapshot.as_of => {}
@@ -464,12 +472,17 @@ impl Replica {
 
     pub(super) async fn ready(&self, read: ReadKind) -> Result<()> {
         match read {
-            ReadKind::Linearizable => {
-                let position = self.inner.barrier.position().await?;
-                self.group().wait_applied(position).await
-            }
             ReadKind::Follower => Ok(()),
+            ReadKind::MaxStaleness(bound) => self.wait_fresh(bound).await,
+            ReadKind::After(at) | ReadKind::At(at) if self.reader().last_timestamp() >= at => Ok(()),
+            ReadKind::Linearizable | ReadKind::After(_) | ReadKind::At(_) => self.wait_current().await,
         }
+    }
+
+    /// Returns when the replica has applied every write that was acknowledged before this call.
+    pub(super) async fn wait_current(&self) -> Result<()> {
+        let position = self.inner.barrier.position().await?;
+        self.group().wait_applied(position).await
     }
 
     fn check_serves(&self) -> Result<()> {

@@ -54,6 +54,7 @@ pub(super) fn asked(asked: &Asked) -> String {
     let from = |read: &ReadKind| match read {
         ReadKind::Linearizable => "",
         ReadKind::Follower => " from a follower",
+        ReadKind::MaxStaleness(_) | ReadKind::After(_) | ReadKind::At(_) => " with a bound",
     };
     match asked {
         Asked::Get { key, read } => format!("get {}{}", show(key), from(read)),

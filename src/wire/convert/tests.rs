@@ -50,7 +50,13 @@ fn timestamp() -> impl Strategy<Value = Timestamp> {
 }
 
 fn read() -> impl Strategy<Value = ReadKind> {
-    prop_oneof![Just(ReadKind::Linearizable), Just(ReadKind::Follower)]
+    prop_oneof![
+        Just(ReadKind::Linearizable),
+        Just(ReadKind::Follower),
+        any::<u32>().prop_map(|ms| ReadKind::MaxStaleness(std::time::Duration::from_millis(ms.into()))),
+        any::<u64>().prop_map(|at| ReadKind::After(Timestamp(at))),
+        any::<u64>().prop_map(|at| ReadKind::At(Timestamp(at)))
+    ]
 }
 
 fn range() -> impl Strategy<Value = KeyRange> {

@@ -172,6 +172,11 @@ impl KeyRequest {
         }
     }
 
+    /// Whether it is a read that a replica can often answer without its leader.
+    pub fn is_weak_read(&self) -> bool {
+        self.read_kind().is_some_and(|read| read != ReadKind::Linearizable)
+    }
+
     /// How long a node may wait on purpose before it answers.
     pub fn wait(&self) -> Duration {
         match self {

@@ -1,6 +1,7 @@
 //! Converts the requests of `kv.proto`. Pure.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -35,7 +36,7 @@ pub(crate) fn resume_of(resume: &Key) -> Result<Option<Key>> {
 pub(crate) fn get_of(request: v1::GetRequest) -> Result<ForCluster<Get>> {
     let cluster = cluster_of(&request.cluster_id)?;
     let key = Size::default().key("key", request.key)?;
-    let read = read_of(request.read)?;
+    let read = read_of(request.read, request.freshness)?;
     Ok((Get { key, read }, cluster))
 }
 
@@ -48,7 +49,7 @@ pub(crate) fn batch_get_of(request: v1::BatchGetRequest) -> Result<ForCluster<Ba
     let mut size = Size::default();
     let keys = request.keys.into_iter().map(|key| size.key("keys", key));
     let keys = keys.collect::<Result<Vec<_>>>()?;
-    let read = read_of(request.read)?;
+    let read = read_of(request.read, request.freshness)?;
     Ok((BatchGet { keys, read }, cluster))
 }
 
@@ -136,7 +137,7 @@ pub(crate) fn scan_of(request: v1::ScanRequest) -> Result<ForCluster<WholeScan>>
         bytes_max: narrow(bytes_max),
         reverse: request.reverse,
         keys_only: request.keys_only,
-        read: read_of(request.read)?,
+        read: read_of(request.read, request.freshness)?,
         snapshot: snapshot_of(("as_of", request.as_of), ("border", request.border))?,
     };
     Ok((WholeScan { scan, keys_max, bytes_max, one_snapshot: request.one_cut }, cluster))
@@ -154,11 +155,19 @@ pub(crate) fn given_id_of(bytes: &[u8]) -> Result<RequestId> {
     Ok(id)
 }
 
-fn read_of(number: i32) -> Result<ReadKind> {
-    match v1::ReadKind::try_from(number) {
-        Ok(v1::ReadKind::Unspecified | v1::ReadKind::Linearizable) => Ok(ReadKind::Linearizable),
-        Ok(v1::ReadKind::Follower) => Ok(ReadKind::Follower),
-        Err(_) => Err(Error::invalid("read", format!("{number} is not a valid ReadKind"))),
+fn read_of(number: i32, freshness: Option<v1::Freshness>) -> Result<ReadKind> {
+    use v1::freshness::Bound;
+    let read = v1::ReadKind::try_from(number);
+    let read = read.map_err(|_| Error::invalid("read", format!("{number} is not a valid ReadKind")))?;
+    match (read, freshness.map(|freshness| required("freshness.bound", freshness.bound)).transpose()?) {
+        (v1::ReadKind::Follower, None) => Ok(ReadKind::Follower),
+        (v1::ReadKind::Follower, Some(_)) => {
+            Err(Error::invalid("freshness", "cannot be combined with READ_KIND_FOLLOWER"))
+        }
+        (_, None) => Ok(ReadKind::Linearizable),
+        (_, Some(Bound::MaxStalenessMs(ms))) => Ok(ReadKind::MaxStaleness(Duration::from_millis(ms.into()))),
+        (_, Some(Bound::After(after))) => Ok(ReadKind::After(Timestamp(after))),
+        (_, Some(Bound::At(at))) => Ok(ReadKind::At(Timestamp(at))),
     }
 }
 
@@ -227,6 +236,7 @@ pub(crate) fn get_out(get: Get, cluster: Option<ClusterId>) -> v1::GetRequest {
     v1::GetRequest {
         key: get.key,
         read: read_out(get.read),
+        freshness: freshness_out(get.read),
         cluster_id: cluster_bytes(cluster),
         keyspace: String::new(),
     }
@@ -236,6 +246,7 @@ pub(crate) fn batch_get_out(batch: BatchGet, cluster: Option<ClusterId>) -> v1::
     v1::BatchGetRequest {
         keys: batch.keys,
         read: read_out(batch.read),
+        freshness: freshness_out(batch.read),
         cluster_id: cluster_bytes(cluster),
         keyspace: String::new(),
     }
@@ -250,6 +261,7 @@ pub(crate) fn scan_out(scan: Scan, cluster: Option<ClusterId>) -> v1::ScanReques
         reverse: scan.reverse,
         keys_only: scan.keys_only,
         read: read_out(scan.read),
+        freshness: freshness_out(scan.read),
         as_of,
         border,
         cluster_id: cluster_bytes(cluster),
@@ -291,11 +303,22 @@ pub(crate) fn write_out(write: Write, cluster: Option<ClusterId>) -> WriteOut {
     }
 }
 
+/// A node of an earlier release ignores the freshness, and then answers with the stronger guarantee.
 fn read_out(read: ReadKind) -> i32 {
-    match read {
-        ReadKind::Linearizable => v1::ReadKind::Linearizable.into(),
-        ReadKind::Follower => v1::ReadKind::Follower.into(),
-    }
+    if read == ReadKind::Follower { v1::ReadKind::Follower } else { v1::ReadKind::Linearizable }.into()
+}
+
+fn freshness_out(read: ReadKind) -> Option<v1::Freshness> {
+    use v1::freshness::Bound;
+    let bound = match read {
+        ReadKind::Linearizable | ReadKind::Follower => return None,
+        ReadKind::MaxStaleness(bound) => {
+            Bound::MaxStalenessMs(u32::try_from(bound.as_millis()).unwrap_or(u32::MAX))
+        }
+        ReadKind::After(after) => Bound::After(after.0),
+        ReadKind::At(at) => Bound::At(at.0),
+    };
+    Some(v1::Freshness { bound: Some(bound) })
 }
 
 fn condition_out(condition: Condition) -> v1::Condition {
