@@ -82,6 +82,7 @@ pub mod raft;
 pub mod client;
 pub mod etcd;
 pub mod backup;
+pub mod standby;
 pub mod node;
 pub mod server;
 pub mod config;

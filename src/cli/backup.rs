@@ -371,22 +371,27 @@ fn needs_of(etcd_keyspaces: &BTreeSet<String>) -> Vec<String> {
     needs.collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
 }
 
-/// Replaces the file at once, since it can be read at any time. The reader is another user.
 fn write_metrics(file: &Path, manifest: &Manifest, took: Duration) -> io::Result<()> {
     let metrics = [
         (
-            "timestamp_seconds",
+            "backup_timestamp_seconds",
             "Time of the newest complete backup",
             manifest.timestamp.wall_ms() as f64 / 1_000.0,
         ),
-        ("size_bytes", "Size of the newest complete backup", manifest.bytes() as f64),
-        ("duration_seconds", "Duration of the newest complete backup", took.as_secs_f64()),
+        ("backup_size_bytes", "Size of the newest complete backup", manifest.bytes() as f64),
+        ("backup_duration_seconds", "Duration of the newest complete backup", took.as_secs_f64()),
     ];
-    let lines = metrics.map(|(name, help, value)| {
-        let name = format!("quorate_backup_{name}");
+    write_gauges(file, &metrics)
+}
+
+/// Writes names, help texts and values for Prometheus. Replaces the file at once, since it can be read at any time. The
+/// reader is another user.
+pub(super) fn write_gauges(file: &Path, gauges: &[(&str, &str, f64)]) -> io::Result<()> {
+    let lines = gauges.iter().map(|(name, help, value)| {
+        let name = format!("quorate_{name}");
         format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n")
     });
-    DiskFiles.write_atomically(file, lines.concat().as_bytes())?;
+    DiskFiles.write_atomically(file, lines.collect::<String>().as_bytes())?;
     fs::set_permissions(file, Permissions::from_mode(0o644))
 }
 

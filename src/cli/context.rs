@@ -71,10 +71,15 @@ impl Context {
 
     /// Clients of one cluster that use the first of these nodes as long as it answers.
     pub fn clients_of(&self, cluster: ClusterId, nodes: Vec<String>) -> Result<(Kv, Admin), Failure> {
+        let sender = self.sender_of(cluster, nodes)?;
+        Ok((Kv::new(Arc::clone(&sender)), Admin::new(sender)))
+    }
+
+    /// The sender of such clients.
+    pub fn sender_of(&self, cluster: ClusterId, nodes: Vec<String>) -> Result<Arc<Sender>, Failure> {
         let options = Options { deadline: self.timeout(), cluster: Some(cluster), ..Options::default() };
         let ids = Arc::new(self.environment.ids());
-        let sender = Arc::new(Sender::new(self.environment.channel(), nodes, ids, options)?);
-        Ok((Kv::new(Arc::clone(&sender)), Admin::new(sender)))
+        Ok(Arc::new(Sender::new(self.environment.channel(), nodes, ids, options)?))
     }
 
     /// A client for keys and values with its own connections and time limit. It connects to the endpoint with

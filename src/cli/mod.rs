@@ -30,6 +30,7 @@ pub mod output;
 pub mod export;
 pub mod backup;
 pub mod restore;
+pub mod standby;
 pub mod cluster;
 pub mod nodes;
 pub mod evacuation;
@@ -204,6 +205,12 @@ pub enum Command {
     Backup(backup::BackupCommand),
     /// Restore a backup into a new or a running cluster, without overwriting newer data
     Restore(restore::RestoreArgs),
+    /// Keep a second cluster a few seconds behind the first one, and promote it
+    #[command(
+        subcommand,
+        after_help = "Example:\n  quorate standby run --source eu1:7400 --endpoints us1:7400\n  quorate standby promote --endpoints us1:7400"
+    )]
+    Standby(standby::StandbyCommand),
     /// Show nodes, groups and leaders
     Status(cluster::StatusArgs),
     /// List, drain, decommission and remove nodes
@@ -304,6 +311,7 @@ async fn run_command(cli: Cli, environment: Environment) -> Result<(), Failure> 
         Command::Export(args) => export::run(args, &context).await,
         Command::Backup(command) => backup::run(command, &context).await,
         Command::Restore(args) => restore::run(args, &context).await,
+        Command::Standby(command) => standby::run(command, &context).await,
         Command::Status(args) => cluster::status(args, &context).await,
         Command::Node(command) => node::run(command, &context).await,
         Command::Shard(args) => shard::run(*args, &context).await,

@@ -96,13 +96,18 @@ impl Snapshots {
         // Only a hint, so that most shards are asked at once.
         let known = self.admin.shards(STATUS_WAIT).await?;
         let known: Vec<KeyRange> = known.into_iter().map(|known| known.shard.range).collect();
+        self.survey_known(range, &known).await
+    }
+
+    /// Like [`Snapshots::survey`], for a caller that knows the ranges of the shards. They may be outdated.
+    pub async fn survey_known(&self, range: &KeyRange, known: &[KeyRange]) -> Result<Survey> {
         let mut keys: Vec<Key> = known.iter().map(|known| known.start.clone()).collect();
         keys.retain(|key| range.contains(key));
         let (mut shards, mut silent): (Vec<ReadableShard>, Vec<(KeyRange, Error)>) = Default::default();
         loop {
             let answers = stream::iter(keys).map(|key| async {
                 let answer = self.admin.raise_timestamp(key.clone(), Timestamp::ZERO, None).await;
-                answer.map_err(|error| (range_at(key, &known), error))
+                answer.map_err(|error| (range_at(key, known), error))
             });
             let answers: Vec<_> = answers.buffer_unordered(SHARDS_AT_ONCE).collect().await;
             for answer in answers {

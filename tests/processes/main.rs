@@ -29,6 +29,7 @@ mod numbers;
 mod reads;
 mod service;
 mod split;
+mod standby;
 mod tenants;
 mod tls;
 mod transactions;

@@ -1,0 +1,19 @@
+//! Keeps a second cluster, the *standby*, a few seconds behind a *source*. This is a client of both; nodes know nothing
+//! of it.
+//!
+//! A *round* raises all shards of the source to one timestamp, reads the changes since the last round, and stores the
+//! newest version of each key with ordinary writes. Where the history of a shard is too short, it compares all keys.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | [`progress`] | the record in the standby that says how far it is |
+//! | [`source`] | reads the changes of a round |
+//! | [`target`] | writes to the standby, as long as no other process has taken over |
+//! | [`run`] | repeats rounds |
+//! | [`promote`] | ends the copying |
+
+pub mod progress;
+pub mod source;
+pub mod target;
+pub mod run;
+pub mod promote;

@@ -1,0 +1,193 @@
+//! Copies the changes of the source into the standby, round after round.
+//!
+//! A round first reads all changes and then stores them, so that the loss of the source leaves the standby at one
+//! timestamp. Only a round with many changes stores some before.
+
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+use tokio::try_join;
+
+use crate::client::kv::ScanOptions;
+use crate::error::{Error, Result};
+use crate::standby::progress::Progress;
+use crate::standby::source::{Found, Source};
+use crate::standby::target::Target;
+use crate::types::keyspace::Definition;
+use crate::types::request::KeyVersion;
+use crate::types::{ClusterId, KeyRange, Timestamp};
+
+/// From the start of one round to the start of the next.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Bytes of changes that a round keeps in memory.
+const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A round that reads for longer saves that it continues, so that a promotion waits for it.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// Pages that were read and are not stored yet. Full: reading waits.
+const PAGES_WAITING_MAX: usize = 8;
+
+/// Why a run has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ended {
+    Promoted,
+    /// Another run has been started.
+    Replaced,
+}
+
+/// A process that copies.
+pub struct Run {
+    source: Source,
+    standby: Standby,
+    /// Whether the last round has failed. Some of its writes may still be on their way.
+    has_failed: bool,
+    due: Instant,
+}
+
+struct Standby {
+    target: Target,
+    /// The keyspaces of the source that were copied.
+    keyspaces: Vec<Definition>,
+}
+
+impl Run {
+    /// Takes over a standby of this source, or makes an empty cluster one.
+    pub async fn start((source, cluster): (Source, ClusterId), mut target: Target) -> Result<Run> {
+        loop {
+            let stored = target.stored().await?;
+            let progress = match stored.progress.clone() {
+                Some(progress) => check(progress, cluster)?,
+                None => first_progress(&target, cluster).await?,
+            };
+            if target.claim(&stored, progress).await? {
+                let standby = Standby { target, keyspaces: Vec::new() };
+                return Ok(Run { source, standby, has_failed: true, due: Instant::now() });
+            }
+        }
+    }
+
+    /// As saved after the last round, if that has succeeded.
+    pub fn progress(&self) -> &Progress {
+        &self.standby.target.progress
+    }
+
+    /// Waits for the time of the next round, and makes it. After an error, the next call continues without a gap.
+    pub async fn next(&mut self) -> Result<Option<Ended>> {
+        sleep_until(self.due).await;
+        self.due = Instant::now() + INTERVAL;
+        if std::mem::replace(&mut self.has_failed, true)
+            && let Some(ended) = self.standby.claim_again().await?
+        {
+            return Ok(Some(ended));
+        }
+        self.round().await?;
+        self.has_failed = false;
+        Ok(None)
+    }
+
+    async fn round(&mut self) -> Result<()> {
+        let after = self.progress().complete;
+        let mut survey = self.source.survey().await?;
+        survey.at = survey.at.max(after);
+        let (sender, found) = mpsc::channel(PAGES_WAITING_MAX);
+        let reading = self.source.read(&survey, after, sender);
+        let ((), (pending, has_compared)) = try_join!(reading, self.standby.collect(&self.source, found))?;
+        self.standby.store(&self.source, pending).await?;
+        let Standby { target, keyspaces } = &mut self.standby;
+        let progress = &mut target.progress;
+        progress
+            .etcd
+            .retain(|name, _| !keyspaces.iter().any(|known| known.retired && known.keyspace.name == *name));
+        progress.complete = survey.at;
+        progress.has_later = has_compared || !survey.ahead.is_empty();
+        progress.rounds += 1;
+        target.save().await
+    }
+}
+
+impl Standby {
+    /// Ends all writes of this process and of earlier ones, unless the standby has another owner by now.
+    async fn claim_again(&mut self) -> Result<Option<Ended>> {
+        let stored = self.target.stored().await?;
+        let progress = match stored.progress.clone() {
+            Some(progress) if progress.is_promoted => return Ok(Some(Ended::Promoted)),
+            Some(progress) if stored.owner == self.target.id => progress,
+            Some(_) | None => return Ok(Some(Ended::Replaced)),
+        };
+        if !self.target.claim(&stored, progress.clone()).await? {
+            return Err(Error::unavailable("the standby", "it has changed meanwhile"));
+        }
+        for name in progress.etcd.keys() {
+            self.target.claim_etcd(name).await?;
+        }
+        Ok(None)
+    }
+
+    /// Returns the changes that are not stored yet, and whether some keys were compared.
+    async fn collect(
+        &mut self,
+        source: &Source,
+        mut found: mpsc::Receiver<Found>,
+    ) -> Result<(Vec<KeyVersion>, bool)> {
+        let (mut pending, mut bytes, mut has_compared, mut saved) = (Vec::new(), 0, false, Instant::now());
+        while let Some(part) = found.recv().await {
+            let changes = match part {
+                Found::Changes(changes) => changes,
+                Found::All(range, all) => {
+                    has_compared = true;
+                    self.target.differences(range, all).await?
+                }
+            };
+            bytes += changes.iter().map(|change| size_of::<KeyVersion>() + change.bytes()).sum::<usize>();
+            pending.extend(changes);
+            // Compared keys are not of one timestamp anyway, and the source should not wait long for their reader.
+            if bytes > PENDING_BYTES_MAX / if has_compared { 16 } else { 1 } {
+                self.store(source, std::mem::take(&mut pending)).await?;
+                bytes = 0;
+            }
+            if saved.elapsed() > SILENCE_MAX {
+                self.target.progress.steps += 1;
+                self.target.save().await?;
+                saved = Instant::now();
+            }
+        }
+        Ok((pending, has_compared))
+    }
+
+    async fn store(&mut self, source: &Source, changes: Vec<KeyVersion>) -> Result<()> {
+        // Asked after the keys were read: a hash keyspace cannot be created when its keys exist.
+        let keyspaces = source.keyspaces().await?;
+        if keyspaces != self.keyspaces && self.target.define(&keyspaces).await? {
+            self.keyspaces = keyspaces;
+        }
+        self.target.store(changes).await
+    }
+}
+
+fn check(progress: Progress, source: ClusterId) -> Result<Progress> {
+    let reason = if progress.is_promoted {
+        "the cluster has been promoted; a new standby needs a new cluster".to_owned()
+    } else if progress.source != source.to_string() {
+        format!("the cluster copies cluster {}, but the source is cluster {source}", progress.source)
+    } else {
+        return Ok(progress);
+    };
+    Err(Error::invalid("standby", reason))
+}
+
+/// The first round would delete all keys that the source does not have.
+async fn first_progress(target: &Target, source: ClusterId) -> Result<Progress> {
+    let mut pages =
+        target.kv.scan(ScanOptions { limit: Some(1), keys_only: true, ..ScanOptions::of(KeyRange::ALL) });
+    while let Some(page) = pages.try_next().await? {
+        if let Some(item) = page.items.first() {
+            let reason = format!(
+                "a new standby must be empty, but the cluster has the key {}",
+                item.key.escape_ascii()
+            );
+            return Err(Error::invalid("standby", reason));
+        }
+    }
+    Ok(Progress { source: source.to_string(), complete: Timestamp::ZERO, ..Progress::default() })
+}

@@ -1,0 +1,237 @@
+//! A standby under writers, while nodes, the link and `standby run` fail.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use quorate::client::Kv;
+use quorate::client::kv::{ReadOptions, ScanOptions, WriteOptions};
+use quorate::standby::progress::{PROGRESS_KEY, Progress, is_copied};
+use quorate::testkit::processes::{Options, Processes};
+use quorate::types::keyspace::in_etcd_keyspace;
+use quorate::types::request::ReadKind;
+use quorate::types::{Key, KeyRange, Timestamp, Ttl, Value};
+use quorate::wire::proto::etcd::kv_client::KvClient;
+use quorate::wire::proto::etcd::{PutRequest, RangeRequest};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::process::Child;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+
+use crate::support::{self, READY, Rig, run, try_run, until};
+
+/// The connections from `standby run` to the source.
+#[derive(Clone, Default)]
+struct Link {
+    is_cut: Arc<AtomicBool>,
+    connections: Arc<Mutex<JoinSet<()>>>,
+}
+
+impl Link {
+    /// Returns the address that leads to a node.
+    fn to(&self, node: String) -> SocketAddr {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let (address, link) = (listener.local_addr().unwrap(), self.clone());
+        let listener = TcpListener::from_std(listener).unwrap();
+        tokio::spawn(async move {
+            while let Ok((mut near, _)) = listener.accept().await {
+                if let (Ok(mut far), false) =
+                    (TcpStream::connect(&node).await, link.is_cut.load(Ordering::SeqCst))
+                {
+                    let copying = async move { drop(copy_bidirectional(&mut near, &mut far).await) };
+                    link.connections.lock().unwrap().spawn(copying);
+                }
+            }
+        });
+        address
+    }
+
+    fn cut(&self, is_cut: bool) {
+        self.is_cut.store(is_cut, Ordering::SeqCst);
+        self.connections.lock().unwrap().abort_all();
+    }
+}
+
+/// A source of three nodes, and a standby of one.
+struct Pair {
+    standby: Processes,
+    source: Rig,
+    link: Link,
+    through_link: String,
+    _directory: tempfile::TempDir,
+}
+
+impl Pair {
+    async fn start() -> Pair {
+        let (link, mut through_link) = (Link::default(), Vec::new());
+        let source = Rig::start_with(3, &[], |options| {
+            let mut nodes = Processes::new(options).unwrap();
+            for node in 0..3 {
+                let (far, etcd) = (link.to(nodes.client_address(node)).to_string(), nodes.etcd_address(node));
+                nodes.set_arguments(node, &["--advertise-client", &far, "--listen-etcd", &etcd]);
+                through_link.push(far);
+            }
+            nodes
+        });
+        let (source, directory) = (source.await, tempfile::tempdir().unwrap());
+        let binary = PathBuf::from(env!("CARGO_BIN_EXE_quorate"));
+        let mut standby =
+            Processes::new(Options { binary, nodes: 1, dir: directory.path().into(), arguments: Vec::new() })
+                .unwrap();
+        standby.set_arguments(0, &["--listen-etcd", &standby.etcd_address(0)]);
+        standby.start(0).unwrap();
+        run(&standby.client_address(0), "status --wait 60").await;
+        Pair { standby, source, link, through_link: through_link.join(","), _directory: directory }
+    }
+
+    fn standby(&self) -> String {
+        self.standby.client_address(0)
+    }
+
+    fn copy(&self) -> Child {
+        let mut command =
+            support::command(&self.standby(), &format!("standby run --source {}", self.through_link));
+        command.stdout(Stdio::null()).spawn().unwrap()
+    }
+
+    async fn progress(&self) -> Progress {
+        let found =
+            Kv::new(support::client_of(vec![self.standby()])).get(PROGRESS_KEY, ReadOptions::default()).await;
+        found.unwrap().found.map(|found| Progress::decode(&found.value).unwrap()).unwrap_or_default()
+    }
+
+    async fn two_more_rounds(&self) {
+        let before = self.progress().await.rounds;
+        until("two rounds", async || self.progress().await.rounds >= before + 2).await;
+    }
+
+    /// Puts rising numbers, and deletes some of them.
+    fn write(&self, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
+        let (kv, stop) = (Kv::new(self.source.client(&[0, 1, 2])), Arc::clone(stop));
+        tokio::spawn(async move {
+            for number in (0_u64..).take_while(|_| !stop.load(Ordering::SeqCst)) {
+                let key = Key::from(format!("job/{:02}", number % 40));
+                match number % 7 {
+                    0 => kv.delete(key, WriteOptions::default()).await.unwrap(),
+                    _ => kv.put(key, number.to_string().into(), WriteOptions::default()).await.unwrap(),
+                };
+                sleep(Duration::from_millis(5)).await;
+            }
+        })
+    }
+
+    async fn assert_equal_at(&self, read: ReadKind) {
+        let source = keys(&Kv::new(self.source.client(&[0, 1, 2])), read).await;
+        assert!(source.len() > 20);
+        assert_eq!(
+            keys(&Kv::new(support::client_of(vec![self.standby()])), ReadKind::Linearizable).await,
+            source
+        );
+    }
+}
+
+async fn keys(kv: &Kv, read: ReadKind) -> BTreeMap<Key, (Option<Value>, Option<Ttl>)> {
+    let scan =
+        ScanOptions { options: ReadOptions { read, deadline: None }, ..ScanOptions::of(KeyRange::ALL) };
+    let pages: Vec<_> = kv.scan(scan).try_collect().await.unwrap();
+    let versions = pages.into_iter().flat_map(|mut page| page.take_versions());
+    let native = versions.filter(|one| is_copied(&one.key) && in_etcd_keyspace(&one.key).is_none());
+    native.map(|one| (one.key, (one.value, one.ttl))).collect()
+}
+
+fn signal(child: &Child, signal: Signal) {
+    kill_process(Pid::from_raw(child.id().unwrap() as i32).unwrap(), signal).unwrap();
+}
+
+async fn etcd_put(address: String, value: &'static str) -> i64 {
+    let mut client = KvClient::connect(format!("http://{address}")).await.unwrap();
+    let put = PutRequest { key: "e".into(), value: value.into(), ..Default::default() };
+    client.put(put).await.unwrap().into_inner().header.unwrap().revision
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_planned_promotion_loses_nothing() {
+    let mut pair = Pair::start().await;
+    let (source, standby, stop) = (&pair.source.endpoints(), &pair.standby(), Arc::default());
+    run(source, "put session 1 --ttl 1h").await;
+    etcd_put(pair.source.processes.etcd_address(0), "first").await;
+    let (writer, mut paused) = (pair.write(&stop), pair.copy());
+    pair.two_more_rounds().await;
+    run(source, "keyspace create orders --hash --parts 2").await;
+    run(source, "put --keyspace orders 1 paid").await;
+    run(source, "shard split --at job/20").await;
+    run(standby, "shard split --at job/10").await;
+    let revision = etcd_put(pair.source.processes.etcd_address(0), "second").await;
+
+    pair.source.processes.kill(0).unwrap();
+    pair.two_more_rounds().await;
+    pair.source.processes.start(0).unwrap();
+    pair.standby.kill(0).unwrap();
+    pair.standby.start(0).unwrap();
+    pair.link.cut(true);
+    let (code, error) = try_run(standby, "standby promote --planned --wait 1s").await.unwrap_err();
+    assert!(code == 1 && error.contains("nothing was changed"), "{error}");
+    pair.link.cut(false);
+    pair.two_more_rounds().await;
+
+    signal(&paused, Signal::STOP);
+    let mut second = pair.copy();
+    pair.two_more_rounds().await;
+    signal(&paused, Signal::CONT);
+    assert_eq!(timeout(READY, paused.wait()).await.unwrap().unwrap().code(), Some(1));
+
+    stop.store(true, Ordering::SeqCst);
+    writer.await.unwrap();
+    run(source, "put last write").await;
+    assert!(run(standby, "standby promote --planned --wait 30s").await.contains("it has all writes"));
+    pair.assert_equal_at(ReadKind::Linearizable).await;
+    assert!(timeout(READY, second.wait()).await.unwrap().unwrap().success());
+    assert_eq!(run(standby, "get --keyspace orders 1").await, "paid");
+    let mut etcd = KvClient::connect(format!("http://{}", pair.standby.etcd_address(0))).await.unwrap();
+    let found =
+        etcd.range(RangeRequest { key: "e".into(), ..Default::default() }).await.unwrap().into_inner();
+    assert_eq!(found.kvs[0].value, "second");
+    assert!(etcd_put(pair.standby.etcd_address(0), "third").await > revision);
+    let (code, error) = try_run(standby, &format!("standby run --source {source}")).await.unwrap_err();
+    assert!(code == 3 && error.contains("has been promoted"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_the_loss_of_the_source_the_standby_has_its_state_at_the_printed_time() {
+    let pair = Pair::start().await;
+    let (source, standby, stop) = (&pair.source.endpoints(), &pair.standby(), Arc::default());
+    run(standby, "put own key").await;
+    let (code, error) = try_run(standby, &format!("standby run --source {source}")).await.unwrap_err();
+    assert!(code == 3 && error.contains("must be empty"), "{error}");
+    run(standby, "delete own").await;
+    let (writer, mut first) = (pair.write(&stop), pair.copy());
+    pair.two_more_rounds().await;
+
+    // As if the run had been away for longer than the history: a deletion and its trace are gone.
+    first.kill().await.unwrap();
+    let (kv, progress) = (Kv::new(support::client_of(vec![pair.standby()])), pair.progress().await);
+    let complete = Timestamp::from_wall(progress.complete.wall_ms() - 3_600_000);
+    kv.put(PROGRESS_KEY, Progress { complete, ..progress }.encode(), WriteOptions::default()).await.unwrap();
+    run(standby, "put deleted long-ago").await;
+    let _second = pair.copy();
+    pair.two_more_rounds().await;
+
+    pair.link.cut(true);
+    let promoted = run(standby, "standby promote --wait 3s -o json").await;
+    let promoted: serde_json::Value = serde_json::from_str(&promoted).unwrap();
+    assert_eq!((&promoted["caught_up"], &promoted["has_later_writes"]), (&false.into(), &false.into()));
+    stop.store(true, Ordering::SeqCst);
+    writer.await.unwrap();
+    pair.assert_equal_at(ReadKind::At(Timestamp(promoted["timestamp"].as_str().unwrap().parse().unwrap())))
+        .await;
+}
