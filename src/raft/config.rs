@@ -51,6 +51,8 @@ impl fmt::Display for Command {
 pub struct Options {
     /// Interval between a leader's heartbeats. Default 100 ms.
     pub heartbeat: Duration,
+    /// Heartbeats are sent this often if that is shorter. Then followers with shorter timeouts keep their leader.
+    pub send_interval_max: Duration,
     /// Shortest election timeout. Default 300 ms: three times the slowest synced vote on a healthy disk,
     /// because vote requests expire after it.
     pub election_timeout_min: Duration,
@@ -74,6 +76,7 @@ impl Default for Options {
     fn default() -> Self {
         Options {
             heartbeat: Duration::from_millis(100),
+            send_interval_max: Duration::MAX,
             election_timeout_min: Duration::from_millis(300),
             election_timeout_max: Duration::from_millis(450),
             idle_after: Duration::from_secs(3),
@@ -89,7 +92,8 @@ impl Default for Options {
 const ROUND_TRIPS: u32 = 2;
 
 impl Options {
-    /// The shortest timeouts that suit this round-trip time to a majority; never below the defaults.
+    /// The shortest timeouts that suit this round-trip time to a majority; never below the defaults. Each node can have its
+    /// own, because it still sends heartbeats in the default interval.
     pub fn for_round_trip(round_trip: Duration) -> Options {
         const STEP_MS: u64 = 50;
         let usual = Options::default();
@@ -98,6 +102,7 @@ impl Options {
         let heartbeat = heartbeat.max(usual.heartbeat);
         Options {
             heartbeat,
+            send_interval_max: usual.heartbeat,
             election_timeout_min: heartbeat * 3,
             election_timeout_max: heartbeat * 9 / 2,
             ..usual

@@ -29,10 +29,7 @@ use crate::types::shard::Replica;
 use crate::types::{NodeId, ReplicaId};
 use crate::wire::request::{BecomeLeader, Call, RaftRequest, Route};
 
-/// How long a successor has to be elected before the next one is asked. An election takes two syncs and a
-/// round trip.
-pub(super) const ELECTED_WITHIN: Duration = Duration::from_millis(150);
-/// Log entries that a successor may lack: it receives them within [`ELECTED_WITHIN`].
+/// Log entries that a successor may lack: it receives them while it is elected.
 const LACKS_MAX: u64 = 1_000;
 
 impl Group {
@@ -139,15 +136,20 @@ impl Group {
         }
     }
 
+    /// How long a successor has to be elected before the next one is asked. An election takes two syncs and a round trip.
+    pub(super) fn elected_within(&self) -> Duration {
+        self.heartbeat() * 3 / 2
+    }
+
     /// Asks one voter after the other until this replica no longer leads in `term` or has stopped.
     async fn retry_until_transferred(self, term: u64, successors: Vec<Replica>) {
         for successor in successors.iter().cycle() {
-            sleep(ELECTED_WITHIN).await;
+            sleep(self.elected_within()).await;
             let Ok(offer) = self.offer(term, successor.id).await else {
                 return;
             };
             debug!(group = %self.id(), term, successor = %successor.id, "repeated the leadership transfer");
-            if let Err(error) = self.ask_to_lead(*successor, offer, ELECTED_WITHIN).await {
+            if let Err(error) = self.ask_to_lead(*successor, offer, self.elected_within()).await {
                 debug!(group = %self.id(), term, successor = %successor.id, %error, "successor refused");
             }
         }

@@ -23,6 +23,7 @@ use crate::node::placement::observed::ObservedCluster;
 use crate::node::replicas::boot::{Boot, BootError, Stores};
 use crate::node::replicas::orphans::OrphanRemover;
 use crate::node::routing::keyspaces::Keyspaces;
+use crate::node::routing::round_trips::RoundTrips;
 use crate::node::routing::router::Router;
 use crate::node::selfcheck;
 use crate::node::selfcheck::SelfCheck;
@@ -48,6 +49,8 @@ pub struct Assembly {
     pub formed: Formed,
     /// The members of the cluster.
     pub members: Arc<Members>,
+    /// The distances to them; `None` on a node without a region.
+    pub round_trips: Option<Arc<RoundTrips>>,
     /// The stores, which are not open yet.
     pub boot: Boot,
     /// The node's disk space.
@@ -73,6 +76,7 @@ impl Assembly {
             member,
             formed,
             members,
+            round_trips,
             boot,
             space,
             selfcheck,
@@ -148,6 +152,7 @@ impl Assembly {
             processors,
             snapshot_throttle: Arc::clone(&stores.snapshot_throttle),
             clock,
+            round_trips: round_trips.clone(),
             syncs: Box::new(move || wal.syncs()),
         };
         let node_health = NodeHealth::new(identity.node, Arc::clone(registry), Arc::clone(&channel));
@@ -183,6 +188,9 @@ impl Assembly {
         tasks.spawn("replica comparison", |stop| compared.compare(stop));
         tasks.spawn("stored data comparison", |stop| scrubbed.scrub(stop));
         tasks.spawn("rebuilding", |stop| selfcheck.rebuild(stop));
+        if let Some(round_trips) = round_trips.clone() {
+            tasks.spawn("round trips", |stop| round_trips.run(stop));
+        }
         let (etcd, etcd_jobs) = WriterQueue::new();
         let (transactions, pending_writes) = Transactions::new();
         node.open(Host {
@@ -190,6 +198,7 @@ impl Assembly {
             member,
             formed,
             members,
+            round_trips,
             router,
             placement,
             keyspaces,

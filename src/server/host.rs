@@ -22,6 +22,7 @@ use crate::node::replicas::orphans::RemovalHints;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
 use crate::node::routing::keyspaces::Keyspaces;
+use crate::node::routing::round_trips::RoundTrips;
 use crate::node::routing::router::Router;
 use crate::node::routing::routes::Target;
 use crate::node::selfcheck::checks::Checks;
@@ -65,6 +66,8 @@ pub struct Host {
     pub members: Arc<Members>,
     /// Finds nodes for keys without a replica here.
     pub router: Arc<Router>,
+    /// The distances to other nodes; `None` on a node without a region.
+    pub round_trips: Option<Arc<RoundTrips>>,
     /// Sends requests to placement.
     pub placement: PlacementClient,
     /// The keyspaces.
@@ -284,6 +287,13 @@ impl Host {
         until: Instant,
     ) -> Result<A> {
         let (request, answer_of) = request.into_parts();
+        let target = match (&request, &self.round_trips) {
+            // A watch would end when `route_changed` returns.
+            (Request::Keys(read), Some(round_trips)) if read.is_weak_read() && read.wait().is_zero() => {
+                self.router.nearest(target, round_trips)
+            }
+            _ => target,
+        };
         let left = until.saturating_duration_since(Instant::now());
         let deadline = match request {
             // Do not cancel a write early: its outcome would be unknown until the client repeats it. The other one waits on

@@ -67,6 +67,7 @@ use crate::node::cluster::members::Members;
 use crate::node::cluster::{formation_driver, joining};
 use crate::node::replicas::boot::{Boot, BootError, Stores};
 use crate::node::replicas::registry::Registry;
+use crate::node::routing::round_trips::RoundTrips;
 use crate::node::selfcheck;
 use crate::raft::{Fail, Leadership};
 use crate::server::assembly::Assembly;
@@ -261,16 +262,23 @@ pub async fn start(options: Options, machine: Machine) -> Result<Running, StartE
     let (log_files, log) = (Arc::clone(files), directory.wal());
     // The log is opened after the engine, but read at the same time.
     let reading = offload(move || Wal::read_ahead(log_files.as_ref(), &log));
-    let (engine, ()) = join!(open_engine(&options, &directory), reading);
-    let engine = engine?;
+    let measuring = measure_round_trips(&options, (files, &directory), me.node, &members, &channel);
+    let (engine, (), round_trips) = join!(open_engine(&options, &directory), reading, measuring);
+    let (engine, round_trips) = (engine?, round_trips?);
     info!(duration_ms = began.elapsed().as_millis() as u64, "engine opened");
-    let boot = boot(&options, engine, me.node, layout, &directory, (channel, machine.clone()), &consensus);
+    let mut boot =
+        boot(&options, engine, me.node, layout, &directory, (channel, machine.clone()), &consensus);
+    if let Some(round_trips) = &round_trips {
+        boot.raft = suit_round_trip(boot.raft, round_trips.longest());
+    }
+    let leader_timeout = boot.raft.election_timeout_max;
     let mut processors = Processors::default();
     let assembly = Assembly {
         identity: me,
         member,
         formed,
         members,
+        round_trips,
         boot,
         space: Space::new(options.free_space_reserve_bytes.0),
         selfcheck: selfcheck_options(&options),
@@ -283,7 +291,7 @@ pub async fn start(options: Options, machine: Machine) -> Result<Running, StartE
     if options.tls_dir.is_some() {
         node.get().map_err(internal)?.access.require();
     }
-    watch_readiness(&node, options.election_timeout_max, &mut tasks);
+    watch_readiness(&node, leader_timeout, &mut tasks);
     push_metrics(&stores, &mut tasks);
     if let (Some(listener), Some(url)) = (etcd, options.etcd_url()) {
         let domain = options.etcd_domain.clone();
@@ -452,6 +460,39 @@ async fn open_members(
     let (files, own, given) = (Arc::clone(files), own.clone(), layout.members.clone());
     let open = move || Members::open(files, &path, channel, own, given);
     offload(open).await.map(Arc::new).map_err(members_failed)
+}
+
+/// `None` on a node without a region.
+async fn measure_round_trips(
+    options: &Options,
+    (files, directory): (&Arc<dyn Files>, &DataDirectory),
+    me: NodeId,
+    members: &Arc<Members>,
+    channel: &Arc<dyn Channel>,
+) -> Result<Option<Arc<RoundTrips>>, StartError> {
+    if !options.labels.0.contains_key("region") {
+        return Ok(None);
+    }
+    let (files, path) = (Arc::clone(files), directory.path().to_path_buf());
+    let (members, channel) = (Arc::clone(members), Arc::clone(channel));
+    let opened = offload(move || RoundTrips::open((files, &path), me, members, channel)).await;
+    let round_trips = opened.map_err(|error| internal(format!("read the saved round trips: {error}")))?;
+    round_trips.measure().await;
+    Ok(Some(Arc::new(round_trips)))
+}
+
+/// Adapts the timeouts to the distance of other regions, unless the administrator has changed one of them.
+fn suit_round_trip(given: raft::Options, round_trip: Duration) -> raft::Options {
+    let times = |it: &raft::Options| (it.heartbeat, it.election_timeout_min, it.election_timeout_max);
+    if times(&given) != times(&raft::Options::default()) {
+        return given;
+    }
+    let suited =
+        raft::Options { entries_kept: given.entries_kept, ..raft::Options::for_round_trip(round_trip) };
+    let (round_trip_ms, timeout_ms) =
+        (round_trip.as_millis() as u64, suited.election_timeout_min.as_millis() as u64);
+    info!(round_trip_ms, election_timeout_min_ms = timeout_ms, "timeouts chosen for the farthest node");
+    suited
 }
 
 fn members_failed(error: std::io::Error) -> StartError {

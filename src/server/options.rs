@@ -169,7 +169,8 @@ options! {
         /// work when other programs fill the disk
         free_space_reserve_bytes: Bytes = Bytes::mebi(256), "SIZE";
 
-        /// Interval between heartbeats of a leader; at least twice the round-trip time between nodes
+        /// Interval between heartbeats of a leader; at least twice the round-trip time between nodes. A node with the label
+        /// `region` adapts this and the election timeouts to its round trips, unless one of them is changed
         #[serde(with = "human_duration")]
         heartbeat_interval: Duration = Duration::from_millis(100), "DURATION";
 

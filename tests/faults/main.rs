@@ -18,4 +18,5 @@ mod full_disk;
 mod partitions;
 mod placement;
 mod power_cut;
+mod regions;
 mod upgrade;

@@ -364,6 +364,7 @@ impl Machine {
         )?;
         let failing = fails(node);
         Ok(Assembly {
+            round_trips: None,
             identity: Identity { cluster: CLUSTER, node: self.id, incarnation: member.incarnation },
             member,
             formed,

@@ -79,7 +79,7 @@ impl NodeHealth {
                 round_trip_ms = round_trip.as_millis() as u64,
                 heartbeat_interval_ms = heartbeat.as_millis() as u64,
                 "the network is too slow for the heartbeat interval, so shards may repeatedly lose their \
-                 leaders; restart every node with --heartbeat-interval {}ms --election-timeout-min {}ms \
+                 leaders; restart every node with the label region, or with --heartbeat-interval {}ms --election-timeout-min {}ms \
                  --election-timeout-max {}ms",
                 advised.heartbeat.as_millis(),
                 advised.election_timeout_min.as_millis(),

@@ -21,6 +21,7 @@ use crate::node::replicas::load_counter::Rates;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
 use crate::node::routing::keyspaces::Keyspaces;
+use crate::node::routing::round_trips::RoundTrips;
 use crate::node::routing::router::Router;
 use crate::placement::PlacementCommand;
 use crate::placement::state::removal_notice;
@@ -55,6 +56,8 @@ pub struct ReportSources {
     pub snapshot_throttle: Arc<SnapshotThrottle>,
     /// The node's clock.
     pub clock: Clock,
+    /// The distances to all nodes; `None` on a node without a region.
+    pub round_trips: Option<Arc<RoundTrips>>,
     /// Returns the times of the log's syncs.
     pub syncs: Box<dyn Fn() -> SyncStats + Send + Sync>,
 }
@@ -185,6 +188,7 @@ impl Reporter {
 
     async fn node(&mut self) -> NodeReport {
         let (capacity_bytes, used_bytes) = (self.reported.disk)();
+        let to_peers = self.health.round_trip().await;
         NodeReport {
             node: self.reported.own.id,
             labels: self.reported.labels.clone(),
@@ -192,7 +196,8 @@ impl Reporter {
             capacity_bytes,
             used_bytes,
             sync: self.health.sync((self.reported.syncs)()),
-            round_trip: self.health.round_trip().await,
+            // Two nodes of a region can share their groups with different regions, and would then seem to differ.
+            round_trip: self.reported.round_trips.as_ref().map_or(to_peers, |all| all.median()),
             feature_level: FEATURE_LEVEL,
             processor_percent: (self.reported.processors)(),
             // Set when the report is sent.

@@ -18,7 +18,7 @@ pub mod layout;
 pub mod formation_refusal;
 pub mod formation;
 pub mod starts;
-pub mod saved_list;
+pub(in crate::node) mod saved_list;
 pub mod members;
 pub mod identity_file;
 pub mod identity;

@@ -300,7 +300,11 @@ impl Boot {
         }
         let (collected, slots) = (Arc::clone(registry), Arc::clone(slots));
         tasks.spawn("collector", |stop| collector::run(collected, slots, stop));
-        let (hosted, every, channel) = (Arc::clone(registry), self.raft.heartbeat, Arc::clone(&self.channel));
+        let (hosted, every, channel) = (
+            Arc::clone(registry),
+            self.raft.heartbeat.min(self.raft.send_interval_max),
+            Arc::clone(&self.channel),
+        );
         let consensus = self.consensus.clone();
         tasks.spawn("heartbeats", |stop| async move {
             // On the runtime of the groups: between requests, heartbeats could be delayed.

@@ -16,6 +16,7 @@ use crate::error::{Error, Result};
 use crate::node::cluster::members::Members;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
+use crate::node::routing::round_trips::RoundTrips;
 use crate::node::routing::routes::{Routes, Target};
 use crate::types::node::Identity;
 use crate::types::shard::ShardDescriptor;
@@ -86,6 +87,12 @@ impl Router {
             self.ask_all(key, until).await;
         }
         self.known_target(key).ok_or_else(|| no_known_node(key))
+    }
+
+    /// The nearest replica of the target's shard, as far as it is known.
+    pub fn nearest(&self, target: Target, round_trips: &RoundTrips) -> Target {
+        let nodes = self.with_routes(|routes| routes.replica_nodes(target.shard));
+        Target { node: round_trips.nearest(nodes.into_iter()).unwrap_or(target.node), ..target }
     }
 
     /// The target for a shard, which is never this node.

@@ -83,6 +83,12 @@ impl Routes {
         Some(Target { shard, node })
     }
 
+    /// The nodes with a replica of a shard; none if the last request for it has failed.
+    pub fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
+        let known = self.shards.get(&shard).filter(|known| known.failures == 0);
+        known.iter().flat_map(|known| &known.shard.replicas).map(|replica| replica.node).collect()
+    }
+
     /// The target has answered, which shows whether it leads the shard.
     pub fn reached(&mut self, target: Target, leads: bool) {
         if let Some(known) = self.shards.get_mut(&target.shard) {

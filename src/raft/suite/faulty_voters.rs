@@ -20,7 +20,6 @@ use crate::raft::config::TypeConfig;
 use crate::raft::network::Network;
 use crate::raft::replica_creation::ReplicaCreations;
 use crate::raft::suite::{group_with, leading, new_storage, put};
-use crate::raft::transfer::ELECTED_WITHIN;
 use crate::raft::{Group, Leadership, convert};
 use crate::types::log::{LogEntry, Payload, Vote};
 use crate::types::shard::Replica;
@@ -30,6 +29,9 @@ use crate::wire::request::{
     AppendRequest, AppendResponse, Call, Channel, RaftRequest, RaftResponse, Request, Response, Route,
     Service, SnapshotHeader, VoteResponse,
 };
+
+/// See `Group::elected_within`.
+const ELECTED_WITHIN: Duration = Duration::from_millis(150);
 
 /// A voter that grants votes and answers heartbeats but stores no new entries. Asked for its term, it reports
 /// a later leader. It accepts a leadership transfer without standing for election, unless it refuses it from

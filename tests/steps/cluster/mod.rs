@@ -512,6 +512,7 @@ fn assembly(boot: Boot) -> Assembly {
         boot.layout.members.clone(),
     );
     Assembly {
+        round_trips: None,
         identity: Identity { cluster: CLUSTER, node: boot.node, incarnation: member.incarnation },
         member,
         formed: Formed { cluster: CLUSTER, token: String::new(), initial_nodes: Vec::new() },
