@@ -55,6 +55,11 @@ pub enum Error {
         /// Free disk space.
         free_bytes: u64,
     },
+    /// The keyspace has reached its limit. Reads and deletes still work.
+    #[error(
+        "keyspace {name} has reached its limit of {limit_bytes} bytes; nothing was changed; delete keys or raise the limit"
+    )]
+    KeyspaceFull { name: String, limit_bytes: u64 },
     /// The deadline passed before the result was known. The write may be repeated with the same request id
     /// only.
     #[error("the result of the write is unknown: {reason}; retry with the same request id")]
@@ -232,6 +237,7 @@ impl Error {
             | Error::Unavailable { .. }
             | Error::Overloaded { .. }
             | Error::NoSpace { .. }
+            | Error::KeyspaceFull { .. }
             | Error::Timeout { .. }
             | Error::ClockAhead { .. }
             | Error::ClockBehind { .. }
@@ -266,6 +272,7 @@ impl Error {
             Error::ClockAhead { wait } => Advice::RetryAfter(*wait),
             Error::Unknown { .. } | Error::Timeout { .. } => Advice::RetryAfter(RETRY_SOON),
             Error::NoSpace { .. }
+            | Error::KeyspaceFull { .. }
             | Error::TooLateToKnow { .. }
             | Error::Unauthenticated { .. }
             | Error::PermissionDenied { .. }

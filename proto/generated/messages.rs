@@ -4382,7 +4382,7 @@ pub struct ErrorDetail {
     /// The error. Exactly one field is set.
     #[prost(
         oneof = "error_detail::Kind",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29"
     )]
     pub kind: ::core::option::Option<error_detail::Kind>,
 }
@@ -4448,6 +4448,9 @@ pub mod error_detail {
         /// FAILED_PRECONDITION.
         #[prost(message, tag = "28")]
         NoSum(super::NoSumError),
+        /// RESOURCE_EXHAUSTED.
+        #[prost(message, tag = "29")]
+        KeyspaceFull(super::KeyspaceFullError),
     }
 }
 /// The request exceeds a limit or is not valid. Change the request.
@@ -4621,6 +4624,16 @@ pub struct InternalError {
     /// The reason.
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
+}
+/// The keyspace has reached its limit. Nothing was changed. Reads and deletes still work.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceFullError {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its limit in bytes.
+    #[prost(uint64, tag = "2")]
+    pub limit_bytes: u64,
 }
 /// Whether the request may have taken effect. This covers only the failed call. An earlier call with the same
 /// request id may still have taken effect; only a response to that id says so.
@@ -5412,6 +5425,35 @@ pub struct ReportResponse {
     /// The lowest NodeReport.feature_level of all nodes. 0: a node has not reported it yet.
     #[prost(uint32, tag = "10")]
     pub feature_level: u32,
+    /// The keyspaces that have reached their limit.
+    #[prost(message, repeated, tag = "11")]
+    pub full_keyspaces: ::prost::alloc::vec::Vec<FullKeyspace>,
+    /// The limits of users.
+    #[prost(message, repeated, tag = "12")]
+    pub user_rates: ::prost::alloc::vec::Vec<UserRate>,
+}
+/// A keyspace that has reached its limit.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FullKeyspace {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The prefix of its stored keys.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Its limit in bytes.
+    #[prost(uint64, tag = "3")]
+    pub limit_bytes: u64,
+}
+/// The limit of a user.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UserRate {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// Operations per second on each node.
+    #[prost(uint64, tag = "2")]
+    pub operations_per_second: u64,
 }
 /// The users and roles with the number of their last change.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
 use crate::types::keyspace::{Definition, Keyspace, Layout};
+use crate::types::limits::Limited;
 use crate::types::overview::{Arrangement, Overview};
 use crate::wire::convert::admin;
 
@@ -53,7 +54,8 @@ pub fn missing(
             Arrangement::CreateKeyspace(keyspace) => is_keyspace_missing(keyspace, keyspaces)?,
             Arrangement::SetRule(rule) => !overview.rules.iter().any(|known| known.prefix == rule.prefix),
             Arrangement::SetSetting { name, .. } => {
-                overview.settings.iter().any(|known| known.name == *name && !known.is_set)
+                let known = overview.settings.iter().find(|known| known.name == *name);
+                known.map_or(Limited::of_setting(name).is_some(), |known| !known.is_set)
             }
             // Not written by this program.
             _ => false,

@@ -7,6 +7,7 @@ use crate::cli::cluster::table;
 use crate::cli::context::Context;
 use crate::cli::failure::Failure;
 use crate::cli::keys::EncodingArgs;
+use crate::cli::limit;
 use crate::cli::render::counted;
 use crate::cli::{records, render};
 use crate::types::keyspace::{Buckets, Definition, Keyspace, KeyspaceName, Layout};
@@ -19,6 +20,8 @@ pub enum KeyspaceCommand {
     Create(CreateArgs),
     /// List the keyspaces
     List(ListArgs),
+    /// Limit the size of a keyspace
+    Limit(limit::KeyspaceArgs),
     /// Delete a keyspace that has no keys
     Delete(DeleteArgs),
 }
@@ -28,6 +31,7 @@ pub async fn run(command: KeyspaceCommand, context: &Context) -> Result<(), Fail
     match command {
         KeyspaceCommand::Create(args) => create(args, context).await,
         KeyspaceCommand::List(args) => list(args, context).await,
+        KeyspaceCommand::Limit(args) => limit::keyspace(args, context).await,
         KeyspaceCommand::Delete(args) => delete(args, context).await,
     }
 }

@@ -218,7 +218,7 @@ fn error_kind(error: &Error) -> &'static str {
         Error::NotLeader { .. } => "not leader",
         Error::Unavailable { .. } => "unavailable",
         Error::Overloaded { .. } => "overloaded",
-        Error::NoSpace { .. } => "no space",
+        Error::NoSpace { .. } | Error::KeyspaceFull { .. } => "no space",
         Error::Unknown { .. } => "unknown outcome",
         Error::Timeout { .. } => "timeout",
         Error::ClockAhead { .. } => "clock ahead",

@@ -48,6 +48,7 @@ pub mod operator;
 pub mod placement;
 pub mod rule_file;
 pub mod rule;
+pub mod limit;
 pub mod keyspace;
 mod access;
 pub mod role;

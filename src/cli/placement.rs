@@ -257,7 +257,7 @@ fn shown_value(name: &str, stored: &str) -> String {
 }
 
 fn is_size(name: &str) -> bool {
-    name.contains("bytes")
+    name.split('.').next().is_some_and(|kind| kind.contains("bytes"))
 }
 
 async fn set(name: String, value: Option<String>, context: &Context) -> Result<(), Failure> {

@@ -14,6 +14,7 @@ use crate::cli::access;
 use crate::cli::cluster::table;
 use crate::cli::context::Context;
 use crate::cli::failure::Failure;
+use crate::cli::limit;
 use crate::cli::render::NONE;
 use crate::client::Admin;
 use crate::env::clock::Clock;
@@ -41,6 +42,8 @@ pub enum UserCommand {
     Revoke(RevokeArgs),
     /// Set the password of a user, for clients of etcd
     Password(PasswordArgs),
+    /// Limit the operations per second of a user
+    Limit(limit::UserArgs),
     /// List the users
     List(ListArgs),
     /// Delete a user
@@ -55,6 +58,7 @@ pub async fn run(command: UserCommand, context: &Context) -> Result<(), Failure>
         UserCommand::Token(args) => token(args, context).await,
         UserCommand::Revoke(args) => revoke(args, context).await,
         UserCommand::Password(args) => password(args, context).await,
+        UserCommand::Limit(args) => limit::user(args, context).await,
         UserCommand::List(ListArgs {}) => list(context).await,
         UserCommand::Delete(args) => delete(args, context).await,
     }

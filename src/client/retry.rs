@@ -134,6 +134,7 @@ fn target_after(error: &Error) -> Target {
         Error::Invalid { .. }
         | Error::NotLeader { .. }
         | Error::NoSpace { .. }
+        | Error::KeyspaceFull { .. }
         | Error::ClockBehind { .. }
         | Error::TooLateToKnow { .. }
         | Error::StaleEpoch { .. }

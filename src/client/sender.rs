@@ -369,6 +369,7 @@ impl Sender {
             Error::Invalid { .. }
             | Error::Overloaded { .. }
             | Error::NoSpace { .. }
+            | Error::KeyspaceFull { .. }
             | Error::TooLateToKnow { .. }
             | Error::Spanning { .. }
             | Error::NoSum { .. }

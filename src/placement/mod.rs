@@ -21,6 +21,7 @@ mod report_history;
 pub mod observed;
 pub mod node_removal;
 pub mod features;
+pub mod limits;
 pub mod access;
 pub mod round;
 pub mod overview;

@@ -9,6 +9,7 @@ use crate::placement::plan::Finding as Found;
 use crate::placement::policy::Policy;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
+use crate::types::limits::Limited;
 use crate::types::operator::{Action, Operator};
 use crate::types::overview::{
     Explained, Finding, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
@@ -153,7 +154,10 @@ impl OverviewSource<'_> {
             name: name.to_owned(),
             value,
         });
-        settings.collect()
+        let limits = self.state.settings().iter().filter(|(name, _)| Limited::of_setting(name).is_some());
+        let limits =
+            limits.map(|(name, value)| Setting { name: name.clone(), value: value.clone(), is_set: true });
+        settings.chain(limits).collect()
     }
 }
 

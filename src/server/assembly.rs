@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::env::clock::Clock;
@@ -30,12 +31,14 @@ use crate::node::selfcheck::SelfCheck;
 use crate::node::selfcheck::checks::Checks;
 use crate::server::etcd::Writers;
 use crate::server::etcd_jobs::WriterQueue;
+use crate::server::fair_use::FairUse;
 use crate::server::host::Host;
 use crate::server::host_cell::HostCell;
 use crate::server::readiness_state::Readiness;
 use crate::server::space::Space;
 use crate::server::transaction_jobs::Transactions;
 use crate::server::{expiry, space_driver, transactions};
+use crate::types::limits::Limits;
 use crate::types::node::{DiskSpace, Identity, Member, Role};
 use crate::types::rule::Labels;
 
@@ -144,6 +147,7 @@ impl Assembly {
         });
         tasks.spawn("placement steps", |stop| stepper.run(stop));
         let (disk, wal) = (Arc::clone(&space), stores.wal());
+        let (limits, received_limits) = watch::channel(Limits::default());
         let reported = ReportSources {
             own: member.clone(),
             labels,
@@ -151,6 +155,7 @@ impl Assembly {
             disk: Box::new(move || disk.disk()),
             processors,
             snapshot_throttle: Arc::clone(&stores.snapshot_throttle),
+            limits,
             clock,
             round_trips: round_trips.clone(),
             syncs: Box::new(move || wal.syncs()),
@@ -211,6 +216,7 @@ impl Assembly {
             checks,
             channel,
             started: Instant::now(),
+            fair_use: FairUse::new(received_limits),
             space,
             readiness,
             etcd,

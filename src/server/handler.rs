@@ -66,9 +66,10 @@ async fn answer(node: HostCell, caller: Caller, call: Call) -> Result<Response> 
 }
 
 /// Answers a request if its caller has the right.
-async fn answer_if_allowed(host: &Host, caller: &Caller, call: Call) -> Result<Response> {
+async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Call) -> Result<Response> {
     let subject = host.access.subject(&caller.credentials)?;
     rights::check(&subject, &caller.credentials, &call.request)?;
+    let _admitted = host.fair_use.admit(caller, &subject, &mut call).await?;
     let change = Change::begin(caller, &subject, &call.request);
     let may_wait_long = matches!(call.request, Request::Routing(RoutingRequest::Routes(_)));
     let answer = rights::visible(&subject, answer_in_time(host, &subject, call).await);

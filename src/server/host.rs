@@ -30,12 +30,15 @@ use crate::placement::{PlacementAnswer, PlacementCommand};
 use crate::raft::{Group, Leadership};
 use crate::server::context::Context;
 use crate::server::etcd_jobs::WriterQueue;
+use crate::server::fair_use::FairUse;
 use crate::server::readiness_state::Readiness;
 use crate::server::space::{Space, majority_has};
 use crate::server::transaction_jobs::Transactions;
 use crate::types::keyspace::Definition;
 use crate::types::node::{DiskSpace, Identity, JoiningNode, Member};
-use crate::types::report::{TENANT_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL, TTL_FEATURE_LEVEL};
+use crate::types::report::{
+    LIMITS_FEATURE_LEVEL, TENANT_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL, TTL_FEATURE_LEVEL,
+};
 use crate::types::request::{Operation, Write, WriteKind};
 use crate::types::shard::ShardDescriptor;
 use crate::types::transaction::{Prepare, Step};
@@ -92,6 +95,8 @@ pub struct Host {
     pub started: Instant,
     /// The node's disk space.
     pub space: Arc<Space>,
+    /// The limits of callers and keyspaces.
+    pub fair_use: FairUse,
     /// Whether the node is ready.
     pub readiness: Readiness,
     /// Sends requests of the etcd API to the writers on this node.
@@ -105,7 +110,7 @@ impl Host {
     /// Called on the shard's leader.
     pub fn check_space(&self, replica: &Replica, write: &Write) -> Result<()> {
         match &write.kind {
-            WriteKind::Keys { operations, .. } => self.check_space_of(replica, needed_by(operations)),
+            WriteKind::Keys { operations, .. } => self.check_space_of(replica, self.needed_by(operations)?),
             WriteKind::Range { .. } => self.check_space_of(replica, DiskSpace::Low),
         }
     }
@@ -113,7 +118,7 @@ impl Host {
     /// Like [`Host::check_space`], for a step of a write to several shards.
     pub fn check_space_for_step(&self, replica: &Replica, step: &Step) -> Result<()> {
         let needed = match step {
-            Step::Prepare(Prepare { part, .. }) => needed_by(&part.operations),
+            Step::Prepare(Prepare { part, .. }) => self.needed_by(&part.operations)?,
             Step::Commit(_) | Step::Finish(_) | Step::Forget(_) => DiskSpace::Low,
         };
         self.check_space_of(replica, needed)
@@ -130,6 +135,21 @@ impl Host {
             Some((_, what)) => Err(not_supported(what)),
             None => Ok(()),
         }
+    }
+
+    /// The disk space that these changes need. Fails if they need space in a keyspace that has reached its limit.
+    fn needed_by(&self, operations: &[Operation]) -> Result<DiskSpace> {
+        let mut needed = DiskSpace::Low;
+        for operation in
+            operations.iter().filter(|it| it.leaves_value() && !names::is_always_written(it.key()))
+        {
+            // A node of an earlier release could not pass the error on.
+            if self.members.all_support(LIMITS_FEATURE_LEVEL) {
+                self.fair_use.check_space(operation)?;
+            }
+            needed = DiskSpace::Enough;
+        }
+        Ok(needed)
     }
 
     fn check_space_of(&self, replica: &Replica, needed: DiskSpace) -> Result<()> {
@@ -559,10 +579,4 @@ async fn another_leads(group: &Group, leader: NodeId) {
         // The replica is gone, which says nothing about the leader.
         pending().await
     }
-}
-
-/// The disk space that these changes need.
-fn needed_by(operations: &[Operation]) -> DiskSpace {
-    let needs_much = |it: &Operation| it.leaves_value() && !names::is_always_written(it.key());
-    if operations.iter().any(needs_much) { DiskSpace::Enough } else { DiskSpace::Low }
 }

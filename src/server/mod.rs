@@ -17,6 +17,8 @@ pub mod readiness_state;
 pub mod etcd_jobs;
 pub mod transaction_jobs;
 pub mod context;
+mod shares;
+pub mod fair_use;
 pub mod host;
 mod slow_requests;
 pub mod host_cell;

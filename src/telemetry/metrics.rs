@@ -156,6 +156,11 @@ pub fn request_done(kind: RequestKind, outcome: Outcome, took: Duration) {
     handles.request_duration[kind as usize].record(took);
 }
 
+/// Records a request for keys that a user has sent to this node.
+pub fn user_request(user: &str) {
+    metrics::counter!(USER_REQUESTS, "user" => user.to_owned()).increment(1);
+}
+
 /// Records a request that was refused because of its caller.
 pub fn request_refused(kind: RequestKind) {
     let Some(handles) = handles() else { return };

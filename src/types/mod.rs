@@ -18,6 +18,7 @@ pub mod node;
 pub mod access;
 pub mod password;
 pub mod rights;
+pub mod limits;
 pub mod operator;
 pub mod report;
 pub mod placement;

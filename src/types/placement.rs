@@ -7,6 +7,7 @@ use crate::types::access::StoredAccess;
 use crate::types::id::{NodeId, ShardId};
 use crate::types::key::Key;
 use crate::types::keyspace::{Definition, Keyspace, KeyspaceName};
+use crate::types::limits::Limits;
 use crate::types::node::{Duty, JoiningNode, Member, Role};
 use crate::types::operator::Operator;
 use crate::types::report::ShardStep;
@@ -113,6 +114,7 @@ pub struct ReportReply {
     pub access: Option<StoredAccess>,
     /// The lowest feature level of all nodes; 0 if a node has not reported yet.
     pub feature_level: u32,
+    pub limits: Limits,
 }
 
 /// Changes of placement's state since a change number, oldest first. Each record is included once, in its

@@ -62,6 +62,8 @@ pub const TOKEN_HASH_FEATURE_LEVEL: u32 = 3;
 pub const TRANSACTION_FEATURE_LEVEL: u32 = 4;
 /// The first feature level with keys that expire.
 pub const TTL_FEATURE_LEVEL: u32 = 5;
+/// The first feature level with limits for keyspaces.
+pub const LIMITS_FEATURE_LEVEL: u32 = 5;
 /// The first feature level with reads at a given timestamp. Earlier programs read the present instead.
 pub const PAST_READ_FEATURE_LEVEL: u32 = 5;
 

@@ -76,7 +76,9 @@ pub fn code(error: &Error) -> Code {
     match error {
         Error::Invalid { .. } => Code::InvalidArgument,
         Error::NotLeader { .. } | Error::Unavailable { .. } => Code::Unavailable,
-        Error::Overloaded { .. } | Error::NoSpace { .. } => Code::ResourceExhausted,
+        Error::Overloaded { .. } | Error::NoSpace { .. } | Error::KeyspaceFull { .. } => {
+            Code::ResourceExhausted
+        }
         // The only code for which gRPC defines that the call may have succeeded.
         Error::Unknown { .. } | Error::Timeout { .. } => Code::DeadlineExceeded,
         // The request becomes valid later.
@@ -130,6 +132,7 @@ fn own_request(error: &Error) -> Option<RequestId> {
         | Error::Unavailable { .. }
         | Error::Overloaded { .. }
         | Error::NoSpace { .. }
+        | Error::KeyspaceFull { .. }
         | Error::Timeout { .. }
         | Error::ClockAhead { .. }
         | Error::ClockBehind { .. }
@@ -192,6 +195,9 @@ fn kind_out(error: &Error) -> Kind {
                 actual_incarnation: Bytes::copy_from_slice(&actual_incarnation.0),
             })
         }
+        Error::KeyspaceFull { name, limit_bytes } => {
+            Kind::KeyspaceFull(v1::KeyspaceFullError { name: shortened(name), limit_bytes: *limit_bytes })
+        }
         Error::NoKeyspace { name } => Kind::NoKeyspace(v1::NoKeyspaceError { name: shortened(name) }),
         Error::Unauthenticated { reason } => {
             Kind::Unauthenticated(v1::UnauthenticatedError { reason: shortened(reason) })
@@ -234,6 +240,7 @@ pub fn reason(error: &Error) -> &'static str {
         Error::WrongCluster { .. } => "WRONG_CLUSTER",
         Error::WrongNode { .. } => "WRONG_NODE",
         Error::NotFound { .. } => "NOT_FOUND",
+        Error::KeyspaceFull { .. } => "KEYSPACE_FULL",
         Error::NoKeyspace { .. } => "NO_KEYSPACE",
         Error::Unauthenticated { .. } => "UNAUTHENTICATED",
         Error::PermissionDenied { .. } => "PERMISSION_DENIED",
@@ -469,6 +476,7 @@ pub fn from_detail(detail: v1::ErrorDetail) -> Option<Error> {
             actual_incarnation: Incarnation(sixteen(&wrong.actual_incarnation)?),
         },
         Kind::NotFound(not_found) => Error::NotFound { what: not_found.what },
+        Kind::KeyspaceFull(full) => Error::KeyspaceFull { name: full.name, limit_bytes: full.limit_bytes },
         Kind::NoKeyspace(absent) => Error::NoKeyspace { name: absent.name },
         Kind::Unauthenticated(unknown) => Error::Unauthenticated { reason: unknown.reason },
         Kind::PermissionDenied(denied) => {
@@ -557,6 +565,7 @@ mod tests {
                 actual_incarnation: Incarnation([2; 16]),
             },
             Error::NotFound { what: text() },
+            Error::KeyspaceFull { name: text(), limit_bytes: 7 },
             Error::NoKeyspace { name: text() },
             Error::Unauthenticated { reason: text() },
             Error::PermissionDenied { user: text(), reason: text() },

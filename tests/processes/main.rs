@@ -23,6 +23,7 @@ mod expiry;
 mod hostile;
 mod keyspace;
 mod levels;
+mod limits;
 mod members;
 mod moves;
 mod numbers;

@@ -250,6 +250,7 @@ impl RecordingNode {
             }
             Request::Internal(InternalRequest::Report(report)) => {
                 Response::Internal(InternalResponse::Report(ReportReply {
+                    limits: Default::default(),
                     changes: Changes {
                         upto: report.since + 3,
                         more: true,

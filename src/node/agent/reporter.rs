@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
@@ -26,6 +27,7 @@ use crate::node::routing::router::Router;
 use crate::placement::PlacementCommand;
 use crate::placement::state::removal_notice;
 use crate::raft::SnapshotThrottle;
+use crate::types::limits::Limits;
 use crate::types::node::{Member, Role};
 use crate::types::report::{FEATURE_LEVEL, NodeReport, Report, ShardReport};
 use crate::types::rule::Labels;
@@ -54,6 +56,8 @@ pub struct ReportSources {
     pub processors: Box<dyn FnMut() -> Option<u64> + Send + Sync>,
     /// The limit for sending snapshots, which placement sets.
     pub snapshot_throttle: Arc<SnapshotThrottle>,
+    /// Receives the limits of keyspaces and users.
+    pub limits: watch::Sender<Limits>,
     /// The node's clock.
     pub clock: Clock,
     /// The distances to all nodes; `None` on a node without a region.
@@ -164,6 +168,7 @@ impl Reporter {
             self.steps.push(orders.steps);
             self.placement.learn_hosts(orders.hosts);
             self.reported.snapshot_throttle.set(orders.snapshot_bytes_per_second);
+            self.reported.limits.send_replace(orders.limits);
             let changes = orders.changes;
             for shard in changes.shards {
                 self.router.learn(&shard, None);

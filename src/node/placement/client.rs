@@ -18,6 +18,7 @@ use crate::placement::{
 use crate::raft::Group;
 use crate::types::access::{AccessChange, AccessOverview};
 use crate::types::keyspace::{Definition, KeyspaceName};
+use crate::types::limits::Limited;
 use crate::types::node::Identity;
 use crate::types::overview::{Arrangement, Explained, Overview};
 use crate::types::placement::{Changes, ReportReply};
@@ -179,6 +180,7 @@ impl PlacementClient {
             snapshot_bytes_per_second: Policy::of(state.settings()).snapshot_bytes_per_second,
             access: (report.node.access_number != state.access().number).then(|| state.access().clone()),
             feature_level: self.shared.observed.feature_level(term, &state),
+            limits: self.shared.observed.limits(term, &state),
         })
     }
 
@@ -294,6 +296,12 @@ impl PlacementClient {
             Arrangement::DeleteRule { prefix } => {
                 let what = rule_name(&prefix);
                 (PlacementCommand::DeleteRule { prefix }, what)
+            }
+            Arrangement::SetSetting { name, value } if Limited::of_setting(&name).is_some() => {
+                if value.as_ref().is_some_and(|value| value.parse::<std::num::NonZeroU64>().is_err()) {
+                    return Err(Error::invalid("setting", format!("{name} must be a whole number above 0")));
+                }
+                (PlacementCommand::SetSetting { name: name.clone(), value }, name)
             }
             Arrangement::SetSetting { name, value } => {
                 let mut policy = Policy::default();

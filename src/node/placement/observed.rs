@@ -18,7 +18,8 @@ use crate::placement::operator::Progress;
 use crate::placement::overview::OverviewSource;
 use crate::placement::policy::Policy;
 use crate::placement::view::View;
-use crate::placement::{PlacementState, features, round};
+use crate::placement::{PlacementState, features, limits, round};
+use crate::types::limits::Limits;
 use crate::types::overview::Event;
 use crate::types::report::{Report, ShardReport, ShardStep};
 use crate::types::shard::ShardDescriptor;
@@ -83,6 +84,11 @@ impl ObservedCluster {
     /// The lowest feature level of all nodes; 0 if a node has not reported in this term.
     pub fn feature_level(&self, term: u64, state: &PlacementState) -> u32 {
         features::lowest(state, &self.term_state(term).observed)
+    }
+
+    /// The limits that nodes must enforce.
+    pub fn limits(&self, term: u64, state: &PlacementState) -> Limits {
+        limits::limits(state, &self.term_state(term).observed)
     }
 
     /// Passes a view of the cluster to `show`, in a term in which this node leads.

@@ -130,6 +130,7 @@ impl Routes {
             Error::Invalid { .. }
             | Error::Overloaded { .. }
             | Error::NoSpace { .. }
+            | Error::KeyspaceFull { .. }
             | Error::ClockAhead { .. }
             | Error::ClockBehind { .. }
             | Error::TooLateToKnow { .. }

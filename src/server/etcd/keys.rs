@@ -82,7 +82,8 @@ impl StoredKeys {
             Error::NotLeader { .. }
             | Error::NotFound { .. }
             | Error::NoKeyspace { .. }
-            | Error::NoSpace { .. } => error.clone(),
+            | Error::NoSpace { .. }
+            | Error::KeyspaceFull { .. } => error.clone(),
             other => self.unavailable(other),
         }
     }

@@ -54,9 +54,7 @@ use crate::wire::request::Service;
 use crate::wire::status::to_status;
 use crate::wire::tls::directory::NodeTls;
 
-/// Client requests in progress on a node, including those forwarded to it. Full: rejected with
-/// `RESOURCE_EXHAUSTED` and a retry time; nothing was changed.
-pub const REQUESTS_IN_WORK_MAX: usize = 4_096;
+pub use crate::server::fair_use::REQUESTS_IN_WORK_MAX;
 
 /// Open scans per listener, so that clients with many open scans do not block other nodes. A client that
 /// stops reading occupies one page here and about as much in tonic. Full: rejected with `RESOURCE_EXHAUSTED`

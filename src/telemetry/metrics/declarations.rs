@@ -3,6 +3,7 @@
 use metrics::Unit;
 
 pub(super) const REQUESTS: &str = "quorate_requests_total";
+pub(super) const USER_REQUESTS: &str = "quorate_user_requests_total";
 pub(super) const REQUEST_DURATION: &str = "quorate_request_duration_seconds";
 pub(super) const LOG_SYNC_DURATION: &str = "quorate_log_sync_duration_seconds";
 pub(super) const LOG_BATCH_RECORDS: &str = "quorate_log_batch_records";
@@ -205,6 +206,12 @@ pub(super) const DECLARED: &[Declared] = &[
         Unit::Count,
         "Connections above the limit of their port. They were refused, or at the HTTP port an idle \
          connection was closed instead.",
+    ),
+    Declared(
+        USER_REQUESTS,
+        Kind::Counter,
+        Unit::Count,
+        "Requests for keys that each user has sent to this node.",
     ),
     Declared(
         CALLS_REFUSED,

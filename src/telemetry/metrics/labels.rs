@@ -145,7 +145,7 @@ impl Outcome {
             Err(Error::Unauthenticated { .. } | Error::PermissionDenied { .. }) => Outcome::Denied,
             Err(Error::Unavailable { .. }) => Outcome::Unavailable,
             Err(Error::Overloaded { .. }) => Outcome::Overloaded,
-            Err(Error::NoSpace { .. }) => Outcome::NoSpace,
+            Err(Error::NoSpace { .. } | Error::KeyspaceFull { .. }) => Outcome::NoSpace,
             Err(Error::Timeout { .. }) => Outcome::Timeout,
             Err(Error::Unknown { .. }) => Outcome::Unknown,
             Err(Error::Internal(_)) => Outcome::Internal,

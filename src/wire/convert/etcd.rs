@@ -201,7 +201,7 @@ pub(crate) fn stopped() -> Status {
 /// its effect is unknown.
 pub(crate) fn error_status(error: &Error) -> Status {
     match error {
-        Error::NoSpace { .. } => refusal_status(EtcdRefusal::NoSpace),
+        Error::NoSpace { .. } | Error::KeyspaceFull { .. } => refusal_status(EtcdRefusal::NoSpace),
         Error::Overloaded { .. } => refusal_status(EtcdRefusal::TooManyRequests),
         Error::Invalid { .. } => Status::new(Code::InvalidArgument, error.to_string()),
         Error::PermissionDenied { .. } => Status::new(Code::PermissionDenied, PERMISSION_DENIED),

@@ -3,6 +3,7 @@
 use crate::codec::value;
 use crate::error::{Error, Result};
 use crate::types::keyspace::Definition;
+use crate::types::limits::{FullKeyspace, Limits};
 use crate::types::node::{JoiningNode, Member};
 use crate::types::operator::{SplitPoint, Step};
 use crate::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
@@ -146,7 +147,17 @@ pub(crate) fn report_of(request: v1::ReportRequest) -> Result<Report> {
 }
 
 pub(crate) fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
-    let ReportReply { changes, steps, hosts, snapshot_bytes_per_second, access, feature_level } = orders;
+    let ReportReply { changes, steps, hosts, snapshot_bytes_per_second, access, feature_level, limits } =
+        orders;
+    let full = limits.full.into_iter().map(|FullKeyspace { name, prefix, limit_bytes }| v1::FullKeyspace {
+        name,
+        prefix,
+        limit_bytes,
+    });
+    let rates = limits
+        .rates
+        .into_iter()
+        .map(|(user, operations_per_second)| v1::UserRate { user, operations_per_second });
     v1::ReportResponse {
         upto: changes.upto,
         more: changes.more,
@@ -157,6 +168,8 @@ pub(crate) fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
         snapshot_bytes_per_second,
         keyspaces: changes.keyspaces.into_iter().map(definition_out).collect(),
         access: access.map(stored_out),
+        full_keyspaces: full.collect(),
+        user_rates: rates.collect(),
         feature_level,
     }
 }
@@ -171,7 +184,13 @@ pub(crate) fn report_reply_of(response: v1::ReportResponse) -> Result<ReportRepl
         keyspaces: keyspaces.collect::<Result<_>>()?,
     };
     let steps = response.steps.into_iter().map(step_of);
+    let full = response
+        .full_keyspaces
+        .into_iter()
+        .map(|v1::FullKeyspace { name, prefix, limit_bytes }| FullKeyspace { name, prefix, limit_bytes });
+    let rates = response.user_rates.into_iter().map(|rate| (rate.user, rate.operations_per_second));
     Ok(ReportReply {
+        limits: Limits { full: full.collect(), rates: rates.collect() },
         changes,
         steps: steps.collect::<Result<_>>()?,
         hosts: response.hosts.into_iter().map(NodeId).collect(),

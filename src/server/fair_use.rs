@@ -1,0 +1,134 @@
+//! Admits the requests of clients for keys, so that one caller does not stop the others. [`super::shares`] decides.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::error::{Error, Result};
+use crate::node::cluster::access::Subject;
+use crate::server::shares::{Places, Turns};
+use crate::telemetry::metrics;
+use crate::types::caller::Caller;
+use crate::types::hash::hash;
+use crate::types::limits::Limits;
+use crate::types::request::Operation;
+use crate::wire::request::{Call, KeyRequest, KeyspaceRequest, Request};
+
+/// Client requests in progress on a node. Full: further ones are rejected as `Overloaded`.
+pub const REQUESTS_IN_WORK_MAX: usize = 4_096;
+/// Longest wait for a turn.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// When a caller that has its share should return.
+const SHARE_RETRY: Duration = Duration::from_millis(250);
+
+/// The hash of a user's name, or without a user an address.
+type CallerId = (u64, Option<IpAddr>);
+
+/// The callers of a node.
+pub struct FairUse {
+    limits: watch::Receiver<Limits>,
+    started: Instant,
+    places: Mutex<Places<CallerId>>,
+    turns: Mutex<BTreeMap<String, Turns>>,
+}
+
+/// The place of a request, until it is dropped.
+pub(super) struct Admitted<'a>(&'a FairUse, CallerId);
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.places).release(self.1);
+    }
+}
+
+impl FairUse {
+    /// `limits` are those that placement has sent last.
+    pub fn new(limits: watch::Receiver<Limits>) -> FairUse {
+        FairUse { limits, started: Instant::now(), places: Mutex::default(), turns: Mutex::default() }
+    }
+
+    /// Waits for the turn of a request, and shortens its deadline by that time. `None`: it is not limited. Cancel-safe.
+    pub(super) async fn admit(
+        &self,
+        caller: &Caller,
+        subject: &Subject,
+        call: &mut Call,
+    ) -> Result<Option<Admitted<'_>>> {
+        let (Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. })) = &call.request
+        else {
+            return Ok(None);
+        };
+        if call.forwarded || !request.wait().is_zero() {
+            return Ok(None);
+        }
+        let id = match &subject.user {
+            Some(user) => (hash(user.as_str().as_bytes()), None),
+            None => (0, caller.address.map(|address| address.ip())),
+        };
+        if !lock(&self.places).take(id, REQUESTS_IN_WORK_MAX) {
+            return Err(refused(
+                "the share of this caller in the requests in progress".to_owned(),
+                SHARE_RETRY,
+            ));
+        }
+        let admitted = Admitted(self, id);
+        if let Some(user) = &subject.user {
+            metrics::user_request(user.as_str());
+            let wait = self.turn(user.as_str(), operations(request), WAIT_MAX.min(call.deadline / 2))?;
+            if !wait.is_zero() {
+                call.deadline -= wait;
+                sleep(wait).await;
+            }
+        }
+        Ok(Some(admitted))
+    }
+
+    fn turn(&self, user: &str, operations: usize, wait_max: Duration) -> Result<Duration> {
+        let Some(rate) = self.limits.borrow().rates.get(user).copied() else {
+            return Ok(Duration::ZERO);
+        };
+        let cost = Duration::from_secs_f64(operations as f64 / rate.max(1) as f64);
+        let turn = lock(&self.turns).entry(user.to_owned()).or_default().take(
+            self.started.elapsed(),
+            cost,
+            wait_max,
+        );
+        turn.map_err(|after| {
+            refused(format!("the queue of user {user} with {rate} operations per second"), after)
+        })
+    }
+
+    /// Rejects an operation that needs space in a keyspace that has reached its limit.
+    pub(super) fn check_space(&self, operation: &Operation) -> Result<()> {
+        match self.limits.borrow().full.iter().find(|full| operation.key().starts_with(&full.prefix)) {
+            Some(full) => Err(Error::KeyspaceFull { name: full.name.clone(), limit_bytes: full.limit_bytes }),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Each key that a request names is one operation, and so is a range.
+fn operations(request: &KeyRequest) -> usize {
+    match request {
+        KeyRequest::BatchGet(get) => get.keys.len(),
+        KeyRequest::Write(write) => write.operations().len().max(1),
+        KeyRequest::Get(_)
+        | KeyRequest::Scan(_)
+        | KeyRequest::ReadChanges(_)
+        | KeyRequest::Follow(_)
+        | KeyRequest::RaiseTimestamp(_) => 1,
+    }
+}
+
+fn refused(queue: String, retry_after: Duration) -> Error {
+    metrics::call_refused();
+    Error::Overloaded { queue, retry_after }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
