@@ -1678,6 +1678,9 @@ pub struct StatusResponse {
     /// The nodes that this node knows.
     #[prost(message, repeated, tag = "8")]
     pub members: ::prost::alloc::vec::Vec<Member>,
+    /// Seconds until the disk is full, estimated from the last week. Not set: its free space does not fall.
+    #[prost(uint64, optional, tag = "9")]
+    pub disk_full_in_s: ::core::option::Option<u64>,
 }
 /// Transfers the leadership of a group.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::cli::context::Context;
 use crate::cli::failure::{Failure, Retry};
+use crate::cli::render::counted;
 use crate::client::admin::ClusterStatus;
 use crate::client::kv::ReadOptions;
 use crate::client::{Admin, Kv};
@@ -19,6 +20,8 @@ use crate::wire::request::{GroupStatus, NodeStatus};
 
 /// Time limit for the request to each node, so that a stopped node does not delay the command for long.
 pub(super) const NODE_DEADLINE: Duration = Duration::from_secs(2);
+/// A disk that is full later is not mentioned.
+const FORECAST_DAYS_MAX: u64 = 60;
 /// Interval between two requests of `status --wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The role of a leading replica.
@@ -173,6 +176,19 @@ fn print_status(
     }
     context.environment.print(format!("{}\n\n", node_table(cluster)))?;
     context.environment.print(format!("{}\n", group_table(groups)))?;
+    for status in cluster.nodes.values() {
+        if let Some(days) = status
+            .disk_full_in_s
+            .map(|seconds| seconds.div_ceil(86_400))
+            .filter(|days| *days <= FORECAST_DAYS_MAX)
+        {
+            context.environment.print(format!(
+                "{}: disk full in {}\n",
+                status.member.name,
+                counted(days, "day")
+            ))?;
+        }
+    }
     for (address, error) in &cluster.unreachable {
         context.environment.notify(format!("{address}: {error}"));
     }
@@ -277,6 +293,7 @@ fn node_json(status: &NodeStatus) -> Json {
         "uptime_s": status.uptime_s,
         "ready": status.ready,
         "free_bytes": free_space(status),
+        "disk_full_in_s": status.disk_full_in_s,
     })
 }
 
@@ -376,6 +393,7 @@ mod tests {
                 uptime_s: 0,
                 ready: true,
                 free_bytes: 0,
+                disk_full_in_s: None,
                 groups: vec![group],
                 members: Vec::new(),
             };

@@ -220,6 +220,7 @@ mod tests {
             uptime_s: 0,
             ready: true,
             free_bytes: 0,
+            disk_full_in_s: None,
             groups,
             members: Vec::new(),
         });

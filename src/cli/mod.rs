@@ -84,6 +84,7 @@ use crate::testkit::decoders::Decoder;
 use crate::types::ClusterId;
 use crate::types::keyspace::KeyspaceName;
 use crate::types::rule::Label;
+use crate::wire::trace::{Exporter, Kind, Parent, Span};
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -163,6 +164,9 @@ pub struct Global {
     /// Expected cluster ID, as printed by `status`. Nodes of another cluster refuse the request
     #[arg(long, value_name = "ID", value_parser = parse_cluster, global = true)]
     pub cluster: Option<ClusterId>,
+    /// Send a trace of the command to this collector, with OTLP over HTTP
+    #[arg(long, value_name = "URL", global = true)]
+    pub traces: Option<String>,
 }
 
 impl Global {
@@ -299,38 +303,10 @@ pub fn run(cli: Cli, environment: Environment) -> LocalBoxFuture<'static, Result
 
 async fn run_command(cli: Cli, environment: Environment) -> Result<(), Failure> {
     let context = Context::new(cli.global, environment);
-    let result = match cli.command {
-        Command::Get(args) => keys::get(args, &context).await,
-        Command::Put(args) => keys::put(args, &context).await,
-        Command::Delete(args) => keys::delete(args, &context).await,
-        Command::Cas(args) => keys::cas(args, &context).await,
-        Command::Add(args) => add::run(args, &context).await,
-        Command::Txn(args) => txn::run(args, &context).await,
-        Command::Scan(args) => keys::scan(args, &context).await,
-        Command::Watch(args) => watch::run(args, &context).await,
-        Command::Import(args) => import::run(args, &context).await,
-        Command::Export(args) => export::run(args, &context).await,
-        Command::Backup(command) => backup::run(command, &context).await,
-        Command::Restore(args) => restore::run(args, &context).await,
-        Command::Standby(command) => standby::run(command, &context).await,
-        Command::Status(args) => cluster::status(args, &context).await,
-        Command::Node(command) => node::run(command, &context).await,
-        Command::Shard(args) => shard::run(*args, &context).await,
-        Command::Operator(command) => operator::run(command, &context).await,
-        Command::Placement(command) => placement::run(command, &context).await,
-        Command::Rule(command) => rule::run(command, &context).await,
-        Command::Keyspace(command) => keyspace::run(command, &context).await,
-        Command::User(command) => user::run(command, &context).await,
-        Command::Role(command) => role::run(command, &context).await,
-        Command::Health(args) => cluster::health(args, &context).await,
-        Command::Bench(args) => bench::run(args, &context).await,
-        Command::Verify(args) => verify::run(args, &context),
-        Command::Chaos(args) => chaos::run(*args, &context).await,
-        Command::Cert(command) => cert::run(command, &context),
-        Command::Serve(args) => serve::run(*args).await,
-        Command::Dev(args) => dev::run(args).await,
-        Command::MakeDataDirectory { path } => serve::make_data_directory(&path),
-        Command::Completions { shell } => completions(shell, &context),
+    let result = match (&context.global.traces, cli.command) {
+        // A node has the same option for itself.
+        (None, command) | (_, command @ Command::Serve(_)) => dispatch(command, &context).await,
+        (Some(collector), command) => traced(command, collector, &context).await,
     };
     // Output printed before the failure must still reach the reader.
     let flushed = context.environment.flush();
@@ -340,6 +316,53 @@ async fn run_command(cli: Cli, environment: Environment) -> Result<(), Failure> 
     };
     context.print_failure(&failure);
     Err(failure)
+}
+
+async fn traced(command: Command, collector: &str, context: &Context) -> Result<(), Failure> {
+    let exporter = Exporter::install(collector, "command line", 0);
+    let mut exporter = exporter.map_err(|reason| Failure::bad_input(format!("--traces: {reason}")))?;
+    let span = Span::begin("command", Kind::Internal, Parent::of_new_trace());
+    let result = span.around(Box::pin(dispatch(command, context))).await;
+    if let Err(reason) = exporter.send().await {
+        context.environment.notify(format!("the trace was not sent: {reason}"));
+    }
+    result
+}
+
+async fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
+    match command {
+        Command::Get(args) => keys::get(args, context).await,
+        Command::Put(args) => keys::put(args, context).await,
+        Command::Delete(args) => keys::delete(args, context).await,
+        Command::Cas(args) => keys::cas(args, context).await,
+        Command::Add(args) => add::run(args, context).await,
+        Command::Txn(args) => txn::run(args, context).await,
+        Command::Scan(args) => keys::scan(args, context).await,
+        Command::Watch(args) => watch::run(args, context).await,
+        Command::Import(args) => import::run(args, context).await,
+        Command::Export(args) => export::run(args, context).await,
+        Command::Backup(command) => backup::run(command, context).await,
+        Command::Restore(args) => restore::run(args, context).await,
+        Command::Standby(command) => standby::run(command, context).await,
+        Command::Status(args) => cluster::status(args, context).await,
+        Command::Node(command) => node::run(command, context).await,
+        Command::Shard(args) => shard::run(*args, context).await,
+        Command::Operator(command) => operator::run(command, context).await,
+        Command::Placement(command) => placement::run(command, context).await,
+        Command::Rule(command) => rule::run(command, context).await,
+        Command::Keyspace(command) => keyspace::run(command, context).await,
+        Command::User(command) => user::run(command, context).await,
+        Command::Role(command) => role::run(command, context).await,
+        Command::Health(args) => cluster::health(args, context).await,
+        Command::Bench(args) => bench::run(args, context).await,
+        Command::Verify(args) => verify::run(args, context),
+        Command::Chaos(args) => chaos::run(*args, context).await,
+        Command::Cert(command) => cert::run(command, context),
+        Command::Serve(args) => serve::run(*args).await,
+        Command::Dev(args) => dev::run(args).await,
+        Command::MakeDataDirectory { path } => serve::make_data_directory(&path),
+        Command::Completions { shell } => completions(shell, context),
+    }
 }
 
 /// The exit code after a parsing error, or after `--help` and `--version`.

@@ -258,6 +258,7 @@ mod tests {
             uptime_s: 1,
             ready: true,
             free_bytes: 1,
+            disk_full_in_s: None,
             groups: vec![GroupStatus {
                 group: SHARD,
                 replica: ReplicaId(11),

@@ -91,10 +91,15 @@ impl Clock {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "all other modules use a Clock")]
 fn system_ms() -> u64 {
+    system_ns() / 1_000_000
+}
+
+/// Nanoseconds since 1970, for traces, which other programs compare with their own times.
+#[expect(clippy::disallowed_methods, reason = "all other modules use a Clock")]
+pub fn system_ns() -> u64 {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    since_epoch.map_or(0, |passed| u64::try_from(passed.as_millis()).unwrap_or(u64::MAX))
+    since_epoch.map_or(0, |passed| u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

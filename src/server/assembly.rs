@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::env::clock::Clock;
 use crate::env::files::Files;
 use crate::env::tasks::{TaskSet, offload};
+use crate::node::agent::forecast;
 use crate::node::agent::health::NodeHealth;
 use crate::node::agent::reporter::{ReportSources, Reporter};
 use crate::node::agent::stepper::{Stepper, Worker};
@@ -97,7 +98,11 @@ impl Assembly {
         let keyspaces = open_keyspaces(Arc::clone(&files), directory.clone()).await?;
         let access = open_access(Arc::clone(&files), directory.clone(), clock.clone()).await?;
         let space = Arc::new(space);
+        let (full_in, disk_full_in) = watch::channel(None);
+        let (place, sampled) = ((Arc::clone(&files), directory.clone()), Arc::clone(&space));
+        let sources = (clock.clone(), move || sampled.free_bytes());
         let stores = boot.open(tasks).await?;
+        tasks.spawn("forecast", |stop| forecast::run(place, sources, full_in, stop));
         space_driver::watch(
             &stores,
             (files, directory),
@@ -216,6 +221,7 @@ impl Assembly {
             checks,
             channel,
             started: Instant::now(),
+            disk_full_in,
             fair_use: FairUse::new(received_limits),
             space,
             readiness,

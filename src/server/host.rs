@@ -4,6 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
@@ -95,6 +96,8 @@ pub struct Host {
     pub started: Instant,
     /// The node's disk space.
     pub space: Arc<Space>,
+    /// When the disk will be full; `None` if its free space does not fall.
+    pub disk_full_in: watch::Receiver<Option<Duration>>,
     /// The limits of callers and keyspaces.
     pub fair_use: FairUse,
     /// Whether the node is ready.
@@ -536,6 +539,7 @@ impl Host {
             uptime_s: self.started.elapsed().as_secs(),
             ready: self.readiness.is_ready(),
             free_bytes: self.space.free_bytes(),
+            disk_full_in_s: self.disk_full_in.borrow().map(|time| time.as_secs()),
             groups: groups.iter().map(|it| self.group_status(it)).collect(),
             members: self.members.list(),
         }

@@ -89,6 +89,7 @@ use crate::wire::channel::GrpcChannel;
 use crate::wire::identity::IdentityCell;
 use crate::wire::request::Channel;
 use crate::wire::tls::directory::{NodeTls, TlsError};
+use crate::wire::trace::Exporter;
 use crate::{raft, wal};
 
 /// Exit code of a node that cannot continue (EX_SOFTWARE in sysexits.h).
@@ -131,6 +132,9 @@ pub enum StartError {
     /// The directory of certificates cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
+    /// The address of the collector is invalid.
+    #[error("--traces: {0}")]
+    Traces(String),
     /// A listen address is not available.
     #[error("cannot listen on {address}: {source}; choose another address with {flag}")]
     Listen {
@@ -154,6 +158,7 @@ impl StartError {
             | StartError::Formation(_)
             | StartError::CopiedDirectory(_)
             | StartError::Tls(_)
+            | StartError::Traces(_)
             | StartError::Listen { .. } => true,
             StartError::Join(error) => {
                 matches!(error, JoinError::Refused { .. } | JoinError::Forming)
@@ -226,6 +231,7 @@ pub async fn start(options: Options, machine: Machine) -> Result<Running, StartE
     }));
     let node = HostCell::logging_slow_requests(options.log_slow_requests);
     let mut listeners = TaskSet::new();
+    export_traces(&options, &mut listeners)?;
     serve_http((http, tls.clone()), &node, &mut listeners);
     let grpc = GrpcServer::new(Arc::new(node.clone()), new_request_id)
         .with_tls(tls.clone())
@@ -580,6 +586,19 @@ fn exit_on_failure() -> Fail {
         log::flush();
         exit(EXIT_BROKEN)
     })
+}
+
+fn export_traces(options: &Options, listeners: &mut TaskSet) -> Result<(), StartError> {
+    let Some(collector) = &options.traces else {
+        return Ok(());
+    };
+    let exporter = Exporter::install(collector, &options.name, options.traces_one_in as u64)
+        .map_err(StartError::Traces)?;
+    listeners.spawn("traces", |stop| async move {
+        exporter.run(stop).await;
+        Ok(())
+    });
+    Ok(())
 }
 
 fn serve_http((listener, tls): (TcpListener, Option<NodeTls>), node: &HostCell, listeners: &mut TaskSet) {

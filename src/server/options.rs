@@ -89,6 +89,12 @@ options! {
         /// Log requests for keys that take at least this long, without the keys; 0s: none
         #[serde(with = "human_duration")]
         log_slow_requests: Duration = Duration::ZERO, "DURATION";
+
+        /// Send traces of requests to this collector, with OTLP over HTTP, such as `http://collector:4318` [default: none]
+        traces: Option<String> = None, "URL";
+
+        /// Trace one in this many requests whose clients have no trace of their own; 0: none
+        traces_one_in: usize = 1_000, "COUNT";
     }
 
     "Cluster" {

@@ -30,6 +30,7 @@ use crate::wire::request::{
 };
 use crate::wire::status::{REQUIRES_TLS, SentCall};
 use crate::wire::tls::directory::{ClientTls, NodeTls, OutgoingTls};
+use crate::wire::trace::{Kind, Span};
 use crate::wire::{appends, forwards, snapshots};
 
 /// Maximum number of addresses with open connections, without the addresses of known nodes. Full: unused
@@ -327,7 +328,9 @@ async fn send(peer: &Peer, call: Call) -> Result<Response> {
     let sent = SentCall { what: &peer.what, write: call.request.write_id(), deadline: call.deadline };
     let connector = connector_of(peer, &call.request);
     let too_late = |_| Error::unavailable(&peer.what, "could not connect in time");
-    if let Some(streams) = streams_of(peer, &call) {
+    let span = Span::child(if call.forwarded { "forward" } else { "send" }, Kind::Client);
+    // A frame has no headers.
+    if let Some(streams) = streams_of(peer, &call).filter(|_| span.is_none()) {
         let opening = streams.open(connector, &peer.what, || peer.headers());
         let forwarding = timeout_at(deadline, opening).await.map_err(too_late)??;
         if let Forwarding::Frames(stream) = &*forwarding {
@@ -335,9 +338,11 @@ async fn send(peer: &Peer, call: Call) -> Result<Response> {
         }
     }
     let connection = timeout_at(deadline, connector.connection()).await.map_err(too_late)??;
+    let mut headers = peer.headers();
+    span.iter().for_each(|span| span.add_to(&mut headers));
     let outgoing = Outgoing {
         channel: connection.channel.clone(),
-        headers: peer.headers(),
+        headers,
         forwarded: call.forwarded,
         cluster: call.cluster,
         deadline,

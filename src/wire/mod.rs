@@ -22,6 +22,8 @@ pub mod codec;
 pub mod checked;
 pub mod outbox;
 pub mod tls;
+mod otlp;
+pub mod trace;
 pub mod connector;
 pub mod streams;
 pub mod appends;

@@ -33,6 +33,7 @@ mod split;
 mod standby;
 mod tenants;
 mod tls;
+mod traces;
 mod transactions;
 mod users;
 mod verify;

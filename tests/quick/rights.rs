@@ -304,6 +304,7 @@ fn status(shards: &[ShardDescriptor]) -> NodeStatus {
         uptime_s: 1,
         ready: true,
         free_bytes: 1,
+        disk_full_in_s: None,
         groups: groups.collect(),
         members: vec![member.clone()],
         member,

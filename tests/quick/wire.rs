@@ -529,6 +529,7 @@ fn node_status() -> NodeStatus {
         uptime_s: 5,
         ready: true,
         free_bytes: 6,
+        disk_full_in_s: Some(7),
         groups: vec![placement, group],
         members: vec![member(&identity(2), "a:1", "b:2")],
     }

@@ -36,6 +36,7 @@ use crate::wire::request::{
     BatchGet, ChangesPage, Channel, Confirmation, ConsistentSnapshot, Get, Page, ReadChanges, ReadableShard,
     Scan,
 };
+use crate::wire::trace::{Kind, Span};
 
 /// Clones share the replica; a clone costs one reference count.
 #[derive(Clone)]
@@ -155,6 +156,7 @@ impl Replica {
         self.check_serves()?;
         let request = write.id;
         self.load_counter().count(write.first_key(), write.bytes());
+        let _span = Span::child("replicate and apply", Kind::Internal);
         let (outcome, answer) = oneshot::channel();
         self.inner.writes.try_send(PendingWrite { write, bounds, outcome }).map_err(|_| {
             Error::Overloaded {
@@ -481,6 +483,7 @@ impl Replica {
 
     /// Returns when the replica has applied every write that was acknowledged before this call.
     pub(super) async fn wait_current(&self) -> Result<()> {
+        let _span = Span::child("confirm with a majority", Kind::Internal);
         let position = self.inner.barrier.position().await?;
         self.group().wait_applied(position).await
     }

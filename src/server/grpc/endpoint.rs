@@ -16,6 +16,7 @@ use tonic::metadata::MetadataMap;
 use crate::env::tasks::spawn_on;
 use crate::error::{Error, Result};
 use crate::server::grpc::REQUESTS_IN_WORK_MAX;
+use crate::server::request_kind::request_kind;
 use crate::telemetry::metrics;
 use crate::telemetry::metrics::Queue;
 use crate::types::caller::{Caller, Credentials};
@@ -26,6 +27,7 @@ use crate::wire::identity;
 use crate::wire::identity::{FORWARDED_HEADER, IdentityCell};
 use crate::wire::request::{Audience, Call, InternalRequest, Request, Response, Service, TypedRequest};
 use crate::wire::status::SentCall;
+use crate::wire::trace::{Kind, Parent, Span};
 
 /// For calls without a deadline.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
@@ -68,6 +70,8 @@ pub struct CallContext {
     pub forwarded: bool,
     /// The caller's time limit. `None` if the call has no deadline.
     pub deadline: Option<Duration>,
+    /// The span of the caller, if the call is traced.
+    pub trace: Option<Parent>,
 }
 
 impl Endpoint {
@@ -97,12 +101,13 @@ impl Endpoint {
                 (Caller::NODE, headers.contains_key(FORWARDED_HEADER))
             }
         };
-        Ok(CallContext { caller, forwarded, deadline: deadline_of(headers) })
+        let trace = Parent::of_call(headers, matches!(self.guard, Guard::Clients));
+        Ok(CallContext { caller, forwarded, deadline: deadline_of(headers), trace })
     }
 
     /// Accepts a call from a node that does not know this node's identity yet.
     pub fn admit_unidentified(&self, headers: &MetadataMap) -> CallContext {
-        CallContext { caller: Caller::NODE, forwarded: false, deadline: deadline_of(headers) }
+        CallContext { caller: Caller::NODE, forwarded: false, deadline: deadline_of(headers), trace: None }
     }
 
     fn check(&self, headers: &MetadataMap, identity: &IdentityCell) -> Result<()> {
@@ -178,7 +183,13 @@ impl Endpoint {
             call.request,
             Request::Raft(..) | Request::Internal(InternalRequest::QuietHeartbeats(_))
         );
-        let answering = self.service.call_as(caller.caller, call);
+        let span = caller
+            .trace
+            .map(|parent| Span::begin(request_kind(&call.request).as_str(), Kind::Server, parent));
+        let mut answering = self.service.call_as(caller.caller, call);
+        if let Some(span) = span {
+            answering = span.around(answering).boxed();
+        }
         let answering = match &self.runtime {
             Some(runtime) if !is_of_raft => answer_in(runtime, answering),
             Some(_) | None => answering,

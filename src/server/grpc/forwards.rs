@@ -169,7 +169,7 @@ fn failed(error: &Error) -> Answer {
 
 /// Answers one request, whose caller the sender has checked.
 async fn answer(endpoint: Arc<Endpoint>, timeout: Duration, body: Option<Body>) -> Result<Answer> {
-    let caller = CallContext { caller: Caller::NODE, forwarded: true, deadline: Some(timeout) };
+    let caller = CallContext { caller: Caller::NODE, forwarded: true, deadline: Some(timeout), trace: None };
     match body {
         Some(Body::Write(write)) => {
             let id = kv::given_id_of(&write.request_id)?;

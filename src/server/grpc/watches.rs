@@ -35,7 +35,7 @@ pub(super) struct Watcher {
 impl Source for Watcher {
     fn ask(&self, request: KeyRequest, resume: Option<Key>) -> BoxFuture<'static, Result<KeyResponse>> {
         let Watcher { endpoint, caller, cluster, keyspace } = self.clone();
-        let caller = CallContext { deadline: Some(request.wait() + ANSWER_MAX), ..caller };
+        let caller = CallContext { deadline: Some(request.wait() + ANSWER_MAX), trace: None, ..caller };
         let request = TypedRequest::from(request).within(Place { keyspace, resume });
         async move { endpoint.ask(caller, request, cluster).await }.boxed()
     }

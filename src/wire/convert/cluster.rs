@@ -188,6 +188,7 @@ pub(crate) fn status_out(status: NodeStatus) -> v1::StatusResponse {
         uptime_s: status.uptime_s,
         ready: status.ready,
         free_bytes: status.free_bytes,
+        disk_full_in_s: status.disk_full_in_s,
         groups: status.groups.into_iter().map(group_out).collect(),
         members: status.members.into_iter().map(member_out).collect(),
     }
@@ -203,6 +204,7 @@ pub(crate) fn status_of(response: v1::StatusResponse) -> Result<NodeStatus> {
         uptime_s: response.uptime_s,
         ready: response.ready,
         free_bytes: response.free_bytes,
+        disk_full_in_s: response.disk_full_in_s,
         groups: groups.collect::<Result<_>>()?,
         members: members.collect::<Result<_>>()?,
     })

@@ -104,6 +104,8 @@ pub struct NodeStatus {
     pub ready: bool,
     /// Free bytes on the disk with the data directory.
     pub free_bytes: u64,
+    /// Seconds until the disk is full; `None` if its free space does not fall.
+    pub disk_full_in_s: Option<u64>,
     /// The groups that have a replica on the node.
     pub groups: Vec<GroupStatus>,
     /// The nodes that this node knows.

@@ -699,6 +699,7 @@ impl State {
             uptime_s: 61,
             ready: !self.not_ready.contains(&node),
             free_bytes: 1 << 30,
+            disk_full_in_s: None,
             groups,
             members: self.nodes().map(|node| self.member(node)).collect(),
         }
