@@ -17,6 +17,8 @@ use crate::store::{Kind, Store};
 const CLIENTS_PER_CONNECTION: usize = 32;
 /// Clients that store the keys before the comparison.
 const FILL_CLIENTS: usize = 256;
+/// The first key of the second shard, behind all others.
+pub(crate) const SECOND_SHARD: &str = "second/";
 /// Keys that one scan reads.
 const SCAN_KEYS: u64 = 100;
 /// The warm-up takes this part of the measured time.
@@ -37,6 +39,8 @@ pub(crate) enum Operation {
     CompareAndSet,
     /// Compares the versions of two keys and stores both
     Transfer,
+    /// The same with keys in two shards
+    TransferAcross,
     /// Reads 100 keys
     Scan,
 }
@@ -169,12 +173,14 @@ async fn drive(
     let value = random.value(data.value_size);
     let own_keys = match operation {
         Operation::CompareAndSet => 1,
-        Operation::Transfer => 2,
+        Operation::Transfer | Operation::TransferAcross => 2,
         _ => 0,
     };
     let mut own = Vec::new();
     for account in 0..own_keys {
-        let key = key("own/", 2 * number + account);
+        let prefix =
+            if (operation, account) == (Operation::TransferAcross, 1) { SECOND_SHARD } else { "own/" };
+        let key = key(prefix, 2 * number + account);
         own.push((key.clone(), nodes[0].put(key, value.clone()).await?));
     }
     let count = nodes.len();
@@ -188,7 +194,7 @@ async fn drive(
             Operation::FollowerGet => node.get(any, true).await?,
             Operation::Half if request % 2 == 0 => _ = node.put(any, value.clone()).await?,
             Operation::Half => node.get(any, false).await?,
-            Operation::CompareAndSet | Operation::Transfer => {
+            Operation::CompareAndSet | Operation::Transfer | Operation::TransferAcross => {
                 let version = node.compare_and_set(&own, &value).await?;
                 own.iter_mut().for_each(|(_, current)| *current = version);
             }

@@ -55,7 +55,7 @@ struct Args {
         long,
         value_enum,
         value_delimiter = ',',
-        default_value = "put,get,follower-get,half,compare-and-set,transfer,scan"
+        default_value = "put,get,follower-get,half,compare-and-set,transfer,transfer-across,scan"
     )]
     operations: Vec<Operation>,
     /// The nodes that receive the requests
@@ -131,6 +131,9 @@ async fn main() -> Result<(), Failed> {
         return watches::compare(&stores, count, &args).await;
     }
     for store in &stores {
+        if args.operations.contains(&Operation::TransferAcross) {
+            store.split(load::SECOND_SHARD).await?;
+        }
         load::fill(store, args.data).await?;
     }
     let cpu_seconds = |store: &Store| Ok::<_, Failed>((store.kind, store.cpu_seconds()?));

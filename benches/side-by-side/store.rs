@@ -39,7 +39,7 @@ impl Kind {
 pub(crate) struct Store {
     pub(crate) kind: Kind,
     /// The API that receives the requests.
-    api: Api,
+    pub(crate) api: Api,
     nodes: Nodes,
 }
 
@@ -109,6 +109,14 @@ impl Store {
             }
             Nodes::Echo(address) => Ok(address.clone()),
         }
+    }
+
+    /// Gives the keys from this one on a shard of their own, if the store has shards.
+    pub(crate) async fn split(&self, at: &'static str) -> Result<(), Failed> {
+        if let Nodes::Quorate(_, admin) = &self.nodes {
+            admin.split_shard(ShardId(1), at.into(), None).await?;
+        }
+        Ok(())
     }
 
     /// A new connection to one of its nodes.

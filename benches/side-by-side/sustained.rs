@@ -18,7 +18,7 @@ const CASE: Case = Case { operation: Operation::Put, target: Target::Leader, cli
 /// One line of the table.
 const LINE: Duration = Duration::from_secs(60);
 /// etcd's speed hardly changes, so it is measured for a shorter time.
-const ETCD_MAX: Duration = Duration::from_secs(120);
+const ETCD_MAX: Duration = LINE;
 /// The unit of `MetadataExt::blocks`.
 const BLOCK_BYTES: u64 = 512;
 

@@ -1,18 +1,20 @@
 //! Many watches on one node: the time from the start of a put until its event arrives, and what the watches cost.
 //!
 //! Each watch has a key of its own. The puts come at a fixed rate, whatever the answers, and go to the leader. The stores
-//! take turns, and the watches of both are open all the time.
+//! take turns, and the watches of both are open all the time. Quorate gets its own API, unless `--etcd-api` is given.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use crate::client::{Api, Client};
 use bytes::Bytes;
+use futures::future::try_join_all;
 use futures::{StreamExt as _, stream};
 use quorate::cli::load::key;
-use quorate::wire::proto::etcd::kv_client::KvClient;
 use quorate::wire::proto::etcd::watch_client::WatchClient;
 use quorate::wire::proto::etcd::watch_request::RequestUnion;
-use quorate::wire::proto::etcd::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use quorate::wire::proto::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
+use quorate::wire::proto::v1;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
 use tonic::Streaming;
@@ -20,12 +22,11 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::Args;
 use crate::cluster::{Failed, memory_bytes};
-use crate::etcd::leader_among;
 use crate::load::Target;
-use crate::store::Store;
+use crate::store::{Kind, Store};
 
 /// Connections that share the watches.
-const CONNECTIONS: usize = 5;
+const CONNECTIONS: usize = 20;
 /// Time limit for opening all watches, and for the events of the last puts.
 const ANSWER_MAX: Duration = Duration::from_secs(120);
 /// Time for memory and processor time to settle after the watches were opened.
@@ -43,7 +44,7 @@ pub(crate) async fn compare(stores: &[Store], count: usize, args: &Args) -> Resu
     println!("|---|---|---|---|---|---|---|---|");
     for &target in &args.targets {
         let mut all = Vec::new();
-        for store in stores.iter().filter(|store| !store.etcd_addresses().is_empty()) {
+        for store in stores.iter().filter(|store| matches!(store.kind, Kind::Quorate | Kind::Etcd)) {
             all.push(Watched::open(store, target, count).await?);
         }
         sleep(SETTLED).await;
@@ -68,7 +69,7 @@ struct Watched<'a> {
     /// The node with the watches.
     pid: u32,
     memory_before: u64,
-    kv: KvClient<Channel>,
+    kv: Client,
     count: u64,
     began: Instant,
     delays: Delays,
@@ -82,8 +83,10 @@ struct Watched<'a> {
 
 impl<'a> Watched<'a> {
     async fn open(store: &'a Store, target: Target, count: usize) -> Result<Watched<'a>, Failed> {
-        let addresses = store.etcd_addresses();
-        let leader = leader_among(&addresses).await?;
+        let addresses = store.addresses();
+        let leader = store.leader().await?;
+        let leader =
+            addresses.iter().position(|address| *address == leader).ok_or("the leader is unknown")?;
         let node = match target {
             Target::Leader => leader,
             // A node that hears of changes from the leader.
@@ -94,14 +97,21 @@ impl<'a> Watched<'a> {
         let (began, delays, mut receivers) = (Instant::now(), Delays::default(), JoinSet::new());
         for first in 0..CONNECTIONS {
             let keys = (first..count).step_by(CONNECTIONS).map(|number| key("watched/", number as u64));
-            let responses = watch(&addresses[node], keys.collect()).await?;
-            receivers.spawn(receive(responses, began, Arc::clone(&delays)));
+            if store.api == Api::Etcd {
+                let responses = watch(&addresses[node], keys.collect()).await?;
+                receivers.spawn(receive(responses, began, Arc::clone(&delays)));
+                continue;
+            }
+            let client = v1::kv_client::KvClient::new(connect(&addresses[node])?);
+            for responses in try_join_all(keys.map(|key| watch_natively(client.clone(), key))).await? {
+                receivers.spawn(receive_natively(responses, began, Arc::clone(&delays)));
+            }
         }
         Ok(Watched {
             store,
             pid,
             memory_before,
-            kv: KvClient::new(connect(&addresses[leader])?),
+            kv: store.connect(&addresses[leader]).await?,
             count: count as u64,
             began,
             delays,
@@ -121,14 +131,11 @@ impl<'a> Watched<'a> {
             let end = Instant::now() + args.duration;
             while ticks.tick().await < end {
                 let started = self.began.elapsed().as_secs_f64();
-                let put = PutRequest {
-                    key: key("watched/", self.puts % self.count),
-                    value: Bytes::copy_from_slice(&started.to_be_bytes()),
-                    ..Default::default()
-                };
+                let (key, value) =
+                    (key("watched/", self.puts % self.count), Bytes::copy_from_slice(&started.to_be_bytes()));
                 self.puts += 1;
                 let mut kv = self.kv.clone();
-                writing.spawn(async move { kv.put(put).await.map(drop) });
+                writing.spawn(async move { kv.put(key, value).await.map(drop) });
             }
         };
         let busy = cpu_share(store, puts).await?;
@@ -193,15 +200,34 @@ async fn watch(address: &str, keys: Vec<Bytes>) -> Result<Streaming<WatchRespons
     Ok(responses)
 }
 
-/// Records the delay of each event. Its value is the time at which the put began.
 async fn receive(mut responses: Streaming<WatchResponse>, began: Instant, delays: Delays) {
     while let Ok(Some(response)) = responses.message().await {
-        let now = began.elapsed().as_secs_f64();
-        let values = response.events.into_iter().filter_map(|event| event.kv).map(|kv| kv.value);
-        let started = values.filter_map(|value| Some(f64::from_be_bytes(value[..].try_into().ok()?)));
-        let new = started.map(|started| now - started);
-        delays.lock().unwrap_or_else(PoisonError::into_inner).extend(new);
+        record(response.events.into_iter().filter_map(|event| event.kv).map(|kv| kv.value), began, &delays);
     }
+}
+
+/// Opens a watch for a key, and waits until it has begun.
+async fn watch_natively(
+    mut client: v1::kv_client::KvClient<Channel>,
+    key: Bytes,
+) -> Result<Streaming<v1::WatchResponse>, Failed> {
+    let mut responses =
+        client.watch(v1::WatchRequest { prefixes: vec![key], ..Default::default() }).await?.into_inner();
+    responses.message().await?.ok_or("the stream has ended")?;
+    Ok(responses)
+}
+
+async fn receive_natively(mut responses: Streaming<v1::WatchResponse>, began: Instant, delays: Delays) {
+    while let Ok(Some(response)) = responses.message().await {
+        record(response.changes.into_iter().filter_map(|change| change.value), began, &delays);
+    }
+}
+
+/// Records the delay of each event. Its value is the time at which the put began.
+fn record(values: impl Iterator<Item = Bytes>, began: Instant, delays: &Delays) {
+    let now = began.elapsed().as_secs_f64();
+    let started = values.filter_map(|value| Some(f64::from_be_bytes(value[..].try_into().ok()?)));
+    delays.lock().unwrap_or_else(PoisonError::into_inner).extend(started.map(|started| now - started));
 }
 
 /// The share of a core that all nodes use during some work.
