@@ -1,4 +1,4 @@
-//! Transfers between accounts in four shards, while nodes are killed.
+//! Transfers between accounts in four shards, while nodes are killed, and shards are merged and moved.
 
 #![allow(clippy::unwrap_used)]
 
@@ -10,11 +10,12 @@ use quorate::client::kv::{Outcome, ReadOptions, WriteOptions};
 use quorate::client::{Admin, Kv};
 use quorate::env::rng::Randomness;
 use quorate::error::{Error, Result};
+use quorate::testkit::processes::TOKEN;
 use quorate::types::request::{Condition, Operation};
 use quorate::types::{Key, ShardId, Timestamp};
 use tokio::time::{Instant, sleep};
 
-use crate::support::{READY, Rig};
+use crate::support::{READY, Rig, run, try_run, until};
 
 const ACCOUNTS: u64 = 10;
 const BALANCE: u64 = 1_000;
@@ -140,10 +141,30 @@ async fn transfers_between_shards_keep_the_sum_while_nodes_are_killed() {
         rig.ready(&[0, 1, 2]).await;
         println!("after the restart: {:?}, slowest {:?}", seen.transfers, seen.take_slowest());
     }
+    let (nodes, backups) = (&rig.endpoints(), tempfile::tempdir().unwrap());
+    run(nodes, "placement pause").await;
+    let added = rig.add(TOKEN);
+    rig.processes.start(added).unwrap();
+    rig.ready(&[added]).await;
+    let (first, last) = (shard_of(&admin, &account(0)).await, shard_of(&admin, &account(9)).await);
+    run(nodes, &format!("backup create {}", backups.path().display())).await;
+    run(nodes, &format!("shard add-replica {last} --node n4")).await;
+    run(nodes, &format!("shard remove-replica {last} --node n1")).await;
+    run(nodes, "placement resume").await;
+    // Refused while placement changes one of the two shards.
+    until("two shards are merged", async || {
+        let _ = try_run(nodes, &format!("shard merge {first}")).await;
+        shard_of(&admin, &account(3)).await == first
+    })
+    .await;
+    println!("during a backup, a move and a merge: {:?}, slowest {:?}", seen.transfers, seen.take_slowest());
     seen.stop.store(true, Ordering::Relaxed);
     for client in clients {
         client.await.unwrap();
     }
+    balances(&kv).await.unwrap();
+    run(nodes, "delete --prefix account/").await;
+    run(nodes, &format!("restore {}", backups.path().display())).await;
     balances(&kv).await.unwrap();
     assert!(seen.transfers.load(Ordering::Relaxed) > 20);
 }
