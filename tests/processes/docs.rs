@@ -76,6 +76,7 @@ fn every_page_is_linked_from_readme() {
 #[test]
 fn links_paths_and_metrics_exist() {
     let metrics = include_str!("../../src/telemetry/metrics/declarations.rs");
+    let of_standby = include_str!("../../src/cli/standby.rs");
     for page in pages() {
         let text = read(&page);
         let folder = root().join(&page).parent().unwrap().to_owned();
@@ -88,7 +89,8 @@ fn links_paths_and_metrics_exist() {
             let is_path = word.starts_with("src/") || word.starts_with("tests/");
             assert!(!is_path || root().join(word).exists(), "{page}: {word}");
             let is_metric = word.starts_with("quorate_");
-            let is_declared = metrics.contains(&format!("\"{word}\""));
+            let is_declared = metrics.contains(&format!("\"{word}\""))
+                || of_standby.contains(&format!("\"{}\"", word.trim_start_matches("quorate_")));
             assert!(!is_metric || is_declared, "{page}: {word}");
         }
     }
@@ -136,7 +138,7 @@ impl Shell {
         });
         let directory = tempfile::tempdir().unwrap();
         let mut addresses: Vec<(String, String)> = addresses.collect();
-        addresses.extend(drill_addresses(directory.path()));
+        addresses.extend([7500, 7600].into_iter().flat_map(|port| drill_addresses(directory.path(), port)));
         Shell { addresses, directory }
     }
 
@@ -211,15 +213,15 @@ impl Shell {
     }
 }
 
-/// The free ports for the cluster of the restore drill, which an example starts.
-fn drill_addresses(directory: &Path) -> [(String, String); 2] {
+/// The free ports for a cluster that an example starts at this port.
+fn drill_addresses(directory: &Path, documented: u16) -> [(String, String); 2] {
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_quorate"));
     let options = Options { binary, nodes: 1, dir: directory.join("unused"), arguments: Vec::new() };
     let address = Processes::new(options).unwrap().client_address(0);
     let (_, port) = address.split_once(':').unwrap();
     [
-        ("--base-port 7500".to_owned(), format!("--base-port {port}")),
-        ("127.0.0.1:7500".to_owned(), address.clone()),
+        (format!("--base-port {documented}"), format!("--base-port {port}")),
+        (format!("127.0.0.1:{documented}"), address.clone()),
     ]
 }
 
