@@ -144,7 +144,6 @@ pub enum Error {
     WrongCluster {
         /// The cluster in the request.
         expected: ClusterId,
-        /// The cluster of the node.
         actual: ClusterId,
     },
     /// The request was sent to another node, or to a node whose data directory was replaced.
@@ -218,7 +217,6 @@ pub enum Advice {
 const RETRY_SOON: Duration = Duration::from_millis(50);
 
 impl Error {
-    /// Creates an [`Error::Invalid`].
     pub fn invalid(field: impl Into<String>, reason: impl Into<String>) -> Error {
         Error::Invalid { field: field.into(), reason: reason.into() }
     }

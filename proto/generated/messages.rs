@@ -3139,7 +3139,7 @@ pub struct AccessPassword {
     /// callers receive for the password.
     #[prost(bytes = "bytes", tag = "2")]
     pub argon2id: ::prost::bytes::Bytes,
-    /// Whether argon2id has the hash of the token. Default: it has that of the password.
+    /// Whether argon2id is a hash of the token. Default: a hash of the password.
     #[prost(bool, tag = "3")]
     pub is_of_token: bool,
 }

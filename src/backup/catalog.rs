@@ -12,7 +12,6 @@ const UNFINISHED_MS_MIN: u64 = 3_600_000;
 /// A folder with the files of one backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Folder {
-    /// The id of the cluster.
     pub cluster: String,
     /// The name of the backup, which begins with its time.
     pub name: String,

@@ -47,7 +47,6 @@ pub struct Part<'a> {
 pub struct Section<'a> {
     /// The parts. At least one.
     pub parts: Vec<Part<'a>>,
-    /// The files with changes.
     pub changes: BTreeMap<FileName<'a>, FileOf<'a>>,
     changes_bytes: u64,
 }

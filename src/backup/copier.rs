@@ -278,7 +278,6 @@ impl Group<'_> {
         Source { range, at, problem: Some((error.to_string(), true)) }
     }
 
-    /// Reads all keys of a part.
     async fn read(&mut self, part: KeyRange, at: Timestamp) -> Result<()> {
         self.begin(&part.start, Timestamp::ZERO, at).await?;
         let mut options = ScanOptions::of(part);

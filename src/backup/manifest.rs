@@ -41,7 +41,6 @@ pub struct Manifest {
     pub needs: Vec<String>,
     /// The version of the program that wrote it.
     pub program: String,
-    /// The id of the cluster.
     pub cluster: String,
     /// The timestamp of the records, except those in `outside`.
     #[serde(with = "timestamp")]

@@ -32,7 +32,6 @@ pub enum ReadError {
     /// The backup is damaged, or a later program has written it.
     #[error("backup {backup}: {reason}")]
     Damaged {
-        /// The name of the backup.
         backup: String,
         /// What is wrong.
         reason: String,

@@ -7,7 +7,6 @@ use crate::cli::failure::Failure;
 use crate::cli::keys::{EncodingArgs, KeyspaceArgs, RetryArgs, key_object};
 use crate::cli::text;
 
-/// `quorate add`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Prints the new number. The value of the key must be a whole number from -2^63 to 2^63-1, as text. A key
@@ -30,7 +29,6 @@ pub struct AddArgs {
     retry: RetryArgs,
 }
 
-/// Runs the command.
 pub async fn run(args: AddArgs, context: &Context) -> Result<(), Failure> {
     let key = args.encoding.decode("KEY", &args.key)?;
     let kv = args.keyspace.kv(context)?;

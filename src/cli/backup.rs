@@ -103,7 +103,6 @@ fn parse_moment(text: &str) -> Result<Timestamp, String> {
     ms.map(Timestamp::from_wall).ok_or_else(|| expected.to_owned())
 }
 
-/// `quorate backup create`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The backup contains every write that was acknowledged before the command was started. It is in a new
@@ -148,7 +147,6 @@ pub struct CreateArgs {
     metrics_file: Option<PathBuf>,
 }
 
-/// `quorate backup verify`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Reads every byte, and needs no cluster. Prints the SHA-256 that an export of the same records has,
@@ -164,7 +162,6 @@ pub struct VerifyArgs {
     backup: BackupArgs,
 }
 
-/// `quorate backup prune`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Keeps the newest complete backups, whatever their age, and everything that is newer than the oldest
@@ -188,7 +185,6 @@ pub struct PruneArgs {
     quiet: bool,
 }
 
-/// Runs a command for backups.
 pub async fn run(command: BackupCommand, context: &Context) -> Result<(), Failure> {
     match command {
         BackupCommand::Create(args) => create(args, context).await,

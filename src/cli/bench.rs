@@ -38,7 +38,6 @@ pub enum Freshness {
     Follower,
 }
 
-/// `quorate bench`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
 Stores keys with --prefix and does not delete them. Latencies include retries; failed requests are

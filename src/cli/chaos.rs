@@ -42,7 +42,6 @@ const EVIDENCE_LINES: usize = 20;
 const SERVE_FLAGS: &[&str] =
     &["--log-format=text", "--checkpoint-interval=1s", "--log-entries-kept=200", "--log-segment-bytes=8MiB"];
 
-/// `quorate chaos`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
 Starts a temporary cluster on this machine. While clients read and write, it kills, pauses and

@@ -27,7 +27,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The role of a leading replica.
 pub(super) const LEADER: &str = "leader";
 
-/// `quorate status`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Exits with 0 if every group has a leader, with 1 if one has none, and with 2 if no node answers.
@@ -325,7 +324,6 @@ fn group_json(group: GroupId, view: &GroupView) -> Json {
     })
 }
 
-/// `quorate health`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Checks only the first of --endpoints, without credentials. Exits with 0 if the node is ready, with 1

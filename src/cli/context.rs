@@ -35,7 +35,6 @@ pub struct Context {
 }
 
 impl Context {
-    /// Creates the context.
     pub fn new(global: Global, environment: Environment) -> Context {
         Context { global, environment }
     }

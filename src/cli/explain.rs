@@ -19,7 +19,6 @@ use crate::types::overview::{Explained, Finding};
 use crate::types::report::ShardReport;
 use crate::types::shard::Replica;
 
-/// `quorate shard explain`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Shows the shard's last reported state, its rule, and the goals of placement for it, most urgent
@@ -38,7 +37,6 @@ pub struct ExplainArgs {
     target: TargetArgs,
 }
 
-/// Runs the command.
 pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
     args.target.check()?;
     let admin = context.admin()?;

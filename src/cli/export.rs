@@ -30,7 +30,6 @@ const KEYSPACES_WAIT: Duration = Duration::from_secs(3);
 /// Names of standard output. It is never replaced, even if it is a regular file: the shell has opened it.
 const STANDARD_OUTPUT: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
 
-/// `quorate export`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The file is JSON Lines in UTF-8, with one object on each line:
@@ -121,7 +120,6 @@ impl ExportArgs {
     }
 }
 
-/// Runs the command.
 pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure> {
     if args.resume && args.is_to_standard_output() {
         return Err(Failure::bad_input("--resume needs a FILE: standard output cannot be continued"));

@@ -54,7 +54,6 @@ const WRITES_OF_A_SHARD_MAX: usize = 4;
 /// Maximum length of all lines that are being stored. Full: reading waits.
 const BUSY_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
-/// `quorate import`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
 The file is JSON Lines in UTF-8 or UTF-16, with one object on each line:
@@ -114,7 +113,6 @@ enum Stop {
     Interrupted,
 }
 
-/// Runs the command.
 pub async fn run(args: ImportArgs, context: &Context) -> Result<(), Failure> {
     let deadline = context.global.timeout.unwrap_or(TIMEOUT);
     let kv = context.separate_kv(0, deadline)?;

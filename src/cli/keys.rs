@@ -150,7 +150,6 @@ impl RetryArgs {
     }
 }
 
-/// `quorate get`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Prints exactly the bytes of the value, with a newline only on a terminal. Exits with 4 if the key
@@ -251,7 +250,6 @@ fn read_value(source: impl Read, name: &str) -> Result<Value, Failure> {
     Ok(Value::from(bytes))
 }
 
-/// `quorate put`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
@@ -288,7 +286,6 @@ pub async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
     print_written(&key, written, context)
 }
 
-/// `quorate delete`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Deleting a key that does not exist succeeds. An empty --prefix, or an empty --start without --end,
@@ -369,7 +366,6 @@ async fn delete_all(kv: &Kv, range: &KeyRange, deleted: &mut u64) -> Result<(), 
     }
 }
 
-/// `quorate cas`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Exits with 1 and prints the current version if the key is not as expected. Exits with 5 if it is
@@ -468,7 +464,6 @@ pub(super) fn failure_of_conditional(error: Error) -> Failure {
     failure
 }
 
-/// `quorate scan`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Prints a key, a tab and its value on each line. Control characters and binary data are escaped; use
@@ -594,7 +589,6 @@ pub(super) fn not_as_expected(key: &[u8], actual: Timestamp) -> Failure {
     }
 }
 
-/// A JSON object with the key.
 pub(super) fn key_object(key: &[u8]) -> Map<String, Json> {
     let mut object = Map::new();
     text::insert_bytes(&mut object, "key", key);

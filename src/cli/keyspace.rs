@@ -13,7 +13,6 @@ use crate::cli::{records, render};
 use crate::types::keyspace::{Buckets, Definition, Keyspace, KeyspaceName, Layout};
 use crate::types::overview::Arrangement;
 
-/// `quorate keyspace`.
 #[derive(Debug, Subcommand)]
 pub enum KeyspaceCommand {
     /// Create a keyspace
@@ -26,7 +25,6 @@ pub enum KeyspaceCommand {
     Delete(DeleteArgs),
 }
 
-/// Runs the command.
 pub async fn run(command: KeyspaceCommand, context: &Context) -> Result<(), Failure> {
     match command {
         KeyspaceCommand::Create(args) => create(args, context).await,
@@ -36,7 +34,6 @@ pub async fn run(command: KeyspaceCommand, context: &Context) -> Result<(), Fail
     }
 }
 
-/// `quorate keyspace create`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 A keyspace is a named key prefix. With --hash, keys are distributed over buckets by their hash, so
@@ -100,7 +97,6 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     context.print_result(object(&definition), &line)
 }
 
-/// `quorate keyspace list`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
@@ -138,7 +134,6 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     context.environment.print(format!("{table}\n"))
 }
 
-/// `quorate keyspace delete`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Refused while the keyspace has keys: delete them first, as in the example. Clients of etcd delete

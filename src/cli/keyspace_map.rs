@@ -17,7 +17,6 @@ impl KeyspaceMap {
         KeyspaceMap(keyspaces)
     }
 
-    /// The keyspace with this name.
     pub fn named(&self, name: &KeyspaceName) -> Option<&Keyspace> {
         self.0.iter().find(|keyspace| keyspace.name == *name)
     }

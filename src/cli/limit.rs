@@ -11,7 +11,6 @@ use crate::types::keyspace::KeyspaceName;
 use crate::types::limits::Limited;
 use crate::types::overview::Arrangement;
 
-/// `quorate keyspace limit`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Counts the current keys and values once, without replicas and older versions. When the keyspace has
@@ -28,7 +27,6 @@ pub struct KeyspaceArgs {
     bytes: Bytes,
 }
 
-/// `quorate user limit`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Each key in a request is one operation, and so is each page of a scan. Requests above the limit wait

@@ -98,7 +98,6 @@ impl Sequence {
     }
 }
 
-/// The key with this number.
 pub fn key(prefix: &str, number: u64) -> Key {
     Key::from(format!("{prefix}{number:012}"))
 }

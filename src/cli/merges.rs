@@ -20,7 +20,6 @@ use crate::types::shard::ShardDescriptor;
 /// How often the result is checked: nodes other than the leader learn of the merge later.
 const CHECKS_MAX: u32 = 5;
 
-/// `quorate shard merge`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Merges the shard with the next shard in key order, and keeps the ID of the first one. No data moves:

@@ -18,7 +18,6 @@ use crate::types::{NodeId, ShardId};
 /// answer first may learn of it later.
 const CHECKS_MAX: u32 = 5;
 
-/// `quorate shard move`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Copies the data to the new node first, then removes the old replica, so the number of replicas never

@@ -16,7 +16,6 @@ use crate::types::overview::{NodeOverview, Overview};
 use crate::types::report::NodeReport;
 use crate::wire::request::{NodeStatus, OverviewQuery};
 
-/// `quorate node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
     /// List all nodes, including those that do not answer
@@ -31,7 +30,6 @@ pub enum NodeCommand {
     Recommission(node_state::RecommissionArgs),
 }
 
-/// `quorate node list`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Commands accept a node's name or its ID. An ID is never used again: a node that lost its data
@@ -56,7 +54,6 @@ pub struct ListArgs {
     wide: bool,
 }
 
-/// Runs the command.
 pub async fn run(command: NodeCommand, context: &Context) -> Result<(), Failure> {
     match command {
         NodeCommand::List(args) => list(args, context).await,

@@ -24,7 +24,6 @@ use crate::types::node::Duty;
 use crate::types::overview::{Arrangement, NodeOverview};
 use crate::wire::request::OverviewQuery;
 
-/// `quorate node drain`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Use it before a restart or an upgrade, and `node recommission` afterwards. The node transfers the
@@ -42,7 +41,6 @@ pub struct DrainArgs {
     no_wait: bool,
 }
 
-/// `quorate node decommission`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Moves all replicas of the node to others and waits until it can be stopped safely. Without progress
@@ -63,7 +61,6 @@ pub struct DecommissionArgs {
     no_wait: bool,
 }
 
-/// `quorate node remove`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Use it for a node that will not return. Its replicas must have been replaced, which happens after
@@ -80,7 +77,6 @@ pub struct RemoveArgs {
     which: Which,
 }
 
-/// `quorate node recommission`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Reverts `node drain` and `node decommission`: the node may lead and get replicas again. Placement
@@ -148,7 +144,6 @@ fn advise_on_certificate(node: NodeId, context: &Context) {
     }
 }
 
-/// Returns a node to service.
 pub async fn recommission(args: RecommissionArgs, context: &Context) -> Result<(), Failure> {
     let node = set_duty(&args.which, Duty::Serve, context).await?;
     print_recorded(node, Duty::Serve, &format!("{node} is back in service"), context)

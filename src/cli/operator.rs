@@ -14,7 +14,6 @@ use crate::types::operator::Goal;
 use crate::types::overview::{Arrangement, OperatorOverview, Overview};
 use crate::wire::request::OverviewQuery;
 
-/// `quorate operator`.
 #[derive(Debug, Subcommand)]
 pub enum OperatorCommand {
     /// List the changes in progress, with their reasons
@@ -23,7 +22,6 @@ pub enum OperatorCommand {
     Cancel(CancelArgs),
 }
 
-/// Runs the command.
 pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Failure> {
     match command {
         OperatorCommand::List(ListArgs {}) => list(context).await,
@@ -31,7 +29,6 @@ pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Fail
     }
 }
 
-/// `quorate operator list`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 An operator is a change that placement makes to one shard, such as moving a replica. A shard has at
@@ -80,7 +77,6 @@ fn operator_json(operator: &OperatorOverview) -> Json {
     })
 }
 
-/// `quorate operator cancel`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Steps that were already done are not undone. Placement may plan the same change again; to prevent

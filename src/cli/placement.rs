@@ -21,7 +21,6 @@ use crate::wire::request::OverviewQuery;
 /// The width of a usual terminal.
 const TABLE_COLUMNS: u16 = 80;
 
-/// `quorate placement`.
 #[derive(Debug, Subcommand)]
 pub enum PlacementCommand {
     /// Show the node that runs placement, its work and recent events
@@ -38,7 +37,6 @@ pub enum PlacementCommand {
     Reset(ResetArgs),
 }
 
-/// Runs the command.
 pub async fn run(command: PlacementCommand, context: &Context) -> Result<(), Failure> {
     match command {
         PlacementCommand::Status(args) => status(args, context).await,
@@ -50,7 +48,6 @@ pub async fn run(command: PlacementCommand, context: &Context) -> Result<(), Fai
     }
 }
 
-/// `quorate placement status`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The driver is the node that leads the placement group. It keeps events in memory, so they are lost
@@ -152,7 +149,6 @@ fn status_json(overview: &Overview, events: &[Event]) -> Json {
     })
 }
 
-/// `quorate placement pause`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Placement no longer moves, splits, merges or repairs shards, and running changes stop, until
@@ -162,7 +158,6 @@ Example:
   quorate placement pause")]
 pub struct PauseArgs {}
 
-/// `quorate placement resume`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
@@ -179,7 +174,6 @@ async fn set_paused(paused: bool, context: &Context) -> Result<(), Failure> {
     context.print_result(json!({ "paused": paused }), line)
 }
 
-/// `quorate placement settings`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Settings apply to the whole cluster, for example the time after which a failed node's replicas are
@@ -212,7 +206,6 @@ fn setting_json(setting: &Setting) -> Json {
     json!({ "name": setting.name, "value": setting.value, "is_set": setting.is_set })
 }
 
-/// `quorate placement set`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Applies to the whole cluster at once. Durations are written as 90s or 5m, sizes as 128MiB, all other
@@ -230,7 +223,6 @@ pub struct SetArgs {
     value: String,
 }
 
-/// `quorate placement reset`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:

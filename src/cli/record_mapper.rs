@@ -33,7 +33,6 @@ impl RecordMapper {
         Ok(RecordMapper { within, known: None, etcd })
     }
 
-    /// The keyspace given with `--keyspace`.
     pub fn within(&self) -> Option<&Keyspace> {
         self.within.as_ref()
     }

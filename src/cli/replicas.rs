@@ -18,7 +18,6 @@ use crate::types::{NodeId, ReplicaId, ShardId};
 /// Time limit of the change. A new replica first receives a snapshot of the shard.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(120);
 
-/// `quorate shard add-replica`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Waits until the new replica has all data and votes. If this takes longer than --timeout (120s), the
@@ -37,7 +36,6 @@ pub struct AddReplicaArgs {
     by: NodeArgs,
 }
 
-/// Adds a replica to a shard.
 pub async fn add(args: AddReplicaArgs, context: &Context) -> Result<(), Failure> {
     let shard = args.shard;
     let admin = context.admin()?;
@@ -48,7 +46,6 @@ pub async fn add(args: AddReplicaArgs, context: &Context) -> Result<(), Failure>
     print(&changed, &format!("added a replica of {shard} on {node}"), context)
 }
 
-/// `quorate shard remove-replica`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The node deletes the replica's data in the background. If the node is down, it does so after its
@@ -78,7 +75,6 @@ struct Which {
     replica: Option<ReplicaId>,
 }
 
-/// Removes a replica of a shard.
 pub async fn remove(args: RemoveReplicaArgs, context: &Context) -> Result<(), Failure> {
     let RemoveReplicaArgs { shard, which, by } = args;
     let admin = context.admin()?;

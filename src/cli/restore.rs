@@ -40,7 +40,6 @@ const PARTS_AT_ONCE: usize = 8;
 /// A clock that is behind the backup is waited for, but not longer than this.
 const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(10);
 
-/// `quorate restore`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Restores keyspaces, placement rules, settings and records. Keys, keyspaces, rules and settings that
@@ -83,7 +82,6 @@ pub struct RestoreArgs {
     dry_run: bool,
 }
 
-/// Runs the command.
 pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     let store = open_store(&args.place)?;
     let keys = match (&args.keyspace, &args.prefix) {

@@ -13,7 +13,6 @@ use crate::types::KeyRange;
 use crate::types::access::{AccessChange, AccessName, AccessRole, KeyGrant, Level};
 use crate::types::keyspace::{ETCD_KEYSPACE, KeyspaceName};
 
-/// `quorate role`.
 #[derive(Debug, Subcommand)]
 pub enum RoleCommand {
     /// Create a role, or replace its rights
@@ -24,7 +23,6 @@ pub enum RoleCommand {
     Delete(DeleteArgs),
 }
 
-/// Runs the command.
 pub async fn run(command: RoleCommand, context: &Context) -> Result<(), Failure> {
     match command {
         RoleCommand::Set(args) => set(args, context).await,
@@ -33,7 +31,6 @@ pub async fn run(command: RoleCommand, context: &Context) -> Result<(), Failure>
     }
 }
 
-/// `quorate role set`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Replaces all rights of the role. --read and --write apply to the keys that the other options select:
@@ -132,7 +129,6 @@ async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
     context.print_result(object(&role), &line)
 }
 
-/// `quorate role list`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Without the level admin, only your own roles are listed.
@@ -155,7 +151,6 @@ async fn list(context: &Context) -> Result<(), Failure> {
     context.environment.print(format!("{table}\n"))
 }
 
-/// `quorate role delete`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:

@@ -16,7 +16,6 @@ use crate::types::overview::{Arrangement, Overview};
 use crate::types::rule::{Label, Rule};
 use crate::wire::request::OverviewQuery;
 
-/// `quorate rule`.
 #[derive(Debug, Subcommand)]
 pub enum RuleCommand {
     /// List the rules
@@ -27,7 +26,6 @@ pub enum RuleCommand {
     Delete(DeleteArgs),
 }
 
-/// Runs the command.
 pub async fn run(command: RuleCommand, context: &Context) -> Result<(), Failure> {
     match command {
         RuleCommand::List(ListArgs {}) => list(context).await,
@@ -36,7 +34,6 @@ pub async fn run(command: RuleCommand, context: &Context) -> Result<(), Failure>
     }
 }
 
-/// `quorate rule list`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The rule with the longest matching prefix applies to a shard; - matches every key. Without a rule, a
@@ -69,7 +66,6 @@ async fn list(context: &Context) -> Result<(), Failure> {
     context.environment.print(format!("{table}\n"))
 }
 
-/// `quorate rule set`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Replaces the whole rule of PREFIX: options that are not given get their defaults. Shards are split
@@ -204,7 +200,6 @@ fn named(prefix: &[u8]) -> String {
     }
 }
 
-/// `quorate rule delete`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Shards with the prefix then follow the rule with the next shorter matching prefix, or the default.

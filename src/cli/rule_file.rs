@@ -71,7 +71,6 @@ impl TryFrom<String> for Spread {
     }
 }
 
-/// Parses the number of replicas.
 pub fn parse_replicas(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(count @ (1 | 3 | 5 | 7)) => Ok(count),

@@ -44,7 +44,6 @@ const ELECTED_MAX: Duration = Duration::from_secs(5);
 /// Pause between two requests for the current leader.
 const LEADER_PAUSE: Duration = Duration::from_millis(100);
 
-/// `quorate shard`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
@@ -78,7 +77,6 @@ enum ShardCommand {
     Explain(explain::ExplainArgs),
 }
 
-/// Runs the command.
 pub async fn run(args: ShardArgs, context: &Context) -> Result<(), Failure> {
     match args.command {
         ShardCommand::List(args) => list(args, context).await,

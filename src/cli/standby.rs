@@ -38,7 +38,6 @@ pub enum StandbyCommand {
     Promote(PromoteArgs),
 }
 
-/// `quorate standby run`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 --endpoints and --tls-dir are those of the standby, which must be empty at first. Run the command near
@@ -62,7 +61,6 @@ pub struct RunArgs {
     metrics_file: Option<PathBuf>,
 }
 
-/// `quorate standby promote`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Waits until the standby has all writes of the source, so stop its clients first. If the copying has
@@ -81,7 +79,6 @@ pub struct PromoteArgs {
     wait: Duration,
 }
 
-/// Runs the command.
 pub async fn run(command: StandbyCommand, context: &Context) -> Result<(), Failure> {
     let cluster = context.admin()?.status(None).await?.cluster;
     let target = Target::new(context.sender_of(cluster, context.endpoints())?);

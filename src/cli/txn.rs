@@ -30,7 +30,6 @@ const FORMS: [(&str, &str); 7] = [
     ("add", "KEY AMOUNT"),
 ];
 
-/// `quorate txn`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Each line is a condition or a change:
@@ -62,7 +61,6 @@ pub struct TxnArgs {
     retry: RetryArgs,
 }
 
-/// Runs the command.
 pub async fn run(args: TxnArgs, context: &Context) -> Result<(), Failure> {
     let (name, source): (_, Box<dyn Read + Send>) = match args.file.as_str() {
         "-" => ("standard input", context.environment.take_stdin()?),

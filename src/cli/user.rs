@@ -29,7 +29,6 @@ const PASSWORD_BYTES_MAX: usize = 1_024;
 /// Stands for all certificates of the CA that belong to no user.
 const CERTIFIED: &str = "certified";
 
-/// `quorate user`.
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
     /// Create a user with a token or a certificate
@@ -50,7 +49,6 @@ pub enum UserCommand {
     Delete(DeleteArgs),
 }
 
-/// Runs the command.
 pub async fn run(command: UserCommand, context: &Context) -> Result<(), Failure> {
     match command {
         UserCommand::Create(args) => create(args, context).await,
@@ -64,7 +62,6 @@ pub async fn run(command: UserCommand, context: &Context) -> Result<(), Failure>
     }
 }
 
-/// `quorate user create`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Prints the token once: the cluster stores only its hash. The user `certified` stands for all certificates
@@ -181,7 +178,6 @@ impl NewToken {
     }
 }
 
-/// `quorate user set`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The tokens of the user do not change. A certificate that is not listed any more is refused.
@@ -215,7 +211,6 @@ async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `quorate user token`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 A user can have 4 tokens. To replace one without an interruption, create another one, give it to the
@@ -244,7 +239,6 @@ async fn token(args: TokenArgs, context: &Context) -> Result<(), Failure> {
     put(user, Some(created), &admin, context).await
 }
 
-/// `quorate user revoke`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
@@ -269,7 +263,6 @@ async fn revoke(args: RevokeArgs, context: &Context) -> Result<(), Failure> {
     put(user, None, &admin, context).await
 }
 
-/// `quorate user password`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Reads the password from the first line of standard input. Clients of etcd send it with the name of the
@@ -324,7 +317,6 @@ async fn find(name: &AccessName, admin: &Admin) -> Result<AccessUser, Failure> {
     Err(Failure::not_found(format!("there is no user {name}{reason}; nothing was changed")))
 }
 
-/// `quorate user list`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Without the level admin, only your own user is listed. `certified` stands for all certificates of the CA
@@ -377,7 +369,6 @@ fn described(token: &AccessToken, now_ms: u64) -> String {
     }
 }
 
-/// `quorate user delete`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The user is refused on every connected node within 2 seconds. Its certificates stay refused. Delete the

@@ -39,7 +39,6 @@ use crate::{shard, wal};
 /// Buffer size for copying files.
 const COPY_BUFFER_BYTES: usize = 1024 * 1024;
 
-/// `quorate verify`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Reads all data of the node without changing it. The storage engine is checked on a temporary copy,

@@ -17,7 +17,6 @@ use crate::types::read::WatchStart;
 use crate::types::request::KeyVersion;
 use crate::types::{KeyRange, Timestamp};
 
-/// `quorate watch`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Prints `put` with the key, the value and the version, or `delete` with the key and the version, separated by

@@ -97,7 +97,6 @@ impl Family {
         Family::Expiring,
     ];
 
-    /// The family with this byte.
     pub fn of(byte: u8) -> Option<Family> {
         Family::CLEARED.into_iter().find(|family| *family as u8 == byte)
     }
@@ -362,7 +361,6 @@ pub fn slots() -> (Vec<u8>, Vec<u8>) {
     (vec![SLOT], vec![SLOT + 1])
 }
 
-/// The slot of a key.
 pub fn slot_of(key: &[u8]) -> Result<Slot, OrderedError> {
     match key.split_first() {
         Some((&SLOT, rest)) => Ok(Slot(ordered::take_u64(rest)?.0)),
@@ -391,7 +389,6 @@ const END_BYTES: usize = 8;
 /// The parts of a key in a slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyParts {
-    /// The family.
     pub family: Family,
     /// The user's key.
     pub key: Vec<u8>,

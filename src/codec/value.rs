@@ -13,7 +13,6 @@ pub enum ValueError {
     /// Written by another version of the program.
     #[error("{what} has format {found}; this program supports format {known}")]
     Format {
-        /// The kind of value.
         what: &'static str,
         /// The format byte found; 0 if there was none.
         found: u8,
@@ -23,7 +22,6 @@ pub enum ValueError {
     /// The fields are invalid.
     #[error("{what} cannot be decoded: {reason}")]
     Damaged {
-        /// The kind of value.
         what: &'static str,
         /// The error of the decoder.
         reason: String,

@@ -33,7 +33,6 @@ pub enum ConfigError {
     UnknownKey {
         /// The file.
         path: PathBuf,
-        /// The key.
         key: String,
         /// The most similar option.
         nearest: Option<String>,

@@ -84,7 +84,6 @@ pub enum Backlog {
 
 /// An ordered map of bytes. Every call may block on the disk.
 pub trait Engine: Send + Sync + 'static {
-    /// The value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
 
     /// The pairs with `start <= key < end`, in ascending or descending order. The scan is not a consistent

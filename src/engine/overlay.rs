@@ -12,7 +12,6 @@ use crate::engine::{Batch, Change, EndedRange, Engine, EngineError, Pair};
 
 /// Read access to an engine, or to an engine with an overlay.
 pub trait View {
-    /// The value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
 
     /// Like [`Engine::scan`].

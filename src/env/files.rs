@@ -135,7 +135,6 @@ pub trait File: Send + Sync + 'static {
     /// Fills `bytes` with data from `offset`. Fails with `UnexpectedEof` after the end of the file.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Writes `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
     /// Makes everything written before the call durable (`fdatasync`).

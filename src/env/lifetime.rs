@@ -41,7 +41,6 @@ impl Lifetime {
         Lifetime::default()
     }
 
-    /// The lifetime of the current task.
     pub fn current() -> Option<Lifetime> {
         LIFE.try_with(Lifetime::clone).ok()
     }

@@ -58,7 +58,6 @@ pub type TaskResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("task {task} {how}: {reason}")]
 pub struct TaskFailure {
-    /// Name of the task.
     pub task: String,
     pub how: Ending,
     /// The error or the message of the panic.

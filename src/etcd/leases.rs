@@ -61,7 +61,6 @@ pub fn revoke<V: History>(
     Ok((LeaseRevokeResponse { header: evaluation.header() }, has_more))
 }
 
-/// The time of all leases.
 #[derive(Debug, Default)]
 pub struct LeaseTimes {
     now: i64,

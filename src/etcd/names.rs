@@ -99,7 +99,6 @@ pub struct Lease {
     pub is_ending: bool,
 }
 
-/// Encodes a stored value.
 pub fn encode<T: Serialize>(stored: &T) -> Value {
     value::encode(FORMAT, stored).into()
 }
@@ -141,7 +140,6 @@ pub fn revisions_from(first: i64) -> KeyRange {
     KeyRange { start: revision(first), end: KeyRange::of_prefix(&stored(&[&[REVISION]])).end }
 }
 
-/// The revision of a stored key.
 pub fn revision_of(stored: &Key) -> Option<i64> {
     number(&after_letter(stored, REVISION)?)
 }
@@ -171,7 +169,6 @@ pub fn leases() -> KeyRange {
     KeyRange::of_prefix(&stored(&[&[LEASE]]))
 }
 
-/// The id of a stored lease.
 pub fn lease_of(stored: &Key) -> Option<i64> {
     number(&after_letter(stored, LEASE)?)
 }

@@ -203,7 +203,6 @@ impl<'a, V: History> Evaluation<'a, V> {
         }
     }
 
-    /// Deletes a key.
     fn delete(&mut self, key: &Key, record: &Record) {
         self.attach(record.lease, key, None);
         self.changes.set_record(Change::Delete(key.clone()), None);

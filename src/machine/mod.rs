@@ -111,7 +111,6 @@ pub const SNAPSHOT_CHUNK_BYTES_MAX: usize = 64 * 1024;
 
 /// Creates storage for incoming snapshots.
 pub trait SnapshotReceiver: Send + Sync + 'static {
-    /// Begins a new snapshot.
     fn begin(&self) -> Result<Box<dyn SnapshotSink>, MachineError>;
 }
 

@@ -30,7 +30,6 @@ use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl};
 pub enum Seen {
     /// The key had no value at the timestamp.
     Absent,
-    /// A value.
     Present(Versioned),
 }
 

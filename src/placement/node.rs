@@ -12,7 +12,6 @@ use crate::types::node::{Duty, Role};
 use crate::types::rule::Labels;
 use crate::types::{NodeId, ShardId};
 
-/// The health of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
     /// It reports and is as fast as the other nodes.

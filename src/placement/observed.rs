@@ -55,7 +55,6 @@ impl ObservedState {
         }
     }
 
-    /// Records a node's report.
     pub fn record_report(&mut self, report: &Report, now: Duration) {
         let node = report.node.clone();
         let before = self.nodes.remove(&node.node);

@@ -291,7 +291,6 @@ pub enum SettingError {
     Value {
         /// The name of the setting.
         name: String,
-        /// The given value.
         text: String,
         /// A description of valid values.
         expected: &'static str,

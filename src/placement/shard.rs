@@ -85,7 +85,6 @@ impl ShardView {
         replicas.filter(|replica| !self.learners.contains(&replica.id))
     }
 
-    /// The voter on a node.
     pub fn voter_on(&self, node: NodeId) -> Option<Replica> {
         self.voters().find(|replica| replica.node == node)
     }

@@ -45,11 +45,9 @@ const REOPEN_WINDOW: Duration = Duration::from_secs(600);
 
 /// Everything that is needed to open a group.
 pub struct Opening {
-    /// The group.
     pub group: GroupId,
     /// The replica. openraft calls it a node.
     pub replica: ReplicaId,
-    /// The replica's log.
     pub log: ReplicaLog,
     /// The replica's state machine.
     pub machine: Box<dyn StateMachine>,
@@ -82,15 +80,9 @@ pub type DescriptorSource = Arc<dyn Fn() -> Option<ShardDescriptor> + Send + Syn
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leadership {
     /// This replica leads in this term. Its proposals may still be rejected.
-    Leading {
-        /// The term.
-        term: u64,
-    },
+    Leading { term: u64 },
     /// Another replica leads, or no leader is known.
-    Following {
-        /// The leader.
-        leader: Option<Replica>,
-    },
+    Following { leader: Option<Replica> },
     /// The group was reopened too often and stays closed until the node restarts.
     Failed,
 }
@@ -113,7 +105,6 @@ pub struct GroupView {
     pub role: &'static str,
     /// The leader, if known.
     pub leader: Option<Replica>,
-    /// The term.
     pub term: u64,
     /// The last entry in the log.
     pub last_index: u64,
@@ -222,12 +213,10 @@ impl Group {
         Ok(Group { inner })
     }
 
-    /// The group's id.
     pub fn id(&self) -> GroupId {
         self.inner.group
     }
 
-    /// The replica's id.
     pub fn replica(&self) -> ReplicaId {
         self.inner.replica
     }

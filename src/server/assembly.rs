@@ -45,7 +45,6 @@ use crate::types::rule::Labels;
 
 /// The parts of a node.
 pub struct Assembly {
-    /// The node's ids.
     pub identity: Identity,
     /// The node's entry in the list of members.
     pub member: Member,
@@ -63,7 +62,6 @@ pub struct Assembly {
     pub selfcheck: selfcheck::Options,
     /// The node's labels for placement rules.
     pub labels: Labels,
-    /// The node's role.
     pub role: Role,
     /// Whether the node is ready.
     pub readiness: Readiness,

@@ -125,7 +125,6 @@ pub(super) fn jobs_of_writer() -> (mpsc::Sender<Job>, mpsc::Receiver<Job>) {
 }
 
 impl WriterQueue {
-    /// Creates a queue.
     pub fn new() -> (WriterQueue, WriterJobs) {
         let (sender, first) = mpsc::channel(JOBS_WAITING_MAX);
         let running = RunningWriters::default();

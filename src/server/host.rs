@@ -60,7 +60,6 @@ const ANSWER_MAX: Duration = Duration::from_millis(500);
 
 /// The parts of an open node that answer requests.
 pub struct Host {
-    /// The node's ids.
     pub identity: Identity,
     /// The node's entry in the list of members.
     pub member: Member,
@@ -74,7 +73,6 @@ pub struct Host {
     pub round_trips: Option<Arc<RoundTrips>>,
     /// Sends requests to placement.
     pub placement: PlacementClient,
-    /// The keyspaces.
     pub keyspaces: Arc<Keyspaces>,
     /// The users and roles.
     pub access: Arc<Access>,
@@ -506,7 +504,6 @@ impl Host {
         Some(confirmed.await)
     }
 
-    /// The node's status.
     pub async fn status(&self, query: StatusQuery) -> Result<NodeStatus> {
         let mut status = self.current_status();
         if query.state_hash {

@@ -138,7 +138,6 @@ pub enum StartError {
     /// A listen address is not available.
     #[error("cannot listen on {address}: {source}; choose another address with {flag}")]
     Listen {
-        /// The address.
         address: SocketAddr,
         /// The flag that sets the address.
         flag: &'static str,
@@ -169,7 +168,6 @@ impl StartError {
     }
 }
 
-/// A running node.
 pub struct Running {
     /// The listen address for clients.
     pub client_address: SocketAddr,

@@ -12,7 +12,6 @@ use crate::types::caller::Caller;
 /// Requests logged in an interval. Further ones are counted, and the next line has their number: when a disk fails, all
 /// requests are slow.
 const LOGGED_MAX: u32 = 10;
-/// The interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Logs the requests that take at least a given time.

@@ -32,7 +32,6 @@ struct Running {
 
 /// A write that waits for its answer.
 pub struct PendingWrite {
-    /// The write.
     pub write: Write,
     /// The end of the caller's time.
     pub until: Instant,
@@ -93,7 +92,6 @@ impl Transactions {
 
 /// An attempt counts as running until this is dropped.
 pub struct RunningAttempt {
-    /// The attempt.
     pub attempt: Attempt,
     transactions: Transactions,
     is_known: bool,

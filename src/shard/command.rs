@@ -22,7 +22,6 @@ pub mod kind {
     pub const STEPS: u8 = 2;
     /// Reserved: raises the ceiling of closed timestamps without a write.
     pub const RAISE_CEILING: u8 = 6;
-    /// Splits the shard.
     pub const SPLIT: u8 = 7;
     /// Merge: prepares the left shard.
     pub const PREPARE_MERGE: u8 = 8;
@@ -63,9 +62,7 @@ pub struct Header {
 /// A command in a shard's log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Command {
-    /// The header.
     pub header: Header,
-    /// What to do.
     pub body: Body,
 }
 
@@ -74,7 +71,6 @@ pub struct Command {
 pub enum Body {
     /// Writes that were proposed together, in order. Write `i` has the timestamp `header.timestamp.plus(i)`.
     Writes(Vec<Write>),
-    /// Splits the shard.
     Split(Split),
     /// A step of a merge with a neighbour.
     Merge(MergeStep),
@@ -269,10 +265,7 @@ pub enum SplitOutcome {
         right: ShardDescriptor,
     },
     /// Nothing was changed. The split was planned for an older descriptor. Plan it again.
-    Stale {
-        /// The shard's current descriptor.
-        current: ShardDescriptor,
-    },
+    Stale { current: ShardDescriptor },
     /// Nothing was changed: the shard's membership is changing. Retry afterwards.
     Joint,
     /// Nothing was changed: the split is invalid for this shard. Do not retry.

@@ -46,7 +46,6 @@ pub const RETRY_WINDOW_MS: u64 = 5 * 60 * 1000;
 /// The initial state of a replica without keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seed {
-    /// The shard's descriptor.
     pub descriptor: ShardDescriptor,
     /// The position before the first log entry, and the membership there.
     pub applied: Applied,

@@ -114,7 +114,6 @@ impl From<ReadError> for String {
 /// A result and the timestamp that it was read at.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadAt<T> {
-    /// The result.
     pub value: T,
     /// The read observed all writes up to this timestamp and none after it.
     pub as_of: Timestamp,
@@ -125,18 +124,15 @@ pub struct ReadAt<T> {
 pub struct StateHash {
     /// The hashed position.
     pub position: Option<Position>,
-    /// The hash.
     pub hash: u64,
 }
 
 /// The keys of a read.
 #[derive(Debug, Clone, Copy)]
 pub enum Scope<'a> {
-    /// One key.
     Key(&'a [u8]),
     /// Several keys.
     Keys(&'a [Key]),
-    /// A range.
     Range(&'a KeyRange),
 }
 

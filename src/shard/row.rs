@@ -21,7 +21,6 @@ pub struct Row {
     pub applied: Applied,
     /// The timestamp of the last write.
     pub last_timestamp: Timestamp,
-    /// The shard's descriptor.
     pub descriptor: ShardDescriptor,
     /// Where the keys are stored, in key order. Covers the shard's range without gaps or overlaps.
     #[serde(with = "stored_slot_ranges")]
@@ -80,7 +79,6 @@ pub enum MergeRole {
 /// A prepared merge, in the left shard's row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
-    /// The attempt.
     pub attempt: MergeAttempt,
     /// The right neighbour.
     pub right: ShardId,
@@ -92,7 +90,6 @@ pub struct Prepared {
 /// the rolling hash, so the left shard absorbs the same state from every replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frozen {
-    /// The attempt.
     pub attempt: MergeAttempt,
     /// The position of the freeze in the shard's log.
     pub position: Position,
@@ -103,9 +100,7 @@ pub struct Frozen {
 /// A part of a shard's key range, and the slot in which its keys are stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotRange {
-    /// The keys.
     pub range: KeyRange,
-    /// The slot.
     pub slot: Slot,
 }
 
@@ -130,7 +125,6 @@ impl Row {
         value::encode(FORMAT, self)
     }
 
-    /// Decodes a row.
     pub fn decode(bytes: &[u8]) -> Result<Row, MachineError> {
         let mut row: Row = value::decode("the row of a replica", FORMAT, bytes)?;
         if let Some(first) = row.slot_ranges.first_mut() {

@@ -11,7 +11,6 @@ use crate::types::{Key, KeyRange, Timestamp};
 /// A write, divided by shard.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Divided {
-    /// The part of the first shard.
     pub first: Part,
     /// The parts of the other shards.
     pub others: Vec<Part>,

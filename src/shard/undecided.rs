@@ -33,7 +33,6 @@ struct Lists {
 /// What is known about an intent without reading it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyIntent {
-    /// The attempt.
     pub attempt: Attempt,
     /// See [`Intent::timestamp`].
     pub timestamp: Timestamp,
@@ -136,7 +135,6 @@ impl Undecided {
         }
     }
 
-    /// The intents of a key.
     pub fn of_key(&self, key: &[u8]) -> &[KeyIntent] {
         let lists = self.0.as_ref();
         lists.and_then(|lists| lists.intents.get(key)).map_or(&[], Vec::as_slice)

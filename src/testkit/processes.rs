@@ -85,7 +85,6 @@ struct Ports {
     etcd: u16,
 }
 
-/// Ports of a node.
 const PORTS: usize = 4;
 
 impl Ports {
@@ -183,7 +182,6 @@ impl Processes {
         self.nodes[node].child.as_ref().map(Child::id)
     }
 
-    /// The client address of a node.
     pub fn client_address(&self, node: usize) -> String {
         self.nodes[node].address(self.nodes[node].ports.client)
     }
@@ -193,7 +191,6 @@ impl Processes {
         self.nodes[node].address(self.nodes[node].ports.node)
     }
 
-    /// The HTTP address of a node.
     pub fn http_address(&self, node: usize) -> String {
         self.nodes[node].address(self.nodes[node].ports.http)
     }

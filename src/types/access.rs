@@ -187,9 +187,7 @@ pub struct AccessUser {
 /// All users and roles.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccessTable {
-    /// The users by name.
     pub users: Vec<AccessUser>,
-    /// The roles by name.
     pub roles: Vec<AccessRole>,
     /// Whether certificates of the CA that belong to no user are accepted, as the caller `certified`.
     pub accepts_certified: bool,

@@ -74,7 +74,6 @@ impl<'a> BucketScan<'a> {
         }
     }
 
-    /// The cursor after a stored key.
     pub fn cursor_after_key(&self, stored: &Key) -> Option<Key> {
         match self.reverse {
             true => self.keyspace.strip_prefix(stored),

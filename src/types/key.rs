@@ -31,7 +31,6 @@ impl KeyRange {
     /// Every key.
     pub const ALL: KeyRange = KeyRange { start: Bytes::new(), end: None };
 
-    /// A range with one key.
     pub fn of_key(key: &[u8]) -> KeyRange {
         KeyRange { start: Bytes::copy_from_slice(key), end: Some(Bytes::from([key, &[0]].concat())) }
     }

@@ -188,7 +188,6 @@ pub struct JoiningNode {
 }
 
 impl JoiningNode {
-    /// The member with the given id.
     pub fn into_member(self, id: NodeId) -> Member {
         Member {
             id,

@@ -120,8 +120,9 @@ pub enum Action {
         /// The node that gets the replica.
         to: NodeId,
     },
-    /// Remove a replica.
-    Remove { replica: Replica },
+    Remove {
+        replica: Replica,
+    },
     /// Add a replica, then remove another one.
     Move {
         /// The replica to remove.
@@ -136,7 +137,6 @@ pub enum Action {
         /// The next leader.
         to: NodeId,
     },
-    /// Split the shard.
     Split {
         /// Where.
         at: SplitPoint,
@@ -206,7 +206,6 @@ pub enum Step {
     RemoveReplica(Replica),
     /// Transfer leadership to the replica on a node.
     TransferLeader(NodeId),
-    /// Split the shard.
     Split(SplitPoint),
     /// Merge the shard with its right neighbour.
     Merge {

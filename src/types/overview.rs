@@ -22,7 +22,6 @@ pub struct Overview {
     pub at: Timestamp,
     /// Whether automatic rebalancing is paused.
     pub paused: bool,
-    /// The nodes, by id.
     pub nodes: Vec<NodeOverview>,
     /// The shards in the order of their keys, if requested.
     pub shards: Vec<ShardOverview>,

@@ -53,8 +53,9 @@ pub enum PlacementCommand {
     },
     /// Sets the rule of a prefix and replaces the previous one.
     SetRule(Rule),
-    /// Deletes the rule of a prefix.
-    DeleteRule { prefix: Key },
+    DeleteRule {
+        prefix: Key,
+    },
     /// Sets one setting of placement.
     SetSetting {
         name: String,
@@ -74,7 +75,9 @@ pub enum PlacementCommand {
     /// Creates a keyspace, which never changes.
     CreateKeyspace(Keyspace),
     /// Deletes a keyspace. Its name and prefix stay reserved.
-    RetireKeyspace { name: KeyspaceName },
+    RetireKeyspace {
+        name: KeyspaceName,
+    },
     /// Replaces the users and roles. Unlike the other commands, a repeated one is answered with
     /// [`PlacementAnswer::Outdated`]: only placement's leader proposes it, from the latest table.
     SetAccess {
@@ -125,7 +128,6 @@ pub struct Changes {
     pub upto: u64,
     /// Whether there are further changes after `upto`.
     pub more: bool,
-    /// Nodes.
     pub members: Vec<Member>,
     /// Shards, as reported last.
     pub shards: Vec<ShardDescriptor>,

@@ -11,7 +11,6 @@ use crate::types::operator::Step;
 use crate::types::rule::Labels;
 use crate::types::shard::{Epoch, ShardDescriptor, Size};
 
-/// The load of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Load {
     /// Reads and writes per second.
@@ -91,7 +90,6 @@ pub struct ShardReport {
     pub sample: Vec<Key>,
 }
 
-/// The report of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Report {
     /// The state of the node.

@@ -38,24 +38,11 @@ impl ReadKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     /// The newest version of the key is exactly this one; `ZERO` means that the key does not exist.
-    Version {
-        /// The key to check.
-        key: Key,
-        /// The version expected.
-        version: Timestamp,
-    },
+    Version { key: Key, version: Timestamp },
     /// The key exists and has exactly this value.
-    Value {
-        /// The key to check.
-        key: Key,
-        /// The value expected.
-        value: Value,
-    },
+    Value { key: Key, value: Value },
     /// The key exists.
-    Exists {
-        /// The key to check.
-        key: Key,
-    },
+    Exists { key: Key },
 }
 
 impl Condition {
@@ -79,20 +66,11 @@ impl Condition {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     /// Store a value.
-    Put {
-        /// The key.
-        key: Key,
-        /// Its new value.
-        value: Value,
-    },
+    Put { key: Key, value: Value },
     /// Remove a key.
-    Delete {
-        /// The key.
-        key: Key,
-    },
+    Delete { key: Key },
     /// Add to the number that a key has, see [`number`](crate::types::number).
     Add {
-        /// The key.
         key: Key,
         /// What is added; may be negative.
         amount: i64,
@@ -148,16 +126,10 @@ impl Operation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteKind {
     /// Changes keys atomically if all conditions hold. Contains at least one operation.
-    Keys {
-        /// The conditions.
-        conditions: Vec<Condition>,
-        /// The changes.
-        operations: Vec<Operation>,
-    },
+    Keys { conditions: Vec<Condition>, operations: Vec<Operation> },
     /// Deletes up to `limit` keys from the start of a range. It stops at the end of the shard that contains
     /// the start.
     Range {
-        /// The range.
         range: KeyRange,
         /// Most keys to delete, 1 to [`DELETE_RANGE_KEYS_MAX`].
         limit: u32,
@@ -170,9 +142,7 @@ pub const DELETE_RANGE_KEYS_MAX: u32 = 10_000;
 /// A write and the id under which it can be repeated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Write {
-    /// Its id.
     pub id: RequestId,
-    /// Its content.
     pub kind: WriteKind,
 }
 
@@ -216,29 +186,23 @@ impl Write {
 /// A value and its version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versioned {
-    /// Its value.
     pub value: Value,
-    /// The timestamp of the version.
     pub version: Timestamp,
 }
 
 /// A key and its value, as returned by a scan. The value is empty in a scan of keys only.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyValue {
-    /// The key.
     pub key: Key,
     /// The value and its version.
     pub versioned: Versioned,
 }
 
-/// One version of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyVersion {
-    /// The key.
     pub key: Key,
     /// The value; `None` if the key was deleted.
     pub value: Option<Value>,
-    /// The timestamp of the version.
     pub version: Timestamp,
     /// The time to live with which the value was stored.
     pub ttl: Option<Ttl>,
@@ -295,17 +259,9 @@ impl WriteAnswer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteOutcome {
     /// See [`WriteAnswer::Done`].
-    Done {
-        /// The version.
-        version: Timestamp,
-        /// The number.
-        deleted: u32,
-        /// The next key.
-        resume: Option<Key>,
-    },
+    Done { version: Timestamp, deleted: u32, resume: Option<Key> },
     /// See [`WriteAnswer::ConditionFailed`].
     ConditionFailed {
-        /// The index.
         condition: u32,
         /// The version.
         actual: Timestamp,
@@ -340,7 +296,6 @@ pub enum WriteOutcome {
     /// An amount cannot be added to a key. Nothing was changed, and later attempts with this id change nothing
     /// either.
     NoSum {
-        /// The key.
         key: Key,
         /// Why not.
         reason: NoSum,
@@ -353,7 +308,6 @@ pub enum WriteOutcome {
 /// The replica that responded, and the time of its state. Part of every response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answered {
-    /// The shard.
     pub shard: ShardId,
     /// The replica that answered.
     pub replica: ReplicaId,

@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::key::{Key, KeyRange};
 
-/// Labels of a node, by name.
 pub type Labels = BTreeMap<String, String>;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -37,9 +37,7 @@ pub type NumberedCondition = (u32, Condition);
 /// The part of a write in one shard.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Part {
-    /// The conditions.
     pub conditions: Vec<NumberedCondition>,
-    /// The changes.
     pub operations: Vec<Operation>,
 }
 
@@ -107,7 +105,6 @@ impl Step {
 /// See [`Step::Prepare`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepare {
-    /// The attempt.
     pub attempt: Attempt,
     /// The key of the first operation, by which the first shard is found.
     pub first_key: Key,
@@ -120,7 +117,6 @@ pub struct Prepare {
 /// See [`Step::Commit`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commit {
-    /// The attempt.
     pub attempt: Attempt,
     /// The bounds epoch of the first shard when the attempt began.
     pub bounds: u64,
@@ -152,7 +148,6 @@ pub enum Elsewhere {
 /// See [`Step::Finish`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finish {
-    /// The attempt.
     pub attempt: Attempt,
     /// The keys. The shard with the first one finishes those that it has.
     pub range: KeyRange,
@@ -163,7 +158,6 @@ pub struct Finish {
 /// See [`Step::Forget`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forget {
-    /// The attempt.
     pub attempt: Attempt,
     /// The key of the first operation.
     pub first_key: Key,
@@ -185,7 +179,6 @@ pub enum StepOutcome {
     Refused(WriteOutcome),
     /// The result of the write: of this attempt or of an earlier one.
     Decided {
-        /// The result.
         outcome: WriteOutcome,
         /// Whether this attempt has committed.
         committed: bool,

@@ -189,7 +189,6 @@ pub struct LoggedReplica {
 /// The content of a log that was not opened for writing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inspected {
-    /// Number of segments in use.
     pub segments: usize,
     /// Whether the last write is incomplete. It was never acknowledged, and the next start discards it.
     pub has_incomplete_write: bool,
@@ -274,7 +273,6 @@ struct Queued {
 enum Work {
     /// Consecutive entries. They may need several records.
     Append(Vec<LogEntry>),
-    /// One record.
     Record(Record),
     /// Writes nothing. Completes after everything before it.
     Fence,

@@ -84,7 +84,6 @@ pub(super) enum HeaderError {
     Version(u32),
 }
 
-/// Path of segment `sequence`.
 pub(super) fn segment_path(dir: &Path, sequence: u64) -> PathBuf {
     dir.join(format!("log-{sequence:016x}"))
 }

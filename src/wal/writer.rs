@@ -229,7 +229,6 @@ impl Writer {
         }
     }
 
-    /// Writes and syncs the batch.
     fn write_and_sync(&mut self, batch: &mut WriteBatch) -> Result<(), WalError> {
         if batch.bytes.is_empty() {
             return Ok(());

@@ -158,7 +158,6 @@ struct Peer {
     bulk: Arc<Connector>,
     /// For votes, heartbeats and other short requests.
     urgent: Arc<Connector>,
-    /// For snapshots.
     snapshot: Arc<Connector>,
     /// The stream of frames with log entries, on `bulk`.
     appends: FrameStreams,

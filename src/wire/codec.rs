@@ -61,7 +61,6 @@ impl<U: Message + Default> Decoder for BoundedDecoder<U> {
     }
 }
 
-/// Decodes one message.
 pub(crate) fn decode<U: Message + Default>(bytes: Bytes) -> Result<U, Status> {
     let wrong = |error: DecodeError| Status::internal(error.to_string());
     let fields = count_fields(&bytes).map_err(wrong)?;

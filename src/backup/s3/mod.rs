@@ -33,7 +33,6 @@ const TRANSFER_ERRORS: [&str; 4] =
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("bucket {bucket}: {cause}")]
 pub struct BucketError {
-    /// The name of the bucket.
     pub bucket: String,
     /// What happened.
     pub cause: Cause,

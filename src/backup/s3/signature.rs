@@ -36,7 +36,6 @@ pub struct Request<'a> {
     /// The header `host`.
     pub host: &'a str,
     pub path: &'a str,
-    /// The query, from [`query`].
     pub query: &'a str,
     pub body: &'a [u8],
 }

@@ -20,7 +20,6 @@ use crate::env::clock::Clock;
 use crate::env::files::keep_new_files_private;
 use crate::wire::tls::certificate::Certificate;
 
-/// `quorate cert`.
 #[derive(Debug, Subcommand)]
 pub enum CertCommand {
     /// Create or renew the certificates of nodes
@@ -39,7 +38,6 @@ pub struct StoreArgs {
     dir: PathBuf,
 }
 
-/// `quorate cert node`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Creates the CA first if there is none. A repeated command renews certificates that have passed half of
@@ -59,7 +57,6 @@ pub struct NodeArgs {
     store: StoreArgs,
 }
 
-/// `quorate cert client`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Creates the CA first if there is none. A repeated command renews certificates that have passed half of
@@ -75,7 +72,6 @@ pub struct ClientArgs {
     store: StoreArgs,
 }
 
-/// `quorate cert ca`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 To replace the CA of a running cluster:
@@ -143,7 +139,6 @@ pub fn now_s() -> i64 {
     i64::try_from(Clock::system().wall_ms() / 1_000).unwrap_or(i64::MAX)
 }
 
-/// Runs the command.
 pub fn run(command: CertCommand, context: &Context) -> Result<(), Failure> {
     keep_new_files_private();
     let now_s = now_s();

@@ -82,7 +82,6 @@ fn ended_of(batch: Batch) -> impl Iterator<Item = Pair> {
     changes.filter_map(|(key, value)| Some((key, value?)))
 }
 
-/// A scan of one file.
 struct FileScan {
     kept: Arc<KeptFile>,
     /// The number of the next block in the index.

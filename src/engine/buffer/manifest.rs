@@ -30,7 +30,6 @@ const HEADER_BYTES: usize = 8;
 /// The content of the manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct Content {
-    /// The number of changes.
     pub(super) change: u64,
     /// The highest file number used so far. Numbers are never reused.
     pub(super) last: u64,

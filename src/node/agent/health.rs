@@ -31,7 +31,6 @@ pub struct NodeHealth {
 }
 
 impl NodeHealth {
-    /// For node `me`.
     pub fn new(me: NodeId, registry: Arc<Registry>, channel: Arc<dyn Channel>) -> NodeHealth {
         NodeHealth {
             me,

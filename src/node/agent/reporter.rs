@@ -48,7 +48,6 @@ pub struct ReportSources {
     /// The node and its addresses.
     pub own: Member,
     pub labels: Labels,
-    /// The node's role.
     pub role: Role,
     /// Returns the size of the disk and the used bytes.
     pub disk: Box<dyn Fn() -> (u64, u64) + Send + Sync>,
@@ -58,7 +57,6 @@ pub struct ReportSources {
     pub snapshot_throttle: Arc<SnapshotThrottle>,
     /// Receives the limits of keyspaces and users.
     pub limits: watch::Sender<Limits>,
-    /// The node's clock.
     pub clock: Clock,
     /// The distances to all nodes; `None` on a node without a region.
     pub round_trips: Option<Arc<RoundTrips>>,

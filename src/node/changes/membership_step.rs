@@ -13,14 +13,17 @@ use crate::types::{NodeId, ReplicaId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MembershipChange {
     /// Add a replica on this node.
-    Add { node: NodeId },
+    Add {
+        node: NodeId,
+    },
     /// Make this learner a voter.
     Promote {
         /// The learner.
         replica: ReplicaId,
     },
-    /// Remove this replica.
-    Remove { replica: ReplicaId },
+    Remove {
+        replica: ReplicaId,
+    },
 }
 
 impl fmt::Display for MembershipChange {

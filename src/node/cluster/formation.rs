@@ -122,7 +122,6 @@ impl Formation {
         self.command = command;
     }
 
-    /// The name of this node.
     pub fn name(&self) -> &str {
         &self.own.name
     }

@@ -32,7 +32,6 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The options that select the cluster of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setup {
-    /// `--name`.
     pub name: String,
     /// `--initial-cluster`. Empty: a cluster of this node alone.
     pub initial_cluster: Vec<ListedNode>,

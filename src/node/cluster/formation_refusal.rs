@@ -31,7 +31,6 @@ pub enum FormationRefusal {
          risking acknowledged writes. Join as a new node with an empty data directory: {command}"
     )]
     Wiped {
-        /// This node's name.
         name: String,
         /// The formed cluster.
         cluster: ClusterId,
@@ -48,7 +47,6 @@ pub enum FormationRefusal {
          copy has not confirmed that. Empty the directory and join as a new node: {command}"
     )]
     NeverConfirmed {
-        /// This node's name.
         name: String,
         /// The formed cluster.
         cluster: ClusterId,
@@ -64,7 +62,6 @@ pub enum FormationRefusal {
          form a new one, give each listed node an empty data directory"
     )]
     OtherCluster {
-        /// This node's name.
         name: String,
         /// The node that answered.
         listed: ListedNode,
@@ -72,7 +69,6 @@ pub enum FormationRefusal {
         cluster: ClusterId,
         /// The token of that cluster.
         token: String,
-        /// This node's token.
         own_token: String,
         /// Names and addresses of that cluster's initial nodes.
         initial_nodes: String,

@@ -240,9 +240,7 @@ impl DataDirectory {
 
 /// The identity in a data directory that no node runs on.
 pub struct Inspected {
-    /// The node's name.
     pub name: String,
-    /// The node's incarnation.
     pub incarnation: Incarnation,
     /// The node's id, if it belongs to a cluster.
     pub node: Option<NodeId>,

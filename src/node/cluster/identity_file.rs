@@ -25,7 +25,6 @@ pub const FORMAT_READ_MIN: u32 = 3;
 /// The content of the identity file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Identity {
-    /// The node's name.
     pub name: String,
     /// The random id of the data directory.
     pub incarnation: Incarnation,

@@ -14,7 +14,6 @@ pub const INITIAL_NODES_MAX: usize = 32;
 /// One entry of `--initial-cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ListedNode {
-    /// The node's name.
     pub name: String,
     /// `host:port` of its node port, as the others reach it.
     pub address: String,
@@ -65,7 +64,6 @@ impl InitialNodeList {
         self.initial_nodes.iter().find(|initial_node| initial_node.name == name)
     }
 
-    /// The initial node with this incarnation.
     pub fn of_incarnation(&self, incarnation: Incarnation) -> Option<&InitialNode> {
         let mut initial_nodes = self.initial_nodes.iter();
         initial_nodes.find(|initial_node| initial_node.incarnation == incarnation)

@@ -44,7 +44,6 @@ pub enum CopiedDirectory {
          {client}), start a node with an empty data directory, and import the file there"
     )]
     Runs {
-        /// The node.
         name: String,
         /// The address for other nodes.
         address: String,
@@ -58,7 +57,6 @@ pub enum CopiedDirectory {
          version of the directory, or join as a new node with an empty data directory and --join"
     )]
     Outdated {
-        /// The node.
         name: String,
         /// The node's last address for other nodes.
         address: String,

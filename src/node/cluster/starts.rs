@@ -21,7 +21,6 @@ pub const STARTS_MAX: usize = 256;
 /// Start ids sent with each call. More than one, since the receiver may have missed the last ones.
 const STARTS_SENT: usize = 4;
 
-/// One start of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Start {
     /// The random id of the start.

@@ -73,7 +73,6 @@ impl Checkpoints {
 
 /// The task that makes the checkpoints.
 pub struct Checkpointer {
-    /// The engine.
     pub engine: Arc<dyn Engine>,
     /// The replicas.
     pub registry: Arc<Registry>,

@@ -47,7 +47,6 @@ const GATHERING_TURNS: usize = 2;
 /// While an entry is in flight, an entry that is not full is sent this long after the last one. Replicas nearby
 /// answer sooner, so that their entries become long. Writes to distant replicas do not wait for a round trip.
 const ENTRY_INTERVAL: Duration = Duration::from_millis(5);
-/// Writes in one entry.
 const ENTRY_WRITES_MAX: usize = 256;
 /// Bytes of keys and values after which an entry is full.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
@@ -56,7 +55,6 @@ const AHEAD_MS_MAX: u64 = 1_000;
 
 /// A write that waits for its outcome.
 pub struct PendingWrite {
-    /// The write.
     pub write: Write,
     /// The bounds epoch for which the caller has found all keys in the shard.
     pub bounds: Option<u64>,

@@ -30,7 +30,6 @@ const ANSWER_MAX: Duration = Duration::from_secs(1);
 /// Requests of a measurement. The fastest one counts: the first may have to connect, and a node may be busy.
 const SAMPLES: usize = 3;
 
-/// The round trips from this node.
 pub struct RoundTrips {
     me: NodeId,
     members: Arc<Members>,

@@ -142,7 +142,6 @@ impl Router {
         self.with_routes(|routes| (routes.changes(), routes.changes_since(since)))
     }
 
-    /// All known shards.
     pub fn known(&self) -> Vec<ShardDescriptor> {
         let routes = self.with_routes(|routes| routes.changes_since(0));
         routes.into_iter().map(|route| route.shard).collect()

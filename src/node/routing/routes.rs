@@ -223,7 +223,6 @@ impl Routes {
         parts.filter(|(part, _)| part.overlaps(range)).collect()
     }
 
-    /// Removes `range` from a part.
     fn remove_range(&mut self, part: &KeyRange, range: &KeyRange, shard: ShardId) {
         self.parts.remove(&part.start);
         for rest in outside(part, range) {

@@ -25,7 +25,6 @@ pub struct EngineReplica {
 }
 
 impl EngineReplica {
-    /// For the replica of a shard.
     pub fn of(row: &Row) -> EngineReplica {
         EngineReplica { applied: row.applied.position, is_split_off: row.split_origin.is_some() }
     }

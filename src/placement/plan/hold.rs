@@ -16,7 +16,6 @@ const MIB: u64 = 1024 * KIB;
 /// Why a node does not get a replica of a shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Excluded {
-    /// It has one.
     HasReplica,
     /// Its role, state or health excludes it.
     Unfit(Unfit),

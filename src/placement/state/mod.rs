@@ -31,7 +31,6 @@ pub use members::removal_notice;
 pub struct PlacementState {
     /// The nodes by id, including removed ones.
     members: Vec<Recorded<Member>>,
-    /// The shards by id.
     shards: Vec<Recorded<ShardDescriptor>>,
     /// Labels, role and other records of nodes, by id. A node without any record is missing.
     nodes: Vec<NodeRecord>,

@@ -17,7 +17,6 @@ use crate::types::placement::PlacementAnswer;
 use crate::types::shard::ShardDescriptor;
 
 impl PlacementState {
-    /// The shards by id.
     pub fn shards(&self) -> impl Iterator<Item = &ShardDescriptor> {
         self.shards.iter().map(|known| &known.item)
     }

@@ -37,7 +37,6 @@ const PUBLISHED_AT_ONCE: usize = 16;
 const WITHOUT_DOMAIN: &str =
     "this node does not know the domain of the tenants; start it with the --etcd-domain of the other nodes";
 
-/// The APIs of a node.
 #[derive(Clone)]
 pub struct EtcdApis(Arc<Inner>);
 

@@ -44,7 +44,6 @@ impl StoredKeys {
         StoredKeys(Arc::new(Inner { host, clock, keyspace: Arc::new(keyspace), token }))
     }
 
-    /// The node.
     pub(super) fn host(&self) -> Result<&Host> {
         self.0.host.get()
     }

@@ -80,7 +80,6 @@ impl EtcdApi {
         Some(self.0.keys.replica().ok()?.group().clone())
     }
 
-    /// The node.
     pub(super) fn host(&self) -> Result<&Host> {
         self.0.keys.host()
     }

@@ -38,7 +38,6 @@ const LEASES_PER_READ: usize = 10_000;
 /// How long the search for leases may take.
 const SEARCH_MAX: Duration = Duration::from_secs(2);
 
-/// A writer.
 pub(super) struct Writer {
     keys: StoredKeys,
     jobs: mpsc::Receiver<Job>,

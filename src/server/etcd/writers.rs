@@ -28,7 +28,6 @@ const SEARCH_MAX: Duration = Duration::from_secs(2);
 /// Pause before remains are removed again after an error.
 const REMOVAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The writers of a node.
 pub struct Writers {
     host: HostCell,
     clock: Clock,

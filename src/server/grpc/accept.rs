@@ -47,7 +47,6 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of connections of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limit {
-    /// The port.
     pub port: Port,
     /// The maximum.
     pub connections: usize,

@@ -16,7 +16,6 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    /// Creates the service.
     pub fn new(endpoint: Arc<Endpoint>) -> AdminService {
         AdminService { endpoint }
     }

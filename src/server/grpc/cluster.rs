@@ -17,7 +17,6 @@ pub struct ClusterService {
 }
 
 impl ClusterService {
-    /// Creates the service.
     pub fn new(endpoint: Arc<Endpoint>) -> ClusterService {
         ClusterService { endpoint }
     }

@@ -51,7 +51,6 @@ pub enum Guard {
 
 /// Checks and forwards the calls of one listener.
 pub struct Endpoint {
-    /// The node.
     pub service: Arc<dyn Service>,
     new_request_id: Arc<dyn Fn() -> RequestId + Send + Sync>,
     in_work: Arc<Semaphore>,

@@ -150,7 +150,6 @@ impl GrpcServer {
         GrpcServer { runtime: Some(runtime), ..self }
     }
 
-    /// Uses TLS.
     pub fn with_tls(self, tls: Option<NodeTls>) -> GrpcServer {
         GrpcServer { tls, ..self }
     }

@@ -285,7 +285,6 @@ struct ConnectionReceiver {
     tasks: JoinSet<u64>,
 }
 
-/// The queue of one stream.
 struct StreamQueue {
     /// Has a capacity of a whole window. `None` after the last request.
     requests: Option<mpsc::Sender<AppendRequest>>,

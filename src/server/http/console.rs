@@ -37,7 +37,6 @@ const HEADERS: [(HeaderName, &str); 3] = [
 /// Where the console gets its data.
 #[derive(Clone)]
 pub struct Source {
-    /// The node.
     pub service: Arc<dyn Service>,
     /// The node's ids, once they are known.
     pub identity: Arc<dyn Fn() -> Option<(ClusterId, NodeId)> + Send + Sync>,

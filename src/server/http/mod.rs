@@ -35,7 +35,6 @@ use crate::types::caller::Caller;
 use crate::wire::request::Service;
 use crate::wire::tls::directory::NodeTls;
 
-/// The format of `/metrics`.
 pub(super) const METRICS_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// At 50,000 requests per second, samples use less than 10 MB between two runs.
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);

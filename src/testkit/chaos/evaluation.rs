@@ -20,7 +20,6 @@ const WRITES_PER_SECOND_MIN: f64 = 5.0;
 pub struct LeaderChange {
     /// When the change was observed.
     pub at: Moment,
-    /// The name of the shard.
     pub shard: String,
     /// The new leader. `None`: no leader was known.
     pub node: Option<usize>,

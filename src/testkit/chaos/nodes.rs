@@ -42,7 +42,6 @@ impl Nodes {
         Ok(Nodes::Processes(Box::new(processes)))
     }
 
-    /// The number of nodes.
     pub fn count(&self) -> usize {
         match self {
             Nodes::Processes(processes) => processes.count(),
@@ -50,7 +49,6 @@ impl Nodes {
         }
     }
 
-    /// The names of the nodes.
     pub fn names(&self) -> Vec<String> {
         match self {
             Nodes::Processes(processes) => {
@@ -86,7 +84,6 @@ impl Nodes {
         }
     }
 
-    /// Pauses nodes.
     pub fn pause(&self, nodes: &[usize]) -> io::Result<()> {
         match self {
             Nodes::Processes(processes) => nodes.iter().try_for_each(|node| processes.pause(*node)),

@@ -27,9 +27,7 @@ pub struct Change {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// Splits a shard.
     Split,
-    /// Moves the leader of a shard.
     MoveLeader,
     /// Moves a replica of a shard to another node.
     MoveReplica,

@@ -88,7 +88,6 @@ pub enum Action {
     BatchGet(Vec<Key>),
     /// Writes a key.
     Put(Key),
-    /// Deletes a key.
     Delete(Key),
     /// Writes or deletes a key under a condition.
     Compare {

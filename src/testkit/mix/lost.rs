@@ -69,7 +69,6 @@ struct KeyWrites {
     last: Option<(Timestamp, Option<Value>)>,
     /// The values of writes with an unknown outcome. `None`: a delete.
     unknown: Vec<Option<Value>>,
-    /// All acknowledged values.
     acknowledged: Vec<Value>,
 }
 

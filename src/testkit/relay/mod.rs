@@ -215,7 +215,6 @@ fn rule_of(rules: &Rules, link: Link) -> Rule {
     rules.get(&link).copied().unwrap_or_default()
 }
 
-/// The endpoint of one node.
 struct Endpoint {
     seed: u64,
     node: usize,

@@ -31,7 +31,6 @@ pub(crate) fn encode_table(table: AccessTable) -> Result<Key> {
     Ok(encoded.into())
 }
 
-/// Decodes a stored table.
 pub(crate) fn decode_table(stored: &StoredAccess) -> Result<AccessTable> {
     let table = v1::AccessTable::decode(stored.table.clone());
     table_of(table.map_err(|error| Error::invalid("access", format!("cannot be decoded: {error}")))?)

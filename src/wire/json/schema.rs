@@ -43,11 +43,9 @@ pub(super) enum Kind {
     Uint32,
     Int64,
     Uint64,
-    /// The name of the enum.
     Enum(String),
     String,
     Bytes,
-    /// The name of the message.
     Message(String),
 }
 

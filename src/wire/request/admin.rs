@@ -92,9 +92,7 @@ pub struct StatusQuery {
 /// The status of a node, and what it knows about its cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeStatus {
-    /// The cluster of the node.
     pub cluster: ClusterId,
-    /// The node.
     pub member: Member,
     /// The program version of the node.
     pub version: String,
@@ -116,7 +114,6 @@ pub struct NodeStatus {
 #[derive(Debug, Clone, PartialEq)]
 pub struct GroupStatus {
     pub group: GroupId,
-    /// The replica on this node.
     pub replica: ReplicaId,
     /// The role of the replica: `leader`, `follower`, `candidate`, `learner` or `failed`.
     pub role: String,
@@ -152,7 +149,6 @@ pub struct SplitShard {
     pub at: Key,
 }
 
-/// Adds a replica to a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddReplica {
     pub shard: ShardId,

@@ -35,7 +35,6 @@ pub struct FormRequest {
 /// The identity, addresses and starts of a node, as it reports them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Introduction {
-    /// The cluster of the node.
     pub cluster: ClusterId,
     /// The node with its current addresses.
     pub member: Member,
@@ -87,7 +86,6 @@ pub enum FormResponse {
 pub struct JoinRequest {
     /// The `--initial-cluster-token` of the cluster.
     pub token: String,
-    /// The new node.
     pub joining_node: JoiningNode,
     /// What its program supports, as in [`NodeReport`](crate::types::report::NodeReport::feature_level).
     pub feature_level: u32,
@@ -96,7 +94,6 @@ pub struct JoinRequest {
 /// The response to a [`JoinRequest`]: the node is a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinResponse {
-    /// The id of the new node.
     pub node: NodeId,
     pub cluster: ClusterId,
     /// The initial nodes of the cluster, in the order of their ids.

@@ -84,7 +84,6 @@ refusals! {
     LeaseTooLong = "etcdserver: too large lease TTL",
     /// There is no such lease.
     LeaseNotFound = "etcdserver: requested lease not found",
-    /// The id is in use.
     LeaseExists = "etcdserver: lease already exists",
     /// Too little free disk space.
     NoSpace = "etcdserver: mvcc: database space exceeded",

@@ -51,7 +51,6 @@ impl Audience for (Route, RaftRequest) {
 }
 
 impl Route {
-    /// A message on this route.
     pub fn message<A>(self, message: TypedRequest<A, RaftRequest>) -> TypedRequest<A, (Route, RaftRequest)> {
         message.map(|message| (self, message))
     }

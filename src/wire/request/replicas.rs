@@ -4,7 +4,6 @@ use crate::types::read::HashedRange;
 use crate::types::shard::{HashAtPosition, ShardDescriptor};
 use crate::types::{ReplicaId, ShardId};
 
-/// A replica of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaName {
     pub shard: ShardId,

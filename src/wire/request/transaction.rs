@@ -6,7 +6,6 @@ use crate::types::transaction::{Attempt, Step};
 /// Applies a step. For the leader of the shard with its first key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepRequest {
-    /// The step.
     pub step: Step,
     /// Whether it may wait for a short time until no other write uses its keys.
     pub may_wait: bool,
@@ -15,7 +14,6 @@ pub struct StepRequest {
 /// Asks whether an attempt can still commit. For the leader of its first shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttemptQuestion {
-    /// The attempt.
     pub attempt: Attempt,
     /// The first key of the write.
     pub first_key: Key,

@@ -157,7 +157,6 @@ impl ClientTls {
 pub enum OutgoingTls {
     /// To other nodes.
     Node(NodeTls),
-    /// From a client to nodes.
     Client(ClientTls),
 }
 

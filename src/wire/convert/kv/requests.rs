@@ -275,7 +275,6 @@ pub(crate) fn scan_out(scan: Scan, cluster: Option<ClusterId>) -> v1::ScanReques
 /// The message of a write, for one of two calls.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum WriteOut {
-    /// For `Write`.
     Keys(v1::WriteRequest),
     /// For `DeleteRange`.
     Range(v1::DeleteRangeRequest),
