@@ -28,6 +28,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 const SILENCE_CHECK: Duration = Duration::from_secs(1);
 /// How often a read looks for versions that a write to several shards keeps back.
 const DECISION_CHECK: Duration = Duration::from_millis(10);
+/// How often a follower whose reads get versions asks for a read position. The leader then sends it each commit at once,
+/// and not with the next entry (`raft/commits.rs`).
+const REMINDER_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The waiting reads of a replica.
 #[derive(Default)]
@@ -54,16 +57,17 @@ impl Followers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Wakes the reads of these keys; `None`: all.
-    fn wake(&self, changed: Option<Vec<Key>>) {
+    /// Wakes the reads of these keys; `None`: all. Returns whether a key concerns a read.
+    fn wake(&self, changed: Option<Vec<Key>>) -> bool {
         let state = self.state();
         let Some(changed) = changed else {
             state.waiting.values().for_each(|woken| woken.notify_one());
-            return;
+            return false;
         };
         let concerned: BTreeSet<StreamNumber> =
             changed.iter().flat_map(|key| state.interests.of_key(key)).collect();
         concerned.iter().filter_map(|number| state.waiting.get(number)).for_each(|woken| woken.notify_one());
+        !concerned.is_empty()
     }
 
     fn stop_if_unused(&self) -> bool {
@@ -164,16 +168,22 @@ impl Replica {
 
     /// Looks at all changes after the first `seen` ones.
     async fn wake_followers(self, mut applied: watch::Receiver<Option<Position>>, mut seen: u64) {
+        let mut reminded: Option<Instant> = None;
         loop {
             match timeout(SILENCE_CHECK, applied.changed()).await {
                 Ok(Ok(())) => {
                     let (changed, added) = self.reader().changed_since(seen);
                     seen = added;
-                    self.followers().wake(changed);
+                    let is_due = reminded.is_none_or(|last| last.elapsed() >= REMINDER_INTERVAL);
+                    if self.followers().wake(changed) && is_due && !self.leads() {
+                        reminded = Some(Instant::now());
+                        let replica = self.clone();
+                        spawn(async move { timeout(REMINDER_INTERVAL, replica.wait_current()).await });
+                    }
                 }
                 Err(_elapsed) if self.group().is_served(SILENCE_MAX) => {}
                 // It may be cut off.
-                Err(_elapsed) => self.followers().wake(None),
+                Err(_elapsed) => _ = self.followers().wake(None),
                 Ok(Err(_removed)) => {
                     self.followers().wake(None);
                     self.followers().state().is_running = false;
