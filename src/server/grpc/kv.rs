@@ -13,10 +13,10 @@ use tonic::{Request, Response, Status, async_trait};
 
 use crate::client::{WatchOptions, retry};
 use crate::error::{Error, Result};
-use crate::server::grpc::SCANS_OPEN_MAX;
 use crate::server::grpc::endpoint::{CallContext, DEADLINE_DEFAULT, Endpoint, OVERLOADED_RETRY, overloaded};
 use crate::server::grpc::watches;
 use crate::server::grpc::watches::Watcher;
+use crate::server::grpc::{SCANS_OPEN_MAX, WATCHES_OPEN_MAX};
 use crate::types::request::{Answered, Write, WriteAnswer};
 use crate::types::{ClusterId, Key, RequestId};
 use crate::wire::convert::kv;
@@ -30,11 +30,14 @@ use crate::wire::status::to_status;
 pub const PAGE_KEYS_MAX: u32 = 1_000;
 /// Maximum size of keys and values in one page of a scan.
 pub const PAGE_BYTES_MAX: u32 = 256 * 1024;
+/// When to retry while too many watches are open.
+const WATCH_RETRY: Duration = Duration::from_secs(1);
 
 /// Implements `Kv`.
 pub struct KvService {
     endpoint: Arc<Endpoint>,
     scans: Arc<Semaphore>,
+    watches: Arc<Semaphore>,
     closing: CancellationToken,
 }
 
@@ -49,7 +52,11 @@ impl KvService {
     /// Creates the service. Watches end when `closing` is cancelled.
     pub fn new(endpoint: Arc<Endpoint>, closing: CancellationToken) -> KvService {
         let scans = Arc::new(Semaphore::new(SCANS_OPEN_MAX));
-        KvService { endpoint, scans, closing }
+        KvService { endpoint, scans, watches: Arc::new(Semaphore::new(WATCHES_OPEN_MAX)), closing }
+    }
+
+    fn open_watch(&self) -> Result<OwnedSemaphorePermit> {
+        self.watches.clone().try_acquire_owned().map_err(|_full| overloaded("open watches", WATCH_RETRY))
     }
 
     fn stopping() -> Status {
@@ -208,8 +215,11 @@ impl Kv for KvService {
         let (kv::Watch { ranges, start, progress }, cluster) = kv::watch_of(request.into_inner())?;
         let watcher = Watcher { endpoint: self.endpoint.clone(), caller, cluster, keyspace };
         let messages = watches::messages(watcher, WatchOptions { ranges, start, progress });
-        let closing = self.closing.clone();
-        let end = stream::once(async move { closing.is_cancelled().then(|| Err(KvService::stopping())) });
+        let (closing, open) = (self.closing.clone(), self.open_watch()?);
+        let end = stream::once(async move {
+            drop(open);
+            closing.is_cancelled().then(|| Err(KvService::stopping()))
+        });
         let messages = messages.take_until(self.closing.clone().cancelled_owned());
         Ok(Response::new(messages.chain(end.filter_map(ready)).boxed()))
     }
@@ -219,6 +229,7 @@ impl Kv for KvService {
         request: Request<v1::FollowRequest>,
     ) -> Result<Response<v1::FollowResponse>, Status> {
         // It takes no place of the requests in progress, because it usually waits.
+        let _open = self.open_watch()?;
         let read = |message: v1::FollowRequest| {
             let place = place(&message.keyspace)?;
             kv::follow_of(message).map(|(follow, cluster)| ((follow, place), cluster))

@@ -61,6 +61,10 @@ pub use crate::server::fair_use::REQUESTS_IN_WORK_MAX;
 /// and a retry time.
 pub const SCANS_OPEN_MAX: usize = 256;
 
+/// Open watches and waiting reads of changes per listener, so that some of its calls are left for other requests. Full:
+/// rejected with `RESOURCE_EXHAUSTED` and a retry time.
+pub const WATCHES_OPEN_MAX: usize = 12_000;
+
 /// Default limit of client connections. Full: calls on further connections are rejected with an error that
 /// names the limit.
 pub const CLIENT_CONNECTIONS_MAX: usize = 4_096;
