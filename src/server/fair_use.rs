@@ -1,4 +1,4 @@
-//! Admits the requests of clients for keys, so that one caller does not stop the others. [`super::shares`] decides.
+//! Admits the requests of clients for keys, so that one caller does not stop the others. `shares.rs` decides.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
