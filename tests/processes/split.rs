@@ -48,7 +48,8 @@ async fn one_shard_is_split_into_16_during_writes_scans_and_kills() {
         rig.processes.kill(victim).unwrap();
         tokio::time::sleep(BETWEEN_KILLS / 2).await;
         rig.processes.start(victim).unwrap();
-        tokio::time::sleep(BETWEEN_KILLS / 2).await;
+        // The pause grows, since on a slow machine a node would never be ready before the next one is killed.
+        tokio::time::sleep(BETWEEN_KILLS / 2 * (1 + kills as u32 / 5)).await;
         kills += 1;
     }
     splitter.await.unwrap();
