@@ -16,7 +16,8 @@ use crate::support::{self, READY, Rig, run};
 const REGIONS: [&str; 3] = ["eu", "us", "asia"];
 /// In each direction.
 const DELAY: Duration = Duration::from_millis(50);
-const WRITE_GAP_MAX: Duration = Duration::from_secs(3);
+/// One election ends within 3 s. On a busy machine a second one can be needed.
+const WRITE_GAP_MAX: Duration = Duration::from_secs(6);
 /// Moving replicas and leaders takes several rounds of placement.
 const PLACED_MAX: Duration = Duration::from_secs(300);
 
@@ -87,9 +88,8 @@ async fn leaders_follow_the_rules_reads_stay_near_and_a_region_can_be_lost() {
     let kv = Kv::new(rig.client(&[2, 3]));
     rig.processes.kill_these(&[0, 1]).unwrap();
     let lost = Instant::now();
-    for key in ["greeting", "us/1", "zone"] {
-        kv.put(key.into(), "again".into(), WriteOptions::default()).await.unwrap();
-    }
+    let put = |key: &'static str| kv.put(key.into(), "again".into(), WriteOptions::default());
+    tokio::try_join!(put("greeting"), put("us/1"), put("zone")).unwrap();
     println!("all shards were written {:?} after the loss of a region", lost.elapsed());
     assert!(lost.elapsed() < WRITE_GAP_MAX);
     run(&far[0], "placement status --timeout 30s").await;

@@ -142,22 +142,22 @@ async fn transfers_between_shards_keep_the_sum_while_nodes_are_killed() {
         println!("after the restart: {:?}, slowest {:?}", seen.transfers, seen.take_slowest());
     }
     let (nodes, backups) = (&rig.endpoints(), tempfile::tempdir().unwrap());
-    run(nodes, "placement pause").await;
-    let added = rig.add(TOKEN);
-    rig.processes.start(added).unwrap();
-    rig.ready(&[added]).await;
     let (first, last) = (shard_of(&admin, &account(0)).await, shard_of(&admin, &account(9)).await);
-    run(nodes, &format!("backup create {}", backups.path().display())).await;
-    run(nodes, &format!("shard add-replica {last} --node n4")).await;
-    run(nodes, &format!("shard remove-replica {last} --node n1")).await;
-    run(nodes, "placement resume").await;
-    // Refused while placement changes one of the two shards.
+    // Before a node is added, since both shards must be on the same nodes. Refused while placement changes one.
     until("two shards are merged", async || {
         let _ = try_run(nodes, &format!("shard merge {first}")).await;
         shard_of(&admin, &account(3)).await == first
     })
     .await;
-    println!("during a backup, a move and a merge: {:?}, slowest {:?}", seen.transfers, seen.take_slowest());
+    run(nodes, "placement pause").await;
+    let added = rig.add(TOKEN);
+    rig.processes.start(added).unwrap();
+    rig.ready(&[added]).await;
+    run(nodes, &format!("backup create {}", backups.path().display())).await;
+    run(nodes, &format!("shard add-replica {last} --node n4")).await;
+    run(nodes, &format!("shard remove-replica {last} --node n1")).await;
+    run(nodes, "placement resume").await;
+    println!("during a merge, a backup and a move: {:?}, slowest {:?}", seen.transfers, seen.take_slowest());
     seen.stop.store(true, Ordering::Relaxed);
     for client in clients {
         client.await.unwrap();
