@@ -218,7 +218,7 @@ impl Kv {
     /// everything that it has read is current, or none. Otherwise the function runs again, until the deadline of the
     /// client.
     ///
-    /// ```ignore
+    /// ```text
     /// kv.transact(async |txn| {
     ///     let left = number(txn.get("tickets").await?)?;
     ///     txn.put("tickets", (left - 1).to_string());
