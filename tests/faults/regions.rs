@@ -16,8 +16,7 @@ use crate::support::{self, READY, Rig, run};
 const REGIONS: [&str; 3] = ["eu", "us", "asia"];
 /// In each direction.
 const DELAY: Duration = Duration::from_millis(50);
-/// One election ends within 3 s. On a busy machine a second one can be needed.
-const WRITE_GAP_MAX: Duration = Duration::from_secs(6);
+const WRITE_GAP_MAX: Duration = Duration::from_secs(3);
 /// Moving replicas and leaders takes several rounds of placement.
 const PLACED_MAX: Duration = Duration::from_secs(300);
 
