@@ -1,7 +1,7 @@
 //! `quorate bench`: measures throughput and latency with many clients. Each sends one request at a time.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -152,15 +152,14 @@ async fn fill(args: &BenchArgs, connections: &[Kv], context: &Context) -> Result
 async fn load(args: &BenchArgs, connections: &[Kv], context: &Context) -> Result<(Tally, Duration), Failure> {
     let started = Instant::now();
     let end = started + args.duration;
-    let counts = Arc::new(Counts::default());
+    let tally = Arc::new(Mutex::new(Tally::default()));
     let mut clients = JoinSet::new();
     let (stop, stopped) = watch::channel(false);
     for client in 0..args.clients {
         let kv = connections[client as usize % connections.len()].clone();
-        clients.spawn(drive(kv, args.clone(), client, (end, stopped.clone()), counts.clone()));
+        clients.spawn(drive(kv, args.clone(), client, (end, stopped.clone()), tally.clone()));
     }
     let mut interrupt = Box::pin(tokio::signal::ctrl_c());
-    let mut all = Tally::default();
     let mut second = tokio::time::interval_at(started + Duration::from_secs(1), Duration::from_secs(1));
     let mut seen = 0;
     loop {
@@ -171,12 +170,12 @@ async fn load(args: &BenchArgs, connections: &[Kv], context: &Context) -> Result
                 stop.send_replace(true);
             }
             ended = clients.join_next() => match ended {
-                Some(tally) => all.add(tally.map_err(|error| Failure::error(error.to_string()))?),
-                None => return Ok((all, started.elapsed())),
+                Some(ended) => ended.map_err(|error| Failure::error(error.to_string()))?,
+                None => return Ok((lock(&tally).clone(), started.elapsed())),
             },
             _ = second.tick() => {
-                let done = counts.done.load(Ordering::Relaxed);
-                let failed = counts.failed.load(Ordering::Relaxed);
+                let done = lock(&tally).count();
+                let failed = lock(&tally).error_count();
                 let passed = started.elapsed().as_secs();
                 let rate = done - seen;
                 context.environment.notify(format!("{passed:>4} s {rate:>9} ops/s {failed:>6} errors"));
@@ -186,11 +185,9 @@ async fn load(args: &BenchArgs, connections: &[Kv], context: &Context) -> Result
     }
 }
 
-/// Counters for the line that is printed every second.
-#[derive(Default)]
-struct Counts {
-    done: AtomicU64,
-    failed: AtomicU64,
+/// The clients share one tally, because its histograms need more memory than all else that a client has.
+fn lock(tally: &Mutex<Tally>) -> MutexGuard<'_, Tally> {
+    tally.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs one client until `end`, or until the measurement is stopped.
@@ -199,9 +196,8 @@ async fn drive(
     args: BenchArgs,
     client: u64,
     (end, mut stopped): (Instant, watch::Receiver<bool>),
-    counts: Arc<Counts>,
-) -> Tally {
-    let mut tally = Tally::default();
+    tally: Arc<Mutex<Tally>>,
+) {
     let mut sequence = Sequence::new(client);
     while Instant::now() < end {
         let action = sequence.action(args.kind, args.read_percent);
@@ -211,20 +207,13 @@ async fn drive(
             biased;
             result = act(&kv, &args, action, number, &mut sequence) => result,
             // A request without an answer is not counted.
-            _ = stopped.changed() => return tally,
+            _ = stopped.changed() => return,
         };
         match result {
-            Ok(()) => {
-                tally.done(action, sent.elapsed());
-                counts.done.fetch_add(1, Ordering::Relaxed);
-            }
-            Err(error) => {
-                tally.failed(error);
-                counts.failed.fetch_add(1, Ordering::Relaxed);
-            }
+            Ok(()) => lock(&tally).done(action, sent.elapsed()),
+            Err(error) => lock(&tally).failed(error),
         }
     }
-    tally
 }
 
 async fn act(kv: &Kv, args: &BenchArgs, action: Action, number: u64, sequence: &mut Sequence) -> Result<()> {
