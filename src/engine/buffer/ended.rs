@@ -8,7 +8,6 @@
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
-use std::hash::{DefaultHasher, Hasher};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::{iter, vec};
@@ -16,6 +15,7 @@ use std::{iter, vec};
 use crate::codec::layout;
 use crate::engine::buffer::file;
 use crate::engine::buffer::file::{Block, ReadError, Written};
+use crate::engine::buffer::filter::{Filter, KeyHash};
 use crate::engine::{Batch, EndedRange, EngineError, Pair};
 use crate::env::files::{File, Files};
 
@@ -56,10 +56,10 @@ impl KeptFile {
         let (mut blocks, mut keys) = (Vec::new(), Vec::new());
         let read = self.read(|block, pairs| {
             blocks.extend(pairs.first().map(|(first, _)| (first.clone(), block)));
-            keys.extend(pairs.iter().map(|(key, _)| hash(layout::ended_prefix(key))));
+            keys.extend(pairs.iter().map(|(key, _)| KeyHash::of(layout::ended_prefix(key))));
         });
         read.map_err(|error| self.failed(error))?;
-        Ok(self.index.get_or_init(|| Index { blocks, keys: Filter::of(&keys) }))
+        Ok(self.index.get_or_init(|| Index { blocks, keys: Filter::of(keys.iter().copied(), keys.len()) }))
     }
 
     fn failed(&self, error: ReadError) -> EngineError {
@@ -69,7 +69,7 @@ impl KeptFile {
     /// The versions in a range.
     fn scan(self: Arc<Self>, range: Arc<EndedRange>) -> Result<Scan<'static>, EngineError> {
         let index = self.index()?;
-        if range.is_one_key && !index.keys.has(hash(layout::without_timestamp(&range.start))) {
+        if range.is_one_key && !index.keys.has(KeyHash::of(layout::without_timestamp(&range.start))) {
             return Ok(Box::new(iter::empty()));
         }
         let next = index.blocks.partition_point(|(first, _)| *first <= range.start).saturating_sub(1);
@@ -196,37 +196,3 @@ impl PartialEq for Head<'_> {
 }
 
 impl Eq for Head<'_> {}
-
-/// Says whether a file can have a key. It is wrong for one of a hundred keys that the file does not have (a Bloom
-/// filter).
-struct Filter(Vec<u64>);
-
-const BITS_PER_KEY: usize = 10;
-const BITS_SET: u64 = 6;
-
-impl Filter {
-    fn of(keys: &[u64]) -> Filter {
-        let mut bits = vec![0; (keys.len() * BITS_PER_KEY).div_ceil(64).max(1)];
-        for key in keys {
-            for bit in bits_of(*key, bits.len()) {
-                bits[bit / 64] |= 1 << (bit % 64);
-            }
-        }
-        Filter(bits)
-    }
-
-    fn has(&self, key: u64) -> bool {
-        bits_of(key, self.0.len()).all(|bit| self.0[bit / 64] & 1 << (bit % 64) != 0)
-    }
-}
-
-fn bits_of(key: u64, words: usize) -> impl Iterator<Item = usize> {
-    let (bits, step) = (words as u64 * 64, key.rotate_left(32) | 1);
-    (0..BITS_SET).map(move |number| (key.wrapping_add(step.wrapping_mul(number)) % bits) as usize)
-}
-
-fn hash(key: &[u8]) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    hasher.write(key);
-    hasher.finish()
-}

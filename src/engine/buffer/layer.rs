@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering as Memory};
 use std::sync::{Arc, RwLock, RwLockReadGuard};
 use std::{iter, vec};
 
+use crate::engine::buffer::filter::{Filter, KeyHash};
 use crate::engine::{Batch, Change};
 
 /// Memory for a change in addition to its key and value: its share of the map's nodes, which are not always
@@ -17,6 +18,8 @@ const CHANGE_BYTES: usize = 128;
 /// page is longer than the last one.
 const PAGE_CHANGES_MAX: usize = 64;
 const PAGE_GROWTH: usize = 8;
+/// A full filter is replaced by one that is this many times as large.
+const FILTER_GROWTH: usize = 4;
 
 pub(super) type Map = BTreeMap<Vec<u8>, Stored>;
 
@@ -30,18 +33,24 @@ pub(super) struct Stored {
 }
 
 /// A layer of changes.
-#[derive(Default)]
 pub(super) struct Layer {
     /// The number of the layer and of its file.
     pub(super) number: u64,
     map: RwLock<Map>,
+    /// The keys of the map. A thread that needs both locks takes `map` first.
+    filter: RwLock<Filter>,
     bytes: AtomicUsize,
 }
 
 impl Layer {
     /// An empty layer.
     pub(super) fn new(number: u64) -> Layer {
-        Layer { number, ..Layer::default() }
+        Layer {
+            number,
+            map: RwLock::default(),
+            filter: RwLock::new(Filter::of([], 0)),
+            bytes: AtomicUsize::new(0),
+        }
     }
 
     /// Memory used by the layer.
@@ -55,7 +64,10 @@ impl Layer {
     }
 
     /// The change of a key: `None` if the layer has no change of it, `Some(None)` if the key was removed.
-    pub(super) fn get(&self, key: &[u8]) -> Option<Option<Vec<u8>>> {
+    pub(super) fn get(&self, key: &[u8], hash: KeyHash) -> Option<Option<Vec<u8>>> {
+        if !self.filter.read().expect("no holder of the lock panics").has(hash) {
+            return None;
+        }
         self.map().get(key).map(|stored| stored.value.clone())
     }
 
@@ -90,14 +102,19 @@ impl Layer {
     /// Adds changes and their files atomically.
     pub(super) fn add(&self, changes: impl Iterator<Item = (Change, u64)>) {
         let mut map = self.map.write().expect("no holder of the lock panics");
+        let mut filter = self.filter.write().expect("no holder of the lock panics");
         let (mut added, mut replaced) = (0, 0);
         for ((key, value), file) in changes {
+            filter.add(KeyHash::of(&key));
             let key_bytes = key.capacity() + CHANGE_BYTES;
             added += value.as_ref().map_or(0, Vec::capacity);
             match map.insert(key, Stored { value, file }) {
                 Some(old) => replaced += old.value.map_or(0, |old| old.capacity()),
                 None => added += key_bytes,
             }
+        }
+        if map.len() > filter.capacity() {
+            *filter = Filter::of(map.keys().map(|key| KeyHash::of(key)), map.len() * FILTER_GROWTH);
         }
         // The map is still locked, so no other write changes this number.
         self.bytes.store(self.bytes() + added - replaced, Memory::Relaxed);

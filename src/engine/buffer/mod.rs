@@ -42,6 +42,7 @@
 //! with the manifest, and so detects that one of the two is missing or older than the other.
 
 mod file;
+mod filter;
 mod ended;
 mod layer;
 mod insertion;
@@ -63,6 +64,7 @@ use tracing::warn;
 
 use crate::engine::buffer::ended::{EndedVersions, KeptFile};
 use crate::engine::buffer::file::{ReadError, Written};
+use crate::engine::buffer::filter::KeyHash;
 use crate::engine::buffer::insertion::{Emptied, Insertion, excess, has_many_ended};
 use crate::engine::buffer::layer::{Changes, Layer, Range};
 use crate::engine::buffer::manifest::Manifest;
@@ -603,7 +605,8 @@ pub fn beside(directory: &Path) -> PathBuf {
 impl Engine for BufferedEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         self.check()?;
-        let found = self.layers().newest_first().find_map(|layer| layer.get(key));
+        let hash = KeyHash::of(key);
+        let found = self.layers().newest_first().find_map(|layer| layer.get(key, hash));
         match found {
             Some(value) => Ok(value),
             None => self.below.get(key),
