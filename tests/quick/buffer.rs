@@ -546,6 +546,24 @@ fn on_a_disk_without_free_space_it_goes_on_in_its_reserve() {
     assert!(disk.disk.content(&Path::new(DIRECTORY).join("reserve")).is_some());
 }
 
+/// A flush empties the layers itself when there are 16.
+#[test]
+fn the_reserve_is_not_kept_for_its_ended_versions() {
+    let disk = SmallDisk::new(false);
+    let (below, files) = (Arc::new(MemoryEngine::new()), Arc::new(Small(disk.clone())));
+    let engine = BufferedEngine::open(below, files, Path::new(DIRECTORY), &OPTIONS).unwrap();
+    engine.set_aside(0);
+    let mut puts = Puts::default();
+    for layer in 1..=18 {
+        if layer >= 16 {
+            disk.set_free(0);
+        }
+        puts.put(&engine, 0).unwrap();
+        engine.flush().unwrap();
+    }
+    puts.check(&engine);
+}
+
 /// A flush needs the reserve while another thread inserts the changes that use it.
 #[test]
 fn without_free_space_a_flush_waits_for_an_insertion_by_another_thread() {

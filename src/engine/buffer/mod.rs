@@ -403,7 +403,8 @@ impl BufferedEngine {
         let first = layers.emptied.up_to + 1;
         let changes = Changes::of(self.durable_of(&layers), Range::all());
         let emptied = files.iter().filter(|file| (first..=last).contains(&file.number));
-        let keeps_ended = extent == Extent::Excess && has_many_ended(emptied);
+        // The next flush needs the reserve, and would overwrite the file while a scan can still read it.
+        let keeps_ended = extent == Extent::Excess && !self.reserve.is_used() && has_many_ended(emptied);
         Some(Insertion::Frozen { changes, first, last, keeps_ended })
     }
 
