@@ -7,10 +7,11 @@
 //!
 //! ```text
 //! write       adds the changes to the active layer, and freezes it when it is full
-//! flush       freezes the active layer and writes frozen layers to files   (file.rs, manifest.rs)
+//! flush       freezes the active layer and writes frozen layers to files   (storing.rs)
 //! work_off    empties frozen layers: the values of changing keys go into the merged layer, ended versions stay in the
 //!             file (ended.rs), and everything else goes into the engine below. When the merged layer is too large, the
 //!             keys that have not changed for the longest time follow. Removes the files that are no longer needed
+//!             (emptying.rs)
 //! open        reads the remaining files into the merged layer and frozen layers
 //! ```
 //!
@@ -43,12 +44,14 @@
 
 mod file;
 mod filter;
+mod emptying;
 mod ended;
 mod layer;
 mod insertion;
 mod manifest;
 mod opening;
 mod reserve;
+mod storing;
 #[cfg(test)]
 mod tests;
 
@@ -62,34 +65,25 @@ use std::time::Duration;
 
 use tracing::warn;
 
+use crate::engine::buffer::emptying::Extent;
 use crate::engine::buffer::ended::{EndedVersions, KeptFile};
-use crate::engine::buffer::file::{ReadError, Written};
 use crate::engine::buffer::filter::KeyHash;
-use crate::engine::buffer::insertion::{Emptied, Insertion, excess, has_many_ended};
+use crate::engine::buffer::insertion::{Emptied, Insertion, excess};
 use crate::engine::buffer::layer::{Changes, Layer, Range};
 use crate::engine::buffer::manifest::Manifest;
-use crate::engine::buffer::opening::{open_kept, open_manifest, read_layers, record};
+use crate::engine::buffer::opening::{open_kept, open_manifest, read_layers};
 use crate::engine::buffer::reserve::Reserve;
 use crate::engine::hang::Calls;
 use crate::engine::overlay::Merged;
 use crate::engine::sled::{OpenError, Options as SledOptions, io_error};
 use crate::engine::{Backlog, Batch, EndedRange, Engine, EngineError, Pair, SledEngine, hang};
-use crate::env::files::{DiskFiles, File, Files, copying_file_system};
+use crate::env::files::{DiskFiles, Files, copying_file_system};
 use crate::types::Timestamp;
 
 /// The buffer has memory for this many full layers. A full layer is frozen.
 const LAYERS_PER_BUFFER: usize = 4;
-/// The number of blocks in the file of a full layer. Each block is synced separately.
-const BLOCKS_PER_FILE: usize = 16;
-/// Frozen layers are emptied when there are so many. Waiting for them avoids the insertion of values that are
-/// soon replaced.
-const LAYERS_GATHERED: usize = 4;
 /// With this many frozen layers, a flush first empties them, because each read checks all layers.
 const LAYERS_MAX: usize = 16;
-/// With more kept files, the first one goes early. The manifest has space for all of them.
-const KEPT_FILES_MAX: usize = 1_000;
-/// How many ended versions go into the engine below at once. Other calls may have to wait that long.
-const ENDED_AT_ONCE: usize = 256;
 /// Disk space that the engine below needs for each byte in the buffer.
 const INSERTION_SPACE: u64 = 3;
 
@@ -170,14 +164,6 @@ impl Layers {
     fn bytes(&self) -> usize {
         self.active.bytes() + self.frozen.iter().map(|layer| layer.bytes()).sum::<usize>()
     }
-}
-
-/// How much of the merged layer is inserted into the engine below.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Extent {
-    /// What is above its limits.
-    Excess,
-    Everything,
 }
 
 impl BufferedEngine {
@@ -312,287 +298,6 @@ impl BufferedEngine {
         let frozen = std::mem::replace(&mut layers.active, Arc::new(Layer::new(last + 1)));
         layers.frozen.push_front(frozen);
         last
-    }
-
-    /// Writes the frozen layers up to number `last` to their files.
-    fn store_up_to(&self, last: u64) -> Result<(), EngineError> {
-        loop {
-            let emptied = self.emptied();
-            if self.try_store_up_to(last)? {
-                break;
-            }
-            // Insertion makes the space of earlier files available. Another thread may have completed it.
-            while self.insert_some(Extent::Everything)? {}
-            if self.emptied().completely == emptied.completely {
-                self.lacks_space.store(true, Ordering::Relaxed);
-                return Err(EngineError::NoSpace);
-            }
-        }
-        self.lacks_space.store(false, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Returns false if there is no disk space.
-    fn try_store_up_to(&self, last: u64) -> Result<bool, EngineError> {
-        // Locked until all earlier calls have stored their layers.
-        let mut manifest = self.manifest();
-        self.check()?;
-        let durable = self.durable.load(Ordering::Acquire);
-        let mut layers: Vec<_> = self.layers().frozen.iter().map(Arc::clone).collect();
-        layers.retain(|layer| layer.number > durable && layer.number <= last);
-        for layer in layers.iter().rev() {
-            match self.store(&mut manifest, layer) {
-                Ok(()) => self.durable.store(layer.number, Ordering::Release),
-                Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(false),
-                Err(error) => return Err(self.poison("write a file of the buffer", error)),
-            }
-        }
-        Ok(true)
-    }
-
-    /// Writes a frozen layer to its file and adds the file to the manifest.
-    fn store(&self, manifest: &mut Manifest, layer: &Layer) -> io::Result<()> {
-        let _call = self.calls.begin("flush");
-        if manifest.content().last == layer.number {
-            // The manifest found no space for its last change, but can have it. So the file must stay as it is.
-            return manifest.change(|_| {});
-        }
-        let path = self.directory.join(file::name(layer.number));
-        // An earlier attempt can have left a file.
-        self.reserve.remove(&*self.files, &path)?;
-        let created = self.files.create_zeroed(&path, 0).and_then(|file| self.write_file(&*file, layer));
-        let written = match created {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                reserve::remove(&*self.files, &path)?;
-                self.write_to_reserve(&path, layer)?
-            }
-            written => written?,
-        };
-        self.files.sync_dir(&self.directory)?;
-        manifest.change(|content| {
-            content.last = written.number;
-            content.files.push(written);
-        })
-    }
-
-    fn write_file(&self, file: &dyn File, layer: &Layer) -> io::Result<Written> {
-        file::write(file, layer.number, &layer.map(), self.layer_bytes() / BLOCKS_PER_FILE)
-    }
-
-    /// Fails with `StorageFull` if the reserve is used, missing or too small.
-    fn write_to_reserve(&self, path: &Path, layer: &Layer) -> io::Result<Written> {
-        let file = self.reserve.take(&*self.files, path)?.ok_or(io::ErrorKind::StorageFull)?;
-        let written = self.write_file(&*file, layer);
-        if written.is_err() {
-            self.reserve.remove(&*self.files, path)?;
-        }
-        written
-    }
-
-    /// Starts to empty all frozen layers with a complete file, or a part of the merged layer; `None` if there is
-    /// nothing to do. Layers without a file cannot be emptied yet, because a crash could leave a part of them in the
-    /// engine below.
-    fn next_insertion(&self, extent: Extent) -> Option<Insertion> {
-        let files = self.manifest().content().files.clone();
-        let layers = self.layers();
-        let mut durable = self.durable_of(&layers);
-        if let Some(last) = self.excess_of(&layers, extent) {
-            return Some(Insertion::Merged { after: None, last });
-        }
-        let last = durable.next()?.number;
-        let first = layers.emptied.up_to + 1;
-        let changes = Changes::of(self.durable_of(&layers), Range::all());
-        let emptied = files.iter().filter(|file| (first..=last).contains(&file.number));
-        // The next flush needs the reserve, and would overwrite the file while a scan can still read it.
-        let keeps_ended = extent == Extent::Excess && !self.reserve.is_used() && has_many_ended(emptied);
-        Some(Insertion::Frozen { changes, first, last, keeps_ended })
-    }
-
-    /// The last file whose changes must leave the merged layer; `None` if all can stay.
-    fn excess_of(&self, layers: &Layers, extent: Extent) -> Option<u64> {
-        match extent {
-            Extent::Everything => (layers.merged.bytes() > 0).then_some(layers.emptied.up_to),
-            Extent::Excess => layers.excess,
-        }
-    }
-
-    /// On a full disk, the insertion of the merged layer makes space available.
-    fn extent(&self) -> Extent {
-        match self.reserve.is_used() || self.is_disk_full.load(Ordering::Relaxed) {
-            true => Extent::Everything,
-            false => Extent::Excess,
-        }
-    }
-
-    /// The frozen layers with a complete file.
-    fn durable_of<'a>(&self, layers: &'a Layers) -> impl Iterator<Item = &'a Arc<Layer>> {
-        let last = self.durable.load(Ordering::Acquire);
-        layers.frozen.iter().filter(move |layer| layer.number <= last)
-    }
-
-    /// Moves some changes towards the engine below. Returns false if there is nothing to do.
-    fn insert_some(&self, extent: Extent) -> Result<bool, EngineError> {
-        let mut insertion = self.insertion();
-        self.check()?;
-        if insertion.is_none() {
-            *insertion = self.next_insertion(extent);
-        }
-        let Some(current) = insertion.as_mut() else {
-            return Ok(false);
-        };
-        let merged = Arc::clone(&self.layers().merged);
-        let portion = current.next(&merged);
-        if let Insertion::Frozen { first, .. } = current {
-            merged.add(portion.merged.into_iter().map(|change| (change, *first)));
-        }
-        // A failure poisons the engine: these changes are lost, so no later ones may be inserted.
-        let written = self.below.write_each(portion.inserted);
-        written.map_err(|error| self.poison("insert changes of the buffer", error))?;
-        if portion.is_last {
-            self.complete(current)?;
-            *insertion = None;
-        }
-        Ok(true)
-    }
-
-    /// Removes the emptied layers, and the files that no change needs any more.
-    fn complete(&self, insertion: &Insertion) -> Result<(), EngineError> {
-        let (merged, mut kept) = {
-            let layers = self.layers();
-            (Arc::clone(&layers.merged), layers.kept.to_vec())
-        };
-        let (merged, up_to) = match insertion {
-            Insertion::Frozen { first, last, keeps_ended, .. } => {
-                if *keeps_ended {
-                    let files = self.open_files(*first, *last);
-                    kept.extend(files.map_err(|error| self.poison("open a file of the buffer", error))?);
-                }
-                (merged, *last)
-            }
-            Insertion::Merged { last, .. } => (Arc::new(merged.without(*last)), self.emptied().up_to),
-        };
-        let completely = merged.first_file().map_or(up_to, |first| first - 1);
-        let emptied = Emptied { completely, up_to };
-        let recorded = record(&*self.below, emptied);
-        recorded.map_err(|error| self.poison("insert changes of the buffer", error))?;
-        self.remove_files(completely, &kept)?;
-        let has_too_much = merged.bytes() > self.options.merged_bytes;
-        let excess = excess(&self.manifest().content().files, emptied, has_too_much);
-        let mut layers = self.change_layers();
-        let left = layers.frozen.iter().filter(|layer| layer.number > up_to).count();
-        let unneeded = layers.frozen.split_off(left);
-        let replaced = std::mem::replace(&mut layers.merged, merged);
-        (layers.excess, layers.emptied, layers.kept) = (excess, emptied, Arc::new(kept));
-        // Unlock first, because freeing the memory of the layers takes time.
-        drop(layers);
-        drop((unneeded, replaced));
-        Ok(())
-    }
-
-    /// The files `first` to `last` that have ended versions.
-    fn open_files(&self, first: u64, last: u64) -> Result<Vec<Arc<KeptFile>>, ReadError> {
-        let files = self.manifest().content().files.clone();
-        let files = files.into_iter().filter(|file| (first..=last).contains(&file.number));
-        let with_ended = files.filter(|file| file.ended_bytes > 0);
-        with_ended.map(|file| KeptFile::open(&*self.files, &self.directory, file).map(Arc::new)).collect()
-    }
-
-    /// Removes the files up to number `last`, which the engine below has recorded, except those that are kept.
-    fn remove_files(&self, last: u64, kept: &[Arc<KeptFile>]) -> Result<(), EngineError> {
-        if last == self.emptied().completely {
-            return Ok(());
-        }
-        let flushed = self.below.flush();
-        flushed.map_err(|error| self.poison("insert changes of the buffer", error))?;
-        let is_kept = |file: &Written| kept.iter().any(|kept| kept.written.number == file.number);
-        self.remove_from_manifest(|file| file.number <= last && !is_kept(file), last)
-    }
-
-    /// Removes files from the manifest, and then from the disk.
-    fn remove_from_manifest(
-        &self,
-        is_unneeded: impl Fn(&Written) -> bool,
-        removed: u64,
-    ) -> Result<(), EngineError> {
-        let _call = self.calls.begin("removal of files");
-        let mut manifest = self.manifest();
-        let unneeded = manifest.content().files.iter().filter(|file| is_unneeded(file));
-        let unneeded: Vec<PathBuf> =
-            unneeded.map(|written| self.directory.join(file::name(written.number))).collect();
-        let changed = manifest.change(|content| {
-            content.removed = removed;
-            content.files.retain(|file| !is_unneeded(file));
-        });
-        drop(manifest);
-        changed.map_err(|error| self.poison("remove files from the buffer's manifest", error))?;
-        for path in unneeded {
-            let removed = self.reserve.remove(&*self.files, &path);
-            removed.map_err(|error| self.poison("remove a file of the buffer", error))?;
-        }
-        Ok(())
-    }
-
-    /// The first kept file, if no reader needs its versions or if there are too many.
-    fn unneeded_file(&self, up_to: Timestamp) -> Option<Arc<KeptFile>> {
-        let layers = self.layers();
-        let first = layers.kept.first()?;
-        let is_unneeded = first.written.ended_up_to <= up_to || layers.kept.len() > KEPT_FILES_MAX;
-        is_unneeded.then(|| Arc::clone(first))
-    }
-
-    /// Inserts the ended versions of the first kept file that are needed into the engine below, and removes the file.
-    fn forget_file(&self, kept: &KeptFile, is_needed: &dyn Fn(&[u8]) -> bool) -> Result<(), EngineError> {
-        let mut needed = Vec::new();
-        let read = kept.read(|_, pairs| needed.extend(pairs.into_iter().filter(|(key, _)| is_needed(key))));
-        read.map_err(|error| self.poison("read a file of the buffer", error))?;
-        // Until the end, since no other insertion may change the list of kept files.
-        let _insertion = self.insertion();
-        self.check()?;
-        for pairs in needed.chunks(ENDED_AT_ONCE) {
-            let changes = pairs.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
-            let written = self.below.write_each(Batch { changes });
-            written.map_err(|error| self.poison("insert ended versions of the buffer", error))?;
-        }
-        if !needed.is_empty() {
-            let flushed = self.below.flush();
-            flushed.map_err(|error| self.poison("insert ended versions of the buffer", error))?;
-        }
-        let mut layers = self.change_layers();
-        let left = layers.kept.iter().filter(|other| other.written.number != kept.written.number);
-        layers.kept = Arc::new(left.map(Arc::clone).collect());
-        let completely = layers.emptied.completely;
-        drop(layers);
-        // The merged layer can still need the file. Then it is removed later.
-        let number = kept.written.number;
-        self.remove_from_manifest(|file| file.number == number && number <= completely, completely)
-    }
-
-    fn is_insertion_due(&self) -> bool {
-        let extent = self.extent();
-        let layers = self.layers();
-        let durable = || self.durable_of(&layers);
-        let bytes: usize = durable().map(|layer| layer.bytes()).sum();
-        // Insertion makes the reserve available again.
-        let is_needed = extent == Extent::Everything && durable().next().is_some();
-        is_needed
-            || self.excess_of(&layers, extent).is_some()
-            || durable().count() >= LAYERS_GATHERED
-            || bytes >= self.layer_bytes()
-    }
-
-    /// Inserts layers until the buffer is below its limit.
-    fn wait_for_memory(&self) -> Result<(), EngineError> {
-        while self.layers().bytes() >= self.options.bytes {
-            if self.insert_some(self.extent())? {
-                continue;
-            }
-            match self.flush() {
-                // The node accepts no more log entries now, so it applies only those that it has.
-                Err(EngineError::NoSpace) => return Ok(()),
-                flushed => flushed?,
-            }
-        }
-        Ok(())
     }
 }
 

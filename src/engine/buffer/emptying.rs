@@ -1,0 +1,243 @@
+//! Moves the changes of layers towards the engine below, and removes the files that are no longer needed. `insertion.rs`
+//! decides which changes go where.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::engine::buffer::ended::KeptFile;
+use crate::engine::buffer::file::{ReadError, Written};
+use crate::engine::buffer::insertion::{Emptied, Insertion, excess, has_many_ended};
+use crate::engine::buffer::layer::{Changes, Layer, Range};
+use crate::engine::buffer::opening::record;
+use crate::engine::buffer::{BufferedEngine, Layers, file};
+use crate::engine::{Batch, Engine, EngineError};
+use crate::types::Timestamp;
+
+/// Frozen layers are emptied when there are so many. Waiting for them avoids the insertion of values that are
+/// soon replaced.
+const LAYERS_GATHERED: usize = 4;
+/// With more kept files, the first one goes early. The manifest has space for all of them.
+const KEPT_FILES_MAX: usize = 1_000;
+/// How many ended versions go into the engine below at once. Other calls may have to wait that long.
+const ENDED_AT_ONCE: usize = 256;
+
+/// How much of the merged layer is inserted into the engine below.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    /// What is above its limits.
+    Excess,
+    Everything,
+}
+
+impl BufferedEngine {
+    /// Starts to empty all frozen layers with a complete file, or a part of the merged layer; `None` if there is
+    /// nothing to do. Layers without a file cannot be emptied yet, because a crash could leave a part of them in the
+    /// engine below.
+    fn next_insertion(&self, extent: Extent) -> Option<Insertion> {
+        let files = self.manifest().content().files.clone();
+        let layers = self.layers();
+        let mut durable = self.durable_of(&layers);
+        if let Some(last) = self.excess_of(&layers, extent) {
+            return Some(Insertion::Merged { after: None, last });
+        }
+        let last = durable.next()?.number;
+        let first = layers.emptied.up_to + 1;
+        let changes = Changes::of(self.durable_of(&layers), Range::all());
+        let emptied = files.iter().filter(|file| (first..=last).contains(&file.number));
+        // The next flush needs the reserve, and would overwrite the file while a scan can still read it.
+        let keeps_ended = extent == Extent::Excess && !self.reserve.is_used() && has_many_ended(emptied);
+        Some(Insertion::Frozen { changes, first, last, keeps_ended })
+    }
+
+    /// The last file whose changes must leave the merged layer; `None` if all can stay.
+    fn excess_of(&self, layers: &Layers, extent: Extent) -> Option<u64> {
+        match extent {
+            Extent::Everything => (layers.merged.bytes() > 0).then_some(layers.emptied.up_to),
+            Extent::Excess => layers.excess,
+        }
+    }
+
+    /// On a full disk, the insertion of the merged layer makes space available.
+    pub(super) fn extent(&self) -> Extent {
+        match self.reserve.is_used() || self.is_disk_full.load(Ordering::Relaxed) {
+            true => Extent::Everything,
+            false => Extent::Excess,
+        }
+    }
+
+    /// The frozen layers with a complete file.
+    fn durable_of<'a>(&self, layers: &'a Layers) -> impl Iterator<Item = &'a Arc<Layer>> {
+        let last = self.durable.load(Ordering::Acquire);
+        layers.frozen.iter().filter(move |layer| layer.number <= last)
+    }
+
+    /// Moves some changes towards the engine below. Returns false if there is nothing to do.
+    pub(super) fn insert_some(&self, extent: Extent) -> Result<bool, EngineError> {
+        let mut insertion = self.insertion();
+        self.check()?;
+        if insertion.is_none() {
+            *insertion = self.next_insertion(extent);
+        }
+        let Some(current) = insertion.as_mut() else {
+            return Ok(false);
+        };
+        let merged = Arc::clone(&self.layers().merged);
+        let portion = current.next(&merged);
+        if let Insertion::Frozen { first, .. } = current {
+            merged.add(portion.merged.into_iter().map(|change| (change, *first)));
+        }
+        // A failure poisons the engine: these changes are lost, so no later ones may be inserted.
+        let written = self.below.write_each(portion.inserted);
+        written.map_err(|error| self.poison("insert changes of the buffer", error))?;
+        if portion.is_last {
+            self.complete(current)?;
+            *insertion = None;
+        }
+        Ok(true)
+    }
+
+    /// Removes the emptied layers, and the files that no change needs any more.
+    fn complete(&self, insertion: &Insertion) -> Result<(), EngineError> {
+        let (merged, mut kept) = {
+            let layers = self.layers();
+            (Arc::clone(&layers.merged), layers.kept.to_vec())
+        };
+        let (merged, up_to) = match insertion {
+            Insertion::Frozen { first, last, keeps_ended, .. } => {
+                if *keeps_ended {
+                    let files = self.open_files(*first, *last);
+                    kept.extend(files.map_err(|error| self.poison("open a file of the buffer", error))?);
+                }
+                (merged, *last)
+            }
+            Insertion::Merged { last, .. } => (Arc::new(merged.without(*last)), self.emptied().up_to),
+        };
+        let completely = merged.first_file().map_or(up_to, |first| first - 1);
+        let emptied = Emptied { completely, up_to };
+        let recorded = record(&*self.below, emptied);
+        recorded.map_err(|error| self.poison("insert changes of the buffer", error))?;
+        self.remove_files(completely, &kept)?;
+        let has_too_much = merged.bytes() > self.options.merged_bytes;
+        let excess = excess(&self.manifest().content().files, emptied, has_too_much);
+        let mut layers = self.change_layers();
+        let left = layers.frozen.iter().filter(|layer| layer.number > up_to).count();
+        let unneeded = layers.frozen.split_off(left);
+        let replaced = std::mem::replace(&mut layers.merged, merged);
+        (layers.excess, layers.emptied, layers.kept) = (excess, emptied, Arc::new(kept));
+        // Unlock first, because freeing the memory of the layers takes time.
+        drop(layers);
+        drop((unneeded, replaced));
+        Ok(())
+    }
+
+    /// The files `first` to `last` that have ended versions.
+    fn open_files(&self, first: u64, last: u64) -> Result<Vec<Arc<KeptFile>>, ReadError> {
+        let files = self.manifest().content().files.clone();
+        let files = files.into_iter().filter(|file| (first..=last).contains(&file.number));
+        let with_ended = files.filter(|file| file.ended_bytes > 0);
+        with_ended.map(|file| KeptFile::open(&*self.files, &self.directory, file).map(Arc::new)).collect()
+    }
+
+    /// Removes the files up to number `last`, which the engine below has recorded, except those that are kept.
+    fn remove_files(&self, last: u64, kept: &[Arc<KeptFile>]) -> Result<(), EngineError> {
+        if last == self.emptied().completely {
+            return Ok(());
+        }
+        let flushed = self.below.flush();
+        flushed.map_err(|error| self.poison("insert changes of the buffer", error))?;
+        let is_kept = |file: &Written| kept.iter().any(|kept| kept.written.number == file.number);
+        self.remove_from_manifest(|file| file.number <= last && !is_kept(file), last)
+    }
+
+    /// Removes files from the manifest, and then from the disk.
+    fn remove_from_manifest(
+        &self,
+        is_unneeded: impl Fn(&Written) -> bool,
+        removed: u64,
+    ) -> Result<(), EngineError> {
+        let _call = self.calls.begin("removal of files");
+        let mut manifest = self.manifest();
+        let unneeded = manifest.content().files.iter().filter(|file| is_unneeded(file));
+        let unneeded: Vec<PathBuf> =
+            unneeded.map(|written| self.directory.join(file::name(written.number))).collect();
+        let changed = manifest.change(|content| {
+            content.removed = removed;
+            content.files.retain(|file| !is_unneeded(file));
+        });
+        drop(manifest);
+        changed.map_err(|error| self.poison("remove files from the buffer's manifest", error))?;
+        for path in unneeded {
+            let removed = self.reserve.remove(&*self.files, &path);
+            removed.map_err(|error| self.poison("remove a file of the buffer", error))?;
+        }
+        Ok(())
+    }
+
+    /// The first kept file, if no reader needs its versions or if there are too many.
+    pub(super) fn unneeded_file(&self, up_to: Timestamp) -> Option<Arc<KeptFile>> {
+        let layers = self.layers();
+        let first = layers.kept.first()?;
+        let is_unneeded = first.written.ended_up_to <= up_to || layers.kept.len() > KEPT_FILES_MAX;
+        is_unneeded.then(|| Arc::clone(first))
+    }
+
+    /// Inserts the ended versions of the first kept file that are needed into the engine below, and removes the file.
+    pub(super) fn forget_file(
+        &self,
+        kept: &KeptFile,
+        is_needed: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<(), EngineError> {
+        let mut needed = Vec::new();
+        let read = kept.read(|_, pairs| needed.extend(pairs.into_iter().filter(|(key, _)| is_needed(key))));
+        read.map_err(|error| self.poison("read a file of the buffer", error))?;
+        // Until the end, since no other insertion may change the list of kept files.
+        let _insertion = self.insertion();
+        self.check()?;
+        for pairs in needed.chunks(ENDED_AT_ONCE) {
+            let changes = pairs.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
+            let written = self.below.write_each(Batch { changes });
+            written.map_err(|error| self.poison("insert ended versions of the buffer", error))?;
+        }
+        if !needed.is_empty() {
+            let flushed = self.below.flush();
+            flushed.map_err(|error| self.poison("insert ended versions of the buffer", error))?;
+        }
+        let mut layers = self.change_layers();
+        let left = layers.kept.iter().filter(|other| other.written.number != kept.written.number);
+        layers.kept = Arc::new(left.map(Arc::clone).collect());
+        let completely = layers.emptied.completely;
+        drop(layers);
+        // The merged layer can still need the file. Then it is removed later.
+        let number = kept.written.number;
+        self.remove_from_manifest(|file| file.number == number && number <= completely, completely)
+    }
+
+    pub(super) fn is_insertion_due(&self) -> bool {
+        let extent = self.extent();
+        let layers = self.layers();
+        let durable = || self.durable_of(&layers);
+        let bytes: usize = durable().map(|layer| layer.bytes()).sum();
+        // Insertion makes the reserve available again.
+        let is_needed = extent == Extent::Everything && durable().next().is_some();
+        is_needed
+            || self.excess_of(&layers, extent).is_some()
+            || durable().count() >= LAYERS_GATHERED
+            || bytes >= self.layer_bytes()
+    }
+
+    /// Inserts layers until the buffer is below its limit.
+    pub(super) fn wait_for_memory(&self) -> Result<(), EngineError> {
+        while self.layers().bytes() >= self.options.bytes {
+            if self.insert_some(self.extent())? {
+                continue;
+            }
+            match self.flush() {
+                // The node accepts no more log entries now, so it applies only those that it has.
+                Err(EngineError::NoSpace) => return Ok(()),
+                flushed => flushed?,
+            }
+        }
+        Ok(())
+    }
+}
