@@ -127,7 +127,13 @@ fn check_nodes(left: &ShardView, right: &ShardView) -> Result<(), String> {
 }
 
 fn check_size(policy: &Policy, left: &ShardView, right: &ShardView) -> Result<(), String> {
-    let bytes = left.bytes + right.bytes;
+    let (bytes, keys) = (left.bytes + right.bytes, left.keys + right.keys);
+    if keys >= policy.split_keys {
+        return Err(format!(
+            "together they have {keys} keys, and shards are split at {} keys",
+            policy.split_keys
+        ));
+    }
     match bytes >= policy.split_bytes {
         true => Err(format!(
             "together they have {bytes} bytes, and shards are split at {} bytes",
@@ -209,7 +215,7 @@ mod tests {
         let mut view = three_shards();
         let left = view.shards.get_mut(&ShardId(1)).unwrap();
         left.bytes = Policy::default().split_bytes;
-        let too_large = "together they have 67108864 bytes, and shards are split at 67108864 bytes";
+        let too_large = "together they have 536870912 bytes, and shards are split at 536870912 bytes";
         assert_eq!(error_for(&view, 1), too_large);
         let mut view = three_shards();
         view.shards.remove(&ShardId(2));

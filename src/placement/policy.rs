@@ -15,6 +15,7 @@ const MIB: u64 = 1024 * 1024;
 
 /// Smaller shards only cause overhead.
 const SPLIT_BYTES_MIN: u64 = 1_024;
+const SPLIT_KEYS_MIN: u64 = 100;
 /// Longer than any cluster waits.
 const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// Above the size of any disk and the load of any node. Sums of such numbers do not overflow.
@@ -46,8 +47,11 @@ pub struct Policy {
     /// A slow node gets no leaders until it has been healthy for this long. Default 1 min.
     pub slow_recovery: Duration,
 
-    /// Size in bytes at which a shard is split. Default 64 MiB.
+    /// Size in bytes at which a shard is split. Default 512 MiB: the writes to one shard share log entries, so the same writes
+    /// to eight smaller shards take about twice the processor time.
     pub split_bytes: u64,
+    /// Number of keys at which a shard is split. Default 4 million, so that a shard with short records is copied in minutes too.
+    pub split_keys: u64,
     /// Operations per second at which a shard is split. Default 2,000: a fifth of what one leader can handle.
     pub split_operations: u64,
     /// The load must have been this high for this long without interruption. Default 10 s.
@@ -122,7 +126,8 @@ impl Default for Policy {
             slow_times: 5,
             slow_min: Duration::from_millis(50),
             slow_recovery: Duration::from_secs(60),
-            split_bytes: 64 * MIB,
+            split_bytes: 512 * MIB,
+            split_keys: 4_000_000,
             split_operations: 2_000,
             split_sustained: Duration::from_secs(10),
             split_samples_min: 20,
@@ -197,6 +202,7 @@ settings!(
     slow_min: "minimum duration of a sync or round trip of a slow node",
     slow_recovery: "a slow node gets leaders again after being healthy for this time",
     split_bytes: "size in bytes at which a shard is split",
+    split_keys: "number of keys at which a shard is split",
     split_operations: "operations per second at which a shard is split",
     split_sustained: "how long that load must last before a split",
     split_samples_min: "minimum number of sampled keys for a split by load",
@@ -234,6 +240,7 @@ fn requirement(name: &str, text: &str) -> Option<&'static str> {
         }
         "operator_time" if time? < OPERATOR_TIME_MIN => Some("at least 5s, the minimum for one step"),
         "split_bytes" if number? < SPLIT_BYTES_MIN => Some("at least 1024 bytes"),
+        "split_keys" if number? < SPLIT_KEYS_MIN => Some("at least 100"),
         "snapshot_bytes_per_second" if number? < MIB => Some("at least 1048576 bytes per second"),
         percent if percent.ends_with("percent") && number? > 100 => Some("at most 100"),
         _ => None,

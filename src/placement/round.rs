@@ -337,15 +337,15 @@ mod tests {
         }
     }
 
-    const SPLIT: &str = "s9: split in the middle (split by size: it has 100 MiB, the limit is 64 MiB)";
+    const SPLIT: &str = "s9: split in the middle (split by size: it has 600 MiB, the limit is 512 MiB)";
 
     #[test]
     fn an_operator_is_recorded_once_and_ended_when_done() {
-        let mut setup = Setup::new(100 << 20);
+        let mut setup = Setup::new(600 << 20);
         assert_eq!(setup.round(0), [SPLIT]);
         assert_eq!(setup.round(1), [""; 0], "it is in progress");
         setup.state.apply(PlacementCommand::RecordShard(shard(2)));
-        setup.report(1, 50 << 20);
+        setup.report(1, 300 << 20);
         assert_eq!(setup.round(2), [format!("done: {SPLIT}")]);
         assert_eq!(setup.state.operators().count(), 0);
     }
@@ -382,7 +382,7 @@ mod tests {
 
     #[test]
     fn an_operator_times_out() {
-        let mut setup = Setup::new(100 << 20);
+        let mut setup = Setup::new(600 << 20);
         assert_eq!(setup.round(0), [SPLIT]);
         (1..=3).for_each(|node| {
             setup.observed.record_report(
@@ -399,7 +399,7 @@ mod tests {
 
     #[test]
     fn while_paused_nodes_are_still_observed_and_nothing_is_planned() {
-        let mut setup = Setup::new(100 << 20);
+        let mut setup = Setup::new(600 << 20);
         setup.state.apply(PlacementCommand::SetPaused(true));
         assert_eq!(setup.round(0), [""; 0]);
         let silent = [

@@ -67,8 +67,7 @@ pub struct Options {
     /// Entries kept in the log before a checkpoint, so that a follower can catch up from the log after a
     /// short outage. Default 10,000.
     pub entries_kept: u64,
-    /// Upper limit for the size of these entries. With more, a snapshot is shorter, because shards are split at the
-    /// same size. Default 64 MiB.
+    /// Upper limit for the size of these entries. Default 64 MiB.
     pub bytes_kept: u64,
 }
 

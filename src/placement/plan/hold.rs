@@ -205,6 +205,15 @@ pub enum Hold {
         /// The limit.
         max: u64,
     },
+    /// The merged shard would have too many keys.
+    TooManyKeys {
+        /// The right neighbour.
+        with: ShardId,
+        /// Keys of both shards.
+        keys: u64,
+        /// The limit.
+        max: u64,
+    },
     /// The merged shard would have too much load.
     TooBusy {
         /// The right neighbour.
@@ -310,6 +319,9 @@ impl fmt::Display for Hold {
                 Unit::Bytes.of(*bytes),
                 Unit::Bytes.of(*max)
             ),
+            Hold::TooManyKeys { with, keys, max } => {
+                write!(f, "merged with {with} it would have {keys} keys, the limit is {max}")
+            }
             Hold::TooBusy { with, operations, max } => {
                 write!(f, "merged with {with} it would have {operations} operations/s, the limit is {max}")
             }

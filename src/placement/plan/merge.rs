@@ -141,6 +141,11 @@ fn check_size(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Hold> {
     if bytes > max {
         return Err(Hold::TooBig { with, bytes, max });
     }
+    // Half, so that no merge leads to a split.
+    let (keys, max) = (pair.left.keys + pair.right.keys, draft.policy.split_keys / 2);
+    if keys > max {
+        return Err(Hold::TooManyKeys { with, keys, max });
+    }
     let (operations, max) = (pair.cost(draft), draft.policy.merge_operations_max());
     match operations > max {
         true => Err(Hold::TooBusy { with, operations, max }),

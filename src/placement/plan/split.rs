@@ -25,16 +25,18 @@ pub(super) fn part(draft: &Draft<'_>, shard: &ShardView) -> Decision {
 
 /// Split by size.
 pub(super) fn by_size(draft: &Draft<'_>, shard: &ShardView) -> Decision {
-    let (bytes, max) = (shard.bytes, draft.policy.split_bytes);
-    if bytes < max {
+    let (policy, of) = (draft.policy, |bytes| Unit::Bytes.of(bytes));
+    let reason = if shard.bytes >= policy.split_bytes {
+        format!("it has {}, the limit is {}", of(shard.bytes), of(policy.split_bytes))
+    } else if shard.keys >= policy.split_keys {
+        format!("it has {} keys, the limit is {}", shard.keys, policy.split_keys)
+    } else {
         return Ok(None);
-    }
+    };
     if shard.keys == 1 {
         return Err(Hold::OneKey);
     }
     check_whole(draft, shard)?;
-    let of = |bytes| Unit::Bytes.of(bytes);
-    let reason = format!("it has {}, the limit is {}", of(bytes), of(max));
     Ok(Some(split(SplitPoint::Middle, reason)))
 }
 

@@ -41,7 +41,7 @@ impl Default for Drawing {
     fn default() -> Drawing {
         Drawing {
             view: View::default(),
-            policy: Policy::default(),
+            policy: Policy { split_bytes: 64 << 20, ..Policy::default() },
             now: Timestamp::from_wall(1_000_000),
             used_otherwise: BTreeMap::new(),
             next_id: 1_000,
