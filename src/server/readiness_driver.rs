@@ -98,11 +98,15 @@ pub(super) async fn watch(node: HostCell, leader_timeout: Duration, stop: Cancel
         let availabilities: BTreeMap<GroupId, Availability> =
             groups.iter().map(|group| (group.id(), availability(group, leader_timeout))).collect();
         let unserved = tracker.update(began.elapsed(), &availabilities);
+        // Routes to shards that do not answer are dropped, often before a check has seen them.
+        let mut suspects = host.router.take_unanswered();
+        suspects.retain(|shard| tracker.without_majority().all(|known| known.id != shard.id));
+        suspects.extend(tracker.without_majority().cloned());
         // Other nodes are only asked if some replica is unavailable, or requests wait for shards on other nodes.
         let asks = !unserved.is_empty()
             || !reads_here(&availabilities, &unserved)
             || host.readiness.has_waiting()
-            || tracker.without_majority().next().is_some();
+            || !suspects.is_empty();
         let answering = match asks {
             true => answering(host).await,
             false => BTreeSet::new(),
@@ -113,7 +117,7 @@ pub(super) async fn watch(node: HostCell, leader_timeout: Duration, stop: Cancel
             group.is_some_and(|group| has_majority(&group.membership(), &answering))
         };
         let (readable, mut without_majority) = match asks {
-            true => shards_elsewhere(host, &availabilities, &tracker, &answering),
+            true => shards_elsewhere(host, &availabilities, suspects, &answering),
             false => (Vec::new(), Vec::new()),
         };
         let elsewhere = !readable.is_empty();
@@ -148,12 +152,11 @@ fn availability(group: &Group, leader_timeout: Duration) -> Availability {
 fn shards_elsewhere(
     host: &Host,
     local: &BTreeMap<GroupId, Availability>,
-    tracker: &AvailabilityTracker,
+    suspects: Vec<ShardDescriptor>,
     answering: &BTreeSet<NodeId>,
 ) -> (Vec<ShardDescriptor>, Vec<ShardDescriptor>) {
-    // Routes to shards that do not answer are dropped.
-    let unrouted = tracker.without_majority().filter(|shard| host.locate_shard(&shard.range.start).is_none());
-    let shards = host.router.known().into_iter().chain(unrouted.cloned());
+    let unrouted = suspects.into_iter().filter(|shard| host.locate_shard(&shard.range.start).is_none());
+    let shards = host.router.known().into_iter().chain(unrouted);
     let elsewhere = shards.filter(|shard| {
         let availability = local.get(&shard.id.group());
         availability.is_none_or(|availability| *availability == Availability::Filling)

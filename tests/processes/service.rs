@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use crate::support::{READY, Rig};
 use bytes::Bytes;
+use quorate::testkit::processes::TOKEN;
 use quorate::wire::proto::v1;
 use quorate::wire::proto::v1::kv_client::KvClient;
 use rustix::process::{Pid, Signal, kill_process};
@@ -147,6 +148,26 @@ async fn a_node_is_ready_while_it_can_serve_reads_and_is_not_stopping() {
     let (stopped, served) = tokio::join!(rig.processes.terminate(2, READY), announced);
     served.unwrap();
     assert!(stopped.unwrap().success());
+}
+
+/// The node drops its route to the shard after a few failed attempts.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_replica_also_refuses_requests_for_a_lost_shard() {
+    let mut rig = Rig::start(&[]).await;
+    let address = rig.processes.client_address(0);
+    support::run(&address, "placement pause").await;
+    let joined = rig.add(TOKEN);
+    rig.processes.start(joined).unwrap();
+    rig.ready(&[joined]).await;
+    let address = rig.processes.client_address(joined);
+    put(&address, "a").await.unwrap();
+    rig.processes.kill_these(&[0, 1, 2]).unwrap();
+    let refused = futures::future::join_all([(); 8].map(|()| put(&address, "b"))).await;
+    assert!(refused.iter().all(Result::is_err));
+    let refused = put(&address, "c").await.unwrap_err();
+    assert!(refused.message().contains("no majority"), "{refused}");
+    rig.processes.start_all().unwrap();
+    support::until("the shard is found again", async || put(&address, "d").await.is_ok()).await;
 }
 
 #[test]

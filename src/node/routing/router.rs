@@ -147,6 +147,11 @@ impl Router {
         routes.into_iter().map(|route| route.shard).collect()
     }
 
+    /// See [`Routes::take_unanswered`].
+    pub fn take_unanswered(&self) -> Vec<ShardDescriptor> {
+        self.with_routes(Routes::take_unanswered)
+    }
+
     fn own_route(&self, replica: &Replica) -> ShardRoute {
         ShardRoute { shard: replica.reader().descriptor(), leader: self.leader_of(replica) }
     }

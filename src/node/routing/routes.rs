@@ -21,13 +21,15 @@ pub struct Routes {
     parts: BTreeMap<Key, KeyPart>,
     /// All shards that have a part, and no others.
     shards: BTreeMap<ShardId, KnownShard>,
+    /// Shards whose routes were dropped because none of their replicas answered.
+    unanswered: BTreeMap<ShardId, ShardDescriptor>,
     /// The number of the last change. Begins at 1: a client uses 0 to request everything.
     changes: u64,
 }
 
 impl Default for Routes {
     fn default() -> Routes {
-        Routes { parts: BTreeMap::new(), shards: BTreeMap::new(), changes: 1 }
+        Routes { parts: BTreeMap::new(), shards: BTreeMap::new(), unanswered: BTreeMap::new(), changes: 1 }
     }
 }
 
@@ -124,6 +126,7 @@ impl Routes {
                 known.leader = known.leader.filter(|leader| *leader != target.node);
                 known.failures += 1;
                 if known.failures > known.shard.replicas.len() {
+                    self.unanswered.insert(target.shard, known.shard.clone());
                     self.drop_shard(target.shard);
                 }
             }
@@ -142,6 +145,11 @@ impl Routes {
             | Error::PermissionDenied { .. }
             | Error::Internal(_) => {}
         }
+    }
+
+    /// The shards whose routes were dropped since the last call, because none of their replicas answered.
+    pub fn take_unanswered(&mut self) -> Vec<ShardDescriptor> {
+        std::mem::take(&mut self.unanswered).into_values().collect()
     }
 
     /// The shard that has a key and its leader, as far as known.
