@@ -10,6 +10,7 @@
 pub mod ids;
 pub mod retry;
 pub mod attempts;
+mod probes;
 pub mod shards;
 pub mod routes;
 pub mod batch_read;

@@ -15,6 +15,8 @@ const REDIRECTS_AT_ONCE: u32 = 3;
 const BACKOFF_FIRST: Duration = Duration::from_millis(10);
 /// A new leader is usually elected within a second. A longer wait would prolong the outage for the client.
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
+/// A node that asks for such a wait cannot serve the request for some time. Elections and full queues take less.
+const WAIT_LONG: Duration = Duration::from_secs(1);
 
 /// The state of a request after a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -76,6 +78,23 @@ pub fn next(error: &Error, situation: AttemptState) -> Next {
         return Next::GiveUp;
     }
     Next::Again { target, after }
+}
+
+/// What is unavailable for some time, so that one request is enough to retry it.
+pub fn long_unavailable(error: &Error) -> Option<&str> {
+    match error {
+        Error::Unavailable { what, retry_after, .. } if *retry_after >= WAIT_LONG => Some(what),
+        _ => None,
+    }
+}
+
+/// How long a request that is given up waits before it returns its error. A program that floods a node would otherwise send
+/// the next request at once, although the node has asked it to wait.
+pub fn wait_before_error(error: &Error, left: Duration) -> Duration {
+    match error {
+        Error::Overloaded { retry_after, .. } if *retry_after >= WAIT_LONG => left.min(*retry_after),
+        _ => Duration::ZERO,
+    }
 }
 
 /// Whether a write that failed with this error may still be applied. Unlike [`Error::effect`], this includes

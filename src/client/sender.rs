@@ -4,10 +4,11 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::client::attempts::Attempts;
 use crate::client::ids::RequestIds;
+use crate::client::probes::{Probe, Probes, Turn};
 use crate::client::retry;
 use crate::client::retry::{AttemptState, Next, Target};
 use crate::client::routes::Routes;
@@ -65,6 +66,7 @@ pub struct Sender {
     /// completed request is not delayed, and a client with a single request never asks.
     route_source: Mutex<Option<(String, Option<Key>)>>,
     last_learned_ms: Mutex<Option<u64>>,
+    probes: Probes,
 }
 
 impl Sender {
@@ -87,6 +89,7 @@ impl Sender {
             routes: Mutex::new(routes),
             route_source: Mutex::new(None),
             last_learned_ms: Mutex::new(None),
+            probes: Probes::default(),
         })
     }
 
@@ -149,6 +152,7 @@ impl Sender {
         let mut tried_since_wait = 0;
         let mut may_be_applied = false;
         let mut earlier = None;
+        let mut probe: Option<Probe<'_>> = None;
         let mut tried = Attempts::new(deadline.unwrap_or(self.options.deadline));
         loop {
             attempts += 1;
@@ -157,6 +161,9 @@ impl Sender {
             let error = match self.attempt(&address, &request, left).await {
                 Ok(response) => {
                     self.record_response(&address, &request, &response);
+                    if let Some(probe) = probe {
+                        probe.succeed();
+                    }
                     return Ok(response);
                 }
                 Err(error) => error,
@@ -183,7 +190,7 @@ impl Sender {
                 left: end.saturating_duration_since(Instant::now()),
                 jitter: self.ids.jitter(),
             };
-            let Next::Again { target, after } = retry::next(&error, situation) else {
+            let Next::Again { target, after } = self.next(&error, situation, end, &mut probe).await else {
                 return Err(tried.explain(match write {
                     Some(id) => retry::final_error(error, id, may_be_applied),
                     None => retry::final_error_of_read(error, earlier),
@@ -191,11 +198,37 @@ impl Sender {
             };
             earlier = Some(error);
             if !after.is_zero() {
-                tokio::time::sleep(after).await;
+                sleep(after).await;
                 tried_since_wait = 0;
             }
             address = self.resolve(target, &address, &request).await;
         }
+    }
+
+    /// Decides about the next attempt. Waits for the probe of a shard without a majority, or becomes it.
+    async fn next<'a>(
+        &'a self,
+        error: &Error,
+        mut situation: AttemptState,
+        end: Instant,
+        probe: &mut Option<Probe<'a>>,
+    ) -> Next {
+        if let Some(what) = retry::long_unavailable(error).filter(|_| probe.is_none()) {
+            // An untried node is asked without a wait.
+            (*probe, situation.untried) = match timeout_at(end, self.probes.wait_for_turn(what)).await {
+                Ok(Turn::First(first)) => (Some(first), situation.untried),
+                Ok(Turn::Next(next)) => (Some(next), false),
+                Ok(Turn::All) => (None, true),
+                Err(_elapsed) => return Next::GiveUp,
+            };
+            situation.left = end.saturating_duration_since(Instant::now());
+        }
+        let next = retry::next(error, situation);
+        let wait = retry::wait_before_error(error, situation.left);
+        if next == Next::GiveUp && !wait.is_zero() {
+            sleep(wait).await;
+        }
+        next
     }
 
     /// Sends a request once, to the given node.

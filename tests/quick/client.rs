@@ -267,6 +267,32 @@ async fn an_overloaded_node_is_retried_after_the_delay_that_it_requested() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_request_of_a_flood_fails_no_sooner_than_the_node_has_asked_it_to_return() {
+    let cluster = Cluster::new();
+    for _ in 0..2 {
+        let full = Error::Overloaded { queue: "floods".into(), retry_after: Duration::from_secs(5) };
+        cluster.fault(1, Fault::Refuse(full));
+    }
+    let started = Instant::now();
+    assert!(matches!(put(&all(&cluster), "a").await, Err(Error::Overloaded { .. })));
+    assert_eq!(started.elapsed().as_secs(), Options::default().deadline.as_secs());
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_request_retries_a_shard_without_a_majority_and_the_others_follow_its_success() {
+    const REQUESTS: usize = 100;
+    let cluster = Cluster::new();
+    let (reason, retry_after) = ("no majority".to_owned(), Duration::from_secs(1));
+    let lost = Error::Unavailable { what: "s1".into(), reason, retry_after };
+    // All first attempts and two retries.
+    (0..REQUESTS + 2).for_each(|_| cluster.fault(1, Fault::Refuse(lost.clone())));
+    let kv = kv(&cluster, "n1:7400");
+    let started = Instant::now();
+    futures::future::try_join_all((0..REQUESTS).map(|_| put(&kv, "a"))).await.unwrap();
+    assert_eq!(started.elapsed().as_secs(), 3, "three waits of the probe, and none of the others");
+}
+
+#[tokio::test(start_paused = true)]
 async fn request_ids_use_the_clusters_time_once_it_is_known() {
     let cluster = Cluster::new();
     let kv = all(&cluster);
