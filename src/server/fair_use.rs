@@ -1,4 +1,5 @@
-//! Admits the requests of clients for keys, so that one caller does not stop the others. `shares.rs` decides.
+//! Admits the requests of clients for keys, so that one caller does not stop the others. `shares.rs` and `floods.rs`
+//! decide.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,8 +11,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{Error, Result};
 use crate::node::cluster::access::Subject;
+use crate::server::floods::{Arrival, Floods};
 use crate::server::shares::{Places, Turns};
 use crate::telemetry::metrics;
+use crate::telemetry::processors::Processors;
 use crate::types::caller::Caller;
 use crate::types::hash::hash;
 use crate::types::limits::Limits;
@@ -32,8 +35,14 @@ type CallerId = (u64, Option<IpAddr>);
 pub struct FairUse {
     limits: watch::Receiver<Limits>,
     started: Instant,
-    places: Mutex<Places<CallerId>>,
+    callers: Mutex<Callers>,
     turns: Mutex<BTreeMap<String, Turns>>,
+}
+
+struct Callers {
+    places: Places<CallerId>,
+    floods: Floods<CallerId>,
+    processors: Processors,
 }
 
 /// The place of a request, until it is dropped.
@@ -41,14 +50,16 @@ pub(super) struct Admitted<'a>(&'a FairUse, CallerId);
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
-        lock(&self.0.places).release(self.1);
+        lock(&self.0.callers).places.release(self.1);
     }
 }
 
 impl FairUse {
     /// `limits` are those that placement has sent last.
     pub fn new(limits: watch::Receiver<Limits>) -> FairUse {
-        FairUse { limits, started: Instant::now(), places: Mutex::default(), turns: Mutex::default() }
+        let callers =
+            Callers { places: Places::default(), floods: Floods::default(), processors: Processors::over(1) };
+        FairUse { limits, started: Instant::now(), callers: Mutex::new(callers), turns: Mutex::default() }
     }
 
     /// Waits for the turn of a request, and shortens its deadline by that time. `None`: it is not limited. Cancel-safe.
@@ -69,22 +80,33 @@ impl FairUse {
             Some(user) => (hash(user.as_str().as_bytes()), None),
             None => (0, caller.address.map(|address| address.ip())),
         };
-        if !lock(&self.places).take(id, REQUESTS_IN_WORK_MAX) {
-            return Err(refused(
-                "the share of this caller in the requests in progress".to_owned(),
-                SHARE_RETRY,
-            ));
-        }
+        let (operations, wait_max) = (operations(request), WAIT_MAX.min(call.deadline / 2));
+        let mut wait = self.take_place(id, operations, wait_max)?;
         let admitted = Admitted(self, id);
         if let Some(user) = &subject.user {
             metrics::user_request(user.as_str());
-            let wait = self.turn(user.as_str(), operations(request), WAIT_MAX.min(call.deadline / 2))?;
-            if !wait.is_zero() {
-                call.deadline -= wait;
-                sleep(wait).await;
-            }
+            wait = wait.max(self.turn(user.as_str(), operations, wait_max)?);
+        }
+        if !wait.is_zero() {
+            call.deadline -= wait;
+            sleep(wait).await;
         }
         Ok(Some(admitted))
+    }
+
+    /// Returns how long the request must wait in its place.
+    fn take_place(&self, caller: CallerId, operations: usize, wait_max: Duration) -> Result<Duration> {
+        let Callers { places, floods, processors } = &mut *lock(&self.callers);
+        let arrival = Arrival { caller, operations, now: self.started.elapsed(), wait_max };
+        let wait = floods.take(arrival, places, || processors.busy_percent()).map_err(|after| {
+            refused("the queue of callers with more than 1,000 requests at once".to_owned(), after)
+        })?;
+        match places.take(caller, REQUESTS_IN_WORK_MAX) {
+            true => Ok(wait),
+            false => {
+                Err(refused("the share of this caller in the requests in progress".to_owned(), SHARE_RETRY))
+            }
+        }
     }
 
     fn turn(&self, user: &str, operations: usize, wait_max: Duration) -> Result<Duration> {

@@ -18,6 +18,7 @@ pub mod etcd_jobs;
 pub mod transaction_jobs;
 pub mod context;
 mod shares;
+mod floods;
 pub mod fair_use;
 pub mod host;
 mod slow_requests;
@@ -278,7 +279,7 @@ pub async fn start(options: Options, machine: Machine) -> Result<Running, StartE
         boot.raft = suit_round_trip(boot.raft, round_trips.longest());
     }
     let leader_timeout = boot.raft.election_timeout_max;
-    let mut processors = Processors::default();
+    let mut processors = Processors::over(10);
     let assembly = Assembly {
         identity: me,
         member,

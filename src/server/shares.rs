@@ -23,12 +23,20 @@ impl<C: Ord + Copy> Places<C> {
     /// caller that is not there yet.
     pub(super) fn take(&mut self, caller: C, count: usize) -> bool {
         let share = count / (self.taken.len() + 1);
-        if self.total >= count / 2 && self.taken.get(&caller).is_some_and(|own| *own >= share) {
+        if self.total >= count / 2 && self.taken_by(caller) >= share.max(1) {
             return false;
         }
         *self.taken.entry(caller).or_default() += 1;
         self.total += 1;
         true
+    }
+
+    pub(super) fn taken_by(&self, caller: C) -> usize {
+        self.taken.get(&caller).copied().unwrap_or(0)
+    }
+
+    pub(super) fn total(&self) -> usize {
+        self.total
     }
 
     pub(super) fn release(&mut self, caller: C) {
@@ -40,7 +48,7 @@ impl<C: Ord + Copy> Places<C> {
     }
 }
 
-/// The turns of a user with a limit.
+/// The turns of callers with a limit.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     next: Duration,

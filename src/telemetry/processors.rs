@@ -4,12 +4,10 @@
 use std::collections::VecDeque;
 use std::fs;
 
-/// The percentage is the mean over the time since this many measurements ago.
-const MEASUREMENTS: usize = 10;
-
 /// Measures the use of the processors.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Processors {
+    measurements: usize,
     /// Oldest first.
     measured: VecDeque<Used>,
 }
@@ -32,6 +30,11 @@ struct Container {
 }
 
 impl Processors {
+    /// The percentage is the mean over the time since this many measurements ago, at least one.
+    pub fn over(measurements: usize) -> Processors {
+        Processors { measurements, measured: VecDeque::new() }
+    }
+
     /// Measures now, and returns the use over the last measurements in percent. `None` at the first call, and if the
     /// kernel does not report it.
     pub fn busy_percent(&mut self) -> Option<u64> {
@@ -42,7 +45,7 @@ impl Processors {
         };
         let used = Used { container: container(), ..machine(&read("/proc/stat")?)? };
         let first = self.measured.front().copied();
-        if self.measured.len() == MEASUREMENTS {
+        if self.measured.len() >= self.measurements {
             self.measured.pop_front();
         }
         self.measured.push_back(used);

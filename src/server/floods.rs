@@ -1,0 +1,308 @@
+//! Slows down callers that flood a node, while other callers need its processors. Pure: times are durations since the start of
+//! the node.
+//!
+//! A caller **floods** if it sends very many requests at once, and others are much slower because of it. A busy node sees
+//! neither: most of these requests still wait in sockets. So it holds the requests of a suspect back for a moment, and counts.
+//! All floods share one rate, which follows the processor time that the other callers leave.
+//!
+//! Serving the others first would not be enough: the requests of a flood also take processor time in the log, at the followers
+//! and in the engine, where all callers share one queue.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::server::shares::{Places, Turns};
+
+/// A caller with this many requests in progress is a suspect. It is held back only on a node with such busy processors.
+const SUSPECT_REQUESTS: usize = 128;
+const SATURATED_PERCENT: u64 = 85;
+/// Long enough for the requests in progress to end.
+const HOLD: Duration = Duration::from_millis(500);
+/// A suspect floods if this many of its requests have gathered by then, and the others were so many times as fast.
+const FLOOD_REQUESTS: usize = 1_024;
+const SPEEDUP_MIN: f64 = 2.0;
+/// Otherwise it is not held back again for this time.
+const CLEARED: Duration = Duration::from_secs(60);
+/// A flood ends if less than half as many of its requests were waiting to be sent again, in the mean of this time. It is
+/// longer than the default deadline, after which a flood can send all its requests at the same moment again.
+const REVIEW: Duration = Duration::from_secs(15);
+/// How often the rate is set. It is also the longest wait for a turn, so that a new rate takes effect soon.
+const PERIOD: Duration = Duration::from_millis(250);
+/// With busier processors, the requests of other callers wait for them.
+const BUSY_PERCENT: u64 = 70;
+/// Callers with fewer operations per second do not slow floods down, unless their requests have to wait.
+const OTHERS_RATE_MIN: f64 = 100.0;
+/// Floods always get this many operations per second, and one for every so many of the others.
+const RATE_MIN: f64 = 25.0;
+const OTHERS_PER_FLOOD: f64 = 100.0;
+
+/// The floods of a node.
+#[derive(Debug, Default)]
+pub(super) struct Floods<C> {
+    callers: BTreeMap<C, Standing>,
+    /// Operations per second of all floods together. `None`: they are not slowed down.
+    rate: Option<f64>,
+    turns: Turns,
+    period: Period,
+}
+
+/// What is known about a caller that has had many requests in progress.
+#[derive(Debug, Clone, Copy)]
+enum Standing {
+    Suspect,
+    /// Its requests wait until the end of the period. The others had this rate before.
+    Held {
+        others_rate: f64,
+    },
+    Cleared {
+        until: Duration,
+    },
+    /// `refused_for` is the sum of the times after which its refused requests should return, since the last review.
+    Flood {
+        reviewed: Duration,
+        refused_for: Duration,
+    },
+}
+
+/// The operations that were admitted since the last decisions.
+#[derive(Debug, Default, Clone, Copy)]
+struct Period {
+    began: Duration,
+    ends: Duration,
+    of_floods: usize,
+    of_others: usize,
+}
+
+/// The state of the node at the end of a period.
+#[derive(Debug, Clone, Copy)]
+struct Measured {
+    now: Duration,
+    floods_rate: f64,
+    others_rate: f64,
+    others_wait: bool,
+    busy_percent: u64,
+}
+
+/// A request that has arrived.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Arrival<C> {
+    pub(super) caller: C,
+    pub(super) operations: usize,
+    pub(super) now: Duration,
+    pub(super) wait_max: Duration,
+}
+
+impl<C: Ord + Copy> Floods<C> {
+    /// How long a request must wait. The error is the time after which it should be sent again. `busy_percent` returns the use
+    /// of the processors since its last call, and is not called while all callers have few requests.
+    pub(super) fn take(
+        &mut self,
+        Arrival { caller, operations, now, wait_max }: Arrival<C>,
+        places: &Places<C>,
+        busy_percent: impl FnOnce() -> Option<u64>,
+    ) -> Result<Duration, Duration> {
+        if self.callers.is_empty() {
+            self.period = Period::begin(now, PERIOD);
+        } else if now >= self.period.ends {
+            self.end_period(now, places, busy_percent().unwrap_or(0));
+        }
+        if places.taken_by(caller) >= SUSPECT_REQUESTS {
+            self.callers.entry(caller).or_insert(Standing::Suspect);
+        }
+        match self.callers.get_mut(&caller) {
+            None | Some(Standing::Cleared { .. }) => self.period.of_others += operations,
+            Some(Standing::Suspect) => {}
+            Some(Standing::Held { .. }) => return Ok(wait_max.min(self.period.ends - now)),
+            Some(Standing::Flood { refused_for, .. }) => {
+                let cost = |rate: f64| Duration::from_secs_f64(operations as f64 / rate);
+                let turn = self.rate.map(|rate| self.turns.take(now, cost(rate), wait_max.min(PERIOD)));
+                let wait = turn.transpose().inspect_err(|after| *refused_for += *after)?;
+                self.period.of_floods += operations;
+                return Ok(wait.unwrap_or_default());
+            }
+        }
+        Ok(Duration::ZERO)
+    }
+
+    fn end_period(&mut self, now: Duration, places: &Places<C>, busy_percent: u64) {
+        let apart = self.callers.iter().filter(|(_, standing)| !matches!(standing, Standing::Cleared { .. }));
+        let taken_apart: usize = apart.map(|(caller, _)| places.taken_by(*caller)).sum();
+        let per_second = |operations: usize| operations as f64 / (now - self.period.began).as_secs_f64();
+        let measured = Measured {
+            now,
+            floods_rate: per_second(self.period.of_floods),
+            others_rate: per_second(self.period.of_others),
+            others_wait: places.total() > taken_apart,
+            busy_percent,
+        };
+        let next = |(caller, standing): (&C, &Standing)| {
+            Some((*caller, standing.next(places.taken_by(*caller), measured)?))
+        };
+        self.callers = self.callers.iter().filter_map(next).collect();
+        self.rate = measured.next_rate();
+        let holds = self.callers.values().any(|standing| matches!(standing, Standing::Held { .. }));
+        self.period = Period::begin(now, if holds { HOLD } else { PERIOD });
+    }
+}
+
+impl Standing {
+    /// `None`: the caller is like any other again.
+    fn next(self, in_progress: usize, measured: Measured) -> Option<Standing> {
+        let Measured { now, others_rate, others_wait, busy_percent, .. } = measured;
+        let flood = Standing::Flood { reviewed: now, refused_for: Duration::ZERO };
+        match self {
+            Standing::Suspect if in_progress < SUSPECT_REQUESTS => None,
+            Standing::Suspect if others_wait && busy_percent > SATURATED_PERCENT => {
+                Some(Standing::Held { others_rate })
+            }
+            Standing::Suspect => Some(self),
+            Standing::Held { others_rate: before } => {
+                let has_helped = others_rate >= OTHERS_RATE_MIN.max(before * SPEEDUP_MIN);
+                let floods = has_helped && in_progress >= FLOOD_REQUESTS;
+                Some(if floods { flood } else { Standing::Cleared { until: now + CLEARED } })
+            }
+            Standing::Cleared { until } => (now < until).then_some(self),
+            Standing::Flood { reviewed, .. } if now < reviewed + REVIEW => Some(self),
+            Standing::Flood { reviewed, refused_for } => {
+                let refused = refused_for.div_duration_f64(now - reviewed) as usize;
+                (in_progress + refused >= FLOOD_REQUESTS / 2).then_some(flood)
+            }
+        }
+    }
+}
+
+impl Period {
+    fn begin(now: Duration, length: Duration) -> Period {
+        Period { began: now, ends: now + length, of_floods: 0, of_others: 0 }
+    }
+}
+
+impl Measured {
+    fn next_rate(self) -> Option<f64> {
+        if self.others_rate < OTHERS_RATE_MIN && !self.others_wait {
+            return None;
+        }
+        let least = RATE_MIN.max(self.others_rate / OTHERS_PER_FLOOD);
+        Some(match self.busy_percent > BUSY_PERCENT {
+            true => least.max(self.floods_rate / 2.0),
+            false => least + self.floods_rate * 1.25,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cmp::Reverse;
+    use std::collections::{BinaryHeap, VecDeque};
+
+    use super::*;
+
+    const BUSY: usize = 0;
+    const OTHER: usize = 1;
+    const STEP: Duration = Duration::from_millis(1);
+    /// The node reads no more requests from its sockets while it works on so many.
+    const QUEUE_MAX: usize = 300;
+
+    /// A node that answers `capacity` requests in each step, and two callers whose clients send one request after the other.
+    #[derive(Default)]
+    struct Node {
+        floods: Floods<usize>,
+        places: Places<usize>,
+        now: Duration,
+        capacity: usize,
+        /// The time between an answer and the next request of a client, for each caller.
+        pauses: [Duration; 2],
+        /// When the next request of each client is sent.
+        sent: [BinaryHeap<Reverse<Duration>>; 2],
+        /// Admitted requests that wait until some time.
+        waiting: BinaryHeap<Reverse<(Duration, usize)>>,
+        queue: VecDeque<usize>,
+        /// What was answered and what could have been, since the processors were measured.
+        used: (usize, usize),
+    }
+
+    impl Node {
+        fn new(capacity: usize, clients: [usize; 2], pause_of_other_ms: u64) -> Node {
+            let sent = clients.map(|clients| vec![Reverse(Duration::ZERO); clients].into());
+            let pauses = [STEP, Duration::from_millis(pause_of_other_ms)];
+            Node { capacity, sent, pauses, ..Node::default() }
+        }
+
+        /// Returns the answers per second of both callers.
+        fn run(&mut self, seconds: usize) -> [usize; 2] {
+            let mut answers = [0; 2];
+            for _ in 0..seconds * 1_000 {
+                self.now += STEP;
+                self.receive(OTHER, usize::MAX);
+                self.receive(BUSY, QUEUE_MAX);
+                while let Some(Reverse((_, caller))) =
+                    self.waiting.peek().copied().filter(|it| it.0.0 <= self.now)
+                {
+                    self.waiting.pop();
+                    self.queue.push_back(caller);
+                }
+                let answered = self.capacity.min(self.queue.len());
+                self.used = (self.used.0 + answered, self.used.1 + self.capacity);
+                for caller in self.queue.drain(..answered) {
+                    self.places.release(caller);
+                    self.sent[caller].push(Reverse(self.now + self.pauses[caller]));
+                    answers[caller] += 1;
+                }
+            }
+            answers.map(|answers| answers / seconds)
+        }
+
+        fn receive(&mut self, caller: usize, queue_max: usize) {
+            while self.queue.len() < queue_max
+                && self.sent[caller].peek().is_some_and(|sent| sent.0 <= self.now)
+            {
+                self.sent[caller].pop();
+                let arrival = Arrival { caller, operations: 1, now: self.now, wait_max: Duration::MAX };
+                let busy =
+                    || Some(std::mem::take(&mut self.used)).map(|(used, all)| (100 * used / all) as u64);
+                match self.floods.take(arrival, &self.places, busy) {
+                    Ok(Duration::ZERO) => self.queue.push_back(caller),
+                    Ok(wait) => self.waiting.push(Reverse((self.now + wait, caller))),
+                    Err(after) => {
+                        self.sent[caller].push(Reverse(self.now + after));
+                        continue;
+                    }
+                }
+                assert!(self.places.take(caller, usize::MAX));
+            }
+        }
+    }
+
+    fn rates(capacity: usize, clients: [usize; 2], pause_of_other_ms: u64) -> [usize; 2] {
+        let mut node = Node::new(capacity, clients, pause_of_other_ms);
+        node.run(5);
+        node.run(30)
+    }
+
+    #[test]
+    fn a_flood_gets_the_processor_time_that_the_others_leave() {
+        for (capacity, flood_min) in [(5, 30), (10, 1_000)] {
+            let [_, alone] = rates(capacity, [0, 16], 4);
+            let [flood, beside] = rates(capacity, [5_000, 16], 4);
+            assert!(beside >= alone * 9 / 10 && flood >= flood_min, "{capacity}: {alone}, {beside}, {flood}");
+        }
+    }
+
+    #[test]
+    fn a_caller_is_not_slowed_down_without_need() {
+        let is_unhindered = |[busy, other]: [usize; 2]| busy + other >= 4_900 && busy > 2 * other;
+        assert!(is_unhindered(rates(5, [5_000, 0], 4)), "alone");
+        assert!(is_unhindered(rates(5, [900, 16], 4)), "fewer than 1,000 requests");
+        assert!(is_unhindered(rates(5, [5_000, 100], 500)), "the others would not be much faster");
+    }
+
+    #[test]
+    fn a_caller_is_no_longer_slowed_down_when_its_flood_has_ended() {
+        let mut node = Node::new(5, [5_000, 16], 4);
+        node.run(10);
+        node.sent[BUSY] = vec![Reverse(node.now); 50].into();
+        node.run(30);
+        let [busy, other] = node.run(5);
+        assert!(busy > other, "{busy}, {other}");
+    }
+}
