@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::simulation::fault::FIRST_OF_BANK;
 use super::simulation::seeds;
 
 /// A slow machine runs fewer seeds.
@@ -15,6 +16,7 @@ fn keep_all_promises() {
     for seed in seeds::REPEATED {
         assert!(seeds::is_deterministic(seed));
     }
+    assert_eq!(seeds::run(FIRST_OF_BANK, 10, None).failed, 0);
     let total = seeds::run(1, 100, Some(LIMIT));
     println!("{total}");
     assert_eq!(total.failed, 0);

@@ -17,11 +17,11 @@ use tokio::time::sleep;
 
 use super::copies;
 
-const ACCOUNTS: u64 = 8;
+pub const ACCOUNTS: u64 = 8;
 const BALANCE: u64 = 100;
-const CLIENTS: usize = 3;
+const CLIENTS: usize = 8;
 /// Mean pause of a client.
-const PAUSE_MS: u64 = 30;
+const PAUSE_MS: u64 = 80;
 
 /// Running clients. Dropping it stops them.
 pub struct Bank {
@@ -40,19 +40,22 @@ pub fn borders() -> Vec<Key> {
     (1..4).map(|shard| account(shard * ACCOUNTS / 4)).collect()
 }
 
-fn account(number: u64) -> Key {
+pub fn accounts() -> Vec<Key> {
+    (0..ACCOUNTS).map(account).collect()
+}
+
+pub fn account(number: u64) -> Key {
     format!("bank/{number}").into()
 }
 
 /// Removes the accounts from a copy of all keys. Returns the violation if their sum is wrong.
 pub fn take_accounts(keys: &mut BTreeMap<Key, Versioned>) -> Option<String> {
-    let accounts: Vec<Key> = (0..ACCOUNTS).map(account).collect();
-    let found = accounts.iter().map(|account| keys.remove(account)).collect::<Vec<_>>();
+    let found = accounts().iter().map(|account| keys.remove(account)).collect::<Vec<_>>();
     violation(&found)
 }
 
 /// All accounts are created together.
-fn violation(found: &[Option<Versioned>]) -> Option<String> {
+pub fn violation(found: &[Option<Versioned>]) -> Option<String> {
     let balances: Vec<Option<u64>> = found.iter().map(|found| found.as_ref().map(balance)).collect();
     let sum: u64 = balances.iter().flatten().sum();
     let is_right = sum == ACCOUNTS * BALANCE || balances.iter().all(Option::is_none);
@@ -93,8 +96,7 @@ impl Bank {
 async fn transfer(kv: Kv, bank: Arc<Found>) {
     loop {
         sleep(Duration::from_millis(1 + Randomness.below(2 * PAUSE_MS))).await;
-        let accounts = (0..ACCOUNTS).map(account).collect();
-        let Ok(read) = kv.batch_get(accounts, ReadOptions::default()).await else {
+        let Ok(read) = kv.batch_get(accounts(), ReadOptions::default()).await else {
             continue;
         };
         if let Some(violation) = violation(&read.found) {

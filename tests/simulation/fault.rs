@@ -6,6 +6,8 @@ use quorate::env::rng::Seeded;
 use quorate::types::node::Duty;
 use quorate::wal::SEGMENT_BYTES_MIN;
 
+use super::bank::ACCOUNTS;
+
 /// The plan of one run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
@@ -21,6 +23,8 @@ pub struct Plan {
     pub faults: Vec<Fault>,
     /// The only faults are single nodes that end.
     pub has_only_crashes: bool,
+    /// The bank has the only clients.
+    pub has_only_bank: bool,
 }
 
 /// Small limits, so that rare events happen within a run.
@@ -91,20 +95,63 @@ pub enum Crash {
     PowerCut { seed: u64, kept: u64 },
 }
 
-/// Number of keys that a plan can name.
+/// Number of keys that a plan can name. The accounts of the bank follow.
 pub const KEYS: u64 = 64;
 /// One run in this number only tests merges during which a node ends.
 const MERGES: u64 = 8;
 /// Time between two merges, in which the effects of a lost node end.
 const MERGE_MS: u64 = 4_000;
+/// Seeds from this one on have only the bank. Such a run takes a fraction of the time of the others.
+pub const FIRST_OF_BANK: u64 = 1_000_000;
+/// The time in which each node of the bank ends once.
+const BANK_MS: u64 = 2_400;
 
 impl Plan {
     /// Creates the plan of a seed.
     pub fn of(seed: u64) -> Plan {
         let mut randomness = Seeded::new(seed);
         match seed % MERGES {
+            _ if seed >= FIRST_OF_BANK => Plan::bank(&mut randomness),
             0 => Plan::merges(&mut randomness),
             _ => Plan::any(&mut randomness),
+        }
+    }
+
+    /// Each of four nodes ends once, while the shards of the accounts are split, merged and moved.
+    fn bank(randomness: &mut Seeded) -> Plan {
+        const NODES: u64 = 4;
+        let (mut faults, first) = (Vec::new(), randomness.below(NODES));
+        for turn in 0..NODES {
+            let crash = What::Crash {
+                nodes: vec![1 + (first + turn) % NODES],
+                how: crash(randomness),
+                at_step: (randomness.below(2) == 0).then(|| randomness.below(24)),
+                back_after_ms: randomness.below(300),
+            };
+            faults.push(Fault {
+                at_ms: (200 + turn * BANK_MS + randomness.below(BANK_MS)) / NODES,
+                what: crash,
+            });
+        }
+        for kind in 0..6 {
+            let (key, to) = (KEYS + randomness.below(ACCOUNTS), 1 + randomness.below(NODES));
+            let what = match kind {
+                0 => What::Split { key },
+                1 | 2 => What::Merge { key },
+                3 => What::Transfer { key, to },
+                _ => What::Move { key, to },
+            };
+            faults.push(Fault { at_ms: randomness.below(BANK_MS), what });
+        }
+        faults.sort_by_key(|fault| fault.at_ms);
+        Plan {
+            nodes: NODES,
+            drifts_ppm: vec![0; NODES as usize],
+            sizes: sizes(randomness),
+            settings: Vec::new(),
+            faults,
+            has_only_crashes: false,
+            has_only_bank: true,
         }
     }
 
@@ -138,6 +185,7 @@ impl Plan {
             settings: Vec::new(),
             faults,
             has_only_crashes: true,
+            has_only_bank: false,
         }
     }
 
@@ -186,6 +234,7 @@ impl Plan {
             settings: settings(randomness),
             faults,
             has_only_crashes: false,
+            has_only_bank: false,
         }
     }
 

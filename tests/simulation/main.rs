@@ -4,6 +4,7 @@
 //! ```text
 //! cargo test --test simulation                          100 seeds
 //! cargo test --test simulation -- --seeds 500           more seeds
+//! cargo test --test simulation -- --first 1000000       short runs with only the bank
 //! cargo test --test simulation -- --seed 17             one seed, with the events before a failure
 //! cargo test --test simulation -- --seed 17 --shrink    the fewest faults that still cause the failure
 //! cargo test --test simulation -- --seed 17 --trace     all events

@@ -1,6 +1,8 @@
 //! One run: starts a cluster with clients, injects the planned faults, and then checks that the cluster
 //! recovers and no data is missing.
 
+mod only_bank;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +35,7 @@ use super::bank;
 use super::bank::Bank;
 use super::cluster::{Cluster, Opened};
 use super::copies::Copies;
-use super::fault::{Crash, Fault, Plan, What};
+use super::fault::{Crash, Fault, KEYS, Plan, What};
 use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
 use super::seeds;
@@ -93,7 +95,10 @@ pub fn run(seed: u64, plan: &Plan, trace_all: bool) -> Outcome {
     let _seeded = rng::seed_thread(seed);
     let mut outcome = runtime.block_on(async {
         let mut run = Run::new(seed, plan, trace_all);
-        run.play(plan).await;
+        match plan.has_only_bank {
+            true => run.play_bank(plan).await,
+            false => run.play(plan).await,
+        }
         run.outcome()
     });
     outcome.violations.extend(seeds::panics());
@@ -189,13 +194,7 @@ impl Run {
         self.wait_for("clients can write", PATIENCE, reached).await;
         self.write_everywhere().await;
         self.acknowledged = mix.progress().acknowledged;
-        let goal = bank.transfers() + TRANSFERS;
-        let reached = |_: &Run| match bank.transfers() >= goal {
-            true => Ok(()),
-            false => Err(format!("{} of {goal}", bank.transfers())),
-        };
-        self.wait_for("clients can write to several shards", PATIENCE, reached).await;
-        self.transfers = bank.transfers();
+        self.wait_for_transfers(&bank).await;
         let goal = watcher.changes().map(|changes| changes + PROGRESS);
         let reached = |_: &Run| match watcher.changes() {
             Some(changes) if Some(changes) < goal => Err(format!("{changes} changes of {goal:?}")),
@@ -807,6 +806,9 @@ fn pairs(links: &[(u64, u64)]) -> Vec<(NodeId, NodeId)> {
 
 /// A key of the mixed workload.
 fn key_of(number: u64) -> Key {
+    if let Some(account) = number.checked_sub(KEYS) {
+        return bank::account(account);
+    }
     let kind = ["count", "list", "pair", "reg", "reg", "reg", "set", "span"][(number % 8) as usize];
     Key::from(format!("{kind}/{:04}", number / 8 * 3))
 }
