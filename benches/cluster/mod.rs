@@ -24,7 +24,7 @@ pub const CHANGE_MAX: Duration = Duration::from_secs(3_600);
 /// The unit of processor time in `/proc`: ticks in a second, the same on every Linux.
 const TICKS: f64 = 100.0;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
+pub const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
 
 pub type Failed = Box<dyn std::error::Error + Send + Sync>;
 
@@ -47,24 +47,25 @@ impl Cluster {
         Cluster::new(dir, nodes, arguments)?.launch().await
     }
 
-    /// Like [`Cluster::start`], with TLS on all ports.
+    /// Like [`Cluster::start`], with TLS on all ports. Each node has its name as the label `node`.
     pub async fn start_with_tls(dir: PathBuf, nodes: usize) -> Result<Cluster, Failed> {
         let certs = dir.join("certs");
         let mut cluster = Cluster::new(dir, nodes, Vec::new())?;
         for node in 0..nodes {
             let name = format!("n{}", node + 1);
             create_certificate(&certs, "node", &name)?;
-            let tls_dir = certs.join(name).display().to_string();
-            cluster.processes.set_arguments(node, &["--tls-dir", &tls_dir]);
+            let (tls_dir, label) = (certs.join(&name).display().to_string(), format!("node={name}"));
+            cluster.processes.set_arguments(node, &["--tls-dir", &tls_dir, "--labels", &label]);
         }
         create_certificate(&certs, "client", "bench")?;
         cluster.tls = Some(ClientTls::new(&certs.join("bench")));
         cluster.launch().await
     }
 
-    /// Like [`Cluster::start`], with the etcd API.
-    pub async fn start_with_etcd(dir: PathBuf, nodes: usize) -> Result<Cluster, Failed> {
+    /// Like [`Cluster::start`], with the etcd API and this build of the program.
+    pub async fn start_with_etcd(program: &Path, dir: PathBuf, nodes: usize) -> Result<Cluster, Failed> {
         let mut cluster = Cluster::new(dir, nodes, Vec::new())?;
+        cluster.processes.use_binary(program);
         for node in 0..nodes {
             let address = cluster.processes.etcd_address(node);
             cluster.processes.set_arguments(node, &["--listen-etcd", &address]);
@@ -140,7 +141,7 @@ impl Cluster {
 }
 
 /// Creates a certificate as an administrator does.
-fn create_certificate(certs: &Path, holder: &str, name: &str) -> Result<(), Failed> {
+pub fn create_certificate(certs: &Path, holder: &str, name: &str) -> Result<(), Failed> {
     let created = Command::new(PROGRAM).args(["cert", holder, name, "--dir"]).arg(certs).output()?;
     match created.status.success() {
         true => Ok(()),

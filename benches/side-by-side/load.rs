@@ -16,7 +16,10 @@ use crate::store::{Kind, Store};
 /// Clients that share a connection.
 const CLIENTS_PER_CONNECTION: usize = 32;
 /// Clients that store the keys before the comparison.
-const FILL_CLIENTS: usize = 256;
+const FILL_CLIENTS: usize = 16;
+/// Keys and bytes that one of their requests stores. etcd accepts 128 keys and 1.5 MiB.
+const FILL_KEYS: usize = 100;
+const FILL_BYTES: usize = 256 * 1024;
 /// The first key of the second shard, behind all others.
 pub(crate) const SECOND_SHARD: &str = "second/";
 /// Keys that one scan reads.
@@ -99,11 +102,14 @@ pub(crate) async fn fill(store: &Store, data: Data) -> Result<(), Failed> {
         return Ok(());
     }
     let mut running = JoinSet::new();
-    for (first, mut nodes) in (0..).zip(connect(store, &[store.leader().await?], FILL_CLIENTS).await?) {
-        let value = Sequence::new(first).value(data.value_size);
+    let at_once = (FILL_BYTES / data.value_size.max(1)).clamp(1, FILL_KEYS);
+    for (client, mut nodes) in (0..).zip(connect(store, &[store.leader().await?], FILL_CLIENTS).await?) {
+        let value = Sequence::new(client).value(data.value_size);
         running.spawn(async move {
-            for number in (first..data.keys).step_by(FILL_CLIENTS) {
-                nodes[0].put(key("bench/", number), value.clone()).await?;
+            for first in (client * at_once as u64..data.keys).step_by(FILL_CLIENTS * at_once) {
+                // The version of a key that does not exist is 0.
+                let keys = (first..data.keys).take(at_once).map(|number| (key("bench/", number), 0));
+                nodes[0].compare_and_set(&keys.collect::<Vec<_>>(), &value).await?;
             }
             Ok::<(), Failed>(())
         });

@@ -41,6 +41,9 @@ struct Args {
     /// The etcd program; without it, etcd is left out
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
+    /// Also measure another build of Quorate, and print how this one differs from it
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["sustained", "watches"])]
+    other_build: Option<PathBuf>,
     /// Also measure a cluster that uses TLS on all ports
     #[arg(long)]
     tls: bool,
@@ -152,6 +155,9 @@ async fn main() -> Result<(), Failed> {
         stores.reverse();
     }
     report.print();
+    if args.other_build.is_some() {
+        report.print_other_build();
+    }
     for (kind, before) in before.into_iter().filter(|(kind, _)| *kind != Kind::Echo) {
         let store = stores.iter().find(|store| store.kind == kind).expect("no store was removed");
         let all = store.cpu_seconds()? - before;
@@ -169,6 +175,9 @@ async fn start(args: &Args, directory: &Path) -> Result<Vec<Store>, Failed> {
     let mut stores = vec![Store::start_quorate(directory.join("quorate"), args.api()).await?];
     if args.tls {
         stores.push(Store::start_quorate_with_tls(directory.join("tls")).await?);
+    }
+    if let Some(program) = &args.other_build {
+        stores.push(Store::start_other_build(program, directory.join("other"), args.api()).await?);
     }
     if let Some(program) = &args.etcd {
         stores.push(Store::start_etcd(program, &directory.join("etcd")).await?);

@@ -42,15 +42,35 @@ impl Report {
         );
         println!("|{}", "---|".repeat(14));
         for (case, row) in &self.0 {
-            println!(
-                "| {} | {} | {} | {} |",
-                format!("{:?}", case.operation).to_lowercase(),
-                format!("{:?}", case.target).to_lowercase(),
-                case.clients,
-                row.cells().join(" | "),
-            );
+            println!("| {} | {} |", name(case), row.cells().join(" | "));
         }
     }
+
+    /// Differences of a few per cent need many rounds, so each ratio has its uncertainty.
+    pub(crate) fn print_other_build(&self) {
+        println!("| request | nodes | clients | speed / that of the other build, with 95 % confidence |");
+        println!("|---|---|---|---|");
+        let mut all = Vec::new();
+        for (case, row) in &self.0 {
+            let turns = row.runs(Kind::Quorate).iter().zip(row.runs(Kind::OtherBuild));
+            let ratios: Vec<f64> = turns.map(|(own, other)| own.per_second / other.per_second).collect();
+            println!("| {} | {} |", name(case), mean_ratio(&ratios));
+            all.extend(ratios);
+        }
+        println!("| all | | | {} |", mean_ratio(&all));
+    }
+}
+
+fn name(case: &Case) -> String {
+    format!("{:?} | {:?} | {}", case.operation, case.target, case.clients).to_lowercase()
+}
+
+/// The geometric mean, and twice its standard error.
+fn mean_ratio(ratios: &[f64]) -> String {
+    let count = ratios.len() as f64;
+    let mean = ratios.iter().map(|ratio| ratio.ln()).sum::<f64>() / count;
+    let variance = ratios.iter().map(|ratio| (ratio.ln() - mean).powi(2)).sum::<f64>() / (count - 1.0);
+    format!("{:.3} ± {:.3}", mean.exp(), 2.0 * mean.exp() * (variance / count).sqrt())
 }
 
 impl Row {

@@ -7,7 +7,7 @@ use quorate::client::Admin;
 use quorate::types::{GroupId, ShardId};
 
 use crate::client::{Api, Client};
-use crate::cluster::{Cluster, Failed, cpu_seconds, memory_bytes};
+use crate::cluster::{Cluster, Failed, PROGRAM, cpu_seconds, memory_bytes};
 use crate::echo;
 use crate::etcd::{Etcd, leader_among};
 use crate::load::{Case, Operation, Target};
@@ -20,6 +20,7 @@ const STATUS_MAX: Duration = Duration::from_secs(5);
 pub(crate) enum Kind {
     Quorate,
     QuorateWithTls,
+    OtherBuild,
     Etcd,
     Echo,
 }
@@ -29,6 +30,7 @@ impl Kind {
         match self {
             Kind::Quorate => "Quorate",
             Kind::QuorateWithTls => "Quorate with TLS",
+            Kind::OtherBuild => "the other build",
             Kind::Etcd => "etcd",
             Kind::Echo => "echo",
         }
@@ -52,8 +54,18 @@ enum Nodes {
 impl Store {
     /// A cluster of Quorate that receives the requests through `api`.
     pub(crate) async fn start_quorate(directory: PathBuf, api: Api) -> Result<Store, Failed> {
-        let cluster = Cluster::start_with_etcd(directory, NODES).await?;
+        let cluster = Cluster::start_with_etcd(Path::new(PROGRAM), directory, NODES).await?;
         Ok(Store { api, ..Store::quorate(Kind::Quorate, cluster) })
+    }
+
+    /// The same with another build of the program.
+    pub(crate) async fn start_other_build(
+        program: &Path,
+        directory: PathBuf,
+        api: Api,
+    ) -> Result<Store, Failed> {
+        let cluster = Cluster::start_with_etcd(program, directory, NODES).await?;
+        Ok(Store { api, ..Store::quorate(Kind::OtherBuild, cluster) })
     }
 
     pub(crate) async fn start_quorate_with_tls(directory: PathBuf) -> Result<Store, Failed> {
@@ -87,7 +99,7 @@ impl Store {
     /// The addresses of the etcd API without TLS; empty if there is none.
     pub(crate) fn etcd_addresses(&self) -> Vec<String> {
         match &self.nodes {
-            Nodes::Quorate(cluster, _) if self.kind == Kind::Quorate => {
+            Nodes::Quorate(cluster, _) if self.kind != Kind::QuorateWithTls => {
                 (0..NODES).map(|node| cluster.processes.etcd_address(node)).collect()
             }
             Nodes::Etcd(etcd) => etcd.addresses(),
