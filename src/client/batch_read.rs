@@ -90,9 +90,10 @@ impl BatchRead {
         self.parts.clone()
     }
 
-    /// Whether all keys must be of one moment in the present.
-    pub fn is_linearizable(&self) -> bool {
-        self.requested.read == ReadKind::Linearizable
+    /// Whether all keys must be of one moment in the present, but were read at several. One response can come from several
+    /// shards: the shard of its request may have been split.
+    pub fn needs_check(&self) -> bool {
+        self.requested.read == ReadKind::Linearizable && self.parts.len().max(self.answered.len()) > 1
     }
 
     /// Forgets all results, so that the keys are read again.

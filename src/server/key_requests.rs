@@ -256,11 +256,12 @@ async fn answer_here(
 async fn read_together(host: &Host, batch: &Mutex<BatchRead>, context: Context<'_>) -> Result<()> {
     loop {
         read_missing(host, batch, context).await?;
-        let parts = lock(batch).parts();
-        // The node that has forwarded the request asks the questions.
-        if parts.len() < 2 || context.is_forwarded || !lock(batch).is_linearizable() {
+        // The node that has forwarded the request asks the questions. A question about keys of several shards fails, and
+        // corrects its routes.
+        if context.is_forwarded || !lock(batch).needs_check() {
             return Ok(());
         }
+        let parts = lock(batch).parts();
         let changed = parts.into_iter().map(|(keys, since)| has_changed(host, keys, since, context));
         if !join_all(changed).await.into_iter().any(|changed| changed.unwrap_or(true)) {
             return Ok(());
