@@ -21,8 +21,11 @@ const HOLD: Duration = Duration::from_millis(500);
 /// A suspect floods if this many of its requests have gathered by then, and the others were so many times as fast.
 const FLOOD_REQUESTS: usize = 1_024;
 const SPEEDUP_MIN: f64 = 2.0;
-/// Otherwise it is not held back again for this time.
-const CLEARED: Duration = Duration::from_secs(60);
+/// A suspect is not held back at once, and after each hold not for a growing time. One hold is not enough, because it can
+/// coincide with a slow disk, or a flood that is still connecting.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+const PAUSE_GROWTH: u32 = 3;
 /// A flood ends if less than half as many of its requests were waiting to be sent again, in the mean of this time. It is
 /// longer than the default deadline, after which a flood can send all its requests at the same moment again.
 const REVIEW: Duration = Duration::from_secs(15);
@@ -49,13 +52,11 @@ pub(super) struct Floods<C> {
 /// What is known about a caller that has had many requests in progress.
 #[derive(Debug, Clone, Copy)]
 enum Standing {
-    Suspect,
+    Suspect(Suspect),
     /// Its requests wait until the end of the period. The others had this rate before.
     Held {
         others_rate: f64,
-    },
-    Cleared {
-        until: Duration,
+        pause: Duration,
     },
     /// `refused_for` is the sum of the times after which its refused requests should return, since the last review.
     Flood {
@@ -64,7 +65,19 @@ enum Standing {
     },
 }
 
-/// The operations that were admitted since the last decisions.
+#[derive(Debug, Clone, Copy)]
+struct Suspect {
+    /// Its operations in this period.
+    operations: usize,
+    /// Operations per second of all others in the last periods. One period is too short for callers that send in bursts.
+    others_rate: Option<f64>,
+    /// It is not held back before this time.
+    due: Duration,
+    /// The time after its next hold in which it is not held back again.
+    pause: Duration,
+}
+
+/// The operations that were admitted since the last decisions. Suspects count among the others.
 #[derive(Debug, Default, Clone, Copy)]
 struct Period {
     began: Duration,
@@ -77,9 +90,10 @@ struct Period {
 #[derive(Debug, Clone, Copy)]
 struct Measured {
     now: Duration,
+    seconds: f64,
     floods_rate: f64,
     others_rate: f64,
-    others_wait: bool,
+    others_in_progress: usize,
     busy_percent: u64,
 }
 
@@ -107,11 +121,12 @@ impl<C: Ord + Copy> Floods<C> {
             self.end_period(now, places, busy_percent().unwrap_or(0));
         }
         if places.taken_by(caller) >= SUSPECT_REQUESTS {
-            self.callers.entry(caller).or_insert(Standing::Suspect);
+            let suspect = Suspect::new(now + PAUSE_MIN, PAUSE_MIN);
+            self.callers.entry(caller).or_insert(Standing::Suspect(suspect));
         }
         match self.callers.get_mut(&caller) {
-            None | Some(Standing::Cleared { .. }) => self.period.of_others += operations,
-            Some(Standing::Suspect) => {}
+            None => {}
+            Some(Standing::Suspect(suspect)) => suspect.operations += operations,
             Some(Standing::Held { .. }) => return Ok(wait_max.min(self.period.ends - now)),
             Some(Standing::Flood { refused_for, .. }) => {
                 let cost = |rate: f64| Duration::from_secs_f64(operations as f64 / rate);
@@ -121,53 +136,91 @@ impl<C: Ord + Copy> Floods<C> {
                 return Ok(wait.unwrap_or_default());
             }
         }
+        self.period.of_others += operations;
         Ok(Duration::ZERO)
     }
 
     fn end_period(&mut self, now: Duration, places: &Places<C>, busy_percent: u64) {
-        let apart = self.callers.iter().filter(|(_, standing)| !matches!(standing, Standing::Cleared { .. }));
-        let taken_apart: usize = apart.map(|(caller, _)| places.taken_by(*caller)).sum();
-        let per_second = |operations: usize| operations as f64 / (now - self.period.began).as_secs_f64();
-        let measured = Measured {
-            now,
-            floods_rate: per_second(self.period.of_floods),
-            others_rate: per_second(self.period.of_others),
-            others_wait: places.total() > taken_apart,
-            busy_percent,
-        };
+        let measured = self.measure(now, places, busy_percent);
+        let held = self.callers.iter().filter_map(|(caller, standing)| {
+            let in_progress = places.taken_by(*caller);
+            Some((in_progress, *caller, standing.held(in_progress, measured)?))
+        });
+        let held = held.max_by_key(|(in_progress, ..)| *in_progress);
         let next = |(caller, standing): (&C, &Standing)| {
             Some((*caller, standing.next(places.taken_by(*caller), measured)?))
         };
         self.callers = self.callers.iter().filter_map(next).collect();
+        self.callers.extend(held.map(|(_, caller, held)| (caller, held)));
         self.rate = measured.next_rate();
-        let holds = self.callers.values().any(|standing| matches!(standing, Standing::Held { .. }));
-        self.period = Period::begin(now, if holds { HOLD } else { PERIOD });
+        self.period = Period::begin(now, if held.is_some() { HOLD } else { PERIOD });
+    }
+
+    fn measure(&self, now: Duration, places: &Places<C>, busy_percent: u64) -> Measured {
+        let slowed = self.callers.iter().filter(|(_, standing)| !matches!(standing, Standing::Suspect(_)));
+        let of_slowed: usize = slowed.map(|(caller, _)| places.taken_by(*caller)).sum();
+        let seconds = (now - self.period.began).as_secs_f64();
+        Measured {
+            now,
+            seconds,
+            floods_rate: self.period.of_floods as f64 / seconds,
+            others_rate: self.period.of_others as f64 / seconds,
+            others_in_progress: places.total() - of_slowed,
+            busy_percent,
+        }
     }
 }
 
 impl Standing {
+    /// The standing of a suspect that should be held back now.
+    fn held(self, in_progress: usize, measured: Measured) -> Option<Standing> {
+        let Standing::Suspect(Suspect { others_rate: Some(others_rate), due, pause, .. }) = self else {
+            return None;
+        };
+        let is_due = measured.now >= due && in_progress >= SUSPECT_REQUESTS;
+        let others_wait =
+            measured.others_in_progress > in_progress && measured.busy_percent > SATURATED_PERCENT;
+        (is_due && others_wait).then_some(Standing::Held { others_rate, pause })
+    }
+
     /// `None`: the caller is like any other again.
     fn next(self, in_progress: usize, measured: Measured) -> Option<Standing> {
-        let Measured { now, others_rate, others_wait, busy_percent, .. } = measured;
+        let Measured { now, others_rate, .. } = measured;
         let flood = Standing::Flood { reviewed: now, refused_for: Duration::ZERO };
         match self {
-            Standing::Suspect if in_progress < SUSPECT_REQUESTS => None,
-            Standing::Suspect if others_wait && busy_percent > SATURATED_PERCENT => {
-                Some(Standing::Held { others_rate })
+            Standing::Suspect(suspect)
+                if in_progress < SUSPECT_REQUESTS && now >= suspect.due + PAUSE_MAX =>
+            {
+                None
             }
-            Standing::Suspect => Some(self),
-            Standing::Held { others_rate: before } => {
+            Standing::Suspect(suspect) => Some(Standing::Suspect(suspect.after(measured))),
+            Standing::Held { others_rate: before, pause } => {
                 let has_helped = others_rate >= OTHERS_RATE_MIN.max(before * SPEEDUP_MIN);
-                let floods = has_helped && in_progress >= FLOOD_REQUESTS;
-                Some(if floods { flood } else { Standing::Cleared { until: now + CLEARED } })
+                let suspect = Suspect::new(now + pause, PAUSE_MAX.min(pause * PAUSE_GROWTH));
+                Some(if has_helped && in_progress >= FLOOD_REQUESTS {
+                    flood
+                } else {
+                    Standing::Suspect(suspect)
+                })
             }
-            Standing::Cleared { until } => (now < until).then_some(self),
             Standing::Flood { reviewed, .. } if now < reviewed + REVIEW => Some(self),
             Standing::Flood { reviewed, refused_for } => {
                 let refused = refused_for.div_duration_f64(now - reviewed) as usize;
                 (in_progress + refused >= FLOOD_REQUESTS / 2).then_some(flood)
             }
         }
+    }
+}
+
+impl Suspect {
+    fn new(due: Duration, pause: Duration) -> Suspect {
+        Suspect { operations: 0, others_rate: None, due, pause }
+    }
+
+    fn after(self, measured: Measured) -> Suspect {
+        let last = measured.others_rate - self.operations as f64 / measured.seconds;
+        let mean = self.others_rate.map_or(last, |before| 0.75 * before + 0.25 * last);
+        Suspect { operations: 0, others_rate: Some(mean), ..self }
     }
 }
 
@@ -179,7 +232,7 @@ impl Period {
 
 impl Measured {
     fn next_rate(self) -> Option<f64> {
-        if self.others_rate < OTHERS_RATE_MIN && !self.others_wait {
+        if self.others_rate < OTHERS_RATE_MIN && self.others_in_progress == 0 {
             return None;
         }
         let least = RATE_MIN.max(self.others_rate / OTHERS_PER_FLOOD);
@@ -290,10 +343,21 @@ mod tests {
 
     #[test]
     fn a_caller_is_not_slowed_down_without_need() {
-        let is_unhindered = |[busy, other]: [usize; 2]| busy + other >= 4_900 && busy > 2 * other;
+        // Two holds take a thirtieth of the time.
+        let is_unhindered = |[busy, other]: [usize; 2]| busy + other >= 4_700 && busy > 2 * other;
         assert!(is_unhindered(rates(5, [5_000, 0], 4)), "alone");
         assert!(is_unhindered(rates(5, [900, 16], 4)), "fewer than 1,000 requests");
         assert!(is_unhindered(rates(5, [5_000, 100], 500)), "the others would not be much faster");
+    }
+
+    #[test]
+    fn a_flood_that_grows_slowly_is_recognized_later() {
+        let mut node = Node::new(5, [500, 16], 4);
+        node.run(4);
+        node.sent[BUSY].extend([Reverse(node.now); 4_500]);
+        node.run(10);
+        let [flood, other] = node.run(5);
+        assert!(other > 10 * flood, "{flood}, {other}");
     }
 
     #[test]
