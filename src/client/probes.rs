@@ -1,7 +1,7 @@
-//! Keeps the requests of a client from all retrying a shard that has lost its majority.
+//! Keeps the requests of a client from all retrying a shard that has lost its majority, or a node that has no turn for them.
 //!
-//! Nodes refuse such requests at once, but thousands of refusals per second take processor time from the other shards. So one
-//! request is the **probe** of that shard and retries. The others wait until it has an answer, or has given up.
+//! Nodes refuse such requests at once, but thousands of refusals per second take processor time from other shards and callers.
+//! So one request is the **probe** and retries. The others wait until it has an answer, or has given up.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -17,6 +17,8 @@ const BACKOFF_FIRST: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// A node that asks for such a wait cannot serve the request for some time. Elections and full queues take less.
 const WAIT_LONG: Duration = Duration::from_secs(1);
+/// With a shorter wait, a node has a turn for the request. With this one, it has given away all turns.
+const WAIT_OVERBOOKED: Duration = Duration::from_secs(5);
 
 /// The state of a request after a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -80,12 +82,18 @@ pub fn next(error: &Error, situation: AttemptState) -> Next {
     Next::Again { target, after }
 }
 
-/// What is unavailable for some time, so that one request is enough to retry it.
+/// What refuses requests for some time, so that one request is enough to retry it.
 pub fn long_unavailable(error: &Error) -> Option<&str> {
     match error {
+        Error::Overloaded { queue, retry_after } if *retry_after >= WAIT_OVERBOOKED => Some(queue),
         Error::Unavailable { what, retry_after, .. } if *retry_after >= WAIT_LONG => Some(what),
         _ => None,
     }
+}
+
+/// The next attempt after another request has found that the cause of the error is gone.
+pub fn at_once(error: &Error) -> Next {
+    Next::Again { target: target_after(error), after: Duration::ZERO }
 }
 
 /// How long a request that is given up waits before it returns its error. A program that floods a node would otherwise send

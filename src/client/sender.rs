@@ -205,7 +205,7 @@ impl Sender {
         }
     }
 
-    /// Decides about the next attempt. Waits for the probe of a shard without a majority, or becomes it.
+    /// Decides about the next attempt. After a long refusal, waits for the probe or becomes it.
     async fn next<'a>(
         &'a self,
         error: &Error,
@@ -218,7 +218,7 @@ impl Sender {
             (*probe, situation.untried) = match timeout_at(end, self.probes.wait_for_turn(what)).await {
                 Ok(Turn::First(first)) => (Some(first), situation.untried),
                 Ok(Turn::Next(next)) => (Some(next), false),
-                Ok(Turn::All) => (None, true),
+                Ok(Turn::All) => return retry::at_once(error),
                 Err(_elapsed) => return Next::GiveUp,
             };
             situation.left = end.saturating_duration_since(Instant::now());
