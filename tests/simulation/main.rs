@@ -37,6 +37,10 @@ use simulation::fault::Plan;
 use simulation::seeds::report;
 use simulation::{run, seeds};
 
+/// As in the program. A run spends a sixth of its time in the allocator of the C library.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Runs a simulated cluster with different seeds
 #[derive(Debug, Parser)]
 struct Arguments {
