@@ -4899,6 +4899,9 @@ pub mod forward_request {
         /// Time limit for the response, in microseconds from the arrival of the frame.
         #[prost(uint64, tag = "2")]
         pub timeout_us: u64,
+        /// A number for the user or address that has sent the request to the sender. Default: none.
+        #[prost(fixed64, tag = "7")]
+        pub origin: u64,
         /// Exactly one field is set.
         #[prost(oneof = "frame::Body", tags = "3, 4, 5, 6")]
         pub body: ::core::option::Option<frame::Body>,

@@ -19,17 +19,15 @@ use crate::types::caller::Caller;
 use crate::types::hash::hash;
 use crate::types::limits::Limits;
 use crate::types::request::Operation;
+use crate::wire::origin::Origin;
 use crate::wire::request::{Call, KeyRequest, KeyspaceRequest, Request};
 
 /// Client requests in progress on a node. Full: further ones are rejected as `Overloaded`.
 pub const REQUESTS_IN_WORK_MAX: usize = 4_096;
 /// Longest wait for a turn.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// When a caller that has its share should return.
-const SHARE_RETRY: Duration = Duration::from_millis(250);
-
-/// The hash of a user's name, or without a user an address.
-type CallerId = (u64, Option<IpAddr>);
+/// When a caller that has its share should return. Not while its requests are held back (`floods.rs`).
+const SHARE_RETRY: Duration = Duration::from_millis(500);
 
 /// The callers of a node.
 pub struct FairUse {
@@ -40,13 +38,19 @@ pub struct FairUse {
 }
 
 struct Callers {
-    places: Places<CallerId>,
-    floods: Floods<CallerId>,
+    places: Places<Origin>,
+    floods: Floods<Origin>,
     processors: Processors,
 }
 
 /// The place of a request, until it is dropped.
-pub(super) struct Admitted<'a>(&'a FairUse, CallerId);
+pub(super) struct Admitted<'a>(&'a FairUse, Origin);
+
+impl Admitted<'_> {
+    pub(super) fn origin(&self) -> Origin {
+        self.1
+    }
+}
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
@@ -73,17 +77,15 @@ impl FairUse {
         else {
             return Ok(None);
         };
-        if call.forwarded || !request.wait().is_zero() {
+        let id = if call.forwarded { Origin::current() } else { origin_of(caller, subject) };
+        if id == Origin::NODE || !request.wait().is_zero() {
             return Ok(None);
         }
-        let id = match &subject.user {
-            Some(user) => (hash(user.as_str().as_bytes()), None),
-            None => (0, caller.address.map(|address| address.ip())),
-        };
         let (operations, wait_max) = (operations(request), WAIT_MAX.min(call.deadline / 2));
         let mut wait = self.take_place(id, operations, wait_max)?;
         let admitted = Admitted(self, id);
-        if let Some(user) = &subject.user {
+        // The node that has forwarded a request has applied the limit of its user.
+        if let Some(user) = subject.user.as_ref().filter(|_| !call.forwarded) {
             metrics::user_request(user.as_str());
             wait = wait.max(self.turn(user.as_str(), operations, wait_max)?);
         }
@@ -95,7 +97,7 @@ impl FairUse {
     }
 
     /// Returns how long the request must wait in its place.
-    fn take_place(&self, caller: CallerId, operations: usize, wait_max: Duration) -> Result<Duration> {
+    fn take_place(&self, caller: Origin, operations: usize, wait_max: Duration) -> Result<Duration> {
         let Callers { places, floods, processors } = &mut *lock(&self.callers);
         let arrival = Arrival { caller, operations, now: self.started.elapsed(), wait_max };
         let wait = floods.take(arrival, places, || processors.busy_percent()).map_err(|after| {
@@ -131,6 +133,17 @@ impl FairUse {
             None => Ok(()),
         }
     }
+}
+
+/// A caller is a user, or otherwise an address.
+fn origin_of(caller: &Caller, subject: &Subject) -> Origin {
+    let number = match (&subject.user, caller.address.map(|address| address.ip().to_canonical())) {
+        (Some(user), _) => hash(user.as_str().as_bytes()),
+        (None, Some(IpAddr::V4(address))) => !hash(&address.octets()),
+        (None, Some(IpAddr::V6(address))) => !hash(&address.octets()),
+        (None, None) => 0,
+    };
+    Origin(number.max(1))
 }
 
 /// Each key that a request names is one operation, and so is a range.

@@ -20,6 +20,7 @@ use crate::node::cluster::access::Subject;
 use crate::node::replicas::registry::Registry;
 use crate::server::audit::Change;
 use crate::server::context::Context;
+use crate::server::fair_use::Admitted;
 use crate::server::host::Host;
 use crate::server::host_cell::HostCell;
 use crate::server::key_requests::{has_changed_here, serve_keys};
@@ -35,6 +36,7 @@ use crate::types::log::Vote;
 use crate::types::node::DiskSpace;
 use crate::types::shard::ShardDescriptor;
 use crate::types::{ClusterId, ReplicaId, ShardId};
+use crate::wire::origin::Origin;
 use crate::wire::request::{
     AdminRequest, AdminResponse, AppendRequest, AppendResponse, Call, InternalRequest, InternalResponse,
     KeyRequest, KeyResponse, QuietHeartbeat, RaftRequest, RaftResponse, Request, Response, Route,
@@ -69,10 +71,11 @@ async fn answer(node: HostCell, caller: Caller, call: Call) -> Result<Response> 
 async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Call) -> Result<Response> {
     let subject = host.access.subject(&caller.credentials)?;
     rights::check(&subject, &caller.credentials, &call.request)?;
-    let _admitted = host.fair_use.admit(caller, &subject, &mut call).await?;
+    let admitted = host.fair_use.admit(caller, &subject, &mut call).await?;
     let change = Change::begin(caller, &subject, &call.request);
     let may_wait_long = matches!(call.request, Request::Routing(RoutingRequest::Routes(_)));
-    let answer = rights::visible(&subject, answer_in_time(host, &subject, call).await);
+    let origin = admitted.as_ref().map_or(Origin::NODE, Admitted::origin);
+    let answer = rights::visible(&subject, origin.around(answer_in_time(host, &subject, call)).await);
     if let Some(change) = change {
         change.end(&answer);
     }

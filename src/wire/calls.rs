@@ -13,6 +13,7 @@ use crate::wire::convert::{
     access, admin, cluster, etcd, kv, merges, placement, required, transactions, transport as convert,
 };
 use crate::wire::identity::FORWARDED_HEADER;
+use crate::wire::origin::Origin;
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::administration_client::AdministrationClient;
 use crate::wire::proto::v1::cluster_client::ClusterClient;
@@ -344,6 +345,7 @@ impl Outgoing {
         if self.forwarded {
             let value = AsciiMetadataValue::from_static("1");
             request.metadata_mut().insert(FORWARDED_HEADER, value);
+            Origin::current().add_to(request.metadata_mut());
         }
         let left = self.deadline.saturating_duration_since(Instant::now());
         request.set_timeout(left.max(Duration::from_millis(1)));

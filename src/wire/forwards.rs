@@ -23,6 +23,7 @@ use crate::error::{Error, Result};
 use crate::types::request::WriteKind;
 use crate::wire::connector::Connector;
 use crate::wire::convert::{kv, required, transport};
+use crate::wire::origin::Origin;
 use crate::wire::outbox::{Discarded, Outbox, WaitingFrames};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::forward_request::frame::Body;
@@ -136,10 +137,12 @@ impl ForwardStream {
         let mut caller = Caller { stream: self, number, reply, is_waiting: true };
         let left = deadline.saturating_duration_since(Instant::now());
         let timeout_us = u64::try_from(left.as_micros()).unwrap_or(u64::MAX).max(1);
-        self.outbox.push(Frame { number, timeout_us, body }).map_err(|discarded| match discarded {
-            Discarded::TooLarge => Error::invalid("request", "too large"),
-            Discarded::Closed => Error::unavailable(sent.what, "its stream has failed"),
-        })?;
+        self.outbox.push(Frame { number, timeout_us, origin: Origin::current().0, body }).map_err(
+            |discarded| match discarded {
+                Discarded::TooLarge => Error::invalid("request", "too large"),
+                Discarded::Closed => Error::unavailable(sent.what, "its stream has failed"),
+            },
+        )?;
         let Ok(reply) = timeout_at(deadline, &mut caller.reply).await else {
             return Err(match caller.cancel() {
                 true => sent.timed_out(),
@@ -178,7 +181,7 @@ impl Caller<'_> {
         if was_sent {
             let body = Some(Body::Cancel(Cancel {}));
             // If the stream has failed, the receiver has ended its requests.
-            let _ = self.stream.outbox.push(Frame { number, timeout_us: 0, body });
+            let _ = self.stream.outbox.push(Frame { number, body, ..Frame::default() });
         }
         was_sent
     }

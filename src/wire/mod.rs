@@ -24,6 +24,7 @@ pub mod outbox;
 pub mod tls;
 mod otlp;
 pub mod trace;
+pub mod origin;
 pub mod connector;
 pub mod streams;
 pub mod appends;

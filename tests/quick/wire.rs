@@ -35,6 +35,7 @@ use quorate::types::{
 };
 use quorate::wire::channel::GrpcChannel;
 use quorate::wire::identity::IdentityCell;
+use quorate::wire::origin::Origin;
 use quorate::wire::proto::v1;
 use quorate::wire::proto::v1::kv_client::KvClient;
 use quorate::wire::proto::v1::placement_client::PlacementClient;
@@ -70,6 +71,7 @@ const CLUSTER_MS: u64 = 1_700_007_200_000;
 #[derive(Default)]
 struct RecordingNode {
     calls: Mutex<Vec<Call>>,
+    last_origin: Mutex<Origin>,
     keys: Mutex<BTreeMap<Bytes, Versioned>>,
     pages: AtomicUsize,
     taken: Arc<AtomicUsize>,
@@ -401,6 +403,7 @@ impl Service for RecordingService {
         let fake = self.0.clone();
         async move {
             fake.calls.lock().unwrap().push(call.clone());
+            *fake.last_origin.lock().unwrap() = Origin::current();
             if hangs(&call.request) {
                 fake.hanging.notify_one();
                 std::future::pending::<()>().await;

@@ -25,6 +25,7 @@ use crate::wire::convert::kv;
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::identity;
 use crate::wire::identity::{FORWARDED_HEADER, IdentityCell};
+use crate::wire::origin::Origin;
 use crate::wire::request::{Audience, Call, InternalRequest, Request, Response, Service, TypedRequest};
 use crate::wire::status::SentCall;
 use crate::wire::trace::{Kind, Parent, Span};
@@ -67,6 +68,8 @@ pub struct CallContext {
     pub caller: Caller,
     /// Whether another node has forwarded the call.
     pub forwarded: bool,
+    /// The client for which it has done that.
+    pub origin: Origin,
     /// The caller's time limit. `None` if the call has no deadline.
     pub deadline: Option<Duration>,
     /// The span of the caller, if the call is traced.
@@ -101,12 +104,19 @@ impl Endpoint {
             }
         };
         let trace = Parent::of_call(headers, matches!(self.guard, Guard::Clients));
-        Ok(CallContext { caller, forwarded, deadline: deadline_of(headers), trace })
+        let origin = if forwarded { Origin::of_call(headers) } else { Origin::NODE };
+        Ok(CallContext { caller, forwarded, origin, deadline: deadline_of(headers), trace })
     }
 
     /// Accepts a call from a node that does not know this node's identity yet.
     pub fn admit_unidentified(&self, headers: &MetadataMap) -> CallContext {
-        CallContext { caller: Caller::NODE, forwarded: false, deadline: deadline_of(headers), trace: None }
+        CallContext {
+            caller: Caller::NODE,
+            forwarded: false,
+            origin: Origin::NODE,
+            deadline: deadline_of(headers),
+            trace: None,
+        }
     }
 
     fn check(&self, headers: &MetadataMap, identity: &IdentityCell) -> Result<()> {
@@ -186,6 +196,9 @@ impl Endpoint {
             .trace
             .map(|parent| Span::begin(request_kind(&call.request).as_str(), Kind::Server, parent));
         let mut answering = self.service.call_as(caller.caller, call);
+        if caller.origin != Origin::NODE {
+            answering = caller.origin.around(answering).boxed();
+        }
         if let Some(span) = span {
             answering = span.around(answering).boxed();
         }

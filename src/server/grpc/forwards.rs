@@ -23,6 +23,7 @@ use crate::server::grpc::CALLS_PER_NODE_MAX;
 use crate::server::grpc::endpoint::{CallContext, Endpoint, OVERLOADED_RETRY, overloaded};
 use crate::types::caller::Caller;
 use crate::wire::convert::{kv, transport as convert};
+use crate::wire::origin::Origin;
 use crate::wire::outbox::{Outbox, WaitingFrames};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::forward_request;
@@ -132,7 +133,7 @@ impl ForwardReceiver {
             return self.push(number, Some(failed(&error)));
         }
         let timeout = Duration::from_micros(frame.timeout_us);
-        let answering = answer(self.endpoint.clone(), timeout, frame.body);
+        let answering = answer(self.endpoint.clone(), timeout, Origin(frame.origin), frame.body);
         let (answering, request) = abortable(answering);
         self.in_progress.insert(number, request);
         let or_failed = |answer: Result<Answer>| answer.unwrap_or_else(|error| failed(&error));
@@ -168,8 +169,14 @@ fn failed(error: &Error) -> Answer {
 }
 
 /// Answers one request, whose caller the sender has checked.
-async fn answer(endpoint: Arc<Endpoint>, timeout: Duration, body: Option<Body>) -> Result<Answer> {
-    let caller = CallContext { caller: Caller::NODE, forwarded: true, deadline: Some(timeout), trace: None };
+async fn answer(
+    endpoint: Arc<Endpoint>,
+    timeout: Duration,
+    origin: Origin,
+    body: Option<Body>,
+) -> Result<Answer> {
+    let caller =
+        CallContext { caller: Caller::NODE, forwarded: true, origin, deadline: Some(timeout), trace: None };
     match body {
         Some(Body::Write(write)) => {
             let id = kv::given_id_of(&write.request_id)?;

@@ -63,6 +63,17 @@ async fn frequent_requests_are_frames_and_arrive_unchanged_with_their_answers() 
 }
 
 #[tokio::test]
+async fn frames_and_calls_name_the_client_for_which_they_are_forwarded() {
+    let (node, remote) = pair().await;
+    for origin in [Origin(u64::MAX), Origin::NODE] {
+        for request in [get("k"), write(given_id(), 1), write(given_id(), 100_000)] {
+            origin.around(remote.call(forwarded(request))).await.unwrap();
+            assert_eq!(*node.fake.last_origin.lock().unwrap(), origin);
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_request_without_an_answer_delays_no_other_and_ends_with_its_caller() {
     let node = start_with(IdentityCell::of(identity(2)), 2, Duration::ZERO).await;
     let channel = GrpcChannel::of_node(IdentityCell::of(identity(1)));
