@@ -126,6 +126,7 @@ impl Session {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The first tick is immediate.
         ticks.tick().await;
+        let mut is_closed = false;
         loop {
             while let Some(job) = self.next_job() {
                 if let Err(Broken) = self.start(job).await {
@@ -137,6 +138,7 @@ impl Session {
                 ticks.reset();
             }
             let has_capacity = self.waiting.is_empty() && self.in_flight.len() < IN_FLIGHT_MAX;
+            let is_done = self.in_flight.is_empty() && !self.long_requests.has_next();
             tokio::select! {
                 biased;
                 Some((pending, outcome)) = self.in_flight.next(), if !self.in_flight.is_empty() => match outcome {
@@ -145,9 +147,11 @@ impl Session {
                 },
                 () = leadership_ended(&mut self.leadership, self.term) => return self.end(None).await,
                 _ = ticks.tick(), if !self.leases.is_empty() => self.tick(),
-                job = jobs.recv(), if has_capacity => match job {
+                job = jobs.recv(), if has_capacity && (is_done || !is_closed) => match job {
                     Some(job) => self.waiting.push_back(job),
-                    None => return self.end(None).await,
+                    None if is_done => return self.end(None).await,
+                    // An end would leave the requests without a write to the next session, and so on.
+                    None => is_closed = true,
                 },
                 // Last, so that a long request delays others by one part at most.
                 () = ready(()), if self.waiting.is_empty() && self.long_requests.has_next() => {
@@ -513,6 +517,21 @@ mod tests {
             let response = EtcdResponse::LeaseRevoke(LeaseRevokeResponse::default());
             session.carry_out(job, Evaluated { response, changes, rest: None }).await;
         }
+    }
+
+    /// A split of the shard closes the queue.
+    #[tokio::test]
+    async fn a_session_whose_queue_is_closed_answers_the_requests_in_flight() {
+        let (_leads, leadership) = watch::channel(Leadership::Leading { term: 1 });
+        let mut session = Session { leadership, ..session() };
+        let revoke = EtcdCommand::LeaseRevoke(LeaseRevokeRequest { id: 7 });
+        let (job, answer) = Job::of_client(session.keys.new_id(), revoke, later());
+        let pending =
+            Pending { job: Some(job), answer: Err(EtcdRefusal::LeaseNotFound), rest: None, write: None };
+        session.in_flight.push_back(tokio::task::yield_now().map(|()| (pending, Outcome::Confirmed)).boxed());
+        let (_, mut jobs) = mpsc::channel(1);
+        assert!(session.run(&mut jobs, VecDeque::new()).await.is_empty());
+        assert!(matches!(answer.await, Ok(Ok(Err(EtcdRefusal::LeaseNotFound)))));
     }
 
     #[tokio::test]
