@@ -115,6 +115,7 @@ impl BatchRead {
 mod tests {
     use super::*;
     use crate::types::request::ReadKind;
+    use crate::types::{ReplicaId, ShardId};
 
     fn shard_of(key: &Key) -> Option<KeyRange> {
         let (below, shard) = KeyRange::ALL.split_at("a".into()).unwrap();
@@ -164,6 +165,23 @@ mod tests {
         let (found, _) = batch.into_results();
         let values: Vec<_> = found.into_iter().map(|found| found.unwrap().value).collect();
         assert_eq!(values, ["z", "a", "?1", "n", "a", "b", "?2"]);
+    }
+
+    #[test]
+    fn one_response_needs_a_check_if_it_comes_from_several_shards() {
+        let answered = |shard| Answered {
+            shard: ShardId(shard),
+            replica: ReplicaId(shard),
+            leader: true,
+            timestamp: Timestamp(2),
+            as_of: Timestamp(1),
+        };
+        for shards in [1, 2] {
+            let mut batch = batch("a b");
+            let groups = batch.groups(shard_of);
+            batch.take(&groups[0], vec![None; 2], (1..=shards).map(answered).collect()).unwrap();
+            assert_eq!(batch.needs_check(), shards == 2);
+        }
     }
 
     #[test]
