@@ -48,7 +48,7 @@ pub struct Policy {
     pub slow_recovery: Duration,
 
     /// Size in bytes at which a shard is split. Default 512 MiB: the writes to one shard share log entries, so the same writes
-    /// to eight smaller shards take about twice the processor time.
+    /// to several smaller shards take more processor time.
     pub split_bytes: u64,
     /// Number of keys at which a shard is split. Default 4 million, so that a shard with short records is copied in minutes too.
     pub split_keys: u64,
