@@ -49,7 +49,7 @@ const REPLICA_CREATION_WAIT: Duration = Duration::from_millis(200);
 
 async fn answer(node: HostCell, caller: Caller, call: Call) -> Result<Response> {
     if let Request::Internal(InternalRequest::Form(request)) = call.request {
-        let response = node.formation()?.answer(&request).await;
+        let response = node.formation()?.answer(&request).boxed().await;
         return Ok(Response::Internal(InternalResponse::Form(response)));
     }
     let host = node.get()?;
@@ -86,17 +86,15 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Call) -> Resu
     answer
 }
 
-async fn answer_in_time(host: &Host, subject: &Subject, call: Call) -> Result<Response> {
+fn answer_in_time(host: &Host, subject: &Subject, call: Call) -> impl Future<Output = Result<Response>> {
     let kind = request_kind(&call.request);
     let write = call.request.write_id();
     let deadline = call.deadline;
-    match timeout(deadline, serve(host, subject, call)).await {
-        Ok(answer) => answer,
-        Err(_) => Err(match write {
-            Some(request) => Error::Unknown { request, reason: "no answer before the deadline".to_string() },
-            None => Error::Timeout { what: kind.as_str().to_string(), after: deadline },
-        }),
-    }
+    let late = move |_elapsed| match write {
+        Some(request) => Error::Unknown { request, reason: "no answer before the deadline".to_string() },
+        None => Error::Timeout { what: kind.as_str().to_string(), after: deadline },
+    };
+    timeout(deadline, serve(host, subject, call)).map(move |answer| answer.map_err(late)?)
 }
 
 fn check_cluster(named: Option<ClusterId>, host: &Host) -> Result<()> {
@@ -108,15 +106,17 @@ fn check_cluster(named: Option<ClusterId>, host: &Host) -> Result<()> {
     }
 }
 
+/// Each request allocates and copies the state of its longest branch. So all branches but the most frequent ones are boxed, here
+/// and in `key_requests.rs`.
 async fn serve(host: &Host, subject: &Subject, call: Call) -> Result<Response> {
     let until = Instant::now() + call.deadline;
     let context = Context { subject, until, is_forwarded: call.forwarded };
     match call.request {
         Request::Keys(request) => serve_native(host, request, context).await.map(Response::Keys),
         Request::Keyspace(request) => {
-            keyspace_driver::serve(host, request, context).await.map(Response::Keys)
+            keyspace_driver::serve(host, request, context).boxed().await.map(Response::Keys)
         }
-        Request::Admin(request) => serve_admin(host, request, context).await.map(Response::Admin),
+        Request::Admin(request) => serve_admin(host, request, context).boxed().await.map(Response::Admin),
         Request::Routing(RoutingRequest::Locate(key)) => {
             let route = host.router.locate(&key)?;
             Ok(Response::Routing(RoutingResponse::Locate(route)))
@@ -126,9 +126,11 @@ async fn serve(host: &Host, subject: &Subject, call: Call) -> Result<Response> {
             Ok(Response::Routing(RoutingResponse::Routes(upto, routes)))
         }
         Request::Raft(route, request) => {
-            serve_raft(host, route, request, call.deadline).await.map(Response::Raft)
+            serve_raft(host, route, request, call.deadline).boxed().await.map(Response::Raft)
         }
-        Request::Internal(request) => serve_internal(host, request, until).await.map(Response::Internal),
+        Request::Internal(request) => {
+            serve_internal(host, request, until).boxed().await.map(Response::Internal)
+        }
     }
 }
 

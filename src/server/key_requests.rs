@@ -11,6 +11,7 @@
 use std::future::pending;
 use std::sync::{Mutex, MutexGuard};
 
+use futures::FutureExt as _;
 use futures::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
@@ -52,7 +53,7 @@ pub(super) async fn serve_keys(
                 return Err(Error::invalid("keys", "must not be empty"));
             }
             let batch = Mutex::new(BatchRead::new(get.clone()));
-            repeat(Repeatable::Read, context, lost, || read_together(host, &batch, context)).await?;
+            repeat(Repeatable::Read, context, lost, || read_together(host, &batch, context).boxed()).await?;
             let (found, answered) =
                 batch.into_inner().expect("nothing panics under this lock").into_results();
             Ok(KeyResponse::BatchGet(found, answered))
@@ -147,7 +148,7 @@ async fn attempt(host: &Host, request: &KeyRequest, context: Context<'_>) -> Res
     match host.registry.shard_of(&key) {
         Ok(replica) => ask_replica(host, &replica, request, context).await,
         Err(error) if context.is_forwarded => Err(error),
-        Err(_) => host.forward_by_key(&key, TypedRequest::from(request.clone()), context.until).await,
+        Err(_) => host.forward_by_key(&key, TypedRequest::from(request.clone()), context.until).boxed().await,
     }
 }
 
@@ -168,7 +169,7 @@ async fn ask_replica(
             answer => return answer,
         },
     };
-    host.forward_to_leader(replica, leader, TypedRequest::from(request.clone()), context.until).await
+    host.forward_to_leader(replica, leader, TypedRequest::from(request.clone()), context.until).boxed().await
 }
 
 /// The node of the leader, if this replica follows one.
@@ -203,7 +204,7 @@ async fn answer_here(
     until: Instant,
 ) -> Result<KeyResponse> {
     if let Some(at) = request.read_kind().and_then(ReadKind::at) {
-        follow::reach(host, replica, at, until).await?;
+        follow::reach(host, replica, at, until).boxed().await?;
     }
     match request {
         KeyRequest::Get(get) => {
@@ -211,14 +212,14 @@ async fn answer_here(
             Ok(KeyResponse::Get(found, answered))
         }
         KeyRequest::BatchGet(get) => {
-            let (found, answered) = replica.batch_get(get.clone()).await?;
+            let (found, answered) = replica.batch_get(get.clone()).boxed().await?;
             Ok(KeyResponse::BatchGet(found, vec![answered]))
         }
         KeyRequest::Scan(scan) => {
             let shard = replica.reader().descriptor();
             let part = scan_part::part_in_shard(scan, &shard.range)
                 .ok_or_else(|| Error::StaleEpoch { group: shard.id.group(), current: vec![shard] })?;
-            let page = replica.scan(part.clone()).await?;
+            let page = replica.scan(part.clone()).boxed().await?;
             Ok(KeyResponse::Scan(scan_part::combined_page(scan, &part, page)))
         }
         KeyRequest::Write(write) => {
@@ -238,14 +239,14 @@ async fn answer_here(
         KeyRequest::ReadChanges(wanted) => {
             let shard = replica.reader().descriptor().range;
             let part = ReadChanges { range: wanted.range.intersect(&shard), ..wanted.clone() };
-            let page = replica.changes(part).await?;
+            let page = replica.changes(part).boxed().await?;
             Ok(KeyResponse::ReadChanges(scan_part::combined_changes(&wanted.range, &shard, page)))
         }
         KeyRequest::Follow(wanted) => {
-            follow::follow(host, replica, wanted, until).await.map(KeyResponse::Follow)
+            follow::follow(host, replica, wanted, until).boxed().await.map(KeyResponse::Follow)
         }
         KeyRequest::RaiseTimestamp(raise) => {
-            let raised = host.raise_timestamp(replica, raise.at_least).await?;
+            let raised = host.raise_timestamp(replica, raise.at_least).boxed().await?;
             Ok(KeyResponse::RaiseTimestamp(Box::new(raised)))
         }
     }

@@ -1,5 +1,6 @@
 //! Serves requests that name a keyspace, by sending requests for stored keys.
 
+use futures::FutureExt as _;
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -102,7 +103,7 @@ pub(super) async fn keep_out(host: &Host, request: &mut KeyRequest, until: Insta
     };
     let context = Context::of_node(&host.access, until);
     for keyspace in touched {
-        if has_keys(host, keyspace.stored_range(&names::revisions_from(0)), context).await? {
+        if has_keys(host, keyspace.stored_range(&names::revisions_from(0)), context).boxed().await? {
             return Err(written_by_etcd_clients());
         }
     }

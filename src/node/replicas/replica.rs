@@ -145,7 +145,7 @@ impl Replica {
                     if let WriteKind::Keys { operations, .. } = &write.kind {
                         wanted.get_or_insert_with(|| self.want(operations.iter()));
                     }
-                    self.wait_free(write).await?;
+                    Box::pin(self.wait_free(write)).await?;
                 }
                 outcome => return self.answer_to(write.id, outcome),
             }
@@ -271,7 +271,7 @@ impl Replica {
         self.ready(get.read).await?;
         let read = match self.reader().get(&get.key, get.read.at()) {
             Err(ReadError::Undecided) => {
-                let at = self.decided_at(get.read, Scope::Key(&get.key)).await?;
+                let at = Box::pin(self.decided_at(get.read, Scope::Key(&get.key))).await?;
                 self.reader().get(&get.key, Some(at))
             }
             read => read,

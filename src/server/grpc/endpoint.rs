@@ -175,13 +175,14 @@ impl Endpoint {
         self.ask(caller, request, cluster).await
     }
 
-    /// Sends a request to the node, and returns before the caller's deadline.
-    pub async fn ask<A, Q: Audience>(
+    /// Sends a request to the node, and returns before the caller's deadline. The future does not contain the request, because
+    /// it is copied several times.
+    pub fn ask<A, Q: Audience>(
         &self,
         caller: CallContext,
         request: TypedRequest<A, Q>,
         cluster: Option<ClusterId>,
-    ) -> Result<A> {
+    ) -> impl Future<Output = Result<A>> + use<A, Q> {
         let (request, answer_of) = request.into_parts();
         let deadline = caller.deadline.unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX);
         let margin = (deadline / 8).min(MARGIN_MAX);
@@ -206,8 +207,8 @@ impl Endpoint {
             Some(runtime) if !is_of_raft => answer_in(runtime, answering),
             Some(_) | None => answering,
         };
-        let response = timeout(deadline - margin / 2, answering).await;
-        answer_of(response.unwrap_or_else(|_elapsed| Err(asked.timed_out()))?)
+        let response = timeout(deadline - margin / 2, answering);
+        response.map(move |response| answer_of(response.unwrap_or_else(|_elapsed| Err(asked.timed_out()))?))
     }
 }
 

@@ -77,6 +77,7 @@ impl KvService {
         let outcome = async {
             let place = place?;
             let (write, cluster) = checked?;
+            let _in_work = self.endpoint.begin()?;
             if !is_ours {
                 return self.ask(caller, write, place, cluster).await;
             }
@@ -96,14 +97,14 @@ impl KvService {
         }
     }
 
-    async fn ask(
+    fn ask(
         &self,
         caller: CallContext,
         write: Write,
         place: Place,
         cluster: Option<ClusterId>,
-    ) -> Result<(WriteAnswer, Answered)> {
-        self.endpoint.ask_as_client(caller, KeyRequest::write(write).within(place), cluster).await
+    ) -> impl Future<Output = Result<(WriteAnswer, Answered)>> + use<> {
+        self.endpoint.ask(caller, KeyRequest::write(write).within(place), cluster)
     }
 }
 
