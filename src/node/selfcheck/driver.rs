@@ -25,6 +25,8 @@ use crate::wire::request::{Call, Channel, Check, CheckResult, InternalRequest, R
 
 /// How long one replica may take to answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// The questions about so many shards are sent together, so that they share wake-ups and writes to sockets.
+const COMPARED_AT_ONCE: usize = 32;
 
 /// The options of comparing replicas.
 #[derive(Debug, Clone, Copy)]
@@ -61,8 +63,8 @@ impl SelfCheck {
         let mut ticks = interval(self.options.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            for replica in self.led() {
-                let compared = self.compare_rolling_hashes(&replica);
+            for replicas in self.led().chunks(COMPARED_AT_ONCE) {
+                let compared = join_all(replicas.iter().map(|replica| self.compare_rolling_hashes(replica)));
                 if stop.run_until_cancelled(compared).await.is_none() {
                     return Ok(());
                 }
