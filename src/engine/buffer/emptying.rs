@@ -43,10 +43,10 @@ impl BufferedEngine {
         }
         let last = durable.next()?.number;
         let first = layers.emptied.up_to + 1;
-        let changes = Changes::of(self.durable_of(&layers), Range::all());
         let emptied = files.iter().filter(|file| (first..=last).contains(&file.number));
         // The next flush needs the reserve, and would overwrite the file while a scan can still read it.
         let keeps_ended = extent == Extent::Excess && !self.reserve.is_used() && has_many_ended(emptied);
+        let changes = Changes::of(self.durable_of(&layers), Range::all(keeps_ended));
         Some(Insertion::Frozen { changes, first, last, keeps_ended })
     }
 

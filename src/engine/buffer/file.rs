@@ -233,7 +233,7 @@ mod tests {
     use crate::env::files::DiskFiles;
 
     fn map_of(changes: impl IntoIterator<Item = Change>, file: u64) -> Map {
-        changes.into_iter().map(|(key, value)| (key, Stored { value, file })).collect()
+        changes.into_iter().map(|(key, value)| (key.into(), Stored { value, file })).collect()
     }
 
     fn read_all(directory: &Path, written: &Written) -> Result<Map, ReadError> {

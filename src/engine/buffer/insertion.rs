@@ -42,7 +42,8 @@ impl Emptied {
 
 /// Moves changes towards the engine below, in several steps.
 pub(super) enum Insertion {
-    /// Empties the frozen layers `first` to `last`. If `keeps_ended`, their files stay for the ended versions.
+    /// Empties the frozen layers `first` to `last`. If `keeps_ended`, their files stay for the ended versions, and
+    /// `changes` does not have these.
     Frozen { changes: Changes, first: u64, last: u64, keeps_ended: bool },
     /// Inserts the changes of the merged layer that are in files up to `last`. `after` is the last inserted key.
     Merged { after: Option<Vec<u8>>, last: u64 },
@@ -59,7 +60,7 @@ pub(super) struct Portion {
 impl Insertion {
     pub(super) fn next(&mut self, merged: &Layer) -> Portion {
         match self {
-            Insertion::Frozen { changes, keeps_ended, .. } => next_portion(changes, *keeps_ended),
+            Insertion::Frozen { changes, .. } => next_portion(changes),
             Insertion::Merged { after, last } => {
                 let changes = merged.changes_after(after.as_deref(), *last, INSERTED_AT_ONCE);
                 *after = changes.last().map(|(key, _)| key.clone());
@@ -70,14 +71,13 @@ impl Insertion {
     }
 }
 
-fn next_portion(changes: &mut Changes, keeps_ended: bool) -> Portion {
+fn next_portion(changes: &mut Changes) -> Portion {
     let mut portion = Portion::default();
     for _ in 0..EMPTIED_AT_ONCE {
         if portion.inserted.changes.len() == INSERTED_AT_ONCE {
             return portion;
         }
         match changes.next() {
-            Some((key, Some(_))) if keeps_ended && layout::end_of(&key).is_some() => {}
             Some(change) if layout::is_changing(&change.0) => portion.merged.push(change),
             Some(change) => portion.inserted.changes.push(change),
             None => {

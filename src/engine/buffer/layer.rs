@@ -8,11 +8,13 @@ use std::sync::atomic::{AtomicUsize, Ordering as Memory};
 use std::sync::{Arc, RwLock, RwLockReadGuard};
 use std::{iter, vec};
 
+use crate::codec::layout;
 use crate::engine::buffer::filter::{Filter, KeyHash};
+use crate::engine::buffer::key::LayerKey;
 use crate::engine::{Batch, Change};
 
 /// Memory for a change in addition to its key and value: its share of the map's nodes, which are not always
-/// full, and the overhead of two allocations.
+/// full, and the overhead of allocations.
 const CHANGE_BYTES: usize = 128;
 /// How many changes a scan copies at once. It begins with one change, because many scans need only one key, and each
 /// page is longer than the last one.
@@ -21,7 +23,7 @@ const PAGE_GROWTH: usize = 8;
 /// A full filter is replaced by one that is this many times as large.
 const FILTER_GROWTH: usize = 4;
 
-pub(super) type Map = BTreeMap<Vec<u8>, Stored>;
+pub(super) type Map = BTreeMap<LayerKey, Stored>;
 
 /// The last change of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +32,12 @@ pub(super) struct Stored {
     pub(super) value: Option<Vec<u8>>,
     /// The change is in this file or in a later one.
     pub(super) file: u64,
+}
+
+type Entry<'a> = (&'a LayerKey, &'a Stored);
+
+fn copy((key, stored): Entry<'_>) -> Change {
+    (key.to_vec(), stored.value.clone())
 }
 
 /// A layer of changes.
@@ -81,15 +89,14 @@ impl Layer {
         let start = key.map_or(Bound::Unbounded, Bound::Excluded);
         let map = self.map();
         let found = map.range::<[u8], _>((start, Bound::Unbounded)).filter(|(_, stored)| stored.file <= last);
-        found.take(changes).map(|(key, stored)| (key.clone(), stored.value.clone())).collect()
+        found.take(changes).map(copy).collect()
     }
 
     /// A copy without the changes that are in files up to `last`. Scans can still read this layer.
     pub(super) fn without(&self, last: u64) -> Layer {
         let rest = Layer::new(self.number);
-        let left = |(key, stored): (&Vec<u8>, &Stored)| {
-            (stored.file > last).then(|| ((key.clone(), stored.value.clone()), stored.file))
-        };
+        let left =
+            |(key, stored): Entry<'_>| (stored.file > last).then(|| (copy((key, stored)), stored.file));
         rest.add(self.map().iter().filter_map(left));
         rest
     }
@@ -106,9 +113,9 @@ impl Layer {
         let (mut added, mut replaced) = (0, 0);
         for ((key, value), file) in changes {
             filter.add(KeyHash::of(&key));
-            let key_bytes = key.capacity() + CHANGE_BYTES;
+            let key_bytes = key.len() + CHANGE_BYTES;
             added += value.as_ref().map_or(0, Vec::capacity);
-            match map.insert(key, Stored { value, file }) {
+            match map.insert(key.into(), Stored { value, file }) {
                 Some(old) => replaced += old.value.map_or(0, |old| old.capacity()),
                 None => added += key_bytes,
             }
@@ -126,17 +133,19 @@ pub(super) struct Range {
     start: Bound<Vec<u8>>,
     end: Bound<Vec<u8>>,
     reverse: bool,
+    skips_ended: bool,
 }
 
 impl Range {
-    /// All keys in ascending order.
-    pub(super) fn all() -> Range {
-        Range { start: Bound::Unbounded, end: Bound::Unbounded, reverse: false }
+    /// All keys in ascending order. With `skips_ended`, except for stored ended versions.
+    pub(super) fn all(skips_ended: bool) -> Range {
+        Range { start: Bound::Unbounded, end: Bound::Unbounded, reverse: false, skips_ended }
     }
 
     /// The keys with `start <= key < end`.
     pub(super) fn between(start: &[u8], end: &[u8], reverse: bool) -> Range {
-        Range { start: Bound::Included(start.to_vec()), end: Bound::Excluded(end.to_vec()), reverse }
+        let (start, end) = (Bound::Included(start.to_vec()), Bound::Excluded(end.to_vec()));
+        Range { start, end, reverse, skips_ended: false }
     }
 
     /// Copies the next changes of these layers, newest first, and removes them from the range. The layers are
@@ -145,9 +154,15 @@ impl Range {
         let maps: Vec<_> = layers.iter().map(|layer| layer.map()).collect();
         let bounds = (self.start.as_ref().map(Vec::as_slice), self.end.as_ref().map(Vec::as_slice));
         let found = maps.iter().map(|map| map.range::<[u8], _>(bounds));
-        let page = match self.reverse {
-            true => newest_changes(found.map(Iterator::rev), changes, |one, other| other.cmp(one)),
-            false => newest_changes(found, changes, Vec::cmp),
+        let is_wanted = |(key, stored): &Entry<'_>| {
+            !self.skips_ended || layout::end_of(key).is_none() || stored.value.is_none()
+        };
+        let page: Vec<Change> = match self.reverse {
+            true => {
+                let newest = newest_changes(found.map(Iterator::rev), |one, other| other.cmp(one));
+                newest.filter(is_wanted).take(changes).map(copy).collect()
+            }
+            false => newest_changes(found, LayerKey::cmp).filter(is_wanted).take(changes).map(copy).collect(),
         };
         if let Some((last, _)) = page.last() {
             let seen = Bound::Excluded(last.clone());
@@ -160,24 +175,18 @@ impl Range {
     }
 }
 
-/// Copies the first changes of several layers, the newest layer first. `order` is the order of their keys. Only the newest
-/// change of each key is copied.
-fn newest_changes<'a, L>(
+/// The newest change of each key in several layers, the newest layer first. `order` is the order of their keys.
+fn newest_changes<'a, L: Iterator<Item = Entry<'a>>>(
     layers: impl Iterator<Item = L>,
-    changes: usize,
-    order: fn(&Vec<u8>, &Vec<u8>) -> Ordering,
-) -> Vec<Change>
-where
-    L: Iterator<Item = (&'a Vec<u8>, &'a Stored)>,
-{
+    order: fn(&LayerKey, &LayerKey) -> Ordering,
+) -> impl Iterator<Item = Entry<'a>> {
     let mut layers: Vec<Peekable<L>> = layers.map(Iterator::peekable).collect();
-    let next = || {
+    iter::from_fn(move || {
         let keys = layers.iter_mut().filter_map(|layer| layer.peek().map(|(key, _)| *key));
         let next = keys.min_by(|one, other| order(one, other))?;
         let equal = layers.iter_mut().filter_map(|layer| layer.next_if(|(key, _)| *key == next));
         equal.reduce(|newest, _older| newest)
-    };
-    iter::from_fn(next).take(changes).map(|(key, stored)| (key.clone(), stored.value.clone())).collect()
+    })
 }
 
 /// Merges several layers: returns the last change of each key, in order.
@@ -248,7 +257,7 @@ mod tests {
         put(&new, "007", None);
         put(&new, "299", Some("new"));
         for reverse in [false, true] {
-            let range = Range { reverse, ..Range::all() };
+            let range = Range { reverse, ..Range::all(false) };
             let mut changes: Vec<Change> = Changes::of([&new, &old].into_iter(), range).collect();
             if reverse {
                 changes.reverse();

@@ -46,6 +46,7 @@ mod file;
 mod filter;
 mod emptying;
 mod ended;
+mod key;
 mod layer;
 mod insertion;
 mod manifest;
