@@ -71,6 +71,20 @@ pub struct EndedRange {
     pub is_one_key: bool,
 }
 
+/// Ended versions of one slot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EndedSpan {
+    /// The key of the first version.
+    pub first: Vec<u8>,
+    /// The key of the last one.
+    pub last: Vec<u8>,
+    /// None of them has ended later.
+    pub up_to: Timestamp,
+}
+
+/// Whether a reader may request any of these versions.
+pub type IsNeeded<'a> = &'a dyn Fn(&EndedSpan) -> bool;
+
 /// How much deferred work an engine has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Backlog {
@@ -104,10 +118,10 @@ pub trait Engine: Send + Sync + 'static {
         self.scan(&range.start, &range.end, false)
     }
 
-    /// Removes the ended versions that no reader can request. Call this after a flush. `is_needed` decides by the key,
+    /// Removes the ended versions that no reader can request. Call this after a flush. `is_needed` decides
     /// from a state before that flush: otherwise a crash could restore an earlier state, whose readers would miss them.
     /// Few versions that ended at or before `up_to` are still needed.
-    fn forget_ended(&self, _up_to: Timestamp, _is_needed: &dyn Fn(&[u8]) -> bool) -> Result<(), EngineError> {
+    fn forget_ended(&self, _up_to: Timestamp, _is_needed: IsNeeded<'_>) -> Result<(), EngineError> {
         Ok(())
     }
 

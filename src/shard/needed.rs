@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::codec::layout;
 use crate::codec::layout::{KeyParts, Slot};
-use crate::engine::Engine;
+use crate::engine::{EndedSpan, Engine};
 use crate::machine::MachineError;
 use crate::shard::row::Row;
 use crate::shard::slots::Slots;
@@ -35,14 +35,40 @@ impl NeededHistory {
         Ok(needed)
     }
 
-    /// Whether a reader can request the ended version with this key.
-    pub fn has(&self, ended: &[u8]) -> bool {
-        let (Some(end), Ok(slot), Ok(place)) =
-            (layout::end_of(ended), layout::slot_of(ended), KeyParts::of(ended))
+    /// Whether a reader may request any of these versions.
+    pub fn has_any(&self, span: &EndedSpan) -> bool {
+        let (Ok(slot), Ok(first), Ok(last)) =
+            (layout::slot_of(&span.first), KeyParts::of(&span.first), KeyParts::of(&span.last))
         else {
-            return false;
+            return true;
+        };
+        let overlaps = |range: &KeyRange| {
+            range.start <= last.key && range.end.as_ref().is_none_or(|end| *end > first.key)
         };
         let mut ranges = self.floors.get(&slot).into_iter().flatten();
-        ranges.any(|(range, floor)| range.contains(&place.key) && end > *floor)
+        ranges.any(|(range, floor)| span.up_to > *floor && overlaps(range))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Key;
+
+    #[test]
+    fn versions_are_needed_if_a_shard_among_their_keys_has_a_lower_floor() {
+        let range =
+            |start: u8, end: u8| KeyRange { start: Key::from(vec![start]), end: Some(Key::from(vec![end])) };
+        let ranges =
+            vec![(range(0, 3), Timestamp(20)), (range(3, 5), Timestamp(5)), (range(5, 9), Timestamp(20))];
+        let needed = NeededHistory { floors: [(Slot(1), ranges)].into(), highest: Timestamp(20) };
+        let has_any = |slot, keys: [u8; 2], up_to| {
+            let [first, last] = keys.map(|key| layout::ended(Slot(slot), &[key], Timestamp(1), Timestamp(2)));
+            needed.has_any(&EndedSpan { first, last, up_to: Timestamp(up_to) })
+        };
+        assert!(!has_any(1, [0, 2], 20) && !has_any(1, [5, 8], 20) && !has_any(1, [0, 8], 5));
+        assert!(has_any(1, [0, 2], 21));
+        assert!(has_any(1, [0, 3], 20) && has_any(1, [4, 8], 20) && has_any(1, [0, 8], 6));
+        assert!(!has_any(2, [0, 8], 30), "a slot without a replica");
     }
 }

@@ -7,13 +7,13 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use quorate::codec::layout;
 use quorate::codec::layout::{Family, KeyParts, Slot};
 use quorate::engine::buffer::Options;
-use quorate::engine::{Backlog, Batch, BufferedEngine, Engine, EngineError, MemoryEngine};
+use quorate::engine::{Backlog, Batch, BufferedEngine, EndedSpan, Engine, EngineError, MemoryEngine};
 use quorate::env::files::{File, Files};
 use quorate::env::rng::Seeded;
 use quorate::mvcc::history;
@@ -282,10 +282,8 @@ impl Puts {
         let floor = self.made.len() as u64 / 2;
         engine.flush()?;
         self.floor = floor;
-        let is_needed = |key: &[u8]| {
-            let is_second = KeyParts::of(key).unwrap().key == [1];
-            !is_second || layout::end_of(key).unwrap().0 > floor
-        };
+        let is_needed =
+            |span: &EndedSpan| KeyParts::of(&span.first).unwrap().key == [0] || span.up_to.0 > floor;
         engine.forget_ended(Timestamp(floor), &is_needed)
     }
 
@@ -349,6 +347,15 @@ fn ended_versions_are_found_while_readers_can_request_them() {
     puts.forget(&engine).unwrap();
     puts.check(&engine);
     assert!((50..100).contains(&inserted()), "{}: those that are still needed", inserted());
+    let count_files = || disks.files.list(Path::new(DIRECTORY)).unwrap().len();
+    let (before, questions) = (count_files(), Mutex::new(0));
+    let is_needed = |_: &EndedSpan| {
+        *questions.lock().unwrap() += 1;
+        false
+    };
+    engine.forget_ended(Timestamp::MAX, &is_needed).unwrap();
+    assert!(count_files() < before);
+    assert!(*questions.lock().unwrap() <= before, "a file without needed versions is not read");
 }
 
 /// Inserts all layers into the engine below. There must be at least four.

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::engine::buffer::ended::KeptFile;
+use crate::engine::buffer::ended::{KeptFile, spans_of};
 use crate::engine::buffer::file::{ReadError, Written};
 use crate::engine::buffer::insertion::{Emptied, Insertion, excess, has_many_ended};
 use crate::engine::buffer::layer::{Changes, Layer, Range};
 use crate::engine::buffer::opening::record;
 use crate::engine::buffer::{BufferedEngine, Layers, file};
-use crate::engine::{Batch, Engine, EngineError};
+use crate::engine::{Batch, Engine, EngineError, IsNeeded};
 use crate::types::Timestamp;
 
 /// Frozen layers are emptied when there are so many. Waiting for them avoids the insertion of values that are
@@ -136,7 +136,12 @@ impl BufferedEngine {
         let files = self.manifest().content().files.clone();
         let files = files.into_iter().filter(|file| (first..=last).contains(&file.number));
         let with_ended = files.filter(|file| file.ended_bytes > 0);
-        with_ended.map(|file| KeptFile::open(&*self.files, &self.directory, file).map(Arc::new)).collect()
+        let frozen = self.layers().frozen.clone();
+        let open = |file: Written| {
+            let spans = frozen.iter().find(|layer| layer.number == file.number).map(|layer| spans_of(layer));
+            KeptFile::open(&*self.files, &self.directory, file, spans).map(Arc::new)
+        };
+        with_ended.map(open).collect()
     }
 
     /// Removes the files up to number `last`, which the engine below has recorded, except those that are kept.
@@ -183,14 +188,9 @@ impl BufferedEngine {
     }
 
     /// Inserts the ended versions of the first kept file that are needed into the engine below, and removes the file.
-    pub(super) fn forget_file(
-        &self,
-        kept: &KeptFile,
-        is_needed: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<(), EngineError> {
-        let mut needed = Vec::new();
-        let read = kept.read(|_, pairs| needed.extend(pairs.into_iter().filter(|(key, _)| is_needed(key))));
-        read.map_err(|error| self.poison("read a file of the buffer", error))?;
+    pub(super) fn forget_file(&self, kept: &KeptFile, is_needed: IsNeeded<'_>) -> Result<(), EngineError> {
+        let needed =
+            kept.needed(is_needed).map_err(|error| self.poison("read a file of the buffer", error))?;
         // Until the end, since no other insertion may change the list of kept files.
         let _insertion = self.insertion();
         self.check()?;

@@ -2,7 +2,8 @@
 //!
 //! The engine below does not get these versions, because inserting and removing each of them would take more time than
 //! everything else that a put needs. A file is removed after some ten minutes, when most readers cannot request its versions
-//! any more. The versions that a reader can still request go into the engine below then.
+//! any more. The versions that a reader can still request go into the engine below then. Usually
+//! there are none, and the file is removed without being read.
 //!
 //! The first read of a file reads all of it, and keeps the first key of each block and a filter of the keys.
 
@@ -16,8 +17,10 @@ use crate::codec::layout;
 use crate::engine::buffer::file;
 use crate::engine::buffer::file::{Block, ReadError, Written};
 use crate::engine::buffer::filter::{Filter, KeyHash};
-use crate::engine::{Batch, EndedRange, EngineError, Pair};
+use crate::engine::buffer::layer::Layer;
+use crate::engine::{Batch, EndedRange, EndedSpan, EngineError, IsNeeded, Pair};
 use crate::env::files::{File, Files};
+use crate::types::Timestamp;
 
 type Scan<'a> = Box<dyn Iterator<Item = Result<Pair, EngineError>> + Send + 'a>;
 
@@ -25,6 +28,8 @@ type Scan<'a> = Box<dyn Iterator<Item = Result<Pair, EngineError>> + Send + 'a>;
 pub(super) struct KeptFile {
     pub(super) written: Written,
     file: Arc<dyn File>,
+    /// All ended versions are in these. `None`: the file is from before the start.
+    spans: Option<Vec<EndedSpan>>,
     index: OnceLock<Index>,
 }
 
@@ -36,16 +41,31 @@ struct Index {
 }
 
 impl KeptFile {
-    pub(super) fn open(files: &dyn Files, directory: &Path, written: Written) -> Result<KeptFile, ReadError> {
+    pub(super) fn open(
+        files: &dyn Files,
+        directory: &Path,
+        written: Written,
+        spans: Option<Vec<EndedSpan>>,
+    ) -> Result<KeptFile, ReadError> {
         let file = file::open(files, directory, &written)?;
         match file.len()? < written.bytes {
             true => Err(ReadError::Damaged("the file is too short".to_owned())),
-            false => Ok(KeptFile { written, file, index: OnceLock::new() }),
+            false => Ok(KeptFile { written, file, spans, index: OnceLock::new() }),
         }
     }
 
+    /// The versions that a reader may request.
+    pub(super) fn needed(&self, is_needed: IsNeeded<'_>) -> Result<Vec<Pair>, ReadError> {
+        let mut needed = Vec::new();
+        if self.spans.as_ref().is_none_or(|spans| spans.iter().any(is_needed)) {
+            let is_wanted = |(key, _): &Pair| span_of(key).is_some_and(|span| is_needed(&span));
+            self.read(|_, pairs| needed.extend(pairs.into_iter().filter(is_wanted)))?;
+        }
+        Ok(needed)
+    }
+
     /// Reads all ended versions, and passes those of each block to `take`.
-    pub(super) fn read(&self, mut take: impl FnMut(Block, Vec<Pair>)) -> Result<(), ReadError> {
+    fn read(&self, mut take: impl FnMut(Block, Vec<Pair>)) -> Result<(), ReadError> {
         file::read(&*self.file, &self.written, |block, batch| take(block, ended_of(batch).collect()))
     }
 
@@ -75,6 +95,26 @@ impl KeptFile {
         let next = index.blocks.partition_point(|(first, _)| *first <= range.start).saturating_sub(1);
         Ok(Box::new(FileScan { kept: self, next, range, pairs: Vec::new().into_iter() }))
     }
+}
+
+/// The ended versions of a layer, for each slot.
+pub(super) fn spans_of(layer: &Layer) -> Vec<EndedSpan> {
+    let map = layer.map();
+    let ended: Vec<(&[u8], Timestamp)> =
+        map.keys().filter_map(|key| Some((&**key, layout::end_of(key)?))).collect();
+    let slots =
+        ended.chunk_by(|(one, _), (other, _)| layout::slot_of(one).ok() == layout::slot_of(other).ok());
+    let span = |versions: &[(&[u8], Timestamp)]| {
+        let ((first, _), (last, _)) = (versions.first()?, versions.last()?);
+        let up_to = versions.iter().map(|(_, end)| *end).max()?;
+        Some(EndedSpan { first: first.to_vec(), last: last.to_vec(), up_to })
+    };
+    slots.filter_map(span).collect()
+}
+
+/// The span of one ended version.
+fn span_of(key: &[u8]) -> Option<EndedSpan> {
+    Some(EndedSpan { first: key.to_vec(), last: key.to_vec(), up_to: layout::end_of(key)? })
 }
 
 fn ended_of(batch: Batch) -> impl Iterator<Item = Pair> {

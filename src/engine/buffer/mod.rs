@@ -77,7 +77,7 @@ use crate::engine::buffer::reserve::Reserve;
 use crate::engine::hang::Calls;
 use crate::engine::overlay::Merged;
 use crate::engine::sled::{OpenError, Options as SledOptions, io_error};
-use crate::engine::{Backlog, Batch, EndedRange, Engine, EngineError, Pair, SledEngine, hang};
+use crate::engine::{Backlog, Batch, EndedRange, Engine, EngineError, IsNeeded, Pair, SledEngine, hang};
 use crate::env::files::{DiskFiles, Files, copying_file_system};
 use crate::types::Timestamp;
 
@@ -360,7 +360,7 @@ impl Engine for BufferedEngine {
         Box::new(Merged::new(EndedVersions::of(&kept, below, range), changes, false))
     }
 
-    fn forget_ended(&self, up_to: Timestamp, is_needed: &dyn Fn(&[u8]) -> bool) -> Result<(), EngineError> {
+    fn forget_ended(&self, up_to: Timestamp, is_needed: IsNeeded<'_>) -> Result<(), EngineError> {
         while let Some(kept) = self.unneeded_file(up_to) {
             self.forget_file(&kept, is_needed)?;
         }

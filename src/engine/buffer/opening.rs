@@ -96,7 +96,7 @@ pub(super) fn open_kept(
 ) -> Result<Vec<Arc<KeptFile>>, OpenError> {
     let is_kept = |written: &&Written| written.ended_bytes > 0 && written.number <= emptied.up_to;
     let open = |written: &Written| {
-        let opened = KeptFile::open(files, directory, *written);
+        let opened = KeptFile::open(files, directory, *written, None);
         opened.map(Arc::new).map_err(|error| read_failed(directory, written.number, error))
     };
     content.files.iter().filter(is_kept).map(open).collect()
