@@ -61,7 +61,8 @@ pub struct Policy {
     /// Minimum share of the load for the lighter half, in percent. Default 20; a smaller share would not
     /// help.
     pub split_share_min_percent: u64,
-    /// A split by load needs a node whose processors are less busy, in percent. Default 75; 0: it needs none.
+    /// A split by load needs a node whose processors are less busy, in percent. Default 60; 0: it needs none.
+    /// Nodes that share a machine and wait for their disk are about 80 % busy at their highest speed, and at times less.
     pub split_processor_percent: Option<u64>,
     /// Limit of concurrent splits in the cluster. Default 8.
     pub splits_at_once: usize,
@@ -132,7 +133,7 @@ impl Default for Policy {
             split_sustained: Duration::from_secs(10),
             split_samples_min: 20,
             split_share_min_percent: 20,
-            split_processor_percent: Some(75),
+            split_processor_percent: Some(60),
             splits_at_once: 8,
             merge_bytes: Some(16 * MIB),
             merge_operations: 200,
