@@ -358,6 +358,30 @@ fn ended_versions_are_found_while_readers_can_request_them() {
     assert!(*questions.lock().unwrap() <= before, "a file without needed versions is not read");
 }
 
+/// A file is removed unread if its spans are not needed, so they must cover the versions of each slot.
+#[test]
+fn a_needed_version_is_kept_among_the_unneeded_ones_of_several_slots() {
+    let ended = |slot, key: u8, end| layout::ended(Slot(slot), &[key], Timestamp(1), Timestamp(end));
+    let needed = ended(4, 5, 9);
+    let disks = Disks::new();
+    let engine = disks.open(&Arc::default()).unwrap();
+    let first = vec![ended(3, 7, 2), ended(4, 1, 2), needed.clone(), ended(4, 8, 2), ended(5, 0, 2)];
+    for keys in [first, vec![ended(3, 1, 3)], vec![ended(3, 2, 3)], vec![ended(3, 3, 3)]] {
+        engine.write(Batch { changes: keys.into_iter().map(|key| (key, Some(vec![1]))).collect() }).unwrap();
+        engine.flush().unwrap();
+    }
+    insert_all(&engine);
+    let (start, end) = layout::slots();
+    let inserted = || disks.engine.scan(&start, &end, false).map(|pair| pair.unwrap().0).collect::<Vec<_>>();
+    assert!(inserted().is_empty(), "they stay in the files");
+    let is_needed = |span: &EndedSpan| {
+        let is_in_slot = layout::slot_of(&span.first).unwrap() == Slot(4);
+        is_in_slot && (&span.first..=&span.last).contains(&&needed) && span.up_to > Timestamp(8)
+    };
+    engine.forget_ended(Timestamp::MAX, &is_needed).unwrap();
+    assert_eq!(inserted(), [needed]);
+}
+
 /// Inserts all layers into the engine below. There must be at least four.
 fn insert_all(engine: &BufferedEngine) {
     while engine.work_off().unwrap() != Backlog::Nothing {}
