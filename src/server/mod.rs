@@ -1,5 +1,5 @@
-//! Starts and stops a node, and opens its listeners: gRPC for clients and other nodes (`grpc/`), HTTP for
-//! probes, metrics and the console (`http/`).
+//! Starts and stops a node and its servers: gRPC for clients and other nodes (`grpc/`), HTTP for probes,
+//! metrics and the console (`http/`).
 //!
 //! [`start`] and [`Running::stop`] define the order in which the parts of a node start and stop.
 //!
@@ -39,6 +39,10 @@ pub mod grpc;
 pub mod options;
 mod readiness_driver;
 pub mod assembly;
+mod start_error;
+mod consensus;
+mod listeners;
+mod state_metrics;
 
 use std::net::SocketAddr;
 use std::process::exit;
@@ -46,41 +50,41 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::join;
-use tokio::net::TcpListener;
-use tokio::runtime::{Handle, Runtime};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::{Instant, interval, sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
 
-use crate::engine::sled::OpenError;
 use crate::engine::{BufferedEngine, Engine, buffer, sled};
 use crate::env::clock::Clock;
 use crate::env::files::{DiskFiles, Files, hide_from_others};
 use crate::env::open_files;
 use crate::env::rng::Randomness;
-use crate::env::tasks::{TaskResult, TaskSet, offload};
-use crate::node::cluster::formation_driver::{FormationError, Setup};
+use crate::env::tasks::{TaskSet, offload};
+use crate::node::cluster::formation_driver::Setup;
 use crate::node::cluster::identity::{DataDirectory, IdentityError};
 use crate::node::cluster::initial_nodes::Formed;
-use crate::node::cluster::introductions::{CopiedDirectory, Introductions};
-use crate::node::cluster::joining::JoinError;
+use crate::node::cluster::introductions::Introductions;
 use crate::node::cluster::layout::{InitialLayout, layout};
 use crate::node::cluster::members::Members;
 use crate::node::cluster::{formation_driver, joining};
-use crate::node::replicas::boot::{Boot, BootError, Stores};
+use crate::node::replicas::boot::{Boot, Stores};
 use crate::node::replicas::registry::Registry;
 use crate::node::routing::round_trips::RoundTrips;
 use crate::node::selfcheck;
 use crate::raft::{Fail, Leadership};
 use crate::server::assembly::Assembly;
+use crate::server::consensus::{Consensus, consensus_runtime};
 use crate::server::etcd::EtcdApis;
-use crate::server::grpc::{GrpcServer, Stop};
+use crate::server::grpc::GrpcServer;
 use crate::server::host_cell::HostCell;
-use crate::server::http::console;
-use crate::server::options::{OptionError, Options};
+use crate::server::listeners::{address, listen, serve_clients, serve_etcd, serve_http, serve_nodes};
+use crate::server::options::Options;
 use crate::server::readiness_state::Readiness;
 use crate::server::space::Space;
+pub use crate::server::start_error::StartError;
+use crate::server::start_error::{internal, members_failed};
+use crate::server::state_metrics::push_metrics;
 use crate::telemetry::processors::Processors;
 use crate::telemetry::{log, metrics};
 use crate::types::node::{Identity, Member};
@@ -89,85 +93,16 @@ use crate::wal::Wal;
 use crate::wire::channel::GrpcChannel;
 use crate::wire::identity::IdentityCell;
 use crate::wire::request::Channel;
-use crate::wire::tls::directory::{NodeTls, TlsError};
 use crate::wire::trace::Exporter;
 use crate::{raft, wal};
 
 /// Exit code of a node that cannot continue (EX_SOFTWARE in sysexits.h).
 pub const EXIT_BROKEN: i32 = 70;
 
-/// Most threads of the runtime for Raft groups and for the connections between nodes. No blocking work runs on them, so that
-/// a slow disk or a large scan does not delay heartbeats.
-const CONSENSUS_THREADS_MAX: usize = 8;
-/// How often metrics of the node's state are updated.
-const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a stopping leader waits until another replica leads.
 const LEADER_TRANSFER_MAX: Duration = Duration::from_secs(2);
 /// How long a task may take to stop.
 const TASK_STOP_MAX: Duration = Duration::from_secs(5);
-
-/// Why a node did not start. All its parts have been stopped.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// An option is invalid.
-    #[error(transparent)]
-    Options(#[from] OptionError),
-    /// The data directory cannot be used.
-    #[error(transparent)]
-    Identity(#[from] IdentityError),
-    /// The cluster could not be formed.
-    #[error(transparent)]
-    Formation(#[from] FormationError),
-    /// The storage engine could not be opened.
-    #[error(transparent)]
-    Engine(#[from] OpenError),
-    /// The node could not join a cluster.
-    #[error(transparent)]
-    Join(#[from] JoinError),
-    /// The data directory is a copy of another node's.
-    #[error(transparent)]
-    CopiedDirectory(#[from] CopiedDirectory),
-    /// The log or the replicas could not be opened.
-    #[error(transparent)]
-    Boot(#[from] BootError),
-    /// The directory of certificates cannot be used.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// The address of the collector is invalid.
-    #[error("--traces: {0}")]
-    Traces(String),
-    /// A listen address is not available.
-    #[error("cannot listen on {address}: {source}; choose another address with {flag}")]
-    Listen {
-        address: SocketAddr,
-        /// The flag that sets the address.
-        flag: &'static str,
-        /// The error of the operating system.
-        source: std::io::Error,
-    },
-    /// An internal error.
-    #[error("{0}")]
-    Internal(String),
-}
-
-impl StartError {
-    /// Whether the administrator must change the options or the data directory.
-    pub fn is_bad_input(&self) -> bool {
-        match self {
-            StartError::Options(_)
-            | StartError::Formation(_)
-            | StartError::CopiedDirectory(_)
-            | StartError::Tls(_)
-            | StartError::Traces(_)
-            | StartError::Listen { .. } => true,
-            StartError::Join(error) => {
-                matches!(error, JoinError::Refused { .. } | JoinError::Forming)
-            }
-            StartError::Identity(error) => !matches!(error, IdentityError::Io { .. }),
-            StartError::Engine(_) | StartError::Boot(_) | StartError::Internal(_) => false,
-        }
-    }
-}
 
 pub struct Running {
     /// The listen address for clients.
@@ -391,54 +326,6 @@ async fn open_directory(options: &Options, files: &Arc<dyn Files>) -> Result<Dat
     Ok(offload(open).await?)
 }
 
-async fn listen(address: SocketAddr, flag: &'static str) -> Result<TcpListener, StartError> {
-    let bound = TcpListener::bind(address).await;
-    bound.map_err(|source| StartError::Listen { address, flag, source })
-}
-
-fn internal(error: impl std::fmt::Display) -> StartError {
-    StartError::Internal(error.to_string())
-}
-
-fn address(listener: &TcpListener) -> Result<SocketAddr, StartError> {
-    listener.local_addr().map_err(|error| StartError::Internal(format!("get a listener's address: {error}")))
-}
-
-/// The runtime for Raft groups and for the connections between nodes. Shuts down in the background, because tokio does not
-/// allow dropping a runtime inside a task.
-struct Consensus(Option<Runtime>);
-
-impl Consensus {
-    fn handle(&self) -> Handle {
-        self.0.as_ref().expect("taken only when it is dropped").handle().clone()
-    }
-
-    /// Runs `start`, whose tasks and connections then belong to this runtime.
-    fn enter<T>(&self, start: impl FnOnce() -> T) -> T {
-        let handle = self.handle();
-        let _entered = handle.enter();
-        start()
-    }
-}
-
-impl Drop for Consensus {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
-    }
-}
-
-fn consensus_runtime() -> Result<Consensus, StartError> {
-    // A write takes many short steps there. With a thread for every processor, they would wake each other more often.
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let threads = (processors / 2).clamp(1, CONSENSUS_THREADS_MAX);
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let built = builder.worker_threads(threads).thread_name("consensus").enable_all().build();
-    let built = built.map(|runtime| Consensus(Some(runtime)));
-    built.map_err(|error| StartError::Internal(format!("start the Raft runtime: {error}")))
-}
-
 /// Joins an existing cluster if the node has none yet and `--join` is set. Returns the members that the
 /// cluster reported.
 async fn maybe_join(
@@ -500,10 +387,6 @@ fn suit_round_trip(given: raft::Options, round_trip: Duration) -> raft::Options 
         (round_trip.as_millis() as u64, suited.election_timeout_min.as_millis() as u64);
     info!(round_trip_ms, election_timeout_min_ms = timeout_ms, "timeouts chosen for the farthest node");
     suited
-}
-
-fn members_failed(error: std::io::Error) -> StartError {
-    StartError::Internal(format!("store the list of members: {error}"))
 }
 
 /// Determines the node's identity from the data directory, and uses it for all calls from now on.
@@ -600,90 +483,9 @@ fn export_traces(options: &Options, listeners: &mut TaskSet) -> Result<(), Start
     Ok(())
 }
 
-fn serve_http((listener, tls): (TcpListener, Option<NodeTls>), node: &HostCell, listeners: &mut TaskSet) {
-    let checked = node.clone();
-    let checks = Arc::new(move || readiness_driver::checks(&checked));
-    let identified = node.clone();
-    let console = console::Source {
-        service: Arc::new(node.clone()),
-        identity: Arc::new(move || {
-            let identity = identified.get().ok()?.identity;
-            Some((identity.cluster, identity.node))
-        }),
-    };
-    listeners.spawn("http", |stop| async move {
-        http::serve(listener, tls, checks, console, stop.cancelled_owned()).await?;
-        Ok(())
-    });
-}
-
-fn serve_nodes(
-    listener: TcpListener,
-    grpc: &GrpcServer,
-    identity: &IdentityCell,
-    (ready, grace): (watch::Receiver<bool>, Duration),
-    listeners: &mut TaskSet,
-) {
-    let (grpc, identity) = (grpc.clone(), identity.clone());
-    listeners.spawn("nodes", move |token| async move {
-        Ok(grpc.serve_nodes(listener, identity, ready, Stop { token, grace }).await?)
-    });
-}
-
-fn serve_clients(
-    listener: TcpListener,
-    grpc: &GrpcServer,
-    (ready, grace): (watch::Receiver<bool>, Duration),
-    listeners: &mut TaskSet,
-) {
-    let grpc = grpc.clone();
-    listeners.spawn("clients", move |token| async move {
-        Ok(grpc.serve_clients(listener, ready, Stop { token, grace }).await?)
-    });
-}
-
-fn serve_etcd(
-    listener: TcpListener,
-    grpc: &GrpcServer,
-    (apis, grace): (EtcdApis, Duration),
-    (listeners, tasks): (&mut TaskSet, &mut TaskSet),
-) {
-    let (grpc, published) = (grpc.clone(), apis.clone());
-    tasks.spawn("etcd addresses", |stop| published.publish(stop));
-    listeners.spawn("etcd", move |token| async move {
-        Ok(grpc.serve_etcd(listener, apis, Stop { token, grace }).await?)
-    });
-}
-
 /// The id of a request that came without one. It only covers the retries of this node.
 fn new_request_id() -> RequestId {
     RequestId::new(Clock::system().wall_ms(), Randomness.bytes())
-}
-
-/// Updates metrics of the node's state once a second.
-fn push_metrics(stores: &Stores, tasks: &mut TaskSet) {
-    let registry = Arc::clone(&stores.registry);
-    let checkpoints = stores.checkpoints.clone();
-    tasks.spawn("watch", move |stop: CancellationToken| async move {
-        let mut ticks = interval(METRICS_INTERVAL);
-        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            metrics::checkpoint_age(checkpoints.age());
-            push_group_metrics(&registry);
-            metrics::upkeep();
-        }
-        TaskResult::Ok(())
-    });
-}
-
-fn push_group_metrics(registry: &Registry) {
-    let groups = registry.groups();
-    let lags = groups.iter().flat_map(|group| group.progress().lags);
-    metrics::replication_lag(lags.map(|(_, entries)| entries).max().unwrap_or(0));
-    let views: Vec<_> = groups.iter().map(raft::Group::view).collect();
-    let count = |role: &str| views.iter().filter(|view| view.role == role).count();
-    metrics::groups(views.len(), count("leader"), count("failed"));
-    let lag = views.iter().map(|view| view.last_index.saturating_sub(view.applied_index)).max();
-    metrics::apply_lag(lag.unwrap_or(0));
 }
 
 /// Transfers leadership of all groups that this node leads, and waits for the result.
