@@ -1,5 +1,6 @@
 //! Data types that all other modules use. Pure.
 
+mod list;
 pub mod id;
 pub mod key;
 pub mod hash;

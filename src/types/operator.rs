@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::id::{NodeId, ShardId};
 use crate::types::key::Key;
+use crate::types::list;
 use crate::types::shard::{Epoch, Replica};
 use crate::types::timestamp::Timestamp;
 
@@ -244,6 +245,7 @@ pub struct Operator {
     /// The shard's epoch when it was planned.
     pub epoch: Epoch,
     /// The shard's voters when it was planned.
+    #[serde(deserialize_with = "list::inner")]
     pub voters: Vec<Replica>,
     /// Bytes that the change copies.
     pub bytes: u64,

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::id::{ReplicaId, RequestId, ShardId};
 use crate::types::key::{Key, KeyRange, Value};
+use crate::types::list;
 use crate::types::number::NoSum;
 use crate::types::timestamp::Timestamp;
 use crate::types::ttl::Ttl;
@@ -126,7 +127,12 @@ impl Operation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteKind {
     /// Changes keys atomically if all conditions hold. Contains at least one operation.
-    Keys { conditions: Vec<Condition>, operations: Vec<Operation> },
+    Keys {
+        #[serde(deserialize_with = "list::inner")]
+        conditions: Vec<Condition>,
+        #[serde(deserialize_with = "list::inner")]
+        operations: Vec<Operation>,
+    },
     /// Deletes up to `limit` keys from the start of a range. It stops at the end of the shard that contains
     /// the start.
     Range {

@@ -16,6 +16,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::types::key::{Key, KeyRange};
+use crate::types::list;
 
 pub type Labels = BTreeMap<String, String>;
 
@@ -72,10 +73,13 @@ pub struct Rule {
     /// Number of replicas of each shard: 1, 3, 5 or 7.
     pub replicas: usize,
     /// A node must have all of these labels to store a replica.
+    #[serde(deserialize_with = "list::inner")]
     pub required: Vec<Label>,
     /// A node must have none of these labels to store a replica.
+    #[serde(deserialize_with = "list::inner")]
     pub forbidden: Vec<Label>,
     /// Nodes with one of these labels are preferred as leaders. Empty: all nodes are equal.
+    #[serde(deserialize_with = "list::inner")]
     pub preferred_leaders: Vec<Label>,
     /// Replicas are spread over the values of this label. A node without the label counts as a value of its
     /// own.

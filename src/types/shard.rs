@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::id::{NodeId, ReplicaId, ShardId};
 use crate::types::key::KeyRange;
+use crate::types::list;
 use crate::types::log::Position;
 
 /// Version of a shard's descriptor. It rises with every change, so that requests based on an older state are
@@ -38,6 +39,7 @@ pub struct ShardDescriptor {
     pub range: KeyRange,
     pub epoch: Epoch,
     /// Its replicas, voters and learners.
+    #[serde(deserialize_with = "list::inner")]
     pub replicas: Vec<Replica>,
 }
 

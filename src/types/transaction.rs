@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::id::{RequestId, ShardId};
 use crate::types::key::{Key, KeyRange};
+use crate::types::list;
 use crate::types::request::{Condition, Operation, WriteOutcome};
 use crate::types::timestamp::Timestamp;
 
@@ -37,7 +38,9 @@ pub type NumberedCondition = (u32, Condition);
 /// The part of a write in one shard.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Part {
+    #[serde(deserialize_with = "list::inner")]
     pub conditions: Vec<NumberedCondition>,
+    #[serde(deserialize_with = "list::inner")]
     pub operations: Vec<Operation>,
 }
 
@@ -138,6 +141,7 @@ pub enum Elsewhere {
         /// Number of keys that will be deleted.
         deleted: u32,
         /// The ranges of the intents with changes.
+        #[serde(deserialize_with = "list::inner")]
         changed: Vec<KeyRange>,
     },
     /// One of them refuses the write, for example because a condition does not hold. The first shard records that as the

@@ -183,6 +183,14 @@ fn repeated_bytes_allocate_limited_memory() {
     }
 }
 
+#[test]
+fn damaged_lengths_of_a_list_and_of_a_list_in_it_allocate_limited_memory() {
+    let header = [&[1, shard::command::kind::WRITE][..], &[0; 32]].concat();
+    let (writes, request_id, kind, conditions) = ([250], [7; 16], [0], [0xfd; 9]);
+    let command = [&header[..], &writes, &request_id, &kind, &conditions].concat();
+    assert!(!read(all().iter().find(|it| it.name == "command").unwrap(), &command));
+}
+
 /// Returns the number of damaged samples that were tried, and how many of them were valid.
 fn damage(decoder: &Decoder, samples: &BTreeSet<Vec<u8>>) -> (usize, usize) {
     let mut randomness = Randomness(0x9e37_79b9_7f4a_7c15);
