@@ -176,8 +176,8 @@ impl Routes {
         !self.learned.is_empty()
     }
 
-    /// Learns the leader from a response. False if the replica is unknown, or if it is a follower and no
-    /// other leader is known. Then the routes should be updated.
+    /// Learns the leader from a response. False if the replica is unknown, or if it is a follower and the
+    /// address of the leader is unknown. Then the routes should be updated.
     pub fn answered(&mut self, answered: &Answered) -> bool {
         let replica = self.shards.get(answered.shard).and_then(|shard| {
             let mut replicas = shard.replicas.iter();
@@ -193,7 +193,7 @@ impl Routes {
             true => Some(node),
             false => leader.filter(|known| *known != node),
         };
-        leader.is_some()
+        answered.leader || leader.is_some_and(|leader| self.learned.contains_key(&leader))
     }
 
     /// Whether the response comes from the known shard for this anchor. It does not if that shard was merged
@@ -210,9 +210,14 @@ impl Routes {
         self.leaders.entry(group).or_default().leader = leader;
     }
 
-    /// Records that `address` did not respond or returned an unusable response.
+    /// Records that `address` did not respond or returned an unusable response. Failures while it is avoided do not
+    /// count, because one broken connection ends many requests.
     pub fn failed(&mut self, address: &str, now_ms: u64) {
-        let failures = self.avoided.get(address).map_or(0, |known| known.failures);
+        let known = self.avoided.get(address);
+        if known.is_some_and(|known| now_ms < known.until_ms) {
+            return;
+        }
+        let failures = known.map_or(0, |known| known.failures);
         let wait = AVOID_MS_FIRST << failures.min(10);
         self.avoided.insert(
             address.to_string(),
@@ -337,6 +342,17 @@ mod tests {
     }
 
     #[test]
+    fn routes_are_outdated_while_the_address_of_the_leader_is_unknown() {
+        let mut routes = routes();
+        let status = status(1, None);
+        let shard = status.groups[0].shard.clone().unwrap();
+        routes.learn_route(ShardRoute { shard, leader: Some(NodeId(3)) });
+        assert!(!routes.answered(&answered(11, false)));
+        routes.observe(&status);
+        assert!(routes.answered(&answered(11, false)));
+    }
+
+    #[test]
     fn a_former_leader_is_removed_from_the_routes() {
         let mut routes = routes();
         routes.observe(&status(1, None));
@@ -394,6 +410,8 @@ mod tests {
         let mut routes = routes();
         routes.observe(&status(1, Some(3)));
         routes.failed("n3:7400", 0);
+        // Another request on the same connection.
+        routes.failed("n3:7400", 1);
         assert_eq!(routes.leader_of(SHARD, 999), None);
         assert!(routes.leader_of(SHARD, 1_000).is_some());
         routes.failed("n3:7400", 1_000);
