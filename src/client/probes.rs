@@ -1,76 +1,205 @@
-//! Keeps the requests of a client from all retrying a shard that has lost its majority, or a node that has no turn for them.
+//! Keeps the requests of a client from all trying a shard that has lost its majority, or a node that has no turn for them.
 //!
 //! Nodes refuse such requests at once, but thousands of refusals per second take processor time from other shards and callers.
-//! So one request is the **probe** and retries. The others wait until it has an answer, or has given up.
+//! So the requests wait in a line, and only the first one, the **probe**, retries. Each success allows one more probe, and each
+//! refusal one less.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// The probes of a client, by the name of what is unavailable.
+use crate::client::retry;
+use crate::error::Error;
+use crate::types::Key;
+use crate::types::request::{ReadKind, WriteKind};
+use crate::wire::request::{KeyRequest, KeyspaceRequest, Request};
+
+/// New requests join a line in which so many wait. Fewer cost a node little, and notice a recovery sooner by themselves.
+const LONG: usize = 8;
+/// One in so many new requests is still sent to a node that has no turns. Otherwise it would assume that the flood has ended.
+const SENT_ONE_IN: usize = 4;
+/// A request with less time does not become a probe, because the outcome of a write would probably be unknown.
+const ATTEMPT_MIN: Duration = Duration::from_millis(100);
+
+/// The lines of a client, by the name of what refuses. A line ends with its last request.
 #[derive(Debug, Default)]
-pub(super) struct Probes(Mutex<BTreeMap<String, watch::Receiver<bool>>>);
+pub(super) struct Probes(Mutex<BTreeMap<String, Weak<Line>>>);
 
-/// The right to retry. When it is dropped without success, a waiting request becomes the probe.
-pub(super) struct Probe<'a> {
-    probes: &'a Probes,
-    what: String,
-    has_succeeded: watch::Sender<bool>,
+/// The requests that one shard or queue has refused.
+#[derive(Debug)]
+pub(super) struct Line {
+    /// The first refusal.
+    pub(super) refusal: Error,
+    free: Semaphore,
+    state: Mutex<State>,
 }
 
-/// Why a request may retry.
-pub(super) enum Turn<'a> {
-    /// There was no probe.
-    First(Probe<'a>),
-    /// The probe has given up.
-    Next(Probe<'a>),
-    /// The probe has succeeded.
-    All,
+#[derive(Debug)]
+struct State {
+    /// How many requests may be probes.
+    probes: usize,
+    /// No waiting request is sent before this time. `None`: no probe has paused since the last success.
+    due: Option<Instant>,
+    scope: Scope,
+}
+
+/// The new requests that would be refused too.
+#[derive(Debug)]
+enum Scope {
+    Unknown,
+    /// From the least to the greatest refused key. A shard has all keys between two of its own.
+    Keys(RangeInclusive<Key>),
+    /// All requests for keys at this address, of which `seen` have come so far.
+    Node {
+        address: String,
+        seen: usize,
+    },
+}
+
+/// The right to retry. When it is dropped, it passes to the next request in the line.
+pub(super) struct Probe {
+    line: Arc<Line>,
+    /// How many requests get the right then.
+    successors: usize,
 }
 
 impl Probes {
-    /// Returns when the caller may retry. Cancel-safe.
-    pub(super) async fn wait_for_turn(&self, what: &str) -> Turn<'_> {
-        let mut has_waited = false;
-        loop {
-            let mut other = match self.begin(what) {
-                Ok(probe) if has_waited => return Turn::Next(probe),
-                Ok(probe) => return Turn::First(probe),
-                Err(other) => other,
-            };
-            if other.wait_for(|has_succeeded| *has_succeeded).await.is_ok() {
-                return Turn::All;
+    /// The line for a request that `what` has refused at this address.
+    pub(super) fn line(&self, what: &str, refusal: &Error, address: &str, request: &Request) -> Arc<Line> {
+        let mut lines = lock(&self.0);
+        let line = lines.get(what).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let state = Mutex::new(State { probes: 1, due: None, scope: Scope::Unknown });
+            let line = Arc::new(Line { refusal: refusal.clone(), free: Semaphore::new(1), state });
+            lines.insert(what.to_owned(), Arc::downgrade(&line));
+            line
+        });
+        lock(&line.state).scope.learn(refusal, address, request);
+        line
+    }
+
+    /// The line that a new request for this address joins without an attempt.
+    pub(super) fn long_line(&self, address: &str, request: &Request) -> Option<Arc<Line>> {
+        let mut lines = lock(&self.0);
+        lines.retain(|_, line| line.strong_count() > 0);
+        let keeps = |line: &Arc<Line>| line.is_long() && lock(&line.state).scope.keeps(address, request);
+        lines.values().filter_map(Weak::upgrade).find(keeps)
+    }
+}
+
+impl Scope {
+    fn learn(&mut self, refusal: &Error, address: &str, request: &Request) {
+        match (refusal, &mut *self, only_key(request)) {
+            (Error::Overloaded { .. }, Scope::Node { address: last, .. }, _) => address.clone_into(last),
+            (Error::Overloaded { .. }, ..) => *self = Scope::Node { address: address.to_owned(), seen: 0 },
+            (_, Scope::Keys(keys), Some(key)) => {
+                *keys = keys.start().min(key).clone()..=keys.end().max(key).clone();
             }
-            has_waited = true;
+            (_, _, Some(key)) => *self = Scope::Keys(key.clone()..=key.clone()),
+            (_, _, None) => {}
         }
     }
 
-    /// The error is the result of the probe that exists already.
-    fn begin(&self, what: &str) -> Result<Probe<'_>, watch::Receiver<bool>> {
-        let mut probes = self.lock();
-        if let Some(other) = probes.get(what) {
-            return Err(other.clone());
+    /// Whether a new request waits instead of being sent.
+    fn keeps(&mut self, to: &str, request: &Request) -> bool {
+        match self {
+            Scope::Keys(keys) => only_key(request).is_some_and(|key| keys.contains(key)),
+            Scope::Node { address, seen } if address == to && needs_turn(request) => {
+                *seen += 1;
+                !seen.is_multiple_of(SENT_ONE_IN)
+            }
+            Scope::Node { .. } | Scope::Unknown => false,
         }
-        let (has_succeeded, result) = watch::channel(false);
-        probes.insert(what.to_owned(), result);
-        Ok(Probe { probes: self, what: what.to_owned(), has_succeeded })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, watch::Receiver<bool>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Probe<'_> {
-    /// Lets all waiting requests retry.
-    pub(super) fn succeed(self) {
-        self.has_succeeded.send_replace(true);
+impl Line {
+    fn is_long(self: &Arc<Line>) -> bool {
+        Arc::strong_count(self) > lock(&self.state).probes + LONG
+    }
+
+    /// Whether all nodes are asked between two pauses. A long line that they have all refused asks only one.
+    pub(super) fn asks_all(self: &Arc<Line>) -> bool {
+        !self.is_long() || lock(&self.state).due.is_none()
+    }
+
+    /// The right to retry without a wait: the one that the request has, or a free one.
+    pub(super) fn probe(self: &Arc<Line>, held: Option<Probe>) -> Option<Probe> {
+        held.filter(|held| Arc::ptr_eq(&held.line, self)).or_else(|| {
+            self.free.try_acquire().ok()?.forget();
+            Some(Probe { line: Arc::clone(self), successors: 1 })
+        })
+    }
+
+    /// Returns when the request may be sent. `None`: it cannot before its deadline `end`, and fails now. Cancel-safe.
+    pub(super) async fn wait(self: &Arc<Line>, end: Instant) -> Option<Probe> {
+        timeout_at(end, self.free.acquire()).await.ok()?.ok()?.forget();
+        let probe = Probe { line: Arc::clone(self), successors: 1 };
+        let now = Instant::now();
+        let due = lock(&self.state).due.filter(|due| *due > now);
+        if due.unwrap_or(now) + ATTEMPT_MIN > end {
+            drop(probe);
+            sleep(retry::wait_before_error(&self.refusal, end.saturating_duration_since(now))).await;
+            return None;
+        }
+        if let Some(due) = due {
+            sleep_until(due).await;
+        }
+        Some(probe)
     }
 }
 
-impl Drop for Probe<'_> {
+impl Probe {
+    /// Lets two waiting requests retry.
+    pub(super) fn succeed(mut self) {
+        let mut state = lock(&self.line.state);
+        state.due = None;
+        state.probes += 1;
+        self.successors = 2;
+    }
+
+    /// Makes the line wait. Only the last probe keeps its right.
+    pub(super) fn pause(mut self, pause: Duration) -> Option<Probe> {
+        let mut state = lock(&self.line.state);
+        state.due = Some(Instant::now() + pause);
+        state.probes -= self.line.free.forget_permits(usize::MAX);
+        if state.probes > 1 {
+            state.probes -= 1;
+            self.successors = 0;
+        }
+        drop(state);
+        (self.successors > 0).then_some(self)
+    }
+}
+
+impl Drop for Probe {
     fn drop(&mut self) {
-        self.probes.lock().remove(&self.what);
+        self.line.free.add_permits(self.successors);
     }
+}
+
+/// The key of a request that needs the majority of one shard, and of no other.
+fn only_key(request: &Request) -> Option<&Key> {
+    match request {
+        Request::Keys(KeyRequest::Get(get)) if get.read == ReadKind::Linearizable => Some(&get.key),
+        Request::Keys(KeyRequest::Write(write)) => match &write.kind {
+            WriteKind::Keys { conditions, operations } if conditions.is_empty() && operations.len() == 1 => {
+                Some(write.first_key())
+            }
+            WriteKind::Keys { .. } | WriteKind::Range { .. } => None,
+        },
+        _ => None,
+    }
+}
+
+/// Whether the limits of a caller apply to the request.
+fn needs_turn(request: &Request) -> bool {
+    matches!(request, Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. }) if request.wait().is_zero())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -82,16 +82,20 @@ pub fn next(error: &Error, situation: AttemptState) -> Next {
     Next::Again { target, after }
 }
 
-/// What refuses requests for some time, so that one request is enough to retry it.
-pub fn long_unavailable(error: &Error) -> Option<&str> {
+/// What refuses requests for some time, so that one request is enough to retry it, and that time.
+pub fn long_unavailable(error: &Error) -> Option<(&str, Duration)> {
     match error {
-        Error::Overloaded { queue, retry_after } if *retry_after >= WAIT_OVERBOOKED => Some(queue),
-        Error::Unavailable { what, retry_after, .. } if *retry_after >= WAIT_LONG => Some(what),
+        Error::Overloaded { queue, retry_after } if *retry_after >= WAIT_OVERBOOKED => {
+            Some((queue, *retry_after))
+        }
+        Error::Unavailable { what, retry_after, .. } if *retry_after >= WAIT_LONG => {
+            Some((what, *retry_after))
+        }
         _ => None,
     }
 }
 
-/// The next attempt after another request has found that the cause of the error is gone.
+/// The next attempt of a request that has waited for others.
 pub fn at_once(error: &Error) -> Next {
     Next::Again { target: target_after(error), after: Duration::ZERO }
 }

@@ -4,11 +4,11 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use crate::client::attempts::Attempts;
 use crate::client::ids::RequestIds;
-use crate::client::probes::{Probe, Probes, Turn};
+use crate::client::probes::{Probe, Probes};
 use crate::client::retry;
 use crate::client::retry::{AttemptState, Next, Target};
 use crate::client::routes::Routes;
@@ -147,12 +147,11 @@ impl Sender {
         let end = Instant::now() + deadline.unwrap_or(self.options.deadline);
         self.refresh(end).await;
         let is_about_placement = is_about_placement(&request);
-        let mut address = self.first_address(&request);
+        let (mut address, mut probe) = self.begin(&request, end).await?;
         let mut attempts = 0;
         let mut tried_since_wait = 0;
         let mut may_be_applied = false;
         let mut earlier = None;
-        let mut probe: Option<Probe<'_>> = None;
         let mut tried = Attempts::new(deadline.unwrap_or(self.options.deadline));
         loop {
             attempts += 1;
@@ -190,7 +189,9 @@ impl Sender {
                 left: end.saturating_duration_since(Instant::now()),
                 jitter: self.ids.jitter(),
             };
-            let Next::Again { target, after } = self.next(&error, situation, end, &mut probe).await else {
+            let Next::Again { target, after } =
+                self.next((&address, &request, &error), situation, end, &mut probe).await
+            else {
                 return Err(tried.explain(match write {
                     Some(id) => retry::final_error(error, id, may_be_applied),
                     None => retry::final_error_of_read(error, earlier),
@@ -205,23 +206,35 @@ impl Sender {
         }
     }
 
-    /// Decides about the next attempt. After a long refusal, waits for the probe or becomes it.
-    async fn next<'a>(
-        &'a self,
-        error: &Error,
+    /// The address for the first attempt. If many requests of its kind wait in a line, this one does so first.
+    async fn begin(&self, request: &Request, end: Instant) -> Result<(String, Option<Probe>)> {
+        let address = self.first_address(request);
+        let Some(line) = self.probes.long_line(&address, request) else {
+            return Ok((address, None));
+        };
+        let probe = line.wait(end).await.ok_or_else(|| line.refusal.clone())?;
+        Ok((self.first_address(request), Some(probe)))
+    }
+
+    /// Decides about the next attempt. After a long refusal, the request becomes a probe or waits for that.
+    async fn next(
+        &self,
+        (address, request, error): (&str, &Request, &Error),
         mut situation: AttemptState,
         end: Instant,
-        probe: &mut Option<Probe<'a>>,
+        probe: &mut Option<Probe>,
     ) -> Next {
-        if let Some(what) = retry::long_unavailable(error).filter(|_| probe.is_none()) {
-            // An untried node is asked without a wait.
-            (*probe, situation.untried) = match timeout_at(end, self.probes.wait_for_turn(what)).await {
-                Ok(Turn::First(first)) => (Some(first), situation.untried),
-                Ok(Turn::Next(next)) => (Some(next), false),
-                Ok(Turn::All) => return retry::at_once(error),
-                Err(_elapsed) => return Next::GiveUp,
-            };
-            situation.left = end.saturating_duration_since(Instant::now());
+        if let Some((what, pause)) = retry::long_unavailable(error) {
+            let line = self.probes.line(what, error, address, request);
+            *probe = line.probe(probe.take());
+            situation.untried &= line.asks_all();
+            if !matches!(retry::next(error, situation), Next::Again { after: Duration::ZERO, .. }) {
+                *probe = probe.take().and_then(|probe| probe.pause(pause));
+            }
+            if probe.is_none() {
+                *probe = line.wait(end).await;
+                return if probe.is_some() { retry::at_once(error) } else { Next::GiveUp };
+            }
         }
         let next = retry::next(error, situation);
         let wait = retry::wait_before_error(error, situation.left);
@@ -388,6 +401,10 @@ impl Sender {
             Error::Unavailable { .. } | Error::Timeout { .. } | Error::Unknown { .. } => {
                 let now_ms = self.now_ms();
                 self.with_routes(|routes| routes.failed(address, now_ms));
+                // The next probe may be another request, and another node may have a majority.
+                if retry::long_unavailable(error).is_some() {
+                    self.with_routes(|routes| routes.next_entry(address));
+                }
             }
             Error::ClockAhead { .. } | Error::ClockBehind { .. } => {
                 if let Some(id) = write.and_then(|id| retry::replacement(error, id)) {
