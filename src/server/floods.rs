@@ -15,24 +15,29 @@ use crate::server::shares::{Places, Turns};
 
 /// A caller with this many requests in progress is a suspect. It is held back only on a node with such busy processors.
 const SUSPECT_REQUESTS: usize = 128;
-const SATURATED_PERCENT: u64 = 85;
+const SATURATED_PERCENT: u64 = 75;
 /// Long enough for the requests in progress to end.
 const HOLD: Duration = Duration::from_millis(500);
 /// A suspect floods if this many of its requests have gathered by then, and the others were so many times as fast.
 const FLOOD_REQUESTS: usize = 1_024;
 const SPEEDUP_MIN: f64 = 2.0;
+/// A node can need longer than a hold to receive all requests of a flood, and until then the others are still slow. So a suspect
+/// with that many requests is slowed down on trial, for up to this time. A trial costs it more than a hold, so its pause is longer.
+const TRIAL: Duration = Duration::from_secs(3);
+const TRIAL_PAUSE_MIN: Duration = Duration::from_secs(15);
 /// A suspect is not held back at once, and after each hold not for a growing time. One hold is not enough, because it can
 /// coincide with a slow disk, or a flood that is still connecting.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 const PAUSE_GROWTH: u32 = 3;
-/// A flood ends if less than half as many of its requests were waiting to be sent again, in the mean of this time. It is
-/// longer than the default deadline, after which a flood can send all its requests at the same moment again.
+/// A flood ends if less than a quarter as many of its requests were waiting to be sent again, in the mean of this time. The
+/// client library keeps the others back (`client/probes.rs`). The time is longer than the default deadline, after which a flood
+/// can send all its requests at the same moment again.
 const REVIEW: Duration = Duration::from_secs(15);
 /// How often the rate is set. It is also the longest wait for a turn, so that a new rate takes effect soon.
 const PERIOD: Duration = Duration::from_millis(250);
 /// With busier processors, the requests of other callers wait for them.
-const BUSY_PERCENT: u64 = 70;
+const BUSY_PERCENT: u64 = 60;
 /// Callers with fewer operations per second do not slow floods down, unless their requests have to wait.
 const OTHERS_RATE_MIN: f64 = 100.0;
 /// Floods always get this many operations per second, and one for every so many of the others.
@@ -58,6 +63,13 @@ enum Standing {
         others_rate: f64,
         pause: Duration,
     },
+    /// It is treated as a flood until the others have reached `needed`, or until `ends`.
+    Trial {
+        others_rate: f64,
+        needed: f64,
+        ends: Duration,
+        pause: Duration,
+    },
     /// `refused_for` is the sum of the times after which its refused requests should return, since the last review.
     Flood {
         reviewed: Duration,
@@ -69,6 +81,8 @@ enum Standing {
 struct Suspect {
     /// Its operations in this period.
     operations: usize,
+    /// Its most requests in progress in this period. Reads end so soon that one look at the end of a period finds few.
+    peak: usize,
     /// Operations per second of all others in the last periods. One period is too short for callers that send in bursts.
     others_rate: Option<f64>,
     /// It is not held back before this time.
@@ -120,18 +134,22 @@ impl<C: Ord + Copy> Floods<C> {
         } else if now >= self.period.ends {
             self.end_period(now, places, busy_percent().unwrap_or(0));
         }
-        if places.taken_by(caller) >= SUSPECT_REQUESTS {
+        let in_progress = places.taken_by(caller);
+        if in_progress >= SUSPECT_REQUESTS {
             let suspect = Suspect::new(now + PAUSE_MIN, PAUSE_MIN);
             self.callers.entry(caller).or_insert(Standing::Suspect(suspect));
         }
         match self.callers.get_mut(&caller) {
             None => {}
-            Some(Standing::Suspect(suspect)) => suspect.operations += operations,
+            Some(Standing::Suspect(suspect)) => {
+                suspect.operations += operations;
+                suspect.peak = suspect.peak.max(in_progress);
+            }
             Some(Standing::Held { .. }) => return Ok(wait_max.min(self.period.ends - now)),
-            Some(Standing::Flood { refused_for, .. }) => {
+            Some(slowed @ (Standing::Trial { .. } | Standing::Flood { .. })) => {
                 let cost = |rate: f64| Duration::from_secs_f64(operations as f64 / rate);
                 let turn = self.rate.map(|rate| self.turns.take(now, cost(rate), wait_max.min(PERIOD)));
-                let wait = turn.transpose().inspect_err(|after| *refused_for += *after)?;
+                let wait = turn.transpose().inspect_err(|after| slowed.refused(*after))?;
                 self.period.of_floods += operations;
                 return Ok(wait.unwrap_or_default());
             }
@@ -142,11 +160,13 @@ impl<C: Ord + Copy> Floods<C> {
 
     fn end_period(&mut self, now: Duration, places: &Places<C>, busy_percent: u64) {
         let measured = self.measure(now, places, busy_percent);
-        let held = self.callers.iter().filter_map(|(caller, standing)| {
-            let in_progress = places.taken_by(*caller);
-            Some((in_progress, *caller, standing.held(in_progress, measured)?))
+        let held = self.callers.iter().filter_map(|(caller, standing)| match standing {
+            Standing::Suspect(suspect) => {
+                Some((suspect.peak, *caller, suspect.held(places.taken_by(*caller), measured)?))
+            }
+            Standing::Held { .. } | Standing::Trial { .. } | Standing::Flood { .. } => None,
         });
-        let held = held.max_by_key(|(in_progress, ..)| *in_progress);
+        let held = held.max_by_key(|(peak, ..)| *peak);
         let next = |(caller, standing): (&C, &Standing)| {
             Some((*caller, standing.next(places.taken_by(*caller), measured)?))
         };
@@ -172,15 +192,10 @@ impl<C: Ord + Copy> Floods<C> {
 }
 
 impl Standing {
-    /// The standing of a suspect that should be held back now.
-    fn held(self, in_progress: usize, measured: Measured) -> Option<Standing> {
-        let Standing::Suspect(Suspect { others_rate: Some(others_rate), due, pause, .. }) = self else {
-            return None;
-        };
-        let is_due = measured.now >= due && in_progress >= SUSPECT_REQUESTS;
-        let others_wait =
-            measured.others_in_progress > in_progress && measured.busy_percent > SATURATED_PERCENT;
-        (is_due && others_wait).then_some(Standing::Held { others_rate, pause })
+    fn refused(&mut self, retry_after: Duration) {
+        if let Standing::Flood { refused_for, .. } = self {
+            *refused_for += retry_after;
+        }
     }
 
     /// `None`: the caller is like any other again.
@@ -189,24 +204,34 @@ impl Standing {
         let flood = Standing::Flood { reviewed: now, refused_for: Duration::ZERO };
         match self {
             Standing::Suspect(suspect)
-                if in_progress < SUSPECT_REQUESTS && now >= suspect.due + PAUSE_MAX =>
+                if suspect.peak < SUSPECT_REQUESTS && now >= suspect.due + PAUSE_MAX =>
             {
                 None
             }
             Standing::Suspect(suspect) => Some(Standing::Suspect(suspect.after(measured))),
             Standing::Held { others_rate: before, pause } => {
-                let has_helped = others_rate >= OTHERS_RATE_MIN.max(before * SPEEDUP_MIN);
-                let suspect = Suspect::new(now + pause, PAUSE_MAX.min(pause * PAUSE_GROWTH));
-                Some(if has_helped && in_progress >= FLOOD_REQUESTS {
-                    flood
-                } else {
-                    Standing::Suspect(suspect)
+                let faster_than = |rate: f64| OTHERS_RATE_MIN.max(rate * SPEEDUP_MIN);
+                Some(match in_progress >= FLOOD_REQUESTS {
+                    true if others_rate >= faster_than(before) => flood,
+                    true if measured.busy_percent > SATURATED_PERCENT => {
+                        // The rate before the hold can include time before the flood.
+                        let needed = faster_than(before.min(others_rate));
+                        Standing::Trial { others_rate, needed, ends: now + TRIAL, pause }
+                    }
+                    _ => Suspect::cleared(now, pause),
+                })
+            }
+            Standing::Trial { others_rate: before, needed, ends, pause } => {
+                Some(match mean(before, others_rate) {
+                    others_rate if others_rate >= needed => flood,
+                    others_rate if now < ends => Standing::Trial { others_rate, needed, ends, pause },
+                    _ => Suspect::cleared(now, pause.max(TRIAL_PAUSE_MIN)),
                 })
             }
             Standing::Flood { reviewed, .. } if now < reviewed + REVIEW => Some(self),
             Standing::Flood { reviewed, refused_for } => {
                 let refused = refused_for.div_duration_f64(now - reviewed) as usize;
-                (in_progress + refused >= FLOOD_REQUESTS / 2).then_some(flood)
+                (in_progress + refused >= FLOOD_REQUESTS / 4).then_some(flood)
             }
         }
     }
@@ -214,14 +239,32 @@ impl Standing {
 
 impl Suspect {
     fn new(due: Duration, pause: Duration) -> Suspect {
-        Suspect { operations: 0, others_rate: None, due, pause }
+        Suspect { operations: 0, peak: 0, others_rate: None, due, pause }
+    }
+
+    /// Its standing if it should be held back now.
+    fn held(self, in_progress: usize, measured: Measured) -> Option<Standing> {
+        let others_rate = self.others_rate?;
+        let is_due = measured.now >= self.due && self.peak >= SUSPECT_REQUESTS;
+        let has_others = measured.others_in_progress > in_progress || others_rate >= OTHERS_RATE_MIN;
+        let others_wait = has_others && measured.busy_percent > SATURATED_PERCENT;
+        (is_due && others_wait).then_some(Standing::Held { others_rate, pause: self.pause })
+    }
+
+    fn cleared(now: Duration, pause: Duration) -> Standing {
+        Standing::Suspect(Suspect::new(now + pause, PAUSE_MAX.min(pause * PAUSE_GROWTH)))
     }
 
     fn after(self, measured: Measured) -> Suspect {
         let last = measured.others_rate - self.operations as f64 / measured.seconds;
-        let mean = self.others_rate.map_or(last, |before| 0.75 * before + 0.25 * last);
-        Suspect { operations: 0, others_rate: Some(mean), ..self }
+        let others_rate = Some(self.others_rate.map_or(last, |before| mean(before, last)));
+        Suspect { operations: 0, peak: 0, others_rate, ..self }
     }
+}
+
+/// Adds the rate of the last period to the mean of those before.
+fn mean(before: f64, last: f64) -> f64 {
+    0.75 * before + 0.25 * last
 }
 
 impl Period {
@@ -348,6 +391,41 @@ mod tests {
         assert!(is_unhindered(rates(5, [5_000, 0], 4)), "alone");
         assert!(is_unhindered(rates(5, [900, 16], 4)), "fewer than 1,000 requests");
         assert!(is_unhindered(rates(5, [5_000, 100], 500)), "the others would not be much faster");
+    }
+
+    /// The end of a period on a saturated node.
+    fn saturated(now: Duration, others_rate: f64) -> Measured {
+        Measured {
+            now,
+            seconds: 0.25,
+            floods_rate: 0.0,
+            others_rate,
+            others_in_progress: 0,
+            busy_percent: 100,
+        }
+    }
+
+    #[test]
+    fn a_hold_in_which_a_flood_still_arrives_is_followed_by_a_trial() {
+        let after_hold = |others_rates: &[f64]| {
+            let mut standing = Standing::Held { others_rate: 600.0, pause: PAUSE_MIN };
+            for (period, rate) in (1..).zip(others_rates) {
+                standing = standing.next(2_048, saturated(PERIOD * period, *rate)).unwrap();
+            }
+            standing
+        };
+        assert!(matches!(after_hold(&[400.0, 100.0, 800.0, 2_700.0, 2_700.0]), Standing::Flood { .. }));
+        assert!(matches!(after_hold(&[300.0, 900.0, 900.0, 900.0]), Standing::Flood { .. }));
+        assert!(matches!(after_hold(&[700.0; 12]), Standing::Trial { .. }));
+        assert!(matches!(after_hold(&[700.0; 13]), Standing::Suspect(it) if it.due > TRIAL_PAUSE_MIN));
+    }
+
+    #[test]
+    fn a_flood_of_reads_is_held_back_although_none_is_in_progress_when_a_period_ends() {
+        let suspect =
+            Suspect { peak: 200, others_rate: Some(2_000.0), ..Suspect::new(Duration::ZERO, PAUSE_MIN) };
+        assert!(suspect.held(0, saturated(PERIOD, 8_000.0)).is_some());
+        assert!(Suspect { others_rate: Some(0.0), ..suspect }.held(0, saturated(PERIOD, 8_000.0)).is_none());
     }
 
     #[test]
