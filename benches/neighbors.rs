@@ -21,8 +21,8 @@ use tokio::time::sleep;
 const NODES: usize = 3;
 /// The node with the only replica of the keys below `lost/`.
 const LOST: usize = 2;
-/// Time for the second user to connect.
-const CONNECTING: Duration = Duration::from_secs(3);
+/// The time in which the second user connects and the nodes notice what it does. It has its own column.
+const ONSET_SECONDS: u64 = 5;
 /// Time for placement to apply a rule, and for the nodes to notice a lost one.
 const SETTLING: Duration = Duration::from_secs(10);
 
@@ -42,8 +42,8 @@ struct Args {
     #[arg(long, default_value_t = 10)]
     seconds: u64,
     /// Turns beside the second user, for each line
-    #[arg(long, default_value_t = 3)]
-    rounds: usize,
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(2..))]
+    rounds: u64,
     /// Passed by cargo
     #[arg(long, hide = true)]
     bench: bool,
@@ -63,8 +63,10 @@ async fn main() -> Result<(), Failed> {
     let endpoints = [0, 1].map(|node| cluster.processes.client_address(node)).join(",");
     let users = Users { endpoints, certs: dir.path().join("certs") };
     users.create().await?;
-    println!("| the second user | first user alone, per second | beside it | share in each round |");
-    println!("|---|---|---|---|");
+    println!(
+        "| the second user | first user alone, per second | share in the first {ONSET_SECONDS} s | afterwards | in each round |"
+    );
+    println!("|---|---|---|---|---|");
     compare(&users, &args, "floods the cluster", "bench/").await?;
     users.run("n1", &format!("rule set lost/ --replicas 1 --require node=n{}", LOST + 1)).await?;
     sleep(SETTLING).await;
@@ -77,23 +79,38 @@ async fn main() -> Result<(), Failed> {
 }
 
 async fn compare(users: &Users, args: &Args, what: &str, prefix: &str) -> Result<(), Failed> {
-    let (mut alone, mut beside) = (vec![users.first(args).await?], Vec::new());
+    let mut alone = vec![users.first(args, args.seconds).await?];
+    let (mut at_onset, mut beside) = (Vec::new(), Vec::new());
     for _ in 0..args.rounds {
         let flood =
             format!("bench {} --clients {} --prefix {prefix} --no-fill --duration 1h", args.kind, args.flood);
         let mut second = users.command("second", &flood).stderr(Stdio::null()).kill_on_drop(true).spawn()?;
-        sleep(CONNECTING).await;
-        beside.push(users.first(args).await?);
+        at_onset.push(users.first(args, ONSET_SECONDS).await?);
+        beside.push(users.first(args, args.seconds).await?);
         if let Some(status) = second.try_wait()? {
             return Err(format!("the second user has ended early: {status}").into());
         }
         second.kill().await?;
-        alone.push(users.first(args).await?);
+        alone.push(users.first(args, args.seconds).await?);
     }
-    let share = |(beside, alone): (&f64, &[f64])| format!("{:.0} %", 100.0 * beside / mean(alone));
-    let shares: Vec<String> = beside.iter().zip(alone.windows(2)).map(share).collect();
-    println!("| {what} | {:.0} | {:.0} | {} |", mean(&alone), mean(&beside), shares.join(", "));
+    let (at_onset, beside) = (shares(&at_onset, &alone), shares(&beside, &alone));
+    let each: Vec<String> = beside.iter().map(|share| format!("{share:.0}")).collect();
+    let (at_onset, beside) = (with_error(&at_onset), with_error(&beside));
+    println!("| {what} | {:.0} | {at_onset} | {beside} | {} |", mean(&alone), each.join(", "));
     Ok(())
+}
+
+/// Each speed in percent of the speeds alone before and after it.
+fn shares(beside: &[f64], alone: &[f64]) -> Vec<f64> {
+    beside.iter().zip(alone.windows(2)).map(|(beside, alone)| 100.0 * beside / mean(alone)).collect()
+}
+
+/// The mean and its standard error.
+fn with_error(shares: &[f64]) -> String {
+    let mean = mean(shares);
+    let squares: f64 = shares.iter().map(|share| (share - mean).powi(2)).sum();
+    let count = shares.len() as f64;
+    format!("{mean:.0} ± {:.0} %", (squares / (count - 1.0) / count).sqrt())
 }
 
 fn mean(numbers: &[f64]) -> f64 {
@@ -115,8 +132,8 @@ impl Users {
     }
 
     /// Requests per second of the first user in one turn.
-    async fn first(&self, args: &Args) -> Result<f64, Failed> {
-        let Args { kind, clients, seconds, .. } = args;
+    async fn first(&self, args: &Args, seconds: u64) -> Result<f64, Failed> {
+        let Args { kind, clients, .. } = args;
         let words = format!("bench {kind} --clients {clients} --duration {seconds}s --no-fill -o json");
         let report: serde_json::Value = serde_json::from_slice(&self.run("first", &words).await?)?;
         Ok(report["ops_per_s"].as_f64().ok_or("the report has no speed")?)
