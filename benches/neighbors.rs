@@ -38,11 +38,11 @@ struct Args {
     /// Clients of the second user
     #[arg(long, default_value_t = 5_000)]
     flood: u64,
-    /// Seconds of a turn. The default includes the moment at which refused requests reach their deadline
-    #[arg(long, default_value_t = 10)]
+    /// Seconds of a turn. The default includes two moments at which refused requests reach their deadline
+    #[arg(long, default_value_t = 20)]
     seconds: u64,
     /// Turns beside the second user, for each line
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(2..))]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(2..))]
     rounds: u64,
     /// Passed by cargo
     #[arg(long, hide = true)]
