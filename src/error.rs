@@ -90,7 +90,8 @@ pub enum Error {
     /// This attempt changed nothing. If there was no earlier attempt, retry with a new id. Otherwise the
     /// error becomes [`Error::TooLateToKnow`].
     #[error(
-        "the request id is {} s behind the cluster's clock; nothing was changed, retry with a new id",
+        "the request id is {} s behind the cluster's clock, so the result of an earlier attempt is unknown; if \
+         there was none, retry with a new id",
         by.as_secs()
     )]
     ClockBehind {
@@ -219,6 +220,11 @@ const RETRY_SOON: Duration = Duration::from_millis(50);
 impl Error {
     pub fn invalid(field: impl Into<String>, reason: impl Into<String>) -> Error {
         Error::Invalid { field: field.into(), reason: reason.into() }
+    }
+
+    /// The refusal of a write whose id belongs to another write. Final: no attempt of it can be applied.
+    pub fn reused_request_id() -> Error {
+        Error::invalid("request_id", "was already used for another write, and each write needs a new one")
     }
 
     /// Creates an [`Error::Unavailable`] with the default wait.

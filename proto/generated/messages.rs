@@ -165,7 +165,9 @@ pub struct PutRequest {
     /// Identifies the write, so that it can be retried safely: a UUIDv7 (16 bytes) with the time of the first
     /// attempt. A write with the same id takes effect at most once, and a retry returns the first result.
     /// Results are stored for 5 minutes; after that, a retry fails with TooLateToKnowError. Use a new id for
-    /// each write. Default: the receiving node creates an id, which makes only the retries of that node safe.
+    /// each write: another write with the same id and first key is not applied. It fails with InvalidError if the
+    /// stored result shows the difference, and otherwise gets the first result.
+    /// Default: the receiving node creates an id, which makes only the retries of that node safe.
     #[prost(bytes = "bytes", tag = "3")]
     pub request_id: ::prost::bytes::Bytes,
     /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
@@ -3156,7 +3158,8 @@ pub struct AccessUser {
     /// Up to 4 tokens.
     #[prost(message, repeated, tag = "3")]
     pub tokens: ::prost::alloc::vec::Vec<AccessToken>,
-    /// The names of its certificates: the first URI of the certificate, or its common name if it has no URI.
+    /// The names of its certificates. Each name of a certificate counts: a URI, the common name, an email address, a
+    /// DNS name or an IP address. If users list several of them, the first in this order decides.
     #[prost(string, repeated, tag = "4")]
     pub certificates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The number of the user's last change, from ListAccess. 0 for a new user.

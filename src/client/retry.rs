@@ -132,6 +132,7 @@ pub fn final_error(error: Error, request: RequestId, may_be_applied: bool) -> Er
     match error {
         // The shard of the first key has checked for earlier attempts.
         Error::Spanning { .. } | Error::NoSum { .. } => error,
+        _ if error == Error::reused_request_id() => error,
         Error::Unknown { .. } | Error::TooLateToKnow { .. } => error,
         Error::ClockBehind { retry_window, .. } if may_be_applied => {
             Error::TooLateToKnow { request, retry_window }

@@ -16,6 +16,7 @@ use futures::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
 use crate::client::batch_read::BatchRead;
+use crate::env::tasks::offload;
 use crate::error::{Error, Result};
 use crate::node::replicas::replica::Replica;
 use crate::server::context::Context;
@@ -23,6 +24,7 @@ use crate::server::host::{Host, not_supported};
 use crate::server::repeat::{Repeatable, repeat};
 use crate::server::transactions::Extent;
 use crate::server::{follow, rights, scan_part, transactions};
+use crate::shard::repetition;
 use crate::types::node::DiskSpace;
 use crate::types::report::{PAST_READ_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL};
 use crate::types::request::{ReadKind, Write, WriteAnswer};
@@ -228,12 +230,16 @@ async fn answer_here(
                 host.check_space(replica, write)?;
             }
             host.check_supported(write)?;
+            let applied = replica.reader().last_timestamp();
             let (answer, answered) = match transactions::extent(host, replica, write) {
                 Extent::OneShard(bounds) => replica.write(write, bounds).await?,
                 Extent::SeveralShards => host.transactions.write(write.clone(), until).await?,
                 // The shard with the first key may know the result of an earlier attempt.
                 Extent::Refused => replica.write(write, None).await?,
             };
+            if is_of_other_write(replica, write, &answer, applied).await {
+                return Err(Error::reused_request_id());
+            }
             Ok(KeyResponse::Write(answer, answered))
         }
         KeyRequest::ReadChanges(wanted) => {
@@ -249,6 +255,24 @@ async fn answer_here(
             let raised = host.raise_timestamp(replica, raise.at_least).boxed().await?;
             Ok(KeyResponse::RaiseTimestamp(Box::new(raised)))
         }
+    }
+}
+
+/// Whether the answer belongs to another write with the same id. `applied` is the shard's last timestamp before this
+/// attempt. The versions of a new write are above it, so only repetitions cost a read.
+async fn is_of_other_write(
+    replica: &Replica,
+    write: &Write,
+    answer: &WriteAnswer,
+    applied: Timestamp,
+) -> bool {
+    match *answer {
+        _ if repetition::is_impossible(write, answer) => true,
+        WriteAnswer::Done { version, .. } if version != Timestamp::ZERO && version <= applied => {
+            let (reader, write) = (replica.reader().clone(), write.clone());
+            offload(move || reader.contradicts(&write, version)).boxed().await
+        }
+        WriteAnswer::Done { .. } | WriteAnswer::ConditionFailed { .. } => false,
     }
 }
 

@@ -13,6 +13,7 @@
 //! | [`read`], [`measure`] | read and measure a replica while entries are applied |
 //! | [`recent`], [`follow`], [`interests`] | find the next versions of some keys, and who waits for them |
 //! | [`expiry`] | finds the keys with a time to live, and when they end |
+//! | [`repetition`] | tells a repeated write from another one with the same request id |
 //! | [`rolling_hash`] | hash of everything applied, to compare replicas at one position |
 //! | [`walk`] | reads the state as of one position, for [`snapshot`] and [`range_hash`] |
 //! | [`needed`] | which older versions readers can still request |
@@ -41,6 +42,7 @@ pub mod apply_merge;
 pub mod read;
 pub mod follow;
 pub mod expiry;
+pub mod repetition;
 pub mod measure;
 pub mod walk;
 pub mod range_hash;

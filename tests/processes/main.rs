@@ -28,6 +28,7 @@ mod members;
 mod moves;
 mod numbers;
 mod reads;
+mod request_ids;
 mod service;
 mod split;
 mod standby;
