@@ -375,6 +375,12 @@ fn print(
         ]
     }));
     print(format!("{table}\n\n"))?;
+    if findings.skipped_faults > 0 {
+        let (skipped, planned) = (findings.skipped_faults, findings.skipped_faults + findings.faults.len());
+        print(format!(
+            "skipped {skipped} of {planned} faults: the earlier ones and their recovery took all the time\n"
+        ))?;
+    }
     let counts = &evaluation.counts;
     print(format!(
         "{} requests, {} writes acknowledged, {} unknown, {} refused; {} keys read at the end\n",
@@ -442,6 +448,7 @@ fn to_json(
         "lost": evaluation.lost.writes,
         "keys_compared": evaluation.lost.checked,
         "faults": kinds.collect::<Vec<_>>(),
+        "skipped_faults": findings.skipped_faults,
         "interrupted": findings.interrupted,
         "report": report.display().to_string(),
         "kept": kept.map(|kept| kept.display().to_string()),

@@ -196,6 +196,7 @@ struct Run<'a> {
     healed: Moment,
     interrupted: bool,
     late: Duration,
+    skipped_faults: usize,
 }
 
 impl<'a> Run<'a> {
@@ -225,6 +226,7 @@ impl<'a> Run<'a> {
             healed: Moment(0),
             interrupted: false,
             late: Duration::ZERO,
+            skipped_faults: 0,
         })
     }
 
@@ -243,6 +245,7 @@ impl<'a> Run<'a> {
             }
             let late = self.target.started.elapsed() >= self.plan.duration;
             if late && !self.faults.is_empty() {
+                self.skipped_faults = self.plan.schedule.faults.len() - self.faults.len();
                 break;
             }
             self.fault(planned).await?;
@@ -425,6 +428,7 @@ impl<'a> Run<'a> {
             violations: self.violations,
             interrupted: self.interrupted,
             late: self.late,
+            skipped_faults: self.skipped_faults,
         })
     }
 

@@ -69,6 +69,8 @@ pub struct Findings {
     /// The longest delay of a timer of the run itself. On an overloaded machine, nodes may consider each
     /// other failed.
     pub late: Duration,
+    /// Planned faults that were left out, because the earlier ones and the recovery from them took all the time.
+    pub skipped_faults: usize,
 }
 
 /// Whether the history is linearizable.

@@ -40,5 +40,6 @@ pub(crate) async fn findings(store_fault: StoreFault, seed: u64) -> Findings {
         violations: Vec::new(),
         interrupted: false,
         late: Duration::ZERO,
+        skipped_faults: 0,
     }
 }
