@@ -1,7 +1,7 @@
 //! The backups in a storage, by the names of their files, and which of them may be deleted. Pure.
 
 use std::collections::{BTreeMap, HashMap};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use crate::backup::manifest::MANIFEST;
 use crate::types::{ClusterId, KeyRange, Timestamp};
@@ -41,7 +41,7 @@ pub fn name_of(at: Timestamp, random: u32) -> String {
 
 /// A timestamp as a date, such as `2026-12-20T02:00:03.120Z`.
 pub fn time_of(at: Timestamp) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(at.wall_ms())).to_string()
+    at.date()
 }
 
 /// Milliseconds since the Unix epoch in the name of a backup.

@@ -4,13 +4,24 @@ use clap::Args;
 
 use crate::cli::context::Context;
 use crate::cli::failure::Failure;
-use crate::cli::keys::{EncodingArgs, KeyspaceArgs, RetryArgs, key_object};
+use crate::cli::keys::{EncodingArgs, KeyspaceArgs, RetryArgs, failure_of_unrepeatable, key_object};
 use crate::cli::text;
+use crate::client::Kv;
+use crate::client::kv::ReadOptions;
+use crate::error::Error;
+use crate::types::number;
+use crate::types::number::NoSum;
+
+/// Most bytes of a value that an error shows.
+const SHOWN_BYTES_MAX: usize = 40;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Prints the new number. The value of the key must be a whole number from -2^63 to 2^63-1, as text. A key
 that does not exist counts as 0.
+
+Exits with 5 if it is unknown whether the amount was added: then repeat the command with the
+--request-id that it prints.
 
 Example:
   quorate add visits 1
@@ -32,11 +43,33 @@ pub struct AddArgs {
 pub async fn run(args: AddArgs, context: &Context) -> Result<(), Failure> {
     let key = args.encoding.decode("KEY", &args.key)?;
     let kv = args.keyspace.kv(context)?;
-    let added = kv.add(key.clone(), args.amount, args.retry.options()).await?;
+    let added = match kv.add(key.clone(), args.amount, args.retry.options()).await {
+        Ok(added) => added,
+        Err(error) => return Err(failure_of_addition(error, &kv).await),
+    };
     let number = added.number.to_string();
     let mut object = key_object(&key);
     object.insert("value".into(), number.clone().into());
     object.insert("version".into(), text::timestamp(added.version).into());
     object.insert("request_id".into(), added.id.to_string().into());
     context.print_result(object, &number)
+}
+
+/// The failure of a write that adds. It shows a value that is no number, which may look like one, such as `5\n`.
+pub(super) async fn failure_of_addition(error: Error, kv: &Kv) -> Failure {
+    let found = match &error {
+        Error::NoSum { key, reason: NoSum::NotANumber } => {
+            kv.get(key.clone(), ReadOptions::default()).await.ok().and_then(|read| read.found)
+        }
+        _ => None,
+    };
+    let mut failure = failure_of_unrepeatable(error);
+    // The key may have got a number since.
+    let value = found.map(|found| found.value).filter(|value| number::parse(value).is_none());
+    if let (Some(message), Some(value)) = (&mut failure.message, value) {
+        let shown = text::shown(&value[..value.len().min(SHOWN_BYTES_MAX)]);
+        let verb = if value.len() > SHOWN_BYTES_MAX { "begins with" } else { "is" };
+        *message += &format!("; the value {verb} \"{shown}\"");
+    }
+    failure
 }

@@ -13,8 +13,6 @@ use futures::StreamExt as _;
 use indicatif::HumanBytes;
 use serde_json::{Value as Json, json};
 use sha2::{Digest, Sha256};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 use tokio::time::Instant;
 
 use crate::backup::catalog::Folder;
@@ -93,14 +91,8 @@ impl BackupArgs {
 }
 
 fn parse_moment(text: &str) -> Result<Timestamp, String> {
-    if let Ok(timestamp) = text.parse() {
-        return Ok(Timestamp(timestamp));
-    }
-    let time = OffsetDateTime::parse(text, &Rfc3339).ok();
-    let ms = time.and_then(|time| u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok());
-    // This machine, a log and a container can have different time zones, so none is assumed.
     let expected = "must be a time with its zone, such as 2026-12-20T02:00:03Z or 2026-12-20T03:00:03+01:00, or a timestamp";
-    ms.map(Timestamp::from_wall).ok_or_else(|| expected.to_owned())
+    text::decode_timestamp(text).ok_or_else(|| expected.to_owned())
 }
 
 #[derive(Debug, Args)]

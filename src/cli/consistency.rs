@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 
 use crate::cli::failure::Failure;
-use crate::cli::parse_time;
+use crate::cli::{parse_time, text};
 use crate::client::Kv;
 use crate::client::kv::ReadOptions;
 use crate::types::request::ReadKind;
@@ -24,45 +24,70 @@ pub struct ConsistencyArgs {
     /// Accept any result that includes the write with this version
     #[arg(long, value_name = "VERSION")]
     after: Option<u64>,
-    /// Read all shards at one moment: `now`, a time ago such as 5m, or a version. History is kept for 10 minutes
+    /// Read all shards at one moment: `now`, a time ago such as 5m, a date such as 2026-12-20T02:00:03Z, or a version.
+    /// History is kept for 10 minutes
     #[arg(long, value_name = "MOMENT", value_parser = Moment::parse)]
     at: Option<Moment>,
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Moment {
+/// The value of `--at`, in all commands that read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Moment {
     Now,
     Ago(Duration),
-    Version(Timestamp),
+    At(Timestamp),
 }
 
 impl Moment {
-    fn parse(text: &str) -> Result<Moment, String> {
-        match (text, text.parse()) {
-            ("now", _) => Ok(Moment::Now),
-            (_, Ok(version)) => Ok(Moment::Version(Timestamp(version))),
-            (_, Err(_)) => parse_time(text)
-                .map(Moment::Ago)
-                .map_err(|_| "must be now, a time such as 5m, or a version".to_owned()),
+    pub(super) fn parse(text: &str) -> Result<Moment, String> {
+        if text == "now" {
+            return Ok(Moment::Now);
         }
+        let at = text::decode_timestamp(text).filter(|at| *at != Timestamp::ZERO);
+        let forms = "must be now, a time ago such as 5m, a date with its zone such as 2026-12-20T02:00:03Z, or a version";
+        at.map(Moment::At).or_else(|| parse_time(text).ok().map(Moment::Ago)).ok_or_else(|| forms.to_owned())
+    }
+
+    /// The timestamp for a read of these keys. Times are those of the cluster's clock.
+    pub(super) async fn timestamp(self, kv: &Kv, range: KeyRange) -> Result<Timestamp, Failure> {
+        Ok(match self {
+            Moment::Now => kv.now(range).await?,
+            Moment::Ago(age) => {
+                let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+                Timestamp::from_wall(kv.clock(range).await?.wall_ms().saturating_sub(age_ms))
+            }
+            Moment::At(at) => at,
+        })
     }
 }
 
 impl ConsistencyArgs {
-    /// The options for a read of these keys. Times are those of the cluster's clock.
+    /// The options for a read of these keys.
     pub async fn options(self, kv: &Kv, range: KeyRange) -> Result<ReadOptions, Failure> {
         let read = match (self.at, self.after, self.max_staleness) {
-            (Some(Moment::Now), ..) => ReadKind::At(kv.now(range).await?),
-            (Some(Moment::Ago(age)), ..) => {
-                let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-                ReadKind::At(Timestamp::from_wall(kv.clock(range).await?.wall_ms().saturating_sub(age_ms)))
-            }
-            (Some(Moment::Version(at)), ..) => ReadKind::At(at),
+            (Some(moment), ..) => ReadKind::At(moment.timestamp(kv, range).await?),
             (None, Some(after), _) => ReadKind::After(Timestamp(after)),
             (None, None, Some(bound)) => ReadKind::MaxStaleness(bound),
             (None, None, None) if self.follower => ReadKind::Follower,
             (None, None, None) => ReadKind::Linearizable,
         };
         Ok(ReadOptions { read, deadline: None })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_moment_is_now_a_time_ago_a_date_or_a_version() {
+        assert_eq!(Moment::parse("now"), Ok(Moment::Now));
+        assert_eq!(Moment::parse("5s"), Ok(Moment::Ago(Duration::from_secs(5))));
+        assert_eq!(Moment::parse("7"), Ok(Moment::At(Timestamp(7))));
+        let at = Timestamp::from_wall(1_798_282_519_640);
+        assert_eq!(Moment::parse(&at.date()), Ok(Moment::At(at)));
+        for wrong in ["0", "yesterday", "2026-12-20T02:00:03"] {
+            assert!(Moment::parse(wrong).is_err(), "{wrong}");
+        }
     }
 }

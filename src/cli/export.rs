@@ -10,6 +10,7 @@ use clap::Args;
 use futures::stream;
 use futures::stream::StreamExt;
 
+use crate::cli::consistency::Moment;
 use crate::cli::context::{Context, until_interrupted};
 use crate::cli::failure::{Failure, Retry};
 use crate::cli::keys::{EncodingArgs, RangeArgs};
@@ -77,8 +78,9 @@ pub struct ExportArgs {
     /// Continue the partial file of an interrupted export
     #[arg(long)]
     resume: bool,
-    /// Read all shards at one timestamp: now, or the timestamp of an earlier export
-    #[arg(long, value_name = "now|TIMESTAMP", value_parser = parse_moment)]
+    /// Read all shards at one moment: `now`, a time ago such as 5m, a date such as 2026-12-20T02:00:03Z, or the timestamp
+    /// of an earlier export
+    #[arg(long, value_name = "MOMENT", value_parser = Moment::parse)]
     at: Option<Moment>,
     /// Read from any replica. The result can be outdated by any time
     #[arg(long)]
@@ -87,27 +89,12 @@ pub struct ExportArgs {
     encoding: EncodingArgs,
 }
 
-/// The time of a consistent export.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Moment {
-    Now,
-    At(Timestamp),
-}
-
-fn parse_moment(text: &str) -> Result<Moment, String> {
-    match (text, text.parse()) {
-        ("now", _) => Ok(Moment::Now),
-        (_, Ok(at)) if at > 0 => Ok(Moment::At(Timestamp(at))),
-        _ => Err("must be now, or a timestamp that an export has printed".to_owned()),
-    }
-}
-
 impl ExportArgs {
-    /// The timestamp for all shards, after `now` was replaced by one.
+    /// The timestamp for all shards, after `now` or a time ago was replaced by one.
     fn timestamp(&self) -> Option<Timestamp> {
         match self.at {
             Some(Moment::At(at)) => Some(at),
-            Some(Moment::Now) | None => None,
+            Some(Moment::Now | Moment::Ago(_)) | None => None,
         }
     }
 
@@ -124,16 +111,18 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
     if args.resume && args.is_to_standard_output() {
         return Err(Failure::bad_input("--resume needs a FILE: standard output cannot be continued"));
     }
-    if args.resume && args.at == Some(Moment::Now) {
-        let reason = "--resume needs the timestamp of the interrupted export, not --at now";
+    if args.resume && args.at.is_some() && args.timestamp().is_none() {
+        let reason = "--resume needs the timestamp of the interrupted export, not --at now or a time ago";
         return Err(Failure::bad_input(reason));
     }
     let range = args.range.range(&args.encoding)?;
     let scope = Scope::of(&args, range, context).await?;
     let mut range = scope.stored_range();
-    if args.at == Some(Moment::Now) {
-        let at = context.snapshots()?.now(&range).await?;
-        args.at = Some(Moment::At(at));
+    if let Some(moment) = args.at {
+        args.at = Some(Moment::At(match moment {
+            Moment::Now => context.snapshots()?.now(&range).await?,
+            Moment::Ago(_) | Moment::At(_) => moment.timestamp(&context.kv()?, range.clone()).await?,
+        }));
     }
     let mut target = Target::open(&args, &scope)?;
     match &target.last_key {

@@ -15,8 +15,8 @@ pub const EXIT_UNREACHABLE: u8 = 2;
 pub const EXIT_BAD_INPUT: u8 = 3;
 /// The key, node, shard or keyspace does not exist.
 pub const EXIT_NOT_FOUND: u8 = 4;
-/// It is unknown whether a `cas` or `txn` took effect. Other commands exit with [`EXIT_ERROR`] then, for
-/// compatibility; after these two, that code means that a key is not as expected.
+/// It is unknown whether a `cas`, `txn` or `add` took effect, which must not be repeated with a new request id. Other
+/// commands can be repeated, and exit with [`EXIT_ERROR`] then.
 pub const EXIT_UNKNOWN: u8 = 5;
 /// A backup was written, but it lacks some data or has some of another moment.
 pub const EXIT_PARTIAL: u8 = 6;

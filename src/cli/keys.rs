@@ -21,6 +21,7 @@ use crate::cli::text::Encoding;
 use crate::client::Kv;
 use crate::client::kv::{Expiring, Outcome, ScanOptions, WriteOptions, Written};
 use crate::error::{Effect, Error};
+use crate::shard::expiry::RESTARTED_MAX;
 use crate::types::key::VALUE_BYTES_MAX;
 use crate::types::keyspace::{KeyspaceName, outside_etcd};
 use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, KeyValue, Operation};
@@ -138,7 +139,8 @@ impl KeyspaceArgs {
 /// Repeats a write.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct RetryArgs {
-    /// Request ID of an earlier attempt with an unknown outcome. The write is applied at most once
+    /// Request ID of an earlier attempt with an unknown outcome. The write is applied at most once. Do not use
+    /// the ID for another write
     #[arg(long, value_name = "ID", value_parser = text::decode_request_id)]
     request_id: Option<RequestId>,
 }
@@ -442,10 +444,15 @@ pub async fn cas(args: CasArgs, context: &Context) -> Result<(), Failure> {
     let Some(ttl) = args.ttl else {
         let written =
             kv.write(vec![condition], vec![Operation::Put { key: key.clone(), value }], options).await;
-        return print_written(&key, written.map_err(failure_of_conditional)?, context);
+        return print_written(&key, written.map_err(failure_of_unrepeatable)?, context);
     };
+    if ttl.duration() > RESTARTED_MAX {
+        context.environment.notify(
+            "warning: a wrong clock can end a time to live above 10m early; give a lock at most 10m, and renew it",
+        );
+    }
     let written = kv.put_with_ttl(vec![condition], (key.clone(), value), ttl, options).await;
-    let Expiring { written, until } = written.map_err(failure_of_conditional)?;
+    let Expiring { written, until } = written.map_err(failure_of_unrepeatable)?;
     if matches!(written.outcome, Outcome::Done { .. }) && Instant::now() >= until {
         let key = text::shown(&key);
         let reason =
@@ -455,8 +462,9 @@ pub async fn cas(args: CasArgs, context: &Context) -> Result<(), Failure> {
     print_written(&key, written, context)
 }
 
-/// The failure of a write with conditions. An unknown outcome has an exit code of its own.
-pub(super) fn failure_of_conditional(error: Error) -> Failure {
+/// The failure of a write that must not be repeated with a new id, because it has conditions or adds. An unknown outcome
+/// has an exit code of its own.
+pub(super) fn failure_of_unrepeatable(error: Error) -> Failure {
     let mut failure = Failure::from(error);
     if failure.effect == Some(Effect::Unknown) {
         failure.exit_code = EXIT_UNKNOWN;

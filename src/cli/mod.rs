@@ -89,7 +89,7 @@ use crate::wire::trace::{Exporter, Kind, Parent, Span};
 const EXIT_CODES: &str = "\
 Exit codes:
   0 success, 1 error, 2 no node could answer, 3 invalid input, 4 not found,
-  5 outcome unknown (only cas and txn), 6 the backup is incomplete (only backup create)";
+  5 outcome unknown (only cas, txn and add), 6 the backup is incomplete (only backup create)";
 
 const JSON_ERRORS: &str = "\
 With -o json, an error is one JSON object on standard error:

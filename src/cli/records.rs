@@ -45,10 +45,10 @@ pub struct Record {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fields {
-    key: Option<String>,
-    key_base64: Option<String>,
-    value: Option<String>,
-    value_base64: Option<String>,
+    key: Option<Json>,
+    key_base64: Option<Json>,
+    value: Option<Json>,
+    value_base64: Option<Json>,
     ttl_s: Option<Ttl>,
     hash_keyspace: Option<String>,
     keyspace: Option<KeyspaceFields>,
@@ -63,8 +63,8 @@ struct Fields {
 #[serde(deny_unknown_fields)]
 struct KeyspaceFields {
     name: String,
-    prefix: Option<String>,
-    prefix_base64: Option<String>,
+    prefix: Option<Json>,
+    prefix_base64: Option<Json>,
     kind: Kind,
     buckets: Option<u32>,
     parts: Option<u32>,
@@ -171,7 +171,9 @@ impl KeyspaceFields {
     }
 }
 
-fn field(name: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
+fn field(name: &str, text: Option<Json>, base64: Option<Json>) -> Result<Bytes, String> {
+    let text = text.map(|text| string(name, text)).transpose()?;
+    let base64 = base64.map(|base64| string(&format!("{name}_base64"), base64)).transpose()?;
     match (text, base64) {
         (Some(text), None) => Ok(Bytes::from(text)),
         (None, Some(base64)) => {
@@ -180,6 +182,21 @@ fn field(name: &str, text: Option<String>, base64: Option<String>) -> Result<Byt
         (None, None) => Err(format!("{name} or {name}_base64 is missing")),
         (Some(_), Some(_)) => Err(format!("only one of {name} and {name}_base64 is allowed")),
     }
+}
+
+/// Other types are not converted: that could change the digits of a number or the order of fields.
+fn string(name: &str, content: Json) -> Result<String, String> {
+    let kind = match content {
+        Json::String(text) => return Ok(text),
+        Json::Null => "null",
+        Json::Bool(_) => "true or false",
+        Json::Number(_) => "a number",
+        Json::Array(_) => "an array",
+        Json::Object(_) => "an object",
+    };
+    Err(format!(
+        "{name} is {kind}, but must be a string; convert the file with: jq -c '.{name} |= tostring' FILE"
+    ))
 }
 
 /// Removes serde_json's line number, which is always 1 here.
@@ -265,7 +282,10 @@ mod tests {
             "only one of key and key_base64 is allowed",
         );
         refused(r#"{"key":"","value":"b"}"#, "the key is empty");
-        refused(r#"{"key":"a","value":1}"#, "invalid type: integer `1`, expected a string at column 20");
+        let advice = "but must be a string; convert the file with: jq -c '.value |= tostring' FILE";
+        refused(r#"{"key":"a","value":1}"#, &format!("value is a number, {advice}"));
+        refused(r#"{"key":"a","value":{"b":1}}"#, &format!("value is an object, {advice}"));
+        refused(r#"{"key":"a" "value":"b"}"#, "expected `,` or `}` at column 12");
         let long = "k".repeat(KEY_BYTES_MAX + 1);
         refused(
             &format!(r#"{{"key":"{long}","value":""}}"#),

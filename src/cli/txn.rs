@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::io::Read;
+use std::iter::{Peekable, from_fn};
+use std::str::Chars;
 
 use clap::Args;
 use serde_json::json;
@@ -11,8 +13,9 @@ use serde_json::json;
 use crate::cli::context::Context;
 use crate::cli::failure::Failure;
 use crate::cli::keys::{EncodingArgs, KeyspaceArgs, RetryArgs};
-use crate::cli::{input, keys, text};
+use crate::cli::{add, input, keys, text};
 use crate::client::kv::Outcome;
+use crate::error::Error;
 use crate::types::Timestamp;
 use crate::types::request::{Condition, Operation};
 
@@ -40,7 +43,9 @@ Each line is a condition or a change:
   put KEY VALUE               store a value
   delete KEY                  delete a key
   add KEY AMOUNT              add to a number, as `quorate add`
-Quote keys and values with spaces as in a shell. # begins a comment.
+Put keys and values with spaces in quotes: 'a b' or \"a b\". Between double quotes, write \\\" for a
+quote and \\\\ for a backslash. In a word that does not begin with a quote, quotes and backslashes are
+text. # before a word begins a comment.
 
 If all conditions hold, all changes are made at the same moment. Otherwise nothing is changed, and the
 command exits with 1. It exits with 5 if it is unknown whether the changes were made: then repeat the
@@ -75,14 +80,20 @@ pub async fn run(args: TxnArgs, context: &Context) -> Result<(), Failure> {
     let added = operations.iter().filter(|operation| matches!(operation, Operation::Add { .. }));
     let added: Vec<String> = added.map(|operation| text::shown(operation.key())).collect();
     let written = kv.write_with_numbers(conditions.clone(), operations, args.retry.options()).await;
-    let (written, numbers) = written.map_err(keys::failure_of_conditional)?;
+    let (written, numbers) = match written {
+        Ok(written) => written,
+        Err(error) => return Err(add::failure_of_addition(error, &kv).await),
+    };
     let numbers: Vec<String> = numbers.iter().map(i64::to_string).collect();
     let (version, deleted) = match written.outcome {
         Outcome::Done { version, deleted } => (version, deleted),
         Outcome::ConditionFailed { condition, actual } => {
             let at = condition as usize;
-            let failure = keys::not_as_expected(conditions[at].key(), actual);
-            let line = condition_lines[at];
+            // A node of an earlier version returns the result of another write with the same id.
+            let (Some(condition), Some(line)) = (conditions.get(at), condition_lines.get(at)) else {
+                return Err(Error::reused_request_id().into());
+            };
+            let failure = keys::not_as_expected(condition.key(), actual);
             let message = failure.message.map(|message| format!("{name}: line {line}: {message}"));
             return Err(Failure { message, ..failure });
         }
@@ -205,39 +216,47 @@ fn misspelt(first: &str, arguments: usize) -> String {
     format!("{first:?} is none of {names}")
 }
 
-/// Splits a line into words like a shell, but replaces nothing.
+/// Splits a line into words. Quotes and backslashes have a meaning only in a word that begins with a quote, so that JSON
+/// and paths are stored as they are written.
 fn split_words(line: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
-    let mut word: Option<String> = None;
-    let mut quote = None;
     let mut letters = line.chars().peekable();
+    loop {
+        while letters.next_if(|letter| letter.is_whitespace()).is_some() {}
+        words.push(match letters.peek() {
+            None | Some('#') => return Ok(words),
+            Some('\'' | '"') => quoted_word(&mut letters)?,
+            Some(_) => from_fn(|| letters.next_if(|letter| !letter.is_whitespace())).collect(),
+        });
+    }
+}
+
+/// Reads a word that begins with a quote. It can have several parts, as in `'it'\''s'`, which tools for shells produce.
+fn quoted_word(letters: &mut Peekable<Chars<'_>>) -> Result<String, String> {
+    let mut word = String::new();
+    while let Some(letter) = letters.next_if(|letter| !letter.is_whitespace()) {
+        match letter {
+            '\'' | '"' => word += &quoted_part(letters, letter)?,
+            '\\' if letters.next_if_eq(&'\'').is_some() => word.push('\''),
+            _ => return Err("text follows a closing quote; put the whole word in quotes".to_owned()),
+        }
+    }
+    Ok(word)
+}
+
+/// Reads up to the closing quote.
+fn quoted_part(letters: &mut Peekable<Chars<'_>>, quote: char) -> Result<String, String> {
+    let mut part = String::new();
     while let Some(letter) = letters.next() {
-        match (quote, letter) {
-            (Some(open), letter) if open == letter => quote = None,
-            (None, '\'' | '"') => {
-                quote = Some(letter);
-                word.get_or_insert_default();
+        match letter {
+            _ if letter == quote => return Ok(part),
+            '\\' if quote == '"' => {
+                part.push(letters.next_if(|next| matches!(next, '"' | '\\')).unwrap_or('\\'))
             }
-            (None, '\\') => {
-                let escaped = letters.next().ok_or("ends with a backslash")?;
-                word.get_or_insert_default().push(escaped);
-            }
-            (Some('"'), '\\') => {
-                let escaped = letters.next_if(|next| matches!(next, '"' | '\\'));
-                word.get_or_insert_default().push(escaped.unwrap_or('\\'));
-            }
-            (None, '#') if word.is_none() => break,
-            (None, blank) if blank.is_whitespace() => words.extend(word.take()),
-            (_, letter) => word.get_or_insert_default().push(letter),
+            _ => part.push(letter),
         }
     }
-    words.extend(word);
-    match quote {
-        Some(quote) => {
-            Err(format!("the quote {quote} is not closed; for values with line breaks use --base64"))
-        }
-        None => Ok(words),
-    }
+    Err(format!("the quote {quote} is not closed; for values with line breaks use --base64"))
 }
 
 #[cfg(test)]
@@ -246,12 +265,14 @@ mod tests {
     use crate::cli::text::Encoding;
 
     #[test]
-    fn words_are_split_like_in_a_shell() {
+    fn only_quotes_at_the_start_of_a_word_are_removed() {
         let words = |line: &str| split_words(line).map(|words| words.join("|"));
         for (line, expected) in [
             ("put a b", "put|a|b"),
             ("  put\t'a b'  \"c 'd'\" ", "put|a b|c 'd'"),
-            (r#"put 'it'\''s' "a \"b\" \n" c\ d"#, r#"put|it's|a "b" \n|c d"#),
+            (r#"put 'it'\''s' "a \"b\" \n" 'a'"'"'b'"#, r#"put|it's|a "b" \n|a'b"#),
+            (r#"put j {"name":"Ann"} it's"#, r#"put|j|{"name":"Ann"}|it's"#),
+            (r"put p C:\temp\new\", r"put|p|C:\temp\new\"),
             ("put a '' # comment", "put|a|"),
             ("put a#b '#'", "put|a#b|#"),
             ("# comment", ""),
@@ -259,7 +280,7 @@ mod tests {
             assert_eq!(words(line).as_deref(), Ok(expected), "{line}");
         }
         assert!(words("put a 'b").unwrap_err().contains("not closed"));
-        assert!(words("put a b\\").is_err());
+        assert!(words(r#"put a "name":"Ann""#).unwrap_err().contains("follows a closing quote"));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
 
 use crate::cli::arguments;
@@ -48,6 +48,10 @@ pub fn clarify(mut error: Error, root: &Command, words: &[OsString]) -> Error {
     if let Some(meant) = meant {
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(vec![meant.to_owned()]));
     }
+    if is_meant_as_prefix(&error, root, words) {
+        let tip = "to list the keys with a prefix, use 'quorate scan --prefix PREFIX'";
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
     if error.get(ContextKind::Usage).is_some()
         && let Some((command, _)) = arguments::command_of(root, words)
     {
@@ -55,6 +59,21 @@ pub fn clarify(mut error: Error, root: &Command, words: &[OsString]) -> Error {
         error.insert(ContextKind::Usage, ContextValue::StyledStr(usage));
     }
     error
+}
+
+/// Whether the refused arguments are `get --prefix a/`, as in etcdctl, or `scan a/`.
+fn is_meant_as_prefix(error: &Error, root: &Command, words: &[OsString]) -> bool {
+    let (Some(ContextValue::String(refused)), Some((command, at))) =
+        (error.get(ContextKind::InvalidArg), arguments::command_of(root, words))
+    else {
+        return false;
+    };
+    error.kind() == ErrorKind::UnknownArgument
+        && match command.get_name() {
+            "get" => words[at..].iter().any(|word| word == "--prefix"),
+            "scan" => !refused.starts_with('-'),
+            _ => false,
+        }
 }
 
 #[cfg(test)]
@@ -75,6 +94,17 @@ mod tests {
             let has = |word: &str| error.contains(word);
             assert_eq!(has("'put'") || has("'scan'"), hint.is_some_and(has), "{typed}: {error}");
             assert_eq!(hint.is_some_and(has), hint.is_some(), "{typed}: {error}");
+        }
+    }
+
+    #[test]
+    fn attempts_to_read_a_prefix_name_the_command() {
+        for (typed, has_hint) in
+            [("get --prefix a/", true), ("get a/ --prefix", true), ("scan a/", true), ("get a b", false)]
+        {
+            let words: Vec<OsString> = format!("quorate {typed}").split(' ').map(OsString::from).collect();
+            let error = crate::cli::parse(words).unwrap_err().to_string();
+            assert_eq!(error.contains("quorate scan --prefix"), has_hint, "{typed}: {error}");
         }
     }
 }

@@ -130,6 +130,14 @@ pub(super) fn check_places(host: &Host, kind: &WriteKind) -> Result<()> {
 
 fn misplaced(keyspace: &Keyspace, stored: &Key) -> Error {
     let name = &keyspace.name;
+    if let Some(key) = keyspace.key_with_other_buckets(stored) {
+        let reason = format!(
+            "{} is in the form for another number of buckets than the hash keyspace {name} has; export and import \
+             with --keyspace {name}",
+            key.escape_ascii()
+        );
+        return Error::invalid("key", reason);
+    }
     let key = keyspace.strip_prefix(stored).unwrap_or_default();
     let reason = format!(
         "{} would not be found in the hash keyspace {name}; use --keyspace {name} {}",

@@ -51,7 +51,7 @@ pub enum ReadError {
         descriptor: Box<ShardDescriptor>,
     },
     /// The versions at that timestamp may have been collected.
-    #[error("versions at {as_of} may have been deleted; the oldest readable timestamp is {oldest}")]
+    #[error("versions at {} may have been deleted; the oldest readable moment is {}", as_of.date(), oldest.date())]
     TooOld {
         /// The requested timestamp.
         as_of: Timestamp,

@@ -258,6 +258,14 @@ impl Keyspace {
         (self.stored_key(&key) == *stored).then_some(key)
     }
 
+    /// The user's key, if a hash keyspace with this prefix and any number of buckets would store it in this way.
+    pub fn key_with_other_buckets(&self, stored: &Key) -> Option<Key> {
+        (1..=u16::BITS).find_map(|bits| {
+            let layout = Layout::Hash(Buckets { count: 1 << bits, parts: 1 });
+            Keyspace { layout, ..self.clone() }.user_key(stored)
+        })
+    }
+
     /// The stored keys of a range, in an ordered keyspace.
     pub fn stored_range(&self, range: &KeyRange) -> KeyRange {
         let end = range.end.as_ref().map(|end| self.prefixed(&[end]));

@@ -1,6 +1,7 @@
 //! Hybrid timestamps: milliseconds and a counter in one number. Pure.
 
 use std::fmt;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +24,13 @@ impl Timestamp {
     /// The millisecond part.
     pub fn wall_ms(self) -> u64 {
         self.0 >> 16
+    }
+
+    /// The millisecond part as a date, such as `2026-12-20T02:00:03.120Z`. Later dates than the year 9999 are shown as its end.
+    pub fn date(self) -> String {
+        const LAST_MS: u64 = 253_402_300_799_999;
+        let time = UNIX_EPOCH + Duration::from_millis(self.wall_ms().min(LAST_MS));
+        humantime::format_rfc3339_millis(time).to_string()
     }
 
     /// The timestamp `count` later. If the counter overflows, the milliseconds rise.

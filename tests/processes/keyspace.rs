@@ -270,6 +270,9 @@ async fn misplaced_keys(rig: &Rig, orders: &Keyspace) {
     let put = async |key: Key| native.put(key, "x".into(), WriteOptions::default()).await;
     let refused = put("orders/1001".into()).await.unwrap_err().to_string();
     assert!(refused.contains("use --keyspace orders 1001"), "{refused}");
+    let other = Keyspace { layout: Layout::Hash(Buckets::of(Some(65_536), None)), ..orders.clone() };
+    let refused = put(other.stored_key(b"order-1")).await.unwrap_err().to_string();
+    assert!(refused.starts_with("key: order-1 is in the form for another number of buckets"), "{refused}");
     put(orders.stored_key(&key(1))).await.unwrap();
     native.delete("orders/1001".into(), WriteOptions::default()).await.unwrap();
 

@@ -228,6 +228,7 @@ async fn invalid_arguments_exit_with_3_and_help_with_0() {
         &["import", "/there/is/no/such/file"],
         &["export", "--resume"],
         &["export", "a", "--resume", "--at", "now"],
+        &["export", "a", "--resume", "--at", "5s"],
         &["export", "--at", "yesterday"],
     ];
     for words in wrong {

@@ -71,3 +71,32 @@ async fn add_prints_the_new_number() {
     let done = run_with_stdin(&cluster, &["txn"], lines).await;
     assert!(done.out().ends_with("\nvisits\t2\nother\t4\n"), "{}", done.out());
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_addition_with_an_unknown_outcome_exits_with_5() {
+    let cluster = Cluster::new();
+    cluster.state().every_write = Some(Fault::LoseAnswer);
+    let unknown = run_command(&cluster, &["add", "visits", "1"]).await;
+    assert_eq!(unknown.code, 5, "{}", unknown.err);
+    assert!(unknown.err.contains("--request-id"), "{}", unknown.err);
+}
+
+#[tokio::test(start_paused = true)]
+async fn quotes_and_backslashes_inside_a_word_are_stored() {
+    let cluster = Cluster::new();
+    let values = [("json", r#"{"name":"Ann"}"#), ("path", r"C:\temp\new")];
+    let lines = values.map(|(key, value)| format!("put {key} {value}\n")).concat();
+    assert_eq!(run_with_stdin(&cluster, &["txn"], lines.as_bytes()).await.code, 0);
+    for (key, value) in values {
+        assert_eq!(run_command(&cluster, &["get", key]).await.out(), value);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_for_more_than_ten_minutes_gets_a_warning() {
+    let cluster = Cluster::new();
+    for (ttl, is_warned) in [("10m", false), ("11m", true)] {
+        let done = run_command(&cluster, &["cas", ttl, "me", "--expect-absent", "--ttl", ttl]).await;
+        assert_eq!((done.code, done.err.contains("at most 10m")), (0, is_warned), "{}", done.err);
+    }
+}
