@@ -59,6 +59,13 @@ pub struct Versioned {
     /// The timestamp of the write that stored the value.
     #[prost(fixed64, tag = "2")]
     pub version: u64,
+    /// The time to live with which the value was stored, in seconds. 0: none, or a node of an earlier version has answered.
+    #[prost(uint32, tag = "3")]
+    pub ttl_s: u32,
+    /// The rest of that time when the node answered, in milliseconds. An estimate from clocks: the key exists longer if its
+    /// shard gets a new leader or has no majority meanwhile.
+    #[prost(uint64, tag = "4")]
+    pub ttl_left_ms: u64,
 }
 /// A key with its newest version.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -290,7 +297,7 @@ pub mod condition {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Operation {
     /// The change. Exactly one field must be set.
-    #[prost(oneof = "operation::Kind", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "operation::Kind", tags = "1, 2, 3, 4, 5")]
     pub kind: ::core::option::Option<operation::Kind>,
 }
 /// Nested message and enum types in `Operation`.
@@ -340,6 +347,21 @@ pub mod operation {
         #[prost(uint32, tag = "3")]
         pub ttl_s: u32,
     }
+    /// Like Add, for a counter that ends after a fixed time, as for a rate limit. Only a new counter gets the time to live.
+    /// An existing key keeps its end, or stays without one. The time counts in full seconds of the clock, so the counter can
+    /// begin again up to a second early. UNAVAILABLE until all nodes have a version that supports it.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct AddWithTtl {
+        /// The key; 1 to 2,048 bytes.
+        #[prost(bytes = "bytes", tag = "1")]
+        pub key: ::prost::bytes::Bytes,
+        /// What is added; may be negative.
+        #[prost(sint64, tag = "2")]
+        pub amount: i64,
+        /// The time to live of a new counter in seconds; at least 1.
+        #[prost(uint32, tag = "3")]
+        pub ttl_s: u32,
+    }
     /// The change. Exactly one field must be set.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Kind {
@@ -355,6 +377,9 @@ pub mod operation {
         /// Stores a value with a time to live.
         #[prost(message, tag = "4")]
         PutWithTtl(PutWithTtl),
+        /// Adds to a counter with a time to live.
+        #[prost(message, tag = "5")]
+        AddWithTtl(AddWithTtl),
     }
 }
 /// Changes several keys atomically.
@@ -399,7 +424,7 @@ pub mod write_response {
         /// Number of deleted keys.
         #[prost(uint32, tag = "2")]
         pub deleted: u32,
-        /// The new numbers of all Add operations, in their order.
+        /// The new numbers of all Add and AddWithTtl operations, in their order.
         #[prost(sint64, repeated, tag = "3")]
         pub numbers: ::prost::alloc::vec::Vec<i64>,
     }

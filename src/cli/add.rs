@@ -9,6 +9,7 @@ use crate::cli::text;
 use crate::client::Kv;
 use crate::client::kv::ReadOptions;
 use crate::error::Error;
+use crate::types::Ttl;
 use crate::types::number;
 use crate::types::number::NoSum;
 
@@ -20,18 +21,25 @@ const SHOWN_BYTES_MAX: usize = 40;
 Prints the new number. The value of the key must be a whole number from -2^63 to 2^63-1, as text. A key
 that does not exist counts as 0.
 
+With --ttl, a new counter ends after this time, and further additions with --ttl keep that end. The
+time counts in full seconds of the clock, so the counter can begin again up to a second early.
+
 Exits with 5 if it is unknown whether the amount was added: then repeat the command with the
 --request-id that it prints.
 
 Example:
   quorate add visits 1
   quorate add stock/apples -5
+  quorate add requests/alice 1 --ttl 1m
   quorate add --keyspace counters visits 1")]
 pub struct AddArgs {
     /// Key of the number
     key: String,
     /// What to add; may be negative
     amount: i64,
+    /// If the key does not exist, delete it after this time, such as 30s or 12h
+    #[arg(long, value_name = "TIME", value_parser = text::decode_ttl)]
+    ttl: Option<Ttl>,
     #[command(flatten)]
     keyspace: KeyspaceArgs,
     #[command(flatten)]
@@ -43,7 +51,11 @@ pub struct AddArgs {
 pub async fn run(args: AddArgs, context: &Context) -> Result<(), Failure> {
     let key = args.encoding.decode("KEY", &args.key)?;
     let kv = args.keyspace.kv(context)?;
-    let added = match kv.add(key.clone(), args.amount, args.retry.options()).await {
+    let added = match args.ttl {
+        None => kv.add(key.clone(), args.amount, args.retry.options()).await,
+        Some(ttl) => kv.add_with_ttl(key.clone(), args.amount, ttl, args.retry.options()).await,
+    };
+    let added = match added {
         Ok(added) => added,
         Err(error) => return Err(failure_of_addition(error, &kv).await),
     };

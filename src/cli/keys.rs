@@ -155,7 +155,7 @@ impl RetryArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Prints exactly the bytes of the value, with a newline only on a terminal. Exits with 4 if the key
-does not exist.
+does not exist. With -o json, a key that expires has the fields ttl_s and ttl_left_ms.
 
 Example:
   quorate get greeting
@@ -179,7 +179,7 @@ pub async fn get(args: GetArgs, context: &Context) -> Result<(), Failure> {
     let key = args.encoding.decode("KEY", &args.key)?;
     let kv = args.keyspace.kv(context)?;
     let options = args.consistency.options(&kv, KeyRange::of_key(&key)).await?;
-    let read = kv.get(key.clone(), options).await?;
+    let read = kv.get_with_ttl(key.clone(), options).await?;
     let Some(versioned) = read.found else {
         return Err(Failure::not_found(format!("key {} does not exist", text::shown(&key))));
     };
@@ -193,6 +193,10 @@ pub async fn get(args: GetArgs, context: &Context) -> Result<(), Failure> {
     let mut object = key_object(&key);
     text::insert_bytes(&mut object, "value", &versioned.value);
     object.insert("version".into(), text::timestamp(versioned.version).into());
+    text::insert_ttl(&mut object, versioned.ttl);
+    if let Some(left) = versioned.time_left(read.answered.timestamp) {
+        object.insert("ttl_left_ms".into(), (left.as_millis() as u64).into());
+    }
     object.insert("as_of".into(), text::timestamp(read.answered.as_of).into());
     context.print_json(object)
 }

@@ -57,6 +57,8 @@ struct Fields {
     _version: Option<IgnoredAny>,
     #[serde(rename = "as_of")]
     _as_of: Option<IgnoredAny>,
+    #[serde(rename = "ttl_left_ms")]
+    _ttl_left_ms: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]

@@ -17,13 +17,13 @@ use crate::cli::{add, input, keys, text};
 use crate::client::kv::Outcome;
 use crate::error::Error;
 use crate::types::Timestamp;
-use crate::types::request::{Condition, Operation};
+use crate::types::request::{Condition, Mutation};
 
 /// Longest input. A write has at most 4 MiB, which are 8 MiB as hexadecimal text.
 const INPUT_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// The lines that a transaction can have.
-const FORMS: [(&str, &str); 7] = [
+const FORMS: [(&str, &str); 9] = [
     ("expect", "KEY VALUE"),
     ("expect-version", "KEY VERSION"),
     ("expect-absent", "KEY"),
@@ -31,6 +31,8 @@ const FORMS: [(&str, &str); 7] = [
     ("put", "KEY VALUE"),
     ("delete", "KEY"),
     ("add", "KEY AMOUNT"),
+    ("put-ttl", "KEY VALUE TIME"),
+    ("add-ttl", "KEY AMOUNT TIME"),
 ];
 
 #[derive(Debug, Args)]
@@ -41,6 +43,8 @@ Each line is a condition or a change:
   expect-absent KEY           the key does not exist
   expect-present KEY          the key exists
   put KEY VALUE               store a value
+  put-ttl KEY VALUE TIME      store a value with a time to live, such as 30s
+  add-ttl KEY AMOUNT TIME     add to a counter, as `quorate add --ttl`
   delete KEY                  delete a key
   add KEY AMOUNT              add to a number, as `quorate add`
 Put keys and values with spaces in quotes: 'a b' or \"a b\". Between double quotes, write \\\" for a
@@ -77,9 +81,9 @@ pub async fn run(args: TxnArgs, context: &Context) -> Result<(), Failure> {
         .map_err(|reason| Failure::bad_input(format!("{name}: {reason}; nothing was changed")))?;
     let Script { conditions, condition_lines, operations } = script;
     let kv = args.keyspace.kv(context)?;
-    let added = operations.iter().filter(|operation| matches!(operation, Operation::Add { .. }));
+    let added = operations.iter().filter(|operation| operation.adds());
     let added: Vec<String> = added.map(|operation| text::shown(operation.key())).collect();
-    let written = kv.write_with_numbers(conditions.clone(), operations, args.retry.options()).await;
+    let written = kv.mutate(conditions.clone(), operations, args.retry.options()).await;
     let (written, numbers) = match written {
         Ok(written) => written,
         Err(error) => return Err(add::failure_of_addition(error, &kv).await),
@@ -137,12 +141,12 @@ pub struct Script {
     conditions: Vec<Condition>,
     /// The line of each condition, from 1.
     condition_lines: Vec<usize>,
-    operations: Vec<Operation>,
+    operations: Vec<Mutation>,
 }
 
 enum Line {
     Condition(Condition),
-    Operation(Operation),
+    Operation(Mutation),
 }
 
 impl Script {
@@ -185,14 +189,23 @@ fn parse_line(
     arguments: &[String],
     decode: impl Fn(&str) -> Result<bytes::Bytes, String>,
 ) -> Result<Line, String> {
+    let amount_of = |text: &str| text.parse::<i64>().map_err(|_| format!("{text:?} is not a whole number"));
+    let ttl_of =
+        |time: &str| text::decode_ttl(time).map_err(|reason| format!("time to live {time:?}: {reason}"));
     let condition = match (first, arguments) {
         ("put", [key, value]) => {
-            return Ok(Line::Operation(Operation::Put { key: decode(key)?, value: decode(value)? }));
+            return Ok(Line::Operation(Mutation::Put { key: decode(key)?, value: decode(value)? }));
         }
-        ("delete", [key]) => return Ok(Line::Operation(Operation::Delete { key: decode(key)? })),
+        ("delete", [key]) => return Ok(Line::Operation(Mutation::Delete { key: decode(key)? })),
         ("add", [key, amount]) => {
-            let amount = amount.parse().map_err(|_| format!("{amount:?} is not a whole number"))?;
-            return Ok(Line::Operation(Operation::Add { key: decode(key)?, amount }));
+            return Ok(Line::Operation(Mutation::Add { key: decode(key)?, amount: amount_of(amount)? }));
+        }
+        ("put-ttl", [key, value, time]) => {
+            return Ok(Line::Operation(Mutation::put(decode(key)?, decode(value)?, Some(ttl_of(time)?))));
+        }
+        ("add-ttl", [key, amount, time]) => {
+            let (key, amount, ttl) = (decode(key)?, amount_of(amount)?, ttl_of(time)?);
+            return Ok(Line::Operation(Mutation::AddWithTtl { key, amount, ttl }));
         }
         ("expect", [key, value]) => Condition::Value { key: decode(key)?, value: decode(value)? },
         ("expect-version", [key, version]) => {

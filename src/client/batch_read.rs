@@ -1,7 +1,7 @@
 //! Splits the keys of a batch read by shard, and returns the results in the requested order. Pure.
 
 use crate::error::{Error, Result};
-use crate::types::request::{Answered, ReadKind, Versioned};
+use crate::types::request::{Answered, ReadKind, StoredValue};
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::BatchGet;
 
@@ -10,7 +10,7 @@ use crate::wire::request::BatchGet;
 pub struct BatchRead {
     requested: BatchGet,
     /// The result for each key, in the requested order. The outer `None` means that there is no response yet.
-    found: Vec<Option<Option<Versioned>>>,
+    found: Vec<Option<Option<StoredValue>>>,
     answered: Vec<Answered>,
     /// The keys of each response, and the timestamp at which they were read.
     parts: Vec<(Vec<Key>, Timestamp)>,
@@ -68,7 +68,7 @@ impl BatchRead {
     pub fn take(
         &mut self,
         group: &KeyGroup,
-        found: Vec<Option<Versioned>>,
+        found: Vec<Option<StoredValue>>,
         answered: Vec<Answered>,
     ) -> Result<()> {
         if found.len() != group.indexes.len() {
@@ -104,7 +104,7 @@ impl BatchRead {
     }
 
     /// All results in the requested order. The responses for all groups must have been added.
-    pub fn into_results(self) -> (Vec<Option<Versioned>>, Vec<Answered>) {
+    pub fn into_results(self) -> (Vec<Option<StoredValue>>, Vec<Answered>) {
         let found = self.found.into_iter();
         let found = found.map(|found| found.expect("the caller has added all responses"));
         (found.collect(), self.answered)
@@ -147,8 +147,11 @@ mod tests {
 
     /// Responds with the keys as values.
     fn answer(batch: &mut BatchRead, group: &KeyGroup) {
-        let found =
-            group.get.keys.iter().map(|key| Some(Versioned { value: key.clone(), version: Timestamp(1) }));
+        let found = group
+            .get
+            .keys
+            .iter()
+            .map(|key| Some(StoredValue { value: key.clone(), version: Timestamp(1), ttl: None }));
         batch.take(group, found.collect(), Vec::new()).unwrap();
     }
 

@@ -16,7 +16,7 @@ use crate::client::watch::{WatchBatch, WatchOptions};
 use crate::error::{Error, Result};
 use crate::types::keyspace::KeyspaceName;
 use crate::types::request::{
-    Answered, Condition, Operation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, Mutation, Operation, ReadKind, StoredValue, Versioned, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 use crate::wire::request::{
@@ -239,6 +239,12 @@ impl Kv {
 
     /// Reads a key. Cancel-safe.
     pub async fn get(&self, key: Key, options: ReadOptions) -> Result<Found<Option<Versioned>>> {
+        let Found { found, answered } = self.get_with_ttl(key, options).await?;
+        Ok(Found { found: found.map(Versioned::from), answered })
+    }
+
+    /// Like [`Kv::get`], with the time to live. Nodes of earlier versions do not return it. Cancel-safe.
+    pub async fn get_with_ttl(&self, key: Key, options: ReadOptions) -> Result<Found<Option<StoredValue>>> {
         let request =
             KeyRequest::get(Get { key, read: self.read_kind(options.read) }).within(self.place(None));
         let (found, answered) = self.sender.send(request, options.deadline).await?;
@@ -251,11 +257,21 @@ impl Kv {
     /// # Errors
     /// The first error of any shard. Then nothing is returned.
     pub async fn batch_get(&self, keys: Vec<Key>, options: ReadOptions) -> Result<FoundAll> {
+        let (found, answered) = self.batch_get_with_ttl(keys, options).await?;
+        Ok(FoundAll { found: found.into_iter().map(|found| found.map(Versioned::from)).collect(), answered })
+    }
+
+    /// Like [`Kv::batch_get`], with the times to live. Nodes of earlier versions do not return them. Cancel-safe.
+    pub async fn batch_get_with_ttl(
+        &self,
+        keys: Vec<Key>,
+        options: ReadOptions,
+    ) -> Result<(Vec<Option<StoredValue>>, Vec<Answered>)> {
         let get = BatchGet { keys, read: self.read_kind(options.read) };
         let request = KeyRequest::batch_get(get).within(self.place(None));
         let (found, answered) = self.sender.send(request, options.deadline).await?;
         answered.iter().try_for_each(|answered| self.received(options.read, answered.as_of))?;
-        Ok(FoundAll { found, answered })
+        Ok((found, answered))
     }
 
     /// The range of the shard that contains `key`, if it is known. Writes of several keys in this range are
@@ -307,9 +323,24 @@ impl Kv {
     /// [`Error::NoSum`] if the value is not a number, or the sum does not fit into 64 bits. Nothing was changed. For other
     /// errors see [`Kv::write`].
     pub async fn add(&self, key: Key, amount: i64, options: WriteOptions) -> Result<Added> {
-        let add = Operation::Add { key, amount };
-        let (Written { id, outcome, .. }, numbers) =
-            self.write_with_numbers(Vec::new(), vec![add], options).await?;
+        self.send_addition(Mutation::Add { key, amount }, options).await
+    }
+
+    /// Like [`Kv::add`], for a counter that ends after a fixed time, as for a rate limit. Only a new counter gets the time to
+    /// live. An existing key keeps its end, or stays without one. The time counts in full seconds of the clock, so the
+    /// counter can begin again up to a second early.
+    pub async fn add_with_ttl(
+        &self,
+        key: Key,
+        amount: i64,
+        ttl: Ttl,
+        options: WriteOptions,
+    ) -> Result<Added> {
+        self.send_addition(Mutation::AddWithTtl { key, amount, ttl }, options).await
+    }
+
+    async fn send_addition(&self, add: Mutation, options: WriteOptions) -> Result<Added> {
+        let (Written { id, outcome, .. }, numbers) = self.mutate(Vec::new(), vec![add], options).await?;
         match (outcome, &numbers[..]) {
             (Outcome::Done { version, .. }, [number]) => Ok(Added { id, number: *number, version }),
             _ => Err(Error::Internal("received no number for an addition".to_string())),
@@ -338,6 +369,15 @@ impl Kv {
         &self,
         conditions: Vec<Condition>,
         operations: Vec<Operation>,
+        options: WriteOptions,
+    ) -> Result<(Written, Vec<i64>)> {
+        self.mutate(conditions, operations.into_iter().map(Mutation::from).collect(), options).await
+    }
+
+    pub(crate) async fn mutate(
+        &self,
+        conditions: Vec<Condition>,
+        operations: Vec<Mutation>,
         options: WriteOptions,
     ) -> Result<(Written, Vec<i64>)> {
         if operations.is_empty() {

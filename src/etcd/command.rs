@@ -5,7 +5,7 @@ use crate::etcd::overlay::StoredChange;
 use crate::etcd::txn::{Changes, Evaluation, Failure, History};
 use crate::etcd::{leases, names, txn};
 use crate::types::key::REQUEST_BYTES_MAX;
-use crate::types::request::{Condition, Operation, WriteKind};
+use crate::types::request::{Condition, Mutation, WriteKind};
 use crate::types::{Timestamp, Value};
 use crate::wire::proto::etcd::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -134,8 +134,8 @@ pub fn native_write(
         return Err(EtcdRefusal::TooManyOperations);
     }
     let operations = changed.iter().cloned().map(|(key, value)| match value {
-        Some(value) => Operation::Put { key, value },
-        None => Operation::Delete { key },
+        Some(value) => Mutation::Put { key, value },
+        None => Mutation::Delete { key },
     });
     let conditions = vec![
         Condition::Version { key: names::token(), version: token },

@@ -231,7 +231,7 @@ pub fn requested_range(key: &Key, range_end: &Key) -> KeyRange {
 mod tests {
     use super::*;
     use crate::types::RequestId;
-    use crate::types::request::{Operation, Write, WriteKind};
+    use crate::types::request::{Mutation, Write, WriteKind};
     use crate::wire::convert::kv::{WriteOut, write_of, write_out};
 
     /// Stored data must be readable by all later versions.
@@ -256,7 +256,7 @@ mod tests {
         let value = vec![0; VALUE_BYTES_MAX].into();
         let largest = Record { created: numbers, modified: numbers, version: numbers, lease: numbers, value };
         let key = keyspace().with_prefix(&record(&[0; KEY_BYTES_MAX]));
-        let operations = vec![Operation::Put { key, value: encode(&largest) }];
+        let operations = vec![Mutation::Put { key, value: encode(&largest) }];
         let write = Write {
             id: RequestId::new(1, [0; 10]),
             kind: WriteKind::Keys { conditions: Vec::new(), operations },

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
     use crate::etcd::names;
     use crate::types::KeyRange;
-    use crate::types::request::Operation;
+    use crate::types::request::Mutation;
 
     fn keyspaces() -> [Keyspace; 3] {
         // By name, `a` comes before `a.b`. By prefix it does not.
@@ -91,7 +91,7 @@ mod tests {
         let refused = ChangesEtcdKeys(vec![a.clone(), etcd]);
         assert_eq!(stop_before(&mut inside, &keyspaces()), Err(refused));
         let delete = |key: Key| {
-            let operations = vec![Operation::Delete { key }];
+            let operations = vec![Mutation::Delete { key }];
             let mut kind = WriteKind::Keys { conditions: Vec::new(), operations };
             (may_touch(&kind), stop_before(&mut kind, &keyspaces()))
         };

@@ -22,7 +22,7 @@ use crate::machine::MachineError;
 use crate::mvcc::history;
 use crate::mvcc::version::{Content, Header, Version};
 use crate::types::key::VALUE_BYTES_MAX;
-use crate::types::request::{KeyValue, Versioned};
+use crate::types::request::{KeyValue, StoredValue, Versioned};
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl};
 
 /// Result of a read. Transactions will add a third case, an undecided version.
@@ -30,15 +30,20 @@ use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl};
 pub enum Seen {
     /// The key had no value at the timestamp.
     Absent,
-    Present(Versioned),
+    Present(StoredValue),
 }
 
 impl Seen {
     /// The value, if there is one.
     pub fn into_option(self) -> Option<Versioned> {
+        self.into_stored().map(Versioned::from)
+    }
+
+    /// The value with its time to live, if there is one.
+    pub fn into_stored(self) -> Option<StoredValue> {
         match self {
             Seen::Absent => None,
-            Seen::Present(versioned) => Some(versioned),
+            Seen::Present(stored) => Some(stored),
         }
     }
 }
@@ -78,10 +83,8 @@ pub fn get<V: View + ?Sized>(
     as_of: Timestamp,
 ) -> Result<Seen, MachineError> {
     match view.get(&layout::newest(slot, key))? {
-        Some(record) => {
-            Ok(resolve(view, slot, key, record, as_of)?
-                .map_or(Seen::Absent, |(found, _)| Seen::Present(found)))
-        }
+        Some(record) => Ok(resolve(view, slot, key, record, as_of)?
+            .map_or(Seen::Absent, |(found, ttl)| Seen::Present(StoredValue::new(found, ttl)))),
         None => Ok(Seen::Absent),
     }
 }

@@ -18,7 +18,7 @@ use crate::server::host::Host;
 use crate::server::host_cell::HostCell;
 use crate::shard::expiry::Expiries;
 use crate::shard::recent::NewVersion;
-use crate::types::request::{Condition, Operation, Write, WriteKind};
+use crate::types::request::{Condition, Mutation, Write, WriteKind};
 use crate::types::{Key, ReplicaId, RequestId, Timestamp};
 
 /// Between two looks at the shards. A key ends up to twice this time late.
@@ -145,7 +145,7 @@ async fn delete_due(host: &Host, replica: &Replica, expiries: &mut Expiries) -> 
 async fn delete(host: &Host, replica: &Replica, key: &Key, version: Timestamp) -> Result<()> {
     let now = replica.answered(Timestamp::ZERO).timestamp;
     let conditions = vec![Condition::Version { key: key.clone(), version }];
-    let kind = WriteKind::Keys { conditions, operations: vec![Operation::Delete { key: key.clone() }] };
+    let kind = WriteKind::Keys { conditions, operations: vec![Mutation::Delete { key: key.clone() }] };
     let write = Write { id: RequestId::new(now.wall_ms().saturating_sub(1), Randomness.bytes()), kind };
     host.check_space(replica, &write)?;
     replica.write(&write, None).await.map(drop)

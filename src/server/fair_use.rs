@@ -18,7 +18,7 @@ use crate::telemetry::processors::Processors;
 use crate::types::caller::Caller;
 use crate::types::hash::hash;
 use crate::types::limits::Limits;
-use crate::types::request::Operation;
+use crate::types::request::Mutation;
 use crate::wire::origin::Origin;
 use crate::wire::request::{Call, KeyRequest, KeyspaceRequest, Request};
 
@@ -127,7 +127,7 @@ impl FairUse {
     }
 
     /// Rejects an operation that needs space in a keyspace that has reached its limit.
-    pub(super) fn check_space(&self, operation: &Operation) -> Result<()> {
+    pub(super) fn check_space(&self, operation: &Mutation) -> Result<()> {
         match self.limits.borrow().full.iter().find(|full| operation.key().starts_with(&full.prefix)) {
             Some(full) => Err(Error::KeyspaceFull { name: full.name.clone(), limit_bytes: full.limit_bytes }),
             None => Ok(()),

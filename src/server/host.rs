@@ -38,9 +38,10 @@ use crate::server::transaction_jobs::Transactions;
 use crate::types::keyspace::Definition;
 use crate::types::node::{DiskSpace, Identity, JoiningNode, Member};
 use crate::types::report::{
-    LIMITS_FEATURE_LEVEL, TENANT_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL, TTL_FEATURE_LEVEL,
+    EXPIRING_COUNTER_FEATURE_LEVEL, LIMITS_FEATURE_LEVEL, TENANT_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL,
+    TTL_FEATURE_LEVEL,
 };
-use crate::types::request::{Operation, Write, WriteKind};
+use crate::types::request::{Mutation, Write, WriteKind};
 use crate::types::shard::ShardDescriptor;
 use crate::types::transaction::{Prepare, Step};
 use crate::types::{GroupId, Key, NodeId, Position, ShardId, Timestamp};
@@ -128,9 +129,12 @@ impl Host {
     /// Rejects a write that some nodes cannot apply yet, see [`Members::all_support`].
     pub fn check_supported(&self, write: &Write) -> Result<()> {
         let mut needed = write.operations().iter().filter_map(|operation| match operation {
-            Operation::Put { .. } | Operation::Delete { .. } => None,
-            Operation::Add { .. } => Some((TRANSACTION_FEATURE_LEVEL, "adding to a number")),
-            Operation::PutWithTtl { .. } => Some((TTL_FEATURE_LEVEL, "a time to live")),
+            Mutation::Put { .. } | Mutation::Delete { .. } => None,
+            Mutation::Add { .. } => Some((TRANSACTION_FEATURE_LEVEL, "adding to a number")),
+            Mutation::PutWithTtl { .. } => Some((TTL_FEATURE_LEVEL, "a time to live")),
+            Mutation::AddWithTtl { .. } => {
+                Some((EXPIRING_COUNTER_FEATURE_LEVEL, "a counter with a time to live"))
+            }
         });
         match needed.find(|(level, _)| !self.members.all_support(*level)) {
             Some((_, what)) => Err(not_supported(what)),
@@ -139,7 +143,7 @@ impl Host {
     }
 
     /// The disk space that these changes need. Fails if they need space in a keyspace that has reached its limit.
-    fn needed_by(&self, operations: &[Operation]) -> Result<DiskSpace> {
+    fn needed_by(&self, operations: &[Mutation]) -> Result<DiskSpace> {
         let mut needed = DiskSpace::Low;
         for operation in
             operations.iter().filter(|it| it.leaves_value() && !names::is_always_written(it.key()))

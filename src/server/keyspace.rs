@@ -7,7 +7,7 @@ use crate::types::bucket_scan::BucketScan;
 use crate::types::key::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::types::keyspace::{Keyspace, Layout};
 use crate::types::read::{Follow, Followed};
-use crate::types::request::{Answered, Condition, KeyValue, KeyVersion, Operation, WriteKind};
+use crate::types::request::{Answered, Condition, KeyValue, KeyVersion, Mutation, WriteKind};
 use crate::types::{Key, KeyRange, Timestamp, Ttl};
 use crate::wire::request::{BatchGet, Get, Page, Scan, Unordered};
 
@@ -27,13 +27,13 @@ impl KeyMapper<'_> {
         Ok(BatchGet { keys, ..get })
     }
 
-    pub(super) fn write(&self, conditions: Vec<Condition>, operations: Vec<Operation>) -> Result<WriteKind> {
+    pub(super) fn write(&self, conditions: Vec<Condition>, operations: Vec<Mutation>) -> Result<WriteKind> {
         let conditions = conditions.into_iter().map(|it| self.condition(it));
         let conditions = conditions.collect::<Result<Vec<_>>>()?;
         let operations = operations.into_iter().map(|it| self.operation(it));
         let operations = operations.collect::<Result<Vec<_>>>()?;
         let sizes = conditions.iter().map(Condition::bytes);
-        check_size(sizes.chain(operations.iter().map(Operation::bytes)).sum())?;
+        check_size(sizes.chain(operations.iter().map(Mutation::bytes)).sum())?;
         Ok(WriteKind::Keys { conditions, operations })
     }
 
@@ -46,13 +46,14 @@ impl KeyMapper<'_> {
         })
     }
 
-    fn operation(&self, operation: Operation) -> Result<Operation> {
+    fn operation(&self, operation: Mutation) -> Result<Mutation> {
         let stored = self.stored_key("operations.key", operation.key())?;
         Ok(match operation {
-            Operation::Put { value, .. } => Operation::Put { key: stored, value },
-            Operation::PutWithTtl { value, ttl, .. } => Operation::PutWithTtl { key: stored, value, ttl },
-            Operation::Delete { .. } => Operation::Delete { key: stored },
-            Operation::Add { amount, .. } => Operation::Add { key: stored, amount },
+            Mutation::Put { value, .. } => Mutation::Put { key: stored, value },
+            Mutation::PutWithTtl { value, ttl, .. } => Mutation::PutWithTtl { key: stored, value, ttl },
+            Mutation::Delete { .. } => Mutation::Delete { key: stored },
+            Mutation::Add { amount, .. } => Mutation::Add { key: stored, amount },
+            Mutation::AddWithTtl { amount, ttl, .. } => Mutation::AddWithTtl { key: stored, amount, ttl },
         })
     }
 

@@ -16,7 +16,7 @@ use crate::server::rights::check_range;
 use crate::types::bucket_scan::BucketScan;
 use crate::types::keyspace::{Definition, Keyspace, Layout};
 use crate::types::overview::Arrangement;
-use crate::types::request::{Answered, Condition, Operation, ReadKind, Write, WriteAnswer, WriteKind};
+use crate::types::request::{Answered, Condition, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
 use crate::types::rights::KeyAccess;
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::{KeyRequest, KeyResponse, KeyspaceRequest, Page, Scan};
@@ -115,7 +115,7 @@ pub(super) fn check_places(host: &Host, kind: &WriteKind) -> Result<()> {
     let WriteKind::Keys { conditions, operations } = kind else {
         return Ok(());
     };
-    for key in operations.iter().filter(|it| it.leaves_value()).map(Operation::key) {
+    for key in operations.iter().filter(|it| it.leaves_value()).map(Mutation::key) {
         let Some(keyspace) = host.keyspaces.misplacing(key) else {
             continue;
         };

@@ -24,7 +24,7 @@ use crate::shard::apply_write::{ChangesElsewhere, last_operation_per_key};
 use crate::shard::recent::NewVersion;
 use crate::shard::undecided::KeyIntent;
 use crate::types::number::NoSum;
-use crate::types::request::{Operation, WriteOutcome};
+use crate::types::request::{Mutation, WriteOutcome};
 use crate::types::shard::Size;
 use crate::types::transaction::{
     Attempt, Commit, Elsewhere, Finish, Forget, Part, Prepare, Step, StepOutcome,
@@ -67,7 +67,7 @@ impl Applying<'_> {
         }
         let mut changes = Vec::new();
         for operation in last_operation_per_key(&part.operations) {
-            match self.change(operation)? {
+            match self.change(operation, timestamp)? {
                 Ok(change) => changes.push((operation.key(), change)),
                 Err(reason) => {
                     let key = operation.key().clone();
@@ -91,17 +91,20 @@ impl Applying<'_> {
     }
 
     /// What the operation will do to its key, which no other write can change until then.
-    fn change(&self, operation: &Operation) -> Result<Result<Change, NoSum>, MachineError> {
+    fn change(&self, operation: &Mutation, now: Timestamp) -> Result<Result<Change, NoSum>, MachineError> {
         Ok(match operation {
-            Operation::Put { value, .. } => Ok(Change::Put(value.clone())),
-            Operation::PutWithTtl { value, ttl, .. } => Ok(Change::PutWithTtl(value.clone(), *ttl)),
-            Operation::Delete { key } if self.current(key)?.version() == Timestamp::ZERO => {
+            Mutation::Put { value, .. } => Ok(Change::Put(value.clone())),
+            Mutation::PutWithTtl { value, ttl, .. } => Ok(Change::PutWithTtl(value.clone(), *ttl)),
+            Mutation::Delete { key } if self.current(key)?.version() == Timestamp::ZERO => {
                 Ok(Change::Protect)
             }
-            Operation::Delete { .. } => Ok(Change::Delete),
-            Operation::Add { key, amount } => {
+            Mutation::Delete { .. } => Ok(Change::Delete),
+            Mutation::Add { key, amount } => {
                 let ttl = self.current(key)?.ttl();
                 self.sum(key, *amount)?.map(|sum| Change::put(sum, ttl))
+            }
+            Mutation::AddWithTtl { key, amount, ttl } => {
+                self.count(key, (*amount, *ttl), now)?.map(|(sum, ttl)| Change::put(sum, ttl))
             }
         })
     }
@@ -113,7 +116,7 @@ impl Applying<'_> {
         let operations = last_operation_per_key(&part.operations).into_iter();
         let deleted = operations.filter(|operation| {
             let is_change = own(operation.key()).is_some_and(|intent| intent.is_change);
-            matches!(operation, Operation::Delete { .. }) && is_change
+            matches!(operation, Mutation::Delete { .. }) && is_change
         });
         Some(StepOutcome::Prepared {
             timestamp: intents.iter().map(|intent| intent.timestamp).max()?,
@@ -127,7 +130,7 @@ impl Applying<'_> {
     }
 
     fn is_blocked(&self, part: &Part, own: Attempt) -> bool {
-        let operated = part.operations.iter().map(Operation::key);
+        let operated = part.operations.iter().map(Mutation::key);
         let checked = part.conditions.iter().map(|(_, condition)| condition.key());
         self.row.undecided.blocks(operated, checked, Some(own))
     }
@@ -142,7 +145,7 @@ impl Applying<'_> {
         let descriptor = &self.row.descriptor;
         let began = (attempt.shard, attempt.term, *bounds);
         let (Some(first_key), true) = (
-            part.operations.first().map(Operation::key),
+            part.operations.first().map(Mutation::key),
             began == (descriptor.id, term, descriptor.epoch.bounds),
         ) else {
             return Ok(StepOutcome::Outdated);

@@ -16,7 +16,7 @@ use crate::mvcc::{Author, Seen, read};
 use crate::shard::apply::Applying;
 use crate::shard::recent::NewVersion;
 use crate::types::number::NoSum;
-use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Operation, Write, WriteKind, WriteOutcome};
+use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Mutation, Write, WriteKind, WriteOutcome};
 use crate::types::shard::Size;
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value, number};
 
@@ -56,10 +56,10 @@ impl Applying<'_> {
         id: RequestId,
         timestamp: Timestamp,
         conditions: &[Condition],
-        operations: &[Operation],
+        operations: &[Mutation],
     ) -> Result<WriteOutcome, MachineError> {
         // Without operations a repeat does no harm.
-        let Some(first_key) = operations.first().map(Operation::key) else {
+        let Some(first_key) = operations.first().map(Mutation::key) else {
             return self.check_only(conditions);
         };
         if self.row.slot_of(first_key).is_none() {
@@ -69,13 +69,13 @@ impl Applying<'_> {
         if let Some(previous_outcome) = self.previous_outcome(id, first_key, Some(&first))? {
             return Ok(previous_outcome);
         }
-        let operated = operations.iter().map(Operation::key);
+        let operated = operations.iter().map(Mutation::key);
         if let Some(key) = self.first_key_outside(operated.chain(conditions.iter().map(Condition::key))) {
             // Store the outcome: after a merge of the two shards a delayed repeat would otherwise succeed.
             return self.store_outcome(id, first_key, timestamp, WriteOutcome::Spanning { key });
         }
         let (operated, checked) =
-            (operations.iter().map(Operation::key), conditions.iter().map(Condition::key));
+            (operations.iter().map(Mutation::key), conditions.iter().map(Condition::key));
         if self.row.undecided.blocks(operated, checked, None) {
             return Ok(WriteOutcome::Blocked);
         }
@@ -109,13 +109,13 @@ impl Applying<'_> {
         &mut self,
         id: RequestId,
         timestamp: Timestamp,
-        operations: &'k [Operation],
+        operations: &'k [Mutation],
         first: Current<'k>,
         elsewhere: ChangesElsewhere,
     ) -> Result<WriteOutcome, MachineError> {
         let author = Author { timestamp, command: timestamp, request: id };
         let first_key = operations[0].key();
-        let changes = match self.look_up(last_operation_per_key(operations), first_key, first)? {
+        let changes = match self.look_up(last_operation_per_key(operations), (first_key, first), timestamp)? {
             Ok(changes) => changes,
             Err((key, reason)) => {
                 let refused = WriteOutcome::NoSum { key: key.clone(), reason };
@@ -158,9 +158,9 @@ impl Applying<'_> {
     /// does not leave half a write. `first` is the version at `first_key`, which is known already.
     fn look_up<'k>(
         &self,
-        operations: Vec<&'k Operation>,
-        first_key: &Key,
-        first: Current<'k>,
+        operations: Vec<&'k Mutation>,
+        (first_key, first): (&Key, Current<'k>),
+        timestamp: Timestamp,
     ) -> Result<Result<Vec<KeyChange<'k>>, (&'k Key, NoSum)>, MachineError> {
         let mut first = Some(first);
         let mut changes = Vec::with_capacity(operations.len());
@@ -171,13 +171,19 @@ impl Applying<'_> {
                 None => self.current(key)?,
             };
             let (value, ttl) = match operation {
-                Operation::Put { value, .. } => (Some(value.clone()), None),
-                Operation::PutWithTtl { value, ttl, .. } => (Some(value.clone()), Some(*ttl)),
-                Operation::Delete { .. } => (None, None),
-                Operation::Add { amount, .. } => match self.sum(key, *amount)? {
+                Mutation::Put { value, .. } => (Some(value.clone()), None),
+                Mutation::PutWithTtl { value, ttl, .. } => (Some(value.clone()), Some(*ttl)),
+                Mutation::Delete { .. } => (None, None),
+                Mutation::Add { amount, .. } => match self.sum(key, *amount)? {
                     Ok(sum) => (Some(sum), current.ttl()),
                     Err(reason) => return Ok(Err((key, reason))),
                 },
+                Mutation::AddWithTtl { amount, ttl, .. } => {
+                    match self.count(key, (*amount, *ttl), timestamp)? {
+                        Ok((sum, ttl)) => (Some(sum), ttl),
+                        Err(reason) => return Ok(Err((key, reason))),
+                    }
+                }
             };
             changes.push(KeyChange { key, size: current.size()?, current, value, ttl });
         }
@@ -189,6 +195,23 @@ impl Applying<'_> {
         let stored = read::get(&self.overlay, self.slot(key)?, key, Timestamp::MAX)?.into_option();
         let sum = number::add(stored.as_ref().map(|stored| &stored.value[..]), amount);
         Ok(sum.map(|sum| Value::from(sum.to_string())))
+    }
+
+    /// The value and the time to live of a counter after an addition at `now`. A counter whose time is over begins again:
+    /// the leader deletes only a version that has not changed, so it would never delete a busy counter.
+    pub(super) fn count(
+        &self,
+        key: &Key,
+        (amount, ttl): (i64, Ttl),
+        now: Timestamp,
+    ) -> Result<Result<(Value, Option<Ttl>), NoSum>, MachineError> {
+        let current = self.current(key)?;
+        let rest = current.ttl().map(|ttl| ttl.rest(current.version(), now));
+        let is_new = current.version() == Timestamp::ZERO || rest == Some(None);
+        Ok(self.sum(key, amount)?.map(|sum| match is_new {
+            true => (Value::from(amount.to_string()), Some(ttl)),
+            false => (sum, rest.flatten()),
+        }))
     }
 
     fn delete_range(
@@ -350,7 +373,7 @@ impl Applying<'_> {
                 Condition::Exists { .. } => actual != Timestamp::ZERO,
                 Condition::Value { value, .. } => {
                     match read::get(&self.overlay, self.slot(key)?, key, Timestamp::MAX)? {
-                        Seen::Present(versioned) => versioned.value == *value,
+                        Seen::Present(stored) => stored.value == *value,
                         Seen::Absent => false,
                     }
                 }
@@ -418,7 +441,7 @@ fn done(version: Timestamp, deleted: u32) -> WriteOutcome {
 }
 
 /// A key has one version per timestamp, so only the last operation on each key counts.
-pub(super) fn last_operation_per_key(operations: &[Operation]) -> Vec<&Operation> {
+pub(super) fn last_operation_per_key(operations: &[Mutation]) -> Vec<&Mutation> {
     if let [only] = operations {
         return vec![only];
     }

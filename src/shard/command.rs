@@ -9,17 +9,21 @@ use crate::codec::value;
 use crate::codec::value::ValueError;
 use crate::machine::MachineError;
 use crate::shard::merge_command::{MergeOutcome, MergeStep};
-use crate::types::request::{Operation, Write, WriteOutcome};
+use crate::types::request::{Mutation, Write, WriteOutcome};
 use crate::types::shard::{Epoch, Replica, ShardDescriptor, Size};
 use crate::types::transaction::{Step, StepOutcome};
 use crate::types::{Key, ShardId, Timestamp};
 
-/// The numbers of the command kinds. A number is never reused; 3, 4 and 5 are free.
+/// The numbers of the command kinds. A number is never reused; 3 is free.
 pub mod kind {
     /// Client writes.
     pub const WRITE: u8 = 1;
     /// Steps of writes to several shards.
     pub const STEPS: u8 = 2;
+    /// Client writes of which some add to a counter with a time to live.
+    pub const COUNTING_WRITES: u8 = 4;
+    /// The same for steps of writes to several shards.
+    pub const COUNTING_STEPS: u8 = 5;
     /// Reserved: raises the ceiling of closed timestamps without a write.
     pub const RAISE_CEILING: u8 = 6;
     pub const SPLIT: u8 = 7;
@@ -100,12 +104,17 @@ impl Default for Body {
 
 impl Body {
     fn kind(&self) -> u8 {
+        let counts = |operation: &Mutation| matches!(operation, Mutation::AddWithTtl { .. });
         match self {
             // Only an unknown kind makes an earlier release ask for an upgrade.
-            Body::Writes(writes) if writes.iter().flat_map(Write::operations).any(Operation::has_ttl) => {
+            Body::Writes(writes) if writes.iter().flat_map(Write::operations).any(counts) => {
+                kind::COUNTING_WRITES
+            }
+            Body::Steps(steps) if steps.iter().flat_map(Step::operations).any(counts) => kind::COUNTING_STEPS,
+            Body::Writes(writes) if writes.iter().flat_map(Write::operations).any(Mutation::has_ttl) => {
                 kind::EXPIRING_WRITES
             }
-            Body::Steps(steps) if steps.iter().flat_map(Step::operations).any(Operation::has_ttl) => {
+            Body::Steps(steps) if steps.iter().flat_map(Step::operations).any(Mutation::has_ttl) => {
                 kind::EXPIRING_STEPS
             }
             Body::Writes(writes) if writes.iter().any(|write| write.added_keys().next().is_some()) => {
@@ -188,10 +197,10 @@ impl Command {
             .split_at_checked(HEADER_BYTES)
             .ok_or_else(|| MachineError(format!("{} bytes are too short for a command", bytes.len())))?;
         let body = match (header[0], header[1]) {
-            (FORMAT, kind::WRITE | kind::ADDING_WRITES | kind::EXPIRING_WRITES) => {
+            (FORMAT, kind::WRITE | kind::ADDING_WRITES | kind::EXPIRING_WRITES | kind::COUNTING_WRITES) => {
                 Body::Writes(value::decode_fields("the writes of a command", body)?)
             }
-            (FORMAT, kind::STEPS | kind::EXPIRING_STEPS) => {
+            (FORMAT, kind::STEPS | kind::EXPIRING_STEPS | kind::COUNTING_STEPS) => {
                 Body::Steps(value::decode_fields("the steps of a command", body)?)
             }
             (FORMAT, kind::SPLIT) => Body::Split(value::decode_fields("a split", body)?),
@@ -231,9 +240,9 @@ fn decode_step(kind: u8, body: &[u8]) -> Result<Option<MergeStep>, ValueError> {
 fn of_newer_program(format: u8, kind: u8) -> MachineError {
     MachineError(format!(
         "a command with format {format} and kind {kind} comes from a newer version; this one supports \
-         format {FORMAT}, kinds {}, {}, {} to {}, and {} to {}: upgrade this node",
+         format {FORMAT}, kinds {} to {}, {} to {}, and {} to {}: upgrade this node",
         kind::WRITE,
-        kind::STEPS,
+        kind::COUNTING_STEPS,
         kind::SPLIT,
         kind::UNFREEZE,
         kind::ADDING_WRITES,
@@ -293,7 +302,7 @@ impl Answer {
 
 #[cfg(test)]
 mod tests {
-    use crate::types::request::{Condition, Operation, WriteKind};
+    use crate::types::request::{Condition, Mutation, WriteKind};
     use crate::types::shard::MergeAttempt;
     use crate::types::{KeyRange, NodeId, Position, ReplicaId, RequestId};
 
@@ -312,7 +321,7 @@ mod tests {
                 id: RequestId([7; 16]),
                 kind: WriteKind::Keys {
                     conditions: vec![Condition::Exists { key: Key::from_static(b"a") }],
-                    operations: vec![Operation::Put {
+                    operations: vec![Mutation::Put {
                         key: Key::from_static(b"a"),
                         value: Bytes::from_static(b"1"),
                     }],
@@ -365,7 +374,7 @@ mod tests {
             id: RequestId([7; 16]),
             kind: WriteKind::Keys {
                 conditions: Vec::new(),
-                operations: vec![Operation::Add { key: Key::from_static(b"a"), amount: -1 }],
+                operations: vec![Mutation::Add { key: Key::from_static(b"a"), amount: -1 }],
             },
         };
         let adding = Command { body: Body::Writes(vec![adding]), ..command() };

@@ -32,7 +32,7 @@ use crate::shard::undecided::{KeyIntent, Undecided};
 use crate::shard::walk::Walk;
 use crate::types::key::REQUEST_BYTES_MAX;
 use crate::types::read::{ChangesPage, ReadChanges, Scan};
-use crate::types::request::{KeyValue, Versioned};
+use crate::types::request::{KeyValue, StoredValue};
 use crate::types::shard::{HashAtPosition, ShardDescriptor};
 use crate::types::{GroupId, Key, KeyRange, Position, ReplicaId, Timestamp};
 
@@ -304,7 +304,7 @@ impl ShardReader {
         &self,
         keys: &[Key],
         as_of: Option<Timestamp>,
-    ) -> Result<ReadAt<Vec<Option<Versioned>>>, ReadError> {
+    ) -> Result<ReadAt<Vec<Option<StoredValue>>>, ReadError> {
         let scope = Scope::Keys(keys);
         let read = self.read_stable(as_of, scope, |row, as_of| self.get_together(row, keys, as_of))?;
         let as_of = read.as_of;
@@ -319,11 +319,11 @@ impl ShardReader {
         row: &Row,
         keys: &[Key],
         as_of: Timestamp,
-    ) -> Result<Option<Vec<Option<Versioned>>>, MachineError> {
+    ) -> Result<Option<Vec<Option<StoredValue>>>, MachineError> {
         let mut found = Vec::with_capacity(keys.len());
         let mut bytes = 0;
         for key in keys {
-            let get_at = self.get_at(row, key, as_of)?.into_option();
+            let get_at = self.get_at(row, key, as_of)?.into_stored();
             bytes += get_at.as_ref().map_or(0, |versioned| versioned.value.len());
             if bytes > REQUEST_BYTES_MAX {
                 return Ok(None);

@@ -7,7 +7,7 @@
 use crate::shard::apply_write::last_operation_per_key;
 use crate::shard::read::ShardReader;
 use crate::types::read::{ConsistentSnapshot, Scan};
-use crate::types::request::{KeyVersion, Operation, ReadKind, Write, WriteAnswer, WriteKind};
+use crate::types::request::{KeyVersion, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
 use crate::types::{Key, KeyRange, Timestamp, number};
 
 /// Whether this write cannot have had this answer, whatever the shard stores.
@@ -19,7 +19,7 @@ pub fn is_impossible(write: &Write, answer: &WriteAnswer) -> bool {
         WriteAnswer::ConditionFailed { condition, .. } => *condition as usize >= conditions.len(),
         WriteAnswer::Done { version, deleted, resume, .. } => {
             let deletions = operations.iter().filter(|operation| !operation.leaves_value()).count();
-            let stores = last_operation_per_key(operations).into_iter().any(Operation::leaves_value);
+            let stores = last_operation_per_key(operations).into_iter().any(Mutation::leaves_value);
             let has_changed = stores || *deleted > 0;
             resume.is_some() || *deleted as usize > deletions || has_changed == (*version == Timestamp::ZERO)
         }
@@ -42,10 +42,14 @@ impl ShardReader {
         })
     }
 
-    fn has_other_effect(&self, operation: &Operation, made: KeyVersion) -> bool {
-        let Operation::Add { key, amount } = operation else {
-            return made.into_operation() != *operation;
+    fn has_other_effect(&self, operation: &Mutation, made: KeyVersion) -> bool {
+        let (Mutation::Add { key, amount } | Mutation::AddWithTtl { key, amount, .. }) = operation else {
+            return Mutation::from(made.into_operation()) != *operation;
         };
+        // A counter whose time was over has begun again, whatever its value was.
+        if operation.has_ttl() && made.value.as_deref().and_then(number::parse) == Some(*amount) {
+            return false;
+        }
         self.value_at(key, Timestamp(made.version.0 - 1)).is_some_and(|before| {
             let before = before.and_then(|before| before.value);
             let sum = number::add(before.as_deref(), *amount).ok();

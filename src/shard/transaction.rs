@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::request::{Condition, Operation};
+use crate::types::request::{Condition, Mutation};
 use crate::types::transaction::{Elsewhere, Part, StepOutcome};
 use crate::types::{Key, KeyRange, Timestamp};
 
@@ -21,7 +21,7 @@ impl Divided {
     /// key, as far as it is known; a wrong range makes a prepare fail.
     pub fn of(
         conditions: &[Condition],
-        operations: &[Operation],
+        operations: &[Mutation],
         first: &KeyRange,
         range_of: impl Fn(&Key) -> KeyRange,
     ) -> Divided {
@@ -74,8 +74,8 @@ mod tests {
     use super::*;
     use crate::types::request::WriteOutcome;
 
-    fn put(key: &'static str) -> Operation {
-        Operation::Put { key: key.into(), value: "1".into() }
+    fn put(key: &'static str) -> Mutation {
+        Mutation::Put { key: key.into(), value: "1".into() }
     }
 
     fn shard_of(key: &Key) -> KeyRange {

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use crate::types::request::{Answered, KeyValue, Operation, ReadKind, Versioned, Write, WriteAnswer};
+use crate::types::request::{Answered, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer};
 use crate::types::{Key, KeyRange, Value};
 
 /// Microseconds since the start of the run. All clients use the same clock.
@@ -73,11 +73,11 @@ pub enum Answer {
 
 /// The value that an operation leaves; `None` if it deletes the key. No workload adds to numbers, because the checks need
 /// to know the value of each write.
-pub fn value_left(operation: &Operation) -> Option<&Value> {
+pub fn value_left(operation: &Mutation) -> Option<&Value> {
     match operation {
-        Operation::Put { value, .. } | Operation::PutWithTtl { value, .. } => Some(value),
-        Operation::Delete { .. } => None,
-        Operation::Add { .. } => unreachable!("no workload adds to numbers"),
+        Mutation::Put { value, .. } | Mutation::PutWithTtl { value, .. } => Some(value),
+        Mutation::Delete { .. } => None,
+        Mutation::Add { .. } | Mutation::AddWithTtl { .. } => unreachable!("no workload adds to numbers"),
     }
 }
 

@@ -47,7 +47,7 @@ pub struct NodeReport {
 }
 
 /// The feature level of this program.
-pub const FEATURE_LEVEL: u32 = 5;
+pub const FEATURE_LEVEL: u32 = 6;
 /// The first feature level with users and roles.
 pub const ACCESS_FEATURE_LEVEL: u32 = 1;
 /// The first feature level with passwords.
@@ -61,6 +61,8 @@ pub const TOKEN_HASH_FEATURE_LEVEL: u32 = 3;
 pub const TRANSACTION_FEATURE_LEVEL: u32 = 4;
 /// The first feature level with keys that expire.
 pub const TTL_FEATURE_LEVEL: u32 = 5;
+/// The first feature level that adds to counters with a time to live.
+pub const EXPIRING_COUNTER_FEATURE_LEVEL: u32 = 6;
 /// The first feature level with limits for keyspaces.
 pub const LIMITS_FEATURE_LEVEL: u32 = 5;
 /// The first feature level with reads at a given timestamp. Earlier programs read the present instead.

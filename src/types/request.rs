@@ -123,6 +123,76 @@ impl Operation {
     }
 }
 
+/// A change of one key, as nodes send it and as the log stores it. It has the cases of [`Operation`], which programs match
+/// and which therefore cannot grow, and later ones. Cases are stored by position: add new ones at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Mutation {
+    /// See [`Operation::Put`].
+    Put { key: Key, value: Value },
+    /// See [`Operation::Delete`].
+    Delete { key: Key },
+    /// See [`Operation::Add`].
+    Add { key: Key, amount: i64 },
+    /// See [`Operation::PutWithTtl`].
+    PutWithTtl { key: Key, value: Value, ttl: Ttl },
+    /// Add to a counter. A new counter gets the time to live, and an existing one keeps its end: see [`Ttl::rest`].
+    AddWithTtl { key: Key, amount: i64, ttl: Ttl },
+}
+
+impl From<Operation> for Mutation {
+    fn from(operation: Operation) -> Mutation {
+        match operation {
+            Operation::Put { key, value } => Mutation::Put { key, value },
+            Operation::Delete { key } => Mutation::Delete { key },
+            Operation::Add { key, amount } => Mutation::Add { key, amount },
+            Operation::PutWithTtl { key, value, ttl } => Mutation::PutWithTtl { key, value, ttl },
+        }
+    }
+}
+
+impl Mutation {
+    /// Stores a value, with or without a time to live.
+    pub fn put(key: Key, value: Value, ttl: Option<Ttl>) -> Mutation {
+        Operation::put(key, value, ttl).into()
+    }
+
+    /// Whether it gives its key a time to live.
+    pub fn has_ttl(&self) -> bool {
+        matches!(self, Mutation::PutWithTtl { .. } | Mutation::AddWithTtl { .. })
+    }
+
+    /// Whether it adds to a number.
+    pub fn adds(&self) -> bool {
+        matches!(self, Mutation::Add { .. } | Mutation::AddWithTtl { .. })
+    }
+
+    /// Whether the key has a value afterwards.
+    pub fn leaves_value(&self) -> bool {
+        !matches!(self, Mutation::Delete { .. })
+    }
+
+    /// The key to change.
+    pub fn key(&self) -> &Key {
+        match self {
+            Mutation::Put { key, .. }
+            | Mutation::PutWithTtl { key, .. }
+            | Mutation::Delete { key }
+            | Mutation::Add { key, .. }
+            | Mutation::AddWithTtl { key, .. } => key,
+        }
+    }
+
+    /// Bytes of its key and value.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Mutation::Put { key, value } | Mutation::PutWithTtl { key, value, .. } => key.len() + value.len(),
+            Mutation::Delete { key } | Mutation::Add { key, .. } | Mutation::AddWithTtl { key, .. } => {
+                key.len()
+            }
+        }
+    }
+}
+
 /// The content of a write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteKind {
@@ -131,7 +201,7 @@ pub enum WriteKind {
         #[serde(deserialize_with = "list::inner")]
         conditions: Vec<Condition>,
         #[serde(deserialize_with = "list::inner")]
-        operations: Vec<Operation>,
+        operations: Vec<Mutation>,
     },
     /// Deletes up to `limit` keys from the start of a range. It stops at the end of the shard that contains
     /// the start.
@@ -158,14 +228,14 @@ impl Write {
         match &self.kind {
             WriteKind::Keys { conditions, operations } => {
                 let conditions = conditions.iter().map(Condition::bytes);
-                conditions.chain(operations.iter().map(Operation::bytes)).sum()
+                conditions.chain(operations.iter().map(Mutation::bytes)).sum()
             }
             WriteKind::Range { range, .. } => range.start.len(),
         }
     }
 
     /// The changes of single keys.
-    pub fn operations(&self) -> &[Operation] {
+    pub fn operations(&self) -> &[Mutation] {
         match &self.kind {
             WriteKind::Keys { operations, .. } => operations,
             WriteKind::Range { .. } => &[],
@@ -174,10 +244,7 @@ impl Write {
 
     /// The keys whose numbers the write adds to, in the order of the operations.
     pub fn added_keys(&self) -> impl Iterator<Item = &Key> {
-        self.operations().iter().filter_map(|operation| match operation {
-            Operation::Add { key, .. } => Some(key),
-            Operation::Put { .. } | Operation::PutWithTtl { .. } | Operation::Delete { .. } => None,
-        })
+        self.operations().iter().filter(|operation| operation.adds()).map(Mutation::key)
     }
 
     /// The key under which a shard searches for an earlier attempt.
@@ -194,6 +261,41 @@ impl Write {
 pub struct Versioned {
     pub value: Value,
     pub version: Timestamp,
+}
+
+/// A value with its version and its time to live.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredValue {
+    pub value: Value,
+    pub version: Timestamp,
+    /// The time to live with which the value was stored.
+    pub ttl: Option<Ttl>,
+}
+
+impl StoredValue {
+    pub fn new(Versioned { value, version }: Versioned, ttl: Option<Ttl>) -> StoredValue {
+        StoredValue { value, version, ttl }
+    }
+
+    /// The rest of the time to live at `now`, which is [`Answered::timestamp`] of the read. It is an estimate from clocks:
+    /// the key exists longer if its shard gets a new leader or has no majority meanwhile.
+    pub fn time_left(&self, now: Timestamp) -> Option<Duration> {
+        let age = Duration::from_millis(now.wall_ms().saturating_sub(self.version.wall_ms()));
+        self.ttl.map(|ttl| ttl.duration().saturating_sub(age))
+    }
+}
+
+impl From<Versioned> for StoredValue {
+    fn from(versioned: Versioned) -> StoredValue {
+        StoredValue::new(versioned, None)
+    }
+}
+
+impl From<StoredValue> for Versioned {
+    fn from(StoredValue { value, version, .. }: StoredValue) -> Versioned {
+        Versioned { value, version }
+    }
 }
 
 /// A key and its value, as returned by a scan. The value is empty in a scan of keys only.

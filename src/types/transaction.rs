@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::id::{RequestId, ShardId};
 use crate::types::key::{Key, KeyRange};
 use crate::types::list;
-use crate::types::request::{Condition, Operation, WriteOutcome};
+use crate::types::request::{Condition, Mutation, WriteOutcome};
 use crate::types::timestamp::Timestamp;
 
 /// One attempt to write keys in several shards. It can commit only in this shard and this term. No attempt is ever
@@ -41,20 +41,20 @@ pub struct Part {
     #[serde(deserialize_with = "list::inner")]
     pub conditions: Vec<NumberedCondition>,
     #[serde(deserialize_with = "list::inner")]
-    pub operations: Vec<Operation>,
+    pub operations: Vec<Mutation>,
 }
 
 impl Part {
     /// All keys, those of the operations first.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let conditions = self.conditions.iter().map(|(_, condition)| condition.key());
-        self.operations.iter().map(Operation::key).chain(conditions)
+        self.operations.iter().map(Mutation::key).chain(conditions)
     }
 
     /// Bytes of all keys and values.
     pub fn bytes(&self) -> usize {
         let conditions = self.conditions.iter().map(|(_, condition)| condition.bytes());
-        self.operations.iter().map(Operation::bytes).chain(conditions).sum()
+        self.operations.iter().map(Mutation::bytes).chain(conditions).sum()
     }
 }
 
@@ -81,7 +81,7 @@ impl Step {
     }
 
     /// The changes of keys in the step.
-    pub fn operations(&self) -> &[Operation] {
+    pub fn operations(&self) -> &[Mutation] {
         match self {
             Step::Prepare(Prepare { part, .. }) | Step::Commit(Commit { part, .. }) => &part.operations,
             Step::Finish(_) | Step::Forget(_) => &[],

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::types::timestamp::Timestamp;
+
 /// How long a value exists unless it is replaced: a whole number of seconds, at least one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ttl(NonZeroU32);
@@ -21,5 +23,14 @@ impl Ttl {
 
     pub fn duration(self) -> Duration {
         Duration::from_secs(self.seconds().into())
+    }
+
+    /// What is left at `now` of a time that began at `began`; `None` if it is over.
+    ///
+    /// Counts the full seconds of the clock that have begun in between. So the end stays in the same second, however often
+    /// the rest is stored again. Rounding each difference would let frequent writes move the end without bound.
+    pub fn rest(self, began: Timestamp, now: Timestamp) -> Option<Ttl> {
+        let passed_s = (now.wall_ms() / 1_000).saturating_sub(began.wall_ms() / 1_000);
+        Ttl::from_seconds(self.seconds().saturating_sub(u32::try_from(passed_s).unwrap_or(u32::MAX)))
     }
 }

@@ -33,7 +33,7 @@ use quorate::shard;
 use quorate::shard::Row;
 use quorate::testkit::processes::{Nodes, Processes};
 use quorate::testkit::relay::{Link, Relay};
-use quorate::types::request::{Operation, ReadKind, Write, WriteAnswer, WriteKind};
+use quorate::types::request::{Mutation, ReadKind, Write, WriteAnswer, WriteKind};
 use quorate::types::{KeyRange, NodeId, ReplicaId};
 use quorate::wire::request::{
     AdminRequest, AdminResponse, Call, KeyRequest, KeyResponse, NodeStatus, Request, Response, Service,
@@ -368,7 +368,7 @@ async fn a_damaged_entry_is_rejected_and_sent_again() {
 /// Writes a value.
 async fn put(node: &Arc<dyn Service>, value: &str) {
     let value = Bytes::from(value.to_owned());
-    let put = Operation::Put { key: Bytes::from_static(b"key"), value };
+    let put = Mutation::Put { key: Bytes::from_static(b"key"), value };
     let write = Write {
         id: support::new_id(),
         kind: WriteKind::Keys { conditions: Vec::new(), operations: vec![put] },

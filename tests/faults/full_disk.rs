@@ -22,7 +22,7 @@ use quorate::error::Error;
 use quorate::testkit::mix;
 use quorate::testkit::processes::{Nodes, ready_status};
 use quorate::types::RequestId;
-use quorate::types::request::{Operation, ReadKind, Write, WriteAnswer, WriteKind};
+use quorate::types::request::{Mutation, ReadKind, Write, WriteAnswer, WriteKind};
 use quorate::wire::request::{Call, Get, KeyRequest, KeyResponse, NodeStatus, Request, Response, Service};
 use support::workload::Workload;
 use support::{READY, Rig};
@@ -318,7 +318,7 @@ async fn reads_and_deletes_work(nodes: &Nodes, kept: &str) {
         assert_eq!(found.as_deref(), Some("value"), "{kept}");
     }
     let key = Bytes::from_static(b"deleted");
-    write(nodes, Operation::Delete { key }).await.unwrap();
+    write(nodes, Mutation::Delete { key }).await.unwrap();
 }
 
 async fn wait_rejected(nodes: &Nodes) {
@@ -340,12 +340,12 @@ async fn wait_put(nodes: &Nodes, what: &str) {
 }
 
 async fn put(nodes: &Nodes, key: &str) -> Result<(), Error> {
-    let operation = Operation::Put { key: Bytes::from(key.to_owned()), value: Bytes::from_static(b"value") };
+    let operation = Mutation::Put { key: Bytes::from(key.to_owned()), value: Bytes::from_static(b"value") };
     write(nodes, operation).await
 }
 
 /// Writes, and retries until the answer is final. A rejection is final.
-async fn write(nodes: &Nodes, operation: Operation) -> Result<(), Error> {
+async fn write(nodes: &Nodes, operation: Mutation) -> Result<(), Error> {
     let request = Request::Keys(KeyRequest::Write(Write {
         id: RequestId(uuid::Uuid::now_v7().into_bytes()),
         kind: WriteKind::Keys { conditions: Vec::new(), operations: vec![operation] },

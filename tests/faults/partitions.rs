@@ -24,7 +24,7 @@ use quorate::error::Error;
 use quorate::testkit::processes::Nodes;
 use quorate::testkit::processes::Processes;
 use quorate::testkit::relay::{Link, Relay, Rule};
-use quorate::types::request::{Operation, ReadKind, Write, WriteKind};
+use quorate::types::request::{Mutation, ReadKind, Write, WriteKind};
 use quorate::types::{GroupId, RequestId};
 use quorate::wire::request::{
     Call, Get, GroupStatus, KeyRequest, KeyResponse, NodeStatus, Request, Response,
@@ -379,7 +379,7 @@ async fn write_to_all_shards(rig: &Rig) {
     for shard in 0..SHARDS {
         for node in 0..3 {
             let key = Bytes::from(format!("slow/w{shard:02}/never-there"));
-            write(&rig.nodes, node, Operation::Delete { key }).await;
+            write(&rig.nodes, node, Mutation::Delete { key }).await;
         }
     }
 }
@@ -454,12 +454,12 @@ async fn a_read_during_a_pause_of_the_leader_is_never_stale() {
 }
 
 async fn put(nodes: &Nodes, first: usize, key: &str, value: &str) {
-    let operation = Operation::Put { key: Bytes::from(key.to_owned()), value: Bytes::from(value.to_owned()) };
+    let operation = Mutation::Put { key: Bytes::from(key.to_owned()), value: Bytes::from(value.to_owned()) };
     write(nodes, first, operation).await;
 }
 
 /// Writes through node `first`, and through the others if it does not answer.
-async fn write(nodes: &Nodes, first: usize, operation: Operation) {
+async fn write(nodes: &Nodes, first: usize, operation: Mutation) {
     let write = Write {
         id: RequestId(uuid::Uuid::now_v7().into_bytes()),
         kind: WriteKind::Keys { conditions: Vec::new(), operations: vec![operation] },

@@ -14,7 +14,7 @@ use quorate::error::Error;
 use quorate::testkit::processes::{Nodes, TOKEN};
 use quorate::types::node::JoiningNode;
 use quorate::types::report::FEATURE_LEVEL;
-use quorate::types::request::{Answered, Operation, ReadKind, Write, WriteAnswer, WriteKind};
+use quorate::types::request::{Answered, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
 use quorate::types::{Incarnation, KeyRange, NodeId, RequestId};
 use quorate::wire::channel::GrpcChannel;
 use quorate::wire::request::{
@@ -164,7 +164,7 @@ async fn put_without_retries(node: &Arc<dyn Service>) {
 }
 
 fn write_request(id: RequestId) -> TypedRequest<(WriteAnswer, Answered), KeyRequest> {
-    let put = Operation::Put { key: Bytes::from_static(b"key"), value: Bytes::from_static(b"value") };
+    let put = Mutation::Put { key: Bytes::from_static(b"key"), value: Bytes::from_static(b"value") };
     KeyRequest::write(Write { id, kind: WriteKind::Keys { conditions: Vec::new(), operations: vec![put] } })
 }
 

@@ -82,3 +82,44 @@ async fn exports_and_backups_keep_the_time_to_live() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_counter_ends_with_its_window_however_often_it_is_used() {
+    let rig = Rig::start_nodes(1, &[]).await;
+    let nodes = &rig.endpoints();
+    let count = async || {
+        let add = format!("add requests 1 --ttl 3s --request-id {}", crate::support::new_id());
+        let number = run(nodes, &add).await;
+        assert_eq!(run(nodes, &add).await, number, "a repeated request gets its first result");
+        number.trim().to_owned()
+    };
+    let began = Instant::now();
+    assert_eq!(count().await, "1");
+    until("the counter begins again", async || count().await == "1").await;
+    assert!(began.elapsed() >= Duration::from_secs(2));
+    until("the unused counter ends", async || is_gone(nodes, "requests").await).await;
+
+    run(nodes, "put permanent 5").await;
+    assert_eq!(run(nodes, "add permanent 1 --ttl 1s").await.trim(), "6");
+    assert!(!run(nodes, "get permanent -o json").await.contains("ttl"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_sets_times_to_live_and_an_import_of_a_read_keeps_them() {
+    let rig = Rig::start_nodes(1, &[]).await;
+    let (nodes, directory) = (&rig.endpoints(), tempfile::tempdir().unwrap());
+    let file = directory.path().join("input");
+    run(nodes, "shard split --at m").await;
+    std::fs::write(&file, "put-ttl a 1 1h\nadd-ttl z 2 1h\n").unwrap();
+    run(nodes, &format!("txn {}", file.display())).await;
+    for key in ["a", "z"] {
+        let line = run(nodes, &format!("get {key} -o json")).await;
+        let read: serde_json::Value = serde_json::from_str(&line).unwrap();
+        assert_eq!(read["ttl_s"], 3_600, "{line}");
+        assert!((3_500_000..=3_600_000).contains(&read["ttl_left_ms"].as_u64().unwrap()), "{line}");
+        run(nodes, &format!("delete {key}")).await;
+        std::fs::write(&file, line).unwrap();
+        run(nodes, &format!("import {}", file.display())).await;
+        assert!(run(nodes, &format!("get {key} -o json")).await.contains(r#""ttl_s":3600"#));
+    }
+}

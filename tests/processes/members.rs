@@ -14,7 +14,7 @@ use std::time::Duration;
 use quorate::engine::{BufferedEngine, Engine, buffer, sled};
 use quorate::error::Error;
 use quorate::types::key::VALUE_BYTES_MAX;
-use quorate::types::request::{Operation, ReadKind, Write, WriteKind};
+use quorate::types::request::{Mutation, ReadKind, Write, WriteKind};
 use quorate::types::shard::ShardDescriptor;
 use quorate::types::{GroupId, KeyRange, NodeId, ReplicaId, ShardId};
 use quorate::wire::request::{
@@ -260,7 +260,7 @@ async fn put(rig: &Rig, key: &str, value: Vec<u8>) {
         id: support::new_id(),
         kind: WriteKind::Keys {
             conditions: Vec::new(),
-            operations: vec![Operation::Put { key: key.to_owned().into(), value: value.into() }],
+            operations: vec![Mutation::Put { key: key.to_owned().into(), value: value.into() }],
         },
     };
     begin(rig, 0, Request::Keys(KeyRequest::Write(write))).await.unwrap();

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::testkit::mix::layout::Layout;
 use quorate::testkit::processes::Nodes;
-use quorate::types::request::{Operation, ReadKind, Write, WriteKind};
+use quorate::types::request::{Mutation, ReadKind, Write, WriteKind};
 use quorate::types::shard::ShardDescriptor;
 use quorate::types::{Key, KeyRange};
 use quorate::wire::request::{
@@ -100,7 +100,7 @@ fn constant(number: usize) -> Key {
 
 async fn put_constants(nodes: &Nodes) {
     for first in (0..CONSTANTS).step_by(100) {
-        let put = |number| Operation::Put { key: constant(number), value: Bytes::from(vec![b'c'; 200]) };
+        let put = |number| Mutation::Put { key: constant(number), value: Bytes::from(vec![b'c'; 200]) };
         let write = Request::Keys(KeyRequest::Write(Write {
             id: support::new_id(),
             kind: WriteKind::Keys {

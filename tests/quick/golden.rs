@@ -31,7 +31,7 @@ use quorate::shard::quarantine::Quarantined;
 use quorate::shard::row::{MergeRole, Row};
 use quorate::shard::{Command, Seed, ShardMachine, ShardReader, Slots, command, merge, quarantine};
 use quorate::types::log::{LogEntry, Payload};
-use quorate::types::request::{Condition, Operation, ReadKind, Versioned, Write, WriteKind, WriteOutcome};
+use quorate::types::request::{Condition, Mutation, ReadKind, Versioned, Write, WriteKind, WriteOutcome};
 use quorate::types::shard::{Epoch, MergeAttempt, Replica, ShardDescriptor, Size};
 use quorate::types::{GroupId, Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp};
 use quorate::wire::request::{ConsistentSnapshot, Scan};
@@ -245,7 +245,7 @@ fn versioned(versioned: &Versioned) -> String {
 fn seen(seen: Seen) -> String {
     match seen {
         Seen::Absent => "absent".to_owned(),
-        Seen::Present(found) => versioned(&found),
+        Seen::Present(found) => versioned(&found.into()),
     }
 }
 
@@ -1181,7 +1181,7 @@ fn numbered(word: &str) -> ReplicaId {
 struct WriteWords {
     id: RequestId,
     conditions: Vec<Condition>,
-    operations: Vec<Operation>,
+    operations: Vec<Mutation>,
     range: Option<(KeyRange, u32)>,
 }
 
@@ -1210,9 +1210,9 @@ impl WriteWords {
             "if" => self.conditions.push(condition(word)),
             "put" => {
                 let (name, content) = word.split_once('=').unwrap();
-                self.operations.push(Operation::Put { key: key(name), value: value(content) });
+                self.operations.push(Mutation::Put { key: key(name), value: value(content) });
             }
-            "del" => self.operations.push(Operation::Delete { key: key(word) }),
+            "del" => self.operations.push(Mutation::Delete { key: key(word) }),
             "range" => {
                 let (span, limit) = word.split_once('/').unwrap();
                 self.range = Some((range(span), limit.parse().unwrap()));

@@ -14,7 +14,7 @@ use quorate::types::caller::Credentials;
 use quorate::types::key::Anchor;
 use quorate::types::node::Member;
 use quorate::types::overview::Arrangement;
-use quorate::types::request::{Condition, Operation, ReadKind, Write, WriteKind};
+use quorate::types::request::{Condition, Mutation, ReadKind, Write, WriteKind};
 use quorate::types::rights::Rights;
 use quorate::types::shard::{Epoch, ShardDescriptor};
 use quorate::types::{
@@ -46,7 +46,7 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
         ("Kv/BatchGet", Need::Keys, Request::Keys(batch_get(&["k"]))),
         ("Kv/Scan", Need::Keys, Request::Keys(scan(KeyRange::ALL))),
         ("Kv/Put", Need::Keys, Request::Keys(write(vec![put("k")]))),
-        ("Kv/Delete", Need::Keys, Request::Keys(write(vec![Operation::Delete { key: "k".into() }]))),
+        ("Kv/Delete", Need::Keys, Request::Keys(write(vec![Mutation::Delete { key: "k".into() }]))),
         ("Kv/DeleteRange", Need::Keys, Request::Keys(delete_range(KeyRange::ALL))),
         ("Kv/Write", Need::Keys, get("k").of(Some("orders".parse().unwrap()), None)),
         ("Cluster/Status", KNOWN, admin(AdminRequest::Status(StatusQuery { state_hash: false }))),
@@ -123,11 +123,11 @@ fn scan(range: KeyRange) -> KeyRequest {
     })
 }
 
-fn put(key: &'static str) -> Operation {
-    Operation::Put { key: key.into(), value: "v".into() }
+fn put(key: &'static str) -> Mutation {
+    Mutation::Put { key: key.into(), value: "v".into() }
 }
 
-fn keys_written(conditions: Vec<Condition>, operations: Vec<Operation>) -> KeyRequest {
+fn keys_written(conditions: Vec<Condition>, operations: Vec<Mutation>) -> KeyRequest {
     KeyRequest::Write(Write { id: RequestId([1; 16]), kind: WriteKind::Keys { conditions, operations } })
 }
 

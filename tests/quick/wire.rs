@@ -26,7 +26,7 @@ use quorate::types::log::{LogEntry, Payload, Vote};
 use quorate::types::node::{Identity, JoiningNode, Member};
 use quorate::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
 use quorate::types::request::{
-    Answered, Condition, KeyValue, KeyVersion, Operation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, KeyValue, KeyVersion, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
 use quorate::types::shard::{Epoch, HashAtPosition, Replica, RollingHash, ShardDescriptor};
 use quorate::types::{
@@ -184,7 +184,7 @@ impl RecordingNode {
             return Ok(WriteAnswer::ConditionFailed { condition: 0, actual: Timestamp(6) });
         }
         for operation in operations {
-            if let Operation::Put { key, value } = operation {
+            if let Mutation::Put { key, value } = operation {
                 let version = Timestamp(5);
                 let versioned = Versioned { value: value.clone(), version };
                 self.keys.lock().unwrap().insert(key.clone(), versioned);
@@ -194,7 +194,7 @@ impl RecordingNode {
     }
 
     fn answer(&self, request: Request) -> Result<Response> {
-        let found = |key: &Bytes| self.keys.lock().unwrap().get(key).cloned();
+        let found = |key: &Bytes| self.keys.lock().unwrap().get(key).cloned().map(Into::into);
         Ok(match request {
             Request::Keys(KeyRequest::Get(get)) => {
                 Response::Keys(KeyResponse::Get(found(&get.key), answered()))
@@ -640,7 +640,7 @@ fn get(key: &'static str) -> Request {
 }
 
 fn put(key: &'static str, value: &'static str) -> Request {
-    let operation = Operation::Put { key: key.into(), value: value.into() };
+    let operation = Mutation::Put { key: key.into(), value: value.into() };
     let kind = WriteKind::Keys { conditions: vec![], operations: vec![operation] };
     Request::Keys(KeyRequest::Write(Write { id: given_id(), kind }))
 }
@@ -721,8 +721,8 @@ fn one_of_each_request() -> Vec<Request> {
         Condition::Exists { key: key() },
     ];
     let operations = vec![
-        Operation::Put { key: key(), value: Bytes::from_static(b"v2") },
-        Operation::Delete { key: Bytes::from_static(b"k2") },
+        Mutation::Put { key: key(), value: Bytes::from_static(b"v2") },
+        Mutation::Delete { key: Bytes::from_static(b"k2") },
     ];
     let range = KeyRange { start: Bytes::from_static(b"a"), end: None };
     let scan = Scan {

@@ -3,6 +3,7 @@
 pub mod bank;
 pub mod cluster;
 pub mod copies;
+pub mod counters;
 pub mod fault;
 pub mod locks;
 pub mod net;

@@ -35,6 +35,7 @@ use super::bank;
 use super::bank::Bank;
 use super::cluster::{Cluster, Opened};
 use super::copies::Copies;
+use super::counters::{self, Counters};
 use super::fault::{Crash, Fault, KEYS, Plan, What};
 use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
@@ -173,6 +174,7 @@ impl Run {
         let mix = Mix::start(&target, &options).expect("there are addresses");
         let (copies, bank) = (Copies::start(&target), Bank::start(&target));
         let (locks, weak_reads) = (Locks::start(&target), WeakReads::start(&target));
+        let counters = Counters::start(&target);
         bank::borders().into_iter().for_each(|border| self.split_at(border));
         self.inject_faults(plan).await;
         let mut copies = copies.stop();
@@ -206,6 +208,7 @@ impl Run {
             |_: &Run| (locks.taken() > taken).then_some(()).ok_or_else(|| "it has not ended".to_owned());
         self.wait_for("a lock is taken again", PATIENCE, reached).await;
         locks.stop().into_iter().chain(weak_reads.stop()).for_each(|violation| self.watch.report(violation));
+        counters.stop().into_iter().for_each(|violation| self.watch.report(violation));
         let history = mix.stop().await;
         let sums = bank.stop().await.into_iter();
         let Found { states, violations, .. } = watcher.stop();
@@ -213,6 +216,7 @@ impl Run {
         copies.extend(states);
         let copied = copies.iter_mut().filter_map(|copy| {
             copy.keys.remove(&locks::KEY);
+            copy.keys.remove(&counters::KEY);
             copy.keys.remove(&weak_reads::KEY);
             let violation = bank::take_accounts(&mut copy.keys)?;
             Some(format!("copy at {}: {violation}", copy.at))

@@ -8,7 +8,7 @@ use cluster::cases::run_test;
 use cluster::write_history::WriteHistory;
 use cluster::{NODES, TestCluster};
 use quorate::env::rng::Randomness;
-use quorate::types::request::{Operation, ReadKind, Write, WriteKind};
+use quorate::types::request::{Mutation, ReadKind, Write, WriteKind};
 use quorate::types::{Key, KeyRange, RequestId, Timestamp};
 use quorate::wire::request::{KeyRequest, KeyResponse, Page, Request, Response, Scan};
 
@@ -18,7 +18,7 @@ const LONG_MS: u64 = 3_600_000;
 
 fn put(cluster: &TestCluster, key: &str, value: &str) -> Write {
     let operation =
-        Operation::Put { key: Key::copy_from_slice(key.as_bytes()), value: value.to_owned().into() };
+        Mutation::Put { key: Key::copy_from_slice(key.as_bytes()), value: value.to_owned().into() };
     Write {
         id: RequestId::new(cluster.clock.wall_ms(), Randomness.bytes()),
         kind: WriteKind::Keys { conditions: Vec::new(), operations: vec![operation] },

@@ -190,7 +190,7 @@ mod tests {
     use crate::env::tasks::TaskSet;
     use crate::node::replicas::opener::tests::{REPLICA, first_origin, first_shard, opener};
     use crate::node::replicas::replica::Replica;
-    use crate::types::request::{Operation, Write, WriteKind};
+    use crate::types::request::{Mutation, Write, WriteKind};
     use crate::types::{Key, RequestId};
 
     type Work = Box<dyn FnOnce() + Send>;
@@ -231,7 +231,7 @@ mod tests {
     /// Writes as soon as the replica is the leader.
     async fn write(replica: &Replica) {
         let id = RequestId::new(Clock::system().wall_ms(), [1; 10]);
-        let operations = vec![Operation::Delete { key: Key::from_static(b"k") }];
+        let operations = vec![Mutation::Delete { key: Key::from_static(b"k") }];
         let kind = WriteKind::Keys { conditions: Vec::new(), operations };
         let write = Write { id, kind };
         while replica.write(&write, None).await.is_err() {

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use crate::error::Result;
 use crate::node::replicas::replica::{Replica, undecided};
 use crate::shard::read::Scope;
-use crate::types::request::{Condition, Operation, ReadKind, Write, WriteKind};
+use crate::types::request::{Condition, Mutation, ReadKind, Write, WriteKind};
 use crate::types::transaction::{Part, Prepare};
 use crate::types::{Key, Timestamp};
 
@@ -41,7 +41,7 @@ impl WantedKeys {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn want<'k>(&self, operations: impl Iterator<Item = &'k Operation>) -> Wanted<'_> {
+    fn want<'k>(&self, operations: impl Iterator<Item = &'k Mutation>) -> Wanted<'_> {
         let keys: Vec<Key> = operations.map(|operation| operation.key().clone()).collect();
         let mut counts = self.lock();
         keys.iter().for_each(|key| *counts.entry(key.clone()).or_default() += 1);
@@ -63,7 +63,7 @@ impl Drop for Wanted<'_> {
 
 impl Replica {
     /// Keeps other writes from protecting the keys that these operations change.
-    pub fn want<'k>(&self, operations: impl Iterator<Item = &'k Operation>) -> Wanted<'_> {
+    pub fn want<'k>(&self, operations: impl Iterator<Item = &'k Mutation>) -> Wanted<'_> {
         self.wanted_keys().want(operations)
     }
 
@@ -108,7 +108,7 @@ impl Replica {
             let undecided = &row.undecided;
             match &write.kind {
                 WriteKind::Keys { conditions, operations } => {
-                    let operated = operations.iter().map(Operation::key);
+                    let operated = operations.iter().map(Mutation::key);
                     !undecided.blocks(operated, conditions.iter().map(Condition::key), None)
                 }
                 WriteKind::Range { range, .. } => undecided.of_key(&range.start).is_empty(),
@@ -119,7 +119,7 @@ impl Replica {
 
     /// Whether another write uses the keys of this part of a write.
     pub fn is_blocked(&self, Prepare { attempt, part, .. }: &Prepare) -> bool {
-        let operated = part.operations.iter().map(Operation::key);
+        let operated = part.operations.iter().map(Mutation::key);
         let checked = part.conditions.iter().map(|(_, condition)| condition.key());
         self.reader().row().undecided.blocks(operated, checked, Some(*attempt))
     }

@@ -27,7 +27,7 @@ use crate::shard::merge_command::{MergeOutcome, MergeStep};
 use crate::shard::read::Scope;
 use crate::shard::{ReadAt, ReadError, ShardReader};
 use crate::types::request::{
-    Answered, KeyVersion, ReadKind, Versioned, Write, WriteAnswer, WriteKind, WriteOutcome,
+    Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer, WriteKind, WriteOutcome,
 };
 use crate::types::shard::Epoch;
 use crate::types::transaction::{Step, StepOutcome};
@@ -267,7 +267,7 @@ impl Replica {
     }
 
     /// The newest version of a key.
-    pub async fn get(&self, get: Get) -> Result<(Option<Versioned>, Answered)> {
+    pub async fn get(&self, get: Get) -> Result<(Option<StoredValue>, Answered)> {
         self.ready(get.read).await?;
         let read = match self.reader().get(&get.key, get.read.at()) {
             Err(ReadError::Undecided) => {
@@ -277,14 +277,14 @@ impl Replica {
             read => read,
         };
         let read = read.map_err(|error| self.read_error(error))?;
-        let found = read.value.into_option();
+        let found = read.value.into_stored();
         let bytes = found.as_ref().map_or(0, |found| found.value.len());
         self.load_counter().count(&get.key, get.key.len() + bytes);
         Ok((found, self.answered(read.as_of)))
     }
 
     /// The newest versions of several keys at one timestamp.
-    pub async fn batch_get(&self, get: BatchGet) -> Result<(Vec<Option<Versioned>>, Answered)> {
+    pub async fn batch_get(&self, get: BatchGet) -> Result<(Vec<Option<StoredValue>>, Answered)> {
         self.ready(get.read).await?;
         let read_at = async |at| {
             let (reader, keys) = (self.reader().clone(), get.keys.clone());

@@ -28,7 +28,7 @@ use crate::raft::{Group, Leadership, NoLocalReplicas, Opening, Options, convert}
 use crate::shard::command::{Body, Header};
 use crate::shard::{Seed, ShardMachine, ShardReader, Slots};
 use crate::types::log::{LogEntry, Payload, Vote};
-use crate::types::request::{Operation, Write, WriteKind};
+use crate::types::request::{Mutation, Write, WriteKind};
 use crate::types::shard::{Epoch, Replica, ShardDescriptor};
 use crate::types::{
     GroupId, Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp, Value,
@@ -315,7 +315,7 @@ async fn leading(group: &Group) -> u64 {
 
 fn put(round: u64) -> shard::Command {
     let key = Key::copy_from_slice(&[round as u8]);
-    let operations = vec![Operation::Put { key, value: Value::from_static(b"value") }];
+    let operations = vec![Mutation::Put { key, value: Value::from_static(b"value") }];
     let kind = WriteKind::Keys { conditions: Vec::new(), operations };
     let header = Header { timestamp: Timestamp::from_wall(round + 1), ..Default::default() };
     shard::Command { header, body: Body::Writes(vec![Write { id: RequestId::new(round, [0; 10]), kind }]) }

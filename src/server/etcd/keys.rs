@@ -18,7 +18,7 @@ use crate::server::keyspace::KeyMapper;
 use crate::server::keyspace_driver::has_keys;
 use crate::types::keyspace::Keyspace;
 use crate::types::request::{
-    DELETE_RANGE_KEYS_MAX, KeyValue, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    DELETE_RANGE_KEYS_MAX, KeyValue, ReadKind, StoredValue, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{Key, KeyRange, RequestId};
 use crate::wire::request::{Get, KeyRequest, Page, Scan};
@@ -126,7 +126,7 @@ impl StoredKeys {
     }
 
     /// Reads the newest version of a key from the leader.
-    pub(super) async fn get(&self, key: &Key, until: Instant) -> Result<Option<Versioned>> {
+    pub(super) async fn get(&self, key: &Key, until: Instant) -> Result<Option<StoredValue>> {
         let key = self.0.keyspace.with_prefix(key);
         let get = KeyRequest::get(Get { key, read: ReadKind::Linearizable });
         let (found, _) = ask(self.host()?, get, until).await?;

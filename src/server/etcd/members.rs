@@ -10,7 +10,7 @@ use crate::etcd::names;
 use crate::server::etcd::EtcdApi;
 use crate::server::etcd::range::scan;
 use crate::types::node::DiskSpace;
-use crate::types::request::{Operation, WriteKind};
+use crate::types::request::{Mutation, WriteKind};
 use crate::types::{NodeId, Value};
 use crate::wire::proto::etcd::{Member, ResponseHeader, StatusResponse};
 
@@ -42,7 +42,7 @@ impl EtcdApi {
         if self.addresses(until).await?.get(&node) == Some(&address) {
             return Ok(());
         }
-        let put = Operation::Put { key: names::member(node), value: Value::from(address) };
+        let put = Mutation::Put { key: names::member(node), value: Value::from(address) };
         let kind = WriteKind::Keys { conditions: Vec::new(), operations: vec![put] };
         self.0.keys.send(self.0.keys.stored_write(kind)?, until).await.map(drop)
     }

@@ -25,7 +25,7 @@ use crate::server::etcd::keys::StoredKeys;
 use crate::server::etcd::session::Session;
 use crate::server::etcd::state::AppliedState;
 use crate::server::etcd_jobs::Job;
-use crate::types::request::{Condition, Operation, WriteAnswer, WriteKind};
+use crate::types::request::{Condition, Mutation, WriteAnswer, WriteKind};
 use crate::types::{KeyRange, Timestamp};
 
 /// How long a writer without a session waits for a request before it checks whether there are leases, which end
@@ -134,7 +134,7 @@ impl Writer {
             None => {
                 // As in etcd, the first change of a client gets revision 2.
                 let (key, value) = command::list(1, &[]);
-                let first = Operation::Put { key, value: value.unwrap_or_default() };
+                let first = Mutation::Put { key, value: value.unwrap_or_default() };
                 let held = Condition::Version { key: names::token(), version: token };
                 // A backup that is being restored writes this key first.
                 let unused = Condition::Version { key: names::compacted(), version: Timestamp::ZERO };
@@ -149,7 +149,7 @@ impl Writer {
     /// From now on, no write of an earlier session has an effect.
     async fn take_token(&self, replica: &Replica) -> Result<Timestamp> {
         let node = self.keys.host()?.identity.node;
-        let take = Operation::Put { key: names::token(), value: names::encode(&node.0) };
+        let take = Mutation::Put { key: names::token(), value: names::encode(&node.0) };
         self.write(replica, Vec::new(), take).await
     }
 
@@ -158,7 +158,7 @@ impl Writer {
         &self,
         replica: &Replica,
         conditions: Vec<Condition>,
-        operation: Operation,
+        operation: Mutation,
     ) -> Result<Timestamp> {
         let kind = WriteKind::Keys { conditions, operations: vec![operation] };
         match replica.write(&self.keys.stored_write(kind)?, None).await?.0 {

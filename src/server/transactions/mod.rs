@@ -30,7 +30,7 @@ use crate::server::host_cell::HostCell;
 use crate::server::transaction_jobs::PendingWrite;
 use crate::types::keyspace::is_inside_whole;
 use crate::types::report::TRANSACTION_FEATURE_LEVEL;
-use crate::types::request::{Condition, Operation, Write, WriteKind};
+use crate::types::request::{Condition, Mutation, Write, WriteKind};
 
 /// Writes that a node coordinates at once. Others wait.
 const WRITES_MAX: usize = 1_000;
@@ -70,7 +70,7 @@ pub(super) fn extent(host: &Host, replica: &Replica, write: &Write) -> Extent {
     let WriteKind::Keys { conditions, operations } = &write.kind else {
         return Extent::OneShard(None);
     };
-    let keys = || operations.iter().map(Operation::key).chain(conditions.iter().map(Condition::key));
+    let keys = || operations.iter().map(Mutation::key).chain(conditions.iter().map(Condition::key));
     let first = keys().next();
     if keys().all(|key| Some(key) == first) {
         return Extent::OneShard(None);

@@ -9,7 +9,7 @@ fn many_large_entries_are_written_in_several_batches() {
     let mut leader = Leader::new();
     let entries: Vec<LogEntry> = (0..20u8)
         .map(|number| {
-            let put = Operation::Put { key: key(number), value: vec![number; 1024 * 1024].into() };
+            let put = Mutation::Put { key: key(number), value: vec![number; 1024 * 1024].into() };
             let write =
                 leader.create_write(WriteKind::Keys { conditions: Vec::new(), operations: vec![put] });
             leader.command(vec![write]).0
@@ -27,7 +27,7 @@ fn deleting_many_large_values_takes_several_entries() {
     let mut machine = seeded(memory());
     let mut leader = Leader::new();
     for number in 0..250u64 {
-        let operations = (0..10u64).map(|more| Operation::Put {
+        let operations = (0..10u64).map(|more| Mutation::Put {
             key: format!("{:04}", number * 10 + more).into(),
             value: vec![0; 5_000].into(),
         });

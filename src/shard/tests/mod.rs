@@ -34,7 +34,7 @@ use crate::shard::row::{Row, SlotRange};
 use crate::shard::{Command, OtherReplicas, Seed, ShardMachine, ShardReader, Slots, seed};
 use crate::types::log::{LogEntry, Payload};
 use crate::types::read::{ConsistentSnapshot, Scan};
-use crate::types::request::{Condition, Operation, ReadKind, Write, WriteKind, WriteOutcome};
+use crate::types::request::{Condition, Mutation, ReadKind, Write, WriteKind, WriteOutcome};
 use crate::types::shard::{Epoch, Replica, ShardDescriptor, Size};
 use crate::types::{Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp, Value};
 
@@ -193,7 +193,7 @@ impl Leader {
             return self.writes[number as usize % self.writes.len()].clone();
         }
         let (first, second) = (key(first), key(second));
-        let put = |key: &Key| Operation::Put {
+        let put = |key: &Key| Mutation::Put {
             key: key.clone(),
             value: match number % 7 {
                 0 => vec![number as u8; 7_000 + usize::from(number % 6_000)].into(),
@@ -201,8 +201,8 @@ impl Leader {
                 _ => number.to_be_bytes().to_vec().into(),
             },
         };
-        let delete = |key: &Key| Operation::Delete { key: key.clone() };
-        let add = |key: &Key| Operation::Add { key: key.clone(), amount: i64::from(number) - 30_000 };
+        let delete = |key: &Key| Mutation::Delete { key: key.clone() };
+        let add = |key: &Key| Mutation::Add { key: key.clone(), amount: i64::from(number) - 30_000 };
         let of_key = |operation| (Vec::new(), vec![operation]);
         let (conditions, operations) = match kind % 11 {
             0 | 1 => of_key(put(&first)),
@@ -307,10 +307,10 @@ impl Writer {
             self.counter += 1;
             self.leader.wall_ms += 3;
             let key = key((self.counter % u64::from(KEYS)) as u8);
-            let put = Operation::Put { key: key.clone(), value: counted(self.counter) };
+            let put = Mutation::Put { key: key.clone(), value: counted(self.counter) };
             let mut operations = vec![put];
             if self.counter > u64::from(KEYS) && self.counter.is_multiple_of(3) {
-                operations.insert(0, Operation::Delete { key });
+                operations.insert(0, Mutation::Delete { key });
             }
             let writes = operations.into_iter().map(|operation| {
                 self.leader

@@ -45,7 +45,7 @@ impl Model {
     pub(super) fn apply(&mut self, write: &Write, timestamp: Timestamp, here: &KeyRange) -> WriteOutcome {
         let (deleted, changed, resume) = match &write.kind {
             WriteKind::Keys { conditions, operations } => {
-                let keys = operations.iter().map(Operation::key);
+                let keys = operations.iter().map(Mutation::key);
                 let mut keys = keys.chain(conditions.iter().map(Condition::key));
                 if let Some(key) = keys.find(|key| !here.contains(key)) {
                     let key = key.clone();
@@ -66,7 +66,7 @@ impl Model {
                     }
                 }
                 for operation in operations {
-                    if let Operation::Add { key, amount } = operation
+                    if let Mutation::Add { key, amount } = operation
                         && let Err(reason) = self.sum(key, *amount)
                     {
                         return WriteOutcome::NoSum { key: key.clone(), reason };
@@ -76,12 +76,13 @@ impl Model {
                 let mut changed = false;
                 for operation in operations {
                     match operation {
-                        Operation::Put { key, value } | Operation::PutWithTtl { key, value, .. } => {
+                        Mutation::Put { key, value } | Mutation::PutWithTtl { key, value, .. } => {
                             self.add(key, timestamp, Some(value.clone()));
                             changed = true;
                         }
-                        Operation::Delete { key } => deleted += self.remove(key, timestamp),
-                        Operation::Add { key, amount } => {
+                        Mutation::Delete { key } => deleted += self.remove(key, timestamp),
+                        Mutation::AddWithTtl { .. } => unreachable!("the model has no times to live"),
+                        Mutation::Add { key, amount } => {
                             let sum = self.sum(key, *amount).unwrap().to_string();
                             self.add(key, timestamp, Some(sum.into()));
                             changed = true;

@@ -8,7 +8,7 @@ use super::*;
 fn puts(leader: &mut Leader, count: u64) -> Vec<LogEntry> {
     let entries = (0..count).map(|number| {
         leader.wall_ms += 1;
-        let operation = Operation::Put { key: key((number % 7) as u8), value: counted(number) };
+        let operation = Mutation::Put { key: key((number % 7) as u8), value: counted(number) };
         let write =
             leader.create_write(WriteKind::Keys { conditions: Vec::new(), operations: vec![operation] });
         leader.command(vec![write]).0
@@ -38,7 +38,7 @@ fn rolling_hashes_differ_forever_after_a_different_effect() {
     leader.wall_ms += 1;
     let delete = leader.create_write(WriteKind::Keys {
         conditions: Vec::new(),
-        operations: vec![Operation::Delete { key: key(3) }],
+        operations: vec![Mutation::Delete { key: key(3) }],
     });
     let (entry, _) = leader.command(vec![delete]);
     one.apply(std::slice::from_ref(&entry)).unwrap();
@@ -83,7 +83,7 @@ fn collection_does_not_change_the_rolling_hash() {
     }
     let delete = leader.create_write(WriteKind::Keys {
         conditions: Vec::new(),
-        operations: vec![Operation::Delete { key: key(3) }],
+        operations: vec![Mutation::Delete { key: key(3) }],
     });
     apply(leader.command(vec![delete]).0, &mut one);
     leader.wall_ms += 10 * HISTORY_MS;

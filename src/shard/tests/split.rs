@@ -306,7 +306,7 @@ proptest! {
 
 pub(super) fn put(key: Key, value: &'static [u8]) -> WriteKind {
     let value = Value::from_static(value);
-    WriteKind::Keys { conditions: Vec::new(), operations: vec![Operation::Put { key, value }] }
+    WriteKind::Keys { conditions: Vec::new(), operations: vec![Mutation::Put { key, value }] }
 }
 
 #[test]

@@ -105,7 +105,7 @@ impl Bank {
                 return;
             }
             let amount = u64::from(number % 7).min(balances[usize::from(from)].1);
-            let balance = |account: u8, balance: u64| Operation::Put {
+            let balance = |account: u8, balance: u64| Mutation::Put {
                 key: key(account),
                 value: balance.to_string().into(),
             };

@@ -42,7 +42,7 @@ fn a_write_that_reads_an_unreadable_record_is_skipped_completely() {
         let slot = reader.row().slot_ranges[0].slot;
         overwrite_with_invalid_bytes(&reader, layout::newest(slot, &key(2)));
 
-        let put = |number| Operation::Put { key: key(number), value: counted(99) };
+        let put = |number| Mutation::Put { key: key(number), value: counted(99) };
         let writes = [vec![put(1), put(2)], vec![put(3)]].map(|operations| {
             writer.leader.create_write(WriteKind::Keys { conditions: Vec::new(), operations })
         });

@@ -7,7 +7,7 @@ use crate::testkit::linear::groups::split;
 use crate::testkit::linear::part::Part;
 use crate::testkit::observed::{Answer, Asked, Observed, value_left};
 use crate::types::request::{
-    Condition, KeyValue, Operation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{Key, KeyRange, Timestamp, Value};
 
@@ -46,7 +46,7 @@ pub(super) fn effective(answer: &Answer) -> Effective<'_> {
 }
 
 /// The effective operation for each key. If a write names a key twice, the last operation counts.
-pub(super) fn last_of_each_key(operations: &[Operation]) -> BTreeMap<&Key, &Operation> {
+pub(super) fn last_of_each_key(operations: &[Mutation]) -> BTreeMap<&Key, &Mutation> {
     operations.iter().map(|operation| (operation.key(), operation)).collect()
 }
 
@@ -200,7 +200,7 @@ impl Compiler {
         call.needs.push((key, need));
     }
 
-    fn operate(&mut self, call: &mut Call, operations: &[Operation], version: Option<Timestamp>) {
+    fn operate(&mut self, call: &mut Call, operations: &[Mutation], version: Option<Timestamp>) {
         // Every put has a version. `contradictions` reports answers without one.
         let version = version.filter(|version| *version != Timestamp::ZERO);
         for (key, operation) in last_of_each_key(operations) {
@@ -273,7 +273,7 @@ fn named(observed: &Observed) -> Vec<&Key> {
         Asked::Get { key, .. } => vec![key],
         Asked::Scan { .. } => Vec::new(),
         Asked::Write(Write { kind: WriteKind::Keys { conditions, operations }, .. }) => {
-            let operated = operations.iter().map(Operation::key);
+            let operated = operations.iter().map(Mutation::key);
             operated.chain(conditions.iter().map(Condition::key)).collect()
         }
         Asked::Write(Write { kind: WriteKind::Range { range, .. }, .. }) => vec![&range.start],

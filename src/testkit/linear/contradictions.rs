@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use crate::testkit::linear::compile::{Effective, effective, last_of_each_key};
 use crate::testkit::linear::show;
 use crate::testkit::observed::{Answer, Asked, Moment, Observed, value_left};
-use crate::types::request::{Condition, KeyValue, Operation, ReadKind, Versioned, WriteAnswer, WriteKind};
+use crate::types::request::{Condition, KeyValue, Mutation, ReadKind, Versioned, WriteAnswer, WriteKind};
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Value};
 
 /// Merges requests with the same request id, which are attempts of the same write. The first final answer
@@ -121,7 +121,7 @@ fn wrote(kind: &WriteKind, outcome: &WriteAnswer) -> Option<&'static str> {
     match (kind, outcome) {
         (WriteKind::Keys { operations, .. }, WriteAnswer::Done { version, deleted, .. }) => {
             let last = last_of_each_key(operations);
-            let deletes = last.values().filter(|last| matches!(last, Operation::Delete { .. }));
+            let deletes = last.values().filter(|last| matches!(last, Mutation::Delete { .. }));
             let deletes = deletes.count();
             let changed = deletes < last.len() || *deleted > 0;
             if *deleted as usize > deletes {
@@ -189,7 +189,7 @@ fn check_unique_versions(history: &[Observed], contradictions: &mut Vec<String>)
         let WriteKind::Keys { operations, .. } = &write.kind else {
             continue;
         };
-        for key in operations.iter().map(Operation::key) {
+        for key in operations.iter().map(Mutation::key) {
             let before = made.insert((key, version), observed);
             if let Some(before) = before.filter(|before| !std::ptr::eq(*before, observed)) {
                 contradictions
@@ -329,7 +329,7 @@ fn observed_versions(observed: &Observed) -> Vec<(&Key, Timestamp, bool)> {
         Effective::Done { version, .. } if version != Timestamp::ZERO => {
             let puts = puts(observed).map(|(key, _)| (key, version, true));
             found.extend(puts);
-            if let [Operation::Delete { key }] = operations.as_slice() {
+            if let [Mutation::Delete { key }] = operations.as_slice() {
                 found.push((key, version, true));
             }
         }

@@ -10,7 +10,7 @@ use crate::testkit::linear::compile::{Effective, effective};
 use crate::testkit::linear::contradictions::{Writers, seen};
 use crate::testkit::linear::show;
 use crate::testkit::observed::{Asked, Observed};
-use crate::types::request::{Operation, ReadKind, WriteKind};
+use crate::types::request::{Mutation, ReadKind, WriteKind};
 use crate::types::{Key, Timestamp};
 
 /// Returns the violations found.
@@ -58,7 +58,7 @@ fn keys_put(observed: &Observed) -> Vec<&Key> {
         return Vec::new();
     };
     let puts = operations.iter();
-    puts.filter(|operation| matches!(operation, Operation::Put { .. })).map(Operation::key).collect()
+    puts.filter(|operation| matches!(operation, Mutation::Put { .. })).map(Mutation::key).collect()
 }
 
 /// Whether the read returned one key of a multi-key write together with an older value of another key of the

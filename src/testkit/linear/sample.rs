@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::env::rng::Seeded;
 use crate::testkit::observed::{Answer, Asked, Moment, Observed, value_left};
 use crate::types::request::{
-    Answered, Condition, KeyValue, Operation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{Key, KeyRange, ReplicaId, RequestId, ShardId, Timestamp, Value};
 
@@ -156,7 +156,7 @@ impl Sampler<'_> {
             return Asked::Get { key: self.key(), read: ReadKind::Linearizable };
         }
         let count = if is_wide { 2 + self.randomness.below(2) } else { 1 };
-        let operations: Vec<Operation> = (0..count).map(|_| self.operation()).collect();
+        let operations: Vec<Mutation> = (0..count).map(|_| self.operation()).collect();
         let mut conditions = Vec::new();
         while self.one_in(3) {
             let key = match is_wide {
@@ -187,11 +187,11 @@ impl Sampler<'_> {
         KeyRange { start: one.clone().min(other.clone()), end: Some(one.max(other)) }
     }
 
-    fn operation(&mut self) -> Operation {
+    fn operation(&mut self) -> Mutation {
         let key = self.key();
         match self.one_in(6) {
-            true => Operation::Delete { key },
-            false => Operation::Put { key, value: self.value() },
+            true => Mutation::Delete { key },
+            false => Mutation::Put { key, value: self.value() },
         }
     }
 
@@ -267,7 +267,7 @@ impl Sampler<'_> {
         Answer::Scanned { entries, covered, answered: self.answered() }
     }
 
-    fn write_keys(&mut self, conditions: &[Condition], operations: &[Operation]) -> WriteAnswer {
+    fn write_keys(&mut self, conditions: &[Condition], operations: &[Mutation]) -> WriteAnswer {
         for (number, condition) in (0..).zip(conditions) {
             let held = self.held.get(condition.key());
             let holds = match condition {
@@ -284,7 +284,7 @@ impl Sampler<'_> {
                 };
             }
         }
-        let last: BTreeMap<&Key, &Operation> = operations.iter().map(|o| (o.key(), o)).collect();
+        let last: BTreeMap<&Key, &Mutation> = operations.iter().map(|o| (o.key(), o)).collect();
         let version = Timestamp(self.timestamp);
         let (mut deleted, mut changed) = (0, false);
         for operation in last.into_values() {

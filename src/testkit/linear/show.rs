@@ -6,7 +6,7 @@ use crate::testkit::linear::part::Part;
 use crate::testkit::linear::search::DeadEnd;
 use crate::testkit::observed::{Answer, Asked, Moment, Observed, show};
 use crate::types::Timestamp;
-use crate::types::request::{Condition, Operation, ReadKind, Versioned, WriteAnswer, WriteKind};
+use crate::types::request::{Condition, Mutation, ReadKind, Versioned, WriteAnswer, WriteKind};
 
 /// Maximum number of entries or operations shown per request.
 const SHOWN_MAX: usize = 6;
@@ -75,13 +75,15 @@ pub(super) fn asked(asked: &Asked) -> String {
     }
 }
 
-fn operation(operation: &Operation) -> String {
+fn operation(operation: &Mutation) -> String {
     match operation {
-        Operation::Put { key, value } | Operation::PutWithTtl { key, value, .. } => {
+        Mutation::Put { key, value } | Mutation::PutWithTtl { key, value, .. } => {
             format!("put {}={}", show(key), show(value))
         }
-        Operation::Delete { key } => format!("delete {}", show(key)),
-        Operation::Add { key, amount } => format!("add {amount} to {}", show(key)),
+        Mutation::Delete { key } => format!("delete {}", show(key)),
+        Mutation::Add { key, amount } | Mutation::AddWithTtl { key, amount, .. } => {
+            format!("add {amount} to {}", show(key))
+        }
     }
 }
 

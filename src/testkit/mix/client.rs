@@ -18,7 +18,7 @@ use crate::testkit::mix::layout::{
 use crate::testkit::mix::{Options, Progress, Target};
 use crate::testkit::observed::{Answer, Asked, Moment, Observed, value_left};
 use crate::types::request::{
-    Answered, Condition, Operation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, Mutation, ReadKind, StoredValue, Versioned, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{Key, KeyRange, Timestamp, Value};
 use crate::wire::request::{Get, KeyRequest, Page, Scan, TypedRequest};
@@ -96,7 +96,7 @@ impl Client {
             Action::BatchGet(keys) => self.batch_get(keys).await,
             Action::Put(key) => self.put(key, Vec::new()).await,
             Action::Delete(key) => {
-                self.write_keys(Vec::new(), vec![Operation::Delete { key }]).await;
+                self.write_keys(Vec::new(), vec![Mutation::Delete { key }]).await;
             }
             Action::Compare { key, on, fresh, delete } => self.compare(key, on, fresh, delete).await,
             Action::Count(key) => self.count(key).await,
@@ -145,10 +145,11 @@ impl Client {
         key: &Key,
         read: ReadKind,
         began: Moment,
-        answer: Option<Result<(Option<Versioned>, Answered)>>,
+        answer: Option<Result<(Option<StoredValue>, Answered)>>,
     ) {
         let answer = match answer {
             Some(Ok((found, answered))) => {
+                let found = found.map(Versioned::from);
                 if read == ReadKind::Linearizable {
                     self.seen.insert(key.clone(), found.clone());
                 }
@@ -183,7 +184,7 @@ impl Client {
 
     async fn put(&mut self, key: Key, conditions: Vec<Condition>) {
         let value = self.next_value();
-        self.write_keys(conditions, vec![Operation::Put { key, value }]).await;
+        self.write_keys(conditions, vec![Mutation::Put { key, value }]).await;
     }
 
     async fn compare(&mut self, key: Key, on: Precondition, fresh: bool, delete: bool) {
@@ -195,7 +196,7 @@ impl Client {
         };
         let conditions = vec![expect(&key, on, seen)];
         if delete {
-            self.write_keys(conditions, vec![Operation::Delete { key }]).await;
+            self.write_keys(conditions, vec![Mutation::Delete { key }]).await;
         } else {
             self.put(key, conditions).await;
         }
@@ -239,7 +240,7 @@ impl Client {
     /// Writes a key unless it changed since it was read.
     async fn replace(&mut self, key: Key, seen: Option<Versioned>, value: Value) {
         let condition = expect(&key, Precondition::Version, seen);
-        self.write_keys(vec![condition], vec![Operation::Put { key, value }]).await;
+        self.write_keys(vec![condition], vec![Mutation::Put { key, value }]).await;
     }
 
     async fn write_together(&mut self, keys: Vec<Key>, condition: bool, delete: bool) {
@@ -252,13 +253,13 @@ impl Client {
         let last = keys.len() - 1;
         let operations = keys.into_iter().enumerate().map(|(place, key)| {
             let value = value.clone();
-            if delete && place == last { Operation::Delete { key } } else { Operation::Put { key, value } }
+            if delete && place == last { Mutation::Delete { key } } else { Mutation::Put { key, value } }
         });
         let operations = operations.collect();
         self.write_keys(conditions, operations).await;
     }
 
-    async fn write_keys(&mut self, conditions: Vec<Condition>, operations: Vec<Operation>) {
+    async fn write_keys(&mut self, conditions: Vec<Condition>, operations: Vec<Mutation>) {
         self.write(WriteKind::Keys { conditions, operations }).await;
     }
 

@@ -81,11 +81,11 @@ mod tests {
     use super::*;
     use crate::testkit::mix::model::ANSWERED;
     use crate::types::RequestId;
-    use crate::types::request::{Operation, Write, WriteKind};
+    use crate::types::request::{Mutation, Write, WriteKind};
 
     /// An acknowledged write of a register, which ends at the moment `ended`.
     fn write(key: &'static str, value: &'static str, version: u64, ended: u64) -> Observed {
-        let operations = vec![Operation::Put { key: key.into(), value: value.into() }];
+        let operations = vec![Mutation::Put { key: key.into(), value: value.into() }];
         let kind = WriteKind::Keys { conditions: Vec::new(), operations };
         let outcome = WriteAnswer::done(Timestamp(version), 0, None);
         Observed {

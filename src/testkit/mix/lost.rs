@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::testkit::mix::layout::{Kind, Layout, elements, number_in};
 use crate::testkit::observed::{Answer, Asked, Observed, show, value_left};
-use crate::types::request::{Operation, Versioned, WriteAnswer, WriteKind};
+use crate::types::request::{Mutation, Versioned, WriteAnswer, WriteKind};
 use crate::types::{Key, KeyRange, Timestamp, Value};
 
 /// Comparison of the final reads with the acknowledged writes.
@@ -96,7 +96,7 @@ impl Writes {
         writes
     }
 
-    fn take_keys(&mut self, operations: &[Operation], answer: &Answer) {
+    fn take_keys(&mut self, operations: &[Mutation], answer: &Answer) {
         for operation in operations {
             let (key, leaves) = (operation.key(), value_left(operation).cloned());
             let key_writes = self.keys.entry(key.clone()).or_default();
@@ -241,8 +241,8 @@ mod tests {
             }
         };
         let operation = match what.split_once('=') {
-            Some((key, value)) => Operation::Put { key: bytes(key), value: bytes(value) },
-            None => Operation::Delete { key: bytes(what) },
+            Some((key, value)) => Mutation::Put { key: bytes(key), value: bytes(value) },
+            None => Mutation::Delete { key: bytes(what) },
         };
         let kind = WriteKind::Keys { conditions: Vec::new(), operations: vec![operation] };
         let answer = match unknown {
@@ -363,7 +363,7 @@ mod tests {
             let mut write = write(text);
             if let Asked::Write(write) = &mut write.asked
                 && let WriteKind::Keys { operations, .. } = &mut write.kind
-                && let Operation::Put { value: put, .. } = &mut operations[0]
+                && let Mutation::Put { value: put, .. } = &mut operations[0]
             {
                 *put = value(str::from_utf8(put).unwrap());
             }

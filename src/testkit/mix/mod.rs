@@ -200,7 +200,7 @@ pub async fn final_reads(
         let began = target.moment();
         let left = end.saturating_duration_since(Instant::now());
         let answer = match sender.send(get, Some(left)).await {
-            Ok((found, answered)) => Answer::Found(found, answered),
+            Ok((found, answered)) => Answer::Found(found.map(Into::into), answered),
             Err(_) => Answer::Unknown,
         };
         reads.push(Observed {

@@ -17,7 +17,7 @@ use crate::testkit::observed::value_left;
 use crate::types::log::Vote;
 use crate::types::node::Member;
 use crate::types::request::{
-    Answered, Condition, KeyValue, Operation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{Key, NodeId, ReplicaId, RequestId, ShardId, Timestamp, Value};
 use crate::wire::request::{
@@ -93,11 +93,11 @@ impl Model {
                     is_faulty && self.store_fault == StoreFault::ReadsStale && get.read != ReadKind::Follower;
                 let before = usize::from(is_faulty);
                 let found = state.newest(&get.key, Timestamp::MAX, before);
-                Ok(Response::Keys(KeyResponse::Get(found, ANSWERED)))
+                Ok(Response::Keys(KeyResponse::Get(found.map(Into::into), ANSWERED)))
             }
             Request::Keys(KeyRequest::BatchGet(get)) => {
                 let keys = get.keys.iter();
-                let found = keys.map(|key| state.newest(key, Timestamp::MAX, 0));
+                let found = keys.map(|key| state.newest(key, Timestamp::MAX, 0).map(Into::into));
                 Ok(Response::Keys(KeyResponse::BatchGet(found.collect(), vec![ANSWERED])))
             }
             Request::Keys(KeyRequest::Scan(scan)) => Ok(Response::Keys(KeyResponse::Scan(state.page(&scan)))),
@@ -169,7 +169,7 @@ impl State {
         &mut self,
         version: Timestamp,
         conditions: &[Condition],
-        operations: &[Operation],
+        operations: &[Mutation],
         loses: bool,
     ) -> WriteAnswer {
         for (place, condition) in conditions.iter().enumerate() {

@@ -11,7 +11,7 @@ use crate::types::log::{LogEntry, Payload, Vote};
 use crate::types::node::DiskSpace;
 use crate::types::placement::PlacementCommand;
 use crate::types::request::{
-    Answered, Condition, KeyValue, Operation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
 use crate::types::shard::{Epoch, Replica, ShardDescriptor};
 use crate::types::{
@@ -78,20 +78,23 @@ fn condition() -> impl Strategy<Value = Condition> {
     ]
 }
 
-fn operation() -> impl Strategy<Value = Operation> {
+fn operation() -> impl Strategy<Value = Mutation> {
     prop_oneof![
-        (key(), value()).prop_map(|(key, value)| Operation::Put { key, value }),
-        key().prop_map(|key| Operation::Delete { key }),
-        (key(), value(), 1..u32::MAX).prop_map(|(key, value, ttl)| Operation::put(
+        (key(), value()).prop_map(|(key, value)| Mutation::Put { key, value }),
+        key().prop_map(|key| Mutation::Delete { key }),
+        (key(), value(), 1..u32::MAX).prop_map(|(key, value, ttl)| Mutation::put(
             key,
             value,
             crate::types::Ttl::from_seconds(ttl)
         )),
-        (key(), any::<i64>()).prop_map(|(key, amount)| Operation::Add { key, amount }),
+        (key(), any::<i64>()).prop_map(|(key, amount)| Mutation::Add { key, amount }),
+        (key(), any::<i64>(), 1..u32::MAX).prop_map(|(key, amount, ttl)| {
+            Mutation::AddWithTtl { key, amount, ttl: crate::types::Ttl::from_seconds(ttl).unwrap() }
+        }),
     ]
 }
 
-fn operations() -> impl Strategy<Value = Vec<Operation>> {
+fn operations() -> impl Strategy<Value = Vec<Mutation>> {
     vec(operation(), 1..8).prop_map(|mut operations| {
         operations.sort_by(|one, other| one.key().cmp(other.key()));
         operations.dedup_by(|one, other| one.key() == other.key());
@@ -259,6 +262,8 @@ proptest! {
         bucketed in any::<bool>(),
     ) {
         let unordered = bucketed.then(|| Unordered { resume: resume.clone() });
+        let with_ttl = |found| crate::types::request::StoredValue::new(found, crate::types::Ttl::from_seconds(number));
+        let found: Vec<_> = found.into_iter().map(|found| found.map(with_ttl)).collect();
         let one = found[0].clone();
         let came = kv::got_of(sent(&kv::got_out((one.clone(), answered))));
         prop_assert_eq!(came, Ok((one, answered)));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::types::key::Anchor;
 use crate::types::keyspace::KeyspaceName;
 use crate::types::read::{ChangesPage, ConsistentSnapshot, Follow, Followed, ReadChanges, Scan};
-use crate::types::request::{Answered, KeyValue, KeyVersion, ReadKind, Versioned, Write, WriteAnswer};
+use crate::types::request::{Answered, KeyValue, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer};
 use crate::types::shard::ShardDescriptor;
 use crate::types::{Key, KeyRange, Timestamp, Ttl};
 use crate::wire::request::{Audience, Request, Requests, Response, TypedRequest, requests};
@@ -106,9 +106,9 @@ requests! {
     KeyRequest => KeyResponse in Keys;
 
     /// Returns the newest version of a key. `None`: the key does not exist.
-    get: Get(get: Get) -> found: Option<Versioned>, answered: Answered;
+    get: Get(get: Get) -> found: Option<StoredValue>, answered: Answered;
     /// Returns the versions in the order of the keys, and one [`Answered`] for each consistent snapshot read.
-    batch_get: BatchGet(get: BatchGet) -> found: Vec<Option<Versioned>>, answered: Vec<Answered>;
+    batch_get: BatchGet(get: BatchGet) -> found: Vec<Option<StoredValue>>, answered: Vec<Answered>;
     /// Reads one page of a range.
     scan: Scan(scan: Scan) -> page: Page;
     /// Writes or deletes keys.

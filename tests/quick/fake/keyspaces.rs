@@ -3,7 +3,7 @@
 use quorate::error::{Error, Result};
 use quorate::types::KeyRange;
 use quorate::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
-use quorate::types::request::{Condition, KeyValue, Operation, WriteKind};
+use quorate::types::request::{Condition, KeyValue, Mutation, WriteKind};
 use quorate::wire::request::{
     Get, KeyRequest, KeyResponse, KeyspaceRequest, Page, Request, Response, Scan, Unordered,
 };
@@ -55,10 +55,11 @@ impl State {
                     WriteKind::Range { range, .. } => *range = all(range),
                     WriteKind::Keys { conditions, operations } => {
                         for operation in operations {
-                            let (Operation::Put { key, .. }
-                            | Operation::PutWithTtl { key, .. }
-                            | Operation::Delete { key }
-                            | Operation::Add { key, .. }) = operation;
+                            let (Mutation::Put { key, .. }
+                            | Mutation::PutWithTtl { key, .. }
+                            | Mutation::Delete { key }
+                            | Mutation::Add { key, .. }
+                            | Mutation::AddWithTtl { key, .. }) = operation;
                             *key = stored(key);
                         }
                         for condition in conditions {

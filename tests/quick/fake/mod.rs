@@ -23,7 +23,7 @@ use quorate::types::keyspace::Definition;
 use quorate::types::log::Vote;
 use quorate::types::node::Member;
 use quorate::types::request::{
-    Answered, Condition, KeyValue, KeyVersion, Operation, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, KeyValue, KeyVersion, Mutation, Versioned, Write, WriteAnswer, WriteKind,
 };
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor};
 use quorate::types::{
@@ -157,7 +157,7 @@ impl Cluster {
         let id = RequestId([0; 16]);
         let kind = WriteKind::Keys {
             conditions: Vec::new(),
-            operations: vec![Operation::Put { key: key.into(), value: value.into() }],
+            operations: vec![Mutation::Put { key: key.into(), value: value.into() }],
         };
         state.apply(&Write { id, kind });
     }
@@ -342,10 +342,13 @@ impl State {
                 check_key(&get.key)?;
                 let answered = self.answered(Anchor::At(&get.key))?;
                 let answered = self.read_by(node, answered);
-                Ok(Response::Keys(KeyResponse::Get(self.data.get(&get.key).cloned(), answered)))
+                Ok(Response::Keys(KeyResponse::Get(
+                    self.data.get(&get.key).cloned().map(Into::into),
+                    answered,
+                )))
             }
             Request::Keys(KeyRequest::BatchGet(get)) => {
-                let found = get.keys.iter().map(|key| self.data.get(key).cloned());
+                let found = get.keys.iter().map(|key| self.data.get(key).cloned().map(Into::into));
                 let found = found.collect();
                 let shards = get.keys.iter().map(|key| self.shard_at(Anchor::At(key)));
                 let shards: BTreeSet<usize> = shards.collect();
@@ -463,7 +466,7 @@ impl State {
         Answered { leader: replica == by_leader.replica, replica, ..by_leader }
     }
 
-    fn check_one_shard(&self, operations: &[Operation]) -> Result<()> {
+    fn check_one_shard(&self, operations: &[Mutation]) -> Result<()> {
         let at = self.shard_at(Anchor::At(operations[0].key()));
         let range = &self.shards[at].range;
         let all = operations.iter().all(|one| range.contains(one.key()));
@@ -502,7 +505,7 @@ impl State {
         &mut self,
         id: RequestId,
         conditions: &[Condition],
-        operations: &[Operation],
+        operations: &[Mutation],
     ) -> WriteAnswer {
         for (number, condition) in conditions.iter().enumerate() {
             let found = self.data.get(condition.key());
@@ -523,9 +526,9 @@ impl State {
         for operation in operations {
             let key = operation.key();
             let value = match operation {
-                Operation::Put { value, .. } | Operation::PutWithTtl { value, .. } => Some(value.clone()),
-                Operation::Delete { .. } => None,
-                Operation::Add { amount, .. } => {
+                Mutation::Put { value, .. } | Mutation::PutWithTtl { value, .. } => Some(value.clone()),
+                Mutation::Delete { .. } => None,
+                Mutation::Add { amount, .. } | Mutation::AddWithTtl { amount, .. } => {
                     let stored = self.data.get(key).map(|found| &found.value[..]);
                     numbers.push(number::add(stored, *amount).expect("tests add to numbers only"));
                     numbers.last().map(|number| Bytes::from(number.to_string()))
@@ -722,7 +725,7 @@ fn stores(write: &Write, wanted: &Bytes) -> bool {
     match &write.kind {
         WriteKind::Keys { operations, .. } => operations
             .iter()
-            .any(|operation| matches!(operation, Operation::Put { value, .. } if value == wanted)),
+            .any(|operation| matches!(operation, Mutation::Put { value, .. } if value == wanted)),
         WriteKind::Range { .. } => false,
     }
 }

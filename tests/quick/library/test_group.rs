@@ -24,7 +24,7 @@ use quorate::shard::command::{Answer, Body, Header};
 use quorate::shard::{Seed, ShardMachine, ShardReader, Slots};
 use quorate::testkit::disk::CrashDisk;
 use quorate::types::log::{LogEntry, Vote};
-use quorate::types::request::{Operation, Write, WriteKind, WriteOutcome};
+use quorate::types::request::{Mutation, Write, WriteKind, WriteOutcome};
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor};
 use quorate::types::{
     GroupId, Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp, Value,
@@ -494,7 +494,7 @@ impl Timestamps {
     pub fn write(&self, key: &str, number: u64, bytes: usize) -> Write {
         let value = format!("{number:<20}{:bytes$}", "");
         let operation =
-            Operation::Put { key: Key::copy_from_slice(key.as_bytes()), value: Value::from(value) };
+            Mutation::Put { key: Key::copy_from_slice(key.as_bytes()), value: Value::from(value) };
         let mut randomness = [0; 10];
         randomness[..8].copy_from_slice(&self.0.load(Ordering::Relaxed).to_be_bytes());
         Write {

@@ -29,7 +29,7 @@ fn came_as_frame(node: &RecordingNode) -> bool {
 }
 
 fn write(id: RequestId, value: usize) -> Request {
-    let operation = Operation::Put { key: "k".into(), value: vec![7; value].into() };
+    let operation = Mutation::Put { key: "k".into(), value: vec![7; value].into() };
     let kind = WriteKind::Keys { conditions: vec![], operations: vec![operation] };
     Request::Keys(KeyRequest::Write(Write { id, kind }))
 }

@@ -9,7 +9,7 @@ use quorate::env::rng::Randomness;
 use quorate::node::replicas::replica::Replica;
 use quorate::shard::ShardReader;
 use quorate::testkit::observed::value_left;
-use quorate::types::request::{Condition, Operation, ReadKind, Write, WriteAnswer, WriteKind};
+use quorate::types::request::{Condition, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
 use quorate::types::{Key, KeyRange, RequestId, Timestamp, Value};
 use quorate::wire::request::{Get, KeyRequest, KeyResponse, Request, Response};
 
@@ -113,7 +113,7 @@ impl WriteHistory {
     }
 }
 
-fn value_of(operation: &Operation) -> Option<Value> {
+fn value_of(operation: &Mutation) -> Option<Value> {
     value_left(operation).cloned()
 }
 
@@ -146,15 +146,15 @@ fn write(kind: WriteKind) -> Write {
     Write { id, kind }
 }
 
-fn put(key: &str, value: impl Into<Value>) -> Operation {
-    Operation::Put { key: Key::copy_from_slice(key.as_bytes()), value: value.into() }
+fn put(key: &str, value: impl Into<Value>) -> Mutation {
+    Mutation::Put { key: Key::copy_from_slice(key.as_bytes()), value: value.into() }
 }
 
-fn delete(key: &str) -> Operation {
-    Operation::Delete { key: Key::copy_from_slice(key.as_bytes()) }
+fn delete(key: &str) -> Mutation {
+    Mutation::Delete { key: Key::copy_from_slice(key.as_bytes()) }
 }
 
-fn keys(operations: Vec<Operation>) -> Write {
+fn keys(operations: Vec<Mutation>) -> Write {
     write(WriteKind::Keys { conditions: Vec::new(), operations })
 }
 

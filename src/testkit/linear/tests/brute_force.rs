@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::testkit::observed::{Answer, Asked, Observed, value_left};
-use crate::types::request::{Condition, Operation, WriteAnswer, WriteKind};
+use crate::types::request::{Condition, Mutation, WriteAnswer, WriteKind};
 use crate::types::{Key, Timestamp, Value};
 
 /// A version: reported by an answer, or the version of the unknown write with this index.
@@ -146,7 +146,7 @@ fn was_told(history: &[Observed], key: &Key, version: Timestamp) -> bool {
                 WriteKind::Range { .. } => &[],
             };
             let last = puts.iter().rfind(|operation| operation.key() == key);
-            *reported == version && matches!(last, Some(Operation::Put { .. }))
+            *reported == version && matches!(last, Some(Mutation::Put { .. }))
         }
         _ => false,
     })
@@ -161,8 +161,8 @@ fn condition_holds(history: &[Observed], map: &mut Map, condition: &Condition) -
 }
 
 /// Applies operations. Returns the number of deleted keys.
-fn operate(map: &mut Map, operations: &[Operation], version: Version) -> u32 {
-    let last: BTreeMap<&Key, &Operation> = operations.iter().map(|o| (o.key(), o)).collect();
+fn operate(map: &mut Map, operations: &[Mutation], version: Version) -> u32 {
+    let last: BTreeMap<&Key, &Mutation> = operations.iter().map(|o| (o.key(), o)).collect();
     let mut deleted = 0;
     for (key, operation) in last {
         match value_left(operation) {

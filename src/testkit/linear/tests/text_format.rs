@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use crate::testkit::observed::{Answer, Asked, Moment, Observed};
 use crate::types::request::{
-    Answered, Condition, KeyValue, Operation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{KeyRange, ReplicaId, RequestId, ShardId, Timestamp};
 
@@ -105,9 +105,9 @@ fn keys_written(text_format: &[&str]) -> WriteKind {
             ("put", _) => deletes = false,
             ("delete", _) => deletes = true,
             (_, Some((key, value))) => {
-                operations.push(Operation::Put { key: bytes(key), value: bytes(value) })
+                operations.push(Mutation::Put { key: bytes(key), value: bytes(value) })
             }
-            (key, None) if deletes => operations.push(Operation::Delete { key: bytes(key) }),
+            (key, None) if deletes => operations.push(Mutation::Delete { key: bytes(key) }),
             (word, None) => panic!("what is {word}?"),
         }
     }

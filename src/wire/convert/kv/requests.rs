@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::error::{Error, Result};
 use crate::types::key::KEY_BYTES_MAX;
 use crate::types::keyspace::KeyspaceName;
-use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Operation, ReadKind, Write, WriteKind};
+use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Mutation, ReadKind, Write, WriteKind};
 use crate::types::{ClusterId, Key, KeyRange, RequestId, Timestamp, Ttl};
 use crate::wire::convert::{
     KEYS_MAX, Size, at_most, check_bound, cluster_bytes, cluster_of, range_of, range_out, required, sixteen,
@@ -58,13 +58,13 @@ pub(crate) fn put_of(request: v1::PutRequest, id: RequestId) -> Result<ForCluste
     let mut size = Size::default();
     let key = size.key("key", request.key)?;
     let value = size.value("value", &key, request.value)?;
-    Ok((one(id, Operation::Put { key, value }), cluster))
+    Ok((one(id, Mutation::Put { key, value }), cluster))
 }
 
 pub(crate) fn delete_of(request: v1::DeleteRequest, id: RequestId) -> Result<ForCluster<Write>> {
     let cluster = cluster_of(&request.cluster_id)?;
     let key = Size::default().key("key", request.key)?;
-    Ok((one(id, Operation::Delete { key }), cluster))
+    Ok((one(id, Mutation::Delete { key }), cluster))
 }
 
 pub(crate) fn delete_range_of(request: v1::DeleteRangeRequest, id: RequestId) -> Result<ForCluster<Write>> {
@@ -188,32 +188,38 @@ fn condition_of(condition: v1::Condition, size: &mut Size) -> Result<Condition> 
     }
 }
 
-fn operation_of(operation: v1::Operation, size: &mut Size) -> Result<Operation> {
+fn operation_of(operation: v1::Operation, size: &mut Size) -> Result<Mutation> {
     use v1::operation::Kind;
     match required("operations.kind", operation.kind)? {
         Kind::Put(put) => {
             let key = size.key("operations.put.key", put.key)?;
             let value = size.value("operations.put.value", &key, put.value)?;
-            Ok(Operation::Put { key, value })
+            Ok(Mutation::Put { key, value })
         }
         Kind::PutWithTtl(put) => {
             let key = size.key("operations.put_with_ttl.key", put.key)?;
             let value = size.value("operations.put_with_ttl.value", &key, put.value)?;
             let is_zero = || Error::invalid("operations.put_with_ttl.ttl_s", "must be at least 1");
-            Ok(Operation::PutWithTtl { key, value, ttl: Ttl::from_seconds(put.ttl_s).ok_or_else(is_zero)? })
+            Ok(Mutation::PutWithTtl { key, value, ttl: Ttl::from_seconds(put.ttl_s).ok_or_else(is_zero)? })
         }
         Kind::Delete(delete) => {
             let key = size.key("operations.delete.key", delete.key)?;
-            Ok(Operation::Delete { key })
+            Ok(Mutation::Delete { key })
         }
         Kind::Add(add) => {
             let key = size.key("operations.add.key", add.key)?;
-            Ok(Operation::Add { key, amount: add.amount })
+            Ok(Mutation::Add { key, amount: add.amount })
+        }
+        Kind::AddWithTtl(add) => {
+            let key = size.key("operations.add_with_ttl.key", add.key)?;
+            let is_zero = || Error::invalid("operations.add_with_ttl.ttl_s", "must be at least 1");
+            let ttl = Ttl::from_seconds(add.ttl_s).ok_or_else(is_zero)?;
+            Ok(Mutation::AddWithTtl { key, amount: add.amount, ttl })
         }
     }
 }
 
-fn check_each_key_once(operations: &[Operation]) -> Result<()> {
+fn check_each_key_once(operations: &[Mutation]) -> Result<()> {
     if operations.len() == 1 {
         return Ok(());
     }
@@ -227,7 +233,7 @@ fn check_each_key_once(operations: &[Operation]) -> Result<()> {
     Ok(())
 }
 
-fn one(id: RequestId, operation: Operation) -> Write {
+fn one(id: RequestId, operation: Mutation) -> Write {
     let kind = WriteKind::Keys { conditions: Vec::new(), operations: vec![operation] };
     Write { id, kind }
 }
@@ -330,15 +336,18 @@ fn condition_out(condition: Condition) -> v1::Condition {
     v1::Condition { key, must: Some(must) }
 }
 
-fn operation_out(operation: Operation) -> v1::Operation {
+fn operation_out(operation: Mutation) -> v1::Operation {
     use v1::operation;
     let kind = match operation {
-        Operation::Put { key, value } => operation::Kind::Put(operation::Put { key, value }),
-        Operation::PutWithTtl { key, value, ttl } => {
+        Mutation::Put { key, value } => operation::Kind::Put(operation::Put { key, value }),
+        Mutation::PutWithTtl { key, value, ttl } => {
             operation::Kind::PutWithTtl(operation::PutWithTtl { key, value, ttl_s: ttl.seconds() })
         }
-        Operation::Delete { key } => operation::Kind::Delete(operation::Delete { key }),
-        Operation::Add { key, amount } => operation::Kind::Add(operation::Add { key, amount }),
+        Mutation::Delete { key } => operation::Kind::Delete(operation::Delete { key }),
+        Mutation::Add { key, amount } => operation::Kind::Add(operation::Add { key, amount }),
+        Mutation::AddWithTtl { key, amount, ttl } => {
+            operation::Kind::AddWithTtl(operation::AddWithTtl { key, amount, ttl_s: ttl.seconds() })
+        }
     };
     v1::Operation { kind: Some(kind) }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
-use crate::types::request::{Answered, KeyValue, Versioned, WriteAnswer};
+use crate::types::request::{Answered, KeyValue, StoredValue, Versioned, WriteAnswer};
 use crate::types::{ReplicaId, RequestId, ShardId, Timestamp, Ttl};
 use crate::wire::convert::kv::requests::{resume_of, snapshot_of, snapshot_out};
 use crate::wire::convert::{range_of, range_out, required, sixteen_bytes};
@@ -14,13 +14,14 @@ use crate::wire::request::{Page, Unordered};
 /// of gRPC clients.
 pub(crate) const BATCH_ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024 - 64 * 1024;
 
-pub(crate) fn got_out((found, answered): (Option<Versioned>, Answered)) -> v1::GetResponse {
-    v1::GetResponse { found: found.map(versioned_out), answered: Some(answered_out(answered, None)) }
+pub(crate) fn got_out((found, answered): (Option<StoredValue>, Answered)) -> v1::GetResponse {
+    let found = found.map(|found| versioned_out(found, answered.timestamp));
+    v1::GetResponse { found, answered: Some(answered_out(answered, None)) }
 }
 
 /// Fails if the values are too large for one response.
 pub(crate) fn batch_got_out(
-    (found, answered): (Vec<Option<Versioned>>, Vec<Answered>),
+    (found, answered): (Vec<Option<StoredValue>>, Vec<Answered>),
 ) -> Result<v1::BatchGetResponse> {
     let bytes: usize = found.iter().flatten().map(|versioned| versioned.value.len()).sum();
     if bytes > BATCH_ANSWER_BYTES_MAX {
@@ -29,7 +30,9 @@ pub(crate) fn batch_got_out(
         );
         return Err(Error::invalid("keys", reason));
     }
-    let items = found.into_iter().map(|found| v1::BatchGetItem { found: found.map(versioned_out) });
+    let now = answered.iter().map(|answered| answered.timestamp).max().unwrap_or_default();
+    let items =
+        found.into_iter().map(|found| v1::BatchGetItem { found: found.map(|it| versioned_out(it, now)) });
     let answered = answered.into_iter();
     Ok(v1::BatchGetResponse {
         items: items.collect(),
@@ -117,8 +120,13 @@ fn without_conditions() -> Error {
     Error::Internal("a condition of a write without conditions has failed".to_owned())
 }
 
-fn versioned_out(versioned: Versioned) -> v1::Versioned {
-    v1::Versioned { value: versioned.value, version: versioned.version.0 }
+fn versioned_out(stored: StoredValue, now: Timestamp) -> v1::Versioned {
+    v1::Versioned {
+        ttl_s: stored.ttl.map_or(0, Ttl::seconds),
+        ttl_left_ms: stored.time_left(now).map_or(0, |left| left.as_millis() as u64),
+        version: stored.version.0,
+        value: stored.value,
+    }
 }
 
 fn answered_out(answered: Answered, id: Option<RequestId>) -> v1::Answered {
@@ -133,7 +141,7 @@ fn answered_out(answered: Answered, id: Option<RequestId>) -> v1::Answered {
     }
 }
 
-pub(crate) fn got_of(response: v1::GetResponse) -> Result<(Option<Versioned>, Answered)> {
+pub(crate) fn got_of(response: v1::GetResponse) -> Result<(Option<StoredValue>, Answered)> {
     let answered = answered_of(response.answered)?;
     Ok((response.found.map(versioned_of), answered))
 }
@@ -141,7 +149,7 @@ pub(crate) fn got_of(response: v1::GetResponse) -> Result<(Option<Versioned>, An
 pub(crate) fn batch_got_of(
     response: v1::BatchGetResponse,
     requested: usize,
-) -> Result<(Vec<Option<Versioned>>, Vec<Answered>)> {
+) -> Result<(Vec<Option<StoredValue>>, Vec<Answered>)> {
     if response.items.len() != requested {
         let reason = format!("{} items for {requested} keys", response.items.len());
         return Err(Error::invalid("items", reason));
@@ -194,8 +202,9 @@ pub(crate) fn written_of(response: v1::WriteResponse) -> Result<(WriteAnswer, An
     Ok((outcome, answered_of(response.answered)?))
 }
 
-fn versioned_of(versioned: v1::Versioned) -> Versioned {
-    Versioned { value: versioned.value, version: Timestamp(versioned.version) }
+fn versioned_of(versioned: v1::Versioned) -> StoredValue {
+    let v1::Versioned { value, version, ttl_s, ttl_left_ms: _ } = versioned;
+    StoredValue { value, version: Timestamp(version), ttl: Ttl::from_seconds(ttl_s) }
 }
 
 fn answered_of(answered: Option<v1::Answered>) -> Result<Answered> {
