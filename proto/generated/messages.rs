@@ -2723,6 +2723,33 @@ pub struct ListKeyspacesResponse {
     #[prost(message, repeated, tag = "1")]
     pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
 }
+/// Requests the sizes and limits of the keyspaces.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListKeyspaceUsageRequest {
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+}
+/// The response to ListKeyspaceUsageRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListKeyspaceUsageResponse {
+    /// The keyspaces by name, without deleted ones; up to 4,096.
+    #[prost(message, repeated, tag = "1")]
+    pub keyspaces: ::prost::alloc::vec::Vec<KeyspaceUsage>,
+}
+/// The size of a keyspace, and its limit.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceUsage {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Bytes of its current keys and values as they are stored, some seconds ago. Replicas and history do not count.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// Its limit in bytes. 0: none.
+    #[prost(uint64, tag = "3")]
+    pub limit_bytes: u64,
+}
 /// Deletes an empty keyspace. NOT_FOUND if it does not exist. INVALID_ARGUMENT if it contains keys. Keys that
 /// are written during the deletion are lost.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3551,6 +3578,33 @@ pub mod administration_client {
                 .insert(GrpcMethod::new("quorate.v1.Administration", "ListKeyspaces"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the sizes and limits of all keyspaces.
+        pub async fn list_keyspace_usage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListKeyspaceUsageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListKeyspaceUsageResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Administration/ListKeyspaceUsage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("quorate.v1.Administration", "ListKeyspaceUsage"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the users and roles. A caller without the level ADMIN receives its own record and roles.
         /// INVALID_ARGUMENT if the node has no TLS: then there are no users.
         pub async fn list_access(
@@ -3618,6 +3672,14 @@ pub mod administration_server {
             request: tonic::Request<super::ListKeyspacesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListKeyspacesResponse>,
+            tonic::Status,
+        >;
+        /// Returns the sizes and limits of all keyspaces.
+        async fn list_keyspace_usage(
+            &self,
+            request: tonic::Request<super::ListKeyspaceUsageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListKeyspaceUsageResponse>,
             tonic::Status,
         >;
         /// Returns the users and roles. A caller without the level ADMIN receives its own record and roles.
@@ -3872,6 +3934,52 @@ pub mod administration_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListKeyspacesSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Administration/ListKeyspaceUsage" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListKeyspaceUsageSvc<T: Administration>(pub Arc<T>);
+                    impl<
+                        T: Administration,
+                    > tonic::server::UnaryService<super::ListKeyspaceUsageRequest>
+                    for ListKeyspaceUsageSvc<T> {
+                        type Response = super::ListKeyspaceUsageResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListKeyspaceUsageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Administration>::list_keyspace_usage(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListKeyspaceUsageSvc(inner);
                         let codec = crate::wire::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -5374,6 +5482,19 @@ pub struct ReportRequest {
     /// The state of the shards that the sender leads; some of them if there are many.
     #[prost(message, repeated, tag = "4")]
     pub led: ::prost::alloc::vec::Vec<ShardReport>,
+    /// The shards with a keyspace of etcd clients that the sender leads and has measured.
+    #[prost(message, repeated, tag = "5")]
+    pub counted_bytes: ::prost::alloc::vec::Vec<CountedBytes>,
+}
+/// The size of a shard without the history of etcd clients.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CountedBytes {
+    /// The shard id.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The bytes that count for the limit of the keyspace.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
 }
 /// Merges a shard with its right neighbour.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5465,6 +5586,9 @@ pub struct ReportResponse {
     /// The limits of users.
     #[prost(message, repeated, tag = "12")]
     pub user_rates: ::prost::alloc::vec::Vec<UserRate>,
+    /// The sizes of all keyspaces with a limit.
+    #[prost(message, repeated, tag = "13")]
+    pub limited_keyspaces: ::prost::alloc::vec::Vec<KeyspaceUsage>,
 }
 /// A keyspace that has reached its limit.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,5 +1,8 @@
 //! Commands for keyspaces: create, list, delete.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value as Json, json};
 
@@ -11,7 +14,11 @@ use crate::cli::limit;
 use crate::cli::render::counted;
 use crate::cli::{records, render};
 use crate::types::keyspace::{Buckets, Definition, Keyspace, KeyspaceName, Layout};
+use crate::types::limits::KeyspaceUsage;
 use crate::types::overview::Arrangement;
+
+/// How long the list waits for the sizes, after placement has answered with the names.
+const USAGE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Subcommand)]
 pub enum KeyspaceCommand {
@@ -99,6 +106,9 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
+SIZE counts the current keys and values, as `quorate keyspace limit` does, and is a few seconds old.
+Sizes and limits need the level view.
+
 Example:
   quorate keyspace list
   quorate keyspace list --deleted -o json")]
@@ -111,11 +121,20 @@ pub struct ListArgs {
 async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     let mut keyspaces = context.admin()?.keyspaces(None).await?;
     keyspaces.retain(|known| args.deleted || !known.retired);
+    let usage = usage(context).await?;
+    let usage_of = |known: &Definition| usage.get(known.keyspace.name.as_str());
     if context.is_json() {
-        let keyspaces: Vec<Json> = keyspaces.iter().map(object).map(Json::from).collect();
+        let with_usage = |known: &Definition| {
+            let mut object = object(known);
+            object.insert("bytes".into(), usage_of(known).map(|usage| usage.bytes).into());
+            object.insert("limit_bytes".into(), usage_of(known).and_then(|usage| usage.limit_bytes).into());
+            Json::from(object)
+        };
+        let keyspaces: Vec<Json> = keyspaces.iter().map(with_usage).collect();
         return context.print_json(json!({ "keyspaces": keyspaces }));
     }
-    let mut table = table(&["NAME", "PREFIX", "KIND", "BUCKETS", "PARTS", "STATE"]);
+    let bytes = |bytes| indicatif::HumanBytes(bytes).to_string();
+    let mut table = table(&["NAME", "PREFIX", "KIND", "BUCKETS", "PARTS", "STATE", "SIZE", "LIMIT"]);
     for known in &keyspaces {
         let keyspace = &known.keyspace;
         let (kind, buckets, parts) = match keyspace.layout {
@@ -129,9 +148,21 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
             buckets,
             parts,
             state(known).to_owned(),
+            usage_of(known).map(|usage| bytes(usage.bytes)).unwrap_or_default(),
+            usage_of(known).and_then(|usage| usage.limit_bytes).map(bytes).unwrap_or_default(),
         ]);
     }
     context.environment.print(format!("{table}\n"))
+}
+
+/// The sizes by name. The list is useful without them: they need the level `view`, and nodes of earlier versions do not
+/// send them.
+async fn usage(context: &Context) -> Result<BTreeMap<String, KeyspaceUsage>, Failure> {
+    let usage = context.admin()?.keyspace_usage(Some(USAGE_WAIT_MAX)).await.unwrap_or_else(|error| {
+        context.environment.notify(format!("sizes and limits are not shown: {error}"));
+        Vec::new()
+    });
+    Ok(usage.into_iter().map(|usage| (usage.name.clone(), usage)).collect())
 }
 
 #[derive(Debug, Args)]

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::cli::context::Context;
 use crate::cli::failure::Failure;
 use crate::server::options::Bytes;
-use crate::types::access::AccessName;
+use crate::types::access::{AccessName, AccessTable, Level};
 use crate::types::keyspace::KeyspaceName;
 use crate::types::limits::Limited;
 use crate::types::overview::Arrangement;
@@ -14,8 +14,8 @@ use crate::types::overview::Arrangement;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Counts the current keys and values once, without replicas and older versions. When the keyspace has
-reached its limit, puts are refused within a few seconds. Reads and deletes still work. `quorate
-placement settings` lists all limits.
+reached its limit, writes that need more space in it are refused within a few seconds. Reads, deletes
+and writes that free as much as they store still work. `quorate keyspace list` shows sizes and limits.
 
 Example:
   quorate keyspace limit orders --bytes 20GiB")]
@@ -31,7 +31,7 @@ pub struct KeyspaceArgs {
 #[command(after_help = "\
 Each key in a request is one operation, and so is each page of a scan. Requests above the limit wait
 for up to a second; further ones are refused as OVERLOADED. Requests of etcd clients do not count.
-`quorate placement settings` lists all limits.
+`quorate placement settings` lists all limits. Setting and removing a limit need the level operate.
 
 Example:
   quorate user limit alice --operations-per-second 2000")]
@@ -54,14 +54,25 @@ pub async fn keyspace(KeyspaceArgs { name, bytes }: KeyspaceArgs, context: &Cont
 /// Sets the limit of a user.
 pub async fn user(args: UserArgs, context: &Context) -> Result<(), Failure> {
     let UserArgs { name, operations_per_second: rate } = args;
-    let exists = context.admin()?.access(None).await?.table.user(&name).is_some();
-    let subject = format!("user {name}");
+    let table = context.admin()?.access(None).await?.table;
+    let is_listed = table.user(&name).is_some();
+    let (is_hidden, subject) = (!is_listed && may_hide_users(&table), format!("user {name}"));
+    let note = format!("only the level admin can see all users; check that {subject} exists");
     set(
-        (Limited::User(name), subject, exists),
+        (Limited::User(name), subject, is_listed || is_hidden),
         (rate, format!("{rate} operations per second on each node")),
         context,
     )
-    .await
+    .await?;
+    if is_hidden && rate > 0 {
+        context.environment.notify(note);
+    }
+    Ok(())
+}
+
+/// Whether this can be the table as a caller below the level `admin` receives it, with only its own record.
+fn may_hide_users(table: &AccessTable) -> bool {
+    table.users.len() == 1 && table.roles.iter().all(|role| role.level < Level::Admin)
 }
 
 async fn set(

@@ -11,6 +11,7 @@ use crate::client::shards::Shards;
 use crate::error::{Error, Result};
 use crate::types::access::AccessOverview;
 use crate::types::keyspace::Definition;
+use crate::types::limits::KeyspaceUsage;
 use crate::types::node::Member;
 use crate::types::overview::{Arrangement, Explained, Overview};
 use crate::types::shard::{Replica, ShardDescriptor};
@@ -251,6 +252,11 @@ impl Admin {
     /// All keyspaces by name, including deleted ones. Cancel-safe.
     pub async fn keyspaces(&self, deadline: Option<Duration>) -> Result<Vec<Definition>> {
         self.sender.send(AdminRequest::list_keyspaces(), deadline).await
+    }
+
+    /// The sizes and limits of all keyspaces that exist, by name. Needs the level `view`. Cancel-safe.
+    pub async fn keyspace_usage(&self, deadline: Option<Duration>) -> Result<Vec<KeyspaceUsage>> {
+        self.sender.send(AdminRequest::list_keyspace_usage(), deadline).await
     }
 
     /// The users and roles. Callers without the level `admin` receive their own record and roles. Cancel-safe.

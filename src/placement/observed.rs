@@ -17,7 +17,7 @@ use crate::placement::shard::ShardView;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
 use crate::types::node::Duty;
-use crate::types::report::{NodeReport, Report, ShardReport};
+use crate::types::report::{EXACT_SIZES_FEATURE_LEVEL, NodeReport, Report, ShardReport};
 use crate::types::rule::{Rule, rule_of};
 use crate::types::shard::ShardDescriptor;
 use crate::types::{KeyRange, NodeId, ShardId, Timestamp};
@@ -68,6 +68,10 @@ impl ObservedState {
             });
             if !is_late {
                 history.report = Some((led.clone(), now));
+                history.counted_bytes = match report.node.feature_level >= EXACT_SIZES_FEATURE_LEVEL {
+                    true => report.counted_bytes.get(&led.shard).copied().or(history.counted_bytes),
+                    false => Some(led.size.bytes),
+                };
                 history.average_load = Some(match history.average_load {
                     Some(average_load) => average_load.with(led.load, now),
                     None => MovingAverage::of(led.load, now),
@@ -85,6 +89,11 @@ impl ObservedState {
     pub fn last_report(&self, id: ShardId) -> Option<&ShardReport> {
         let (report, _) = self.shards.get(&id)?.report.as_ref()?;
         Some(report)
+    }
+
+    /// The latest [`Report::counted_bytes`] of a shard. Leaders of earlier versions count the whole shard.
+    pub fn counted_bytes(&self, id: ShardId) -> Option<u64> {
+        self.shards.get(&id)?.counted_bytes
     }
 
     /// The latest report of a shard's leader, if it is recent.

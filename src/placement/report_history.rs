@@ -56,6 +56,8 @@ impl NodeHistory {
 #[derive(Debug, Default)]
 pub(super) struct ShardHistory {
     pub(super) report: Option<(ShardReport, Duration)>,
+    /// The bytes that count for the limit of a keyspace of etcd clients.
+    pub(super) counted_bytes: Option<u64>,
     /// The average load since the key range last changed.
     pub(super) average_load: Option<MovingAverage>,
     pub(super) busy_since: Option<Duration>,

@@ -38,7 +38,7 @@ use crate::server::host_cell::HostCell;
 use crate::server::readiness_state::Readiness;
 use crate::server::space::Space;
 use crate::server::transaction_jobs::Transactions;
-use crate::server::{expiry, space_driver, transactions};
+use crate::server::{expiry, sizes, space_driver, transactions};
 use crate::types::limits::Limits;
 use crate::types::node::{DiskSpace, Identity, Member, Role};
 use crate::types::rule::Labels;
@@ -151,6 +151,7 @@ impl Assembly {
         tasks.spawn("placement steps", |stop| stepper.run(stop));
         let (disk, wal) = (Arc::clone(&space), stores.wal());
         let (limits, received_limits) = watch::channel(Limits::default());
+        let (counter, counted_bytes) = watch::channel(Default::default());
         let reported = ReportSources {
             own: member.clone(),
             labels,
@@ -159,6 +160,7 @@ impl Assembly {
             processors,
             snapshot_throttle: Arc::clone(&stores.snapshot_throttle),
             limits,
+            counted_bytes,
             clock,
             round_trips: round_trips.clone(),
             syncs: Box::new(move || wal.syncs()),
@@ -231,6 +233,9 @@ impl Assembly {
         tasks.spawn("undecided writes", |stop| transactions::recover(recovering, stop));
         let expiring = node.clone();
         tasks.spawn("expiring keys", |stop| expiry::run(expiring, stop));
+        let (correcting, counting) = (node.clone(), node.clone());
+        tasks.spawn("sizes of shards", |stop| sizes::correct(correcting, stop));
+        tasks.spawn("sizes of etcd keyspaces", |stop| sizes::count_without_history(counting, counter, stop));
         let writers = Writers::new(node.clone(), writer_clock, etcd_jobs, tasks.branch());
         tasks.spawn("etcd writers", |stop| writers.run(stop));
         Ok(stores)

@@ -17,7 +17,7 @@ use crate::telemetry::metrics;
 use crate::telemetry::processors::Processors;
 use crate::types::caller::Caller;
 use crate::types::hash::hash;
-use crate::types::limits::Limits;
+use crate::types::limits::{FullKeyspace, Limits};
 use crate::types::request::Mutation;
 use crate::wire::origin::Origin;
 use crate::wire::request::{Call, KeyRequest, KeyspaceRequest, Request};
@@ -126,12 +126,16 @@ impl FairUse {
         })
     }
 
-    /// Rejects an operation that needs space in a keyspace that has reached its limit.
-    pub(super) fn check_space(&self, operation: &Mutation) -> Result<()> {
-        match self.limits.borrow().full.iter().find(|full| operation.key().starts_with(&full.prefix)) {
-            Some(full) => Err(Error::KeyspaceFull { name: full.name.clone(), limit_bytes: full.limit_bytes }),
-            None => Ok(()),
-        }
+    /// The keyspaces that have reached their limit.
+    pub(super) fn full_keyspaces(&self) -> Vec<FullKeyspace> {
+        self.limits.borrow().full.clone()
+    }
+
+    /// The keyspaces that have reached their limit, and in which one of these changes stores a value.
+    pub(super) fn full_keyspaces_of(&self, operations: &[Mutation]) -> Vec<FullKeyspace> {
+        let stored = || operations.iter().filter(|operation| operation.leaves_value());
+        let is_written = |full: &&FullKeyspace| stored().any(|it| it.key().starts_with(&full.prefix));
+        self.limits.borrow().full.iter().filter(is_written).cloned().collect()
     }
 }
 

@@ -32,6 +32,7 @@ use crate::raft::{Group, Leadership};
 use crate::server::context::Context;
 use crate::server::etcd_jobs::WriterQueue;
 use crate::server::fair_use::FairUse;
+use crate::server::growth::Growth;
 use crate::server::readiness_state::Readiness;
 use crate::server::space::{Space, majority_has};
 use crate::server::transaction_jobs::Transactions;
@@ -112,7 +113,7 @@ impl Host {
     /// Called on the shard's leader.
     pub fn check_space(&self, replica: &Replica, write: &Write) -> Result<()> {
         match &write.kind {
-            WriteKind::Keys { operations, .. } => self.check_space_of(replica, self.needed_by(operations)?),
+            WriteKind::Keys { operations, .. } => self.check_space_of(replica, needed_by(operations)),
             WriteKind::Range { .. } => self.check_space_of(replica, DiskSpace::Low),
         }
     }
@@ -120,7 +121,7 @@ impl Host {
     /// Like [`Host::check_space`], for a step of a write to several shards.
     pub fn check_space_for_step(&self, replica: &Replica, step: &Step) -> Result<()> {
         let needed = match step {
-            Step::Prepare(Prepare { part, .. }) => self.needed_by(&part.operations)?,
+            Step::Prepare(Prepare { part, .. }) => needed_by(&part.operations),
             Step::Commit(_) | Step::Finish(_) | Step::Forget(_) => DiskSpace::Low,
         };
         self.check_space_of(replica, needed)
@@ -142,19 +143,21 @@ impl Host {
         }
     }
 
-    /// The disk space that these changes need. Fails if they need space in a keyspace that has reached its limit.
-    fn needed_by(&self, operations: &[Mutation]) -> Result<DiskSpace> {
-        let mut needed = DiskSpace::Low;
-        for operation in
-            operations.iter().filter(|it| it.leaves_value() && !names::is_always_written(it.key()))
-        {
-            // A node of an earlier release could not pass the error on.
-            if self.members.all_support(LIMITS_FEATURE_LEVEL) {
-                self.fair_use.check_space(operation)?;
-            }
-            needed = DiskSpace::Enough;
+    /// The full keyspaces in which a write needs more space, as far as the values in this replica show.
+    pub(super) fn growth<'a>(&self, replica: &Replica, write: &'a Write) -> Vec<Growth<'a>> {
+        let full = self.fair_use.full_keyspaces_of(write.operations());
+        // A node of an earlier release could not pass the error on.
+        if full.is_empty() || !self.members.all_support(LIMITS_FEATURE_LEVEL) {
+            return Vec::new();
         }
-        Ok(needed)
+        let read =
+            |key: &Key| Some(replica.reader().get(key, None).ok()?.value.into_option().map(|it| it.value));
+        let growing = full.into_iter().filter_map(|keyspace| {
+            let mut growth = Growth::of(keyspace, write.operations());
+            growth.subtract_known(read);
+            (!growth.fits()).then_some(growth)
+        });
+        growing.collect()
     }
 
     fn check_space_of(&self, replica: &Replica, needed: DiskSpace) -> Result<()> {
@@ -564,6 +567,14 @@ impl Host {
             shard: shard.map(|replica| replica.reader().row().descriptor.clone()),
             state_hash: None,
         }
+    }
+}
+
+/// The disk space that these changes need.
+fn needed_by(operations: &[Mutation]) -> DiskSpace {
+    match operations.iter().any(|it| it.leaves_value() && !names::is_always_written(it.key())) {
+        true => DiskSpace::Enough,
+        false => DiskSpace::Low,
     }
 }
 

@@ -12,7 +12,7 @@ use std::future::pending;
 use std::sync::{Mutex, MutexGuard};
 
 use futures::FutureExt as _;
-use futures::future::{join_all, try_join_all};
+use futures::future::{BoxFuture, join_all, try_join_all};
 use tokio::time::Instant;
 
 use crate::client::batch_read::BatchRead;
@@ -20,6 +20,7 @@ use crate::env::tasks::offload;
 use crate::error::{Error, Result};
 use crate::node::replicas::replica::Replica;
 use crate::server::context::Context;
+use crate::server::growth::Growth;
 use crate::server::host::{Host, not_supported};
 use crate::server::repeat::{Repeatable, repeat};
 use crate::server::transactions::Extent;
@@ -30,7 +31,7 @@ use crate::types::report::{PAST_READ_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL};
 use crate::types::request::{ReadKind, Write, WriteAnswer};
 use crate::types::{Key, KeyRange, NodeId, Timestamp, number};
 use crate::wire::request::{
-    ConsistentSnapshot, InternalRequest, KeyRequest, KeyResponse, ReadChanges, Scan, TypedRequest,
+    ConsistentSnapshot, Get, InternalRequest, KeyRequest, KeyResponse, ReadChanges, Scan, TypedRequest,
 };
 
 /// Answers a request for stored keys if the caller has the right.
@@ -228,6 +229,9 @@ async fn answer_here(
             // Only the leader's disk space counts.
             if replica.leads() {
                 host.check_space(replica, write)?;
+                for growth in host.growth(replica, write) {
+                    check_growth(host, growth, until).await?;
+                }
             }
             host.check_supported(write)?;
             let applied = replica.reader().last_timestamp();
@@ -340,4 +344,28 @@ async fn read_missing(host: &Host, batch: &Mutex<BatchRead>, context: Context<'_
 
 fn lock(batch: &Mutex<BatchRead>) -> MutexGuard<'_, BatchRead> {
     batch.lock().expect("nothing panics under this lock")
+}
+
+/// Rejects a write that needs more space in a full keyspace, after reading the values that it replaces in other shards. Boxed,
+/// because it sends requests while it answers one.
+fn check_growth<'a>(host: &'a Host, mut growth: Growth<'a>, until: Instant) -> BoxFuture<'a, Result<()>> {
+    /// Values can be large, and the first ones are often enough.
+    const READ_AT_ONCE: usize = 16;
+    Box::pin(async move {
+        for operations in growth.take_unread().chunks(READ_AT_ONCE) {
+            let mut reads = Vec::new();
+            for operation in operations {
+                let get = KeyRequest::get(Get { key: operation.key().clone(), read: ReadKind::Linearizable });
+                reads.push(ask_keys(host, get, Context::of_node(&host.access, until)));
+            }
+            let present = try_join_all(reads).await?;
+            for (operation, (found, _)) in operations.iter().zip(present) {
+                growth.subtract(operation, found.map(|found| found.value));
+            }
+            if growth.fits() {
+                return Ok(());
+            }
+        }
+        Err(growth.into_refusal())
+    })
 }

@@ -224,6 +224,12 @@ impl<'e> Applying<'e> {
             Body::Split(split) => self.split(split, header.epoch).map(Answer::Split),
             Body::Merge(_) if is_stale => Ok(Answer::Merge(MergeOutcome::StaleTimestamp)),
             Body::Merge(step) => self.merge(step, header).map(Answer::Merge),
+            Body::CorrectSize(correction) => {
+                if !is_stale && header.epoch.bounds == self.row.descriptor.epoch.bounds {
+                    self.row.size = self.row.size.with(correction.measured).without(correction.recorded);
+                }
+                Ok(Answer::Writes(Vec::new()))
+            }
         }
     }
 

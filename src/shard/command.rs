@@ -14,12 +14,14 @@ use crate::types::shard::{Epoch, Replica, ShardDescriptor, Size};
 use crate::types::transaction::{Step, StepOutcome};
 use crate::types::{Key, ShardId, Timestamp};
 
-/// The numbers of the command kinds. A number is never reused; 3 is free.
+/// The numbers of the command kinds. A number is never reused.
 pub mod kind {
     /// Client writes.
     pub const WRITE: u8 = 1;
     /// Steps of writes to several shards.
     pub const STEPS: u8 = 2;
+    /// Corrects the size of the shard.
+    pub const CORRECT_SIZE: u8 = 3;
     /// Client writes of which some add to a counter with a time to live.
     pub const COUNTING_WRITES: u8 = 4;
     /// The same for steps of writes to several shards.
@@ -80,6 +82,17 @@ pub enum Body {
     Merge(MergeStep),
     /// Steps of writes to several shards, with timestamps like [`Body::Writes`].
     Steps(Vec<Step>),
+    /// Ignored if the shard's range has changed since the epoch in the header. Answered like an entry without writes.
+    CorrectSize(SizeCorrection),
+}
+
+/// The size of a shard at one earlier position. The difference is added to the present size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct SizeCorrection {
+    /// The size in the row.
+    pub recorded: Size,
+    /// The size of the stored keys.
+    pub measured: Size,
 }
 
 /// Where to split a shard, and the replicas of its right half.
@@ -128,6 +141,7 @@ impl Body {
             Body::Merge(MergeStep::Cancel(_)) => kind::CANCEL,
             Body::Merge(MergeStep::Unfreeze(_)) => kind::UNFREEZE,
             Body::Steps(_) => kind::STEPS,
+            Body::CorrectSize(_) => kind::CORRECT_SIZE,
         }
     }
 
@@ -137,7 +151,7 @@ impl Body {
             Body::Steps(steps) => steps.iter().map(Step::above).max().unwrap_or_default(),
             // Leaders of the right shard have assigned timestamps up to this one.
             Body::Merge(MergeStep::Absorb(absorb)) => absorb.above,
-            Body::Writes(_) | Body::Split(_) | Body::Merge(_) => Timestamp::ZERO,
+            Body::Writes(_) | Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) => Timestamp::ZERO,
         }
     }
 
@@ -147,7 +161,7 @@ impl Body {
         match self {
             Body::Writes(writes) => writes.iter().map(|write| BESIDE_KEYS_AND_VALUES + write.bytes()).sum(),
             Body::Steps(steps) => steps.iter().map(|step| BESIDE_KEYS_AND_VALUES + step.bytes()).sum(),
-            Body::Split(_) | Body::Merge(_) => BESIDE_KEYS_AND_VALUES,
+            Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) => BESIDE_KEYS_AND_VALUES,
         }
     }
 
@@ -156,7 +170,7 @@ impl Body {
         match self {
             Body::Writes(writes) => (writes.len() as u64).max(1),
             Body::Steps(steps) => (steps.len() as u64).max(1),
-            Body::Split(_) | Body::Merge(_) => 1,
+            Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) => 1,
         }
     }
 }
@@ -175,6 +189,7 @@ impl Command {
             Body::Writes(writes) => value::append(&mut out, writes),
             Body::Steps(steps) => value::append(&mut out, steps),
             Body::Split(split) => value::append(&mut out, split),
+            Body::CorrectSize(correction) => value::append(&mut out, correction),
             Body::Merge(MergeStep::Prepare(prepare)) => value::append(&mut out, prepare),
             Body::Merge(MergeStep::Absorb(absorb)) => value::append(&mut out, absorb),
             Body::Merge(MergeStep::Unfreeze(unfreeze)) => value::append(&mut out, unfreeze),
@@ -204,6 +219,9 @@ impl Command {
                 Body::Steps(value::decode_fields("the steps of a command", body)?)
             }
             (FORMAT, kind::SPLIT) => Body::Split(value::decode_fields("a split", body)?),
+            (FORMAT, kind::CORRECT_SIZE) => {
+                Body::CorrectSize(value::decode_fields("a corrected size", body)?)
+            }
             (FORMAT, kind) => match decode_step(kind, body)? {
                 Some(step) => Body::Merge(step),
                 None => return Err(of_newer_program(FORMAT, kind)),

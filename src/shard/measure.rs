@@ -1,18 +1,64 @@
 //! Measures the size of a shard and finds its middle. Pure.
 //!
 //! Both read every key, but not the values: a few hundred thousand keys per second. Concurrent writes may be
-//! counted or not.
+//! counted or not, except by [`ShardReader::measure_at`].
 
 use crate::codec::layout;
-use crate::codec::layout::{Family, KeyParts};
+use crate::codec::layout::{Family, KeyParts, Slot};
 use crate::machine::MachineError;
+use crate::mvcc::read;
 use crate::mvcc::version::Header;
-use crate::shard::read::ShardReader;
+use crate::shard::read::{ReadError, Scope, ShardReader, is_still_valid, resolved};
 use crate::shard::row::Row;
 use crate::types::shard::Size;
 use crate::types::{Key, KeyRange};
 
+/// The keys of a range at one position.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Measured {
+    pub size: Size,
+    pub first: Option<Key>,
+    pub last: Option<Key>,
+}
+
 impl ShardReader {
+    /// Measures a range exactly at the position of a recent row, while later entries are applied. `None`: the shard's range or
+    /// its history has changed too much meanwhile.
+    pub fn measure_at(&self, row: &Row, range: &KeyRange) -> Result<Option<Measured>, ReadError> {
+        let mut measured = Measured::default();
+        for slot_range in row.slot_ranges_in(range) {
+            let (start, end) = layout::family(slot_range.slot, Family::Newest, &slot_range.range);
+            for pair in self.engine().scan(&start, &end, false) {
+                let (place, record) = pair.map_err(MachineError::from)?;
+                let key = Key::from(KeyParts::of(&place).map_err(MachineError::from)?.key);
+                if let Some(bytes) = self.value_bytes_at(row, slot_range.slot, &key, &record)? {
+                    measured.size = measured.size.with(Size::of(&key, bytes));
+                    measured.first.get_or_insert_with(|| key.clone());
+                    measured.last = Some(key);
+                }
+            }
+        }
+        self.check_serves()?;
+        Ok(is_still_valid(row, &self.row(), row.last_timestamp).then_some(measured))
+    }
+
+    /// The length of a key's value at the position of a row. `newest` is the key's newest record now.
+    fn value_bytes_at(
+        &self,
+        row: &Row,
+        slot: Slot,
+        key: &Key,
+        newest: &[u8],
+    ) -> Result<Option<u64>, MachineError> {
+        let header = Header::of(newest)?;
+        if header.author.command <= row.last_timestamp {
+            return (!header.is_tombstone()).then(|| header.value_bytes(newest)).transpose();
+        }
+        // An intent of the row may have become a version with a timestamp below that of the row.
+        let found = read::get(&**self.engine(), slot, key, resolved(row, Scope::Key(key)))?;
+        Ok(found.into_option().map(|found| found.value.len() as u64))
+    }
+
     /// The size of all keys below `at`.
     pub fn size_below(&self, at: &Key) -> Result<Size, MachineError> {
         let row = self.row();

@@ -554,7 +554,7 @@ fn check_timestamp(row: &Row, as_of: Timestamp) -> Result<(), ReadError> {
     Ok(())
 }
 
-fn is_still_valid(before: &Row, after: &Row, as_of: Timestamp) -> bool {
+pub(super) fn is_still_valid(before: &Row, after: &Row, as_of: Timestamp) -> bool {
     before.descriptor.range == after.descriptor.range
         && before.slot_ranges == after.slot_ranges
         && as_of >= after.floors.history

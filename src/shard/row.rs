@@ -38,7 +38,8 @@ pub struct Row {
     pub history_retention_ms: u64,
     /// How long outcomes are kept, in milliseconds.
     pub retry_window_ms: u64,
-    /// The shard's size. After a split it is off by the writes made while the split was planned.
+    /// The shard's size. After a split it is off by the writes made while the split was planned, until the leader
+    /// corrects it.
     pub size: Size,
     /// The split that created the shard. `None` for the first shard, and until a replica has applied
     /// something.

@@ -5,6 +5,7 @@
 //! [`install`], updates have no effect and cost almost nothing.
 
 mod declarations;
+mod keyspaces;
 mod labels;
 
 use std::sync::{LazyLock, OnceLock};
@@ -16,6 +17,7 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use crate::telemetry::metrics::declarations::*;
 use crate::telemetry::process;
 
+pub use keyspaces::limited_keyspaces;
 pub use labels::{Outcome, Port, ProposalOutcome, Queue, RequestKind, SnapshotWay};
 
 /// Metrics that were looked up once, so that updates need no search.
@@ -125,7 +127,7 @@ pub fn render() -> String {
     let Some(recorder) = RECORDER.get() else {
         return String::new();
     };
-    recorder.render() + &process::render()
+    recorder.render() + &keyspaces::render() + &process::render()
 }
 
 /// The durations of syncs of the log under another name, as a histogram in the Prometheus text format.

@@ -43,6 +43,8 @@ impl Limited {
 pub struct Limits {
     /// The keyspaces that have reached their limit.
     pub full: Vec<FullKeyspace>,
+    /// The sizes of all keyspaces with a limit.
+    pub usage: Vec<KeyspaceUsage>,
     /// Operations per second, by the name of the user.
     pub rates: BTreeMap<String, u64>,
 }
@@ -53,4 +55,20 @@ pub struct FullKeyspace {
     pub name: String,
     pub prefix: Key,
     pub limit_bytes: u64,
+}
+
+/// The size of a keyspace, and its limit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyspaceUsage {
+    pub name: String,
+    /// Bytes of its current keys and values as they are stored, some seconds ago. Replicas and history do not count.
+    pub bytes: u64,
+    pub limit_bytes: Option<u64>,
+}
+
+impl KeyspaceUsage {
+    pub fn new(name: String, bytes: u64, limit_bytes: Option<u64>) -> KeyspaceUsage {
+        KeyspaceUsage { name, bytes, limit_bytes }
+    }
 }

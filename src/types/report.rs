@@ -1,5 +1,6 @@
 //! Reports that nodes send to placement every second, and the steps that they receive. Pure.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -65,6 +66,8 @@ pub const TTL_FEATURE_LEVEL: u32 = 5;
 pub const EXPIRING_COUNTER_FEATURE_LEVEL: u32 = 6;
 /// The first feature level with limits for keyspaces.
 pub const LIMITS_FEATURE_LEVEL: u32 = 5;
+/// The first feature level that corrects the sizes of shards, and sends [`Report::counted_bytes`].
+pub const EXACT_SIZES_FEATURE_LEVEL: u32 = 6;
 /// The first feature level with reads at a given timestamp. Earlier programs read the present instead.
 pub const PAST_READ_FEATURE_LEVEL: u32 = 5;
 
@@ -100,6 +103,9 @@ pub struct Report {
     pub changed: Vec<ShardDescriptor>,
     /// The state of shards that the node leads: all of them, or a batch.
     pub led: Vec<ShardReport>,
+    /// For shards with a keyspace of etcd clients: the bytes that count for its limit. A new leader leaves a shard out until
+    /// it has measured it.
+    pub counted_bytes: BTreeMap<ShardId, u64>,
     /// Number of the last change of placement's state that the node has received; 0 for none.
     pub since: u64,
 }

@@ -205,6 +205,11 @@ impl Outgoing {
                 let keyspaces = admin::keyspaces_of(response.into_inner())?;
                 Ok(AdminResponse::ListKeyspaces(keyspaces))
             }
+            AdminRequest::ListKeyspaceUsage => {
+                let request = self.wrap(admin::list_usage_out(self.cluster));
+                let response = self.administration().list_keyspace_usage(request).await?;
+                Ok(AdminResponse::ListKeyspaceUsage(admin::usage_of(response.into_inner().keyspaces)))
+            }
             AdminRequest::ListAccess => {
                 let request = self.wrap(access::list_access_out(self.cluster));
                 let response = self.administration().list_access(request).await?;

@@ -67,6 +67,7 @@ const ADMIN: &[Reader] = &[
     |bytes| read(bytes, admin::explained_of),
     |bytes| read(bytes, admin::arrangement_of),
     |bytes| read(bytes, admin::list_keyspaces_of),
+    |bytes| read(bytes, admin::list_usage_of),
     |bytes| read(bytes, admin::keyspaces_of),
     |bytes| read(bytes, access::list_access_of),
     |bytes| read(bytes, access::access_of),

@@ -1343,7 +1343,9 @@ async fn keys_of_different_keyspaces_are_separate() {
     let result = run_command(&cluster, &delete).await;
     assert_eq!((result.code, result.err.as_str()), (0, ""));
     let listed = run_command(&cluster, &["keyspace", "list", "-o", "json"]).await.json();
-    let users = json!({ "name": "users", "prefix": "users/", "kind": "ordered", "deleted": false });
+    let users = json!({
+        "name": "users", "prefix": "users/", "kind": "ordered", "deleted": false, "bytes": 2_048, "limit_bytes": null,
+    });
     assert_eq!(listed, json!({ "keyspaces": [users] }));
     let listed = run_command(&cluster, &["keyspace", "list", "--deleted"]).await;
     let row = " orders  orders/  hash     4        4      deleted ";

@@ -82,6 +82,7 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
             arrange(Arrangement::ChangeAccess(AccessChange::DeleteUser(name()))),
         ),
         ("Administration/ListKeyspaces", KNOWN, admin(AdminRequest::ListKeyspaces)),
+        ("Administration/ListKeyspaceUsage", VIEW, admin(AdminRequest::ListKeyspaceUsage)),
         ("Administration/ListAccess", KNOWN, admin(AdminRequest::ListAccess)),
         ("Placement/Locate", KNOWN, Request::Routing(RoutingRequest::Locate("k".into()))),
         ("Placement/WatchRoutes", KNOWN, Request::Routing(RoutingRequest::Routes(0))),

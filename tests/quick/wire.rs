@@ -22,6 +22,7 @@ use futures::{FutureExt, StreamExt, stream};
 use quorate::error::{Effect, Error, Result};
 use quorate::server::grpc::{GrpcServer, Stop};
 use quorate::types::access::StoredAccess;
+use quorate::types::limits::KeyspaceUsage;
 use quorate::types::log::{LogEntry, Payload, Vote};
 use quorate::types::node::{Identity, JoiningNode, Member};
 use quorate::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
@@ -276,6 +277,10 @@ impl RecordingNode {
             Request::Admin(AdminRequest::Arrange(_)) => Response::Admin(AdminResponse::Arrange),
             Request::Admin(AdminRequest::ListKeyspaces) => {
                 Response::Admin(AdminResponse::ListKeyspaces(admin::keyspaces()))
+            }
+            Request::Admin(AdminRequest::ListKeyspaceUsage) => {
+                let usage = |limit| KeyspaceUsage::new("orders".to_owned(), 7, limit);
+                Response::Admin(AdminResponse::ListKeyspaceUsage(vec![usage(None), usage(Some(9))]))
             }
             Request::Admin(AdminRequest::ListAccess) => {
                 Response::Admin(AdminResponse::ListAccess(Box::new(admin::access())))

@@ -27,6 +27,7 @@ use crate::node::routing::router::Router;
 use crate::placement::PlacementCommand;
 use crate::placement::state::removal_notice;
 use crate::raft::SnapshotThrottle;
+use crate::telemetry::metrics;
 use crate::types::limits::Limits;
 use crate::types::node::{Member, Role};
 use crate::types::report::{FEATURE_LEVEL, NodeReport, Report, ShardReport};
@@ -57,6 +58,8 @@ pub struct ReportSources {
     pub snapshot_throttle: Arc<SnapshotThrottle>,
     /// Receives the limits of keyspaces and users.
     pub limits: watch::Sender<Limits>,
+    /// See [`Report::counted_bytes`].
+    pub counted_bytes: watch::Receiver<BTreeMap<ShardId, u64>>,
     pub clock: Clock,
     /// The distances to all nodes; `None` on a node without a region.
     pub round_trips: Option<Arc<RoundTrips>>,
@@ -154,6 +157,7 @@ impl Reporter {
                 },
                 changed: due.clone(),
                 led: std::mem::replace(&mut reports, rest),
+                counted_bytes: self.reported.counted_bytes.borrow().clone(),
                 since: self.since,
             };
             let orders = self.placement.report(report).await?;
@@ -166,6 +170,7 @@ impl Reporter {
             self.steps.push(orders.steps);
             self.placement.learn_hosts(orders.hosts);
             self.reported.snapshot_throttle.set(orders.snapshot_bytes_per_second);
+            metrics::limited_keyspaces(&orders.limits.usage);
             self.reported.limits.send_replace(orders.limits);
             let changes = orders.changes;
             for shard in changes.shards {

@@ -455,6 +455,10 @@ impl PlacementClient {
             AdminRequest::Overview(query) => self.overview_here(query).await.map(AdminResponse::Overview),
             AdminRequest::Explain(shard) => self.explain_here(shard).await.map(AdminResponse::Explain),
             AdminRequest::ListKeyspaces => self.keyspaces_here().await.map(AdminResponse::ListKeyspaces),
+            AdminRequest::ListKeyspaceUsage => {
+                let (term, state) = self.led().await?;
+                Ok(AdminResponse::ListKeyspaceUsage(self.shared.observed.usage(term, &state)))
+            }
             AdminRequest::ListAccess => self.access_here().await.map(AdminResponse::ListAccess),
             AdminRequest::Arrange(arrangement) => {
                 self.arrange_here(arrangement).await.map(|()| AdminResponse::Arrange)

@@ -19,7 +19,7 @@ use crate::placement::overview::OverviewSource;
 use crate::placement::policy::Policy;
 use crate::placement::view::View;
 use crate::placement::{PlacementState, features, limits, round};
-use crate::types::limits::Limits;
+use crate::types::limits::{KeyspaceUsage, Limits};
 use crate::types::overview::Event;
 use crate::types::report::{Report, ShardReport, ShardStep};
 use crate::types::shard::ShardDescriptor;
@@ -89,6 +89,11 @@ impl ObservedCluster {
     /// The limits that nodes must enforce.
     pub fn limits(&self, term: u64, state: &PlacementState) -> Limits {
         limits::limits(state, &self.term_state(term).observed)
+    }
+
+    /// The sizes and limits of all keyspaces.
+    pub fn usage(&self, term: u64, state: &PlacementState) -> Vec<KeyspaceUsage> {
+        limits::usage(state, &self.term_state(term).observed)
     }
 
     /// Passes a view of the cluster to `show`, in a term in which this node leads.

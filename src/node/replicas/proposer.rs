@@ -427,7 +427,9 @@ impl Proposer {
                     bytes += more;
                     steps.push(pending);
                 }
-                Body::Writes(_) | Body::Split(_) | Body::Merge(_) => self.change(pending).await,
+                Body::Writes(_) | Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) => {
+                    self.change(pending).await
+                }
             }
         }
         if !steps.is_empty() {

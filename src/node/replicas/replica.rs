@@ -22,7 +22,7 @@ use crate::node::replicas::proposer::{
     CHANGES_WAITING_MAX, PendingChange, PendingWrite, Proposer, WRITES_WAITING_MAX,
 };
 use crate::raft::{Group, Leadership};
-use crate::shard::command::{Answer, Body, Split, SplitOutcome};
+use crate::shard::command::{Answer, Body, SizeCorrection, Split, SplitOutcome};
 use crate::shard::merge_command::{MergeOutcome, MergeStep};
 use crate::shard::read::Scope;
 use crate::shard::{ReadAt, ReadError, ShardReader};
@@ -210,6 +210,12 @@ impl Replica {
     pub async fn split(&self, planned: Epoch, split: Split) -> Result<SplitOutcome> {
         let outcome = |answer| if let Answer::Split(outcome) = answer { Some(outcome) } else { None };
         self.change(planned, Body::Split(split), outcome).await
+    }
+
+    /// Corrects the size, if this replica is the leader and the shard still has the range of `measured_at`. Not cancel-safe:
+    /// a dropped call may have taken effect.
+    pub async fn correct_size(&self, measured_at: Epoch, correction: SizeCorrection) -> Result<()> {
+        self.change(measured_at, Body::CorrectSize(correction), |_no_writes| Some(())).await
     }
 
     /// Performs a step of a merge, if this replica is the leader and the shard's epoch is still `planned`.

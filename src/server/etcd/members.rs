@@ -9,6 +9,7 @@ use crate::error::Result;
 use crate::etcd::names;
 use crate::server::etcd::EtcdApi;
 use crate::server::etcd::range::scan;
+use crate::types::limits::FullKeyspace;
 use crate::types::node::DiskSpace;
 use crate::types::request::{Mutation, WriteKind};
 use crate::types::{NodeId, Value};
@@ -92,6 +93,12 @@ impl EtcdApi {
     /// Whether this node has too little disk space for puts.
     pub(in crate::server) fn is_short_of_space(&self) -> bool {
         self.host().is_ok_and(|host| host.space.disk_space() < DiskSpace::Enough)
+    }
+
+    /// Whether the keyspace has reached its limit.
+    pub(in crate::server) fn is_full(&self) -> bool {
+        let is_own = |full: &FullKeyspace| full.prefix == self.0.keys.keyspace().prefix;
+        self.host().is_ok_and(|host| host.fair_use.full_keyspaces().iter().any(is_own))
     }
 
     /// Whether this node is ready.

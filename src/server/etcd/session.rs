@@ -288,7 +288,11 @@ impl Session {
 
     fn with_space(&self, write: Write) -> Result<Write> {
         let leader = self.keys.leader()?;
-        self.keys.host()?.check_space(&leader, &write)?;
+        let host = self.keys.host()?;
+        host.check_space(&leader, &write)?;
+        if let Some(growth) = host.growth(&leader, &write).pop() {
+            return Err(growth.into_refusal());
+        }
         // The watches on its node send an event when the follower has applied it.
         leader.group().expect_follower_readers();
         Ok(write)

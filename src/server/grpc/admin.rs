@@ -55,6 +55,15 @@ impl Administration for AdminService {
         self.endpoint.serve(request, admin::list_keyspaces_of, ask, admin::keyspaces_out).await
     }
 
+    async fn list_keyspace_usage(
+        &self,
+        request: Request<v1::ListKeyspaceUsageRequest>,
+    ) -> Result<Response<v1::ListKeyspaceUsageResponse>, Status> {
+        let ask = |()| AdminRequest::list_keyspace_usage();
+        let write = |usage| v1::ListKeyspaceUsageResponse { keyspaces: admin::usage_out(usage) };
+        self.endpoint.serve(request, admin::list_usage_of, ask, write).await
+    }
+
     async fn list_access(
         &self,
         request: Request<v1::ListAccessRequest>,

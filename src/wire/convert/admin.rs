@@ -7,6 +7,7 @@ use prost::Message as _;
 use crate::error::{Error, Result};
 use crate::types::access::AccessChange;
 use crate::types::keyspace::{Buckets, Definition, Keyspace, KeyspaceName, Layout};
+use crate::types::limits::KeyspaceUsage;
 use crate::types::node::{Duty, Role};
 use crate::types::overview::{
     Arrangement, Event, Explained, Finding, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
@@ -207,6 +208,30 @@ pub(crate) fn keyspaces_out(definitions: Vec<Definition>) -> v1::ListKeyspacesRe
 
 pub(crate) fn keyspaces_of(response: v1::ListKeyspacesResponse) -> Result<Vec<Definition>> {
     response.keyspaces.into_iter().map(definition_of).collect()
+}
+
+pub(crate) fn list_usage_of(request: v1::ListKeyspaceUsageRequest) -> Result<ForCluster<()>> {
+    Ok(((), cluster_of(&request.cluster_id)?))
+}
+
+pub(crate) fn list_usage_out(cluster: Option<ClusterId>) -> v1::ListKeyspaceUsageRequest {
+    v1::ListKeyspaceUsageRequest { cluster_id: cluster_bytes(cluster) }
+}
+
+pub(crate) fn usage_out(usage: Vec<KeyspaceUsage>) -> Vec<v1::KeyspaceUsage> {
+    let out = |KeyspaceUsage { name, bytes, limit_bytes }| v1::KeyspaceUsage {
+        name,
+        bytes,
+        limit_bytes: limit_bytes.unwrap_or(0),
+    };
+    usage.into_iter().map(out).collect()
+}
+
+pub(crate) fn usage_of(usage: Vec<v1::KeyspaceUsage>) -> Vec<KeyspaceUsage> {
+    let of = |v1::KeyspaceUsage { name, bytes, limit_bytes }| {
+        KeyspaceUsage::new(name, bytes, (limit_bytes > 0).then_some(limit_bytes))
+    };
+    usage.into_iter().map(of).collect()
 }
 
 /// A keyspace, to be sent.

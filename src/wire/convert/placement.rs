@@ -13,7 +13,7 @@ use crate::types::{ClusterId, Incarnation, Key, NodeId, ShardId};
 use crate::wire::convert::access::{stored_of, stored_out};
 use crate::wire::convert::admin::{
     definition_of, definition_out, node_report_of, node_report_out, rule_of, rule_out, shard_report_of,
-    shard_report_out,
+    shard_report_out, usage_of, usage_out,
 };
 use crate::wire::convert::cluster::{
     member_of, member_out, numbered, replica_of, replica_out, shard_of, shard_out,
@@ -128,7 +128,9 @@ pub(crate) fn answer_of(response: v1::ChangePlacementResponse) -> Result<Placeme
 }
 
 pub(crate) fn report_out(report: Report) -> v1::ReportRequest {
+    let counted = report.counted_bytes.into_iter();
     v1::ReportRequest {
+        counted_bytes: counted.map(|(shard, bytes)| v1::CountedBytes { shard: shard.0, bytes }).collect(),
         changed: report.changed.into_iter().map(shard_out).collect(),
         since: report.since,
         node: Some(node_report_out(report.node)),
@@ -143,6 +145,7 @@ pub(crate) fn report_of(request: v1::ReportRequest) -> Result<Report> {
         since: request.since,
         node: node_report_of(required("node", request.node)?)?,
         led: led.collect::<Result<_>>()?,
+        counted_bytes: request.counted_bytes.iter().map(|it| (ShardId(it.shard), it.bytes)).collect(),
     })
 }
 
@@ -170,6 +173,7 @@ pub(crate) fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
         access: access.map(stored_out),
         full_keyspaces: full.collect(),
         user_rates: rates.collect(),
+        limited_keyspaces: usage_out(limits.usage),
         feature_level,
     }
 }
@@ -190,7 +194,11 @@ pub(crate) fn report_reply_of(response: v1::ReportResponse) -> Result<ReportRepl
         .map(|v1::FullKeyspace { name, prefix, limit_bytes }| FullKeyspace { name, prefix, limit_bytes });
     let rates = response.user_rates.into_iter().map(|rate| (rate.user, rate.operations_per_second));
     Ok(ReportReply {
-        limits: Limits { full: full.collect(), rates: rates.collect() },
+        limits: Limits {
+            full: full.collect(),
+            usage: usage_of(response.limited_keyspaces),
+            rates: rates.collect(),
+        },
         changes,
         steps: steps.collect::<Result<_>>()?,
         hosts: response.hosts.into_iter().map(NodeId).collect(),

@@ -2,6 +2,7 @@
 
 use crate::types::access::{AccessOverview, Level};
 use crate::types::keyspace::Definition;
+use crate::types::limits::KeyspaceUsage;
 use crate::types::node::Member;
 use crate::types::overview::{Arrangement, Explained, Overview};
 use crate::types::shard::ShardDescriptor;
@@ -31,6 +32,8 @@ requests! {
     arrange: Arrange(arrangement: Arrangement);
     /// Returns all keyspaces by name, including deleted ones.
     list_keyspaces: ListKeyspaces -> keyspaces: Vec<Definition>;
+    /// Returns the sizes and limits of all keyspaces that exist, by name.
+    list_keyspace_usage: ListKeyspaceUsage -> usage: Vec<KeyspaceUsage>;
     /// Returns the users and roles.
     list_access: ListAccess -> overview: Box<AccessOverview>;
 }
@@ -48,6 +51,7 @@ impl AdminRequest {
             | AdminRequest::Explain(_)
             | AdminRequest::Arrange(_)
             | AdminRequest::ListKeyspaces
+            | AdminRequest::ListKeyspaceUsage
             | AdminRequest::ListAccess => Some(GroupId::Placement),
         }
     }
@@ -59,7 +63,9 @@ impl AdminRequest {
             AdminRequest::Status(query) if query.state_hash => Level::Operate,
             // The list of users contains only the caller's own record below the level `admin`.
             AdminRequest::Status(_) | AdminRequest::ListKeyspaces | AdminRequest::ListAccess => Level::None,
-            AdminRequest::Overview(_) | AdminRequest::Explain(_) => Level::View,
+            AdminRequest::Overview(_) | AdminRequest::Explain(_) | AdminRequest::ListKeyspaceUsage => {
+                Level::View
+            }
             AdminRequest::TransferLeader(_)
             | AdminRequest::SplitShard(_)
             | AdminRequest::AddReplica(_)

@@ -20,6 +20,7 @@ use quorate::error::{Error, Result};
 use quorate::types::access::{AccessOverview, AccessTable};
 use quorate::types::key::Anchor;
 use quorate::types::keyspace::Definition;
+use quorate::types::limits::KeyspaceUsage;
 use quorate::types::log::Vote;
 use quorate::types::node::Member;
 use quorate::types::request::{
@@ -276,6 +277,7 @@ impl State {
             Request::Admin(AdminRequest::Overview(_)) => "overview",
             Request::Admin(AdminRequest::Explain(_)) => "explain",
             Request::Admin(AdminRequest::ListKeyspaces) => "keyspaces",
+            Request::Admin(AdminRequest::ListKeyspaceUsage) => "usage",
             Request::Admin(AdminRequest::ListAccess) => "access",
             Request::Keys(KeyRequest::RaiseTimestamp(_)) => "raise",
             Request::Keys(KeyRequest::ReadChanges(_)) => "changes",
@@ -413,6 +415,12 @@ impl State {
             Request::Admin(AdminRequest::Arrange(arrangement)) => self.arrange(arrangement),
             Request::Admin(AdminRequest::ListKeyspaces) => {
                 Ok(Response::Admin(AdminResponse::ListKeyspaces(self.keyspaces.clone())))
+            }
+            Request::Admin(AdminRequest::ListKeyspaceUsage) => {
+                let existing = self.keyspaces.iter().filter(|known| !known.retired);
+                let usage =
+                    existing.map(|known| KeyspaceUsage::new(known.keyspace.name.to_string(), 2_048, None));
+                Ok(Response::Admin(AdminResponse::ListKeyspaceUsage(usage.collect())))
             }
             Request::Admin(AdminRequest::ListAccess) => {
                 let (number, table) = self.access.clone();

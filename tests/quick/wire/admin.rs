@@ -76,7 +76,13 @@ pub fn shard_report() -> ShardReport {
 }
 
 pub fn report() -> Report {
-    Report { node: node_report(), changed: vec![shard()], led: vec![shard_report()], since: 5 }
+    Report {
+        node: node_report(),
+        changed: vec![shard()],
+        led: vec![shard_report()],
+        counted_bytes: [(shard().id, 7)].into(),
+        since: 5,
+    }
 }
 
 fn shard() -> ShardDescriptor {
@@ -268,6 +274,7 @@ pub fn requests() -> Vec<Request> {
         Request::Admin(AdminRequest::Overview(OverviewQuery { shards: false })),
         Request::Admin(AdminRequest::Explain(ShardId(5))),
         Request::Admin(AdminRequest::ListKeyspaces),
+        Request::Admin(AdminRequest::ListKeyspaceUsage),
         Request::Admin(AdminRequest::ListAccess),
     ];
     requests.extend(arrangements.chain(commands));

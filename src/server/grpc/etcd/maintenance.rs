@@ -25,7 +25,8 @@ impl Maintenance for EtcdService {
         let header = self.api.header(None);
         let member_id = header.as_ref().map_or(0, |header| header.member_id);
         let full = AlarmMember { member_id, alarm: AlarmType::Nospace.into() };
-        let alarms = self.api.is_short_of_space().then_some(full).into_iter().collect();
+        let alarms =
+            (self.api.is_short_of_space() || self.api.is_full()).then_some(full).into_iter().collect();
         Ok(Response::new(AlarmResponse { header, alarms }))
     }
 
