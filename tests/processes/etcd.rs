@@ -413,6 +413,15 @@ async fn check_pages(rig: &mut Rig, address: &str) {
     ] {
         assert!(metrics.contains(&format!("\n{line}")), "{line} is not in\n{metrics}");
     }
+    let mut kv = KvClient::new(connect(address).await);
+    kv.txn(create("counted")).await.unwrap();
+    kv.range(RangeRequest { key: "counted".into(), ..Default::default() }).await.unwrap();
+    let metrics = page(address, "/metrics");
+    for kind in ["etcd_txn", "etcd_range"] {
+        let name = format!(r#"quorate_requests_total{{kind="{kind}",outcome="done"}} "#);
+        let count = metrics.lines().find_map(|line| line.strip_prefix(&name));
+        assert!(count.is_some_and(|count| count != "0"), "{kind} is not counted in\n{metrics}");
+    }
     rig.processes.kill(1).unwrap();
     rig.processes.kill(2).unwrap();
     let until = Instant::now() + READY;

@@ -1,5 +1,6 @@
 //! The etcd API on a node: finds the writer for changes, and answers reads itself.
 
+mod counting;
 mod keys;
 mod feed;
 mod long_requests;
@@ -22,6 +23,7 @@ use crate::env::rng::Randomness;
 use crate::error::{Error, Result};
 use crate::raft::Group;
 use crate::server::context::Context;
+use crate::server::etcd::counting::CountedRequest;
 use crate::server::etcd::feed::Feed;
 use crate::server::etcd::keys::StoredKeys;
 use crate::server::host::Host;
@@ -142,6 +144,15 @@ impl EtcdApi {
 
     /// Has the writer execute a command. Retries until the deadline, unless the command may have taken effect.
     pub(super) async fn command<A>(
+        &self,
+        command: TypedRequest<A, EtcdCommand>,
+        until: Instant,
+    ) -> Result<EtcdAnswer<A>> {
+        let counted = CountedRequest::begin(counting::kind_of(&command.request), until);
+        counted.end(self.execute(command, until).await)
+    }
+
+    async fn execute<A>(
         &self,
         command: TypedRequest<A, EtcdCommand>,
         until: Instant,

@@ -9,6 +9,8 @@ use crate::etcd::names::Record;
 use crate::etcd::range::{Needed, needed, respond};
 use crate::etcd::{check, names};
 use crate::server::etcd::EtcdApi;
+use crate::server::etcd::counting::CountedRequest;
+use crate::telemetry::metrics::RequestKind;
 use crate::types::request::{KeyValue as StoredValue, ReadKind};
 use crate::types::{KeyRange, Timestamp};
 use crate::wire::proto::etcd::{
@@ -37,6 +39,15 @@ pub(in crate::server) struct Head {
 impl EtcdApi {
     /// Reads a range.
     pub(in crate::server) async fn range(
+        &self,
+        request: &RangeRequest,
+        until: Instant,
+    ) -> Result<Result<RangeResponse, EtcdRefusal>> {
+        let counted = CountedRequest::begin(RequestKind::EtcdRange, until);
+        counted.end(self.answer_range(request, until).await)
+    }
+
+    async fn answer_range(
         &self,
         request: &RangeRequest,
         until: Instant,

@@ -36,6 +36,18 @@ label!(
         Write = "write",
         /// Delete a range.
         DeleteRange = "delete_range",
+        /// Read keys through the etcd API.
+        EtcdRange = "etcd_range",
+        /// Store a key through the etcd API.
+        EtcdPut = "etcd_put",
+        /// Delete keys through the etcd API.
+        EtcdDeleteRange = "etcd_delete_range",
+        /// A transaction of the etcd API.
+        EtcdTxn = "etcd_txn",
+        /// A compaction of the etcd API.
+        EtcdCompact = "etcd_compact",
+        /// Grant, renew, revoke or read a lease of the etcd API.
+        EtcdLease = "etcd_lease",
         /// Status and administrative requests, and calls that were refused before their request was read.
         Control = "control",
         /// Raft messages outside of streams.
