@@ -8,7 +8,7 @@ use std::any::Any;
 use std::fs::{FileType, Permissions};
 use std::io::{Read as _, Write as _};
 use std::num::NonZeroU64;
-use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use std::{fs, io};
 
 use rustix::fs::{Advice, Mode, fadvise};
 use rustix::io::Errno;
-use rustix::process::umask;
+use rustix::process::{geteuid, umask};
 use tracing::warn;
 
 /// Makes all new files and directories of the process accessible to its own user only. Call this before any
@@ -30,13 +30,19 @@ pub fn keep_new_files_private() {
 
 /// Removes the access rights of other users, but not the rights of the group, from a directory and its
 /// content. A directory that all users can write to was configured so intentionally, as in container images.
-/// It keeps its rights, but its content does not. Failures are logged.
+/// It keeps its rights, but its content does not. So does one of another user, such as a volume in a pod. Failures are
+/// logged.
 pub fn hide_from_others(dir: &Path) {
-    let is_for_all = |found: fs::Metadata| found.permissions().mode() & 0o002 != 0;
-    if !fs::metadata(dir).is_ok_and(is_for_all) {
+    let user = geteuid().as_raw();
+    if !fs::metadata(dir).is_ok_and(|found| keeps_rights(found.mode(), found.uid(), user)) {
         remove_rights_of_others(dir);
     }
     hide_content(dir);
+}
+
+/// Only its owner and root can change the rights of a directory.
+fn keeps_rights(mode: u32, owner: u32, user: u32) -> bool {
+    mode & 0o002 != 0 || (user != owner && user != 0)
 }
 
 fn hide_content(dir: &Path) {
@@ -427,6 +433,12 @@ mod tests {
         set(&file, 0o604);
         hide_from_others(top);
         assert_eq!(modes(), [0o1777, 0o770, 0o600]);
+    }
+
+    #[test]
+    fn a_volume_of_another_user_keeps_its_rights() {
+        assert!(keeps_rights(0o2775, 0, 1_000));
+        assert!(!keeps_rights(0o2775, 1_000, 1_000) && !keeps_rights(0o2775, 1_000, 0));
     }
 
     #[test]
