@@ -85,6 +85,7 @@ use crate::types::ClusterId;
 use crate::types::keyspace::KeyspaceName;
 use crate::types::rule::Label;
 use crate::wire::trace::{Exporter, Kind, Parent, Span};
+use crate::wire::trace_settings::TraceSettings;
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -319,11 +320,13 @@ async fn run_command(cli: Cli, environment: Environment) -> Result<(), Failure> 
 }
 
 async fn traced(command: Command, collector: &str, context: &Context) -> Result<(), Failure> {
-    let exporter = Exporter::install(collector, "command line", 0);
-    let mut exporter = exporter.map_err(|reason| Failure::bad_input(format!("--traces: {reason}")))?;
+    let (settings, ignored) = TraceSettings::read(Some(collector), &|name| std::env::var(name).ok());
+    ignored.iter().for_each(|reason| context.environment.notify(format!("warning: {reason}; it is ignored")));
+    let exporter = Exporter::install(settings.expect("a collector turns traces on"), "command line", 0);
+    let exporter = exporter.map_err(|reason| Failure::bad_input(format!("--traces: {reason}")))?;
     let span = Span::begin("command", Kind::Internal, Parent::of_new_trace());
     let result = span.around(Box::pin(dispatch(command, context))).await;
-    if let Err(reason) = exporter.send().await {
+    if let Err(reason) = exporter.finish().await {
         context.environment.notify(format!("the trace was not sent: {reason}"));
     }
     result

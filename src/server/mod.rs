@@ -39,6 +39,7 @@ pub mod etcd;
 pub mod http;
 pub mod grpc;
 pub mod options;
+mod memory;
 mod readiness_driver;
 pub mod assembly;
 mod start_error;
@@ -55,7 +56,7 @@ use tokio::join;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use crate::engine::{BufferedEngine, Engine, buffer, sled};
 use crate::env::clock::Clock;
@@ -78,7 +79,7 @@ use crate::raft::{Fail, Leadership};
 use crate::server::assembly::Assembly;
 use crate::server::consensus::{Consensus, consensus_runtime};
 use crate::server::etcd::EtcdApis;
-use crate::server::grpc::GrpcServer;
+use crate::server::grpc::{GrpcServer, request_budget};
 use crate::server::host_cell::HostCell;
 use crate::server::listeners::{address, listen, serve_clients, serve_etcd, serve_http, serve_nodes};
 use crate::server::options::Options;
@@ -87,6 +88,7 @@ use crate::server::space::Space;
 pub use crate::server::start_error::StartError;
 use crate::server::start_error::{internal, members_failed};
 use crate::server::state_metrics::push_metrics;
+use crate::telemetry::control_groups::{ControlGroups, read_file};
 use crate::telemetry::processors::Processors;
 use crate::telemetry::{log, metrics};
 use crate::types::node::{Identity, Member};
@@ -96,6 +98,7 @@ use crate::wire::channel::GrpcChannel;
 use crate::wire::identity::IdentityCell;
 use crate::wire::request::Channel;
 use crate::wire::trace::Exporter;
+use crate::wire::trace_settings::TraceSettings;
 use crate::{raft, wal};
 
 /// Exit code of a node that cannot continue (EX_SOFTWARE in sysexits.h).
@@ -143,8 +146,9 @@ impl Default for Machine {
 
 /// Starts a node and returns when it serves requests. At the first start this waits for the other initial
 /// nodes. Dropping the future has the effect of a crash.
-pub async fn start(options: Options, machine: Machine) -> Result<Running, StartError> {
+pub async fn start(mut options: Options, machine: Machine) -> Result<Running, StartError> {
     options.validate()?;
+    let request_bytes = fit_into_memory(&mut options);
     open_files::raise_limit();
     metrics::install();
     let files = &machine.files;
@@ -172,6 +176,7 @@ pub async fn start(options: Options, machine: Machine) -> Result<Running, StartE
     let grpc = GrpcServer::new(Arc::new(node.clone()), new_request_id)
         .with_tls(tls.clone())
         .with_client_connections(options.client_connections_max)
+        .with_request_bytes(request_bytes)
         .answering_in(Handle::current());
     let (readiness, grace) = (Readiness::default(), options.drain_timeout);
     consensus.enter(|| serve_nodes(nodes, &grpc, &identity, (readiness.watch(), grace), &mut listeners));
@@ -286,6 +291,25 @@ impl Running {
         self.stores.close().await?;
         drained.and(ended).map_err(internal)
     }
+}
+
+/// Adapts the caches to the limit of the node's control group. Returns the budget for requests of clients.
+fn fit_into_memory(options: &mut Options) -> usize {
+    let Some(limit_bytes) = ControlGroups::find(&read_file).memory_limit_bytes(&read_file) else {
+        return request_budget::BYTES_MAX;
+    };
+    let memory::MemoryPlan { cache_bytes, log_cache_bytes, request_bytes, needed_bytes } =
+        memory::plan(options, limit_bytes);
+    (options.cache_bytes, options.log_cache_bytes) = (cache_bytes, log_cache_bytes);
+    let (cache_bytes, log_cache_bytes) = (cache_bytes.0, log_cache_bytes.0);
+    info!(limit_bytes, cache_bytes, log_cache_bytes, request_bytes, "sizes chosen for the memory limit");
+    if needed_bytes > limit_bytes {
+        warn!(
+            limit_bytes,
+            needed_bytes, "the node may be killed under load; raise its memory limit or lower --cache-bytes"
+        );
+    }
+    request_bytes
 }
 
 fn formation_setup(options: &Options) -> Setup {
@@ -473,11 +497,21 @@ fn exit_on_failure() -> Fail {
 }
 
 fn export_traces(options: &Options, listeners: &mut TaskSet) -> Result<(), StartError> {
-    let Some(collector) = &options.traces else {
+    let (settings, ignored) =
+        TraceSettings::read(options.traces.as_deref(), &|name| std::env::var(name).ok());
+    ignored.iter().for_each(|reason| warn!(reason, "variable for traces ignored"));
+    let Some(settings) = settings else {
         return Ok(());
     };
-    let exporter = Exporter::install(collector, &options.name, options.traces_one_in as u64)
-        .map_err(StartError::Traces)?;
+    let exporter = match Exporter::install(settings, &options.name, options.traces_one_in as u64) {
+        Ok(exporter) => exporter,
+        Err(reason) if options.traces.is_some() => return Err(StartError::Traces(reason)),
+        // The variables may be meant for other programs.
+        Err(reason) => {
+            warn!(reason, "the collector in the variables of OpenTelemetry cannot be used; traces are off");
+            return Ok(());
+        }
+    };
     listeners.spawn("traces", |stop| async move {
         exporter.run(stop).await;
         Ok(())

@@ -80,8 +80,8 @@ options! {
         data_dir: PathBuf = "quorate-data".into(), "DIR";
 
         /// Log filter: error, warn, info, debug or trace, also per module as in info,quorate::raft=debug. openraft
-        /// logs a warning for each attempt to reach a node that is down
-        log: String = "info,openraft=error".into(), "FILTER";
+        /// logs warnings and errors for attempts to reach a node that is down or paused
+        log: String = "info,openraft=off".into(), "FILTER";
 
         /// Log format: text, json, or auto for text on a terminal and JSON otherwise
         log_format: LogFormat = LogFormat::Auto, "FORMAT";
@@ -90,7 +90,8 @@ options! {
         #[serde(with = "human_duration")]
         log_slow_requests: Duration = Duration::ZERO, "DURATION";
 
-        /// Send traces of requests to this collector, with OTLP over HTTP, such as `http://collector:4318` [default: none]
+        /// Send traces of requests to this collector, with OTLP over HTTP, such as `http://collector:4318` [default:
+        /// the collector in `OTEL_EXPORTER_OTLP_ENDPOINT`, or none]
         traces: Option<String> = None, "URL";
 
         /// Trace one in this many requests whose clients have no trace of their own; 0: none
@@ -168,7 +169,8 @@ options! {
         client_connections_max: usize = CLIENT_CONNECTIONS_MAX, "COUNT";
 
         /// Page cache of the storage engine. It uses about 2.6 times as much memory, and keys that change often use three
-        /// quarters as much. Raise it if frequently used data does not fit
+        /// quarters as much. Raise it if frequently used data does not fit. The default shrinks with a memory limit
+        /// below 1 GiB
         cache_bytes: Bytes = Bytes::mebi(64), "SIZE";
 
         /// Refuse puts when less disk space than this is free. Half of it is reserved in a file, so that deletes still
@@ -210,7 +212,7 @@ options! {
         /// Number of preallocated log segments
         log_spare_segments: u32 = 2, "COUNT";
 
-        /// Memory for recent log entries of all groups together
+        /// Memory for recent log entries of all groups together. The default shrinks with a memory limit below 1 GiB
         log_cache_bytes: Bytes = Bytes::mebi(64), "SIZE";
 
         /// Log entries that each group keeps behind a checkpoint, so that followers that were briefly down need no

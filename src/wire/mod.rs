@@ -23,6 +23,7 @@ pub mod checked;
 pub mod outbox;
 pub mod tls;
 mod otlp;
+pub mod trace_settings;
 pub mod trace;
 pub mod origin;
 pub mod connector;

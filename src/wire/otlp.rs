@@ -1,5 +1,7 @@
 //! The messages of the OpenTelemetry protocol that traces need, with only the fields that are sent. Pure.
 
+use std::collections::BTreeMap;
+
 use prost::Message;
 
 /// A span that has ended.
@@ -74,12 +76,11 @@ struct ScopeSpans {
 }
 
 /// The body of a request with the spans of one process.
-pub(super) fn encode(instance: &str, spans: Vec<Span>) -> Vec<u8> {
-    let attributes = [("service.name", "quorate"), ("service.instance.id", instance)].map(|(key, value)| {
-        KeyValue { key: key.to_owned(), value: AnyValue { string_value: value.to_owned() } }
-    });
+pub(super) fn encode(attributes: &BTreeMap<String, String>, spans: Vec<Span>) -> Vec<u8> {
+    let attributes = attributes.clone().into_iter();
+    let attributes = attributes.map(|(key, string_value)| KeyValue { key, value: AnyValue { string_value } });
     let resource_spans = ResourceSpans {
-        resource: Resource { attributes: attributes.into() },
+        resource: Resource { attributes: attributes.collect() },
         scope_spans: ScopeSpans { spans },
     };
     ExportTraceServiceRequest { resource_spans }.encode_to_vec()

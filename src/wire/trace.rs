@@ -3,11 +3,13 @@
 //! Within a task, the current span is a task-local value. Between processes it is the header `traceparent` of W3C Trace
 //! Context. Without an [`Exporter`] there are no spans, and a request checks one empty cell.
 
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc2822;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tracing::warn;
@@ -15,13 +17,22 @@ use tracing::warn;
 use crate::env::clock::system_ns;
 use crate::env::rng::Randomness;
 use crate::wire::otlp;
-use crate::wire::tls::outside::{HttpClient, HttpRequest};
+use crate::wire::tls::outside::{HttpClient, HttpRequest, HttpResponse};
+use crate::wire::trace_settings::TraceSettings;
 
 const HEADER: &str = "traceparent";
 /// Full: further spans are dropped.
 const SPANS_WAITING_MAX: usize = 8_192;
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit for one attempt, and for all attempts of a process that ends.
 const EXPORT_MAX: Duration = Duration::from_secs(3);
+/// How long a running node repeats an export.
+const RETRIES_MAX: Duration = Duration::from_secs(60);
+/// The pauses between attempts begin with about this one, and double.
+const PAUSE_FIRST: Duration = Duration::from_millis(500);
+/// Calls of clients per second whose trace is continued. Otherwise any client could flood the collector through a node.
+const FOLLOWED_PER_SECOND_MAX: u32 = 100;
+const SECOND_NS: u64 = 1_000_000_000;
 
 static SINK: OnceLock<Sink> = OnceLock::new();
 
@@ -32,6 +43,22 @@ tokio::task_local! {
 struct Sink {
     spans: mpsc::Sender<otlp::Span>,
     one_in: u64,
+    followed: Mutex<FollowedCalls>,
+}
+
+/// Counts the traced calls of clients in the current second.
+#[derive(Default)]
+struct FollowedCalls {
+    second: u64,
+    count: u32,
+}
+
+impl FollowedCalls {
+    fn admit(&mut self, second: u64) -> bool {
+        let before = if self.second == second { self.count } else { 0 };
+        *self = FollowedCalls { second, count: before.saturating_add(1) };
+        before < FOLLOWED_PER_SECOND_MAX
+    }
 }
 
 /// A span as its children name it.
@@ -48,12 +75,16 @@ impl Parent {
         Parent { trace: u128::from_be_bytes(Randomness.bytes()), span: 0 }
     }
 
-    /// The span of the caller, if it is traced. Some calls without the header begin a trace if `may_begin`.
-    pub fn of_call(headers: &MetadataMap, may_begin: bool) -> Option<Parent> {
-        let one_in = SINK.get()?.one_in;
+    /// The span of the caller, if it is traced. Some calls of clients without the header begin a trace. Calls of nodes have
+    /// no limit, so that traces are complete.
+    pub fn of_call(headers: &MetadataMap, is_of_client: bool) -> Option<Parent> {
+        let Sink { one_in, followed, .. } = SINK.get()?;
+        let admit = || followed.lock().unwrap_or_else(PoisonError::into_inner).admit(system_ns() / SECOND_NS);
         match headers.get(HEADER) {
-            Some(header) => Parent::parse(header.to_str().ok()?),
-            None => (may_begin && one_in > 0 && Randomness.below(one_in) == 0).then(Parent::of_new_trace),
+            Some(header) => Parent::parse(header.to_str().ok()?).filter(|_| !is_of_client || admit()),
+            None => {
+                (is_of_client && *one_in > 0 && Randomness.below(*one_in) == 0).then(Parent::of_new_trace)
+            }
         }
     }
 
@@ -131,34 +162,55 @@ impl Drop for Span {
 /// Sends the spans of this process.
 pub struct Exporter {
     client: HttpClient,
-    url: String,
-    instance: String,
+    settings: TraceSettings,
     spans: mpsc::Receiver<otlp::Span>,
+    /// The request with the spans that are being sent. It is kept here, so that a stop does not lose it.
+    sending: Option<HttpRequest>,
 }
 
 impl Exporter {
     /// Turns traces on. One in `one_in` calls of clients without a trace begins one; 0: none. The error is a message for the
     /// user.
-    pub fn install(collector: &str, instance: &str, one_in: u64) -> Result<Exporter, String> {
-        if !["http://", "https://"].iter().any(|scheme| collector.starts_with(scheme)) {
-            return Err(format!("{collector} must begin with http:// or https://"));
+    pub fn install(mut settings: TraceSettings, instance: &str, one_in: u64) -> Result<Exporter, String> {
+        if !["http://", "https://"].iter().any(|scheme| settings.url.starts_with(scheme)) {
+            return Err(format!("{} must begin with http:// or https://", settings.url));
         }
-        let client = HttpClient::new(collector)?;
+        let client = HttpClient::new(&settings.url)?;
         let (sender, spans) = mpsc::channel(SPANS_WAITING_MAX);
-        SINK.set(Sink { spans: sender, one_in }).map_err(|_| "traces are already turned on")?;
-        let url = format!("{}/v1/traces", collector.trim_end_matches('/').trim_end_matches("/v1/traces"));
-        Ok(Exporter { client, url, instance: instance.to_owned(), spans })
+        let sink = Sink { spans: sender, one_in, followed: Mutex::default() };
+        SINK.set(sink).map_err(|_| "traces are already turned on")?;
+        settings.attributes.entry("service.instance.id".to_owned()).or_insert_with(|| instance.to_owned());
+        settings.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("content-type"));
+        settings.headers.push(("content-type".to_owned(), "application/x-protobuf".to_owned()));
+        Ok(Exporter { client, settings, spans, sending: None })
     }
 
-    /// Sends spans until `stop`. Those that the collector does not accept are dropped.
+    /// Sends spans until `stop`. Those that the collector does not accept in time are dropped.
     pub async fn run(mut self, stop: CancellationToken) {
+        stop.run_until_cancelled(self.send_regularly()).await;
+        if let Err(error) = self.finish().await {
+            warn!(%error, "the last traces are dropped");
+        }
+    }
+
+    /// Sends all spans that have ended, for a process that ends. The error is a message for the user.
+    pub async fn finish(mut self) -> Result<(), String> {
+        let until = Instant::now() + EXPORT_MAX;
+        if self.sending.is_some() {
+            self.send(until).await?;
+        }
+        if self.spans.is_empty() { Ok(()) } else { self.send(until).await }
+    }
+
+    /// Never returns. Cancel-safe, as [`Exporter::send`].
+    async fn send_regularly(&mut self) {
         let mut was_accepted = true;
-        while !stop.is_cancelled() {
-            stop.run_until_cancelled(sleep(EXPORT_INTERVAL)).await;
+        loop {
+            sleep(EXPORT_INTERVAL).await;
             if self.spans.is_empty() {
                 continue;
             }
-            let sent = self.send().await;
+            let sent = self.send(Instant::now() + RETRIES_MAX).await;
             if let (Err(error), true) = (&sent, was_accepted) {
                 warn!(%error, "traces are dropped until the collector accepts them");
             }
@@ -166,17 +218,50 @@ impl Exporter {
         }
     }
 
-    /// Sends the spans that have ended. The error is a message for the user.
-    pub async fn send(&mut self) -> Result<(), String> {
-        let spans = std::iter::from_fn(|| self.spans.try_recv().ok()).take(SPANS_WAITING_MAX).collect();
-        let headers = vec![("content-type", "application/x-protobuf".to_owned())];
-        let body = otlp::encode(&self.instance, spans).into();
-        let sent = self.client.send(HttpRequest { method: "POST", url: self.url.clone(), headers, body });
-        match timeout(EXPORT_MAX, sent).await.map_err(|_| "the collector does not answer")??.status {
-            200..300 => Ok(()),
-            status => Err(format!("the collector has answered with status {status}")),
-        }
+    /// Sends one request. Cancel-safe: the next call sends it again.
+    async fn send(&mut self, until: Instant) -> Result<(), String> {
+        let request = self.sending.get_or_insert_with(|| {
+            let spans = std::iter::from_fn(|| self.spans.try_recv().ok()).take(SPANS_WAITING_MAX).collect();
+            let TraceSettings { url, headers, attributes } = &self.settings;
+            let body = otlp::encode(attributes, spans).into();
+            HttpRequest { method: "POST", url: url.clone(), headers: headers.clone(), body }
+        });
+        let delivered = deliver(&self.client, request, until).await;
+        self.sending = None;
+        delivered
     }
+}
+
+/// Repeats a request while the collector may accept it later.
+async fn deliver(client: &HttpClient, request: &HttpRequest, until: Instant) -> Result<(), String> {
+    let mut backoff = PAUSE_FIRST;
+    loop {
+        let limit = EXPORT_MAX.min(until.saturating_duration_since(Instant::now()));
+        let answer = timeout(limit, client.send(request.clone())).await;
+        // Nodes that have failed together must not retry together.
+        let usual = backoff.mul_f64(0.5 + Randomness.below(1_000) as f64 / 1_000.0);
+        let (pause, reason) = match answer {
+            Ok(Ok(HttpResponse { status: 200..300, .. })) => return Ok(()),
+            Ok(Ok(response)) => (
+                pause_after(&response, usual, system_ns() / SECOND_NS),
+                format!("the collector has answered with status {}", response.status),
+            ),
+            Ok(Err(reason)) => (Some(usual), reason),
+            Err(_elapsed) => (Some(usual), "the collector does not answer".to_owned()),
+        };
+        let left = until.saturating_duration_since(Instant::now());
+        sleep(pause.filter(|pause| *pause < left).ok_or(reason)?).await;
+        backoff *= 2;
+    }
+}
+
+/// When to repeat a refused request; `None` if OTLP forbids that. `Retry-After` has seconds or a date.
+fn pause_after(response: &HttpResponse, usual: Duration, now_s: u64) -> Option<Duration> {
+    let asked_s = response.retry_after.as_deref().and_then(|text| {
+        let date_s = || u64::try_from(OffsetDateTime::parse(text, &Rfc2822).ok()?.unix_timestamp()).ok();
+        text.parse().ok().or_else(|| Some(date_s()?.saturating_sub(now_s)))
+    });
+    matches!(response.status, 429 | 502..=504).then(|| usual.max(Duration::from_secs(asked_s.unwrap_or(0))))
 }
 
 #[cfg(test)]
@@ -188,5 +273,24 @@ mod tests {
         let parse = |flags| Parent::parse(&format!("00-{:032x}-{:016x}-{flags}", 7, 9));
         assert_eq!(parse("01"), Some(Parent { trace: 7, span: 9 }));
         assert_eq!([parse("00"), parse("1"), Parent::parse("00-7-9-01")], [None; 3]);
+    }
+
+    #[test]
+    fn only_some_traces_of_clients_are_continued_in_each_second() {
+        let mut followed = FollowedCalls::default();
+        assert_eq!([7, 8].map(|second| (0..500).filter(|_| followed.admit(second)).count()), [100, 100]);
+    }
+
+    #[test]
+    fn an_export_is_repeated_when_the_collector_asks_for_it() {
+        let pause_s = |status, retry_after: Option<&str>| {
+            let response =
+                HttpResponse { status, retry_after: retry_after.map(str::to_owned), body: "".into() };
+            pause_after(&response, Duration::from_secs(1), 50).map(|pause| pause.as_secs())
+        };
+        assert_eq!([400, 429, 500, 503].map(|status| pause_s(status, None)), [None, Some(1), None, Some(1)]);
+        for (header, expected) in [("7", 7), ("0", 1), ("soon", 1), ("Thu, 01 Jan 1970 00:01:00 GMT", 10)] {
+            assert_eq!(pause_s(429, Some(header)), Some(expected), "{header}");
+        }
     }
 }

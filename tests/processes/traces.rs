@@ -5,6 +5,7 @@
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use bytes::Bytes;
 use tokio::net::TcpListener;
@@ -54,4 +55,30 @@ async fn a_put_is_traced_from_the_client_to_its_replication() {
         decoded.stdout == expected.as_bytes()
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn spans_have_the_settings_of_the_variables_and_are_sent_again_after_a_refusal() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let collector = listener.local_addr().unwrap();
+    let received = Arc::<Mutex<Vec<(HeaderMap, Bytes)>>>::default();
+    let requests = Arc::clone(&received);
+    let collect = post(move |headers: HeaderMap, body: Bytes| async move {
+        let mut requests = requests.lock().unwrap();
+        requests.push((headers, body));
+        if requests.len() == 1 { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK }
+    });
+    tokio::spawn(axum::serve(listener, axum::Router::new().route("/v1/traces", collect)).into_future());
+    // A command that needs no node.
+    let mut command =
+        support::command("127.0.0.1:1", &format!("completions bash --traces=http://{collector}"));
+    command
+        .env("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20abc")
+        .env("OTEL_SERVICE_NAME", "orders-db");
+    let output = command.output().await.unwrap();
+    assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr).as_ref()), (Some(0), ""));
+    let received = received.lock().unwrap();
+    let [(_, refused), (headers, accepted)] = &received[..] else { panic!("{received:?}") };
+    assert_eq!((refused, headers["authorization"].to_str().unwrap()), (accepted, "Bearer abc"));
+    assert!(String::from_utf8_lossy(accepted).contains("orders-db"), "{accepted:?}");
 }

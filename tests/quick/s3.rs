@@ -44,6 +44,14 @@ async fn files_survive_refused_requests_and_cut_connections() {
 }
 
 #[tokio::test]
+async fn line_breaks_after_variables_are_ignored() {
+    let storage = Storage::start().await;
+    let mut variables = storage.variables();
+    variables.values_mut().for_each(|value| value.push_str("\r\n"));
+    assert_eq!(open("s3://backups", &variables).unwrap().list().await.unwrap(), Vec::<String>::new());
+}
+
+#[tokio::test]
 async fn errors_name_the_bucket_and_the_cause() {
     let storage = Storage::start().await;
     let check = async |url: &str, name: &'static str, value: &str, expected: &str| {
@@ -57,6 +65,8 @@ async fn errors_name_the_bucket_and_the_cause() {
     };
     let secret = "AWS_SECRET_ACCESS_KEY";
     check("s3://backups", secret, "", "the variable AWS_SECRET_ACCESS_KEY is not set").await;
+    let id = "AWS_ACCESS_KEY_ID";
+    check("s3://backups", id, "a\nb", "the variable AWS_ACCESS_KEY_ID contains a line break").await;
     let refused = "bucket backups: the storage answers 403 (SignatureDoesNotMatch: for the test)";
     check("s3://backups", secret, "wrong", refused).await;
     let missing = "bucket others: the storage answers 404 (NoSuchBucket: for the test)";

@@ -106,12 +106,22 @@ impl Bucket {
         if name.is_empty() || !name.chars().all(is_valid) {
             return Err("the name of the bucket is missing or invalid; use s3://BUCKET/PATH".to_owned());
         }
-        let set = |name: &str| variable(name).filter(|value| !value.is_empty());
-        let required = |name: &str| set(name).ok_or_else(|| format!("the variable {name} is not set"));
+        // A value that was read from a file often ends with a line break.
+        let set = |name: &str| {
+            variable(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+        };
+        let credential = |name: &str| match set(name) {
+            Some(value) if value.contains(char::is_control) => {
+                Err(format!("the variable {name} contains a line break or another control character"))
+            }
+            value => Ok(value),
+        };
+        let required =
+            |name: &str| credential(name)?.ok_or_else(|| format!("the variable {name} is not set"));
         let credentials = Credentials {
             id: required("AWS_ACCESS_KEY_ID")?,
             secret: required("AWS_SECRET_ACCESS_KEY")?,
-            token: set("AWS_SESSION_TOKEN"),
+            token: credential("AWS_SESSION_TOKEN")?,
         };
         let address = Address::new(name, &set)?;
         let folder = folder.trim_matches('/');
@@ -199,6 +209,7 @@ impl Bucket {
         let Address { endpoint, host, .. } = &self.address;
         let request = Request { method, host, path, query, body: &body };
         let headers = headers(request, &self.region, &self.credentials, self.clock.wall_ms());
+        let headers = headers.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         let query = if query.is_empty() { String::new() } else { format!("?{query}") };
         let url = format!("{endpoint}{path}{query}");
         let answer = self.http.send(HttpRequest { method, url, headers, body }).await;

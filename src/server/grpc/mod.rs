@@ -82,7 +82,7 @@ const CALLS_PER_NODE_MAX: u32 = 8_192;
 const NODE_FRAME_BYTES_MAX: u32 = 1024 * 1024;
 
 /// More than the 4 MiB allowed for a request, so that slightly larger requests get our own error message.
-const CLIENT_MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
+const CLIENT_MESSAGE_BYTES_MAX: usize = request_budget::BYTES_MIN;
 
 /// A lost client is detected within the interval and the timeout together.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -102,6 +102,8 @@ pub struct GrpcServer {
     new_request_id: Arc<dyn Fn() -> RequestId + Send + Sync>,
     in_work: Arc<Semaphore>,
     client_connections_max: usize,
+    /// The budget of each port for clients.
+    request_bytes: usize,
     /// `None`: without TLS.
     tls: Option<NodeTls>,
     /// Where the requests are answered that other nodes forward. `None`: where they arrive.
@@ -138,6 +140,7 @@ impl GrpcServer {
             new_request_id: Arc::new(new_request_id),
             in_work: Arc::new(Semaphore::new(requests_in_work_max)),
             client_connections_max: CLIENT_CONNECTIONS_MAX,
+            request_bytes: request_budget::BYTES_MAX,
             tls: None,
             runtime: None,
         }
@@ -146,6 +149,12 @@ impl GrpcServer {
     /// Sets another limit than [`CLIENT_CONNECTIONS_MAX`].
     pub fn with_client_connections(self, client_connections_max: usize) -> GrpcServer {
         GrpcServer { client_connections_max, ..self }
+    }
+
+    /// Sets a lower limit than [`request_budget::BYTES_MAX`] for the requests of clients. That also limits what this node
+    /// forwards and replicates.
+    pub fn with_request_bytes(self, request_bytes: usize) -> GrpcServer {
+        GrpcServer { request_bytes, ..self }
     }
 
     /// Answers the requests that other nodes forward in this runtime, because they may wait for the disk. Their messages
@@ -168,7 +177,7 @@ impl GrpcServer {
         stop: Stop,
     ) -> Result<()> {
         let endpoint = Arc::new(self.endpoint(Guard::Clients));
-        let budget = RequestBudget::new().checked_by(self.service.clone());
+        let budget = RequestBudget::of_clients(self.request_bytes).checked_by(self.service.clone());
         let (reporter, health) = tonic_health::server::health_reporter();
         let router = server(CALLS_PER_CLIENT_MAX)
             .add_service(OtherPort)

@@ -41,6 +41,8 @@ pub const CALLS_OPEN_MAX: usize = 16 * 1024;
 /// nodes, or 64 of the largest client requests. Full: rejected with `RESOURCE_EXHAUSTED`; nothing was
 /// changed.
 pub const BYTES_MAX: usize = 256 * 1024 * 1024;
+/// The lowest budget for clients: the longest message that their ports read.
+pub const BYTES_MIN: usize = 8 * 1024 * 1024;
 /// Health checks in progress at one listener. Full: rejected with `RESOURCE_EXHAUSTED`.
 const HEALTH_CALLS_MAX: usize = 256;
 /// Bytes of health checks. Their requests contain only a name.
@@ -74,6 +76,8 @@ const PREFIX_BYTES: usize = 5;
 #[derive(Clone)]
 pub struct RequestBudget {
     bytes: Arc<Semaphore>,
+    /// The services refuse longer messages without reading them.
+    message_bytes_max: usize,
     calls: Arc<Semaphore>,
     /// Decides which callers are known. `None`: every caller with credentials.
     node: Option<Arc<dyn Node>>,
@@ -85,6 +89,14 @@ impl RequestBudget {
         RequestBudget::of(BYTES_MAX, CALLS_OPEN_MAX)
     }
 
+    /// Creates a budget for a port of clients, with at least [`BYTES_MIN`].
+    pub fn of_clients(bytes: usize) -> RequestBudget {
+        RequestBudget {
+            message_bytes_max: BYTES_MIN,
+            ..RequestBudget::of(bytes.max(BYTES_MIN), CALLS_OPEN_MAX)
+        }
+    }
+
     /// Creates a budget for health checks and other calls that need no credentials, so that they do not use up the
     /// calls of others.
     pub fn of_health() -> RequestBudget {
@@ -93,7 +105,7 @@ impl RequestBudget {
 
     fn of(bytes: usize, calls: usize) -> RequestBudget {
         let (bytes, calls) = (Arc::new(Semaphore::new(bytes)), Arc::new(Semaphore::new(calls)));
-        RequestBudget { bytes, calls, node: None }
+        RequestBudget { bytes, message_bytes_max: BYTES_MAX, calls, node: None }
     }
 
     /// Only admits callers that `node` knows.
@@ -156,7 +168,7 @@ where
         let (head, body) = request.into_parts();
         let held = Arc::new(HeldBytes::default());
         let is_stream = STREAMS.contains(&head.uri.path());
-        let incoming_body = IncomingBody::new(body, self.budget.bytes.clone(), held.clone(), is_stream);
+        let incoming_body = IncomingBody::new(body, &self.budget, held.clone(), is_stream);
         let answering = self.service.call(Request::from_parts(head, Body::new(incoming_body)));
         let answered = async move {
             let response = answering.await?;
@@ -247,6 +259,7 @@ impl HeldBytes {
 struct IncomingBody {
     body: Body,
     budget_bytes: Arc<Semaphore>,
+    message_bytes_max: usize,
     held: Arc<HeldBytes>,
     is_stream: bool,
     message: Message,
@@ -303,8 +316,16 @@ enum Step {
 }
 
 impl IncomingBody {
-    fn new(body: Body, budget_bytes: Arc<Semaphore>, held: Arc<HeldBytes>, is_stream: bool) -> IncomingBody {
-        IncomingBody { body, budget_bytes, held, is_stream, message: Message::default(), time_limit: None }
+    fn new(body: Body, budget: &RequestBudget, held: Arc<HeldBytes>, is_stream: bool) -> IncomingBody {
+        IncomingBody {
+            body,
+            budget_bytes: budget.bytes.clone(),
+            message_bytes_max: budget.message_bytes_max,
+            held,
+            is_stream,
+            message: Message::default(),
+            time_limit: None,
+        }
     }
 
     fn take(&mut self, mut bytes: &[u8]) -> Result<(), Status> {
@@ -313,9 +334,9 @@ impl IncomingBody {
             match self.message.step(&mut bytes) {
                 Step::Nothing => {}
                 Step::Begins(length) => {
-                    // Leave messages that are too long for any listener to tonic: its error does not ask the
+                    // Leave messages that are too long for the listener to tonic: its error does not ask the
                     // client to retry.
-                    if length as usize > BYTES_MAX {
+                    if length as usize > self.message_bytes_max {
                         return Ok(());
                     }
                     let budget_bytes = self.budget_bytes.clone().try_acquire_many_owned(length);
@@ -426,7 +447,7 @@ mod tests {
     fn incoming_body(pieces: &[&'static [u8]], budget: &RequestBudget, is_stream: bool) -> IncomingBody {
         let pieces = pieces.iter().map(|piece| Bytes::from_static(piece));
         let body = Body::new(Sent(pieces.collect()));
-        IncomingBody::new(body, budget.bytes.clone(), Arc::default(), is_stream)
+        IncomingBody::new(body, budget, Arc::default(), is_stream)
     }
 
     async fn next(incoming_body: &mut IncomingBody) -> Result<Bytes, Code> {
@@ -474,5 +495,16 @@ mod tests {
         let mut stream = incoming_body(&[two], &budget, true);
         next(&mut stream).await.unwrap();
         assert_eq!(left(), 10);
+    }
+
+    #[tokio::test]
+    async fn a_small_budget_does_not_ask_to_retry_a_message_that_is_too_long() {
+        let budget = RequestBudget::of_clients(BYTES_MIN);
+        let mut longest = incoming_body(&[b"\0\0\x80\0\0"], &budget, false);
+        next(&mut longest).await.unwrap();
+        let mut short = incoming_body(&[b"\0\0\0\0\x01"], &budget, false);
+        assert_eq!(next(&mut short).await, Err(Code::ResourceExhausted));
+        let mut too_long = incoming_body(&[b"\0\0\x80\0\x01"], &budget, false);
+        assert_eq!(next(&mut too_long).await.map(|prefix| prefix.len()), Ok(PREFIX_BYTES));
     }
 }

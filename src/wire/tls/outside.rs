@@ -5,7 +5,8 @@
 //! used. `SSL_CERT_FILE` names another file with CAs. Only a container without an operating system uses the public CAs
 //! that are built into the program.
 //!
-//! The variables `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` count here only: connections to nodes do not use them.
+//! The variables `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` count here only: connections to nodes do not
+//! use them.
 
 use std::error::Error;
 use std::io;
@@ -32,7 +33,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tonic::codegen::Service;
-use tonic::codegen::http::header::PROXY_AUTHORIZATION;
+use tonic::codegen::http::header::{PROXY_AUTHORIZATION, RETRY_AFTER};
 use tonic::codegen::http::uri::Scheme;
 use tonic::codegen::http::{Request, Uri};
 
@@ -51,7 +52,7 @@ pub struct HttpRequest {
     pub method: &'static str,
     pub url: String,
     /// Names and values of the headers.
-    pub headers: Vec<(&'static str, String)>,
+    pub headers: Vec<(String, String)>,
     pub body: Bytes,
 }
 
@@ -60,6 +61,8 @@ pub struct HttpRequest {
 pub struct HttpResponse {
     /// The status, such as 200.
     pub status: u16,
+    /// The header `Retry-After`.
+    pub retry_after: Option<String>,
     pub body: Bytes,
 }
 
@@ -76,7 +79,7 @@ impl HttpClient {
     /// user.
     pub fn new(server: &str) -> Result<HttpClient, String> {
         let server: Uri = server.parse().map_err(|error| format!("{server} is not an address: {error}"))?;
-        let proxy = proxy_of(&server, &Matcher::from_env())?;
+        let proxy = proxy_of(&server, &Matcher::from_env(), &|name| std::env::var(name).ok())?;
         let with_tls = server.scheme() == Some(&Scheme::HTTPS);
         let tls = with_tls.then(configs::of_outside).transpose()?;
         let mut sockets = HttpConnector::new();
@@ -101,9 +104,11 @@ impl HttpClient {
             let message = message.body(Full::new(request.body)).map_err(|error| error.to_string())?;
             let response = self.client.request(message).await.map_err(|error| first_cause(&error))?;
             let status = response.status().as_u16();
+            let retry_after =
+                response.headers().get(RETRY_AFTER).and_then(|it| it.to_str().ok()).map(str::to_owned);
             let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
             let body = body.map_err(|error| first_cause(&*error))?.to_bytes();
-            Ok(HttpResponse { status, body })
+            Ok(HttpResponse { status, retry_after, body })
         };
         let late = |_| format!("the request took longer than {} s", REQUEST_MAX.as_secs());
         timeout(REQUEST_MAX, exchange).await.map_err(late)?
@@ -119,13 +124,26 @@ fn first_cause(mut error: &(dyn Error + 'static)) -> String {
 }
 
 /// The proxy through which a server is reached. As in other programs, there is none for the own machine.
-fn proxy_of(server: &Uri, configured: &Matcher) -> Result<Option<Intercept>, String> {
+fn proxy_of(
+    server: &Uri,
+    configured: &Matcher,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> Result<Option<Intercept>, String> {
     let host = host_of(server);
     let is_own = host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
     let proxy = configured.intercept(server).filter(|_| !is_own);
     match &proxy {
         Some(proxy) if proxy.uri().scheme() != Some(&Scheme::HTTP) => {
-            Err(format!("the address of the proxy must begin with http://, not as in {}", proxy.uri()))
+            let own = if server.scheme() == Some(&Scheme::HTTPS) { "HTTPS_PROXY" } else { "HTTP_PROXY" };
+            let mut names =
+                [own, "ALL_PROXY"].into_iter().flat_map(|name| [name.to_owned(), name.to_lowercase()]);
+            let source = names.find(|name| variable(name).is_some_and(|value| !value.is_empty()));
+            Err(format!(
+                "{} names the proxy {}, but only proxies with http:// are supported; set {own} to such a proxy, or add \
+                 {host} to NO_PROXY",
+                source.as_deref().unwrap_or(own),
+                proxy.uri()
+            ))
         }
         _ => Ok(proxy),
     }
@@ -252,7 +270,7 @@ mod tests {
             Matcher::builder().https(proxy.to_owned()).no("corp.example,10.0.0.0/8".to_owned()).build()
         };
         let check = |server: &str, expected: Option<&str>| {
-            let proxy = proxy_of(&server.parse().unwrap(), &configured("proxy:3128")).unwrap();
+            let proxy = proxy_of(&server.parse().unwrap(), &configured("proxy:3128"), &|_| None).unwrap();
             assert_eq!(proxy.map(|proxy| proxy.uri().to_string()).as_deref(), expected, "{server}");
         };
         check("https://storage.example", Some("http://proxy:3128/"));
@@ -260,7 +278,10 @@ mod tests {
         for own in ["localhost:9000", "127.0.0.1:9000", "[::1]", "s3.corp.example", "10.1.2.3"] {
             check(&format!("https://{own}"), None);
         }
-        let error = proxy_of(&"https://a".parse().unwrap(), &configured("socks5://proxy")).unwrap_err();
-        assert!(error.ends_with("not as in socks5://proxy/"), "{error}");
+        let variable = |name: &str| (name == "all_proxy").then(|| "socks5://proxy".to_owned());
+        let all = Matcher::builder().all("socks5://proxy".to_owned()).build();
+        let error = proxy_of(&"https://a".parse().unwrap(), &all, &variable).unwrap_err();
+        assert!(error.starts_with("all_proxy names the proxy socks5://proxy/, but"), "{error}");
+        assert!(error.ends_with("set HTTPS_PROXY to such a proxy, or add a to NO_PROXY"), "{error}");
     }
 }

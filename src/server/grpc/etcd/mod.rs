@@ -71,7 +71,7 @@ impl GrpcServer {
         let services = Services {
             node: self.service.clone(),
             in_work: Arc::new(Semaphore::new(REQUESTS_IN_WORK_MAX)),
-            budget: RequestBudget::new(),
+            budget: RequestBudget::of_clients(self.request_bytes),
             public_budget: RequestBudget::of_health(),
             health: HealthReporter::new(),
             closing: stop.token.clone(),
