@@ -248,6 +248,16 @@ fn processor_time() -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
+/// Marks a place at which other threads can change what the task has just looked up. A simulation has only one thread, so
+/// it sometimes pauses the task here, as the operating system can. Does nothing otherwise.
+pub async fn maybe_preempt() {
+    const ONE_IN: u64 = 6;
+    const PAUSE_MS_MAX: u64 = 20;
+    if rng::is_seeded() && Randomness.below(ONE_IN) == 0 {
+        Box::pin(sleep(Duration::from_millis(Randomness.below(PAUSE_MS_MAX)))).await;
+    }
+}
+
 async fn let_other_tasks_run() {
     for _ in 0..Randomness.below(SIMULATED_TURNS) {
         yield_now().await;

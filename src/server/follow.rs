@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::error::{Error, Result};
 use crate::node::replicas::replica::Replica;
 use crate::server::host::Host;
+use crate::server::scan_part;
 use crate::types::read::{Follow, Followed};
 use crate::types::{Key, Timestamp};
 use crate::wire::request::{KeyRequest, RaiseTimestamp};
@@ -21,7 +22,8 @@ pub(super) async fn follow(
     wanted: &Follow,
     until: Instant,
 ) -> Result<Followed> {
-    let (shard, keys) = (replica.reader().descriptor().range, wanted.keys());
+    let keys = wanted.keys();
+    let shard = scan_part::range_with(replica.reader().descriptor(), &keys.start)?;
     let range = keys.intersect(&shard);
     let next = match wanted.after {
         None => replica.begin_following(&range).await?,
@@ -35,7 +37,8 @@ pub(super) async fn follow(
                 true => next,
                 false => {
                     replica.begin_following(&range).await?;
-                    replica.follow(&range, after, Duration::ZERO).await?
+                    // The new entry may have removed the history between the two timestamps.
+                    replica.follow(&range, next.up_to, Duration::ZERO).await?
                 }
             }
         }

@@ -16,7 +16,7 @@ use futures::future::{BoxFuture, join_all, try_join_all};
 use tokio::time::Instant;
 
 use crate::client::batch_read::BatchRead;
-use crate::env::tasks::offload;
+use crate::env::tasks::{maybe_preempt, offload};
 use crate::error::{Error, Result};
 use crate::node::replicas::replica::Replica;
 use crate::server::context::Context;
@@ -161,6 +161,7 @@ async fn ask_replica(
     request: &KeyRequest,
     context: Context<'_>,
 ) -> Result<KeyResponse> {
+    maybe_preempt().await;
     let leader = match other_leader(replica) {
         Some(leader) if !context.is_forwarded && needs_leader(host, replica, request) => leader,
         _ => match answer_here(host, replica, request, context.until).await {
@@ -219,9 +220,8 @@ async fn answer_here(
             Ok(KeyResponse::BatchGet(found, vec![answered]))
         }
         KeyRequest::Scan(scan) => {
-            let shard = replica.reader().descriptor();
-            let part = scan_part::part_in_shard(scan, &shard.range)
-                .ok_or_else(|| Error::StaleEpoch { group: shard.id.group(), current: vec![shard] })?;
+            let shard = scan_part::range_with(replica.reader().descriptor(), &scan.anchor().key())?;
+            let part = scan_part::part_in_shard(scan, &shard);
             let page = replica.scan(part.clone()).boxed().await?;
             Ok(KeyResponse::Scan(scan_part::combined_page(scan, &part, page)))
         }
@@ -247,7 +247,7 @@ async fn answer_here(
             Ok(KeyResponse::Write(answer, answered))
         }
         KeyRequest::ReadChanges(wanted) => {
-            let shard = replica.reader().descriptor().range;
+            let shard = scan_part::range_with(replica.reader().descriptor(), &wanted.range.start)?;
             let part = ReadChanges { range: wanted.range.intersect(&shard), ..wanted.clone() };
             let page = replica.changes(part).boxed().await?;
             Ok(KeyResponse::ReadChanges(scan_part::combined_changes(&wanted.range, &shard, page)))
@@ -257,6 +257,7 @@ async fn answer_here(
         }
         KeyRequest::RaiseTimestamp(raise) => {
             let raised = host.raise_timestamp(replica, raise.at_least).boxed().await?;
+            scan_part::range_with(raised.shard.clone(), &raise.key)?;
             Ok(KeyResponse::RaiseTimestamp(Box::new(raised)))
         }
     }

@@ -1,4 +1,4 @@
-//! Splits scans by shard: the part that one shard answers, and the rest. Pure.
+//! Splits reads of ranges by shard: the part that one shard answers, and the rest. Pure.
 //!
 //! The rest is always the whole remaining range, from the last key that was read. So a split between two
 //! pages does no harm: the next page begins there, in whatever shard.
@@ -7,15 +7,25 @@
 //! timestamps than the snapshot although they are older, since they came from another shard. Therefore a
 //! snapshot records the bound of its shard, and a new snapshot begins after it.
 
+use crate::error::{Error, Result};
 use crate::types::KeyRange;
+use crate::types::shard::ShardDescriptor;
 use crate::wire::request::{ChangesPage, Page, Scan};
 
-/// The part of a scan that a shard and the scan's snapshot contain. `None` if the shard does not contain the
-/// start of the scan: it was split since, and its answer would leave a gap.
-pub(super) fn part_in_shard(requested: &Scan, shard: &KeyRange) -> Option<Scan> {
-    if !shard.contains(&requested.anchor().key()) {
-        return None;
+/// The range of a shard that answers for the keys from `anchor` on. Every answer that says "complete up to here" takes its
+/// range from this function.
+///
+/// # Errors
+/// `StaleEpoch` if the shard was split since it was looked up. Its answer would be about no key at all, and look complete.
+pub(super) fn range_with(shard: ShardDescriptor, anchor: &[u8]) -> Result<KeyRange> {
+    match shard.range.contains(anchor) {
+        true => Ok(shard.range),
+        false => Err(Error::StaleEpoch { group: shard.id.group(), current: vec![shard] }),
     }
+}
+
+/// The part of a scan that a shard and the scan's snapshot contain.
+pub(super) fn part_in_shard(requested: &Scan, shard: &KeyRange) -> Scan {
     let mut part = Scan { range: requested.range.intersect(shard), ..requested.clone() };
     let snapshot = requested.snapshot.as_ref();
     let border = snapshot.and_then(|snapshot| snapshot.border.as_ref());
@@ -25,7 +35,7 @@ pub(super) fn part_in_shard(requested: &Scan, shard: &KeyRange) -> Option<Scan> 
             false => part.range.end = Some(border.clone()),
         }
     }
-    Some(part)
+    part
 }
 
 /// The page for `requested`, given the `page` for its `part`.
@@ -58,6 +68,7 @@ pub(super) fn combined_changes(requested: &KeyRange, shard: &KeyRange, page: Cha
 mod tests {
     use super::*;
     use crate::types::request::{Answered, ReadKind};
+    use crate::types::shard::Epoch;
     use crate::types::{Key, ReplicaId, ShardId, Timestamp};
 
     const AS_OF: Timestamp = Timestamp(7);
@@ -91,7 +102,7 @@ mod tests {
     /// The requested range, the shard, the rest of the part -> the part, the rest of the whole range.
     fn check(reverse: bool, requested: &str, shard: &str, left: &str, expected: &str) {
         let requested = scan(reverse, requested);
-        let part = part_in_shard(&requested, &range(shard)).unwrap();
+        let part = part_in_shard(&requested, &range(shard));
         let rest = (left != "-").then(|| range(left));
         let page = Page {
             ttls: Default::default(),
@@ -120,10 +131,19 @@ mod tests {
 
     #[test]
     fn a_shard_without_the_start_of_the_scan_does_not_answer() {
-        assert_eq!(part_in_shard(&scan(true, "b..y"), &range("a..m")), None);
-        assert_eq!(part_in_shard(&scan(false, "n..z"), &range("a..m")), None);
-        assert!(part_in_shard(&scan(true, "b..m"), &range("a..m")).is_some());
-        assert!(part_in_shard(&scan(false, "n..z"), &range("m..z")).is_some());
+        let answers = |scan: Scan, shard| {
+            let shard = ShardDescriptor {
+                id: ShardId(1),
+                range: range(shard),
+                epoch: Epoch::default(),
+                replicas: Vec::new(),
+            };
+            range_with(shard, &scan.anchor().key()).is_ok()
+        };
+        assert!(!answers(scan(true, "b..y"), "a..m"));
+        assert!(!answers(scan(false, "n..z"), "a..m"));
+        assert!(answers(scan(true, "b..m"), "a..m"));
+        assert!(answers(scan(false, "n..z"), "m..z"));
     }
 
     #[test]
@@ -164,10 +184,10 @@ mod tests {
         let requested = scan(reverse, requested);
         let next = Scan {
             range: range(left),
-            snapshot: Some(part_in_shard(&requested, &range(shard)).unwrap().snapshot_at(AS_OF)),
+            snapshot: Some(part_in_shard(&requested, &range(shard)).snapshot_at(AS_OF)),
             ..requested
         };
-        assert_eq!(shown(&part_in_shard(&next, &range(current_shard)).unwrap().range), expected);
+        assert_eq!(shown(&part_in_shard(&next, &range(current_shard)).range), expected);
     }
 
     #[test]
