@@ -59,9 +59,17 @@ impl ShardReader {
         (changes.keys_since(added), changes.added())
     }
 
-    /// Whether a write to several shards changes one of the keys and is not decided yet.
-    pub fn has_undecided(&self, range: &KeyRange) -> bool {
-        self.row().undecided.intents(range).next().is_some()
+    /// Whether the next versions of a range can appear without a change in the list: a write to several shards is not decided
+    /// yet, or the shard is about to be merged into its neighbor.
+    pub fn is_unsettled(&self, range: &KeyRange) -> bool {
+        let row = self.row();
+        row.frozen().is_some() || row.undecided.intents(range).next().is_some()
+    }
+
+    /// The bounds epoch in which the replica receives the writes to its range. `None`: it is frozen or does not serve.
+    pub fn served_bounds(&self) -> Option<u64> {
+        let row = self.row();
+        (row.frozen().is_none() && self.check_serves().is_ok()).then_some(row.descriptor.epoch.bounds)
     }
 
     /// Reads the versions of a range after a timestamp that was resolved before. The range must be within the shard's
@@ -105,6 +113,7 @@ impl ShardReader {
             let is_collected = after < now.floors.history;
             return match read {
                 Ok(Some(next)) if !(is_searched && is_collected) => Ok(Some(next)),
+                Ok(Some(next)) if self.has_no_gap(range, after, &next) => Ok(Some(next)),
                 Ok(_) | Err(_) if is_collected => {
                     Err(ReadError::TooOld { as_of: after, oldest: now.floors.history })
                 }
@@ -114,6 +123,14 @@ impl ShardReader {
                 Err(error) => Err(error.into()),
             };
         }
+    }
+
+    /// Whether the range is one key whose value from `after` was still current just before the next versions. Then
+    /// collection has removed nothing in between, however long ago that is.
+    fn has_no_gap(&self, range: &KeyRange, after: Timestamp, next: &NextVersions) -> bool {
+        let before_next = next.versions.first().map_or(next.up_to, |first| Timestamp(first.version.0 - 1));
+        let current = || self.get(&range.start, Some(before_next)).ok()?.value.into_option();
+        range.is_of_key() && current().is_some_and(|current| current.version <= after)
     }
 
     fn row_with(&self, range: &KeyRange) -> Result<Arc<Row>, ReadError> {

@@ -3,9 +3,11 @@
 //! One task for each replica looks at its new changes and wakes the reads that they concern. It runs while reads wait. A
 //! read registers before it looks for versions, so that it misses none in between.
 //!
-//! A replica that hears nothing from its leader may be cut off. Then its reads end, so that the callers ask another one.
+//! A replica that hears nothing from its leader may be cut off. Then its reads end, so that the callers ask another one. A
+//! split or a merge wakes all reads, because their next versions can be in another shard.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -26,7 +28,7 @@ use crate::types::{Key, KeyRange, Position, Timestamp};
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// How often that is checked.
 const SILENCE_CHECK: Duration = Duration::from_secs(1);
-/// How often a read looks for versions that a write to several shards keeps back.
+/// How often a read looks for versions that a write to several shards or a merge keeps back.
 const DECISION_CHECK: Duration = Duration::from_millis(10);
 /// How often a follower whose reads get versions asks for a read position. The leader then sends it each commit at once,
 /// and not with the next entry (`raft/commits.rs`).
@@ -109,7 +111,7 @@ impl Replica {
             if !self.group().is_served(SILENCE_MAX) {
                 return Err(Error::unavailable(self.group().id(), "this replica does not hear its leader"));
             }
-            let next_look = match self.reader().has_undecided(range) {
+            let next_look = match self.reader().is_unsettled(range) {
                 true => until.min(now + DECISION_CHECK),
                 false => until,
             };
@@ -161,13 +163,19 @@ impl Replica {
         state.waiting.insert(number, Arc::clone(&woken));
         if !state.is_running {
             state.is_running = true;
-            spawn(self.clone().wake_followers(self.group().applied(), self.reader().changes_added()));
+            let (seen, bounds) = (self.reader().changes_added(), self.reader().served_bounds());
+            spawn(self.clone().wake_followers(self.group().applied(), seen, bounds));
         }
         Waiting { followers, number, range, woken }
     }
 
-    /// Looks at all changes after the first `seen` ones.
-    async fn wake_followers(self, mut applied: watch::Receiver<Option<Position>>, mut seen: u64) {
+    /// Looks at all changes after the first `seen` ones, and at each change of the `bounds`.
+    async fn wake_followers(
+        self,
+        mut applied: watch::Receiver<Option<Position>>,
+        mut seen: u64,
+        mut bounds: Option<u64>,
+    ) {
         let mut reminded: Option<Instant> = None;
         loop {
             match timeout(SILENCE_CHECK, applied.changed()).await {
@@ -189,6 +197,9 @@ impl Replica {
                     self.followers().state().is_running = false;
                     return;
                 }
+            }
+            if mem::replace(&mut bounds, self.reader().served_bounds()) != bounds {
+                self.followers().wake(None);
             }
             if self.followers().stop_if_unused() {
                 return;

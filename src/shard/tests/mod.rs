@@ -1,6 +1,7 @@
 //! Tests of shards. This file contains the helpers: replicas on a memory or disk engine, a leader that creates
 //! entries, and a writer for tests with several threads.
 
+mod follow;
 mod limits;
 mod merge;
 mod merge_protocol;
