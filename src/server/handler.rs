@@ -73,15 +73,16 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Call) -> Resu
     rights::check(&subject, &caller.credentials, &call.request)?;
     let admitted = host.fair_use.admit(caller, &subject, &mut call).await?;
     let change = Change::begin(caller, &subject, &call.request);
-    let may_wait_long = matches!(call.request, Request::Routing(RoutingRequest::Routes(_)));
+    let may_wait_long =
+        matches!(call.request, Request::Routing(RoutingRequest::Routes(_))) || !call.request.wait().is_zero();
     let origin = admitted.as_ref().map_or(Origin::NODE, Admitted::origin);
     let answer = rights::visible(&subject, origin.around(answer_in_time(host, &subject, call)).await);
     if let Some(change) = change {
         change.end(&answer);
     }
-    if may_wait_long {
-        // The user may have been deleted meanwhile.
-        host.access.subject(&caller.credentials)?;
+    // The user may have been deleted meanwhile, or have lost a role. The next attempt is checked with its new rights.
+    if may_wait_long && host.access.subject(&caller.credentials)?.rights != subject.rights {
+        return Err(Error::unavailable("the answer", "the rights of the user have changed meanwhile; retry"));
     }
     answer
 }

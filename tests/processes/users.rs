@@ -7,8 +7,9 @@ use crate::tls::{cert, start, text};
 
 use std::fs;
 use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use prost::Message;
@@ -162,6 +163,30 @@ fn check_etcd(dir: &Path, rig: &Rig) {
     }
 }
 
+/// A watch that waits while its user loses the right gets no later value.
+fn check_watch(dir: &Path, rig: &Rig) {
+    as_root(dir, rig, &["role", "set", "secrets", "--prefix", "secret/", "--read"]);
+    let create = ["user", "create", "reader", "--role", "secrets", "--token", "-o", "json"];
+    let created: serde_json::Value = serde_json::from_str(&as_root(dir, rig, &create)).unwrap();
+    let mut watch = Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .args(["watch", "secret/a", "-o", "json", "--tls-dir", "authority"])
+        .args(["--endpoints", &rig.processes.client_address(0)])
+        .env("QUORATE_ACCESS_TOKEN", created["token"].as_str().unwrap())
+        .current_dir(dir)
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+    assert!(lines.next().unwrap().unwrap().contains("resolved"));
+    // Returns when all nodes have the change.
+    as_root(dir, rig, &["role", "set", "secrets", "--prefix", "other/", "--read"]);
+    as_root(dir, rig, &["put", "secret/a", "later"]);
+    let printed = lines.find(|line| !line.as_ref().unwrap().contains("resolved"));
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+    assert!(printed.as_ref().is_none_or(|line| !line.as_ref().unwrap().contains("later")), "{printed:?}");
+}
+
 /// A user and a client certificate of one tenant are refused by the others.
 fn check_tenants(dir: &Path, rig: &Rig) {
     for tenant in ["acme", "blue"] {
@@ -288,6 +313,7 @@ async fn rights_are_enforced_by_every_node_and_without_placement() {
 
     check_etcd(dir, &rig);
     check_tenants(dir, &rig);
+    check_watch(dir, &rig);
     check_log(dir, &rig).await;
 
     // Without a majority, only reads of the local replica are possible.
