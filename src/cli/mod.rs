@@ -18,6 +18,7 @@ pub mod waiting;
 pub mod consistency;
 pub mod keys;
 pub mod add;
+mod watch_portion;
 pub mod watch;
 pub mod keyspace_map;
 pub mod input;

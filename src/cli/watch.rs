@@ -1,5 +1,6 @@
 //! `quorate watch`: prints changes of keys as they happen.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -9,9 +10,10 @@ use serde_json::{Map, Value as Json};
 use crate::cli::context::Context;
 use crate::cli::failure::Failure;
 use crate::cli::keys::{EncodingArgs, KeyspaceArgs, RangeArgs};
+use crate::cli::watch_portion::Portion;
 use crate::cli::{parse_time, text};
-use crate::client::WatchOptions;
-use crate::client::watch::PROGRESS_DEFAULT;
+use crate::client::watch::{PROGRESS_DEFAULT, Resolve};
+use crate::client::{WatchOptions, watch};
 use crate::error::Advice;
 use crate::types::read::WatchStart;
 use crate::types::request::KeyVersion;
@@ -23,6 +25,10 @@ Prints `put` with the key, the value and the version, or `delete` with the key a
 tabs. Every change of a key is printed, and its versions rise. Changes of different keys can come in any
 order. With -o json, lines with `resolved` say that everything up to this timestamp has been printed: pass it
 to --after to continue there later. That works for 10 minutes by default.
+
+With --limit, changes are printed in the order of their versions, and the last write is printed completely.
+Then the command says where to continue. Without --limit, the version of the last printed change is not such a
+place: other keys can still have changes below it.
 
 Keys of etcd clients are left out: use etcdctl. In a hash keyspace, the right to read the whole keyspace is
 needed.
@@ -40,10 +46,10 @@ pub struct WatchArgs {
     /// First print the current keys
     #[arg(long, conflicts_with = "after")]
     current: bool,
-    /// Begin with the changes after this version or resolved timestamp
+    /// Begin with the changes after this resolved timestamp. For a single key, also after its version
     #[arg(long, value_name = "VERSION")]
     after: Option<u64>,
-    /// End after this number of changes
+    /// End after this number of changes, and the other changes of the last write
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// Print the resolved timestamp in this interval, also if no key changes [default: 60s, only with -o json]
@@ -73,8 +79,10 @@ impl WatchArgs {
 
 /// Prints changes until the limit is reached.
 pub async fn run(args: WatchArgs, context: &Context) -> Result<(), Failure> {
-    let mut batches = args.keyspace.kv(context)?.watch(args.options()?);
-    let mut left = args.limit.unwrap_or(u64::MAX);
+    let resolve = if args.limit.is_some() { Resolve::Promptly } else { Resolve::InIntervals };
+    let mut batches = watch::start_resolving(Arc::new(args.keyspace.kv(context)?), args.options()?, resolve);
+    let mut portion = args.limit.map(|limit| Portion::new(limit, args.current));
+    let prints_resolved = context.is_json() || args.progress.is_some();
     let mut has_begun = false;
     while let Some(batch) = batches.next().await {
         let batch = match batch {
@@ -86,19 +94,26 @@ pub async fn run(args: WatchArgs, context: &Context) -> Result<(), Failure> {
             Err(error) => return Err(error.into()),
         };
         has_begun = true;
-        for change in &batch.changes {
-            print(change, context)?;
-            left -= 1;
-            if left == 0 {
-                return Ok(());
+        let batch = match &mut portion {
+            Some(portion) => portion.admit(batch),
+            None => batch,
+        };
+        batch.changes.iter().try_for_each(|change| print(change, context))?;
+        let is_complete = portion.as_ref().is_some_and(Portion::is_complete);
+        match batch.resolved.map(text::timestamp) {
+            Some(resolved) if prints_resolved => {
+                let object = Map::from_iter([("resolved".to_owned(), Json::from(resolved.clone()))]);
+                context.print_result(object, &format!("resolved\t{resolved}"))?;
             }
-        }
-        if let Some(resolved) = batch.resolved.filter(|_| context.is_json() || args.progress.is_some()) {
-            let resolved = text::timestamp(resolved);
-            let object = Map::from_iter([("resolved".to_owned(), Json::from(resolved.clone()))]);
-            context.print_result(object, &format!("resolved\t{resolved}"))?;
+            Some(resolved) if is_complete => {
+                context.environment.notify(format!("to continue: --after {resolved}"))
+            }
+            Some(_) | None => {}
         }
         context.environment.flush()?;
+        if is_complete {
+            break;
+        }
     }
     Ok(())
 }

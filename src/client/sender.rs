@@ -379,6 +379,8 @@ impl Sender {
             let answers = answered(response).iter();
             let unknown = answers.filter(|answer| !routes.answered(answer)).count();
             match request.anchor() {
+                // Some responses name no replica. Their callers need the other addresses too.
+                Some(_) if !routes.knows_members() => false,
                 Some(anchor) => unknown == 0 && routes.is_from_known_shard(anchor, answered(response)),
                 // The request can be sent to any shard.
                 None => unknown == 0 || routes.knows_members(),

@@ -9,10 +9,15 @@
 //! - **A part begins at a timestamp that its leader has confirmed, or at the requested one if that is lower.** A leader
 //!   with a slow clock can still write below the requested timestamp.
 //! - **A timestamp belongs to a part of the key space, not to a shard.** Shards are split and merged.
+//! - **A watch has one start: the highest timestamp at which a part has begun.** No resolved timestamp is below it. Otherwise
+//!   it would cover versions that the part has never read, and a watch that continues there would return older changes.
+//! - **A watch from now on returns nothing until all parts have begun.** Otherwise a write could follow a returned change
+//!   and still be before the beginning of its part.
 //!
 //! Clients and nodes use the same loop: a node for its own clients that are not written in Rust.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +38,10 @@ pub const PROGRESS_DEFAULT: Duration = Duration::from_secs(60);
 const WAIT_MAX: Duration = Duration::from_secs(20);
 /// How long errors that can pass are not reported.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// Shortest wait of a node for a version, while the resolved timestamp is needed soon.
+const WAIT_MIN: Duration = Duration::from_millis(20);
+/// The lowest [`Follow::age_max`] that nodes accept.
+const AGE_MIN: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The current keys of a shard are read at one timestamp for this time. Its history must reach back to it afterwards.
 const SNAPSHOT_MAX: Duration = Duration::from_secs(60);
@@ -68,7 +77,8 @@ impl WatchOptions {
 pub struct WatchBatch {
     /// The changes. All changes of one write have the same version.
     pub changes: Vec<KeyVersion>,
-    /// All changes of all keys up to this timestamp were returned. `None`: nothing new.
+    /// All changes of all keys up to this timestamp were returned. `None`: nothing new. The first one comes as soon as all
+    /// shards are watched.
     pub resolved: Option<Timestamp>,
 }
 
@@ -78,19 +88,48 @@ pub trait Source: Send + Sync + 'static {
     fn ask(&self, request: KeyRequest, resume: Option<Key>) -> BoxFuture<'static, Result<KeyResponse>>;
 }
 
+/// When [`WatchBatch::resolved`] passes a change if other shards have no writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Resolve {
+    /// After [`WatchOptions::progress`] at the latest.
+    InIntervals,
+    /// At once. That takes a log entry in each of those shards, up to 20 times a second.
+    Promptly,
+}
+
 /// Starts a watch.
 pub fn start(source: Arc<dyn Source>, options: WatchOptions) -> BoxStream<'static, Result<WatchBatch>> {
+    start_resolving(source, options, Resolve::InIntervals)
+}
+
+/// Like [`start`], with a choice of how soon changes are resolved.
+pub fn start_resolving(
+    source: Arc<dyn Source>,
+    options: WatchOptions,
+    resolve: Resolve,
+) -> BoxStream<'static, Result<WatchBatch>> {
     let mut watch = Watch {
-        reader: Reader { source, progress: options.progress },
+        source,
+        progress: options.progress,
+        resolve,
         running: FuturesUnordered::new(),
-        positions: BTreeMap::new(),
+        parts: BTreeMap::new(),
         last_number: 0,
+        held: (options.start == WatchStart::Now).then(Vec::new),
+        start: Timestamp::ZERO,
+        highest: Timestamp::ZERO,
+        goal: Some(Goal::now(Timestamp::ZERO)),
         resolved: Timestamp::ZERO,
         progressed: None,
     };
     for range in disjoint(options.ranges) {
-        let part = Part { range, keys: KeyRange::ALL, state: State::Begin(options.start), failing: None };
-        watch.run(part, Duration::ZERO);
+        let state = match options.start {
+            WatchStart::Current => State::Scan(Scanned::starting_at(Key::new(), false)),
+            WatchStart::Now => State::first(&range, Timestamp::MAX),
+            WatchStart::After(after) => State::first(&range, after),
+        };
+        watch.run(Part { range, keys: KeyRange::ALL, state, failing: None }, Duration::ZERO);
     }
     stream::unfold(watch, |mut watch| async { Some((watch.next().await?, watch)) }).boxed()
 }
@@ -123,21 +162,59 @@ struct Part {
 
 #[derive(Debug, Clone)]
 enum State {
-    Begin(WatchStart),
+    /// Asks where the shard ends, which needs no leader. So the next shards do not begin later because this one has none.
+    /// The timestamp is that of [`State::Begin`].
+    Divide(Timestamp),
+    /// Asks for a confirmed timestamp. The part begins there, or at this one if that is lower.
+    Begin(Timestamp),
     /// Reads the current keys.
     Scan(Scanned),
+    /// Begins after this timestamp. It is not returned as resolved: in an idle shard, the next write removes its history.
+    Begun(Timestamp),
     /// All versions up to this timestamp were returned.
     Follow(Timestamp),
+}
+
+impl State {
+    fn first(range: &KeyRange, most: Timestamp) -> State {
+        if range.is_of_key() { State::Begin(most) } else { State::Divide(most) }
+    }
+
+    fn resolved(&self) -> Option<Timestamp> {
+        match self {
+            State::Follow(at) => Some(*at),
+            State::Divide(_) | State::Begin(_) | State::Scan(_) | State::Begun(_) => None,
+        }
+    }
 }
 
 /// How far the current keys of a part were read.
 #[derive(Debug, Clone)]
 struct Scanned {
-    began: Instant,
     next: Key,
-    snapshot: Option<ConsistentSnapshot>,
+    /// With the time of its first page.
+    snapshot: Option<(ConsistentSnapshot, Instant)>,
     /// The scan returns buckets instead of ordered keys.
     is_hash: bool,
+}
+
+impl Scanned {
+    fn starting_at(next: Key, is_hash: bool) -> Scanned {
+        Scanned { next, snapshot: None, is_hash }
+    }
+}
+
+/// A timestamp that all parts should reach soon.
+#[derive(Debug, Clone, Copy)]
+struct Goal {
+    at: Timestamp,
+    since: Instant,
+}
+
+impl Goal {
+    fn now(at: Timestamp) -> Goal {
+        Goal { at, since: Instant::now() }
+    }
 }
 
 /// What the answer to a request of a part means.
@@ -147,40 +224,32 @@ struct Step {
     parts: Vec<Part>,
 }
 
-type Running = BoxFuture<'static, (u64, Part, Result<Step>)>;
-
 struct Watch {
-    reader: Reader,
-    running: FuturesUnordered<Running>,
-    /// By the numbers of the parts. `None`: the part has not begun.
-    positions: BTreeMap<u64, Option<Timestamp>>,
+    source: Arc<dyn Source>,
+    progress: Duration,
+    resolve: Resolve,
+    /// One request for each of the `parts`, with its number.
+    running: FuturesUnordered<BoxFuture<'static, (u64, Result<Step>)>>,
+    parts: BTreeMap<u64, Part>,
     last_number: u64,
+    /// The parts that have begun and wait for the others. `None`: parts do not wait.
+    held: Option<Vec<Part>>,
+    /// The highest timestamp at which a part has begun.
+    start: Timestamp,
+    /// The highest version that was returned.
+    highest: Timestamp,
+    goal: Option<Goal>,
     resolved: Timestamp,
     /// When the last resolved timestamp was returned.
     progressed: Option<Instant>,
 }
 
 impl Watch {
-    fn run(&mut self, part: Part, pause: Duration) {
-        self.last_number += 1;
-        let (number, reader) = (self.last_number, self.reader.clone());
-        let position = if let State::Follow(at) = part.state { Some(at) } else { None };
-        self.positions.insert(number, position);
-        let step = async move {
-            if !pause.is_zero() {
-                sleep(pause).await;
-            }
-            let step = reader.step(&part).await;
-            (number, part, step)
-        };
-        self.running.push(step.boxed());
-    }
-
     /// `None` after an error that cannot pass.
     async fn next(&mut self) -> Option<Result<WatchBatch>> {
         loop {
-            let (number, part, step) = self.running.next().await?;
-            self.positions.remove(&number);
+            let (number, step) = self.running.next().await?;
+            let part = self.parts.remove(&number).expect("each request belongs to a part");
             let Step { changes, parts } = match step {
                 Ok(step) => step,
                 Err(error) => match self.failed(part, error) {
@@ -188,18 +257,70 @@ impl Watch {
                     None => continue,
                 },
             };
-            parts.into_iter().for_each(|part| self.run(part, Duration::ZERO));
+            self.add(parts);
+            self.highest = changes.iter().map(|change| change.version).fold(self.highest, Timestamp::max);
             let resolved = self.newly_resolved(!changes.is_empty());
+            self.maybe_hurry();
             if !changes.is_empty() || resolved.is_some() {
                 return Some(Ok(WatchBatch { changes, resolved }));
             }
         }
     }
 
+    fn add(&mut self, parts: Vec<Part>) {
+        for part in parts {
+            if let State::Begun(at) = part.state {
+                self.start = self.start.max(at);
+                if let Some(held) = &mut self.held {
+                    held.push(part);
+                    continue;
+                }
+            }
+            self.run(part, Duration::ZERO);
+        }
+        let released = self.held.take_if(|_| self.parts.is_empty());
+        released.into_iter().flatten().for_each(|part| self.run(part, Duration::ZERO));
+    }
+
+    fn run(&mut self, part: Part, pause: Duration) {
+        self.last_number += 1;
+        let (number, reader) = (self.last_number, self.reader_of(&part));
+        self.parts.insert(number, part.clone());
+        let step = async move {
+            if !pause.is_zero() {
+                sleep(pause).await;
+            }
+            (number, reader.step(&part).await)
+        };
+        self.running.push(step.boxed());
+    }
+
+    /// While there is a goal, parts wait briefly, and those below it ask for a recent timestamp. The waits grow, because a
+    /// clock that is far ahead can make the goal unreachable for a long time.
+    fn reader_of(&self, part: &Part) -> Reader {
+        let (source, progress) = (Arc::clone(&self.source), self.progress);
+        let Some(goal) = self.goal else {
+            return Reader { source, wait: progress, age_max: progress };
+        };
+        let wait = (goal.since.elapsed() / 2).max(WAIT_MIN).min(progress);
+        let is_behind =
+            matches!(part.state, State::Begun(at) | State::Follow(at) if at < goal.at.max(self.start));
+        Reader { source, wait, age_max: if is_behind { wait.max(AGE_MIN) } else { progress } }
+    }
+
+    /// Makes the returned changes the next goal, if they are to be resolved promptly. The waiting requests are sent again.
+    fn maybe_hurry(&mut self) {
+        if self.resolve == Resolve::Promptly && self.goal.is_none() && self.highest > self.resolved {
+            self.goal = Some(Goal::now(self.highest));
+            self.running.clear();
+            mem::take(&mut self.parts).into_values().for_each(|part| self.run(part, Duration::ZERO));
+        }
+    }
+
     /// Repeats the request of a part, or ends the watch. Returns the error if the caller must know it.
     fn failed(&mut self, part: Part, error: Error) -> Option<Error> {
         if matches!(error.advice(), Advice::Fix | Advice::Stop) {
-            self.running = FuturesUnordered::new();
+            self.running.clear();
             return Some(error);
         }
         let since = part.failing.unwrap_or_else(Instant::now);
@@ -208,74 +329,70 @@ impl Watch {
         is_reported.then_some(error)
     }
 
-    /// The timestamp up to which all parts are complete, if it has risen. Without changes, it is returned from time to time
-    /// only: each idle shard would cause a message otherwise.
+    /// The timestamp up to which all parts are complete, if it has risen. Without changes or a goal, it is returned from time
+    /// to time only: each idle shard would cause a message otherwise.
     fn newly_resolved(&mut self, has_changes: bool) -> Option<Timestamp> {
-        let is_time = self.progressed.is_none_or(|last| last.elapsed() >= self.reader.progress);
-        if !has_changes && !is_time {
+        let is_time = self.progressed.is_none_or(|last| last.elapsed() >= self.progress);
+        if !has_changes && !is_time && self.goal.is_none() {
             return None;
         }
-        let resolved = self.positions.values().copied().min().flatten().filter(|at| *at > self.resolved)?;
+        let lowest = self.parts.values().map(|part| part.state.resolved()).min().flatten();
+        let resolved = lowest.filter(|at| *at > self.resolved && *at >= self.start)?;
+        self.goal.take_if(|goal| resolved >= goal.at);
         (self.resolved, self.progressed) = (resolved, Some(Instant::now()));
         Some(resolved)
     }
 }
 
 /// Sends one request for one part.
-#[derive(Clone)]
 struct Reader {
     source: Arc<dyn Source>,
-    progress: Duration,
+    /// See [`Follow::wait`].
+    wait: Duration,
+    /// See [`Follow::age_max`].
+    age_max: Duration,
 }
 
 impl Reader {
     async fn step(&self, part: &Part) -> Result<Step> {
-        match &part.state {
-            State::Begin(WatchStart::Current) => {
-                let next = part.keys.start.clone();
-                let scanned = Scanned { began: Instant::now(), next, snapshot: None, is_hash: false };
-                self.scan(part, scanned).await
-            }
-            State::Scan(scanned) => self.scan(part, scanned.clone()).await,
-            State::Begin(WatchStart::Now) => self.follow(part, None, Timestamp::MAX).await,
-            State::Begin(WatchStart::After(after)) => self.follow(part, None, *after).await,
-            State::Follow(after) => self.follow(part, Some(*after), Timestamp::MAX).await,
-        }
-    }
-
-    /// Reads the versions after a timestamp. Afterwards, the part is at most at the timestamp `most`.
-    async fn follow(&self, part: &Part, after: Option<Timestamp>, most: Timestamp) -> Result<Step> {
-        let follow = Follow {
-            range: part.range.clone(),
-            part: part.keys.clone(),
-            after,
-            wait: self.progress.min(WAIT_MAX),
-            age_max: self.progress,
+        let (after, wait) = match &part.state {
+            State::Scan(scanned) => return self.scan(part, scanned).await,
+            State::Divide(_) => (Some(Timestamp::MAX), Duration::ZERO),
+            State::Begin(_) => (None, Duration::ZERO),
+            State::Begun(after) => (Some(*after), Duration::ZERO),
+            State::Follow(after) => (Some(*after), self.wait.min(WAIT_MAX)),
         };
+        let follow =
+            Follow { range: part.range.clone(), part: part.keys.clone(), after, wait, age_max: self.age_max };
         let (request, answer_of) = KeyRequest::follow(follow).split();
         let Followed { versions, up_to, end } = answer_of(self.source.ask(request, None).await?)?;
-        let parts = part.divided(end, State::Follow(up_to.min(most)), part.state.clone());
-        Ok(Step { changes: versions, parts })
+        let next = match part.state {
+            State::Divide(most) => State::Begin(most),
+            State::Begin(most) => State::Begun(up_to.min(most)),
+            State::Scan(_) | State::Begun(_) | State::Follow(_) => State::Follow(up_to),
+        };
+        Ok(Step { changes: versions, parts: part.divided(end, next, |_| part.state.clone()) })
     }
 
     /// Reads a page of the current keys.
-    async fn scan(&self, part: &Part, mut scanned: Scanned) -> Result<Step> {
-        let unread = KeyRange { start: scanned.next.clone(), end: part.keys.end.clone() };
+    async fn scan(&self, part: &Part, Scanned { next, snapshot, is_hash }: &Scanned) -> Result<Step> {
+        let began = snapshot.as_ref().map_or_else(Instant::now, |(_, began)| *began);
+        let unread = KeyRange { start: next.clone(), end: part.keys.end.clone() };
         let scan = Scan {
-            range: if scanned.is_hash { KeyRange::ALL } else { part.range.intersect(&unread) },
+            range: if *is_hash { KeyRange::ALL } else { part.range.intersect(&unread) },
             keys_max: PAGE_KEYS,
             bytes_max: PAGE_BYTES,
             reverse: false,
             keys_only: false,
             read: ReadKind::Linearizable,
-            snapshot: scanned.snapshot.take(),
+            snapshot: snapshot.as_ref().map(|(snapshot, _)| snapshot.clone()),
         };
-        let resume = (scanned.is_hash && !scanned.next.is_empty()).then(|| scanned.next.clone());
+        let resume = (*is_hash && !next.is_empty()).then(|| next.clone());
         let (request, answer_of) = KeyRequest::scan(scan).split();
         let mut page: Page = answer_of(self.source.ask(request, resume).await?)?;
-        if page.unordered.is_some() && !scanned.is_hash {
+        if page.unordered.is_some() && !is_hash {
             // Only a scan of the whole keyspace reads each shard at one timestamp.
-            let state = State::Scan(Scanned { is_hash: true, ..scanned });
+            let state = State::Scan(Scanned::starting_at(next.clone(), true));
             return Ok(Step { changes: Vec::new(), parts: vec![Part { state, ..part.clone() }] });
         }
         let mut changes = page.take_versions();
@@ -285,23 +402,29 @@ impl Reader {
             None => page.rest.map(|rest| rest.start),
         };
         let parts = match (next, page.rest_snapshot) {
-            (Some(next), Some(snapshot)) if scanned.began.elapsed() < SNAPSHOT_MAX => {
-                let state = State::Scan(Scanned { next, snapshot: Some(snapshot), ..scanned });
+            (Some(next), Some(snapshot)) if began.elapsed() < SNAPSHOT_MAX => {
+                let state =
+                    State::Scan(Scanned { next, snapshot: Some((snapshot, began)), is_hash: *is_hash });
                 vec![Part { state, ..part.clone() }]
             }
-            (next, _) => part.divided(next, State::Follow(page.as_of), State::Begin(WatchStart::Current)),
+            (next, _) => part.divided(next, State::Begun(page.as_of), |start| {
+                State::Scan(Scanned::starting_at(start, *is_hash))
+            }),
         };
         Ok(Step { changes, parts })
     }
 }
 
 impl Part {
-    /// The parts before and after a key, with their states.
-    fn divided(&self, at: Option<Key>, before: State, after: State) -> Vec<Part> {
+    /// The parts before and after a key, with their states. `after` is called with that key.
+    fn divided(&self, at: Option<Key>, before: State, after: impl FnOnce(Key) -> State) -> Vec<Part> {
         let of = |keys, state| Part { range: self.range.clone(), keys, state, failing: None };
         match at.and_then(|at| self.keys.split_at(at)) {
             None => vec![of(self.keys.clone(), before)],
-            Some((left, right)) => vec![of(left, before), of(right, after)],
+            Some((left, right)) => {
+                let after = after(right.start.clone());
+                vec![of(left, before), of(right, after)]
+            }
         }
     }
 }

@@ -66,14 +66,17 @@ impl KeyMapper<'_> {
         self.check_length("range", longest, KEY_BYTES_MAX + 1)
     }
 
-    /// In a hash keyspace, the range has keys in every bucket. So all keys of the part are followed.
+    /// In a hash keyspace, a range of several keys has some in every bucket. So all keys of the part are followed.
     pub(super) fn follow(&self, follow: &Follow) -> Result<Follow> {
         self.check_range(&follow.range)?;
         let keys = match self.0.layout {
             Layout::Ordered => follow.keys(),
             Layout::Hash(_) => follow.part.clone(),
         };
-        Ok(Follow { range: self.0.stored_range(&keys), part: KeyRange::ALL, ..follow.clone() })
+        let range = self.0.stored_range(&keys);
+        let only = follow.range.is_of_key().then(|| self.0.stored_key(&follow.range.start));
+        let range = only.filter(|key| range.contains(key)).map_or(range, |key| KeyRange::of_key(&key));
+        Ok(Follow { range, part: KeyRange::ALL, ..follow.clone() })
     }
 
     pub(super) fn followed(&self, range: &KeyRange, followed: Followed) -> Followed {

@@ -8,14 +8,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::stream::BoxStream;
 use quorate::client::kv::{Outcome, WriteOptions};
+use quorate::client::watch::WatchBatch;
 use quorate::client::{Admin, Kv, WatchOptions};
+use quorate::error::Result;
+use quorate::types::read::WatchStart;
 use quorate::types::{Key, KeyRange, Timestamp, Value};
 use quorate::wire::proto::v1;
 use quorate::wire::proto::v1::kv_client::KvClient;
+use quorate::wire::request::OverviewQuery;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{READY, Rig};
+use crate::support::{READY, Rig, run, until};
 
 const KEYS: u64 = 30;
 const PROGRESS: Duration = Duration::from_millis(500);
@@ -162,5 +167,56 @@ async fn a_stream_continues_at_another_node() {
     let mut value = next(&mut stream, &mut resolved).await;
     while value.as_deref() != Some(b"c") {
         value = next(&mut stream, &mut resolved).await;
+    }
+}
+
+/// The keys of the next changes. They must come before the node would answer a waiting request anyway, after 20 s.
+async fn next_keys(batches: &mut BoxStream<'static, Result<WatchBatch>>) -> Vec<Key> {
+    loop {
+        let batch = timeout(Duration::from_secs(12), batches.next()).await.unwrap().unwrap().unwrap();
+        if !batch.changes.is_empty() {
+            return batch.changes.into_iter().map(|change| change.key).collect();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_watch_follows_a_split_a_merge_and_the_loss_of_its_only_endpoint() {
+    let mut rig = Rig::start(&[]).await;
+    let (kv, admin) = (Kv::new(rig.client(&[1, 2])), Admin::new(rig.client(&[1, 2])));
+    let endpoints = rig.processes.client_address(1);
+    let mut batches = Kv::new(rig.client(&[0])).watch(WatchOptions::of(KeyRange::of_key(&job(5))));
+    assert!(batches.next().await.unwrap().unwrap().resolved.is_some());
+    let put = async || kv.put(job(5), "1".into(), WriteOptions::default()).await.unwrap();
+    let split_and_put = async {
+        split(&admin, job(1)).await;
+        put().await
+    };
+    assert_eq!(tokio::join!(next_keys(&mut batches), split_and_put).0, [job(5)]);
+    let overview = async || admin.overview(OverviewQuery { shards: true }, None).await.unwrap();
+    until("placement knows both shards", async || overview().await.shards.len() == 2).await;
+    let merge_and_put = async {
+        run(&endpoints, "shard merge s1").await;
+        put().await
+    };
+    assert_eq!(tokio::join!(next_keys(&mut batches), merge_and_put).0, [job(5)]);
+    rig.processes.kill(0).unwrap();
+    assert_eq!(tokio::join!(next_keys(&mut batches), put()).0, [job(5)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_current_keys_of_a_prefix_are_found_in_all_shards_of_a_hash_keyspace() {
+    let rig = Rig::start_nodes(1, &[]).await;
+    run(&rig.endpoints(), "keyspace create jobs --hash --buckets 65536 --parts 4").await;
+    let admin = Admin::new(rig.client(&[0]));
+    until("the keyspace is split", async || admin.shards(READY).await.unwrap().len() > 4).await;
+    let kv = Kv::new(rig.client(&[0])).within("jobs".parse().unwrap());
+    let mut missing: BTreeSet<Key> = (0..KEYS).map(job).collect();
+    for key in &missing {
+        kv.put(key.clone(), "1".into(), WriteOptions::default()).await.unwrap();
+    }
+    let mut batches = kv.watch(WatchOptions::of(KeyRange::of_prefix(b"job/")).from(WatchStart::Current));
+    while !missing.is_empty() {
+        assert!(next_keys(&mut batches).await.iter().all(|key| missing.remove(key)));
     }
 }

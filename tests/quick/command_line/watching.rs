@@ -16,12 +16,13 @@ async fn changes_are_printed_with_their_versions() {
     let after = before.as_str().unwrap();
     let watch = ["watch", "--prefix", "user/", "--after", after, "--limit", "2"];
     let printed = run_command(&cluster, &watch).await;
-    assert_eq!((printed.code, printed.err.as_str()), (0, ""));
+    assert_eq!(printed.code, 0);
     let lines: Vec<Vec<&str>> = printed.out().lines().map(|line| line.split('\t').collect()).collect();
     assert_eq!(
         (&lines[0][..3], &lines[1][..2]),
         (&["put", "user/alice", "a\\tb"][..], &["delete", "user/alice"][..])
     );
+    assert!(printed.err.ends_with(&format!("to continue: --after {}\n", lines[1][2])), "{}", printed.err);
     let mut printed = run_command(&cluster, &[&watch[..], &["-o", "json"]].concat()).await.json_lines();
     printed.retain(|line| line.get("resolved").is_none());
     assert_eq!((&printed[0]["value"], &printed[1]["deleted"]), (&json!("a\tb"), &json!(true)));
@@ -37,4 +38,23 @@ async fn the_current_keys_come_first() {
     let printed = run_command(&cluster, &["watch", "--start", "b", "--current", "--limit", "2"]).await;
     let lines = printed.out().lines().map(|line| line.rsplit_once('\t').unwrap().0);
     assert_eq!(lines.collect::<Vec<_>>(), ["put\tb\t2", "put\tc\t3"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn portions_continue_exactly_after_each_other() {
+    let cluster = Cluster::new();
+    cluster.split("m");
+    let begin = run_command(&cluster, &["put", "begin", "1", "-o", "json"]).await.json();
+    let written = ["z1", "a1", "z2", "a2", "z3", "a3"];
+    for key in written {
+        run_command(&cluster, &["put", key, "1"]).await;
+    }
+    let (mut after, mut keys) = (begin["version"].clone(), Vec::new());
+    for _ in 0..3 {
+        let watch = ["watch", "--after", after.as_str().unwrap(), "--limit", "2", "-o", "json"];
+        let lines = run_command(&cluster, &watch).await.json_lines();
+        keys.extend(lines.iter().filter_map(|line| line.get("key").cloned()));
+        after = lines.last().unwrap()["resolved"].clone();
+    }
+    assert_eq!(keys, written);
 }
