@@ -1,13 +1,19 @@
-//! Copies all keys at one timestamp after the other during the faults, as a backup does. Each copy is read from the
-//! replicas of two nodes, the second time at a past timestamp. A third one is made of the copy before and the changes since
-//! then. The checks come after the run.
+//! Copies all keys at one timestamp after the other during the faults. Each copy is read from the replicas of two nodes, the
+//! second time at a past timestamp. A third one is the copy before with the files of an incremental backup. The checks come
+//! after the run.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use quorate::backup::catalog;
+use quorate::backup::copier::{Copier, Node};
+use quorate::backup::file::FileReader;
+use quorate::backup::manifest::FileEntry;
+use quorate::backup::store::Store;
 use quorate::client::kv::{ReadOptions, ScanOptions};
+use quorate::client::snapshot::Survey;
 use quorate::client::{Admin, Kv, RequestIds, Sender, Snapshots, sender};
 use quorate::env::rng::Randomness;
 use quorate::error::Result;
@@ -15,9 +21,10 @@ use quorate::testkit::mix::Target;
 use quorate::testkit::mix::copies::KeysAt;
 use quorate::types::request::{KeyVersion, ReadKind, Versioned};
 use quorate::types::{Key, KeyRange, Timestamp};
-use quorate::wire::request::ReadChanges;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
+
+use super::claims::Claim;
 
 /// Pause before each copy.
 const PAUSE: Duration = Duration::from_millis(400);
@@ -25,23 +32,26 @@ const PAUSE: Duration = Duration::from_millis(400);
 /// Time limit of a request. Faults usually end earlier.
 const READ_MAX: Duration = Duration::from_secs(6);
 
+/// The copies, and what the incremental backups claim to contain.
+type Finished = (Vec<KeysAt>, Vec<Claim>);
+
 /// Running copies.
 pub struct Copies {
-    finished: Arc<Mutex<Vec<KeysAt>>>,
+    finished: Arc<Mutex<Finished>>,
     task: JoinHandle<()>,
 }
 
 impl Copies {
     /// Starts with the first copy.
     pub fn start(target: &Target) -> Copies {
-        let finished = Arc::<Mutex<Vec<KeysAt>>>::default();
+        let finished = Arc::<Mutex<Finished>>::default();
         let readers = (0..target.addresses.len()).map(|first| reader(target, first)).collect();
         let task = tokio::spawn(copy_repeatedly(target.clone(), readers, Arc::clone(&finished)));
         Copies { finished, task }
     }
 
     /// Stops at once. Returns the finished copies.
-    pub fn stop(self) -> Vec<KeysAt> {
+    pub fn stop(self) -> Finished {
         self.task.abort();
         std::mem::take(&mut self.finished.lock().expect("nothing panics under this lock"))
     }
@@ -50,7 +60,8 @@ impl Copies {
 /// Reads the replicas of one node as long as it answers.
 struct Reader {
     snapshots: Snapshots,
-    admin: Admin,
+    address: String,
+    sender: Arc<Sender>,
 }
 
 /// A client that begins at the node with this index.
@@ -64,28 +75,60 @@ pub fn sender(target: &Target, first: usize) -> Arc<Sender> {
 
 fn reader(target: &Target, first: usize) -> Reader {
     let sender = sender(target, first);
-    let admin = Admin::new(Arc::clone(&sender));
-    Reader { snapshots: Snapshots::new(Kv::new(sender), admin.clone()), admin }
+    let snapshots = Snapshots::new(Kv::new(Arc::clone(&sender)), Admin::new(Arc::clone(&sender)));
+    Reader { snapshots, address: target.addresses[first].clone(), sender }
 }
 
-async fn copy_repeatedly(target: Target, readers: Vec<Reader>, finished: Arc<Mutex<Vec<KeysAt>>>) {
+async fn copy_repeatedly(target: Target, readers: Vec<Reader>, finished: Arc<Mutex<Finished>>) {
     let mut before: Option<KeysAt> = None;
     for (first, second) in readers.iter().zip(readers.iter().cycle().skip(1)).cycle() {
         sleep(PAUSE).await;
         let requested = target.moment();
         // A shard without a leader or with a wrong clock has no common timestamp with the others.
-        let Ok(at) = first.snapshots.now(&KeyRange::ALL).await else {
+        let survey = first.snapshots.survey(&KeyRange::ALL).await.ok();
+        let Some(survey) = survey.filter(|survey| survey.silent.is_empty() && survey.ahead.is_empty()) else {
             continue;
         };
-        let mut copies = vec![first.keys(at).await, second.keys(at).await];
-        if let Some(before) = before.take().filter(|_| copies.iter().any(Result::is_ok)) {
-            copies.push(first.keys_after(before, at).await);
+        let at = survey.at;
+        let mut copies: Vec<_> =
+            [first.keys(at).await, second.keys(at).await].into_iter().flatten().collect();
+        let mut claims = Vec::new();
+        if let Some(before) = before.take().filter(|before| !copies.is_empty() && before.at < at)
+            && let Some(files) = first.back_up(survey, before.at).await
+        {
+            claims.extend(claim_of(&files, (before.at, at)));
+            copies.push(restored(before.keys, files));
         }
-        let copies = copies.into_iter().flatten().map(|keys| KeysAt { requested, at, keys });
-        let copies: Vec<KeysAt> = copies.collect();
+        let copies: Vec<KeysAt> = copies.into_iter().map(|keys| KeysAt { requested, at, keys }).collect();
         before = copies.first().cloned();
-        finished.lock().expect("nothing panics under this lock").extend(copies);
+        let mut finished = finished.lock().expect("nothing panics under this lock");
+        finished.0.extend(copies);
+        finished.1.extend(claims);
     }
+}
+
+/// The files of a backup with their records.
+type Files = Vec<(FileEntry, Vec<KeyVersion>)>;
+
+/// `None` if some keys were copied in full, because their history was gone.
+fn claim_of(files: &Files, span: (Timestamp, Timestamp)) -> Option<Claim> {
+    let versions: Vec<KeyVersion> = files.iter().flat_map(|(_, versions)| versions.clone()).collect();
+    let has_only_changes = files.iter().all(|(file, _)| !file.is_full());
+    has_only_changes.then(|| Claim::new("an incremental backup", KeyRange::ALL, span, &versions))
+}
+
+fn restored(mut keys: BTreeMap<Key, Versioned>, files: Files) -> BTreeMap<Key, Versioned> {
+    for (file, mut versions) in files {
+        keys.retain(|key, _| !file.is_full() || !file.range().contains(key));
+        versions.sort_by_key(|one| one.version);
+        for KeyVersion { key, value, version, .. } in versions {
+            match value {
+                Some(value) => drop(keys.insert(key, Versioned { value, version })),
+                None => drop(keys.remove(&key)),
+            }
+        }
+    }
+    keys
 }
 
 impl Reader {
@@ -97,22 +140,35 @@ impl Reader {
         Ok(items.map(|item| (item.key, item.versioned)).collect())
     }
 
-    /// Reads only what has changed since another copy.
-    async fn keys_after(&self, before: KeysAt, at: Timestamp) -> Result<BTreeMap<Key, Versioned>> {
-        let (after, mut keys, mut versions) = (before.at, before.keys, Vec::new());
-        let mut next = Some(ReadChanges { range: KeyRange::ALL, after, up_to: at, below: None });
-        while let Some(wanted) = next {
-            let page = self.admin.read_changes(wanted, None).await?;
-            versions.extend(page.versions);
-            next = page.rest.map(|range| ReadChanges { range, after, up_to: at, below: page.rest_below });
+    /// Makes an incremental backup and reads its files. `None` if it has failed, or says that it is not complete.
+    async fn back_up(&self, survey: Survey, after: Timestamp) -> Option<Files> {
+        let directory = tempfile::tempdir().expect("there is a directory for temporary files");
+        let store = Store::open(&directory.path().to_string_lossy(), &|_| None).expect("it is a path");
+        let (kv, admin) = (Kv::new(Arc::clone(&self.sender)), Admin::new(Arc::clone(&self.sender)));
+        let copier = Copier {
+            nodes: vec![Node { address: self.address.clone(), kv, admin }],
+            survey,
+            after,
+            store: &store,
+            folder: ("cluster".to_owned(), "backup".to_owned()),
+            throttle: Default::default(),
+            bytes_expected: None,
+            report: &|_, _| (),
+            started: Instant::now(),
+            bytes: 0.into(),
+            last_file: 0.into(),
+        };
+        let copied = copier.copy(&KeyRange::ALL).await.ok();
+        let copied = copied.filter(|copied| copied.missing.is_empty() && copied.outside.is_empty())?;
+        let mut files = Vec::new();
+        for file in copied.files {
+            let bytes = store.read(&catalog::path("cluster", "backup", &file.name)).await;
+            let bytes = bytes.ok().flatten().expect("the file was written");
+            let mut reader =
+                FileReader::open(bytes, file.range(), file.to, !file.is_full()).expect("it is whole");
+            let batches = std::iter::from_fn(|| reader.batch().expect("it is whole"));
+            files.push((file, batches.flatten().collect()));
         }
-        versions.sort_by_key(|one| one.version);
-        for KeyVersion { key, value, version, .. } in versions {
-            match value {
-                Some(value) => drop(keys.insert(key, Versioned { value, version })),
-                None => drop(keys.remove(&key)),
-            }
-        }
-        Ok(keys)
+        Some(files)
     }
 }

@@ -1,6 +1,8 @@
 //! A simulated cluster, for the program `simulation` and for `cargo test`.
 
 pub mod bank;
+pub mod changes;
+pub mod claims;
 pub mod cluster;
 pub mod copies;
 pub mod counters;

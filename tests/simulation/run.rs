@@ -33,6 +33,8 @@ use tokio::time::{Instant, sleep};
 
 use super::bank;
 use super::bank::Bank;
+use super::changes::ChangeReaders;
+use super::claims;
 use super::cluster::{Cluster, Opened};
 use super::copies::Copies;
 use super::counters::{self, Counters};
@@ -175,9 +177,11 @@ impl Run {
         let (copies, bank) = (Copies::start(&target), Bank::start(&target));
         let (locks, weak_reads) = (Locks::start(&target), WeakReads::start(&target));
         let counters = Counters::start(&target);
+        let change_readers = ChangeReaders::start(&target);
         bank::borders().into_iter().for_each(|border| self.split_at(border));
         self.inject_faults(plan).await;
-        let mut copies = copies.stop();
+        let (mut copies, mut claims) = copies.stop();
+        claims.extend(change_readers.stop());
         self.trace.log(format_args!("all faults have ended"));
         self.active.clear();
         self.apply_active_faults();
@@ -211,7 +215,9 @@ impl Run {
         counters.stop().into_iter().for_each(|violation| self.watch.report(violation));
         let history = mix.stop().await;
         let sums = bank.stop().await.into_iter();
-        let Found { states, violations, .. } = watcher.stop();
+        let Found { states, claims: watched, violations, .. } = watcher.stop();
+        claims.extend(watched);
+        claims::violations(&claims, &history).into_iter().for_each(|violation| self.watch.report(violation));
         violations.into_iter().for_each(|violation| self.watch.report(violation));
         copies.extend(states);
         let copied = copies.iter_mut().filter_map(|copy| {
@@ -809,7 +815,7 @@ fn pairs(links: &[(u64, u64)]) -> Vec<(NodeId, NodeId)> {
 }
 
 /// A key of the mixed workload.
-fn key_of(number: u64) -> Key {
+pub(super) fn key_of(number: u64) -> Key {
     if let Some(account) = number.checked_sub(KEYS) {
         return bank::account(account);
     }

@@ -18,6 +18,7 @@ use quorate::types::{Key, KeyRange, Timestamp};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::claims::Claim;
 use super::copies;
 
 /// How often the resolved timestamp rises.
@@ -38,6 +39,7 @@ pub struct Watcher {
 #[derive(Default)]
 pub struct Found {
     pub states: Vec<KeysAt>,
+    pub claims: Vec<Claim>,
     pub violations: Vec<String>,
     pub changes: u64,
 }
@@ -128,6 +130,10 @@ impl Watched {
     fn resolve(&mut self, at: Timestamp) {
         self.later.sort_by_key(|change| change.version);
         let count = self.later.partition_point(|change| change.version <= at);
+        if self.resolved != Timestamp::ZERO {
+            let claim = Claim::new("the watch", KeyRange::ALL, (self.resolved, at), &self.later[..count]);
+            lock(&self.found).claims.push(claim);
+        }
         for KeyVersion { key, value, version, .. } in self.later.drain(..count) {
             match value {
                 Some(value) => drop(self.keys.insert(key, Versioned { value, version })),

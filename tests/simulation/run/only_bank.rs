@@ -27,7 +27,7 @@ impl Run {
         let target = self.target();
         let (copies, bank) = (Copies::start(&target), Bank::start(&target));
         self.inject_faults(plan).await;
-        let mut copies = copies.stop();
+        let (mut copies, _) = copies.stop();
         self.cluster.heal();
         self.wait_for("every node is open and every group led", PATIENCE, Run::settled_roughly).await;
         self.cluster.must_not_fail();
