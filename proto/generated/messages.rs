@@ -567,8 +567,8 @@ pub struct WatchRequest {
     /// First sends the current keys with their versions. Cannot be combined with after. Default: false.
     #[prost(bool, tag = "4")]
     pub current: bool,
-    /// Continues after this timestamp: the last WatchResponse.resolved, or the version of a key. Changes that were sent after
-    /// the last resolved timestamp are sent again. Default: begins now.
+    /// Continues after this timestamp: the last WatchResponse.resolved. Changes that were sent after it are sent again. The
+    /// version of a key is safe only if no other key is watched: others can still have changes below it. Default: begins now.
     #[prost(fixed64, tag = "5")]
     pub after: u64,
     /// How often resolved rises if some shards have no writes, in milliseconds; at least 100. Default: 60,000.
@@ -584,7 +584,7 @@ pub struct WatchResponse {
     /// The versions. All changes of one write have the same version. Can be empty.
     #[prost(message, repeated, tag = "1")]
     pub changes: ::prost::alloc::vec::Vec<KeyVersion>,
-    /// All changes up to this timestamp were sent, from all shards. Rises. 0: no news.
+    /// All changes up to this timestamp were sent, from all shards. Rises. The first one is the start of the watch. 0: no news.
     #[prost(fixed64, tag = "2")]
     pub resolved: u64,
 }
@@ -605,7 +605,7 @@ pub struct FollowRequest {
     /// How long to wait for a version, in milliseconds; up to 60,000. Default: answers at once.
     #[prost(uint32, tag = "4")]
     pub wait_ms: u32,
-    /// Without a version, up_to is at most this old, in milliseconds; at least 100. Default: 60,000.
+    /// If after is given and there is no version, up_to is at most this old, in milliseconds; at least 100. Default: 60,000.
     #[prost(uint32, tag = "5")]
     pub age_max_ms: u32,
     /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.

@@ -4,6 +4,10 @@
 //! [`Kv`] and [`Admin`] are the interface for programs. [`Sender`] sends one request until it has a final
 //! result. [`Routes`] and [`retry`] select the node and the time of the next attempt. A write is never
 //! repeated under a new id if an earlier attempt may still be applied.
+//!
+//! The types in the signatures of [`Kv`], [`Admin`] and [`Sender::new`], and the types of their fields, get no new case and no
+//! new field unless they are `#[non_exhaustive]`. The enums of requests and responses behind `Channel` are internal: any
+//! release can change them.
 
 #![warn(missing_docs)]
 

@@ -5,6 +5,7 @@
 
 mod lines;
 mod released;
+mod released_types;
 mod transaction;
 mod tunnel;
 

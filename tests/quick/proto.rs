@@ -72,3 +72,27 @@ fn generated_code_matches_the_proto_files() {
         );
     }
 }
+
+/// The messages, enums and services that generated code has in the module of a file.
+fn names_in(file: &str) -> Vec<String> {
+    let names = lines(file).into_iter().flat_map(|line| match line.split(' ').collect::<Vec<_>>()[..] {
+        ["message" | "enum" | "service", name, ..] => vec![name.to_owned()],
+        ["import", "public", path] => {
+            names_in(path.trim_start_matches("\"quorate/v1/").trim_end_matches(".proto\";"))
+        }
+        _ => Vec::new(),
+    });
+    names.collect()
+}
+
+/// Programs in other languages import each name from the module of its file. Lines are only ever added to the list.
+#[test]
+fn no_released_name_leaves_its_file() {
+    for line in include_str!("proto_released.txt").lines() {
+        let (file, released) = line.split_once(": ").unwrap();
+        let names = names_in(file);
+        let lost: Vec<&str> =
+            released.split(' ').filter(|name| !names.iter().any(|known| known == name)).collect();
+        assert!(lost.is_empty(), "{file}.proto has lost {lost:?}; import their new file publicly");
+    }
+}
