@@ -515,6 +515,57 @@ pub mod transport_client {
                 .insert(GrpcMethod::new("quorate.v1.Transport", "HasChanged"));
             self.inner.unary(req, path, codec).await
         }
+        /// Delays writes of keys of one shard for up to a second, so that a read of several shards finds them unchanged. For the
+        /// leader of the shard; other nodes return the leader's id. Safe to retry.
+        pub async fn hold_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HoldKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HoldKeysResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::checked::CheckedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Transport/HoldKeys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Transport", "HoldKeys"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the time on the receiver's wall clock, so that the sender can check its own.
+        pub async fn read_clock(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadClockRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadClockResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::checked::CheckedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Transport/ReadClock",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Transport", "ReadClock"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Executes one step of a merge of two neighbouring shards. Safe to retry.
         pub async fn merge(
             &mut self,
@@ -716,6 +767,23 @@ pub mod transport_server {
             request: tonic::Request<super::HasChangedRequest>,
         ) -> std::result::Result<
             tonic::Response<super::HasChangedResponse>,
+            tonic::Status,
+        >;
+        /// Delays writes of keys of one shard for up to a second, so that a read of several shards finds them unchanged. For the
+        /// leader of the shard; other nodes return the leader's id. Safe to retry.
+        async fn hold_keys(
+            &self,
+            request: tonic::Request<super::HoldKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HoldKeysResponse>,
+            tonic::Status,
+        >;
+        /// Returns the time on the receiver's wall clock, so that the sender can check its own.
+        async fn read_clock(
+            &self,
+            request: tonic::Request<super::ReadClockRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadClockResponse>,
             tonic::Status,
         >;
         /// Executes one step of a merge of two neighbouring shards. Safe to retry.
@@ -1557,6 +1625,96 @@ pub mod transport_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = HasChangedSvc(inner);
+                        let codec = crate::wire::checked::CheckedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Transport/HoldKeys" => {
+                    #[allow(non_camel_case_types)]
+                    struct HoldKeysSvc<T: Transport>(pub Arc<T>);
+                    impl<
+                        T: Transport,
+                    > tonic::server::UnaryService<super::HoldKeysRequest>
+                    for HoldKeysSvc<T> {
+                        type Response = super::HoldKeysResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::HoldKeysRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Transport>::hold_keys(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = HoldKeysSvc(inner);
+                        let codec = crate::wire::checked::CheckedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Transport/ReadClock" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadClockSvc<T: Transport>(pub Arc<T>);
+                    impl<
+                        T: Transport,
+                    > tonic::server::UnaryService<super::ReadClockRequest>
+                    for ReadClockSvc<T> {
+                        type Response = super::ReadClockResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadClockRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Transport>::read_clock(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadClockSvc(inner);
                         let codec = crate::wire::checked::CheckedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

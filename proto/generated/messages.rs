@@ -6015,7 +6015,7 @@ pub struct ApplyStepRequest {
     /// The step, encoded as in a log entry.
     #[prost(bytes = "bytes", tag = "1")]
     pub step: ::prost::bytes::Bytes,
-    /// Whether the step may wait for a short time until no other write uses its keys.
+    /// Whether the attempt has no intents in other shards, so that the step may wait for older writes too.
     #[prost(bool, tag = "2")]
     pub may_wait: bool,
 }
@@ -6069,6 +6069,32 @@ pub struct HasChangedResponse {
     /// Whether any of the keys may have changed.
     #[prost(bool, tag = "1")]
     pub changed: bool,
+}
+/// Delays writes of keys, or ends that.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HoldKeysRequest {
+    /// The id of the read: 16 bytes, as for a write.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub read: ::prost::bytes::Bytes,
+    /// The keys. The first one selects the shard.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Whether the read has ended, so that writes continue at once.
+    #[prost(bool, tag = "3")]
+    pub release: bool,
+}
+/// The response to HoldKeysRequest.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HoldKeysResponse {}
+/// Asks for the time.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadClockRequest {}
+/// The response to ReadClockRequest.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadClockResponse {
+    /// Milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub wall_ms: u64,
 }
 /// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

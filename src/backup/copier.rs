@@ -1,7 +1,8 @@
 //! Copies all shards at one timestamp into files, while clients write.
 //!
 //! Every part of the key range is in a file, or listed as missing. A shard that cannot be read at the timestamp of
-//! the backup is copied as of its own last timestamp, and listed with the reason.
+//! the backup is copied as of its own last timestamp, or as of before its oldest undecided write, and listed with the
+//! reason.
 //!
 //! An incremental copy reads only the changes since an earlier timestamp. Where a shard no longer keeps the history of
 //! that time, it reads all keys.
@@ -19,7 +20,7 @@ use crate::backup::file::FileWriter;
 use crate::backup::manifest::{FileEntry, Missing, Outside};
 use crate::backup::store::Store;
 use crate::client::kv::{ReadOptions, ScanOptions};
-use crate::client::snapshot::{Survey, first_key, range_at, reason_ahead};
+use crate::client::snapshot::{Survey, range_at, reason_ahead};
 use crate::client::{Admin, Kv};
 use crate::error::{Error, Result};
 use crate::raft::SnapshotThrottle;
@@ -268,12 +269,11 @@ impl Group<'_> {
         }
     }
 
-    /// A shard without a quorum: the replica that has applied most.
+    /// A shard without a quorum, or with a write that stays undecided: the replica that can be read at the latest time.
     async fn newest_replica(&self, range: KeyRange, error: &Error) -> Source {
         let mut at = None;
         for node in &self.copier.nodes {
-            let answered = node.kv.applied_at(&node.address, first_key(&range), REPLICA_WAIT).await;
-            at = at.max(answered.ok().map(|answered| answered.as_of));
+            at = at.max(node.kv.decided_at(&node.address, range.clone(), REPLICA_WAIT).await.ok());
         }
         Source { range, at, problem: Some((error.to_string(), true)) }
     }

@@ -476,6 +476,20 @@ impl Kv {
         Ok(answered)
     }
 
+    /// The last timestamp at which the node at `address` can read a range of one shard: what it has applied, or the one
+    /// before the oldest undecided write. Makes one attempt. Works without a quorum. Cancel-safe.
+    pub(crate) async fn decided_at(
+        &self,
+        address: &str,
+        range: KeyRange,
+        deadline: Duration,
+    ) -> Result<Timestamp> {
+        let (read, snapshot) = (ReadKind::Follower, None);
+        let scan =
+            Scan { range, keys_max: 1, bytes_max: u32::MAX, reverse: false, keys_only: true, read, snapshot };
+        Ok(self.sender.ask(address, KeyRequest::scan(scan), deadline).await?.as_of)
+    }
+
     /// Follows the changes of keys in all shards: every version of every key after the start. The versions of a key rise.
     ///
     /// The stream has no end. After an error that can pass, such as the loss of a majority, the next item continues

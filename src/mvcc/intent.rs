@@ -5,7 +5,6 @@
 //!
 //! Both can be longer than the engine permits, so they are stored in numbered parts.
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::layout::{STORED_BYTES_MAX, Slot};
@@ -17,6 +16,8 @@ use crate::types::transaction::Attempt;
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 
 const FORMAT: u8 = 1;
+/// An intent with the same fields, and [`Intent::keeps_history`].
+const KEEPING_FORMAT: u8 = 2;
 
 /// An undecided change of a key, or the protection of a key that a condition names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +30,9 @@ pub struct Intent {
     pub request: RequestId,
     /// What happens to the key.
     pub change: Change,
+    /// Whether the floors of the shard stay below the intent. Stored as the format of the record.
+    #[serde(skip)]
+    pub keeps_history: bool,
 }
 
 /// What happens to a key when the write commits.
@@ -86,22 +90,42 @@ impl<'k> Place<'k> {
         (self.at)(self.slot, self.key, self.attempt, number)
     }
 
-    /// Stores a record.
-    pub fn put<T: Serialize>(&self, overlay: &mut Overlay<'_>, record: &T) {
-        let record = value::encode(FORMAT, record);
+    /// Stores an intent.
+    pub fn put_intent(&self, overlay: &mut Overlay<'_>, intent: &Intent) {
+        self.put(overlay, &value::encode(if intent.keeps_history { KEEPING_FORMAT } else { FORMAT }, intent));
+    }
+
+    /// Stores a commit record.
+    pub fn put_commit(&self, overlay: &mut Overlay<'_>, record: &CommitRecord) {
+        self.put(overlay, &value::encode(FORMAT, record));
+    }
+
+    fn put(&self, overlay: &mut Overlay<'_>, record: &[u8]) {
         let bytes_max = STORED_BYTES_MAX - self.part(0).len();
         for (number, part) in (0..).zip(record.chunks(bytes_max)) {
             overlay.put(self.part(number), part.to_vec());
         }
     }
 
-    /// Reads a record. It is an error if there is none.
-    pub fn read<T: DeserializeOwned>(&self, view: &(impl View + ?Sized)) -> Result<T, MachineError> {
+    /// Reads an intent. It is an error if there is none.
+    pub fn read_intent(&self, view: &(impl View + ?Sized)) -> Result<Intent, MachineError> {
+        let record = self.read(view)?;
+        let keeps_history = record.first() == Some(&KEEPING_FORMAT);
+        let format = if keeps_history { KEEPING_FORMAT } else { FORMAT };
+        Ok(Intent { keeps_history, ..value::decode::<Intent>("an intent", format, &record)? })
+    }
+
+    /// Reads a commit record. It is an error if there is none.
+    pub fn read_commit(&self, view: &(impl View + ?Sized)) -> Result<CommitRecord, MachineError> {
+        Ok(value::decode("a commit record", FORMAT, &self.read(view)?)?)
+    }
+
+    fn read(&self, view: &(impl View + ?Sized)) -> Result<Vec<u8>, MachineError> {
         let mut record = Vec::new();
         for part in view.scan(&self.part(0), &self.part(u32::MAX), false) {
             record.extend_from_slice(&part?.1);
         }
-        Ok(value::decode("an intent or a commit record", FORMAT, &record)?)
+        Ok(record)
     }
 
     /// Removes a record.
@@ -131,12 +155,13 @@ mod tests {
             first_key: key.clone().into(),
             request: RequestId([7; 16]),
             change: Change::Put(vec![8; bytes].into()),
+            keeps_history: bytes > 9,
         };
-        place.put(&mut overlay, &intent(50_000));
-        Place::of_intent(Slot(5), &key, other).put(&mut overlay, &intent(9));
-        assert_eq!(place.read::<Intent>(&overlay).unwrap(), intent(50_000));
+        place.put_intent(&mut overlay, &intent(50_000));
+        Place::of_intent(Slot(5), &key, other).put_intent(&mut overlay, &intent(9));
+        assert_eq!(place.read_intent(&overlay).unwrap(), intent(50_000));
         place.remove(&mut overlay).unwrap();
-        assert!(place.read::<Intent>(&overlay).is_err());
-        assert_eq!(Place::of_intent(Slot(5), &key, other).read::<Intent>(&overlay).unwrap(), intent(9));
+        assert!(place.read_intent(&overlay).is_err());
+        assert_eq!(Place::of_intent(Slot(5), &key, other).read_intent(&overlay).unwrap(), intent(9));
     }
 }

@@ -113,6 +113,8 @@ impl Assembly {
         let known_members = Arc::clone(&members);
         let nodes: Nodes =
             Arc::new(move || known_members.list().into_iter().map(|member| member.id).collect());
+        let (cluster_clock, clock_nodes) = (stores.clock.clone(), Arc::clone(&nodes));
+        tasks.spawn("clock", |stop| cluster_clock.run(clock_nodes, stop));
         let driver = ObservedCluster::new(clock.clone());
         let placement = PlacementClient::new(
             identity,
@@ -220,6 +222,7 @@ impl Assembly {
             hints,
             checks,
             channel,
+            clock: stores.clock.clone(),
             started: Instant::now(),
             disk_full_in,
             fair_use: FairUse::new(received_limits),

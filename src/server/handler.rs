@@ -240,7 +240,7 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
         InternalRequest::Merge(request) => InternalResponse::Merge(host.merges.answer(request).await?),
         InternalRequest::Etcd(request) => InternalResponse::Etcd(host.etcd.ask(*request, until).await?),
         InternalRequest::ApplyStep(request) => {
-            InternalResponse::ApplyStep(transactions::apply_step(host, *request).await?)
+            InternalResponse::ApplyStep(transactions::apply_step(host, *request, until).await?)
         }
         InternalRequest::AttemptState(question) => {
             InternalResponse::AttemptState(transactions::attempt_state(host, question).await?)
@@ -248,6 +248,11 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
         InternalRequest::HasChanged(keys, since) => {
             InternalResponse::HasChanged(has_changed_here(host, keys, since).await?)
         }
+        InternalRequest::HoldKeys(hold) => {
+            transactions::hold_here(host, hold)?;
+            InternalResponse::HoldKeys
+        }
+        InternalRequest::Clock => InternalResponse::Clock(host.clock.unchecked_ms()),
         InternalRequest::QuietHeartbeats(heartbeats) => {
             InternalResponse::QuietHeartbeats(rejected(&host.registry, &heartbeats))
         }

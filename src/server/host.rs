@@ -18,6 +18,7 @@ use crate::node::cluster::access::Access;
 use crate::node::cluster::initial_nodes::Formed;
 use crate::node::cluster::members::Members;
 use crate::node::placement::client::PlacementClient;
+use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::manager::ReplicaManagerHandle;
 use crate::node::replicas::orphans::RemovalHints;
 use crate::node::replicas::registry::Registry;
@@ -92,6 +93,8 @@ pub struct Host {
     pub checks: Checks,
     /// Sends requests to other nodes.
     pub channel: Arc<dyn Channel>,
+    /// The clock for timestamps and request ids.
+    pub clock: ClusterClock,
     /// When the node was started.
     pub started: Instant,
     /// The node's disk space.
@@ -121,7 +124,9 @@ impl Host {
     /// Like [`Host::check_space`], for a step of a write to several shards.
     pub fn check_space_for_step(&self, replica: &Replica, step: &Step) -> Result<()> {
         let needed = match step {
-            Step::Prepare(Prepare { part, .. }) => needed_by(&part.operations),
+            Step::Prepare(Prepare { part, .. }) | Step::PrepareKeepingHistory(Prepare { part, .. }) => {
+                needed_by(&part.operations)
+            }
             Step::Commit(_) | Step::Finish(_) | Step::Forget(_) => DiskSpace::Low,
         };
         self.check_space_of(replica, needed)

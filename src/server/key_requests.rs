@@ -13,12 +13,14 @@ use std::sync::{Mutex, MutexGuard};
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all, try_join_all};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::client::batch_read::BatchRead;
+use crate::env::rng::Randomness;
 use crate::env::tasks::{maybe_preempt, offload};
 use crate::error::{Error, Result};
 use crate::node::replicas::replica::Replica;
+use crate::node::replicas::turns::HOLD_MAX;
 use crate::server::context::Context;
 use crate::server::growth::Growth;
 use crate::server::host::{Host, not_supported};
@@ -29,10 +31,14 @@ use crate::shard::repetition;
 use crate::types::node::DiskSpace;
 use crate::types::report::{PAST_READ_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL};
 use crate::types::request::{ReadKind, Write, WriteAnswer};
-use crate::types::{Key, KeyRange, NodeId, Timestamp, number};
+use crate::types::{Key, KeyRange, NodeId, RequestId, Timestamp, number};
 use crate::wire::request::{
-    ConsistentSnapshot, Get, InternalRequest, KeyRequest, KeyResponse, ReadChanges, Scan, TypedRequest,
+    ConsistentSnapshot, Get, HoldKeys, InternalRequest, KeyRequest, KeyResponse, ReadChanges, Scan,
+    TypedRequest,
 };
+
+/// Attempts of a batch read before it delays writes of its keys.
+const ATTEMPTS_WITHOUT_HOLD: usize = 2;
 
 /// Answers a request for stored keys if the caller has the right.
 pub(super) async fn serve_keys(
@@ -126,8 +132,10 @@ async fn number_at(host: &Host, key: &Key, version: Timestamp, context: Context<
     let (request, answer_of) = KeyRequest::scan(scan).split();
     let page = repeat(Repeatable::Read, context, pending(), || attempt(host, &request, context)).await;
     let items = answer_of(page?)?.items;
-    let number = items.first().and_then(|item| number::parse(&item.versioned.value));
-    number.ok_or_else(|| Error::Internal(format!("key {} has no number", key.escape_ascii())))
+    // An older value is not the result of this write.
+    let written = items.first().filter(|item| item.versioned.version == version);
+    let number = written.and_then(|item| number::parse(&item.versioned.value));
+    number.ok_or_else(|| Error::Internal(format!("key {} has no number of this write", key.escape_ascii())))
 }
 
 /// Whether a replica can answer the request without its leader.
@@ -283,21 +291,61 @@ async fn is_of_other_write(
 
 /// Reads all keys. If a linearizable read has keys in several shards, it asks all of them again whether a key has changed since
 /// it was read. If none has, all values were there between the last answer to the read and the first question.
+///
+/// Keys that change all the time would never pass. So after a few attempts their leaders delay writes until the read ends.
+/// A read at one timestamp needs no delay, but is not linearizable: with clocks that differ, it can include a write and
+/// miss one that was acknowledged earlier in another shard.
 async fn read_together(host: &Host, batch: &Mutex<BatchRead>, context: Context<'_>) -> Result<()> {
-    loop {
-        read_missing(host, batch, context).await?;
-        // The node that has forwarded the request asks the questions. A question about keys of several shards fails, and
-        // corrects its routes.
-        if context.is_forwarded || !lock(batch).needs_check() {
+    let mut changed = None;
+    for _ in 0..ATTEMPTS_WITHOUT_HOLD {
+        changed = read_once(host, batch, context).await?;
+        if changed.is_none() {
             return Ok(());
         }
-        let parts = lock(batch).parts();
-        let changed = parts.into_iter().map(|(keys, since)| has_changed(host, keys, since, context));
-        if !join_all(changed).await.into_iter().any(|changed| changed.unwrap_or(true)) {
-            return Ok(());
-        }
-        lock(batch).forget();
     }
+    let read = RequestId::new(host.clock.wall_ms(), Randomness.bytes());
+    while let Some(parts) = changed {
+        hold_all(host, (read, &parts), false, context).await;
+        let outcome = read_once(host, batch, context).await;
+        if !matches!(outcome, Ok(Some(_))) {
+            hold_all(host, (read, &parts), true, context).await;
+        }
+        changed = outcome?;
+    }
+    Ok(())
+}
+
+/// Makes one attempt. If a key may have changed, forgets the results and returns the keys by shard.
+async fn read_once(
+    host: &Host,
+    batch: &Mutex<BatchRead>,
+    context: Context<'_>,
+) -> Result<Option<Vec<Vec<Key>>>> {
+    read_missing(host, batch, context).await?;
+    // The node that has forwarded the request asks the questions. A question about keys of several shards fails, and
+    // corrects its routes.
+    if context.is_forwarded || !lock(batch).needs_check() {
+        return Ok(None);
+    }
+    let parts = lock(batch).parts();
+    let changed = parts.iter().map(|(keys, since)| has_changed(host, keys.clone(), *since, context));
+    if !join_all(changed).await.into_iter().any(|changed| changed.unwrap_or(true)) {
+        return Ok(None);
+    }
+    lock(batch).forget();
+    Ok(Some(parts.into_iter().map(|(keys, _)| keys).collect()))
+}
+
+/// Holds or releases the keys of a read. After a failure, the read needs another attempt, or the hold ends by itself.
+async fn hold_all(
+    host: &Host,
+    (read, parts): (RequestId, &[Vec<Key>]),
+    is_release: bool,
+    context: Context<'_>,
+) {
+    let until = Instant::now() + HOLD_MAX.min(context.left()) / 2;
+    let holds = parts.iter().map(|keys| HoldKeys { read, keys: keys.clone(), is_release });
+    let _ = timeout_at(until, join_all(holds.map(|hold| transactions::hold(host, hold, until)))).await;
 }
 
 /// Whether any of these keys of one shard may have changed.

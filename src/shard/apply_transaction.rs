@@ -12,6 +12,8 @@
 //! - **A prepare never replaces an intent.** Otherwise a late copy could give it a timestamp above that of the commit.
 //! - **An intent with a timestamp above that of the commit is a late copy,** and is removed. The timestamp of a commit is
 //!   above those of all its intents. The step that finishes them has a higher one, and so has every later step.
+//! - **The floors stay below an intent with a change.** Otherwise its version could not get the timestamp of the commit
+//!   after a long outage, and reads at that timestamp would see a part of the write.
 //! - **All records are read before the first change,** so that a read error does not leave half a step.
 
 use crate::codec::layout::Slot;
@@ -35,7 +37,8 @@ impl Applying<'_> {
     /// Skips a step that finds an undecodable record, as for writes.
     pub(super) fn step(&mut self, step: &Step, timestamp: Timestamp, term: u64) -> StepOutcome {
         let outcome = match step {
-            Step::Prepare(prepare) => self.prepare_write(prepare, timestamp),
+            Step::Prepare(prepare) => self.prepare_write(prepare, timestamp, false),
+            Step::PrepareKeepingHistory(prepare) => self.prepare_write(prepare, timestamp, true),
             Step::Commit(commit) => self.commit_write(commit, timestamp, term),
             Step::Finish(finish) => self.finish_write(finish, timestamp),
             Step::Forget(forget) => self.forget_write(forget),
@@ -50,6 +53,7 @@ impl Applying<'_> {
         &mut self,
         prepare: &Prepare,
         timestamp: Timestamp,
+        keeps_history: bool,
     ) -> Result<StepOutcome, MachineError> {
         let Prepare { attempt, first_key, request, part } = prepare;
         if part.keys().any(|key| self.row.slot_of(key).is_none()) {
@@ -83,8 +87,8 @@ impl Applying<'_> {
         changes.retain(|(key, _)| self.own_intent(key, *attempt).is_none());
         for (key, change) in changes {
             let (timestamp, first_key, request) = (timestamp, first_key.clone(), *request);
-            let intent = Intent { timestamp, first_key, request, change };
-            Place::of_intent(self.slot(key)?, key, *attempt).put(&mut self.overlay, &intent);
+            let intent = Intent { timestamp, first_key, request, change, keeps_history };
+            Place::of_intent(self.slot(key)?, key, *attempt).put_intent(&mut self.overlay, &intent);
             self.row.undecided.add_intent(key.clone(), KeyIntent::of(*attempt, &intent));
         }
         Ok(self.prepared_before(part, *attempt).unwrap_or(StepOutcome::Outdated))
@@ -183,7 +187,8 @@ impl Applying<'_> {
         }
         if !changed.is_empty() {
             let record = CommitRecord { timestamp, changed: changed.clone() };
-            Place::of_commit(self.slot(first_key)?, first_key, *attempt).put(&mut self.overlay, &record);
+            Place::of_commit(self.slot(first_key)?, first_key, *attempt)
+                .put_commit(&mut self.overlay, &record);
             self.row.undecided.add_commit(first_key.clone(), *attempt, record);
         }
         Ok(StepOutcome::Decided { outcome, committed: true })
@@ -224,14 +229,18 @@ impl Applying<'_> {
         finished: Timestamp,
     ) -> Result<Decided<'k>, MachineError> {
         let slot: Slot = self.slot(key)?;
-        let intent: Intent = Place::of_intent(slot, key, attempt).read(&self.overlay)?;
+        let intent = Place::of_intent(slot, key, attempt).read_intent(&self.overlay)?;
         let current = self.current(key)?;
         // Replicas may have collected what was current long ago, and they compare their stored data above a floor
-        // (`range_hash.rs`). So after some minutes, the version gets the timestamp of this step. Only reads in the past
-        // can then see a part of the write.
+        // (`range_hash.rs`). So an old intent that has not kept the history gets the timestamp of this step. Only
+        // reads in the past can then see a part of the write. A merge can raise the floor above any intent.
         let newest = current.header().map_or(Timestamp::ZERO, |newest| newest.author.timestamp);
         let age_ms = finished.wall_ms().saturating_sub(committed.wall_ms());
-        let is_in_time = committed > newest && age_ms < self.row.retry_window_ms / 2;
+        let has_history = match intent.keeps_history {
+            true => committed > self.row.floors.history,
+            false => age_ms < self.row.retry_window_ms / 2,
+        };
+        let is_in_time = committed > newest && has_history;
         let author = Author {
             timestamp: if is_in_time { committed } else { finished },
             command: finished,

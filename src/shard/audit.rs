@@ -8,7 +8,7 @@ use crate::codec::layout;
 use crate::codec::layout::{Family, KeyParts};
 use crate::engine::Engine;
 use crate::machine::MachineError;
-use crate::mvcc::intent::{CommitRecord, Intent, Place};
+use crate::mvcc::intent::Place;
 use crate::mvcc::version::{Content, Version};
 use crate::shard::apply_write::decode_outcome;
 use crate::shard::row::{Row, SlotRange};
@@ -110,12 +110,12 @@ impl Audit {
             // A record in several parts is checked with its first one.
             Family::Intent | Family::Commit if place.attempt()?.1 > 0 => Ok(()),
             Family::Intent => {
-                let intent: Intent = Place::of_intent(slot, &place.key, place.attempt()?.0).read(engine)?;
+                let intent = Place::of_intent(slot, &place.key, place.attempt()?.0).read_intent(engine)?;
                 check_timestamp(intent.timestamp, last)
             }
             Family::Commit => {
                 let place = Place::of_commit(slot, &place.key, place.attempt()?.0);
-                check_timestamp(place.read::<CommitRecord>(engine)?.timestamp, last)
+                check_timestamp(place.read_commit(engine)?.timestamp, last)
             }
             Family::Expiring => Ok(()),
             Family::SharedLock => Err(MachineError("unexpected kind of record".to_owned())),

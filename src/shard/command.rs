@@ -47,6 +47,8 @@ pub mod kind {
     pub const EXPIRING_WRITES: u8 = 15;
     /// The same for steps of writes to several shards.
     pub const EXPIRING_STEPS: u8 = 16;
+    /// Steps with any operations, of which some are `Step::PrepareKeepingHistory`.
+    pub const HISTORY_KEEPING_STEPS: u8 = 17;
 }
 
 const FORMAT: u8 = 1;
@@ -120,6 +122,9 @@ impl Body {
         let counts = |operation: &Mutation| matches!(operation, Mutation::AddWithTtl { .. });
         match self {
             // Only an unknown kind makes an earlier release ask for an upgrade.
+            Body::Steps(steps) if steps.iter().any(|step| matches!(step, Step::PrepareKeepingHistory(_))) => {
+                kind::HISTORY_KEEPING_STEPS
+            }
             Body::Writes(writes) if writes.iter().flat_map(Write::operations).any(counts) => {
                 kind::COUNTING_WRITES
             }
@@ -215,9 +220,10 @@ impl Command {
             (FORMAT, kind::WRITE | kind::ADDING_WRITES | kind::EXPIRING_WRITES | kind::COUNTING_WRITES) => {
                 Body::Writes(value::decode_fields("the writes of a command", body)?)
             }
-            (FORMAT, kind::STEPS | kind::EXPIRING_STEPS | kind::COUNTING_STEPS) => {
-                Body::Steps(value::decode_fields("the steps of a command", body)?)
-            }
+            (
+                FORMAT,
+                kind::STEPS | kind::EXPIRING_STEPS | kind::COUNTING_STEPS | kind::HISTORY_KEEPING_STEPS,
+            ) => Body::Steps(value::decode_fields("the steps of a command", body)?),
             (FORMAT, kind::SPLIT) => Body::Split(value::decode_fields("a split", body)?),
             (FORMAT, kind::CORRECT_SIZE) => {
                 Body::CorrectSize(value::decode_fields("a corrected size", body)?)
@@ -264,7 +270,7 @@ fn of_newer_program(format: u8, kind: u8) -> MachineError {
         kind::SPLIT,
         kind::UNFREEZE,
         kind::ADDING_WRITES,
-        kind::EXPIRING_STEPS
+        kind::HISTORY_KEEPING_STEPS
     ))
 }
 

@@ -47,7 +47,8 @@ impl ShardReader {
         Ok(Some(HashedRange {
             range: KeyRange { end: end.or(range.end), ..range },
             as_of: row.last_timestamp,
-            floor: Timestamp::from_wall(before),
+            // A replica that has finished an intent must still have the version before it.
+            floor: Timestamp::from_wall(before).min(row.undecided.history_needed()),
         }))
     }
 

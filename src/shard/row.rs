@@ -176,9 +176,10 @@ impl Row {
         self.floors.outcomes.max(self.floors.history)
     }
 
-    /// Raises the floors to the retention limits of a command with this timestamp.
+    /// Raises the floors to the retention limits of a command with this timestamp, but not to an undecided change.
     pub fn raise_floors(&mut self, timestamp: Timestamp) {
-        let before = |ms: u64| Timestamp::from_wall(timestamp.wall_ms().saturating_sub(ms));
+        let needed = self.undecided.history_needed();
+        let before = |ms: u64| Timestamp::from_wall(timestamp.wall_ms().saturating_sub(ms)).min(needed);
         self.floors.history = self.floors.history.max(before(self.history_retention_ms));
         self.floors.outcomes = self.floors.outcomes.max(before(self.retry_window_ms));
     }

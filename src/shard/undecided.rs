@@ -14,7 +14,7 @@ use crate::machine::MachineError;
 use crate::mvcc::intent::{Change, CommitRecord, Intent, Place};
 use crate::shard::row::SlotRange;
 use crate::types::transaction::Attempt;
-use crate::types::{Key, KeyRange, Timestamp};
+use crate::types::{Key, KeyRange, RequestId, Timestamp};
 
 /// The intents and commit records of a shard. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -40,6 +40,10 @@ pub struct KeyIntent {
     pub first_key: Key,
     /// Whether the key changes if the write commits. Otherwise it is only protected.
     pub is_change: bool,
+    /// See [`Intent::request`].
+    pub request: RequestId,
+    /// See [`Intent::keeps_history`].
+    pub keeps_history: bool,
 }
 
 impl KeyIntent {
@@ -50,6 +54,8 @@ impl KeyIntent {
             timestamp: intent.timestamp,
             first_key: intent.first_key.clone(),
             is_change: intent.change != Change::Protect,
+            request: intent.request,
+            keeps_history: intent.keeps_history,
         }
     }
 }
@@ -67,11 +73,11 @@ impl Undecided {
                     let key = Key::from(place.key);
                     match (family, part) {
                         (Family::Intent, 0) => {
-                            let intent: Intent = Place::of_intent(*slot, &key, attempt).read(view)?;
+                            let intent = Place::of_intent(*slot, &key, attempt).read_intent(view)?;
                             loaded.add_intent(key, KeyIntent::of(attempt, &intent));
                         }
                         (_, 0) => {
-                            let record = Place::of_commit(*slot, &key, attempt).read(view)?;
+                            let record = Place::of_commit(*slot, &key, attempt).read_commit(view)?;
                             loaded.add_commit(key, attempt, record);
                         }
                         _ => {}
@@ -85,6 +91,13 @@ impl Undecided {
     /// Whether there are no intents and no commit records.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
+    }
+
+    /// The highest floor with which all undecided changes can still become versions; `MAX` if any floor will do.
+    pub fn history_needed(&self) -> Timestamp {
+        let intents = self.0.iter().flat_map(|lists| lists.intents.values().flatten());
+        let keeping = intents.filter(|intent| intent.keeps_history && intent.is_change);
+        keeping.map(|intent| Timestamp(intent.timestamp.0.saturating_sub(1))).min().unwrap_or(Timestamp::MAX)
     }
 
     /// Those of a part of the shard.

@@ -60,6 +60,8 @@ pub const TOKEN_HASH_FEATURE_LEVEL: u32 = 3;
 /// The first feature level that applies writes to several shards and the operation `Add`. Leaders of shards
 /// ask `Members::all_support` before they propose them.
 pub const TRANSACTION_FEATURE_LEVEL: u32 = 4;
+/// The first feature level with intents that keep the history of their shard.
+pub const KEPT_HISTORY_FEATURE_LEVEL: u32 = 6;
 /// The first feature level with keys that expire.
 pub const TTL_FEATURE_LEVEL: u32 = 5;
 /// The first feature level that adds to counters with a time to live.

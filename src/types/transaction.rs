@@ -69,23 +69,29 @@ pub enum Step {
     Finish(Finish),
     /// In the first shard: removes the commit record after all other shards have finished.
     Forget(Forget),
+    /// Like [`Step::Prepare`], but the shard keeps its history from the intents on until they are finished. So their
+    /// versions get the timestamp of the commit, however long that takes.
+    PrepareKeepingHistory(Prepare),
 }
 
 impl Step {
+    /// The conditions and changes in the step.
+    pub fn part(&self) -> Option<&Part> {
+        match self {
+            Step::Prepare(prepare) | Step::PrepareKeepingHistory(prepare) => Some(&prepare.part),
+            Step::Commit(commit) => Some(&commit.part),
+            Step::Finish(_) | Step::Forget(_) => None,
+        }
+    }
+
     /// Bytes of all keys and values.
     pub fn bytes(&self) -> usize {
-        match self {
-            Step::Prepare(Prepare { part, .. }) | Step::Commit(Commit { part, .. }) => part.bytes(),
-            Step::Finish(_) | Step::Forget(_) => 0,
-        }
+        self.part().map_or(0, Part::bytes)
     }
 
     /// The changes of keys in the step.
     pub fn operations(&self) -> &[Mutation] {
-        match self {
-            Step::Prepare(Prepare { part, .. }) | Step::Commit(Commit { part, .. }) => &part.operations,
-            Step::Finish(_) | Step::Forget(_) => &[],
-        }
+        self.part().map_or(&[], |part| part.operations.as_slice())
     }
 
     /// The step needs a timestamp above this one.
@@ -100,7 +106,7 @@ impl Step {
                 }
             }
             Step::Finish(finish) => finish.committed.unwrap_or_default(),
-            Step::Prepare(_) | Step::Forget(_) => Timestamp::ZERO,
+            Step::Prepare(_) | Step::PrepareKeepingHistory(_) | Step::Forget(_) => Timestamp::ZERO,
         }
     }
 }

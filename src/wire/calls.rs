@@ -338,6 +338,14 @@ impl Outgoing {
                 let response = self.transport().has_changed(request).await?;
                 Ok(InternalResponse::HasChanged(response.into_inner().changed))
             }
+            InternalRequest::HoldKeys(hold) => {
+                self.transport().hold_keys(self.wrap(transactions::hold_out(hold))).await?;
+                Ok(InternalResponse::HoldKeys)
+            }
+            InternalRequest::Clock => {
+                let response = self.transport().read_clock(self.wrap(v1::ReadClockRequest {})).await?;
+                Ok(InternalResponse::Clock(response.into_inner().wall_ms))
+            }
             InternalRequest::QuietHeartbeats(_) => {
                 Err(Error::Internal("it is sent as a frame, not as a call".to_owned()).into())
             }

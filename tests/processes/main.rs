@@ -12,6 +12,7 @@ mod a_hundred_seeds;
 mod backup;
 mod chaos;
 mod cluster;
+mod contention;
 mod decoders;
 mod docs;
 mod etcd;

@@ -381,6 +381,8 @@ impl RecordingNode {
             Request::Internal(InternalRequest::HasChanged(_, since)) => {
                 Response::Internal(InternalResponse::HasChanged(since.0 == 8))
             }
+            Request::Internal(InternalRequest::HoldKeys(_)) => Response::Internal(InternalResponse::HoldKeys),
+            Request::Internal(InternalRequest::Clock) => Response::Internal(InternalResponse::Clock(7)),
             Request::Internal(InternalRequest::QuietHeartbeats(heartbeats)) => {
                 let rejected = heartbeats.iter().skip(1).map(|heartbeat| heartbeat.route.to);
                 Response::Internal(InternalResponse::QuietHeartbeats(rejected.collect()))

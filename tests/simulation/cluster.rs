@@ -37,7 +37,7 @@ use super::trace::Trace;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// The start of all clocks.
-const EPOCH_MS: u64 = 1_750_000_000_000;
+pub const EPOCH_MS: u64 = 1_750_000_000_000;
 /// A reserve that a disk either has or has not.
 const RESERVE_BYTES: u64 = 1_000;
 /// Size of the engine's buffer: small enough that it is full now and then.

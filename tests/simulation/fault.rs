@@ -54,6 +54,8 @@ pub enum What {
     Crash { nodes: Vec<u64>, how: Crash, at_step: Option<u64>, back_after_ms: u64 },
     /// Pauses a node.
     Pause { node: u64, for_ms: u64 },
+    /// Pauses all nodes for minutes.
+    PauseAll { for_ms: u64 },
     /// Cuts these directed links.
     Cut { links: Vec<(u64, u64)>, for_ms: u64 },
     /// Slows down all links of a node, or only those to other nodes.
@@ -68,6 +70,8 @@ pub enum What {
     FailingSync { node: u64, nth: u64 },
     /// Changes the clock of a node permanently.
     ClockStep { node: u64, by_ms: i64 },
+    /// Changes the clock of a node, and corrects it again.
+    ClockJump { node: u64, by_ms: i64, for_ms: u64 },
     /// Makes a checkpoint and compacts the log of a node.
     Checkpoint { node: u64 },
     /// Splits a shard at a key.
@@ -105,16 +109,50 @@ const MERGE_MS: u64 = 4_000;
 pub const FIRST_OF_BANK: u64 = 1_000_000;
 /// The time in which each node of the bank ends once.
 const BANK_MS: u64 = 2_400;
+const HOUR_MS: i64 = 3_600_000;
+/// The shortest pause of all nodes. Intents are then older than the part of the history that replicas compare.
+const OUTAGE_MS: u64 = 160_000;
 
 impl Plan {
     /// Creates the plan of a seed.
     pub fn of(seed: u64) -> Plan {
         let mut randomness = Seeded::new(seed);
         match seed % MERGES {
-            _ if seed >= FIRST_OF_BANK => Plan::bank(&mut randomness),
+            _ if seed >= FIRST_OF_BANK => Plan::bank(&mut randomness).with_faults_of_time(&mut randomness),
             0 => Plan::merges(&mut randomness),
-            _ => Plan::any(&mut randomness),
+            _ => Plan::any(&mut randomness).with_faults_of_time(&mut randomness),
         }
+    }
+
+    /// Adds a clock that is wrong by an hour to one run in three, and a pause of all nodes to one in six.
+    fn with_faults_of_time(mut self, randomness: &mut Seeded) -> Plan {
+        let last_ms = self.faults.last().map_or(0, |fault| fault.at_ms);
+        if randomness.below(3) == 0 {
+            let (node, for_ms) = (1 + randomness.below(self.nodes), 500 + randomness.below(3_000));
+            let by_ms = [HOUR_MS, HOUR_MS, -HOUR_MS][randomness.below(3) as usize];
+            let what = What::ClockJump { node, by_ms, for_ms };
+            self.faults.push(Fault { at_ms: randomness.below(last_ms + 1), what });
+        }
+        if randomness.below(6) == 0 {
+            let (at_ms, for_ms) = (500 + randomness.below(last_ms + 1), OUTAGE_MS + randomness.below(30_000));
+            self.faults
+                .iter_mut()
+                .filter(|fault| fault.at_ms > at_ms)
+                .for_each(|fault| fault.at_ms += for_ms);
+            self.faults.push(Fault { at_ms, what: What::PauseAll { for_ms } });
+        }
+        self.faults.sort_by_key(|fault| fault.at_ms);
+        self
+    }
+
+    /// Whether the clock of at most one node is ever set. Then no timestamp may be far ahead of the true time.
+    pub fn has_most_clocks_right(&self) -> bool {
+        let mut nodes = self.faults.iter().filter_map(|fault| match fault.what {
+            What::ClockStep { node, .. } | What::ClockJump { node, .. } => Some(node),
+            _ => None,
+        });
+        let first = nodes.next();
+        nodes.all(|node| Some(node) == first)
     }
 
     /// Each of four nodes ends once, while the shards of the accounts are split, merged and moved.
@@ -405,6 +443,8 @@ impl What {
         match self {
             What::Crash { back_after_ms, .. } => *back_after_ms,
             What::Pause { for_ms, .. }
+            | What::PauseAll { for_ms }
+            | What::ClockJump { for_ms, .. }
             | What::Cut { for_ms, .. }
             | What::Slow { for_ms, .. }
             | What::Lossy { for_ms, .. }

@@ -491,5 +491,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Internal(InternalRequest::ApplyStep(_)) => "step",
         Request::Internal(InternalRequest::AttemptState(_)) => "attempt state",
         Request::Internal(InternalRequest::HasChanged(..)) => "has changed",
+        Request::Internal(InternalRequest::HoldKeys(_)) => "hold keys",
+        Request::Internal(InternalRequest::Clock) => "clock",
     }
 }

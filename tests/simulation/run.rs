@@ -12,6 +12,7 @@ use quorate::client::{Admin, Kv, RequestIds, Sender, sender};
 use quorate::env::clock::Clock;
 use quorate::env::rng;
 use quorate::env::rng::Randomness;
+use quorate::hlc::OBSERVE_AHEAD_MS_MAX;
 use quorate::node::changes::merge::MergePlan;
 use quorate::node::replicas::registry::Registry;
 use quorate::placement::{PlacementState, Policy};
@@ -35,7 +36,7 @@ use super::bank;
 use super::bank::Bank;
 use super::changes::ChangeReaders;
 use super::claims;
-use super::cluster::{Cluster, Opened};
+use super::cluster::{Cluster, EPOCH_MS, Opened};
 use super::copies::Copies;
 use super::counters::{self, Counters};
 use super::fault::{Crash, Fault, KEYS, Plan, What};
@@ -121,6 +122,8 @@ struct Run {
     shards: usize,
     /// Active faults with their end.
     active: Vec<(Instant, What)>,
+    /// The permanent errors of clocks, in milliseconds.
+    clock_steps: BTreeMap<NodeId, i64>,
 }
 
 /// The active faults of one node.
@@ -129,6 +132,7 @@ struct NodeFaults {
     paused: bool,
     is_full: bool,
     busy_ms: u64,
+    clock_jump_ms: i64,
 }
 
 impl Run {
@@ -150,6 +154,7 @@ impl Run {
             transfers: 0,
             shards: 0,
             active: Vec::new(),
+            clock_steps: BTreeMap::new(),
         }
     }
 
@@ -277,8 +282,25 @@ impl Run {
                 self.inject(fault);
             }
             self.repair();
-            self.observe();
+            // Nothing changes during a pause of all nodes, and observing it would take most of the run.
+            if !self.active.iter().any(|(_, what)| matches!(what, What::PauseAll { .. })) {
+                self.observe();
+            }
             sleep(OBSERVE_INTERVAL).await;
+        }
+        if plan.has_most_clocks_right() {
+            self.check_timestamps();
+        }
+    }
+
+    /// No shard is far ahead of the true time.
+    fn check_timestamps(&self) {
+        let limit_ms = EPOCH_MS + self.began.elapsed().as_millis() as u64 + OBSERVE_AHEAD_MS_MAX;
+        for replica in self.cluster.open().into_iter().flat_map(|(_, opened)| opened.registry.shards()) {
+            let (shard, last) = (replica.group().id(), replica.reader().last_timestamp());
+            if last.wall_ms() > limit_ms {
+                self.watch.report(format!("one wrong clock has given {shard} the timestamp {last}"));
+            }
         }
     }
 
@@ -291,6 +313,8 @@ impl Run {
                 self.cluster.crash(&nodes, how, at_step, back);
             }
             What::Pause { for_ms, .. }
+            | What::PauseAll { for_ms }
+            | What::ClockJump { for_ms, .. }
             | What::Cut { for_ms, .. }
             | What::Slow { for_ms, .. }
             | What::Lossy { for_ms, .. }
@@ -304,7 +328,8 @@ impl Run {
                 self.cluster.fail_sync(NodeId(node), nth);
             }
             What::ClockStep { node, by_ms } => {
-                self.cluster.clock(NodeId(node)).set_offset_ms(by_ms);
+                self.clock_steps.insert(NodeId(node), by_ms);
+                self.apply_active_faults();
             }
             What::Checkpoint { node } => self.checkpoint(NodeId(node)),
             What::Split { key } => self.split(key),
@@ -344,6 +369,12 @@ impl Run {
         for (_, what) in &self.active {
             match what {
                 What::Pause { node, .. } => nodes.entry(NodeId(*node)).or_default().paused = true,
+                What::PauseAll { .. } => {
+                    self.cluster.ids().into_iter().for_each(|id| nodes.entry(id).or_default().paused = true);
+                }
+                What::ClockJump { node, by_ms, .. } => {
+                    nodes.entry(NodeId(*node)).or_default().clock_jump_ms = *by_ms;
+                }
                 What::FullDisk { node, .. } => {
                     nodes.entry(NodeId(*node)).or_default().is_full = true;
                 }
@@ -380,6 +411,8 @@ impl Run {
             self.cluster.pause(id, faults.paused);
             self.cluster.fill_disk(id, faults.is_full);
             self.cluster.slow_disk(id, faults.busy_ms);
+            let step_ms = self.clock_steps.get(&id).copied().unwrap_or(0);
+            self.cluster.clock(id).set_offset_ms(step_ms + faults.clock_jump_ms);
         }
     }
 

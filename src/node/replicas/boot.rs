@@ -24,6 +24,7 @@ use crate::env::tasks::{TaskSet, offload, spawn_on};
 use crate::machine::{MachineError, Membership};
 use crate::node::cluster::layout::InitialLayout;
 use crate::node::replicas::checkpoint::{Checkpointer, Checkpoints, work_off};
+use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::collector;
 use crate::node::replicas::manager::{EVENTS_WAITING_MAX, ReplicaManager, ReplicaManagerHandle};
 use crate::node::replicas::merge_preparer::MergePreparer;
@@ -118,6 +119,8 @@ pub struct Stores {
     pub checkpoints: Checkpoints,
     /// The limit for sending snapshots.
     pub snapshot_throttle: Arc<raft::SnapshotThrottle>,
+    /// The clock for timestamps.
+    pub clock: ClusterClock,
 }
 
 impl Stores {
@@ -159,10 +162,11 @@ impl Boot {
             (checkpoints.as_flush(), Arc::clone(&self.fail)),
             event_sender,
         );
+        let clock = ClusterClock::new(self.node, self.clock.clone(), Arc::clone(&self.channel));
         let opener = Opener {
             stores,
             channel: Arc::clone(&self.channel),
-            clock: self.clock.clone(),
+            clock: clock.clone(),
             flush: checkpoints.as_flush(),
             fail: Arc::clone(&self.fail),
             local_replicas: merge_preparer,
@@ -195,7 +199,16 @@ impl Boot {
             return Err(OpenError::ChildLost { replica }.into());
         }
         tasks.spawn("replica manager", |stop| replica_manager.run(stop));
-        Ok(Stores { registry, wal, engine, writer, replica_manager: handle, checkpoints, snapshot_throttle })
+        Ok(Stores {
+            registry,
+            wal,
+            engine,
+            writer,
+            replica_manager: handle,
+            checkpoints,
+            snapshot_throttle,
+            clock,
+        })
     }
 
     /// Whether the node has created its initial replicas before, and so must have a log.

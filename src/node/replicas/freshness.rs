@@ -11,7 +11,6 @@ use tokio::time::Instant;
 use crate::env::tasks::spawn;
 use crate::error::Result;
 use crate::node::replicas::replica::Replica;
-use crate::types::Timestamp;
 
 /// When a replica last had all acknowledged writes.
 #[derive(Default)]
@@ -20,7 +19,7 @@ pub(super) struct Freshness(Mutex<Confirmed>);
 #[derive(Default)]
 struct Confirmed {
     /// By both clocks: the monotonic one stops while the machine is suspended, and the wall clock can be set back.
-    at: Option<(Instant, Timestamp)>,
+    at: Option<(Instant, u64)>,
     is_renewing: bool,
 }
 
@@ -44,13 +43,13 @@ impl Replica {
     }
 
     fn age(&self) -> Option<Duration> {
-        let (instant, wall) = self.confirmed().at?;
-        let wall_ms = self.time_ago(Duration::ZERO).wall_ms().saturating_sub(wall.wall_ms());
+        let (instant, confirmed_ms) = self.confirmed().at?;
+        let wall_ms = self.clock().unchecked_ms().saturating_sub(confirmed_ms);
         Some(instant.elapsed().max(Duration::from_millis(wall_ms)))
     }
 
     async fn confirm(&self) -> Result<()> {
-        let asked = (Instant::now(), self.time_ago(Duration::ZERO));
+        let asked = (Instant::now(), self.clock().unchecked_ms());
         self.wait_current().await?;
         let mut confirmed = self.confirmed();
         confirmed.at = confirmed.at.max(Some(asked));

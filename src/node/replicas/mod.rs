@@ -2,9 +2,11 @@
 //!
 //! | file | purpose |
 //! |---|---|
+//! | `cluster_clock.rs` | the time for timestamps, checked against the clocks of other nodes |
 //! | `proposer.rs`, `barrier.rs` | batches writes into log entries; shares quorum round trips among reads |
 //! | `load_counter.rs` | counts a replica's operations and samples their keys |
 //! | `decided.rs`, `followers.rs` | waits for writes to several shards; waits for the next versions of keys |
+//! | `reservations.rs`, `turns.rs` | orders requests that want the same keys; lets writes wait for their turn |
 //! | `freshness.rs` | answers reads that may be outdated by a given time |
 //! | `replica.rs`, `registry.rs` | one replica of a shard; all replicas, by group and by key |
 //! | `origin.rs`, `opener.rs` | a replica's creation record; creates, opens and destroys one replica |
@@ -14,11 +16,14 @@
 //! | `boot.rs` | opens the stores and all replicas at a start |
 //! | `removal_checks.rs`, `orphans.rs` | finds and destroys replicas that were removed from their group |
 
+pub mod cluster_clock;
 pub mod barrier;
 pub mod proposer;
 pub mod load_counter;
+pub mod reservations;
 pub mod replica;
 pub mod decided;
+pub mod turns;
 pub mod followers;
 pub mod freshness;
 pub mod registry;

@@ -18,10 +18,10 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 use crate::engine::{Engine, EngineError};
-use crate::env::clock::Clock;
 use crate::env::tasks::{TaskSet, offload, spawn_on};
 use crate::error::Error;
 use crate::machine::{Applied, MachineError, StateMachine};
+use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::origin::{INITIAL_POSITION, Origin, OriginError};
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
@@ -121,8 +121,8 @@ pub struct Opener {
     pub stores: ReplicaStores,
     /// Connections to other nodes.
     pub channel: Arc<dyn Channel>,
-    /// The wall clock.
-    pub clock: Clock,
+    /// The clock for timestamps.
+    pub clock: ClusterClock,
     /// Flushes the engine.
     pub flush: Flush,
     /// Ends the process.

@@ -5,6 +5,8 @@
 //! - **Timestamps rise along the log.** One task assigns the timestamps and proposes the entries, in the same
 //!   order. A new leader first waits until it has applied all entries of earlier leaders, and then sets its
 //!   clock above the last timestamp and the closed ceiling.
+//! - **Timestamps stay close to the time of most nodes,** even if the clock of this one is wrong: see
+//!   `cluster_clock.rs`.
 //! - **An entry is proposed only in the term** in which it got its timestamps.
 //! - **A write's timestamp is above the time in its request id,** so that the search for an earlier attempt
 //!   only needs versions above that time. The time in the id is compared with the hybrid clock: the later of
@@ -23,9 +25,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::env::clock::Clock;
 use crate::error::{Effect, Error, Result};
 use crate::hlc;
+use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::raft::{Group, Leadership};
 use crate::shard::ShardReader;
 use crate::shard::command::{Answer, Body, Command, Header};
@@ -103,7 +105,7 @@ const ITEM_BYTES: usize = 64;
 pub struct Proposer {
     group: Group,
     reader: ShardReader,
-    clock: Clock,
+    clock: ClusterClock,
     hlc: hlc::Clock,
     waiting: mpsc::Receiver<PendingWrite>,
     changes: mpsc::Receiver<PendingChange>,
@@ -158,7 +160,7 @@ impl Proposer {
     pub fn new(
         group: Group,
         reader: ShardReader,
-        clock: Clock,
+        clock: ClusterClock,
         (waiting, changes): (mpsc::Receiver<PendingWrite>, mpsc::Receiver<PendingChange>),
     ) -> Proposer {
         let mut leadership = group.leadership();
@@ -268,12 +270,15 @@ impl Proposer {
         }
     }
 
-    /// Waits until all entries of earlier leaders are applied here.
+    /// Waits until all entries of earlier leaders are applied here, and the clock has been checked.
     fn prepare(&mut self, term: u64, after: Duration) {
-        let group = self.group.clone();
+        let (group, clock) = (self.group.clone(), self.clock.clone());
+        let nodes: Vec<_> =
+            self.reader.row().descriptor.replicas.iter().map(|replica| replica.node).collect();
         let barrier = async move {
             sleep(after).await;
             let position = group.read_position().await?;
+            clock.maybe_measure(nodes).await;
             group.wait_applied(position).await
         };
         self.role = Role::Preparing { term, barrier: barrier.boxed() };

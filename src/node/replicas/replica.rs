@@ -8,27 +8,25 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::sleep;
 use tracing::debug;
 
-use crate::env::clock::Clock;
 use crate::env::tasks::{TaskSet, offload};
 use crate::error::{Error, Result};
 use crate::hlc::OBSERVE_AHEAD_MS_MAX;
 use crate::mvcc::read::ScanPage;
 use crate::node::replicas::barrier::Barrier;
-use crate::node::replicas::decided::WantedKeys;
+use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::followers::Followers;
 use crate::node::replicas::freshness::Freshness;
 use crate::node::replicas::load_counter::LoadCounter;
 use crate::node::replicas::proposer::{
     CHANGES_WAITING_MAX, PendingChange, PendingWrite, Proposer, WRITES_WAITING_MAX,
 };
+use crate::node::replicas::reservations::{Claim, Reservations};
 use crate::raft::{Group, Leadership};
 use crate::shard::command::{Answer, Body, SizeCorrection, Split, SplitOutcome};
 use crate::shard::merge_command::{MergeOutcome, MergeStep};
 use crate::shard::read::Scope;
 use crate::shard::{ReadAt, ReadError, ShardReader};
-use crate::types::request::{
-    Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer, WriteKind, WriteOutcome,
-};
+use crate::types::request::{Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer, WriteOutcome};
 use crate::types::shard::Epoch;
 use crate::types::transaction::{Step, StepOutcome};
 use crate::types::{Key, Position, RequestId, Timestamp};
@@ -47,12 +45,12 @@ pub struct Replica {
 struct Inner {
     group: Group,
     reader: ShardReader,
-    clock: Clock,
+    clock: ClusterClock,
     writes: mpsc::Sender<PendingWrite>,
     changes: mpsc::Sender<PendingChange>,
     barrier: Barrier,
     load_counter: LoadCounter,
-    wanted_keys: WantedKeys,
+    reservations: Arc<Reservations>,
     followers: Followers,
     freshness: Freshness,
     /// For searches that take long.
@@ -64,7 +62,7 @@ impl Replica {
     pub fn start(
         group: Group,
         reader: ShardReader,
-        clock: Clock,
+        clock: ClusterClock,
         channel: Arc<dyn Channel>,
         tasks: &mut TaskSet,
     ) -> Replica {
@@ -89,7 +87,7 @@ impl Replica {
             changes,
             barrier,
             load_counter: LoadCounter::default(),
-            wanted_keys: WantedKeys::default(),
+            reservations: Arc::default(),
             followers: Followers::default(),
             freshness: Freshness::default(),
             searches: Semaphore::new(1),
@@ -113,8 +111,12 @@ impl Replica {
         &self.inner.load_counter
     }
 
-    pub(super) fn wanted_keys(&self) -> &WantedKeys {
-        &self.inner.wanted_keys
+    pub(super) fn clock(&self) -> &ClusterClock {
+        &self.inner.clock
+    }
+
+    pub(super) fn reservations(&self) -> &Arc<Reservations> {
+        &self.inner.reservations
     }
 
     pub(super) fn followers(&self) -> &Followers {
@@ -138,14 +140,16 @@ impl Replica {
     /// is the bounds epoch for which the caller has found all keys in the shard. In another one, the write is refused. Not
     /// cancel-safe: a dropped call may have taken effect.
     pub async fn write(&self, write: &Write, bounds: Option<u64>) -> Result<(WriteAnswer, Answered)> {
-        let mut wanted = None;
+        if !self.reservations().is_empty() {
+            Box::pin(self.wait_for_reads(write)).await;
+        }
+        let mut _reserved = None;
         loop {
             match self.try_write(write.clone(), bounds).await? {
                 WriteOutcome::Blocked => {
-                    if let WriteKind::Keys { operations, .. } = &write.kind {
-                        wanted.get_or_insert_with(|| self.want(operations.iter()));
-                    }
-                    Box::pin(self.wait_free(write)).await?;
+                    let claim = Claim::of_write(write);
+                    _reserved = self.maybe_reserve(&claim);
+                    Box::pin(self.wait_free(&claim)).await?;
                 }
                 outcome => return self.answer_to(write.id, outcome),
             }
@@ -221,6 +225,13 @@ impl Replica {
     /// Performs a step of a merge, if this replica is the leader and the shard's epoch is still `planned`.
     /// Not cancel-safe: a dropped call may have taken effect.
     pub async fn merge(&self, planned: Epoch, step: MergeStep) -> Result<MergeOutcome> {
+        let row = self.reader().row();
+        let begins = matches!(step, MergeStep::Prepare(_) | MergeStep::Freeze(_)) && row.frozen().is_none();
+        // The merged shard has the shorter history of the two, and an undecided write needs the longer one.
+        let old = self.time_ago(Duration::from_millis(row.retry_window_ms / 2));
+        if begins && row.undecided.history_needed() < old {
+            return Err(undecided(self.group()));
+        }
         let outcome = |answer| if let Answer::Merge(outcome) = answer { Some(outcome) } else { None };
         self.change(planned, Body::Merge(step), outcome).await
     }
@@ -230,6 +241,9 @@ impl Replica {
     pub async fn step(&self, step: Step) -> Result<StepOutcome> {
         let unknown =
             |reason: &str| Error::Unknown { request: RequestId::default(), reason: reason.to_owned() };
+        if let Some(key) = step.part().and_then(|part| part.keys().next()) {
+            self.load_counter().count(key, step.bytes());
+        }
         let answer = self.propose(Epoch::default(), Body::Steps(vec![step]))?;
         let answer = answer.await.map_err(|_| unknown("the node is stopping"))??;
         let outcome = match answer {

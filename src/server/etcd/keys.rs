@@ -58,7 +58,7 @@ impl StoredKeys {
     }
 
     pub(super) fn now_ms(&self) -> u64 {
-        self.0.clock.wall_ms()
+        self.host().map_or_else(|_| self.0.clock.wall_ms(), |host| host.clock.wall_ms())
     }
 
     pub(super) fn new_id(&self) -> RequestId {

@@ -223,6 +223,22 @@ impl Transport for TransportService {
         self.serve(request, read, ask, |changed| v1::HasChangedResponse { changed }).await
     }
 
+    async fn hold_keys(
+        &self,
+        request: Request<v1::HoldKeysRequest>,
+    ) -> Result<Response<v1::HoldKeysResponse>, Status> {
+        let write = |()| v1::HoldKeysResponse {};
+        self.serve(request, transactions::hold_of, InternalRequest::hold_keys, write).await
+    }
+
+    async fn read_clock(
+        &self,
+        request: Request<v1::ReadClockRequest>,
+    ) -> Result<Response<v1::ReadClockResponse>, Status> {
+        let write = |wall_ms| v1::ReadClockResponse { wall_ms };
+        self.serve(request, |_| Ok(()), |()| InternalRequest::clock(), write).await
+    }
+
     async fn etcd(&self, request: Request<v1::EtcdRequest>) -> Result<Response<v1::EtcdResponse>, Status> {
         let ask = |request| InternalRequest::etcd(Box::new(request));
         self.serve(request, etcd::request_of, ask, etcd::answer_out).await

@@ -11,7 +11,7 @@ use crate::server::host::Host;
 use crate::server::repeat::{Repeatable, repeat};
 use crate::types::transaction::{AttemptState, Step, StepOutcome};
 use crate::types::{Key, RequestId};
-use crate::wire::request::{AttemptQuestion, InternalRequest, StepRequest};
+use crate::wire::request::{AttemptQuestion, HoldKeys, InternalRequest, StepRequest};
 
 /// Applies a step in the shard with its first key. Repeats it until the shard's leader has answered or the time is over.
 pub(super) async fn send_step(host: &Host, request: StepRequest, until: Instant) -> Result<StepOutcome> {
@@ -28,7 +28,7 @@ async fn try_send(host: &Host, request: &StepRequest, until: Instant) -> Result<
     let Ok(replica) = host.registry.shard_of(&key) else {
         return host.forward_by_key(&key, forwarded(), until).await;
     };
-    match apply_here(host, &replica, request.clone()).await {
+    match apply_here(host, &replica, request.clone(), until).await {
         Err(Error::NotLeader { leader: Some(leader), .. }) => {
             host.forward_to_leader(&replica, leader, forwarded(), until).await
         }
@@ -58,10 +58,28 @@ pub(super) async fn ask_state(
     }
 }
 
+/// Holds or releases keys at the leader of their shard. Makes one attempt.
+pub(in crate::server) async fn hold(host: &Host, hold: HoldKeys, until: Instant) -> Result<()> {
+    let key = hold.keys.first().cloned().unwrap_or_default();
+    let Ok(replica) = host.registry.shard_of(&key) else {
+        return host.forward_by_key(&key, InternalRequest::hold_keys(hold), until).await;
+    };
+    match replica.group().leading() {
+        Err(Error::NotLeader { leader: Some(leader), .. }) => {
+            host.forward_to_leader(&replica, leader, InternalRequest::hold_keys(hold), until).await
+        }
+        Ok(_) | Err(_) => hold_here(host, hold),
+    }
+}
+
 /// Answers another node.
-pub(in crate::server) async fn apply_step(host: &Host, request: StepRequest) -> Result<StepOutcome> {
+pub(in crate::server) async fn apply_step(
+    host: &Host,
+    request: StepRequest,
+    until: Instant,
+) -> Result<StepOutcome> {
     let replica = host.registry.shard_of(&key_of(&request.step))?;
-    apply_here(host, &replica, request).await
+    apply_here(host, &replica, request, until).await
 }
 
 /// Answers another node.
@@ -70,26 +88,30 @@ pub(in crate::server) async fn attempt_state(host: &Host, question: AttemptQuest
     state_here(host, &replica, &question).await
 }
 
-async fn apply_here(host: &Host, replica: &Replica, request: StepRequest) -> Result<StepOutcome> {
+/// Answers another node.
+pub(in crate::server) fn hold_here(host: &Host, hold: HoldKeys) -> Result<()> {
+    let first = hold.keys.first().ok_or_else(|| Error::invalid("keys", "must not be empty"))?;
+    let replica = host.registry.shard_of(first)?;
+    replica.group().leading()?;
+    replica.hold(hold.read, hold.keys, hold.is_release);
+    Ok(())
+}
+
+async fn apply_here(
+    host: &Host,
+    replica: &Replica,
+    request: StepRequest,
+    until: Instant,
+) -> Result<StepOutcome> {
     let StepRequest { step, may_wait } = request;
     replica.group().leading()?;
     host.check_space_for_step(replica, &step)?;
-    let Step::Prepare(prepare) = &step else {
-        return replica.step(step).await;
-    };
-    if replica.protects_wanted(&prepare.part) {
-        return Ok(StepOutcome::Blocked);
-    }
-    let mut wanted = None;
-    if replica.is_blocked(prepare) {
-        wanted = may_wait.then(|| replica.want(prepare.part.operations.iter()));
-        if wanted.is_none() || replica.wait_unblocked(prepare).await.is_err() {
-            return Ok(StepOutcome::Blocked);
+    match &step {
+        Step::Prepare(prepare) | Step::PrepareKeepingHistory(prepare) => {
+            replica.prepare((&step, prepare), may_wait, until).await
         }
+        Step::Commit(_) | Step::Finish(_) | Step::Forget(_) => replica.step(step).await,
     }
-    let outcome = replica.step(step).await;
-    drop(wanted);
-    outcome
 }
 
 async fn state_here(host: &Host, replica: &Replica, question: &AttemptQuestion) -> Result<AttemptState> {
@@ -113,7 +135,9 @@ async fn state_here(host: &Host, replica: &Replica, question: &AttemptQuestion) 
 /// The key that selects the shard of a step.
 fn key_of(step: &Step) -> Key {
     match step {
-        Step::Prepare(prepare) => prepare.part.keys().min().cloned().unwrap_or_default(),
+        Step::Prepare(prepare) | Step::PrepareKeepingHistory(prepare) => {
+            prepare.part.keys().min().cloned().unwrap_or_default()
+        }
         Step::Commit(commit) => commit.part.keys().next().cloned().unwrap_or_default(),
         Step::Finish(finish) => finish.range.start.clone(),
         Step::Forget(forget) => forget.first_key.clone(),

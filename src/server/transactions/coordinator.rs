@@ -1,8 +1,8 @@
 //! Coordinates one write to several shards.
 //!
-//! An attempt stores intents in all other shards, in parallel, and then commits in the first one. If another write is in
-//! the way, it removes its intents and begins again after a random time. So nothing waits while it has intents in several
-//! shards, and there are no deadlocks.
+//! An attempt stores intents in all other shards, in parallel, and then commits in the first one. It waits for younger
+//! writes that are in the way. For an older one, it removes its intents and begins again after a random time. Its keys in
+//! the first shard stay reserved meanwhile. [`crate::node::replicas::reservations`] explains why every write ends.
 //!
 //! The client gets its answer after the commit. Afterwards the intents become versions. If that fails, `recovery.rs` does
 //! it.
@@ -10,18 +10,20 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
 use crate::env::rng::Randomness;
 use crate::error::{Effect, Error, Result};
 use crate::hlc::OBSERVE_AHEAD_MS_MAX;
 use crate::node::replicas::replica::Replica;
+use crate::node::replicas::reservations::{Claim, Reserved};
 use crate::server::host::Host;
 use crate::server::host_cell::HostCell;
 use crate::server::transaction_jobs::{PendingWrite, RunningAttempt};
 use crate::server::transactions::calls::send_step;
 use crate::shard::transaction::{Divided, range_of};
+use crate::types::report::KEPT_HISTORY_FEATURE_LEVEL;
 use crate::types::request::{Answered, Write, WriteAnswer, WriteKind, WriteOutcome};
 use crate::types::transaction::{Attempt, Commit, Finish, Forget, Part, Prepare, Step, StepOutcome};
 use crate::types::{Key, KeyRange, Timestamp};
@@ -80,15 +82,17 @@ impl Coordinator<'_> {
         let mut pause_max = PAUSE_FIRST;
         // A shard that has failed is asked before the others, or each attempt would block keys in healthy shards.
         let mut suspect = None;
+        let mut reserved = None;
         loop {
-            let error = match self.attempt(suspect.take()).await {
+            let began = Instant::now();
+            let error = match self.attempt(suspect.take(), &mut reserved).await {
                 Ended::Decided(result, unfinished) => return (result, Some(unfinished)),
                 Ended::Refused(error) => return (Err(error), None),
                 Ended::Blocked => {
                     Error::unavailable("a key of the write", "other writes use it all the time")
                 }
                 Ended::Failed(error, key) => {
-                    suspect = Some(key);
+                    (suspect, reserved) = (Some(key), None);
                     error
                 }
             };
@@ -97,12 +101,28 @@ impl Coordinator<'_> {
             if is_abandoned() || Instant::now() + pause + PAUSE_MAX >= self.until {
                 return (Err(error), None);
             }
-            sleep(pause).await;
+            // Younger writes wait for this one, so the time that it has waited counts.
+            sleep_until(began + pause).await;
         }
     }
 
-    async fn attempt(&self, suspect: Option<Key>) -> Ended {
-        let (replica, running, bounds, divided) = match self.begin().await {
+    async fn attempt(&self, suspect: Option<Key>, reserved: &mut Option<Reserved>) -> Ended {
+        let replica = match self.first_shard().await {
+            Ok(replica) => replica,
+            Err(error) => return Ended::Refused(error),
+        };
+        let claim = Claim::of_write(self.write);
+        // A write that waits for a failed shard must not block keys here.
+        *reserved = if suspect.is_none() { replica.maybe_reserve(&claim) } else { None };
+        match replica.wait_turn(&claim, self.until).await {
+            Ok(()) => self.attempt_in(replica, suspect).await,
+            Err(_) if reserved.is_some() => Ended::Blocked,
+            Err(error) => Ended::Refused(error),
+        }
+    }
+
+    async fn attempt_in(&self, replica: Replica, suspect: Option<Key>) -> Ended {
+        let (running, bounds, divided) = match self.begin(&replica) {
             Ok(begun) => begun,
             Err(error) => return Ended::Refused(error),
         };
@@ -117,7 +137,9 @@ impl Coordinator<'_> {
             }
         };
         let Some(elsewhere) = divided.elsewhere(&answers) else {
-            unfinished(running, None).finish(self.host).await;
+            let prepared = parts.iter().zip(&answers).filter(|(_, answer)| **answer != StepOutcome::Blocked);
+            let prepared: Vec<Part> = prepared.map(|(part, _)| part.clone()).collect();
+            Unfinished::of(running, None, self.write, &prepared).finish(self.host).await;
             return Ended::Blocked;
         };
         if let Err(error) = check_clocks(&replica, &answers) {
@@ -151,13 +173,9 @@ impl Coordinator<'_> {
         }
     }
 
-    /// Looks up the shards of all keys, and waits until the first one can accept the write.
-    async fn begin(&self) -> Result<(Replica, RunningAttempt, u64, Divided)> {
-        let WriteKind::Keys { conditions, operations } = &self.write.kind else {
-            return Err(Error::Internal("a range is deleted in one shard".to_owned()));
-        };
-        let first_key = self.write.first_key();
-        let replica = self.host.registry.shard_of(first_key)?;
+    /// Looks up the first shard, and waits until its clock has reached the time in the request id.
+    async fn first_shard(&self) -> Result<Replica> {
+        let replica = self.host.registry.shard_of(self.write.first_key())?;
         replica.group().leading()?;
         let now_ms = replica.answered(Timestamp::ZERO).timestamp.wall_ms();
         let ahead_ms = self.write.id.wall_ms().saturating_sub(now_ms);
@@ -165,7 +183,15 @@ impl Coordinator<'_> {
             return Err(Error::ClockAhead { wait: Duration::from_millis(ahead_ms) });
         }
         sleep(Duration::from_millis(ahead_ms)).await;
-        replica.wait_free(self.write).await?;
+        Ok(replica)
+    }
+
+    /// Looks up the shards of all keys.
+    fn begin(&self, replica: &Replica) -> Result<(RunningAttempt, u64, Divided)> {
+        let WriteKind::Keys { conditions, operations } = &self.write.kind else {
+            return Err(Error::Internal("a range is deleted in one shard".to_owned()));
+        };
+        let first_key = self.write.first_key();
         let (term, shard) = (replica.group().leading()?, replica.reader().descriptor());
         let range_of = |key: &Key| {
             let known = self.host.locate_shard(key).map(|shard| shard.range);
@@ -176,7 +202,7 @@ impl Coordinator<'_> {
             return Err(Error::StaleEpoch { group: shard.id.group(), current: vec![shard] });
         }
         let running = self.host.transactions.begin(shard.id, term);
-        Ok((replica, running, shard.epoch.bounds, divided))
+        Ok((running, shard.epoch.bounds, divided))
     }
 
     /// Stores the intents in all other shards. Returns the first error and the key of its shard.
@@ -188,7 +214,7 @@ impl Coordinator<'_> {
     ) -> Result<Vec<StepOutcome>, (Error, Key)> {
         let left = self.until.saturating_duration_since(Instant::now());
         let until = Instant::now() + PREPARE_MAX.min(left / 2);
-        // Without intents elsewhere, the attempt may wait for other writes.
+        // Without intents elsewhere, the attempt may wait for older writes too.
         let may_wait = parts.len() == 1;
         let is_suspect = |part: &&Part| suspect.as_ref().is_some_and(|key| part.keys().any(|own| own == key));
         if let Some(part) = parts.iter().find(is_suspect) {
@@ -208,7 +234,11 @@ impl Coordinator<'_> {
     ) -> Result<StepOutcome, (Error, Key)> {
         let (first_key, request) = (self.write.first_key().clone(), self.write.id);
         let prepare = Prepare { attempt, first_key, request, part: part.clone() };
-        let sent = send_step(self.host, StepRequest { step: Step::Prepare(prepare), may_wait }, until);
+        let step = match self.host.members.all_support(KEPT_HISTORY_FEATURE_LEVEL) {
+            true => Step::PrepareKeepingHistory(prepare),
+            false => Step::Prepare(prepare),
+        };
+        let sent = send_step(self.host, StepRequest { step, may_wait }, until);
         sent.await.map_err(|error| (error, part.keys().next().cloned().unwrap_or_default()))
     }
 }

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-pub(super) use calls::{apply_step, attempt_state};
+pub(super) use calls::{apply_step, attempt_state, hold, hold_here};
 pub(super) use recovery::recover;
 
 use crate::env::tasks::{TaskResult, spawn};

@@ -8,6 +8,7 @@ use crate::shard::read::ReadError;
 use crate::shard::tests::merge::audited;
 use crate::shard::tests::split::{Run, put};
 use crate::shard::transaction::{Divided, range_of};
+use crate::shard::undecided::Undecided;
 use crate::types::transaction::{Attempt, AttemptState, Commit, Finish, Forget, Prepare, Step, StepOutcome};
 
 use super::*;
@@ -147,7 +148,7 @@ impl Bank {
         let (first_key, request) = (self.first_key(attempt), self.requests[running.request].id);
         let to = range_of(&part).start;
         let prepare = Prepare { attempt: running.attempt, first_key, request, part };
-        let outcome = self.apply(&to, Step::Prepare(prepare));
+        let outcome = self.apply(&to, Step::PrepareKeepingHistory(prepare));
         let running = &mut self.attempts[attempt];
         if !is_lost && running.decided.is_none() && running.answers[other].is_none() {
             running.answers[other] = Some(outcome);
@@ -394,6 +395,47 @@ impl Bank {
         prop_assert_eq!(audited(&self.run.node), Vec::<String>::new());
         Ok(())
     }
+}
+
+/// Commits a transfer, and finishes it after the shard with its intent has been written for much longer than its history
+/// lasts. Returns the bank and the timestamp of the commit.
+fn finished_late(prepare_step: fn(Prepare) -> Step) -> (Bank, Timestamp) {
+    let mut bank = Bank::new(memory());
+    bank.begin((0, 0, 5, 2));
+    let (first_key, running) = (bank.first_key(0), &bank.attempts[0]);
+    let (attempt, request, part) = (running.attempt, bank.requests[0].id, running.divided.others[0].clone());
+    let prepared = bank.apply(&key(5), prepare_step(Prepare { attempt, first_key, request, part }));
+    bank.attempts[0].answers[0] = Some(prepared);
+    bank.commit(0, false).unwrap();
+    let committed = bank.attempts[0].decided.unwrap().unwrap();
+    bank.run.leader.wall_ms += 10 * HISTORY_MS;
+    let write = bank.run.leader.create_write(put(key(4), b"100"));
+    let replica = bank.run.node.replica_of(&key(4));
+    bank.run.writes(replica, write);
+    while bank.run.node.machines.get_mut(&replica).unwrap().collect().unwrap() {}
+    // Whether an intent keeps the history is stored.
+    let row = bank.row_of(&key(5));
+    assert_eq!(Undecided::load(&*bank.run.node.engine, &row.slot_ranges).unwrap(), row.undecided);
+    bank.clean_up(0);
+    (bank, committed)
+}
+
+#[test]
+fn a_write_that_is_finished_after_a_long_outage_has_one_version() {
+    let (mut bank, committed) = finished_late(Step::PrepareKeepingHistory);
+    let balances = bank.balances(Some(committed)).unwrap();
+    assert_eq!((balances[0], balances[5]), ((committed, 98), (committed, 102)));
+    // Without the intent, the history is as short as before.
+    let write = bank.run.leader.create_write(put(key(4), b"100"));
+    bank.run.writes(bank.run.node.replica_of(&key(4)), write);
+    assert!(bank.row_of(&key(5)).floors.history > committed);
+}
+
+#[test]
+fn an_intent_of_the_earlier_kind_keeps_no_history() {
+    let (bank, committed) = finished_late(Step::Prepare);
+    assert!(bank.row_of(&key(5)).floors.history > committed);
+    assert!(bank.balances(None).unwrap()[5].0 > committed);
 }
 
 proptest! {

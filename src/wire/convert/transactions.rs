@@ -8,9 +8,9 @@ use serde::de::DeserializeOwned;
 use crate::codec::value;
 use crate::error::{Error, Result};
 use crate::types::transaction::{Attempt, AttemptState, StepOutcome};
-use crate::types::{ShardId, Timestamp};
+use crate::types::{RequestId, ShardId, Timestamp};
 use crate::wire::proto::v1;
-use crate::wire::request::{AttemptQuestion, StepRequest};
+use crate::wire::request::{AttemptQuestion, HoldKeys, StepRequest};
 
 const FORMAT: u8 = 1;
 
@@ -51,6 +51,15 @@ pub(crate) fn state_out(state: AttemptState) -> v1::AttemptStateResponse {
 pub(crate) fn state_of(response: v1::AttemptStateResponse) -> AttemptState {
     let committed = (response.committed != 0).then_some(Timestamp(response.committed));
     AttemptState::of(response.running, committed)
+}
+
+pub(crate) fn hold_out(HoldKeys { read, keys, is_release }: HoldKeys) -> v1::HoldKeysRequest {
+    v1::HoldKeysRequest { read: Bytes::copy_from_slice(&read.0), keys, release: is_release }
+}
+
+pub(crate) fn hold_of(request: v1::HoldKeysRequest) -> Result<HoldKeys> {
+    let read = request.read[..].try_into().map_err(|_| Error::invalid("read", "must have 16 bytes"))?;
+    Ok(HoldKeys { read: RequestId(read), keys: request.keys, is_release: request.release })
 }
 
 fn encoded(value: &impl Serialize) -> Bytes {

@@ -8,8 +8,8 @@ use crate::types::{GroupId, Key, Position, ReplicaId, Timestamp};
 use crate::wire::merge::{MergeReply, MergeRequest};
 use crate::wire::request::{
     AttemptQuestion, Check, CheckResult, Confirmation, CreateReplica, Creation, EtcdAnswer, EtcdRequest,
-    FormRequest, FormResponse, JoinRequest, JoinResponse, MembershipStatus, QuietHeartbeat, ReplicaName,
-    StepRequest, requests,
+    FormRequest, FormResponse, HoldKeys, JoinRequest, JoinResponse, MembershipStatus, QuietHeartbeat,
+    ReplicaName, StepRequest, requests,
 };
 
 requests! {
@@ -48,6 +48,10 @@ requests! {
     attempt_state: AttemptState(question: AttemptQuestion) -> state: AttemptState;
     /// Returns whether any of these keys of one shard may have changed since they were read at a timestamp.
     has_changed: HasChanged(keys: Vec<Key>, since: Timestamp) -> has_changed: bool;
+    /// Delays writes of keys for a read of several shards, or ends that. For the leader of the shard.
+    hold_keys: HoldKeys(hold: HoldKeys);
+    /// Returns the time on the wall clock of the receiving node, in milliseconds since 1970.
+    clock: Clock -> wall_ms: u64;
     /// The heartbeats of all quiet groups that the sender leads, to their replicas on the receiving node. Returns the
     /// receivers whose state differs. They need heartbeats through openraft.
     quiet_heartbeats: QuietHeartbeats(heartbeats: Vec<QuietHeartbeat>) -> rejected: Vec<ReplicaId>;

@@ -1,13 +1,13 @@
-//! Requests between nodes for writes to several shards. Pure.
+//! Requests between nodes for writes and reads of several shards. Pure.
 
-use crate::types::Key;
 use crate::types::transaction::{Attempt, Step};
+use crate::types::{Key, RequestId};
 
 /// Applies a step. For the leader of the shard with its first key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepRequest {
     pub step: Step,
-    /// Whether it may wait for a short time until no other write uses its keys.
+    /// Whether the attempt has no intents in other shards, so that the step may wait for older writes too.
     pub may_wait: bool,
 }
 
@@ -17,4 +17,15 @@ pub struct AttemptQuestion {
     pub attempt: Attempt,
     /// The first key of the write.
     pub first_key: Key,
+}
+
+/// Delays writes of keys of one shard for a short time.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HoldKeys {
+    /// The id of the read that needs them unchanged.
+    pub read: RequestId,
+    /// The first one selects the shard.
+    pub keys: Vec<Key>,
+    /// The read has ended, and writes continue at once.
+    pub is_release: bool,
 }

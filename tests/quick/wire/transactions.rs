@@ -1,8 +1,10 @@
 //! Requests between nodes for writes to several shards.
 
 use quorate::types::transaction::{Attempt, AttemptState, Finish, Step, StepOutcome};
-use quorate::types::{KeyRange, ShardId, Timestamp};
-use quorate::wire::request::{AttemptQuestion, InternalRequest, InternalResponse, Request, StepRequest};
+use quorate::types::{KeyRange, RequestId, ShardId, Timestamp};
+use quorate::wire::request::{
+    AttemptQuestion, HoldKeys, InternalRequest, InternalResponse, Request, StepRequest,
+};
 
 const ATTEMPT: Attempt = Attempt { shard: ShardId(5), term: 3, number: 7 };
 
@@ -16,6 +18,12 @@ pub(super) fn requests() -> Vec<Request> {
         InternalRequest::AttemptState(question("ended")),
         InternalRequest::HasChanged(vec!["k".into(), "l".into()], Timestamp(8)),
         InternalRequest::HasChanged(vec!["k".into()], Timestamp(9)),
+        InternalRequest::HoldKeys(HoldKeys {
+            read: RequestId([3; 16]),
+            keys: vec!["k".into()],
+            is_release: true,
+        }),
+        InternalRequest::Clock,
     ];
     requests.into_iter().map(Request::Internal).collect()
 }

@@ -6,6 +6,7 @@ use futures::FutureExt;
 
 use super::*;
 use crate::engine::memory::MemoryEngine;
+use crate::env::clock::Clock;
 use crate::env::files::DiskFiles;
 use crate::machine::Membership;
 use crate::shard::Command;
@@ -46,7 +47,7 @@ pub(in crate::node) fn opener(directory: &std::path::Path, engine: &Arc<dyn Engi
             registry: Arc::default(),
         },
         channel: Arc::new(NoNetwork),
-        clock: Clock::system(),
+        clock: ClusterClock::new(NodeId(1), Clock::system(), Arc::new(NoNetwork)),
         flush: Arc::new(move || {
             flushed.flush().unwrap();
             async {}.boxed()

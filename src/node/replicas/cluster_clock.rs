@@ -1,0 +1,199 @@
+//! The wall time of a node, checked against the clocks of the other nodes.
+//!
+//! Timestamps of a shard never fall. So one entry with a timestamp that is an hour ahead would keep the shard ahead of all
+//! others for hours, and writes to several shards would fail. Therefore each node measures the median of all clocks from
+//! time to time, and continues it with its monotonic clock. While its wall clock is far from that time, it uses that time.
+//!
+//! The nodes cannot tell a jump of most clocks from a pause of all machines, so they follow it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use crate::env::clock::Clock;
+use crate::env::tasks::TaskResult;
+use crate::hlc::OBSERVE_AHEAD_MS_MAX;
+use crate::node::cluster::members::Nodes;
+use crate::types::NodeId;
+use crate::wire::request::{Call, Channel, InternalRequest};
+
+/// How far the wall clock may be from the median. Any two nodes then accept each other's timestamps.
+const TOLERANCE_MS: u64 = OBSERVE_AHEAD_MS_MAX / 2;
+/// Time between two measurements while the wall clock is right.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// The same while it is wrong, or no other node has answered.
+const DOUBT_INTERVAL: Duration = Duration::from_millis(500);
+/// A later answer says too little about the time.
+const ANSWER_MAX: Duration = Duration::from_secs(1);
+/// No other node has answered yet.
+const UNKNOWN: Origin = Origin::MIN;
+
+/// What a clock would have shown when this node started, in milliseconds. It changes only if that clock jumps or drifts.
+type Origin = i64;
+
+/// The clock for timestamps. Clones share it.
+#[derive(Clone)]
+pub struct ClusterClock(Arc<Inner>);
+
+struct Inner {
+    me: NodeId,
+    own: Clock,
+    channel: Arc<dyn Channel>,
+    started: Instant,
+    /// The median of the last measurement, or [`UNKNOWN`].
+    median: AtomicI64,
+}
+
+impl ClusterClock {
+    /// A clock that shows the time of `own` until it has been measured.
+    pub fn new(me: NodeId, own: Clock, channel: Arc<dyn Channel>) -> ClusterClock {
+        let (started, median) = (Instant::now(), AtomicI64::new(UNKNOWN));
+        ClusterClock(Arc::new(Inner { me, own, channel, started, median }))
+    }
+
+    /// Milliseconds since the Unix epoch.
+    pub fn wall_ms(&self) -> u64 {
+        let own_ms = self.unchecked_ms();
+        self.correction(own_ms).unwrap_or(own_ms)
+    }
+
+    /// The time on the clock of this machine, which may be wrong.
+    pub fn unchecked_ms(&self) -> u64 {
+        self.0.own.wall_ms()
+    }
+
+    /// Asks these nodes, unless the clock has been measured. A node can start with a wrong clock, so it calls this before
+    /// it assigns timestamps. Cancel-safe.
+    pub async fn maybe_measure(&self, nodes: Vec<NodeId>) {
+        if self.median().is_none() {
+            self.measure(nodes).await;
+        }
+    }
+
+    /// Measures until `stop`.
+    pub async fn run(self, nodes: Nodes, stop: CancellationToken) -> TaskResult {
+        let measuring = async {
+            let mut was_wrong = false;
+            loop {
+                self.measure(nodes()).await;
+                was_wrong = self.log_change(was_wrong);
+                let due = Instant::now() + INTERVAL;
+                sleep(DOUBT_INTERVAL).await;
+                while Instant::now() < due && self.median().is_some() && !was_wrong && !self.is_wrong() {
+                    sleep(DOUBT_INTERVAL).await;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => Ok(()),
+            ended = measuring => ended,
+        }
+    }
+
+    /// Returns whether the wall clock is wrong.
+    fn log_change(&self, was_wrong: bool) -> bool {
+        let (own_ms, cluster_ms, is_wrong) = (self.unchecked_ms(), self.wall_ms(), self.is_wrong());
+        match (was_wrong, is_wrong) {
+            (false, true) => warn!(own_ms, cluster_ms, "clock differs from most others; using their time"),
+            (true, false) => info!("clock agrees with most others again"),
+            (true, true) | (false, false) => {}
+        }
+        is_wrong
+    }
+
+    async fn measure(&self, mut nodes: Vec<NodeId>) {
+        nodes.retain(|node| *node != self.0.me);
+        if nodes.is_empty() {
+            return self.0.median.store(UNKNOWN, Ordering::Relaxed);
+        }
+        let mut answers: FuturesUnordered<_> = nodes.iter().map(|node| self.ask(*node)).collect();
+        let mut others = Vec::new();
+        // With this node, half of the others are a majority. Slow nodes need not be awaited then.
+        while agreeing(self.origin(self.unchecked_ms()), &others) * 2 < nodes.len()
+            && let Some(answer) = answers.next().await
+        {
+            others.extend(answer);
+        }
+        if let Some(median) = median(self.origin(self.unchecked_ms()), others, self.median()) {
+            self.0.median.store(median, Ordering::Relaxed);
+        }
+    }
+
+    /// `None` also for a node of an earlier release, which does not know the request.
+    async fn ask(&self, node: NodeId) -> Option<Origin> {
+        let (asked, request) = (Instant::now(), InternalRequest::clock());
+        let call = Call { request, deadline: ANSWER_MAX, forwarded: true, cluster: None };
+        let wall_ms = timeout(ANSWER_MAX, self.0.channel.node(node).ask(call)).await.ok()?.ok()?;
+        // This process may have been paused after the answer had arrived.
+        (asked.elapsed() <= ANSWER_MAX).then(|| self.origin(wall_ms))
+    }
+
+    fn is_wrong(&self) -> bool {
+        self.correction(self.unchecked_ms()).is_some()
+    }
+
+    /// The time of most nodes, if the wall clock is too far from it.
+    fn correction(&self, own_ms: u64) -> Option<u64> {
+        let cluster_ms = self.uptime_ms().saturating_add_signed(self.median()?);
+        (cluster_ms.abs_diff(own_ms) > TOLERANCE_MS).then_some(cluster_ms)
+    }
+
+    fn median(&self) -> Option<Origin> {
+        Some(self.0.median.load(Ordering::Relaxed)).filter(|median| *median != UNKNOWN)
+    }
+
+    fn origin(&self, wall_ms: u64) -> Origin {
+        Origin::try_from(wall_ms).unwrap_or(Origin::MAX).saturating_sub_unsigned(self.uptime_ms())
+    }
+
+    fn uptime_ms(&self) -> u64 {
+        self.0.started.elapsed().as_millis() as u64
+    }
+}
+
+/// How many other clocks are close to the own one.
+fn agreeing(own: Origin, others: &[Origin]) -> usize {
+    others.iter().filter(|other| other.abs_diff(own) <= TOLERANCE_MS).count()
+}
+
+/// The median of all clocks; `None` if no other one is known. Between two middle ones, the median `before` decides, so the
+/// clock that has not jumped wins. Without one, the lower clock wins: a timestamp that is too low does no lasting harm.
+fn median(own: Origin, mut clocks: Vec<Origin>, before: Option<Origin>) -> Option<Origin> {
+    if clocks.is_empty() {
+        return None;
+    }
+    clocks.push(own);
+    clocks.sort_unstable();
+    let (lower, upper) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
+    let is_upper_closer = before.is_some_and(|before| before.abs_diff(upper) < before.abs_diff(lower));
+    Some(if is_upper_closer { upper } else { lower })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Origin = 3_600_000;
+
+    #[test]
+    fn one_wrong_clock_does_not_move_the_median_but_most_clocks_do() {
+        for wrong in [HOUR, -HOUR] {
+            assert_eq!(median(wrong, vec![0, 0], None), Some(0));
+            assert_eq!(median(0, vec![wrong, 0], None), Some(0));
+            // The third node is down.
+            assert_eq!(median(wrong, vec![1], Some(0)), Some(1));
+            assert_eq!(median(1, vec![wrong], Some(0)), Some(1));
+            // All machines were suspended.
+            assert_eq!(median(wrong, vec![wrong], Some(0)), Some(wrong));
+        }
+        assert_eq!(median(HOUR, vec![0], None), Some(0));
+        assert_eq!(median(HOUR, Vec::new(), Some(0)), None);
+    }
+}

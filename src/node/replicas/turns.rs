@@ -1,0 +1,136 @@
+//! Lets writes wait for their keys, in the order that `reservations.rs` explains.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::error::Result;
+use crate::node::replicas::decided::DECISION_MAX;
+use crate::node::replicas::replica::{Replica, undecided};
+use crate::node::replicas::reservations::{Claim, Reserved};
+use crate::types::request::Write;
+use crate::types::transaction::{Prepare, Step, StepOutcome};
+use crate::types::{Key, RequestId};
+
+/// How long a part of a write waits for other writes. Then its coordinator repeats it.
+const PREPARE_WAIT: Duration = Duration::from_millis(400);
+/// How long its keys stay reserved for that repetition.
+const RETURN_MAX: Duration = Duration::from_millis(500);
+/// An intent of this age waits for a shard without a leader. Requests behind it reserve nothing, or it would block their
+/// other keys too.
+const STUCK_AFTER: Duration = Duration::from_secs(2);
+/// How long a read can delay a write.
+pub const HOLD_MAX: Duration = Duration::from_secs(1);
+
+/// What keeps a part of a write from storing its intents.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    /// Only intents of younger writes.
+    Younger,
+    /// An intent or a reservation of an older request, or an intent of another attempt of the same one.
+    Older,
+}
+
+impl Replica {
+    /// Reserves keys, unless an intent on one of them is not expected to be decided soon.
+    pub fn maybe_reserve(&self, claim: &Claim) -> Option<Reserved> {
+        let (row, stuck_before) = (self.reader().row(), self.time_ago(STUCK_AFTER));
+        let is_stuck = claim.rivals(&row.undecided).any(|intent| intent.timestamp < stuck_before);
+        (!is_stuck).then(|| self.reservations().reserve(claim))
+    }
+
+    /// Waits until no intent prevents a write in this shard. Cancel-safe.
+    ///
+    /// # Errors
+    /// `Unavailable` if that takes too long.
+    pub(super) async fn wait_free(&self, claim: &Claim) -> Result<()> {
+        self.wait_until(DECISION_MAX, || self.is_free(claim)).await
+    }
+
+    /// Waits until a write to several shards can begin an attempt here: no intent and no older request is in the way.
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// `Unavailable` if that takes too long.
+    pub async fn wait_turn(&self, claim: &Claim, until: Instant) -> Result<()> {
+        // A request releases its keys after it has stored its intents. So look in this order.
+        let is_turn = || !self.reservations().has_older(claim) && self.is_free(claim);
+        self.wait_until(DECISION_MAX.min(half_left(until)), is_turn).await
+    }
+
+    /// Stores the intents of a part of a write when it is its turn. With `may_wait`, the attempt has no intents elsewhere
+    /// and waits for older requests too. `step` contains `prepare`. Not cancel-safe: a dropped call may have taken effect.
+    pub async fn prepare(
+        &self,
+        (step, prepare): (&Step, &Prepare),
+        may_wait: bool,
+        until: Instant,
+    ) -> Result<StepOutcome> {
+        let claim = Claim::of_prepare(prepare);
+        let Some(reserved) = self.maybe_reserve(&claim) else {
+            return Err(undecided(self.group()));
+        };
+        let until = Instant::now() + PREPARE_WAIT.min(half_left(until));
+        let must_wait = |obstacle| obstacle == Obstacle::Younger || may_wait;
+        loop {
+            match self.obstacle(&claim, prepare) {
+                None => match self.step(step.clone()).await? {
+                    // Another prepare was on its way through the log.
+                    StepOutcome::Blocked if Instant::now() < until => continue,
+                    StepOutcome::Blocked => break,
+                    outcome => return Ok(outcome),
+                },
+                Some(obstacle) if must_wait(obstacle) => {}
+                Some(_) => return Ok(StepOutcome::Blocked),
+            }
+            let is_over = || !self.obstacle(&claim, prepare).is_some_and(must_wait);
+            if self.wait_until(until.saturating_duration_since(Instant::now()), is_over).await.is_err() {
+                break;
+            }
+        }
+        reserved.keep_for(RETURN_MAX);
+        Ok(StepOutcome::Blocked)
+    }
+
+    /// Delays later writes of these keys for [`HOLD_MAX`], or ends that.
+    pub fn hold(&self, read: RequestId, keys: Vec<Key>, is_release: bool) {
+        // It replaces an earlier reservation of the read.
+        let reserved = self.reservations().reserve(&Claim::of_read(read, keys));
+        if !is_release {
+            reserved.keep_for(HOLD_MAX);
+        }
+    }
+
+    /// Waits for the reads that hold keys of a write now. Reads that begin later do not delay it. Cancel-safe.
+    pub(super) async fn wait_for_reads(&self, write: &Write) {
+        let claim = Claim::of_write(write);
+        let now = RequestId::new(self.time_ago(Duration::ZERO).wall_ms(), [u8::MAX; 10]);
+        // After that time the write goes ahead, and the read tries again.
+        let _ = self.wait_until(HOLD_MAX, || !self.reservations().is_held(&claim, now)).await;
+    }
+
+    fn is_free(&self, claim: &Claim) -> bool {
+        let row = self.reader().row();
+        claim.rivals(&row.undecided).next().is_none()
+    }
+
+    fn obstacle(&self, claim: &Claim, Prepare { attempt, part, .. }: &Prepare) -> Option<Obstacle> {
+        let has_older = self.reservations().has_older(claim);
+        let row = self.reader().row();
+        let has_own = |key: &Key| row.undecided.of_key(key).iter().any(|intent| intent.attempt == *attempt);
+        if part.keys().all(has_own) {
+            return None;
+        }
+        let rivals = claim.rivals(&row.undecided).filter(|intent| intent.attempt != *attempt);
+        let oldest = rivals.map(|intent| intent.request).min();
+        match has_older || oldest.is_some_and(|oldest| oldest <= claim.request) {
+            true => Some(Obstacle::Older),
+            false => oldest.map(|_| Obstacle::Younger),
+        }
+    }
+}
+
+/// Leaves time to answer.
+fn half_left(until: Instant) -> Duration {
+    until.saturating_duration_since(Instant::now()) / 2
+}

@@ -1,0 +1,240 @@
+//! Writes and reads of several shards that meet each other, a wrong clock or a lost majority, in simulated time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate::backup::copier::{Copier, Node};
+use quorate::backup::store::Store;
+use quorate::client::kv::{Outcome, ReadOptions, WriteOptions};
+use quorate::client::{Admin, Kv, RequestIds, Sender, Snapshots, sender};
+use quorate::env::clock::Clock;
+use quorate::env::rng::Randomness;
+use quorate::node::replicas::replica::Replica;
+use quorate::raft::SnapshotThrottle;
+use quorate::types::overview::Arrangement;
+use quorate::types::request::{Condition, Mutation, Operation};
+use quorate::types::transaction::{Attempt, Part, Prepare, Step, StepOutcome};
+use quorate::types::{Key, KeyRange, NodeId, RequestId, ShardId, Timestamp};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::levels::simulated;
+use crate::simulation::cluster::{Cluster, EPOCH_MS};
+use crate::simulation::fault::Crash;
+use crate::simulation::net::{CLIENTS, Slow};
+
+/// One key in each shard of [`three_shards`].
+const KEYS: [&str; 3] = ["a", "m", "z"];
+/// In this time all nodes know the feature level and the routes.
+const SETTLED: Duration = Duration::from_secs(5);
+
+/// Splits the keys into three shards that stay as they are. Returns a clock with the true time.
+async fn three_shards(cluster: &Cluster) -> Clock {
+    let clock = Clock::virtual_from(EPOCH_MS, 0);
+    sleep(SETTLED).await;
+    let admin = Admin::new(client(&cluster.ids(), cluster, &clock));
+    admin.arrange(Arrangement::SetPaused(true), None).await.unwrap();
+    for at in ["g", "t"] {
+        let shard = leader_of(cluster, at).1.reader().descriptor().id;
+        admin.split_shard(shard, at.into(), None).await.unwrap();
+        sleep(SETTLED).await;
+    }
+    clock
+}
+
+/// A client with the default time limit.
+fn client(nodes: &[NodeId], cluster: &Cluster, clock: &Clock) -> Arc<Sender> {
+    let (addresses, clock) = (nodes.iter().map(NodeId::to_string).collect(), clock.clone());
+    let ids = Arc::new(RequestIds::new(move || clock.wall_ms(), || Randomness.bytes()));
+    Arc::new(Sender::new(cluster.net.channel(CLIENTS), addresses, ids, sender::Options::default()).unwrap())
+}
+
+fn kv(cluster: &Cluster, clock: &Clock) -> Kv {
+    Kv::new(client(&cluster.ids(), cluster, clock))
+}
+
+fn leader_of(cluster: &Cluster, key: &'static str) -> (NodeId, Replica) {
+    let open = cluster.open().into_iter();
+    let mut replicas = open.map(|(node, opened)| (node, opened.registry.shard_of(&Key::from(key)).unwrap()));
+    replicas.find(|(_, replica)| replica.leads()).unwrap()
+}
+
+/// Delays each message between nodes by up to this time.
+fn slow_down(cluster: &Cluster, delay_ms: u64) {
+    let slow = cluster.ids().into_iter().map(|node| (node, Slow { delay_ms, clients: false })).collect();
+    cluster.net.change(|links| links.slow = slow);
+}
+
+/// Adds 1 to the keys, if the keys in `checked` exist. The write must succeed.
+async fn count(kv: &Kv, checked: &[&'static str], keys: impl IntoIterator<Item = impl Into<Key>>) {
+    let conditions = checked.iter().map(|key| Condition::Exists { key: Key::from(*key) }).collect();
+    let operations = keys.into_iter().map(|key| Operation::Add { key: key.into(), amount: 1 }).collect();
+    let written = kv.write(conditions, operations, WriteOptions::default()).await.unwrap();
+    assert!(matches!(written.outcome, Outcome::Done { .. }), "{written:?}");
+}
+
+async fn numbers(kv: &Kv, keys: &[&'static str]) -> Vec<u64> {
+    let keys = keys.iter().map(|key| Key::from(*key)).collect();
+    let found = kv.batch_get(keys, ReadOptions::default()).await.unwrap().found.into_iter();
+    found.map(|found| String::from_utf8_lossy(&found.unwrap().value).parse().unwrap()).collect()
+}
+
+#[test]
+fn every_write_of_48_clients_with_the_same_keys_in_opposite_orders_succeeds() {
+    const CLIENT_COUNT: u64 = 48;
+    const ROUNDS: u64 = 4;
+    for keys in [&KEYS[..2], &KEYS[..]] {
+        simulated(async |cluster| {
+            let clock = three_shards(cluster).await;
+            slow_down(cluster, 4);
+            let clients = (0..CLIENT_COUNT).map(|number| {
+                let (kv, mut keys) = (kv(cluster, &clock), keys.to_vec());
+                if number % 2 == 1 {
+                    keys.reverse();
+                }
+                async move {
+                    for _ in 0..ROUNDS {
+                        count(&kv, &[], keys.clone()).await;
+                    }
+                }
+            });
+            join_all(clients).await;
+            assert_eq!(numbers(&kv(cluster, &clock), keys).await, vec![CLIENT_COUNT * ROUNDS; keys.len()]);
+        });
+    }
+}
+
+#[test]
+fn a_key_that_is_checked_all_the_time_can_be_changed() {
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        let changing = kv(cluster, &clock);
+        count(&changing, &[], ["z"]).await;
+        slow_down(cluster, 30);
+        let mut checking = JoinSet::new();
+        for number in 0..16 {
+            let kv = kv(cluster, &clock);
+            checking.spawn(async move {
+                loop {
+                    count(&kv, &["z"], [format!("a/{number}")]).await;
+                }
+            });
+        }
+        for keys in [&["z", "m"][..], &["m", "z"], &["a", "m", "z"], &["z"]] {
+            sleep(Duration::from_millis(500)).await;
+            count(&changing, &[], keys.to_vec()).await;
+        }
+        assert!(checking.try_join_next().is_none(), "a write that checks the key has failed");
+    });
+}
+
+#[test]
+fn a_read_of_several_shards_ends_while_its_keys_change_all_the_time() {
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        let reading = kv(cluster, &clock);
+        count(&reading, &[], KEYS).await;
+        slow_down(cluster, 10);
+        let mut writing = JoinSet::new();
+        for key in KEYS.repeat(6) {
+            let kv = kv(cluster, &clock);
+            writing.spawn(async move {
+                loop {
+                    count(&kv, &[], [key]).await;
+                }
+            });
+        }
+        let mut before = vec![1; KEYS.len()];
+        for _ in 0..3 {
+            sleep(Duration::from_millis(200)).await;
+            let began = Instant::now();
+            let now = numbers(&reading, &KEYS).await;
+            assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
+            assert!(now.iter().zip(&before).all(|(now, before)| now > before), "writes wait: {now:?}");
+            before = now;
+        }
+        assert!(writing.try_join_next().is_none(), "a write has failed");
+    });
+}
+
+#[test]
+fn a_write_to_several_shards_is_load_in_each_of_them() {
+    simulated(async |cluster| {
+        let kv = kv(cluster, &three_shards(cluster).await);
+        let operations = || KEYS.map(|key| leader_of(cluster, key).1.load_counter().totals().operations);
+        let before = operations();
+        let puts = KEYS.map(|key| Operation::Put { key: key.into(), value: "1".into() });
+        kv.write(Vec::new(), puts.to_vec(), WriteOptions::default()).await.unwrap();
+        assert_eq!(operations(), before.map(|count| count + 1));
+    });
+}
+
+#[test]
+fn writes_to_several_shards_work_while_the_clock_of_a_leader_is_an_hour_wrong_and_afterwards() {
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        let (kv, leader) = (kv(cluster, &clock), leader_of(cluster, "a").0);
+        for offset_ms in [3_600_000, 0, -3_600_000, 0] {
+            cluster.clock(leader).set_offset_ms(offset_ms);
+            for _ in 0..3 {
+                count(&kv, &[], ["a"]).await;
+                count(&kv, &[], KEYS).await;
+                let last = leader_of(cluster, "a").1.reader().last_timestamp();
+                assert!(last.wall_ms().abs_diff(clock.wall_ms()) < 1_000, "{last} with {offset_ms}");
+                sleep(Duration::from_secs(1)).await;
+            }
+        }
+    });
+}
+
+/// Stores an intent on `z`, and then ends the two nodes that do not lead its shard. Returns the remaining node and the
+/// timestamp of the intent.
+async fn lose_majority_with_intent(cluster: &mut Cluster) -> (NodeId, Timestamp) {
+    let (survivor, replica) = leader_of(cluster, "z");
+    let operations = vec![Mutation::Put { key: "z".into(), value: "undecided".into() }];
+    let prepare = Prepare {
+        attempt: Attempt { shard: ShardId(1), term: 1, number: 1 },
+        first_key: "a".into(),
+        request: RequestId::default(),
+        part: Part { conditions: Vec::new(), operations },
+    };
+    let outcome = replica.step(Step::PrepareKeepingHistory(prepare)).await.unwrap();
+    let StepOutcome::Prepared { timestamp, .. } = outcome else { panic!("{outcome:?}") };
+    let lost: Vec<NodeId> = cluster.ids().into_iter().filter(|node| *node != survivor).collect();
+    cluster.crash(&lost, Crash::Kill { kept: u64::MAX }, None, Duration::from_secs(3_600));
+    assert_eq!(cluster.collect_ended().nodes, lost);
+    (survivor, timestamp)
+}
+
+#[test]
+fn a_backup_without_a_majority_copies_a_shard_as_of_before_its_undecided_write() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::open(directory.path().to_str().unwrap(), &|_| None).unwrap();
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        count(&kv(cluster, &clock), &[], KEYS).await;
+        sleep(SETTLED).await;
+        let (survivor, undecided) = lose_majority_with_intent(cluster).await;
+        let sender = client(&[survivor], cluster, &clock);
+        let (kv, admin) = (Kv::new(Arc::clone(&sender)), Admin::new(sender));
+        let survey = Snapshots::new(kv.clone(), admin.clone()).survey(&KeyRange::ALL).await.unwrap();
+        let copier = Copier {
+            nodes: vec![Node { address: survivor.to_string(), kv, admin }],
+            survey,
+            after: Timestamp::ZERO,
+            store: &store,
+            folder: ("cluster".to_owned(), "backup".to_owned()),
+            throttle: SnapshotThrottle::default(),
+            bytes_expected: None,
+            report: &|_, _| {},
+            started: Instant::now(),
+            bytes: 0.into(),
+            last_file: 0.into(),
+        };
+        let copied = copier.copy(&KeyRange::ALL).await.unwrap();
+        assert_eq!(copied.files.iter().map(|file| file.records).sum::<u64>(), 3);
+        let last = copied.outside.last().unwrap();
+        assert_eq!((&last.start[..], last.to.plus(1), last.may_miss_writes), (&b"t"[..], undecided, true));
+    });
+}
