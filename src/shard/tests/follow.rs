@@ -10,7 +10,7 @@ fn only_an_unchanged_key_is_followed_from_below_the_history() {
     let (mut machine, mut leader) = (seeded(engine.clone()), Leader::new());
     let mut put = |numbers: &[u8]| {
         leader.wall_ms += 2 * HISTORY_MS;
-        let operations = numbers.iter().map(|number| Operation::Put { key: key(*number), value: counted(0) });
+        let operations = numbers.iter().map(|number| Mutation::Put { key: key(*number), value: counted(0) });
         let write =
             leader.create_write(WriteKind::Keys { conditions: Vec::new(), operations: operations.collect() });
         let (entry, written) = leader.command(vec![write]);
