@@ -37,6 +37,10 @@ use crate::wire::{appends, forwards, snapshots};
 /// connections are closed.
 const ADDRESSES_MAX: usize = 64;
 
+/// Formation requests and introductions do not name their receiver, so the wrong node does not refuse them. Their connection
+/// is renewed after this time, in case the name in the address points to another node by then.
+const FORMATION_CONNECTION_AGE_MAX: Duration = Duration::from_secs(30);
+
 /// Upper limit for deadlines, so that adding one to the current time does not overflow.
 const DEADLINE_MAX: Duration = Duration::from_secs(3_600);
 
@@ -337,6 +341,9 @@ async fn send(peer: &Peer, call: Call) -> Result<Response> {
         }
     }
     let connection = timeout_at(deadline, connector.connection()).await.map_err(too_late)??;
+    if matches!(call.request, Request::Internal(InternalRequest::Form(_))) {
+        connector.expire(&connection, FORMATION_CONNECTION_AGE_MAX);
+    }
     let mut headers = peer.headers();
     span.iter().for_each(|span| span.add_to(&mut headers));
     let outgoing = Outgoing {

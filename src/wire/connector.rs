@@ -15,7 +15,7 @@ use tonic::{Status, transport};
 
 use crate::env::tasks::spawn_on;
 use crate::error::{Error, Result};
-use crate::wire::status::is_connection_failure;
+use crate::wire::status::{from_status, is_connection_failure};
 use crate::wire::tls::connect::TlsTransport;
 use crate::wire::tls::directory::{OutgoingTls, TlsError};
 
@@ -25,6 +25,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// Low, because a failed connection costs little and a starting node must be found quickly.
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
+/// A connection to the wrong node is kept for this long, so that not every heartbeat to a lost node opens a new one.
+const WRONG_RECEIVER_AGE_MAX: Duration = Duration::from_secs(1);
 /// How the reason of an error begins if no process answers at the address.
 pub const NO_NODE: &str = "no node answers";
 /// HTTP/2 flow-control window of one stream in bytes. A large append fits.
@@ -89,6 +91,7 @@ pub struct Connection {
     /// The gRPC channel.
     pub channel: Channel,
     number: u64,
+    opened: Instant,
 }
 
 #[derive(Debug)]
@@ -144,9 +147,19 @@ impl Connector {
         }
     }
 
-    /// Discards the connection if it caused the failure of a call.
+    /// Discards the connection if it caused the failure of a call. This includes a connection to another node or cluster: the
+    /// name in the address may point to the right node by now, and only a new connection resolves it again.
     pub fn check(&self, connection: &Connection, status: &Status) {
         if is_connection_failure(status) {
+            self.broken(connection);
+        } else if matches!(from_status(status), Some(Error::WrongNode { .. } | Error::WrongCluster { .. })) {
+            self.expire(connection, WRONG_RECEIVER_AGE_MAX);
+        }
+    }
+
+    /// Discards the connection if it has reached this age. Running calls continue.
+    pub fn expire(&self, connection: &Connection, age_max: Duration) {
+        if connection.opened.elapsed() >= age_max {
             self.broken(connection);
         }
     }
@@ -182,7 +195,7 @@ impl Connector {
         state.failed_attempt = None;
         state.connected += 1;
         let number = state.connected;
-        let connection = Connection { channel, number };
+        let connection = Connection { channel, number, opened: Instant::now() };
         state.connection = Some(connection.clone());
         connection
     }

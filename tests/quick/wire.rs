@@ -943,6 +943,46 @@ async fn requests_for_another_cluster_node_or_incarnation_are_rejected() {
     assert!(node.fake.calls.lock().unwrap().is_empty());
 }
 
+/// As when nodes restart with each other's addresses, and their names follow later.
+#[tokio::test]
+async fn the_right_node_is_reached_after_a_wrong_one_has_answered_at_its_address() {
+    for wrong in [identity(3), Identity { cluster: ClusterId([8; 16]), ..identity(2) }] {
+        let (wrong, right) =
+            (start(IdentityCell::of(wrong)).await, start(IdentityCell::of(identity(2))).await);
+        let (listener, address) = listen().await;
+        let (target, resolved) = watch::channel(wrong.nodes);
+        let _relay = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(async move {
+            let mut connections = JoinSet::new();
+            while let Ok((mut from, _)) = listener.accept().await {
+                let target = *resolved.borrow();
+                let mut to = TcpStream::connect(target).await.unwrap();
+                connections.spawn(async move { tokio::io::copy_bidirectional(&mut from, &mut to).await });
+            }
+        }));
+        let channel = GrpcChannel::of_node(IdentityCell::of(identity(1)));
+        channel.learn(member(&identity(2), &address.to_string(), ""));
+        let remote = channel.node(NodeId(2));
+        // The first one is a call, and the second one needs a stream on another connection.
+        let requests = [get("k"), Request::Raft(route(GroupId::Placement), RaftRequest::Term)];
+        let is_refused = async |request: &Request| {
+            let answer = remote.call(call(request.clone())).await;
+            matches!(answer, Err(Error::WrongNode { .. } | Error::WrongCluster { .. }))
+        };
+        for request in &requests {
+            assert!(is_refused(request).await, "{request:?}");
+        }
+        target.send_replace(right.nodes);
+        let end = tokio::time::Instant::now() + Duration::from_secs(20);
+        for request in &requests {
+            while is_refused(request).await {
+                assert!(tokio::time::Instant::now() < end, "the wrong node still gets {request:?}");
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        }
+        remote.call(call(get("k"))).await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn a_node_without_a_cluster_answers_only_formation_requests() {
     let node = start(IdentityCell::new()).await;
