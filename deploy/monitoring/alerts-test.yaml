@@ -3,13 +3,15 @@ rule_files: [alerts.yaml]
 evaluation_interval: 10s
 
 tests:
-  - name: a group without a leader is reported after 10 seconds, and not during an election
+  - name: a group without a leader is reported after 10 seconds, and not during elections
     interval: 5s
     input_series:
       - series: quorate_groups_without_leader{job="quorate", instance="n1"}
-        values: 0 0 1 0 0 0 2x10
+        values: 0 0 1 1 1 1 2x10
+      - series: quorate_without_leader_seconds{job="quorate", instance="n1"}
+        values: 0 0 2 2 3 2 2+5x10
     alert_rule_test:
-      - eval_time: 20s
+      - eval_time: 30s
         alertname: QuorateWithoutLeader
       - eval_time: 1m
         alertname: QuorateWithoutLeader
@@ -37,22 +39,92 @@ tests:
               summary: The disk of fills will be full within 4 days
               description: An import can cause this too. Otherwise add disk space or nodes.
 
-  - name: requests that clients have ended or that were invalid do not count as failures
+  - name: invalid requests, requests of nodes and rare failures raise no alert
     interval: 30s
     input_series:
       - series: quorate_requests_total{instance="n1", kind="write", outcome="done"}
         values: 0+3000x40
       - series: quorate_requests_total{instance="n1", kind="write", outcome="invalid"}
         values: 0+3000x40
-      - series: quorate_requests_total{instance="n2", kind="write", outcome="done"}
+      - series: quorate_requests_total{instance="n1", kind="raft", outcome="unavailable"}
         values: 0+3000x40
-      - series: quorate_requests_total{instance="n2", kind="write", outcome="unavailable"}
+      - series: quorate_requests_total{instance="idle", kind="write", outcome="timeout"}
+        values: 0+1x40
+      - series: quorate_requests_total{namespace="other", instance="n2", kind="write", outcome="done"}
+        values: 0+300000x40
+      - series: quorate_requests_total{namespace="shop", instance="n2", kind="write", outcome="done"}
+        values: 0+3000x40
+      - series: quorate_requests_total{namespace="shop", instance="n2", kind="write", outcome="unavailable"}
         values: 0+300x40
     alert_rule_test:
       - eval_time: 15m
         alertname: QuorateRequestsFail
         exp_alerts:
-          - exp_labels: { severity: warning, instance: n2 }
+          - exp_labels: { severity: warning, namespace: shop, instance: n2 }
             exp_annotations:
               summary: More than 1 % of the requests to n2 fail
               description: The errors of the clients say why. Check `quorate status` and the log.
+
+  - name: a cluster is down when its nodes do not answer or have no addresses, also beside a healthy one
+    interval: 30s
+    input_series:
+      - series: up{job="quorate", namespace="healthy", instance="n1"}
+        values: 1x20
+      - series: up{job="quorate", namespace="healthy", instance="n2"}
+        values: 0x20
+      - series: up{job="quorate", namespace="down", instance="n1"}
+        values: 1 1 0x20
+      - series: up{job="quorate", namespace="gone", instance="n1"}
+        values: 1 1 stale
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: QuorateClusterDown
+      - eval_time: 3m
+        alertname: QuorateClusterDown
+        exp_alerts:
+          - exp_labels: { severity: critical, job: quorate, namespace: down }
+            exp_annotations: &down
+              summary: No node of the cluster answers
+              description: Start the nodes. If they are running, check the network and the targets of Prometheus.
+          - exp_labels: { severity: critical, job: quorate, namespace: gone }
+            exp_annotations: *down
+
+  - name: a cluster is down when Prometheus has no target at all
+    interval: 30s
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: QuorateClusterDown
+        exp_alerts:
+          - exp_labels: { severity: critical, job: quorate }
+            exp_annotations: *down
+
+  - name: a silent member and missing replicas are reported, also when the leader of placement changes
+    interval: 30s
+    input_series:
+      - series: quorate_nodes_silent{job="quorate", instance="n1"}
+        values: 1 1 0x40
+      - series: quorate_nodes_silent{job="quorate", instance="n2"}
+        values: 0 0 1x40
+      - series: quorate_groups_lacking_replicas{job="quorate", instance="n1"}
+        values: 5 5 0x40
+      - series: quorate_groups_lacking_replicas{job="quorate", instance="n2"}
+        values: 0 0 5x40
+    alert_rule_test:
+      - eval_time: 70s
+        alertname: QuorateNodeSilent
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorate }
+            exp_annotations:
+              summary: 1 members of the cluster do not report
+              description: "`quorate node list` names them. Start them again, or replace them."
+      - eval_time: 10m
+        alertname: QuorateReplicasMissing
+      - eval_time: 15m10s
+        alertname: QuorateReplicasMissing
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorate }
+            exp_annotations:
+              summary: 5 groups have fewer working replicas than their rules require
+              description: >-
+                Stop no further node. `quorate placement status` shows repairs in progress, and `quorate shard explain` why a
+                shard is not repaired. It may need another node.

@@ -1,4 +1,5 @@
 # Alert rules for Prometheus. Each description says what to do. The scrape job is expected to be named `quorate`.
+# Alerts about a whole cluster tell clusters apart by the labels `namespace` and `cluster`, if the targets have them.
 groups:
   - name: quorate
     rules:
@@ -10,9 +11,41 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: Start the node again. After 5 minutes, its replicas are replaced by others.
 
+      # Service discovery drops a node without an address, and then `up` has no value for it.
+      - alert: QuorateClusterDown
+        expr: >-
+          (
+          group by (job, namespace, cluster) (last_over_time(up{job="quorate"}[6h]))
+          unless group by (job, namespace, cluster) (up{job="quorate"} == 1)
+          )
+          or absent_over_time(up{job="quorate"}[6h])
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: No node of the cluster answers
+          description: Start the nodes. If they are running, check the network and the targets of Prometheus.
+
+      - alert: QuorateNodeSilent
+        expr: max by (job, namespace, cluster) (quorate_nodes_silent) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} members of the cluster do not report"
+          description: "`quorate node list` names them. Start them again, or replace them."
+
+      - alert: QuorateReplicasMissing
+        expr: max by (job, namespace, cluster) (quorate_groups_lacking_replicas) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} groups have fewer working replicas than their rules require"
+          description: >-
+            Stop no further node. `quorate placement status` shows repairs in progress, and `quorate shard explain` why a
+            shard is not repaired. It may need another node.
+
+      # The node measures the time. With `for`, two short elections that each meet a scrape would count as one long outage.
       - alert: QuorateWithoutLeader
-        expr: quorate_groups_without_leader > 0
-        for: 10s
+        expr: quorate_groups_without_leader > 0 and quorate_without_leader_seconds > 10
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} groups with a replica on {{ $labels.instance }} have no leader"
@@ -53,10 +86,14 @@ groups:
           summary: "One of 100 syncs of the log on {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}"
           description: Writes wait for these syncs. Check the disk, and what else uses it.
 
+      # At least one failure in 10 seconds, so that a few failures on a nearly idle node raise no alert.
       - alert: QuorateRequestsFail
         expr: >-
-          sum by (instance) (rate(quorate_requests_total{outcome=~"unavailable|unknown|timeout|internal"}[5m]))
-          > 0.01 * sum by (instance) (rate(quorate_requests_total{kind!~"raft|control"}[5m]))
+          sum without (kind, outcome) (
+          rate(quorate_requests_total{kind!~"raft|control", outcome=~"unavailable|unknown|timeout|internal"}[5m])
+          )
+          > 0.01 * sum without (kind, outcome) (rate(quorate_requests_total{kind!~"raft|control"}[5m]))
+          > 0.1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -95,8 +132,8 @@ groups:
 
       - alert: QuorateLimitReached
         expr: >-
-          sum by (instance) (rate(quorate_connections_refused_total{port!="http"}[5m])) > 0
-          or sum by (instance) (rate(quorate_calls_refused_total[5m])) > 0
+          sum without (port) (rate(quorate_connections_refused_total{port!="http"}[5m])) > 0
+          or rate(quorate_calls_refused_total[5m]) > 0
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -20,6 +20,7 @@ pub mod manual_operators;
 mod report_history;
 pub mod observed;
 pub mod node_removal;
+pub mod shortage;
 pub mod features;
 pub mod limits;
 pub mod access;

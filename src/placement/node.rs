@@ -22,7 +22,7 @@ pub enum Health {
     Slow,
     /// It has not reported for some seconds.
     Suspect,
-    /// It has not reported for so long that its replicas are replaced.
+    /// It has not reported for so long that its replicas are replaced, or another node has replaced it.
     Dead,
 }
 
@@ -78,6 +78,8 @@ pub struct NodeView {
     pub used_bytes: u64,
     /// Time since its last report.
     pub silent_for: Duration,
+    /// Whether another member with its name and address reports.
+    pub is_replaced: bool,
     /// Duration of a sync of its log.
     pub sync: Duration,
     /// Duration of a round trip to the other nodes.
@@ -101,7 +103,8 @@ impl NodeView {
             return Health::Dead;
         }
         if self.silent_for >= policy.suspect_after {
-            return Health::Suspect;
+            // It cannot return while another node has its address, so waiting would only leave its groups at risk.
+            return if self.is_replaced { Health::Dead } else { Health::Suspect };
         }
         match self.slow_ago {
             Some(ago) if ago < policy.slow_recovery => Health::Slow,

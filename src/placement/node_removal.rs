@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::placement::node::{Health, NodeView};
+use crate::placement::node::NodeView;
 use crate::placement::policy::Policy;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
@@ -17,7 +17,7 @@ use crate::types::operator::Action;
 use crate::types::placement::PlacementCommand;
 use crate::types::{NodeId, ShardId};
 
-/// A decommissioned node counts as permanently down after this time without reports. This is longer than a
+/// A decommissioned or replaced node counts as permanently down after this time without reports. This is longer than a
 /// restart, and longer than it takes until a replica that was just added is reported.
 const DOWN_AFTER: Duration = Duration::from_secs(30);
 /// Number of shards that an error names.
@@ -30,22 +30,12 @@ pub(super) fn removable<'a>(state: &'a PlacementState, view: &View, policy: &Pol
         let is_over = node.is_some_and(|node| match node.duty {
             Duty::Leave => node.silent_for >= DOWN_AFTER,
             Duty::Serve | Duty::Drain => {
-                node.health(policy) == Health::Dead && is_replaced(state, view, policy, member)
+                node.is_replaced && node.silent_for >= DOWN_AFTER.min(policy.replace_after)
             }
         });
         is_over && held(view, member.id).is_some_and(|held| held.is_empty())
     });
     removable.collect()
-}
-
-/// Whether a node that joined later has the same name and address, and is running.
-fn is_replaced(state: &PlacementState, view: &View, policy: &Policy, member: &Member) -> bool {
-    let mut later = state.members().filter(|other| other.id > member.id);
-    later.any(|other| {
-        other.name == member.name
-            && other.node_address == member.node_address
-            && view.health(other.id, policy) < Health::Suspect
-    })
 }
 
 /// The command that removes a node permanently. Repeating it changes nothing.
@@ -187,18 +177,14 @@ mod tests {
 
     #[test]
     fn a_dead_node_is_removed_when_another_one_has_replaced_it() {
-        let replaced_by = |name: &str, silent_s, on: &[u64]| {
-            let (mut state, mut view) = cluster(silent_s, Duty::Serve, on);
-            state.apply(PlacementCommand::AddMember(joining_node(4, name)));
-            let id = NodeId(100);
-            let node = NodeView { id, ..NodeView::default() };
-            view.nodes.insert(id, node);
+        let replaced = |silent_s, on: &[u64]| {
+            let (state, mut view) = cluster(silent_s, Duty::Serve, on);
+            view.nodes.get_mut(&NodeId(3)).unwrap().is_replaced = true;
             leaving(&(state, view))
         };
-        assert_eq!(replaced_by("c", 300, &[1, 2]), [3]);
-        assert_eq!(replaced_by("d", 300, &[1, 2]), [0; 0]);
-        assert_eq!(replaced_by("c", 299, &[1, 2]), [0; 0], "it may come back");
-        assert_eq!(replaced_by("c", 300, &[1, 3]), [0; 0]);
+        assert_eq!(replaced(30, &[1, 2]), [3]);
+        assert_eq!(replaced(29, &[1, 2]), [0; 0], "a replica on it may not be reported yet");
+        assert_eq!(replaced(9_000, &[1, 3]), [0; 0], "it may return with its replica");
     }
 
     #[test]

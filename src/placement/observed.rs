@@ -230,6 +230,7 @@ impl ObservedState {
         NodeView {
             id,
             silent_for,
+            is_replaced: silent_for >= policy.suspect_after && self.is_replaced(state, policy, id, now),
             labels: report.map_or(record.labels, |report| report.labels.clone()),
             role: report.map_or(record.role, |report| report.role),
             duty: record.duty,
@@ -242,6 +243,14 @@ impl ObservedState {
             clock_ahead_ms: None,
             processor_percent: report.and_then(|report| report.processor_percent),
         }
+    }
+
+    /// Whether another member with the name and address of this one reports. It may be the older of the two: a node whose
+    /// volume was not mounted joins as a new one, and later returns with its data.
+    fn is_replaced(&self, state: &PlacementState, policy: &Policy, id: NodeId, now: Duration) -> bool {
+        let is_recent = |history: &NodeHistory| now < history.received_at + policy.suspect_after;
+        let mut reporting = state.members().filter(|other| self.nodes.get(&other.id).is_some_and(is_recent));
+        state.member(id).is_some_and(|member| reporting.any(|other| other.can_replace(member)))
     }
 
     /// How long a node without a report has not reported, according to the record of earlier leaders. At
@@ -381,6 +390,30 @@ mod tests {
         assert_eq!(setup.health(106, 1), Health::Suspect);
         assert_eq!(setup.health(105, 2), Health::Suspect);
         assert_eq!(setup.health(400, 2), Health::Dead);
+    }
+
+    #[test]
+    fn a_silent_member_is_dead_while_another_one_with_its_name_and_address_reports() {
+        let mut setup = Setup::new(0);
+        for (incarnation, name, address) in [(4, "n3", ""), (5, "n2", "elsewhere")] {
+            setup.state.apply(PlacementCommand::AddMember(JoiningNode {
+                incarnation: Incarnation([incarnation; 16]),
+                name: name.to_owned(),
+                node_address: address.to_owned(),
+                client_address: String::new(),
+            }));
+        }
+        assert_eq!(setup.health(5, 3), Health::Suspect, "the new node has not reported");
+        setup.record_report(6, &report(100, 0, 0));
+        setup.record_report(6, &report(101, 0, 0));
+        assert_eq!(
+            [2, 3, 100].map(|node| setup.health(6, node)),
+            [Health::Suspect, Health::Dead, Health::Up]
+        );
+        // The old node returns with its volume.
+        setup.record_report(7, &report(3, 0, 0));
+        assert_eq!([3, 100].map(|node| setup.health(7, node)), [Health::Up, Health::Up]);
+        assert_eq!([3, 100].map(|node| setup.health(11, node)), [Health::Up, Health::Dead]);
     }
 
     #[test]

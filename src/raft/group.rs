@@ -565,7 +565,7 @@ impl Inner {
 
     /// Records that a message of the current leader has arrived through openraft.
     pub(super) fn record_leader_message(&self) {
-        *self.leader_messages() = LeaderMessages::new();
+        self.leader_messages().record_full();
     }
 
     pub(super) fn leader_messages(&self) -> MutexGuard<'_, LeaderMessages> {

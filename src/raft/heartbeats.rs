@@ -121,12 +121,19 @@ pub(super) struct LeaderMessages {
     last: Instant,
     /// The last one that went through openraft.
     last_full: Instant,
+    /// False until the first message. The times are those of the opening then.
+    is_heard: bool,
 }
 
 impl LeaderMessages {
     pub(super) fn new() -> LeaderMessages {
         let now = Instant::now();
-        LeaderMessages { last: now, last_full: now }
+        LeaderMessages { last: now, last_full: now, is_heard: false }
+    }
+
+    /// Records a message that went through openraft.
+    pub(super) fn record_full(&mut self) {
+        *self = LeaderMessages { is_heard: true, ..LeaderMessages::new() };
     }
 
     /// Time since the last message.
@@ -141,6 +148,11 @@ impl LeaderMessages {
 }
 
 impl Group {
+    /// Whether this replica leads, or a leader has reached it since it was opened. Its stored vote alone names a leader too.
+    pub fn has_heard_leader(&self) -> bool {
+        self.leading().is_ok() || self.inner.leader_messages().is_heard
+    }
+
     /// Sends a heartbeat of a leader in this term. Returns the heartbeats that the caller must send, together with
     /// the heartbeats of other groups. Called once per heartbeat interval. Does not wait.
     fn heartbeat_tick(&self, term: u64) -> Vec<(NodeId, QuietHeartbeat)> {
@@ -200,6 +212,7 @@ impl Group {
         let is_accepted = quiet::accepts(heartbeat, &log, applied, messages.last_full.elapsed());
         if is_accepted {
             messages.last = Instant::now();
+            messages.is_heard = true;
         }
         is_accepted
     }

@@ -13,6 +13,7 @@ pub mod space;
 mod space_driver;
 mod certificates;
 pub mod readiness;
+pub mod startup;
 pub mod readiness_state;
 pub mod etcd_jobs;
 pub mod transaction_jobs;
@@ -41,6 +42,7 @@ pub mod grpc;
 pub mod options;
 mod memory;
 mod readiness_driver;
+mod startup_driver;
 pub mod assembly;
 mod start_error;
 mod consensus;
@@ -333,7 +335,8 @@ fn selfcheck_options(options: &Options) -> selfcheck::Options {
 }
 
 fn watch_readiness(node: &HostCell, leader_timeout: Duration, tasks: &mut TaskSet) {
-    let node = node.clone();
+    let (node, starting) = (node.clone(), node.clone());
+    tasks.spawn("startup", |stop| startup_driver::run(starting, stop));
     tasks.spawn(
         "readiness",
         move |stop| async move { readiness_driver::watch(node, leader_timeout, stop).await },

@@ -1,4 +1,5 @@
-//! Decides whether a node is ready: whether it can read every shard that has a majority. Pure.
+//! Decides whether a node is ready: whether it can read every shard that has a majority. Pure. `startup.rs` has the
+//! further conditions for the first time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -48,7 +49,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Whether the node is ready, unless it is stopping.
+    /// Whether the node is ready, unless it is starting or stopping.
     pub fn is_ready(&self) -> bool {
         let mut faults = self.faults.iter();
         self.reads && self.users && !faults.any(|(group, fault)| prevents_readiness(*group, *fault))
@@ -79,6 +80,8 @@ pub struct AvailabilityTracker {
     served: BTreeMap<GroupId, Duration>,
     /// Since when shards have had no majority.
     without_majority: BTreeMap<ShardId, (Duration, ShardDescriptor)>,
+    /// Since when groups have had no leader.
+    without_leader: BTreeMap<GroupId, Duration>,
     was_ready: bool,
 }
 
@@ -129,6 +132,16 @@ impl AvailabilityTracker {
         let report = Report { faults: faults.collect(), reads, users };
         self.was_ready = report.is_ready();
         report
+    }
+
+    /// Records the groups without a leader in the report of the time `now`. Returns their number, and the longest time for
+    /// which one of them has had none.
+    pub fn without_leader(&mut self, now: Duration, report: &Report) -> (usize, Duration) {
+        let groups = report.faults.iter().filter(|(_, fault)| **fault != Fault::Failed);
+        let since = |group| self.served.get(group).or(self.without_leader.get(group)).copied().unwrap_or(now);
+        self.without_leader = groups.map(|(group, _)| (*group, since(group))).collect();
+        let earliest = self.without_leader.values().min();
+        (self.without_leader.len(), earliest.map_or(Duration::ZERO, |since| now.saturating_sub(*since)))
     }
 
     /// Records the shards without a majority at the time `now`. Returns those that have had none for longer than an
@@ -238,6 +251,22 @@ mod tests {
         assert!(ready_after(&mut tracker, 0, "s", true));
         assert!(ready_after(&mut tracker, 1_000, "su", true));
         assert!(!ready_after(&mut tracker, 2_500, "su", true));
+    }
+
+    #[test]
+    fn the_time_without_a_leader_counts_for_each_group_from_its_last_leader() {
+        let mut tracker = AvailabilityTracker::default();
+        let mut at = |seconds, letters| {
+            let (now, availabilities) = (Duration::from_secs(seconds), availabilities(letters));
+            let unserved = tracker.update(now, &availabilities);
+            let report = tracker.evaluate(&availabilities, &unserved, |_| true, (false, true));
+            let (count, longest) = tracker.without_leader(now, &report);
+            (count, longest.as_secs())
+        };
+        assert_eq!(at(1, "us"), (1, 0));
+        assert_eq!(at(4, "us"), (1, 3));
+        assert_eq!(at(6, "su"), (1, 2));
+        assert_eq!(at(7, "ss"), (0, 0));
     }
 
     /// The keys from `a` to `c` whose shard is lost at this time. The shards are `a` to before `b` and `b` to before `c`.

@@ -17,6 +17,7 @@ use crate::server::http::Check;
 use crate::server::readiness::{
     Availability, AvailabilityTracker, Fault, Report, has_majority, prevents_readiness, reads_here,
 };
+use crate::server::readiness_state::Phase;
 use crate::telemetry::metrics;
 use crate::types::node::DiskSpace;
 use crate::types::shard::ShardDescriptor;
@@ -50,6 +51,7 @@ pub(super) fn checks(node: &HostCell) -> Vec<Check> {
         ok: !is_stopping,
         detail: if is_stopping { "stopping" } else { "not stopping" }.into(),
     });
+    checks.push(startup_check(host));
     checks.push(disk_check(host));
     if !host.access.is_ready() {
         let detail = "this node has not received the list of users from placement yet".into();
@@ -72,6 +74,17 @@ fn group_check(group: &Group, fault: Option<Fault>) -> Check {
         ok: !fault.is_some_and(|fault| prevents_readiness(group.id(), fault)),
         detail: format!("{}, {leader}{why}", view.role),
     }
+}
+
+fn startup_check(host: &Host) -> Check {
+    let (ok, detail) = match host.readiness.phase() {
+        Phase::Started => (true, "the replicas have caught up since the start".to_owned()),
+        Phase::Starting(waits) if waits.is_empty() => (false, "the replicas are not checked yet".to_owned()),
+        Phase::Starting(waits) => {
+            (false, waits.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
+        }
+    };
+    Check { name: "startup".into(), ok, detail }
 }
 
 /// For information only: a node that is low on disk space still serves reads.
@@ -123,8 +136,8 @@ pub(super) async fn watch(node: HostCell, leader_timeout: Duration, stop: Cancel
         let elsewhere = !readable.is_empty();
         let report =
             tracker.evaluate(&availabilities, &unserved, majority, (elsewhere, host.access.is_ready()));
-        let without_leader = report.faults.values().filter(|fault| **fault != Fault::Failed);
-        metrics::groups_without_leader(without_leader.count());
+        let (without_leader, longest) = tracker.without_leader(began.elapsed(), &report);
+        metrics::groups_without_leader(without_leader, longest);
         without_majority.extend(shards_without_majority(host, &report));
         host.readiness.set_lost(tracker.lost(began.elapsed(), without_majority));
         host.readiness.set_report(report);
@@ -165,7 +178,7 @@ fn shards_elsewhere(
 }
 
 /// The nodes that answer, including this one.
-async fn answering(host: &Host) -> BTreeSet<NodeId> {
+pub(super) async fn answering(host: &Host) -> BTreeSet<NodeId> {
     let members = host.members.list().into_iter().map(|member| member.id);
     let queries = members.map(|node| async move { host.answers(node).await.then_some(node) });
     join_all(queries).await.into_iter().flatten().chain([host.identity.node]).collect()

@@ -1,4 +1,4 @@
-//! Whether the node is ready, for everything that asks. `readiness_driver.rs` updates it.
+//! Whether the node is ready, for everything that asks. `readiness_driver.rs` and `startup_driver.rs` update it.
 
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result};
 use crate::server::readiness::{LostShards, Report, lost_shard};
+use crate::server::startup::Wait;
 
 /// After this time without an answer, a request asks for a check of its shard's majority. Most requests have ended by then.
 const ANSWER_EXPECTED: Duration = Duration::from_millis(500);
@@ -19,10 +20,25 @@ const LOST_RETRY: Duration = Duration::from_secs(1);
 #[derive(Clone, Default)]
 pub struct Readiness {
     report: Arc<RwLock<Report>>,
+    phase: Arc<RwLock<Phase>>,
     ready: watch::Sender<bool>,
     /// Each receiver belongs to a request that has waited for longer than [`ANSWER_EXPECTED`].
     lost: watch::Sender<LostShards>,
     stopping: CancellationToken,
+}
+
+/// Whether the node has been ready since its start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// Not yet. The list is empty while the node cannot serve reads.
+    Starting(Vec<Wait>),
+    Started,
+}
+
+impl Default for Phase {
+    fn default() -> Phase {
+        Phase::Starting(Vec::new())
+    }
 }
 
 impl Readiness {
@@ -79,11 +95,29 @@ impl Readiness {
 
     /// Sets the result of the last check.
     pub(super) fn set_report(&self, report: Report) {
-        let is_ready = report.is_ready();
         *self.report.write().expect("nothing panics under this lock") = report;
+        self.publish();
+    }
+
+    /// Sets what the node waits for before it is first ready.
+    pub(super) fn set_waits(&self, waits: Vec<Wait>) {
+        *self.phase.write().expect("nothing panics under this lock") = Phase::Starting(waits);
+    }
+
+    /// From now on, the reports alone decide whether the node is ready.
+    pub(super) fn end_startup(&self) {
+        *self.phase.write().expect("nothing panics under this lock") = Phase::Started;
+        self.publish();
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        self.phase.read().expect("nothing panics under this lock").clone()
+    }
+
+    fn publish(&self) {
         self.ready.send_if_modified(|ready| {
-            // Checked here, so that a concurrent stop is not overwritten.
-            let now = is_ready && !self.stopping.is_cancelled();
+            // Checked here, so that a concurrent change is not overwritten.
+            let now = self.phase() == Phase::Started && self.report().is_ready() && !self.is_stopping();
             std::mem::replace(ready, now) != now
         });
     }

@@ -259,9 +259,16 @@ pub fn groups(all: usize, leading: usize, failed: usize) {
     GROUPS_FAILED.set(failed as f64);
 }
 
-/// Sets the number of groups with a replica on this node that have no leader.
-pub fn groups_without_leader(count: usize) {
+/// Sets the number of groups with a replica on this node that have no leader, and the longest time for which one has had none.
+pub fn groups_without_leader(count: usize, longest: Duration) {
     metrics::gauge!(WITHOUT_LEADER).set(count as f64);
+    metrics::gauge!(WITHOUT_LEADER_TIME).set(longest);
+}
+
+/// Sets the number of members that do not report, and of groups that lack replicas.
+pub fn cluster_shortage(silent_nodes: usize, groups_lacking_replicas: usize) {
+    metrics::gauge!(NODES_SILENT).set(silent_nodes as f64);
+    metrics::gauge!(LACKING_REPLICAS).set(groups_lacking_replicas as f64);
 }
 
 /// Sets the number of log entries that the slowest follower of this node's leaders lacks.
@@ -368,6 +375,8 @@ mod tests {
             LEADERS.0,
             GROUPS_FAILED.0,
             WITHOUT_LEADER,
+            NODES_SILENT,
+            LACKING_REPLICAS,
             REPLICAS_QUARANTINED.0,
             REBUILDS_STUCK.0,
         ];

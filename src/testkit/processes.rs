@@ -247,16 +247,17 @@ impl Processes {
 
     /// The flags that determine the cluster of a node.
     fn membership(&self, node: usize) -> [String; 4] {
-        let listed = || self.nodes.iter().filter(|node| node.joins.is_none());
         let token = "--initial-cluster-token".to_owned();
         match &self.nodes[node].joins {
             None => {
-                let list: Vec<String> = listed().map(Node::listed).collect();
+                let list: Vec<String> = self.nodes[..self.options.nodes].iter().map(Node::listed).collect();
                 let flag = "--initial-cluster".to_owned();
                 [flag, list.join(","), token, TOKEN.to_owned()]
             }
             Some(joins) => {
-                let list: Vec<String> = listed().map(|node| node.advertised.clone()).collect();
+                let others =
+                    self.nodes[..self.options.nodes].iter().enumerate().filter(|(other, _)| *other != node);
+                let list: Vec<String> = others.map(|(_, other)| other.advertised.clone()).collect();
                 ["--join".to_owned(), list.join(","), token, joins.clone()]
             }
         }
@@ -350,6 +351,13 @@ impl Processes {
         Ok(())
     }
 
+    /// Makes a stopped node listen for other nodes at another port than it advertises. It reaches them, but they cannot
+    /// reach it.
+    pub fn make_unreachable(&mut self, node: usize) -> io::Result<()> {
+        self.nodes[node].ports.node = free_ports(1)?[0];
+        Ok(())
+    }
+
     /// Adds a node with a copy of another node's data directory and name, but new ports. It joins the
     /// existing nodes. Returns its number. Starts nothing.
     pub fn copy(&mut self, node: usize) -> io::Result<usize> {
@@ -372,6 +380,12 @@ impl Processes {
             }
         }
         Ok(())
+    }
+
+    /// Deletes all data of a stopped node. It then joins the cluster as a new node with the same name and addresses.
+    pub fn replace_disk(&mut self, node: usize) -> io::Result<()> {
+        self.nodes[node].joins = Some(TOKEN.to_owned());
+        self.wipe(node)
     }
 
     /// Waits until each of `nodes` is ready and has a leader for every group. `all` contains the cluster's

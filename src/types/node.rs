@@ -48,6 +48,12 @@ impl Member {
         }
     }
 
+    /// Whether this is another node with the same name and address, as after the loss of a disk. Only one of the two can
+    /// run.
+    pub fn can_replace(&self, other: &Member) -> bool {
+        self.id != other.id && self.name == other.name && self.node_address == other.node_address
+    }
+
     /// Whether the node was removed from the cluster.
     pub fn is_removed(&self) -> bool {
         *self == Member::removed(self.id, self.incarnation)

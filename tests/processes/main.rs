@@ -28,6 +28,7 @@ mod limits;
 mod members;
 mod moves;
 mod numbers;
+mod readiness;
 mod reads;
 mod request_ids;
 mod service;

@@ -116,6 +116,16 @@ impl PlacementClient {
         self.ask(AdminRequest::arrange(arrangement), until).await
     }
 
+    /// The overview with all shards, from placement's leader.
+    pub async fn overview(&self, until: Instant) -> Result<Box<Overview>> {
+        self.ask(AdminRequest::overview(OverviewQuery { shards: true }), until).await
+    }
+
+    /// A shard or placement's own group with the reasons for its placement, from placement's leader.
+    pub async fn explain(&self, shard: ShardId, until: Instant) -> Result<Box<Explained>> {
+        self.ask(AdminRequest::explain(shard), until).await
+    }
+
     /// All keyspaces, including deleted ones, from placement's leader.
     pub async fn keyspaces(&self, until: Instant) -> Result<Vec<Definition>> {
         self.ask(AdminRequest::list_keyspaces(), until).await

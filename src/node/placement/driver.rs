@@ -12,6 +12,7 @@ use crate::env::tasks::TaskResult;
 use crate::error::{Error, Result};
 use crate::node::placement::client::PlacementClient;
 use crate::node::placement::observed::ObservedCluster;
+use crate::telemetry::metrics;
 use crate::types::placement::PlacementAnswer;
 
 /// How often placement plans changes.
@@ -52,6 +53,8 @@ pub async fn drive(
 
 async fn one_round(observed: &ObservedCluster, placement: &PlacementClient) -> Result<()> {
     let Ok((term, state)) = placement.led().await else {
+        // Only the leader has current numbers.
+        metrics::cluster_shortage(0, 0);
         return Ok(());
     };
     let (descriptor, report) = placement.own_group()?;

@@ -17,8 +17,10 @@ use crate::placement::observed::ObservedState;
 use crate::placement::operator::Progress;
 use crate::placement::overview::OverviewSource;
 use crate::placement::policy::Policy;
+use crate::placement::shortage::Shortage;
 use crate::placement::view::View;
 use crate::placement::{PlacementState, features, limits, round};
+use crate::telemetry::metrics;
 use crate::types::limits::{KeyspaceUsage, Limits};
 use crate::types::overview::Event;
 use crate::types::report::{Report, ShardReport, ShardStep};
@@ -142,6 +144,8 @@ impl ObservedCluster {
         if !term_state.observed.is_settled(state, &policy, now) {
             return Vec::new();
         }
+        let shortage = Shortage::of(&view, &policy);
+        metrics::cluster_shortage(shortage.silent_nodes, shortage.groups_lacking_replicas);
         round::changes(state, &term_state.observed, &view, &policy, wall)
     }
 

@@ -67,6 +67,12 @@ impl Barrier {
     }
 }
 
+/// Returns when the replica has applied all that its group had committed before this call. For any group, with a round of
+/// its own. Cancel-safe.
+pub async fn catch_up(group: &Group, channel: &Arc<dyn Channel>) -> Result<()> {
+    group.wait_applied(round(group, channel).await?).await
+}
+
 async fn serve<Round>(round: impl Fn() -> Round, mut waiting: mpsc::Receiver<Waiter>)
 where
     Round: Future<Output = Result<Position>>,

@@ -40,9 +40,9 @@ pub(super) fn repair(draft: &Draft<'_>, shard: &ShardView) -> Decision {
     let mut dead = shard.voters();
     let dead = dead.find(|voter| draft.health(voter.node) == Health::Dead);
     if let Some(dead) = dead.filter(|_| !has_surplus(draft, shard)) {
-        let silent_for = draft.view.nodes.get(&dead.node);
-        let reason = match silent_for.map(|node| node.silent_for.as_secs()) {
-            Some(seconds) => format!("no report from {} for {seconds} s", dead.node),
+        let reason = match draft.view.nodes.get(&dead.node) {
+            Some(node) if node.is_replaced => format!("another node has the name and address of {}", node.id),
+            Some(node) => format!("no report from {} for {} s", node.id, node.silent_for.as_secs()),
             None => format!("{} is no longer a member", dead.node),
         };
         return replace(draft, shard, dead, reason);

@@ -16,6 +16,9 @@ pub(super) const GROUPS: Renamed = Renamed("quorate_groups", "quorate_groups_cou
 pub(super) const LEADERS: Renamed = Renamed("quorate_leaders", "quorate_leaders_count");
 pub(super) const GROUPS_FAILED: Renamed = Renamed("quorate_groups_failed", "quorate_groups_failed_count");
 pub(super) const WITHOUT_LEADER: &str = "quorate_groups_without_leader";
+pub(super) const WITHOUT_LEADER_TIME: &str = "quorate_without_leader_seconds";
+pub(super) const NODES_SILENT: &str = "quorate_nodes_silent";
+pub(super) const LACKING_REPLICAS: &str = "quorate_groups_lacking_replicas";
 pub(super) const REPLICATION_LAG: &str = "quorate_replication_lag_entries";
 pub(super) const LEADER_CHANGES: &str = "quorate_leader_changes_total";
 pub(super) const SNAPSHOTS: &str = "quorate_snapshots_total";
@@ -124,8 +127,28 @@ pub(super) const DECLARED: &[Declared] = &[
         WITHOUT_LEADER,
         Kind::Gauge,
         Unit::Count,
-        "Groups with a replica on this node that have had no leader for longer than an election takes. Alert when it is \
-         above 0: their keys cannot be written.",
+        "Groups with a replica on this node that have had no leader for longer than an election takes. Their keys cannot \
+         be written.",
+    ),
+    Declared(
+        WITHOUT_LEADER_TIME,
+        Kind::Gauge,
+        Unit::Seconds,
+        "The longest time for which one of the groups in quorate_groups_without_leader has had no leader. Alert above 10 \
+         seconds.",
+    ),
+    Declared(
+        NODES_SILENT,
+        Kind::Gauge,
+        Unit::Count,
+        "Members of the cluster that do not report to placement. Always 0 on nodes that do not lead placement.",
+    ),
+    Declared(
+        LACKING_REPLICAS,
+        Kind::Gauge,
+        Unit::Count,
+        "Groups with fewer voters on reporting nodes than their rule requires. Always 0 on nodes that do not lead \
+         placement, and in a cluster of one node.",
     ),
     Declared(
         REPLICATION_LAG,
