@@ -5589,6 +5589,9 @@ pub struct ReportResponse {
     /// The sizes of all keyspaces with a limit.
     #[prost(message, repeated, tag = "13")]
     pub limited_keyspaces: ::prost::alloc::vec::Vec<KeyspaceUsage>,
+    /// Whether the cluster is a standby that has not been promoted.
+    #[prost(bool, tag = "16")]
+    pub is_standby: bool,
 }
 /// A keyspace that has reached its limit.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -26,7 +26,7 @@ use crate::error::{Error, Result};
 use crate::raft::SnapshotThrottle;
 use crate::types::keyspace::in_etcd_keyspace;
 use crate::types::request::{KeyVersion, ReadKind};
-use crate::types::{Key, KeyRange, Timestamp};
+use crate::types::{Key, KeyRange, Timestamp, standby};
 use crate::wire::request::ReadChanges;
 
 /// Time limit for one page, for all attempts. Longer than any failover.
@@ -340,7 +340,8 @@ impl Group<'_> {
     }
 
     /// Adds a page to the current file, and begins another one when it is full.
-    async fn add(&mut self, items: Vec<KeyVersion>) -> Result<()> {
+    async fn add(&mut self, mut items: Vec<KeyVersion>) -> Result<()> {
+        items.retain(|item| !standby::is_internal_key(&item.key));
         let sizes = items.iter().map(KeyVersion::bytes);
         self.copied.has_ttls |= items.iter().any(|item| item.ttl.is_some());
         self.copier.count(items.len() as u64, sizes.sum()).await?;

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use crate::types::keyspace::{Definition, Keyspace, Layout};
 use crate::types::limits::Limited;
 use crate::types::overview::{Arrangement, Overview};
+use crate::types::standby::is_internal_setting;
 use crate::wire::convert::admin;
 
 /// The calls that create these definitions, in the order in which they must be made.
@@ -16,7 +17,7 @@ pub fn encode(keyspaces: Vec<Definition>, overview: Overview) -> Vec<String> {
     let keyspaces = keyspaces.into_iter().filter(|known| !known.retired);
     let keyspaces = keyspaces.map(|known| Arrangement::CreateKeyspace(known.keyspace));
     let rules = overview.rules.into_iter().map(Arrangement::SetRule);
-    let settings = overview.settings.into_iter().filter(|setting| setting.is_set);
+    let settings = overview.settings.into_iter().filter(|it| it.is_set && !is_internal_setting(&it.name));
     let settings =
         settings.map(|setting| Arrangement::SetSetting { name: setting.name, value: Some(setting.value) });
     let all = keyspaces.chain(rules).chain(settings);
@@ -39,6 +40,11 @@ pub fn keyspaces(arrangements: &[Arrangement]) -> Vec<Definition> {
         _ => None,
     });
     keyspaces.map(|keyspace| Definition { keyspace, retired: false }).collect()
+}
+
+/// Whether a call sets the limit of a keyspace or a user.
+pub fn is_limit(arrangement: &Arrangement) -> bool {
+    matches!(arrangement, Arrangement::SetSetting { name, .. } if Limited::of_setting(name).is_some())
 }
 
 /// The calls that a target with these definitions needs. The error is a message for the user: the target has a

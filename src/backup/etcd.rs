@@ -57,6 +57,7 @@ pub async fn finish(kv: &Kv, keyspace: &Keyspace, newest: i64, age: Duration) ->
     let operations = vec![
         Operation::Put { key: key.clone(), value: changes.unwrap_or_default() },
         Operation::Put { key: keyspace.with_prefix(&names::compacted()), value: names::encode(&revision) },
+        Operation::Delete { key: keyspace.with_prefix(&names::source_revision()) },
     ];
     let Err(error) = kv.write(vec![absent(key.clone())], operations, WriteOptions::default()).await else {
         return Ok(());
@@ -68,9 +69,13 @@ pub async fn finish(kv: &Kv, keyspace: &Keyspace, newest: i64, age: Duration) ->
     }
 }
 
+/// The highest revision that a cluster can have reached some time after it had `newest`.
+pub fn revision_reached(newest: i64, after: Duration) -> i64 {
+    newest.saturating_add(i64::try_from(after.as_secs()).unwrap_or(i64::MAX).saturating_mul(REVISIONS_PER_S))
+}
+
 fn revision_after(newest: i64, age: Duration) -> i64 {
-    let since = i64::try_from(age.as_secs()).unwrap_or(i64::MAX).saturating_mul(REVISIONS_PER_S);
-    newest.saturating_add(REVISIONS_SKIPPED).saturating_add(since)
+    revision_reached(newest, age).saturating_add(REVISIONS_SKIPPED)
 }
 
 fn absent(key: Key) -> Condition {

@@ -19,7 +19,7 @@ use crate::backup::catalog::Folder;
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::copier::{Copied, Copier, Node, rate_needed, time_limit};
 use crate::backup::manifest::{
-    FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL,
+    FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL, Outside,
 };
 use crate::backup::reader::{ReadError, Wanted, WantedKeys};
 use crate::backup::state::PartReader;
@@ -37,6 +37,7 @@ use crate::env::files::{DiskFiles, Files, keep_new_files_private};
 use crate::error::Error;
 use crate::raft::SnapshotThrottle;
 use crate::server::options::Bytes;
+use crate::standby::reading;
 use crate::types::keyspace::ETCD_KEYSPACE;
 use crate::types::{ClusterId, KeyRange, Timestamp};
 use crate::wire::request::OverviewQuery;
@@ -98,7 +99,8 @@ fn parse_moment(text: &str) -> Result<Timestamp, String> {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The backup contains every write that was acknowledged before the command was started. It is in a new
-folder below PLACE/CLUSTER-ID. In a directory, only the owner can read it.
+folder below PLACE/CLUSTER-ID. In a directory, only the owner can read it. A standby is read at the
+end of its last round.
 
 For s3://BUCKET/PATH, the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN and
 AWS_REGION have their usual meaning. AWS_ENDPOINT_URL is the address of a storage other than AWS.
@@ -223,12 +225,13 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     let range = args.prefix.map_or(KeyRange::ALL, |prefix| KeyRange::of_prefix(prefix.as_bytes()));
     let (cluster, nodes) = nodes(context).await?;
     let first = &nodes[0];
-    let survey = Snapshots::new(first.kv.clone(), first.admin.clone()).survey(&range).await?;
+    let mut survey = Snapshots::new(first.kv.clone(), first.admin.clone()).survey(&range).await?;
     // A shard without a quorum is copied as it is, but not one that the caller may not read.
     let mut errors = survey.silent.iter().map(|(_, error)| error);
     if let Some(error) = errors.find(|error| matches!(error, Error::PermissionDenied { .. })) {
         return Err(unfinished(error.clone()));
     }
+    let mixed = move_to_end_of_round(&mut survey, first, &range).await;
     let defined = definitions_of(&first.admin, &range).await;
     if let Err(error) = &defined {
         let note = format!("the backup will lack keyspaces, rules and settings: {error}");
@@ -279,7 +282,8 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     if let Some(progress) = &*progress.lock().expect("nothing panics under this lock") {
         progress.clear();
     }
-    let copied = copied.map_err(unfinished)?;
+    let mut copied = copied.map_err(unfinished)?;
+    copied.outside.extend(mixed);
     notify_of_full_copies(&copied, context);
     let manifest = manifest(cluster, range, at, previous, copied, defined.ok());
     let path = catalog::path(&manifest.cluster, &name, MANIFEST);
@@ -303,6 +307,23 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     }
     let problems = problems(&manifest).join("\n");
     Err(Failure::new(EXIT_PARTIAL, format!("the backup was written, but it is not complete:\n{problems}")))
+}
+
+/// In a standby, selects a timestamp at which all writes of its source are whole. Returns the problem if there is none.
+async fn move_to_end_of_round(survey: &mut Survey, node: &Node, range: &KeyRange) -> Option<Outside> {
+    if !reading::is_standby(&node.kv, &node.admin, range).await {
+        return None;
+    }
+    let reason = match reading::end_of_round(&node.kv, &node.admin, range).await {
+        Ok(Some(at)) => {
+            survey.at = at;
+            return None;
+        }
+        Ok(None) => reading::MIXED.to_owned(),
+        Err(error) => format!("the end of a round of the standby is not known: {error}"),
+    };
+    let KeyRange { start, end } = range.clone();
+    Some(Outside { start, end, to: survey.at, reason, may_miss_writes: false })
 }
 
 fn notify_of_full_copies(copied: &Copied, context: &Context) {

@@ -15,6 +15,7 @@ use crate::client::admin::ClusterStatus;
 use crate::client::kv::ReadOptions;
 use crate::client::{Admin, Kv};
 use crate::error::Error;
+use crate::standby::reading;
 use crate::types::{GroupId, Key, NodeId};
 use crate::wire::request::{GroupStatus, NodeStatus};
 
@@ -50,7 +51,11 @@ pub async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> 
         let seen = load_groups(&admin, &kv, each).await;
         if is_final(&seen) || Instant::now() + POLL_INTERVAL > end {
             let (cluster, groups) = seen?;
-            print_status(&cluster, &groups, context)?;
+            let source = match leaderless(&groups) {
+                None => reading::source_of(&admin).await,
+                Some(_) => None,
+            };
+            print_status(&cluster, &groups, source, context)?;
             let unhealthy = |why| Err(Failure::error(why).with_kind("NO_LEADER"));
             return leaderless(&groups).map_or(Ok(()), unhealthy);
         }
@@ -163,15 +168,21 @@ fn leaderless(groups: &BTreeMap<GroupId, GroupView>) -> Option<String> {
 fn print_status(
     cluster: &ClusterStatus,
     groups: &BTreeMap<GroupId, GroupView>,
+    source: Option<String>,
     context: &Context,
 ) -> Result<(), Failure> {
     if context.is_json() {
-        return context.print_json(status_json(cluster, groups));
+        let mut object = status_json(cluster, groups);
+        if let Some(source) = source {
+            object["standby_of"] = source.into();
+        }
+        return context.print_json(object);
     }
     let summary = leaderless(groups).unwrap_or_else(|| "every group has a leader".to_owned());
     context.environment.print(format!("{summary}\n"))?;
     if let Some(status) = cluster.nodes.values().next() {
-        context.environment.print(format!("cluster {}\n\n", status.cluster))?;
+        let role = source.map(|source| format!(", a standby of cluster {source}: it refuses writes"));
+        context.environment.print(format!("cluster {}{}\n\n", status.cluster, role.unwrap_or_default()))?;
     }
     context.environment.print(format!("{}\n\n", node_table(cluster)))?;
     context.environment.print(format!("{}\n", group_table(groups)))?;

@@ -8,8 +8,10 @@ use crate::backup::etcd;
 use crate::cli::failure::Failure;
 use crate::client::Kv;
 use crate::etcd::names;
+use crate::standby::progress::{etcd_keyspace_of, revisions_in};
 use crate::types::Key;
-use crate::types::keyspace::{Keyspace, KeyspaceName, in_etcd_keyspace};
+use crate::types::keyspace::{Keyspace, KeyspaceName};
+use crate::types::standby::is_internal_key;
 
 /// The kind of the error for a keyspace that etcd clients have used already.
 pub const IN_USE: &str = "ETCD_KEYSPACE_IN_USE";
@@ -42,9 +44,17 @@ impl EtcdImport {
     }
 
     /// Whether the record with this stored key is imported.
-    pub async fn takes(&mut self, key: &Key) -> Result<bool, Failure> {
-        let Some((name, stored)) = keyspace_of(key) else {
-            return Ok(true);
+    pub async fn takes(&mut self, key: &Key, value: &[u8]) -> Result<bool, Failure> {
+        let is_taken = self.takes_key(key).await?;
+        for (name, revision) in revisions_in(key, value, Duration::ZERO) {
+            self.newest.entry(name).and_modify(|newest| *newest = revision.max(*newest));
+        }
+        Ok(is_taken)
+    }
+
+    async fn takes_key(&mut self, key: &Key) -> Result<bool, Failure> {
+        let Some((name, stored)) = etcd_keyspace_of(key) else {
+            return Ok(!is_internal_key(key));
         };
         if self.is_left_out {
             return Ok(false);
@@ -55,9 +65,7 @@ impl EtcdImport {
                 return Err(in_use(&name));
             }
         }
-        let revision = names::revision_of(&stored).unwrap_or_default();
-        let newest = self.newest.entry(name).or_default();
-        *newest = revision.max(*newest);
+        self.newest.entry(name).or_default();
         Ok(names::is_restored(&stored))
     }
 
@@ -69,12 +77,6 @@ impl EtcdImport {
         }
         Ok(())
     }
-}
-
-/// The keyspace for etcd clients to which a stored key belongs, and the key without its prefix.
-pub fn keyspace_of(key: &Key) -> Option<(KeyspaceName, Key)> {
-    let (name, stored) = in_etcd_keyspace(key)?;
-    Some((std::str::from_utf8(name).ok()?.parse().ok()?, key.slice_ref(stored)))
 }
 
 fn in_use(name: &KeyspaceName) -> Failure {

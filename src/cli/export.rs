@@ -21,9 +21,11 @@ use crate::cli::records::{Line, Record};
 use crate::cli::render::counted;
 use crate::cli::{record_mapper, records, text};
 use crate::client::kv::{ReadOptions, ScanOptions};
+use crate::standby::reading;
 use crate::types::command::shell_word;
 use crate::types::keyspace::{Keyspace, KeyspaceName, Layout, outside_etcd};
 use crate::types::request::{KeyVersion, ReadKind};
+use crate::types::standby::is_internal_key;
 use crate::types::{Key, KeyRange, Timestamp, Ttl};
 
 /// Time limit for loading the keyspaces, if they are needed only for a warning.
@@ -51,7 +53,8 @@ After an error, the command exits with 1 or 2 and prints the command that contin
 Each shard is read as of one moment, but different shards at different moments. With --at now, all
 shards are read at one timestamp, which is printed. It includes every write that was acknowledged
 before. With --at TIMESTAMP, the same data is exported again. Shards keep replaced values for 10
-minutes, so the export must end in that time.
+minutes, so the export must end in that time. A standby is read at the end of its last round, unless
+--follower is given or --at names another time.
 
 Example:
   quorate export all.jsonl --keyspaces
@@ -118,6 +121,9 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
     let range = args.range.range(&args.encoding)?;
     let scope = Scope::of(&args, range, context).await?;
     let mut range = scope.stored_range();
+    if let Some(at) = end_of_round(&args, &range, context).await? {
+        args.at = Some(Moment::At(at));
+    }
     if let Some(moment) = args.at {
         args.at = Some(Moment::At(match moment {
             Moment::Now => context.snapshots()?.now(&range).await?,
@@ -154,6 +160,26 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
             Err(Failure { message: failure.message.map(|message| format!("{message}; {next}")), ..failure })
         }
     }
+}
+
+/// The timestamp for an export of a standby, at which all writes of its source are whole.
+async fn end_of_round(
+    args: &ExportArgs,
+    range: &KeyRange,
+    context: &Context,
+) -> Result<Option<Timestamp>, Failure> {
+    let (kv, admin) = (context.kv()?, context.admin()?);
+    let is_latest = args.at.map_or(!args.follower && !args.resume, |at| at == Moment::Now);
+    if !is_latest || !reading::is_standby(&kv, &admin, range).await {
+        return Ok(None);
+    }
+    let reason = match reading::end_of_round(&kv, &admin, range).await {
+        Ok(Some(at)) => return Ok(Some(at)),
+        Ok(None) => reading::MIXED.to_owned(),
+        Err(error) => format!("the export can have a part of a round of the standby: {error}"),
+    };
+    context.environment.notify(reason);
+    Ok(None)
 }
 
 async fn copy(
@@ -240,6 +266,7 @@ impl Scope {
 
     fn line(&self, stored: &Key, value: &[u8], ttl: Option<Ttl>) -> Option<String> {
         match self {
+            Scope::Stored { .. } if is_internal_key(stored) => None,
             Scope::Stored { keyspaces, .. } => {
                 let keyspace = keyspaces.hash_keyspace_of(stored);
                 let name = keyspace.map(|keyspace| &keyspace.name);

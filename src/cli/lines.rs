@@ -8,10 +8,10 @@ use std::path::Path;
 
 use tokio::sync::mpsc;
 
-use crate::cli::etcd_import::keyspace_of;
 use crate::cli::keyspace_map::KeyspaceMap;
 use crate::cli::records::Line;
 use crate::cli::{input, records};
+use crate::standby::progress::etcd_keyspace_of;
 use crate::types::keyspace::{Keyspace, KeyspaceName};
 
 const BAD_LINES_SHOWN_MAX: usize = 10;
@@ -59,7 +59,9 @@ pub fn check_file(path: &Path, from_line: u64, within: Option<&Keyspace>) -> io:
                     }
                 }
                 _ => match KeyspaceMap::default().stored(record, within) {
-                    Ok(record) => found.etcd_keyspaces.extend(keyspace_of(&record.key).map(|(name, _)| name)),
+                    Ok(record) => {
+                        found.etcd_keyspaces.extend(etcd_keyspace_of(&record.key).map(|(name, _)| name))
+                    }
                     Err(reason) => found.bad.push((line, reason)),
                 },
             },
@@ -133,7 +135,7 @@ impl Items {
 
 /// An interrupted import repeats these records: all of a keyspace are needed for its revisions.
 fn is_of_etcd(content: &Result<Line, String>) -> bool {
-    matches!(content, Ok(Line::Record(record)) if keyspace_of(&record.key).is_some())
+    matches!(content, Ok(Line::Record(record)) if etcd_keyspace_of(&record.key).is_some())
 }
 
 /// Numbered lines. Holds one line in memory, and of that no more than a valid line can have.

@@ -16,6 +16,7 @@ use crate::placement::Policy;
 use crate::server::options::Bytes;
 use crate::types::operator::Goal;
 use crate::types::overview::{Arrangement, Event, Overview, Setting};
+use crate::types::standby::is_internal_setting;
 use crate::wire::request::OverviewQuery;
 
 /// The width of a usual terminal.
@@ -107,7 +108,7 @@ fn goals(overview: &Overview) -> BTreeMap<&str, usize> {
 }
 
 fn settings_set(overview: &Overview) -> usize {
-    overview.settings.iter().filter(|it| it.is_set).count()
+    overview.settings.iter().filter(|it| it.is_set && !is_internal_setting(&it.name)).count()
 }
 
 fn status_lines(overview: &Overview) -> Vec<String> {
@@ -186,7 +187,8 @@ pub struct SettingsArgs {}
 
 async fn settings(context: &Context) -> Result<(), Failure> {
     let query = OverviewQuery::default();
-    let overview = context.admin()?.overview(query, None).await?;
+    let mut overview = context.admin()?.overview(query, None).await?;
+    overview.settings.retain(|setting| !is_internal_setting(&setting.name));
     if context.is_json() {
         let settings: Vec<Json> = overview.settings.iter().map(setting_json).collect();
         return context.print_json(json!({ "settings": settings }));

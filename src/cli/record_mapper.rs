@@ -53,7 +53,7 @@ impl RecordMapper {
                 let none = KeyspaceMap::default();
                 let known = self.known.as_ref().unwrap_or(&none);
                 let stored = known.stored(record, self.within.as_ref()).map_err(Failure::bad_input)?;
-                Ok(self.etcd.takes(&stored.key).await?.then_some(stored))
+                Ok(self.etcd.takes(&stored.key, &stored.value).await?.then_some(stored))
             }
         }
     }

@@ -1,8 +1,9 @@
 //! `quorate restore`: stores the records of a backup that a cluster lacks.
 //!
 //! Keyspaces are created first, because a hash keyspace cannot be created over existing keys. Placement rules
-//! come before the records too, so that these are stored where the rules want them. The keys of etcd clients get their
-//! keyspace at the end, see [`crate::backup::etcd`].
+//! come before the records too, so that these are stored where the rules want them. Limits come after the records,
+//! since a keyspace can be above its limit. The keys of etcd clients get their keyspace at the end, see
+//! [`crate::backup::etcd`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -29,10 +30,12 @@ use crate::cli::render::counted;
 use crate::cli::text;
 use crate::client::{Admin, Kv};
 use crate::etcd::names;
+use crate::standby::progress::revisions_in;
 use crate::types::keyspace::{Keyspace, KeyspaceName, in_etcd_keyspace};
 use crate::types::overview::Arrangement;
 use crate::types::request::KeyVersion;
-use crate::types::{Key, KeyRange, Timestamp};
+use crate::types::standby::is_internal_key;
+use crate::types::{KeyRange, Timestamp};
 use crate::wire::request::OverviewQuery;
 
 /// Parts of the keys that are restored at the same time. Each is in a file of its own.
@@ -44,6 +47,7 @@ const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(10);
 #[command(after_help = "\
 Restores keyspaces, placement rules, settings and records. Keys, keyspaces, rules and settings that
 the cluster has are not changed, so an interrupted restore is continued by the same command.
+Limits of keyspaces and users are set after the records.
 
 Let clients in after the end: a repeated restore would bring back keys that they have deleted. The
 cluster must be at least 5 minutes old then, or a write that a client has sent to the lost cluster
@@ -113,7 +117,8 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
         }
     }
     let age = wait_for_clock(&admin, &chain).await?;
-    define(definitions, &selection, &admin, context).await?;
+    let (limits, first): (Vec<_>, Vec<_>) = definitions.into_iter().partition(definitions::is_limit);
+    define(first, &selection, &admin, context).await?;
     for keyspace in selection.etcd_keyspaces() {
         if !etcd::begin(&kv, &keyspace).await? {
             return Err(etcd_is_in_use(&keyspace, "no key was restored"));
@@ -131,6 +136,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
                 created?;
             }
         }
+        define(limits, &selection, &admin, context).await?;
         // Last and without a pause, since a keyspace with a revision is not restored again.
         for keyspace in selection.etcd_keyspaces() {
             etcd::finish(&kv, &keyspace, selection.newest_revision(&keyspace), age).await?;
@@ -179,6 +185,8 @@ fn etcd_is_divided() -> Failure {
 /// The keys to restore.
 struct Selection {
     range: KeyRange,
+    /// The time of the restored state.
+    at: Timestamp,
     /// The keyspaces of etcd clients by name, with their newest revisions in the files that were read.
     etcd: BTreeMap<String, AtomicI64>,
 }
@@ -203,7 +211,7 @@ impl Selection {
             }
             etcd.insert(keyspace.name.to_string(), AtomicI64::default());
         }
-        Ok(Selection { range, etcd })
+        Ok(Selection { range, at: chain.at, etcd })
     }
 
     /// The keyspaces of etcd clients.
@@ -217,16 +225,18 @@ impl Selection {
     }
 
     /// Whether a record is restored. Also records the revisions of the backup.
-    fn takes(&self, key: &Key) -> bool {
+    fn takes(&self, KeyVersion { key, value, version, .. }: &KeyVersion) -> bool {
+        let age = Duration::from_millis(self.at.wall_ms().saturating_sub(version.wall_ms()));
+        for (name, revision) in revisions_in(key, value.as_deref().unwrap_or_default(), age) {
+            if let Some(newest) = self.etcd.get(name.as_str()) {
+                newest.fetch_max(revision, Ordering::Relaxed);
+            }
+        }
         let Some((name, stored)) = in_etcd_keyspace(key) else {
-            return self.range.contains(key);
+            return self.range.contains(key) && !is_internal_key(key);
         };
-        let Some(newest) = std::str::from_utf8(name).ok().and_then(|name| self.etcd.get(name)) else {
-            return false;
-        };
-        let revision = names::revision_of(&Key::copy_from_slice(stored));
-        newest.fetch_max(revision.unwrap_or_default(), Ordering::Relaxed);
-        self.range.contains(key) && names::is_restored(stored)
+        let is_selected = std::str::from_utf8(name).is_ok_and(|name| self.etcd.contains_key(name));
+        is_selected && self.range.contains(key) && names::is_restored(stored)
     }
 }
 
@@ -306,7 +316,7 @@ async fn define(
     admin: &Admin,
     context: &Context,
 ) -> Result<(), Failure> {
-    let Selection { range, etcd } = selection;
+    let Selection { range, etcd, .. } = selection;
     definitions.retain(|definition| match definition {
         Arrangement::CreateKeyspace(keyspace) if keyspace.is_for_etcd() => {
             etcd.contains_key(keyspace.name.as_str())
@@ -363,7 +373,7 @@ impl Restoring<'_, '_> {
         let mut reader = PartReader::open(self.store, part, changes).await?;
         let mut stored = Stored::default();
         while let Some(mut batch) = reader.batch()? {
-            batch.retain(|record: &KeyVersion| self.selection.takes(&record.key));
+            batch.retain(|record: &KeyVersion| self.selection.takes(record));
             let records = batch.len() as u64;
             if let Some(kv) = self.kv {
                 stored += store_absent(kv, batch).await?;

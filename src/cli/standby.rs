@@ -65,15 +65,18 @@ pub struct RunArgs {
 #[command(after_help = "\
 Waits until the standby has all writes of the source, so stop its clients first. If the copying has
 stopped, because the source or `standby run` is lost, promotes the standby as it is and prints the time
-up to which it is complete. A promotion cannot be undone.
+up to which it is complete. A promotion cannot be undone. The standby accepts writes from then on.
 
 Example:
   quorate standby promote --endpoints us1:7400 --planned
   quorate standby promote --endpoints us1:7400")]
 pub struct PromoteArgs {
-    /// Change nothing unless the standby has all writes of the source
+    /// Change nothing unless the standby has all writes of the source, and no client still writes there
     #[arg(long)]
     planned: bool,
+    /// With --planned: promote although clients still write to the source. Their later writes are lost
+    #[arg(long, requires = "planned")]
+    force: bool,
     /// The copying counts as stopped after this time without progress
     #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "10s")]
     wait: Duration,
@@ -173,11 +176,8 @@ async fn status(target: &Target, context: &Context) -> Result<(), Failure> {
 
 async fn promote(args: &PromoteArgs, mut target: Target, context: &Context) -> Result<(), Failure> {
     let has_caught_up = promote::catch_up(&target, args.wait).await?;
-    let (before, _) = promote::status(&target).await?;
-    if args.planned && !has_caught_up && !before.is_promoted {
-        let reason =
-            "the copying has stopped, so writes could be lost; nothing was changed; check `standby run`";
-        return Err(Failure::error(reason));
+    if args.planned && !promote::status(&target).await?.0.is_promoted {
+        check_planned(args, &target, has_caught_up).await?;
     }
     let progress =
         promote::promote(&mut target).await.map_err(|error| Failure::from(error).of_several_requests())?;
@@ -189,6 +189,25 @@ async fn promote(args: &PromoteArgs, mut target: Target, context: &Context) -> R
     let mut object = object(&progress);
     object["caught_up"] = has_caught_up.into();
     context.print_result(object, &format!("promoted: {}; {loss}", complete(&progress)))
+}
+
+/// Refuses a promotion that could lose writes.
+async fn check_planned(args: &PromoteArgs, target: &Target, has_caught_up: bool) -> Result<(), Failure> {
+    let is_written = match (has_caught_up, args.force) {
+        (false, _) => None,
+        (true, true) => return Ok(()),
+        (true, false) => promote::is_source_written(target, args.wait).await?,
+    };
+    match is_written {
+        Some(false) => Ok(()),
+        Some(true) => Err(Failure::error(
+            "clients still write to the source, and their writes would be lost; nothing was changed; stop them, or add \
+             --force",
+        )),
+        None => Err(Failure::error(
+            "the copying has stopped, so writes could be lost; nothing was changed; check `standby run`",
+        )),
+    }
 }
 
 fn complete(progress: &Progress) -> String {

@@ -21,7 +21,7 @@ const AVOID_MS_FIRST: u64 = 1_000;
 const AVOID_MS_MAX: u64 = 60_000;
 
 /// The routes of a client.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Routes {
     /// The addresses given by the caller; at least one.
     endpoints: Vec<String>,
@@ -36,7 +36,7 @@ pub struct Routes {
 }
 
 /// The leader of a group in the newest known term.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct KnownLeader {
     term: u64,
     leader: Option<NodeId>,

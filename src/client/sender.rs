@@ -93,6 +93,15 @@ impl Sender {
         })
     }
 
+    /// A sender for a slow link, which begins with the routes of this one. It has time for two such attempts.
+    pub(crate) fn with_attempt(&self, attempt: Duration) -> Result<Sender> {
+        let deadline = self.options.deadline.max(2 * attempt);
+        let options = Options { deadline, attempt, ..self.options.clone() };
+        let sender =
+            Sender::new(Arc::clone(&self.channel), self.addresses(), Arc::clone(&self.ids), options)?;
+        Ok(Sender { started: self.started, routes: Mutex::new(lock(&self.routes).clone()), ..sender })
+    }
+
     /// The source of request ids.
     pub fn ids(&self) -> &RequestIds {
         &self.ids

@@ -12,7 +12,7 @@ use crate::types::shard::ShardDescriptor;
 use crate::types::{Key, KeyRange, ShardId};
 
 /// Descriptions of shards that do not overlap. There can be gaps.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Shards {
     /// The shards by their first key.
     by_start: BTreeMap<Key, ShardDescriptor>,

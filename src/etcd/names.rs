@@ -11,6 +11,7 @@
 //! | `l` lease | [`Lease`] | by a grant |
 //! | `a` lease, key | nothing | while the key is attached to the lease |
 //! | `c` | the compacted revision | by a compaction |
+//! | `s` | the newest revision of the source | by a standby, which has no revisions of its own |
 //! | `m` node | address of the node's etcd API | at each start of a node with another address |
 //!
 //! Revisions and lease ids have 8 bytes, big-endian. `k` and `a` change only together with an `r` key. The exception is
@@ -39,6 +40,7 @@ const LEASE: u8 = b'l';
 const ATTACHMENT: u8 = b'a';
 const COMPACTED: u8 = b'c';
 const MEMBER: u8 = b'm';
+const SOURCE_REVISION: u8 = b's';
 const NUMBER_BYTES: usize = 8;
 
 /// The definition of the keyspace [`ETCD_KEYSPACE`].
@@ -130,6 +132,11 @@ pub fn compacted() -> Key {
     stored(&[&[COMPACTED]])
 }
 
+/// The key with the newest revision of the source, in a standby.
+pub fn source_revision() -> Key {
+    stored(&[&[SOURCE_REVISION]])
+}
+
 /// The key with the changes of a revision.
 pub fn revision(revision: i64) -> Key {
     stored(&[&[REVISION], &revision.to_be_bytes()])
@@ -215,7 +222,9 @@ pub fn is_always_written(with_prefix: &Key) -> bool {
 /// Whether a restored keyspace gets this stored key of the backup. The token and the members belong to the lost
 /// cluster, and revisions continue with a higher number.
 pub fn is_restored(stored: &[u8]) -> bool {
-    stored.first().is_none_or(|letter| ![TOKEN, REVISION, COMPACTED, MEMBER].contains(letter))
+    stored
+        .first()
+        .is_none_or(|letter| ![TOKEN, REVISION, COMPACTED, MEMBER, SOURCE_REVISION].contains(letter))
 }
 
 /// The range that a request of the etcd API names.

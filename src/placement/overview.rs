@@ -16,6 +16,7 @@ use crate::types::overview::{
 };
 use crate::types::report::ShardReport;
 use crate::types::shard::ShardDescriptor;
+use crate::types::standby::is_internal_setting;
 use crate::types::{NodeId, ShardId, Timestamp};
 
 /// The data from which overviews are made.
@@ -154,10 +155,11 @@ impl OverviewSource<'_> {
             name: name.to_owned(),
             value,
         });
-        let limits = self.state.settings().iter().filter(|(name, _)| Limited::of_setting(name).is_some());
-        let limits =
-            limits.map(|(name, value)| Setting { name: name.clone(), value: value.clone(), is_set: true });
-        settings.chain(limits).collect()
+        let is_listed = |name: &str| Limited::of_setting(name).is_some() || is_internal_setting(name);
+        let others = self.state.settings().iter().filter(|(name, _)| is_listed(name));
+        let others =
+            others.map(|(name, value)| Setting { name: name.clone(), value: value.clone(), is_set: true });
+        settings.chain(others).collect()
     }
 }
 

@@ -19,6 +19,7 @@ use crate::node::changes::merge::Merges;
 use crate::node::cluster::access::Access;
 use crate::node::cluster::initial_nodes::Formed;
 use crate::node::cluster::members::{Members, Nodes};
+use crate::node::cluster::standby::StandbyMark;
 use crate::node::placement::client::PlacementClient;
 use crate::node::placement::driver;
 use crate::node::placement::observed::ObservedCluster;
@@ -95,6 +96,7 @@ impl Assembly {
         let (files, directory) = (Arc::clone(&boot.files), boot.directory.clone());
         let keyspaces = open_keyspaces(Arc::clone(&files), directory.clone()).await?;
         let access = open_access(Arc::clone(&files), directory.clone(), clock.clone()).await?;
+        let standby = open_standby(Arc::clone(&files), directory.clone()).await?;
         let space = Arc::new(space);
         let (full_in, disk_full_in) = watch::channel(None);
         let (place, sampled) = ((Arc::clone(&files), directory.clone()), Arc::clone(&space));
@@ -163,6 +165,7 @@ impl Assembly {
             snapshot_throttle: Arc::clone(&stores.snapshot_throttle),
             limits,
             counted_bytes,
+            standby: Arc::clone(&standby),
             clock,
             round_trips: round_trips.clone(),
             syncs: Box::new(move || wal.syncs()),
@@ -215,6 +218,7 @@ impl Assembly {
             placement,
             keyspaces,
             access,
+            standby,
             registry: Arc::clone(registry),
             replica_manager: stores.replica_manager.clone(),
             changes,
@@ -255,6 +259,14 @@ async fn open_access(
     opened
         .map(Arc::new)
         .map_err(|error| BootError::Files { what: "read the users and roles".to_owned(), error })
+}
+
+/// Opens the saved mark of a standby.
+async fn open_standby(files: Arc<dyn Files>, directory: PathBuf) -> Result<Arc<StandbyMark>, BootError> {
+    let opened = offload(move || StandbyMark::open(files, &directory)).await;
+    opened
+        .map(Arc::new)
+        .map_err(|error| BootError::Files { what: "read the mark of a standby".to_owned(), error })
 }
 
 /// Opens the stored list of keyspaces.

@@ -27,7 +27,7 @@ use crate::server::key_requests::{has_changed_here, serve_keys};
 use crate::server::repeat::{Repeatable, repeat};
 use crate::server::request_kind::request_kind;
 use crate::server::space_driver::{check_disk_space, while_disk_is_not_full};
-use crate::server::{audit, keyspace_driver, rights, transactions};
+use crate::server::{audit, keyspace_driver, rights, standby, transactions};
 use crate::telemetry::metrics;
 use crate::telemetry::metrics::{Outcome, RequestKind};
 use crate::types::access::Level;
@@ -112,6 +112,9 @@ fn check_cluster(named: Option<ClusterId>, host: &Host) -> Result<()> {
 async fn serve(host: &Host, subject: &Subject, call: Call) -> Result<Response> {
     let until = Instant::now() + call.deadline;
     let context = Context { subject, until, is_forwarded: call.forwarded };
+    if !call.forwarded && standby::may_refuse(host, &call.request) {
+        standby::refuse_writes(host, until).boxed().await?;
+    }
     match call.request {
         Request::Keys(request) => serve_native(host, request, context).await.map(Response::Keys),
         Request::Keyspace(request) => {
@@ -142,7 +145,9 @@ async fn serve_native(host: &Host, mut request: KeyRequest, context: Context<'_>
         && !context.is_forwarded
     {
         rights::check_keys(context.subject, &request)?;
-        keyspace_driver::check_places(host, &write.kind)?;
+        if !standby::is_copy(host, &write.kind) {
+            keyspace_driver::check_places(host, &write.kind)?;
+        }
         behind = keyspace_driver::keep_out(host, &mut request, context.until).await?;
     }
     match serve_keys(host, request, context).await? {

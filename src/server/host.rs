@@ -17,6 +17,7 @@ use crate::node::changes::split;
 use crate::node::cluster::access::Access;
 use crate::node::cluster::initial_nodes::Formed;
 use crate::node::cluster::members::Members;
+use crate::node::cluster::standby::StandbyMark;
 use crate::node::placement::client::PlacementClient;
 use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::manager::ReplicaManagerHandle;
@@ -79,6 +80,8 @@ pub struct Host {
     pub keyspaces: Arc<Keyspaces>,
     /// The users and roles.
     pub access: Arc<Access>,
+    /// Whether the cluster is a standby.
+    pub standby: Arc<StandbyMark>,
     /// The replicas on this node.
     pub registry: Arc<Registry>,
     /// Creates and destroys replicas.

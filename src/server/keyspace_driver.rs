@@ -13,6 +13,7 @@ use crate::server::host::Host;
 use crate::server::key_requests::{ask_keys, serve_keys};
 use crate::server::keyspace::{BucketPage, KeyMapper, resume_of};
 use crate::server::rights::check_range;
+use crate::server::standby::is_copied_keyspace;
 use crate::types::bucket_scan::BucketScan;
 use crate::types::keyspace::{Definition, Keyspace, Layout};
 use crate::types::overview::Arrangement;
@@ -303,7 +304,9 @@ pub(super) async fn arrange(host: &Host, arrangement: Arrangement, context: Cont
     let is_about_keyspaces = match &arrangement {
         Arrangement::CreateKeyspace(keyspace) => {
             let definitions = host.keyspaces.refresh(&host.placement, until).await?;
-            check_creation(host, keyspace, &definitions, context).await?;
+            if keyspace.is_for_etcd() || !is_copied_keyspace(host, &keyspace.name, until).await? {
+                check_creation(host, keyspace, &definitions, context).await?;
+            }
             true
         }
         Arrangement::DeleteKeyspace { name } => {
@@ -320,8 +323,9 @@ pub(super) async fn arrange(host: &Host, arrangement: Arrangement, context: Cont
                 true => keyspace.stored_range(&names::records(&KeyRange::ALL)),
                 false => keyspace.range(),
             };
+            let is_copied = is_copied_keyspace(host, name, until).await?;
             // A retired keyspace may have been deleted by this very request, whose answer was lost.
-            if !retired && has_keys(host, keys, context).await? {
+            if !retired && !is_copied && has_keys(host, keys, context).await? {
                 let reason = format!("keyspace {name} contains keys; delete them first");
                 return Err(Error::invalid("delete_keyspace", reason));
             }

@@ -34,6 +34,7 @@ mod follow;
 mod expiry;
 mod sizes;
 mod key_requests;
+mod standby;
 mod keyspace_driver;
 pub mod handler;
 pub mod etcd;

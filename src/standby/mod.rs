@@ -1,5 +1,5 @@
-//! Keeps a second cluster, the *standby*, a few seconds behind a *source*. This is a client of both; nodes know nothing
-//! of it.
+//! Keeps a second cluster, the *standby*, a few seconds behind a *source*. This is a client of both. The nodes of the
+//! standby refuse the writes of other clients (`server/standby.rs`).
 //!
 //! A *round* raises all shards of the source to one timestamp, reads the changes since the last round, and stores the
 //! newest version of each key with ordinary writes. Where the history of a shard is too short, it compares all keys.
@@ -11,9 +11,11 @@
 //! | [`target`] | writes to the standby, as long as no other process has taken over |
 //! | [`run`] | repeats rounds |
 //! | [`promote`] | ends the copying |
+//! | [`reading`] | selects the timestamp for backups and exports of the standby |
 
 pub mod progress;
 pub mod source;
 pub mod target;
 pub mod run;
 pub mod promote;
+pub mod reading;

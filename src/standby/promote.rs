@@ -13,6 +13,12 @@ use crate::types::overview::Arrangement;
 use crate::types::{Key, Timestamp};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// Rounds after which the standby has all earlier writes. The round in progress may have begun before them.
+const ROUNDS_TO_CATCH_UP: u64 = 2;
+/// Rounds without a write after which the source counts as unused.
+const QUIET_ROUNDS: u64 = 2;
+/// Failed rounds in a row after which their steps are no progress: they may store the same changes for ever.
+const FAILURES_MAX: u32 = 2;
 
 /// The progress of a standby, and its age by the clock of the standby.
 pub async fn status(target: &Target) -> Result<(Progress, Duration)> {
@@ -25,21 +31,43 @@ pub async fn status(target: &Target) -> Result<(Progress, Duration)> {
 /// Waits until the standby has all writes that the source has acknowledged before this call. Returns false if the copying
 /// does not continue for the given time.
 pub async fn catch_up(target: &Target, patience: Duration) -> Result<bool> {
-    let read = async || target.stored().await?.progress.ok_or_else(no_standby);
-    let mut last = read().await?;
-    // The round in progress may have begun before this call.
-    let (wanted, mut changed) = (last.rounds + 2, Instant::now());
-    while last.rounds < wanted && !last.is_promoted && changed.elapsed() < patience {
-        sleep(LOOK_INTERVAL).await;
-        let now = read().await?;
-        if now != last {
-            (last, changed) = (now, Instant::now());
-        }
-    }
-    Ok(last.rounds >= wanted)
+    Ok(wait_for_rounds(target, ROUNDS_TO_CATCH_UP, patience).await?.is_some())
 }
 
-/// Ends the copying, and opens the keyspaces of etcd clients. Can be repeated.
+/// Whether clients still write to the source. Call it after [`catch_up`]. `None`: the copying does not continue.
+pub async fn is_source_written(target: &Target, patience: Duration) -> Result<Option<bool>> {
+    let waited = wait_for_rounds(target, QUIET_ROUNDS, patience).await?;
+    Ok(waited.map(|(before, after)| after.is_written_since(&before)))
+}
+
+/// The progress before and after some further rounds. `None`: the copying does not continue.
+async fn wait_for_rounds(
+    target: &Target,
+    rounds: u64,
+    patience: Duration,
+) -> Result<Option<(Progress, Progress)>> {
+    let stored = target.stored().await?;
+    let (first, mut claimed) = (stored.progress.ok_or_else(no_standby)?, stored.claimed);
+    let (mut last, mut changed, mut failures) = (first.clone(), Instant::now(), 0);
+    while last.rounds < first.rounds + rounds {
+        if last.is_promoted || changed.elapsed() >= patience {
+            return Ok(None);
+        }
+        sleep(LOOK_INTERVAL).await;
+        let stored = target.stored().await?;
+        let now = stored.progress.ok_or_else(no_standby)?;
+        failures += u32::from(std::mem::replace(&mut claimed, stored.claimed) != stored.claimed);
+        if now.rounds > last.rounds {
+            (changed, failures) = (Instant::now(), 0);
+        } else if now.steps > last.steps && failures < FAILURES_MAX {
+            changed = Instant::now();
+        }
+        last = now;
+    }
+    Ok(Some((first, last)))
+}
+
+/// Ends the copying, opens the keyspaces of etcd clients, and removes the keys of the standby. Can be repeated.
 pub async fn promote(target: &mut Target) -> Result<Progress> {
     loop {
         let stored = target.stored().await?;
@@ -59,6 +87,7 @@ pub async fn promote(target: &mut Target) -> Result<Progress> {
             etcd::finish(&target.kv, &keyspace, *newest, age).await?;
         }
     }
+    target.unmark(&progress).await?;
     Ok(progress)
 }
 

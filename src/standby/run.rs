@@ -5,17 +5,17 @@
 
 use std::time::Duration;
 
-use futures::TryStreamExt;
+use futures::{TryFutureExt, TryStreamExt};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio::try_join;
 
 use crate::client::kv::ScanOptions;
 use crate::error::{Error, Result};
-use crate::standby::progress::Progress;
+use crate::standby::progress::{Progress, newest_of_clients};
 use crate::standby::source::{Found, Source};
-use crate::standby::target::Target;
-use crate::types::keyspace::Definition;
+use crate::standby::target::{Stored, Target};
+use crate::types::keyspace::{Definition, in_etcd_keyspace};
 use crate::types::request::KeyVersion;
 use crate::types::{ClusterId, KeyRange, Timestamp};
 
@@ -27,6 +27,12 @@ const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Pages that were read and are not stored yet. Full: reading waits.
 const PAGES_WAITING_MAX: usize = 8;
+/// Time until all nodes know that they belong to a standby. They ask placement every second.
+const MARK_WAIT: Duration = Duration::from_secs(2);
+/// Time between two attempts to mark the standby. They fail until the leader of placement is upgraded.
+const MARK_INTERVAL: Duration = Duration::from_secs(30);
+/// Deleted keys of a round that are looked up, to tell deletions of clients from the ends of times to live.
+const DELETIONS_CHECKED_MAX: usize = 4;
 
 /// Why a run has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +55,8 @@ struct Standby {
     target: Target,
     /// The keyspaces of the source that were copied.
     keyspaces: Vec<Definition>,
+    /// When the mark of the standby is checked next.
+    mark_due: Instant,
 }
 
 impl Run {
@@ -60,8 +68,8 @@ impl Run {
                 Some(progress) => check(progress, cluster)?,
                 None => first_progress(&target, cluster).await?,
             };
-            if target.claim(&stored, progress).await? {
-                let standby = Standby { target, keyspaces: Vec::new() };
+            if target.claim(&stored, Progress { is_detailed: true, ..progress }).await? {
+                let standby = Standby { target, keyspaces: Vec::new(), mark_due: Instant::now() };
                 return Ok(Run { source, standby, has_failed: true, due: Instant::now() });
             }
         }
@@ -81,39 +89,72 @@ impl Run {
         {
             return Ok(Some(ended));
         }
-        self.round().await?;
+        if let Err(error) = self.round().await {
+            // A promotion and another run make the next write fail.
+            let stored = self.standby.target.stored().await.ok();
+            return stored.and_then(|stored| self.standby.own(stored).err()).map(Some).ok_or(error);
+        }
         self.has_failed = false;
         Ok(None)
     }
 
     async fn round(&mut self) -> Result<()> {
+        self.standby.mark().await?;
         let after = self.progress().complete;
         let mut survey = self.source.survey().await?;
         survey.at = survey.at.max(after);
+        self.source.set_pace(after)?;
         let (sender, found) = mpsc::channel(PAGES_WAITING_MAX);
-        let reading = self.source.read(&survey, after, sender);
-        let ((), (pending, has_compared)) = try_join!(reading, self.standby.collect(&self.source, found))?;
+        let mut has_reading_failed = false;
+        let reading = self.source.read(&survey, after, sender).inspect_err(|_| has_reading_failed = true);
+        let collected = try_join!(reading, self.standby.collect(&self.source, found));
+        if has_reading_failed {
+            self.source.slow_down();
+        }
+        let ((), (pending, has_compared)) = collected?;
+        self.source.speed_up();
+        self.standby.record_deletions(&pending).await?;
         self.standby.store(&self.source, pending).await?;
-        let Standby { target, keyspaces } = &mut self.standby;
-        let progress = &mut target.progress;
-        progress
-            .etcd
-            .retain(|name, _| !keyspaces.iter().any(|known| known.retired && known.keyspace.name == *name));
-        progress.complete = survey.at;
-        progress.has_later = has_compared || !survey.ahead.is_empty();
-        progress.rounds += 1;
-        target.save().await
+        let Standby { target, keyspaces, .. } = &mut self.standby;
+        let is_deleted =
+            |name: &_| keyspaces.iter().any(|known| known.retired && known.keyspace.name == *name);
+        target.progress.etcd.retain(|name, _| !is_deleted(name));
+        target.end_round(survey.at, has_compared || !survey.ahead.is_empty()).await
     }
 }
 
 impl Standby {
+    /// The stored progress, if this process may continue it.
+    fn own(&self, stored: Stored) -> Result<Progress, Ended> {
+        match stored.progress {
+            Some(progress) if progress.is_promoted => Err(Ended::Promoted),
+            Some(progress) if stored.owner == self.target.id => Ok(progress),
+            Some(_) | None => Err(Ended::Replaced),
+        }
+    }
+
+    /// Returns when the nodes refuse other writes, if they can. The first copy then removes any that they had accepted.
+    async fn mark(&mut self) -> Result<()> {
+        if Instant::now() >= self.mark_due {
+            if self.target.mark().await? {
+                sleep(MARK_WAIT).await;
+            }
+            self.mark_due = Instant::now() + MARK_INTERVAL;
+        }
+        Ok(())
+    }
+
     /// Ends all writes of this process and of earlier ones, unless the standby has another owner by now.
     async fn claim_again(&mut self) -> Result<Option<Ended>> {
+        // A process that was paused before its first claim can have stored its keys after a promotion.
+        if let Some(last) = self.target.promotion().await? {
+            self.target.unmark(&last).await?;
+            return Ok(Some(Ended::Promoted));
+        }
         let stored = self.target.stored().await?;
-        let progress = match stored.progress.clone() {
-            Some(progress) if progress.is_promoted => return Ok(Some(Ended::Promoted)),
-            Some(progress) if stored.owner == self.target.id => progress,
-            Some(_) | None => return Ok(Some(Ended::Replaced)),
+        let progress = match self.own(stored.clone()) {
+            Ok(progress) => Progress { defining: None, ..progress },
+            Err(ended) => return Ok(Some(ended)),
         };
         if !self.target.claim(&stored, progress.clone()).await? {
             return Err(Error::unavailable("the standby", "it has changed meanwhile"));
@@ -132,8 +173,13 @@ impl Standby {
     ) -> Result<(Vec<KeyVersion>, bool)> {
         let (mut pending, mut bytes, mut has_compared, mut saved) = (Vec::new(), 0, false, Instant::now());
         while let Some(part) = found.recv().await {
+            let (Found::Changes(versions) | Found::All(_, versions)) = &part;
+            self.record_write(newest_of_clients(versions));
             let changes = match part {
-                Found::Changes(changes) => changes,
+                Found::Changes(mut changes) => {
+                    changes.dedup_by(|older, newer| older.key == newer.key);
+                    changes
+                }
                 Found::All(range, all) => {
                     has_compared = true;
                     self.target.differences(range, all).await?
@@ -153,6 +199,28 @@ impl Standby {
             }
         }
         Ok((pending, has_compared))
+    }
+
+    fn record_write(&mut self, version: Timestamp) {
+        self.target.progress.written_at = self.target.progress.written_at.max(version);
+    }
+
+    /// Notices clients of the source that only delete keys. Called before the changes are stored.
+    async fn record_deletions(&mut self, changes: &[KeyVersion]) -> Result<()> {
+        let known = self.target.progress.written_at;
+        if known > self.target.progress.complete {
+            return Ok(());
+        }
+        let is_deletion =
+            |change: &&KeyVersion| change.value.is_none() && in_etcd_keyspace(&change.key).is_none();
+        let deletions: Vec<&KeyVersion> =
+            changes.iter().filter(is_deletion).take(DELETIONS_CHECKED_MAX).collect();
+        for deletion in deletions {
+            if deletion.version > known && self.target.is_permanent(&deletion.key).await? {
+                self.record_write(deletion.version);
+            }
+        }
+        Ok(())
     }
 
     async fn store(&mut self, source: &Source, changes: Vec<KeyVersion>) -> Result<()> {

@@ -1,10 +1,14 @@
 //! Reads what has changed in the source since the last round.
+//!
+//! The pages that are on their way share one link. If they do not arrive in time, the next round requests fewer at once and
+//! waits longer for each.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 
 use crate::client::kv::ScanOptions;
 use crate::client::snapshot::Survey;
@@ -17,11 +21,14 @@ use crate::wire::request::ReadChanges;
 
 /// Shards that are read at the same time. Each takes some round trips to another region.
 const SHARDS_AT_ONCE: usize = 64;
+/// Pages at once and the time for each, on ever slower links. With pages of 1 MiB, these need 17, 1.7 and 0.14 Mbit/s.
+const SLOW_PACES: [(usize, Duration); 3] =
+    [(16, Duration::from_secs(8)), (4, Duration::from_secs(20)), (1, Duration::from_secs(60))];
 
 /// A part of what a round has read. Each key is in one part only.
 #[derive(Debug)]
 pub enum Found {
-    /// The newest versions of keys that have changed, deletions too.
+    /// Versions of keys that have changed, deletions too. The newest version of a key comes first.
     Changes(Vec<KeyVersion>),
     /// All keys of a range whose changes are not known. They can be newer than the round.
     All(KeyRange, Vec<KeyVersion>),
@@ -29,15 +36,44 @@ pub enum Found {
 
 /// The cluster that is copied.
 pub struct Source {
+    sender: Arc<Sender>,
+    /// The clients of this round.
     kv: Kv,
     admin: Admin,
+    /// Limits the pages on their way. Full: further shards wait.
+    pages: Semaphore,
+    /// How many of [`SLOW_PACES`] the link has needed.
+    slowness: usize,
     /// The ranges of its shards in the last round.
     known: Vec<KeyRange>,
 }
 
 impl Source {
     pub fn new(sender: Arc<Sender>) -> Source {
-        Source { kv: Kv::new(Arc::clone(&sender)), admin: Admin::new(sender), known: Vec::new() }
+        let (kv, admin) = (Kv::new(Arc::clone(&sender)), Admin::new(Arc::clone(&sender)));
+        Source { sender, kv, admin, pages: Semaphore::new(SHARDS_AT_ONCE), slowness: 0, known: Vec::new() }
+    }
+
+    /// Selects the pace for reading the changes after a timestamp. All pages of a first copy are full.
+    pub fn set_pace(&mut self, after: Timestamp) -> Result<()> {
+        self.slowness = self.slowness.max(usize::from(after == Timestamp::ZERO));
+        let (pages, sender) = match self.slowness.checked_sub(1).map(|index| SLOW_PACES[index]) {
+            None => (SHARDS_AT_ONCE, Arc::clone(&self.sender)),
+            Some((pages, attempt)) => (pages, Arc::new(self.sender.with_attempt(attempt)?)),
+        };
+        (self.kv, self.admin) = (Kv::new(Arc::clone(&sender)), Admin::new(sender));
+        self.pages = Semaphore::new(pages);
+        Ok(())
+    }
+
+    /// After reading has failed, although all shards had answered the survey.
+    pub fn slow_down(&mut self) {
+        self.slowness = SLOW_PACES.len().min(self.slowness + 1);
+    }
+
+    /// After all changes were read.
+    pub fn speed_up(&mut self) {
+        self.slowness = self.slowness.saturating_sub(1);
     }
 
     pub async fn keyspaces(&self) -> Result<Vec<Definition>> {
@@ -46,7 +82,8 @@ impl Source {
 
     /// Selects the timestamp of a round. Fails unless all shards answer.
     pub async fn survey(&mut self) -> Result<Survey> {
-        let snapshots = Snapshots::new(self.kv.clone(), self.admin.clone());
+        let snapshots =
+            Snapshots::new(Kv::new(Arc::clone(&self.sender)), Admin::new(Arc::clone(&self.sender)));
         let mut survey = match self.known.is_empty() {
             true => snapshots.survey(&KeyRange::ALL).await?,
             false => snapshots.survey_known(&KeyRange::ALL, &self.known).await?,
@@ -101,12 +138,10 @@ impl Source {
         found: &mpsc::Sender<Found>,
     ) -> Result<Option<KeyRange>> {
         while !wanted.range.is_empty() {
-            let mut page = match self.admin.read_changes(wanted.clone(), None).await {
+            let page = match self.in_turn(self.admin.read_changes(wanted.clone(), None)).await {
                 Err(Error::Invalid { .. }) => return Ok(Some(wanted.range)),
                 page => page?,
             };
-            // The newest version of a key comes first.
-            page.versions.dedup_by(|older, newer| older.key == newer.key);
             let behind_last = page.versions.last().and_then(|last| KeyRange::of_key(&last.key).end);
             send(found, Found::Changes(page.versions)).await?;
             let Some(rest) = page.rest else { break };
@@ -117,13 +152,18 @@ impl Source {
 
     async fn read_all(&self, mut range: KeyRange, found: &mpsc::Sender<Found>) -> Result<()> {
         let mut pages = self.kv.scan(ScanOptions::of(range.clone()));
-        while let Some(mut page) = pages.try_next().await? {
+        while let Some(mut page) = self.in_turn(pages.try_next()).await? {
             let end = page.rest.as_ref().map(|rest| rest.start.clone()).or(range.end.clone());
             let read =
                 KeyRange { start: std::mem::replace(&mut range.start, end.clone().unwrap_or_default()), end };
             send(found, Found::All(read, page.take_versions())).await?;
         }
         Ok(())
+    }
+
+    async fn in_turn<T>(&self, page: impl Future<Output = T>) -> T {
+        let _turn = self.pages.acquire().await.expect("the semaphore is never closed");
+        page.await
     }
 }
 

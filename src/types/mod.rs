@@ -20,6 +20,7 @@ pub mod access;
 pub mod password;
 pub mod rights;
 pub mod limits;
+pub mod standby;
 pub mod operator;
 pub mod report;
 pub mod placement;

@@ -118,6 +118,8 @@ pub struct ReportReply {
     /// The lowest feature level of all nodes; 0 if a node has not reported yet.
     pub feature_level: u32,
     pub limits: Limits,
+    /// Whether the cluster is a standby that has not been promoted.
+    pub is_standby: bool,
 }
 
 /// Changes of placement's state since a change number, oldest first. Each record is included once, in its

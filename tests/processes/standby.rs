@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -13,10 +13,11 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use quorate::client::Kv;
 use quorate::client::kv::{ReadOptions, ScanOptions, WriteOptions};
-use quorate::standby::progress::{PROGRESS_KEY, Progress, is_copied};
+use quorate::standby::progress::{OWNER_KEY, PROGRESS_KEY, Progress, is_copied};
+use quorate::standby::target::Target;
 use quorate::testkit::processes::{Options, Processes};
 use quorate::types::keyspace::in_etcd_keyspace;
-use quorate::types::request::ReadKind;
+use quorate::types::request::{Condition, Operation, ReadKind};
 use quorate::types::{Key, KeyRange, Timestamp, Ttl, Value};
 use quorate::wire::proto::etcd::kv_client::KvClient;
 use quorate::wire::proto::etcd::{PutRequest, RangeRequest};
@@ -84,13 +85,7 @@ impl Pair {
             nodes
         });
         let (source, directory) = (source.await, tempfile::tempdir().unwrap());
-        let binary = PathBuf::from(env!("CARGO_BIN_EXE_quorate"));
-        let mut standby =
-            Processes::new(Options { binary, nodes: 1, dir: directory.path().into(), arguments: Vec::new() })
-                .unwrap();
-        standby.set_arguments(0, &["--listen-etcd", &standby.etcd_address(0)]);
-        standby.start(0).unwrap();
-        run(&standby.client_address(0), "status --wait 60").await;
+        let standby = single_node(directory.path()).await;
         Pair { standby, source, link, through_link: through_link.join(","), _directory: directory }
     }
 
@@ -108,6 +103,17 @@ impl Pair {
         let found =
             Kv::new(support::client_of(vec![self.standby()])).get(PROGRESS_KEY, ReadOptions::default()).await;
         found.unwrap().found.map(|found| Progress::decode(&found.value).unwrap()).unwrap_or_default()
+    }
+
+    /// Writes to the standby as its last run would.
+    async fn put_as_run(&self, key: Key, value: Value) {
+        let target = Target::new(support::client_of(vec![self.standby()]));
+        let owned = Condition::Version { key: OWNER_KEY, version: target.stored().await.unwrap().claimed };
+        target
+            .kv
+            .write(vec![owned], vec![Operation::Put { key, value }], WriteOptions::default())
+            .await
+            .unwrap();
     }
 
     async fn two_more_rounds(&self) {
@@ -138,6 +144,16 @@ impl Pair {
             source
         );
     }
+}
+
+async fn single_node(directory: &Path) -> Processes {
+    let binary = PathBuf::from(env!("CARGO_BIN_EXE_quorate"));
+    let mut node =
+        Processes::new(Options { binary, nodes: 1, dir: directory.into(), arguments: Vec::new() }).unwrap();
+    node.set_arguments(0, &["--listen-etcd", &node.etcd_address(0)]);
+    node.start(0).unwrap();
+    run(&node.client_address(0), "status --wait 60").await;
+    node
 }
 
 async fn keys(kv: &Kv, read: ReadKind) -> BTreeMap<Key, (Option<Value>, Option<Ttl>)> {
@@ -183,6 +199,8 @@ async fn a_planned_promotion_loses_nothing() {
     assert!(code == 1 && error.contains("nothing was changed"), "{error}");
     pair.link.cut(false);
     pair.two_more_rounds().await;
+    let (code, error) = try_run(standby, "standby promote --planned --wait 30s").await.unwrap_err();
+    assert!(code == 1 && error.contains("clients still write"), "{error}");
 
     signal(&paused, Signal::STOP);
     let mut second = pair.copy();
@@ -204,6 +222,10 @@ async fn a_planned_promotion_loses_nothing() {
     assert!(etcd_put(pair.standby.etcd_address(0), "third").await > revision);
     let (code, error) = try_run(standby, &format!("standby run --source {source}")).await.unwrap_err();
     assert!(code == 3 && error.contains("has been promoted"), "{error}");
+    run(standby, "put after promotion").await;
+    assert!(!run(standby, "scan --limit 0 --keys-only").await.contains("standby"));
+    assert!(run(standby, "standby status").await.starts_with("promoted"));
+    assert!(run(standby, "standby promote").await.starts_with("promoted"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -219,10 +241,10 @@ async fn after_the_loss_of_the_source_the_standby_has_its_state_at_the_printed_t
 
     // As if the run had been away for longer than the history: a deletion and its trace are gone.
     first.kill().await.unwrap();
-    let (kv, progress) = (Kv::new(support::client_of(vec![pair.standby()])), pair.progress().await);
+    let progress = pair.progress().await;
     let complete = Timestamp::from_wall(progress.complete.wall_ms() - 3_600_000);
-    kv.put(PROGRESS_KEY, Progress { complete, ..progress }.encode(), WriteOptions::default()).await.unwrap();
-    run(standby, "put deleted long-ago").await;
+    pair.put_as_run(PROGRESS_KEY, Progress { complete, ..progress }.encode()).await;
+    pair.put_as_run("deleted".into(), "long-ago".into()).await;
     let _second = pair.copy();
     pair.two_more_rounds().await;
 
@@ -234,4 +256,73 @@ async fn after_the_loss_of_the_source_the_standby_has_its_state_at_the_printed_t
     writer.await.unwrap();
     pair.assert_equal_at(ReadKind::At(Timestamp(promoted["timestamp"].as_str().unwrap().parse().unwrap())))
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_takes_all_that_its_source_has_and_nothing_else() {
+    let mut pair = Pair::start().await;
+    let (source, standby) = (&pair.source.endpoints(), &pair.standby());
+    run(source, "put kept 1").await;
+    run(source, "keyspace create orders --hash --parts 1").await;
+    run(source, "keyspace create jobs --hash --parts 1").await;
+    let mut first = pair.copy();
+    pair.two_more_rounds().await;
+    first.kill().await.unwrap();
+    pair.standby.kill(0).unwrap();
+    pair.standby.start(0).unwrap();
+    for mistake in [
+        "put kept 2",
+        "delete --prefix k",
+        "put --keyspace orders 1 paid",
+        "keyspace create other",
+        "keyspace delete jobs",
+    ] {
+        let (code, error) = try_run(standby, mistake).await.unwrap_err();
+        assert!(code == 3 && error.contains("is a standby"), "{mistake}: {error}");
+    }
+    assert!(run(standby, "status --wait 60").await.contains("a standby of cluster"));
+
+    run(source, "cas orders/lock held --expect-absent").await;
+    run(source, "keyspace delete jobs").await;
+    until("the prefix is free", async || try_run(source, "put jobs/plain 1").await.is_ok()).await;
+    let _second = pair.copy();
+    pair.two_more_rounds().await;
+    run(standby, "standby promote --planned --wait 30s").await;
+    for (key, value) in [("kept", "1"), ("orders/lock", "held"), ("jobs/plain", "1")] {
+        assert_eq!(run(standby, &format!("get {key}")).await, value);
+    }
+    run(standby, "put jobs/plain 2").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_a_standby_has_a_whole_round_and_the_revisions_of_the_source() {
+    let (pair, directory) = (Pair::start().await, tempfile::tempdir().unwrap());
+    let (source, standby) = (&pair.source.endpoints(), &pair.standby());
+    let backups = directory.path().join("backups").display().to_string();
+    // After a restore, the revisions of the source are far above those of its keys.
+    let earlier = single_node(&directory.path().join("earlier")).await;
+    etcd_put(earlier.etcd_address(0), "first").await;
+    run(&earlier.client_address(0), &format!("backup create {backups}-earlier")).await;
+    drop(earlier);
+    run(source, &format!("restore {backups}-earlier")).await;
+    let revision = etcd_put(pair.source.processes.etcd_address(0), "second").await;
+    run(source, "put account 100").await;
+    let mut copying = pair.copy();
+    pair.two_more_rounds().await;
+    pair.two_more_rounds().await;
+
+    // The run ends in the middle of a round.
+    copying.kill().await.unwrap();
+    pair.put_as_run(PROGRESS_KEY, Progress { has_later: true, ..pair.progress().await }.encode()).await;
+    pair.put_as_run("account".into(), "half".into()).await;
+    let exported = run(standby, "export --without-etcd").await;
+    assert_eq!(exported.trim_end(), r#"{"key":"account","value":"100"}"#);
+    run(standby, &format!("backup create {backups}")).await;
+
+    let restored = single_node(&directory.path().join("restored")).await;
+    let node = &restored.client_address(0);
+    run(node, &format!("restore {backups}")).await;
+    assert_eq!(run(node, "export --without-etcd").await, exported);
+    assert!(etcd_put(restored.etcd_address(0), "third").await > revision + 1_000_000_000);
+    assert_eq!(try_run(node, "standby status").await.unwrap_err().0, 4);
 }

@@ -266,6 +266,7 @@ impl RecordingNode {
                     snapshot_bytes_per_second: 7,
                     access: Some(StoredAccess { number: 3, table: "ab".into() }),
                     feature_level: 2,
+                    is_standby: true,
                 }))
             }
             Request::Admin(AdminRequest::Overview(_)) => {

@@ -11,6 +11,7 @@ pub mod locks;
 pub mod net;
 pub mod run;
 pub mod seeds;
+pub mod standby;
 #[path = "../steps/cluster/steps.rs"]
 #[allow(dead_code)]
 pub mod steps;

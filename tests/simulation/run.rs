@@ -43,6 +43,7 @@ use super::fault::{Crash, Fault, KEYS, Plan, What};
 use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
 use super::seeds;
+use super::standby::Standby;
 use super::trace::Trace;
 use super::watch::{Event, Statistics, Watch};
 use super::watchers::{Found, Watcher};
@@ -183,6 +184,7 @@ impl Run {
         let (locks, weak_reads) = (Locks::start(&target), WeakReads::start(&target));
         let counters = Counters::start(&target);
         let change_readers = ChangeReaders::start(&target);
+        let standby = Standby::start(&target, plan);
         bank::borders().into_iter().for_each(|border| self.split_at(border));
         self.inject_faults(plan).await;
         let (mut copies, mut claims) = copies.stop();
@@ -216,6 +218,9 @@ impl Run {
         let reached =
             |_: &Run| (locks.taken() > taken).then_some(()).ok_or_else(|| "it has not ended".to_owned());
         self.wait_for("a lock is taken again", PATIENCE, reached).await;
+        let healthy = Instant::now();
+        self.wait_for("the standby catches up", PATIENCE, |_| standby.has_caught_up(healthy)).await;
+        standby.stop().await.into_iter().for_each(|violation| self.watch.report(violation));
         locks.stop().into_iter().chain(weak_reads.stop()).for_each(|violation| self.watch.report(violation));
         counters.stop().into_iter().for_each(|violation| self.watch.report(violation));
         let history = mix.stop().await;

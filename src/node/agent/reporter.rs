@@ -17,6 +17,7 @@ use crate::node::agent::health::NodeHealth;
 use crate::node::agent::stepper::StepQueue;
 use crate::node::cluster::access::Access;
 use crate::node::cluster::members::Members;
+use crate::node::cluster::standby::StandbyMark;
 use crate::node::placement::client::PlacementClient;
 use crate::node::replicas::load_counter::Rates;
 use crate::node::replicas::registry::Registry;
@@ -60,6 +61,8 @@ pub struct ReportSources {
     pub limits: watch::Sender<Limits>,
     /// See [`Report::counted_bytes`].
     pub counted_bytes: watch::Receiver<BTreeMap<ShardId, u64>>,
+    /// Receives whether the cluster is a standby.
+    pub standby: Arc<StandbyMark>,
     pub clock: Clock,
     /// The distances to all nodes; `None` on a node without a region.
     pub round_trips: Option<Arc<RoundTrips>>,
@@ -172,6 +175,7 @@ impl Reporter {
             self.reported.snapshot_throttle.set(orders.snapshot_bytes_per_second);
             metrics::limited_keyspaces(&orders.limits.usage);
             self.reported.limits.send_replace(orders.limits);
+            self.reported.standby.learn(orders.is_standby).await;
             let changes = orders.changes;
             for shard in changes.shards {
                 self.router.learn(&shard, None);

@@ -9,6 +9,7 @@
 //! | `identity_file.rs` | the format of the identity file (pure) |
 //! | `identity.rs` | the data directory: its lock and the identity of the node |
 //! | `access.rs` | the users and roles that this node enforces |
+//! | `standby.rs` | whether the cluster is a standby |
 //! | `introductions.rs` | announces this node's address and start to the other nodes |
 //! | `formation_driver.rs` | forms the cluster at the first start |
 //! | `joining.rs` | joins an existing cluster |
@@ -23,6 +24,7 @@ pub mod members;
 pub mod identity_file;
 pub mod identity;
 pub mod access;
+pub mod standby;
 pub mod introductions;
 pub mod formation_driver;
 pub mod joining;

@@ -24,6 +24,7 @@ use crate::types::overview::{Arrangement, Explained, Overview};
 use crate::types::placement::{Changes, ReportReply};
 use crate::types::report::{Load, Report, ShardReport, TENANT_FEATURE_LEVEL};
 use crate::types::shard::{ShardDescriptor, Size};
+use crate::types::standby;
 use crate::types::{GroupId, NodeId, ShardId};
 use crate::wire::convert::access::{decode_table, encode_table};
 use crate::wire::request::{
@@ -191,6 +192,7 @@ impl PlacementClient {
             access: (report.node.access_number != state.access().number).then(|| state.access().clone()),
             feature_level: self.shared.observed.feature_level(term, &state),
             limits: self.shared.observed.limits(term, &state),
+            is_standby: standby::is_marked(state.settings()),
         })
     }
 
@@ -311,6 +313,9 @@ impl PlacementClient {
                 if value.as_ref().is_some_and(|value| value.parse::<std::num::NonZeroU64>().is_err()) {
                     return Err(Error::invalid("setting", format!("{name} must be a whole number above 0")));
                 }
+                (PlacementCommand::SetSetting { name: name.clone(), value }, name)
+            }
+            Arrangement::SetSetting { name, value } if standby::is_internal_setting(&name) => {
                 (PlacementCommand::SetSetting { name: name.clone(), value }, name)
             }
             Arrangement::SetSetting { name, value } => {

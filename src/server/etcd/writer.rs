@@ -25,6 +25,7 @@ use crate::server::etcd::keys::StoredKeys;
 use crate::server::etcd::session::Session;
 use crate::server::etcd::state::AppliedState;
 use crate::server::etcd_jobs::Job;
+use crate::server::standby;
 use crate::types::request::{Condition, Mutation, WriteAnswer, WriteKind};
 use crate::types::{KeyRange, Timestamp};
 
@@ -115,6 +116,7 @@ impl Writer {
     /// Takes the token and reads the state.
     async fn begin(&self) -> Result<Session> {
         self.keys.check_not_deleted()?;
+        standby::refuse_writes(self.keys.host()?, Instant::now() + SEARCH_MAX).await?;
         let replica = self.keys.leader()?;
         let leadership = replica.group().leadership();
         let Leadership::Leading { term } = *leadership.borrow() else {

@@ -150,8 +150,16 @@ pub(crate) fn report_of(request: v1::ReportRequest) -> Result<Report> {
 }
 
 pub(crate) fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
-    let ReportReply { changes, steps, hosts, snapshot_bytes_per_second, access, feature_level, limits } =
-        orders;
+    let ReportReply {
+        changes,
+        steps,
+        hosts,
+        snapshot_bytes_per_second,
+        access,
+        feature_level,
+        limits,
+        is_standby,
+    } = orders;
     let full = limits.full.into_iter().map(|FullKeyspace { name, prefix, limit_bytes }| v1::FullKeyspace {
         name,
         prefix,
@@ -174,6 +182,7 @@ pub(crate) fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
         full_keyspaces: full.collect(),
         user_rates: rates.collect(),
         limited_keyspaces: usage_out(limits.usage),
+        is_standby,
         feature_level,
     }
 }
@@ -205,6 +214,7 @@ pub(crate) fn report_reply_of(response: v1::ReportResponse) -> Result<ReportRepl
         snapshot_bytes_per_second: response.snapshot_bytes_per_second,
         access: response.access.map(stored_of),
         feature_level: response.feature_level,
+        is_standby: response.is_standby,
     })
 }
 

@@ -83,6 +83,21 @@ async fn an_interrupted_restore_continues_and_keeps_newer_data() {
 }
 
 #[tokio::test]
+async fn limits_are_restored_after_the_records() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_str().unwrap();
+    let (cluster, restored) = (filled().await, Cluster::new());
+    cluster.state().placement.settings.insert("keyspace_bytes.orders".to_owned(), "1".to_owned());
+    assert_code(&run_command(&cluster, &["backup", "create", path]).await, 0);
+    restored.state().puts_left = Some(400);
+    assert_code(&run_command(&restored, &["restore", path]).await, 3);
+    assert!(restored.state().placement.settings.is_empty());
+    restored.state().puts_left = None;
+    assert_code(&run_command(&restored, &["restore", path]).await, 0);
+    assert_eq!(restored.state().placement.settings, cluster.state().placement.settings);
+}
+
+#[tokio::test]
 async fn a_part_of_a_backup_can_be_restored() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_str().unwrap();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate::error::{Error, Result};
 use quorate::placement::access;
 use quorate::placement::policy::Policy;
+use quorate::types::limits::Limited;
 use quorate::types::node::Duty;
 use quorate::types::overview::{
     Arrangement, Event, Explained, Finding, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
@@ -24,7 +25,7 @@ use super::State;
 pub(crate) struct Placement {
     pub(crate) duties: BTreeMap<u64, Duty>,
     pub(crate) rules: Vec<Rule>,
-    settings: BTreeMap<String, String>,
+    pub(crate) settings: BTreeMap<String, String>,
     paused: bool,
     /// Operators, with the change that each makes.
     orders: Vec<(OperatorOverview, Work)>,
@@ -63,6 +64,9 @@ impl State {
             name: name.to_owned(),
             value,
         });
+        let limits = self.placement.settings.iter().filter(|(name, _)| Limited::of_setting(name).is_some());
+        let limits =
+            limits.map(|(name, value)| Setting { name: name.clone(), value: value.clone(), is_set: true });
         let operators = self.placement.orders.iter();
         let overview = Overview {
             driver: NodeId(driver),
@@ -76,7 +80,7 @@ impl State {
             shards: shards.map(|shard| self.shard_overview(shard)).collect(),
             operators: operators.map(|(order, _)| order.clone()).collect(),
             rules: self.placement.rules.clone(),
-            settings: settings.collect(),
+            settings: settings.chain(limits).collect(),
             events: self.placement.events.clone(),
         };
         if !self.placement.paused && self.placement.held.is_none() {
@@ -125,8 +129,10 @@ impl State {
             }
             Arrangement::SetSetting { name, value } => {
                 let text = value.clone().unwrap_or_else(|| "5s".to_owned());
-                let set = Policy::default().set(&name, &text);
-                set.map_err(|error| Error::invalid("setting", error.to_string()))?;
+                if Limited::of_setting(&name).is_none() {
+                    let set = Policy::default().set(&name, &text);
+                    set.map_err(|error| Error::invalid("setting", error.to_string()))?;
+                }
                 match value {
                     Some(value) => placement.settings.insert(name, value),
                     None => placement.settings.remove(&name),

@@ -1,0 +1,261 @@
+//! Copies the cluster into a standby during the faults. Now and then the run is stopped in the middle and started again.
+//!
+//! After each round, failed ones too, the standby must have the keys that the source had at the reported timestamp. Only
+//! if it reports later writes may a key be newer. The end of the last whole round must stay readable, as for a backup. The
+//! standby is one node with several shards, and has no faults of its own.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use quorate::client::kv::{ReadOptions, ScanOptions};
+use quorate::client::{Admin, Kv, Sender};
+use quorate::env::rng::Randomness;
+use quorate::error::{Error, Result};
+use quorate::standby::progress::{Progress, is_copied};
+use quorate::standby::run::Run;
+use quorate::standby::source::Source;
+use quorate::standby::target;
+use quorate::testkit::mix::Target;
+use quorate::types::request::{KeyVersion, ReadKind, Versioned};
+use quorate::types::{ClusterId, Key, KeyRange, NodeId, Timestamp};
+use quorate::wire::request::ReadChanges;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::cluster::Cluster;
+use super::fault::{Plan, What};
+use super::net::{CLIENTS, Net};
+use super::trace::Trace;
+use super::watch::Watch;
+use super::{bank, copies};
+
+const NODE: NodeId = NodeId(1);
+/// Least and most time of a run after its first round.
+const RUN_MS_MIN: u64 = 2_000;
+const RUN_MS_MAX: u64 = 10_000;
+/// Pause after an error, and when there is nothing to check.
+const PAUSE: Duration = Duration::from_millis(100);
+/// With a clock that is wrong by more, the shards may have no common timestamp.
+const CLOCK_ERROR_MS_MAX: u64 = 5_000;
+
+/// A running standby.
+pub struct Standby {
+    tasks: JoinSet<()>,
+    found: Arc<Mutex<Found>>,
+    has_wrong_clocks: bool,
+    _cluster: Cluster,
+}
+
+#[derive(Default)]
+struct Found {
+    /// Not compared with the source yet.
+    states: VecDeque<Reported>,
+    /// When the last state without later writes was read that has been compared.
+    compared: Option<Instant>,
+    violations: Vec<String>,
+}
+
+/// The keys of the standby, and what it reports about them.
+#[derive(Clone)]
+struct Reported {
+    read: Instant,
+    complete: Timestamp,
+    has_later: bool,
+    keys: BTreeMap<Key, KeyVersion>,
+}
+
+impl Standby {
+    /// Starts the node and the copying.
+    pub fn start(source: &Target, plan: &Plan) -> Standby {
+        let trace = Trace::new(false);
+        let net = Net::new(trace.clone(), Watch::new(1));
+        let mut cluster = Cluster::new(net, &Plan { nodes: 1, drifts_ppm: vec![0], ..plan.clone() }, trace);
+        cluster.start(NODE);
+        let wall = cluster.clock(NODE);
+        let (channel, addresses) = (cluster.net.channel(CLIENTS), vec![NODE.to_string()]);
+        let standby = copies::sender(&Target { channel, addresses, wall, started: source.started }, 0);
+        let (mut tasks, found) = (JoinSet::new(), Arc::<Mutex<Found>>::default());
+        tasks.spawn(copy(source.clone(), standby, Arc::clone(&found)));
+        tasks.spawn(compare_all(copies::sender(source, 0), Arc::clone(&found)));
+        let has_wrong_clocks = plan.faults.iter().any(
+            |fault| matches!(fault.what, What::ClockStep { by_ms, .. } if by_ms.unsigned_abs() > CLOCK_ERROR_MS_MAX),
+        );
+        Standby { tasks, found, has_wrong_clocks, _cluster: cluster }
+    }
+
+    /// Checks that the standby has finished a whole round since a moment, and that all states until then were compared.
+    pub fn has_caught_up(&self, since: Instant) -> Result<(), String> {
+        let found = lock(&self.found);
+        match self.has_wrong_clocks || found.compared >= Some(since) {
+            true => Ok(()),
+            false => Err(format!("{} states are not compared", found.states.len())),
+        }
+    }
+
+    /// Stops, and returns all violations.
+    pub async fn stop(mut self) -> Vec<String> {
+        self.tasks.shutdown().await;
+        std::mem::take(&mut lock(&self.found).violations)
+    }
+}
+
+fn lock(found: &Mutex<Found>) -> MutexGuard<'_, Found> {
+    found.lock().expect("nothing panics under this lock")
+}
+
+async fn copy(source: Target, standby: Arc<Sender>, found: Arc<Mutex<Found>>) {
+    while split(&Admin::new(Arc::clone(&standby))).await.is_err() {
+        sleep(PAUSE).await;
+    }
+    let mut observer = Observer { standby: target::Target::new(Arc::clone(&standby)), whole: None, found };
+    for first in (0..source.addresses.len()).cycle() {
+        let source = (Source::new(copies::sender(&source, first)), ClusterId([1; 16]));
+        let run = Run::start(source, target::Target::new(Arc::clone(&standby))).await;
+        let outcome = match run {
+            Ok(run) => observer.follow(run).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = outcome {
+            return lock(&observer.found).violations.push(format!("the standby has failed: {error}"));
+        }
+    }
+}
+
+/// Puts the accounts into two shards, so that a round stores a transfer in two steps.
+async fn split(admin: &Admin) -> Result<()> {
+    let border = bank::account(bank::ACCOUNTS / 2);
+    let shard = admin.raise_timestamp(border.clone(), Timestamp::ZERO, None).await?.shard;
+    if shard.range.start != border {
+        admin.split_shard(shard.id, border, None).await?;
+    }
+    admin.keyspaces(None).await.map(drop)
+}
+
+/// Reads the standby between the rounds.
+struct Observer {
+    standby: target::Target,
+    /// The last whole round: its timestamps in the standby and in the source.
+    whole: Option<(Timestamp, Timestamp)>,
+    found: Arc<Mutex<Found>>,
+}
+
+impl Observer {
+    /// Makes rounds for a random time.
+    async fn follow(&mut self, mut run: Run) -> Result<()> {
+        let mut round = run.next().await;
+        let until =
+            Instant::now() + Duration::from_millis(RUN_MS_MIN + Randomness.below(RUN_MS_MAX - RUN_MS_MIN));
+        loop {
+            if let Ok(Some(ended)) = round {
+                return Err(Error::Internal(format!("its only run has ended: {ended:?}")));
+            }
+            self.observe().await?;
+            match timeout_at(until, run.next()).await {
+                Ok(next) => round = next,
+                Err(_) => return self.observe().await,
+            }
+        }
+    }
+
+    async fn observe(&mut self) -> Result<()> {
+        let Progress { complete, has_later, whole_at, .. } =
+            self.standby.stored().await?.progress.unwrap_or_default();
+        if complete == Timestamp::ZERO {
+            return Ok(());
+        }
+        // After the writes of the next round, which must not change it.
+        if let Some((at, complete)) = self.whole.take() {
+            self.record(ReadKind::At(at), complete, false).await?;
+        }
+        self.whole = whole_at.filter(|_| !has_later).map(|at| (at, complete));
+        self.record(ReadKind::Linearizable, complete, has_later).await
+    }
+
+    async fn record(&self, kind: ReadKind, complete: Timestamp, has_later: bool) -> Result<()> {
+        let keys = keys(&self.standby.kv, kind).await?;
+        let mut found = lock(&self.found);
+        // This needs no history of the source.
+        let balance = |key| {
+            let KeyVersion { value, version, .. } = keys.get(key)?.clone();
+            Some(Versioned { value: value?, version })
+        };
+        let balances: Vec<_> = bank::accounts().iter().map(balance).collect();
+        let half = bank::violation(&balances).filter(|_| !has_later);
+        found.violations.extend(half.map(|half| format!("standby at {complete}, read as {kind:?}: {half}")));
+        found.states.push_back(Reported { read: Instant::now(), complete, has_later, keys });
+        Ok(())
+    }
+}
+
+async fn keys(kv: &Kv, read: ReadKind) -> Result<BTreeMap<Key, KeyVersion>> {
+    let scan =
+        ScanOptions { options: ReadOptions { read, deadline: None }, ..ScanOptions::of(KeyRange::ALL) };
+    let pages: Vec<_> = kv.scan(scan).try_collect().await?;
+    let versions = pages.into_iter().flat_map(|mut page| page.take_versions());
+    Ok(versions.filter(|one| is_copied(&one.key)).map(|one| (one.key.clone(), one)).collect())
+}
+
+/// Compares each state as soon as the source answers.
+async fn compare_all(source: Arc<Sender>, found: Arc<Mutex<Found>>) {
+    let (kv, admin) = (Kv::new(Arc::clone(&source)), Admin::new(source));
+    loop {
+        let Some(state) = lock(&found).states.front().cloned() else {
+            sleep(PAUSE).await;
+            continue;
+        };
+        match differences(&kv, &admin, &state).await {
+            Ok(differences) => {
+                let mut found = lock(&found);
+                found.violations.extend(differences);
+                found.compared = found.compared.max((!state.has_later).then_some(state.read));
+                found.states.pop_front();
+            }
+            // After a jump of a clock, the history is gone.
+            Err(Error::Invalid { .. }) => drop(lock(&found).states.pop_front()),
+            Err(_) => sleep(PAUSE).await,
+        }
+    }
+}
+
+async fn differences(kv: &Kv, admin: &Admin, state: &Reported) -> Result<Vec<String>> {
+    let wanted = keys(kv, ReadKind::At(state.complete)).await?;
+    let all: BTreeSet<Key> = wanted.keys().chain(state.keys.keys()).cloned().collect();
+    let mut differences = Vec::new();
+    for key in all {
+        let (there, here) = (wanted.get(&key).cloned(), state.keys.get(&key));
+        let mut is_right = is_copy(here, there.as_ref());
+        if !is_right && state.has_later {
+            let later = versions_after(admin, &key, state.complete).await?;
+            is_right = later.iter().any(|version| is_copy(here, Some(version)));
+        }
+        if !is_right {
+            let complete = state.complete;
+            differences
+                .push(format!("the standby is complete up to {complete}, but has {here:?} for {there:?}"));
+        }
+    }
+    Ok(differences)
+}
+
+/// A key with a time to live can end earlier in the standby.
+fn is_copy(here: Option<&KeyVersion>, there: Option<&KeyVersion>) -> bool {
+    match (here, there) {
+        (Some(here), Some(there)) => here.value == there.value && here.ttl == there.ttl,
+        (None, Some(there)) => there.value.is_none() || there.ttl.is_some(),
+        (here, None) => here.is_none(),
+    }
+}
+
+async fn versions_after(admin: &Admin, key: &Key, after: Timestamp) -> Result<Vec<KeyVersion>> {
+    let up_to = admin.raise_timestamp(key.clone(), Timestamp::ZERO, None).await?.last;
+    let mut next = Some(ReadChanges { range: KeyRange::of_key(key), after, up_to, below: None });
+    let mut versions = Vec::new();
+    while let Some(wanted) = next {
+        let page = admin.read_changes(wanted, None).await?;
+        versions.extend(page.versions);
+        next = page.rest.map(|range| ReadChanges { range, after, up_to, below: page.rest_below });
+    }
+    Ok(versions)
+}
