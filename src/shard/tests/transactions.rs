@@ -423,8 +423,11 @@ fn finished_late(prepare_step: fn(Prepare) -> Step) -> (Bank, Timestamp) {
 #[test]
 fn a_write_that_is_finished_after_a_long_outage_has_one_version() {
     let (mut bank, committed) = finished_late(Step::PrepareKeepingHistory);
-    let balances = bank.balances(Some(committed)).unwrap();
-    assert_eq!((balances[0], balances[5]), ((committed, 98), (committed, 102)));
+    for (account, balance) in [(0, "98"), (5, "102")] {
+        let reader = bank.run.node.machines[&bank.run.node.replica_of(&key(account))].reader();
+        let found = reader.get(&key(account), Some(committed)).unwrap().value.into_option().unwrap();
+        assert_eq!((found.version, &found.value[..]), (committed, balance.as_bytes()));
+    }
     // Without the intent, the history is as short as before.
     let write = bank.run.leader.create_write(put(key(4), b"100"));
     bank.run.writes(bank.run.node.replica_of(&key(4)), write);
