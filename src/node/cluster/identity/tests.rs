@@ -114,11 +114,11 @@ fn truncated_and_damaged_files_are_detected() {
 fn a_newer_format_is_refused_and_the_error_names_the_version_to_use() {
     let dir = tempfile::tempdir().unwrap();
     drop(opened(dir.path(), "n1", 1).unwrap());
-    let mut text = format!("{}\nunknown content\n", header(7, "3.2.1"));
+    let mut text = format!("{}\nunknown content\n", header(8, "3.2.1"));
     text.push_str(&format!("crc32c {:08x}\n", crc32c::crc32c(text.as_bytes())));
     fs::write(dir.path().join(IDENTITY), text).unwrap();
     let error = opened_again(dir.path(), "n1").unwrap_err();
-    assert!(matches!(error, IdentityError::Format { found: 7, .. }), "{error}");
+    assert!(matches!(error, IdentityError::Format { found: 8, .. }), "{error}");
     assert!(error.to_string().contains("use quorate 3.2.1"), "{error}");
 }
 
@@ -154,7 +154,7 @@ fn an_example_of_format_three_is_read_and_gets_the_present_format() {
     let dir = tempfile::tempdir().unwrap();
     let directory = example(dir.path(), 3, "8b722e62").unwrap();
     let written = fs::read_to_string(dir.path().join(IDENTITY)).unwrap();
-    assert!(written.starts_with("quorate identity format 6 "), "{written}");
+    assert!(written.starts_with("quorate identity format 7 "), "{written}");
     assert_eq!(directory.incarnation().to_string(), "000102030405060708090a0b0c0d0e0f");
     assert_eq!(directory.formed().unwrap().initial_nodes.len(), 1);
 }
