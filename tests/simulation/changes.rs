@@ -5,20 +5,22 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::join_all;
 use quorate::client::watch::{Resolve, Source, start_resolving};
-use quorate::client::{Admin, Kv, WatchOptions};
+use quorate::client::{Admin, Kv, Sender, WatchOptions};
+use quorate::env::clock::Clock;
 use quorate::env::rng::Randomness;
 use quorate::error::Result;
 use quorate::testkit::mix::Target;
 use quorate::types::read::{Follow, ReadChanges};
-use quorate::types::{KeyRange, Timestamp};
+use quorate::types::{Key, KeyRange, Timestamp};
 use quorate::wire::request::KeyRequest;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::claims::Claim;
 use super::copies;
-use super::fault::KEYS;
+use super::fault::{KEYS, Plan, What};
 use super::run::key_of;
 
 /// How long a watch runs after its first answer.
@@ -26,9 +28,12 @@ const WATCH_TIME: Duration = Duration::from_millis(600);
 /// Pause before each watch.
 const WATCH_PAUSE: Duration = Duration::from_millis(600);
 /// Pause before each pair of single requests.
-const READ_PAUSE: Duration = Duration::from_millis(25);
+const READ_PAUSE: Duration = Duration::from_millis(200);
 /// How far back single requests read.
-const READ_BACK_MS: u64 = 300;
+const READ_BACK_MS: u64 = 500;
+/// Pairs of requests for the right half of a planned split, and the time between them. Some are at the moment of the split.
+const READS_OF_SPLIT: usize = 60;
+const SPLIT_READ_PAUSE: Duration = Duration::from_millis(2);
 
 type Claims = Arc<Mutex<Vec<Claim>>>;
 
@@ -39,10 +44,19 @@ pub struct ChangeReaders {
 }
 
 impl ChangeReaders {
-    pub fn start(target: &Target) -> ChangeReaders {
+    /// Must be called when the faults of the plan begin.
+    pub fn start(target: &Target, plan: &Plan) -> ChangeReaders {
         let (claims, mut tasks) = (Claims::default(), JoinSet::new());
         tasks.spawn(watch_repeatedly(target.clone(), Arc::clone(&claims)));
-        tasks.spawn(read_repeatedly(target.clone(), Arc::clone(&claims)));
+        let senders = (0..target.addresses.len()).map(|first| copies::sender(target, first)).collect();
+        let reader = Reader { wall: target.wall.clone(), senders, claims: Arc::clone(&claims) };
+        for fault in &plan.faults {
+            if let What::Split { key } = fault.what {
+                tasks
+                    .spawn(reader.clone().read_during_split(key_of(key), Duration::from_millis(fault.at_ms)));
+            }
+        }
+        tasks.spawn(reader.read_repeatedly());
         ChangeReaders { claims, tasks }
     }
 
@@ -83,19 +97,40 @@ async fn watch(target: &Target, kv: Kv, resolve: Resolve) -> Option<Claim> {
     Some(Claim { since: Some(since), ..Claim::new("a new watch", KeyRange::ALL, span, &changes) })
 }
 
-async fn read_repeatedly(target: Target, claims: Claims) {
-    let senders: Vec<_> = (0..target.addresses.len()).map(|first| copies::sender(&target, first)).collect();
-    for sender in senders.iter().cycle() {
-        sleep(READ_PAUSE).await;
-        let range = KeyRange { start: key_of(Randomness.below(KEYS)), end: None };
-        let after = Timestamp::from_wall(target.wall.wall_ms() - READ_BACK_MS);
-        let Ok(followed) = follow(&Kv::new(Arc::clone(sender)), range, after).await else {
-            continue;
+/// Sends single requests to all nodes in turn.
+#[derive(Clone)]
+struct Reader {
+    wall: Clock,
+    senders: Vec<Arc<Sender>>,
+    claims: Claims,
+}
+
+impl Reader {
+    async fn read_repeatedly(self) {
+        for sender in self.senders.iter().cycle() {
+            self.read(sender, key_of(Randomness.below(KEYS)), READ_PAUSE).await;
+        }
+    }
+
+    async fn read_during_split(self, key: Key, begins_in: Duration) {
+        let senders = self.senders.iter().cycle().take(READS_OF_SPLIT);
+        let reads = senders
+            .zip(0..)
+            .map(|(sender, turn)| self.read(sender, key.clone(), begins_in + SPLIT_READ_PAUSE * turn));
+        join_all(reads).await;
+    }
+
+    async fn read(&self, sender: &Arc<Sender>, start: Key, pause: Duration) {
+        sleep(pause).await;
+        let after = Timestamp::from_wall(self.wall.wall_ms() - READ_BACK_MS);
+        let Ok(followed) = follow(&Kv::new(Arc::clone(sender)), KeyRange { start, end: None }, after).await
+        else {
+            return;
         };
         let wanted = ReadChanges { range: followed.range.clone(), after, up_to: followed.up_to, below: None };
-        add(&claims, followed);
+        add(&self.claims, followed);
         if let Ok(read) = read_changes(&Admin::new(Arc::clone(sender)), wanted).await {
-            add(&claims, read);
+            add(&self.claims, read);
         }
     }
 }
@@ -114,7 +149,7 @@ async fn follow(kv: &Kv, range: KeyRange, after: Timestamp) -> Result<Claim> {
 }
 
 async fn read_changes(admin: &Admin, wanted: ReadChanges) -> Result<Claim> {
-    let page = admin.read_changes(wanted.clone(), Some(READ_PAUSE * 8)).await?;
+    let page = admin.read_changes(wanted.clone(), Some(READ_PAUSE)).await?;
     let end = page.rest.map(|rest| rest.start).or(wanted.range.end);
     let range = KeyRange { start: wanted.range.start, end };
     Ok(Claim::new("ReadChanges", range, (wanted.after, wanted.up_to), &page.versions))

@@ -16,6 +16,7 @@
 //! all acknowledged writes must be present. `quorate::testkit::invariants` is checked during the whole run,
 //! and `quorate::testkit::linear` afterwards. During the fault phase, all keys are also read at one timestamp after the
 //! other, as by a backup, and compared with the acknowledged writes. So are the changes that a watch of all keys returns.
+//! `claims` requires of every reader of changes that nothing is missing up to the timestamp that it reports.
 //! `bank`, `counters`, `locks` and `weak_reads` check their own promises.
 //!
 //! Simulated are time (tokio's paused clock, which advances when no task can run), random numbers

@@ -183,8 +183,8 @@ impl Run {
         let (copies, bank) = (Copies::start(&target), Bank::start(&target));
         let (locks, weak_reads) = (Locks::start(&target), WeakReads::start(&target));
         let counters = Counters::start(&target);
-        let change_readers = ChangeReaders::start(&target);
         let standby = Standby::start(&target, plan);
+        let change_readers = ChangeReaders::start(&target, plan);
         bank::borders().into_iter().for_each(|border| self.split_at(border));
         self.inject_faults(plan).await;
         let (mut copies, mut claims) = copies.stop();
