@@ -25,10 +25,13 @@ pub(super) async fn follow(
     let keys = wanted.keys();
     let shard = scan_part::range_with(replica.reader().descriptor(), &keys.start)?;
     let range = keys.intersect(&shard);
+    let end = shard.end.filter(|end| keys.has_inside(end));
+    // The caller follows the keys behind the end only after this answer.
+    let wait = if end.is_some() { Duration::ZERO } else { wanted.wait };
     let next = match wanted.after {
         None => replica.begin_following(&range).await?,
         Some(after) => {
-            let next = replica.follow(&range, after, wanted.wait).await?;
+            let next = replica.follow(&range, after, wait).await?;
             let is_recent = !next.versions.is_empty() || next.up_to >= replica.time_ago(wanted.age_max);
             // Others that ask for the same soon do not need another entry.
             let at_least = replica.time_ago(wanted.age_max / 2);
@@ -43,7 +46,6 @@ pub(super) async fn follow(
             }
         }
     };
-    let end = shard.end.filter(|end| keys.has_inside(end));
     Ok(Followed { versions: next.versions, up_to: next.up_to, end })
 }
 

@@ -185,7 +185,7 @@ async fn a_waiting_watch_follows_a_split_a_merge_and_the_loss_of_its_only_endpoi
     let mut rig = Rig::start(&[]).await;
     let (kv, admin) = (Kv::new(rig.client(&[1, 2])), Admin::new(rig.client(&[1, 2])));
     let endpoints = rig.processes.client_address(1);
-    let mut batches = Kv::new(rig.client(&[0])).watch(WatchOptions::of(KeyRange::of_key(&job(5))));
+    let mut batches = Kv::new(rig.client(&[0])).watch(WatchOptions::of(KeyRange::of_prefix(b"job/")));
     assert!(batches.next().await.unwrap().unwrap().resolved.is_some());
     let put = async || kv.put(job(5), "1".into(), WriteOptions::default()).await.unwrap();
     let split_and_put = async {
