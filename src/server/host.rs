@@ -38,6 +38,7 @@ use crate::server::growth::Growth;
 use crate::server::readiness_state::Readiness;
 use crate::server::space::{Space, majority_has};
 use crate::server::transaction_jobs::Transactions;
+use crate::standby::progress::is_write_of_run;
 use crate::types::keyspace::Definition;
 use crate::types::node::{DiskSpace, Identity, JoiningNode, Member};
 use crate::types::report::{
@@ -156,6 +157,10 @@ impl Host {
         let full = self.fair_use.full_keyspaces_of(write.operations());
         // A node of an earlier release could not pass the error on.
         if full.is_empty() || !self.members.all_support(LIMITS_FEATURE_LEVEL) {
+            return Vec::new();
+        }
+        // A standby stores whatever its source has.
+        if self.standby.is_set() && is_write_of_run(&write.kind) {
             return Vec::new();
         }
         let read =
