@@ -335,6 +335,7 @@ async fn define(
         let name = match &arrangement {
             Arrangement::CreateKeyspace(keyspace) => format!("keyspace {}", keyspace.name),
             Arrangement::SetRule(rule) => format!("the placement rule for {}", rule.prefix.escape_ascii()),
+            Arrangement::SetSetting { name, .. } => format!("the setting {name}"),
             other => format!("{other:?}"),
         };
         let created = admin.arrange(arrangement, None).await;

@@ -178,7 +178,9 @@ impl Script {
             }
         }
         match script.operations.is_empty() {
-            true => Err("there is no change; write a line with put, delete or add".to_owned()),
+            true => {
+                Err("there is no change; write a line with put, put-ttl, delete, add or add-ttl".to_owned())
+            }
             false => Ok(script),
         }
     }
@@ -303,7 +305,7 @@ mod tests {
             ("put a b c", "line 1: write put KEY VALUE; put words with spaces in quotes"),
             ("delete a\nput a b", "line 2: line 1 already changes the key a"),
             ("expect-version a b", "line 1: \"b\" is not a version"),
-            ("expect a b", "there is no change; write a line with put, delete or add"),
+            ("expect a b", "there is no change; write a line with put, put-ttl, delete, add or add-ttl"),
         ] {
             let error = Script::parse(content, |text| Encoding::Text.decode(text)).unwrap_err();
             assert_eq!(error, expected);
