@@ -75,7 +75,10 @@ fn every_page_is_linked_from_readme() {
 
 #[test]
 fn links_paths_and_metrics_exist() {
-    let metrics = include_str!("../../src/telemetry/metrics/declarations.rs");
+    let metrics = concat!(
+        include_str!("../../src/telemetry/metrics/declarations.rs"),
+        include_str!("../../src/telemetry/metrics/keyspaces.rs")
+    );
     let of_standby = include_str!("../../src/cli/standby.rs");
     for page in pages() {
         let text = read(&page);

@@ -4,6 +4,8 @@
 
 use crate::cluster;
 
+use std::time::Duration;
+
 use cluster::cases::run_test;
 use cluster::write_history::WriteHistory;
 use cluster::{NODES, TestCluster};
@@ -56,6 +58,8 @@ fn a_scan_of_an_idle_shard_survives_later_writes() {
             let first = KEYS.map(|key| put(&cluster, key, "first"));
             write_history.write(&cluster, &first).await;
             cluster.clock.advance_ms(LONG_MS);
+            // Nodes follow a jump of their clocks once they have compared them.
+            tokio::time::sleep(Duration::from_secs(2)).await;
             let recent = Timestamp::from_wall(cluster.clock.wall_ms() - LONG_MS / 2);
             let mut page = next_page(&cluster, node, None).await;
             assert!(page.as_of > recent, "n{node} starts with an old timestamp");
