@@ -31,7 +31,7 @@ use client::{Api, Client};
 use cluster::{Cluster, Failed};
 use etcd::Etcd;
 use futures::future::try_join_all;
-use quorate::cli::load::{Action, Sequence, Tally, key};
+use quorate::commands::measure::load::{Action, Sequence, Tally, key};
 use tokio::process::Command;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use quorate::placement::{NodeView, Policy, ShardView, View, plan};
+use quorate::placement::{NodeView, ShardView, View, plan};
+use quorate::types::policy::Policy;
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor};
 use quorate::types::{Key, KeyRange, NodeId, ReplicaId, ShardId, Timestamp};
 use tokio::time::Instant;

@@ -3,7 +3,6 @@ ARG RUST_IMAGE=rust:1.95-bookworm
 FROM ${RUST_IMAGE} AS build
 WORKDIR /build
 COPY Cargo.toml Cargo.lock ./
-COPY proto/generated proto/generated
 # Not built, but Cargo.toml refers to files in these folders.
 COPY benches benches
 COPY tests tests

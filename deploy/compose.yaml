@@ -12,6 +12,7 @@ x-environment: &environment
   QUORATE_LISTEN_CLIENT: 0.0.0.0:7400
   QUORATE_LISTEN_NODE: 0.0.0.0:7401
   QUORATE_LISTEN_HTTP: 0.0.0.0:7402
+  QUORATE_LISTEN_API: 0.0.0.0:7404
   QUORATE_INSECURE: "true"
 
 x-node: &node
@@ -46,6 +47,7 @@ services:
     ports:
       - "127.0.0.1:${QUORATE_PORT_1:-7400}:7400"
       - "127.0.0.1:${QUORATE_HTTP_PORT_1:-7402}:7402"
+      - "127.0.0.1:${QUORATE_API_PORT_1:-7404}:7404"
     volumes: ["n1:/data"]
 
   n2:
@@ -59,6 +61,7 @@ services:
     ports:
       - "127.0.0.1:${QUORATE_PORT_2:-7410}:7400"
       - "127.0.0.1:${QUORATE_HTTP_PORT_2:-7412}:7402"
+      - "127.0.0.1:${QUORATE_API_PORT_2:-7414}:7404"
     volumes: ["n2:/data"]
 
   n3:
@@ -72,6 +75,7 @@ services:
     ports:
       - "127.0.0.1:${QUORATE_PORT_3:-7420}:7400"
       - "127.0.0.1:${QUORATE_HTTP_PORT_3:-7422}:7402"
+      - "127.0.0.1:${QUORATE_API_PORT_3:-7424}:7404"
     volumes: ["n3:/data"]
 
 networks:

@@ -14,6 +14,10 @@
 //! - An acknowledged write survives a power cut of all nodes, and the loss of any minority of its replicas.
 //! - Reads and writes are linearizable at every node. A client can request follower reads, which may be
 //!   outdated; the response contains the time of their state.
+//! - A transaction changes all its keys or none, also in several shards, and only if the keys that it has
+//!   read are unchanged.
+//! - A watch returns every version of every key once, and the versions of a key in order, also during
+//!   restarts, splits, merges and moves. If the history that it needs was collected, it ends with an error.
 //! - A write is applied at most once for each request id. If its result is unknown, the error says so.
 //! - Node and replica ids are never reused, so a node with a wiped disk cannot vote under its former id.
 //!
@@ -56,35 +60,33 @@
 //! | [`node::replicas::manager`], [`node::replicas::opener`] | start the new replica and an election |
 //! | [`node::agent::reporter`] | reports both shards to placement |
 //!
-//! # Modules
+//! # Packages
 //!
-//! Each module uses only the modules declared above it, so the list below is also the reading order. A file
-//! whose documentation contains the word *Pure* has no tasks, clocks, random numbers, files or sockets. Each
+//! | package | modules | uses |
+//! |---|---|---|
+//! | `quorate-base` | [`types`], [`codec`], [`hlc`], [`telemetry`], [`mod@env`] | |
+//! | `quorate-storage` | [`engine`], [`machine`], [`wal`], [`mvcc`], [`shard`] | base |
+//! | `quorate-api` | [`error`], [`wire`], [`etcd`], [`standby_record`] | base |
+//! | `quorate-client` | [`client`] | api |
+//! | `quorate-cluster` | [`placement`], [`raft`], [`node`] | storage, api |
+//! | `quorate-server` | [`server`] | cluster, client |
+//! | `quorate-tools` | [`backup`], [`standby`], [`commands`] | client |
+//! | `quorate-testkit` | [`testkit`] | client |
+//! | `quorate` | [`cli`] | all |
+//!
+//! This is also the reading order. Inside a package, each module uses only the modules that `lib.rs` declares above
+//! it. A file whose documentation contains the word *Pure* has no tasks, clocks, random numbers, files or sockets. Each
 //! external library is used in one place: openraft in [`raft`], sled in `engine/sled.rs`, tonic in [`wire`]
 //! and `server/grpc`. `tests/quick/tidy.rs` checks these rules.
 
-#![deny(clippy::undocumented_unsafe_blocks)]
+pub use quorate_api::{error, etcd, standby_record, wire};
+pub use quorate_base::{codec, env, hlc, telemetry, types};
+pub use quorate_client as client;
+pub use quorate_cluster::{node, placement, raft};
+pub use quorate_server as server;
+pub use quorate_server::start::config;
+pub use quorate_storage::{engine, machine, mvcc, shard, wal};
+pub use quorate_testkit as testkit;
+pub use quorate_tools::{backup, commands, standby};
 
-pub mod types;
-pub mod error;
-pub mod codec;
-pub mod hlc;
-pub mod telemetry;
-pub mod env;
-pub mod engine;
-pub mod machine;
-pub mod wal;
-pub mod mvcc;
-pub mod shard;
-pub mod wire;
-pub mod placement;
-pub mod raft;
-pub mod client;
-pub mod etcd;
-pub mod backup;
-pub mod standby;
-pub mod node;
-pub mod server;
-pub mod config;
-pub mod testkit;
 pub mod cli;

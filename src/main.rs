@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use quorate::cli;
 use quorate::cli::arguments;
-use quorate::cli::environment::Environment;
-use quorate::cli::failure::EXIT_ERROR;
+use quorate::commands::common::environment::Environment;
+use quorate::commands::common::failure::EXIT_ERROR;
 use quorate::telemetry::log;
 use quorate::wire::channel::GrpcChannel;
 use quorate::wire::tls::directory::ClientTls;

@@ -73,6 +73,13 @@ impl Cluster {
         cluster.launch().await
     }
 
+    /// Like [`Cluster::start`], with this build of the program.
+    pub async fn start_build(program: &Path, dir: PathBuf, nodes: usize) -> Result<Cluster, Failed> {
+        let mut cluster = Cluster::new(dir, nodes, Vec::new())?;
+        cluster.processes.use_binary(program);
+        cluster.launch().await
+    }
+
     /// Prepares the nodes without starting them.
     fn new(dir: PathBuf, nodes: usize, arguments: Vec<String>) -> Result<Cluster, Failed> {
         let processes = Processes::new(Options { binary: PathBuf::from(PROGRAM), nodes, dir, arguments })?;
@@ -92,6 +99,11 @@ impl Cluster {
             self.processes.start(node)?;
         }
         self.ready().await
+    }
+
+    /// The processes of the running nodes.
+    pub fn pids(&self) -> Vec<u32> {
+        (0..self.processes.count()).filter_map(|node| self.processes.pid(node)).collect()
     }
 
     /// Kills all nodes at once and starts them again. Returns the time until all are ready.

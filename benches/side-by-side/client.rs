@@ -112,6 +112,29 @@ impl Client {
         }
     }
 
+    /// Stores several values in one request.
+    #[allow(dead_code)]
+    pub(crate) async fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), Failed> {
+        match self.api {
+            Api::Quorate => {
+                let put = |(key, value)| v1::Operation {
+                    kind: Some(v1::operation::Kind::Put(v1::operation::Put { key, value })),
+                };
+                let request = v1::WriteRequest {
+                    operations: pairs.into_iter().map(put).collect(),
+                    ..Default::default()
+                };
+                let _: v1::WriteResponse = self.connection.call("/quorate.v1.Kv/Write", &request).await?;
+            }
+            Api::Etcd => {
+                let _: etcd::TxnResponse =
+                    self.connection.call(etcd::TXN, &etcd::TxnRequest::puts(pairs)).await?;
+            }
+            Api::Echo => return Err("the echo stores nothing".into()),
+        }
+        Ok(())
+    }
+
     /// Reads this many keys from `start`.
     pub(crate) async fn scan(&mut self, start: Bytes, limit: u64) -> Result<(), Failed> {
         let connection = &mut self.connection;

@@ -16,6 +16,8 @@ pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const START_MAX: Duration = Duration::from_secs(30);
+/// The default of 2 GiB is too little for some benchmarks.
+const QUOTA_BYTES: &str = "17179869184";
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Header {
@@ -93,6 +95,12 @@ pub(crate) struct TxnRequest {
 }
 
 impl TxnRequest {
+    #[allow(dead_code)]
+    pub(crate) fn puts(pairs: Vec<(Bytes, Bytes)>) -> TxnRequest {
+        let put = |(key, value)| Change { put: Some(PutRequest { key, value }) };
+        TxnRequest { compare: Vec::new(), success: pairs.into_iter().map(put).collect() }
+    }
+
     pub(crate) fn compare_and_set(keys: &[(Bytes, u64)], value: &Bytes) -> TxnRequest {
         let compare = |(key, revision): &(Bytes, u64)| {
             let (key, revision) = (key.clone(), *revision);
@@ -124,6 +132,7 @@ struct StatusResponse {
 
 struct Node {
     process: Child,
+    command: Command,
     address: String,
 }
 
@@ -141,7 +150,9 @@ impl Etcd {
         let members = members.collect::<Vec<_>>().join(",");
         let mut etcd = Etcd(Vec::new());
         for (node, (clients, peers)) in ports.iter().enumerate() {
-            let process = Command::new(program)
+            let mut command = Command::new(program);
+            command
+                .args(["--quota-backend-bytes", QUOTA_BYTES])
                 .args(["--log-level", "error", "--initial-cluster", &members])
                 .args(["--name", &format!("n{node}")])
                 .arg("--data-dir")
@@ -150,10 +161,9 @@ impl Etcd {
                 .args(["--initial-advertise-peer-urls", &format!("http://127.0.0.1:{peers}")])
                 .args(["--listen-client-urls", &format!("http://127.0.0.1:{clients}")])
                 .args(["--advertise-client-urls", &format!("http://127.0.0.1:{clients}")])
-                .stdout(Stdio::null())
-                .spawn()
-                .map_err(|error| format!("start {}: {error}", program.display()))?;
-            etcd.0.push(Node { process, address: format!("127.0.0.1:{clients}") });
+                .stdout(Stdio::null());
+            let process = command.spawn().map_err(|error| format!("start {}: {error}", program.display()))?;
+            etcd.0.push(Node { process, command, address: format!("127.0.0.1:{clients}") });
         }
         let end = Instant::now() + START_MAX;
         while let Err(error) = etcd.leader().await {
@@ -163,6 +173,19 @@ impl Etcd {
             sleep(Duration::from_millis(200)).await;
         }
         Ok(etcd)
+    }
+
+    /// Kills all nodes at once and starts them again.
+    #[allow(dead_code)]
+    pub(crate) fn kill_and_start(&mut self) -> Result<(), Failed> {
+        for node in &mut self.0 {
+            node.process.kill()?;
+        }
+        for node in &mut self.0 {
+            node.process.wait()?;
+            node.process = node.command.spawn()?;
+        }
+        Ok(())
     }
 
     pub(crate) fn addresses(&self) -> Vec<String> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use quorate::cli::load::{Sequence, key};
+use quorate::commands::measure::load::{Sequence, key};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

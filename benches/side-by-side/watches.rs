@@ -10,7 +10,7 @@ use crate::client::{Api, Client};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, stream};
-use quorate::cli::load::key;
+use quorate::commands::measure::load::key;
 use quorate::wire::proto::etcd::watch_client::WatchClient;
 use quorate::wire::proto::etcd::watch_request::RequestUnion;
 use quorate::wire::proto::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};

@@ -8,14 +8,12 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use quorate::cli;
-use quorate::testkit::decoders;
-use quorate::testkit::decoders::Decoder;
+use quorate::cli::decoders;
+use quorate::cli::decoders::Decoder;
 
 static DECODER: LazyLock<Decoder> = LazyLock::new(|| {
     let wanted = std::env::var("QUORATE_DECODER").unwrap_or_default();
-    let mut all = decoders::DECODERS.iter().chain(cli::DECODERS);
-    let found = all.find(|decoder| decoder.name.replace(' ', "_") == wanted);
+    let found = decoders::DECODERS.iter().find(|decoder| decoder.name.replace(' ', "_") == wanted);
     *found.unwrap_or_else(|| panic!("unknown decoder in QUORATE_DECODER: {wanted:?}"))
 });
 

@@ -11,10 +11,11 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::cli::context::Context;
-use crate::cli::failure::{EXIT_ERROR, EXIT_UNREACHABLE, Failure};
-use crate::cli::progress::TimedProgress;
-use crate::cli::render::counted;
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::{EXIT_ERROR, EXIT_UNREACHABLE, Failure};
+use crate::commands::common::global::parse_time;
+use crate::commands::common::progress::TimedProgress;
+use crate::commands::common::render::counted;
 use crate::env::clock::Clock;
 use crate::env::rng::Randomness;
 use crate::testkit::chaos::check::check;
@@ -64,6 +65,9 @@ pub struct ChaosArgs {
     /// the keys below chaos/ and the new shards
     #[arg(long, value_name = "FILE", conflicts_with = "nodes")]
     compose: Option<PathBuf>,
+    /// Storage engine of the nodes [default: sled]
+    #[arg(long, value_name = "ENGINE", value_parser = ["sled", "fjall"], conflicts_with = "compose")]
+    engine: Option<String>,
     /// Duration of the faults, 10s to 24h
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
     duration: Duration,
@@ -124,7 +128,7 @@ pub async fn run(args: ChaosArgs, context: &Context) -> Result<(), Failure> {
     };
     let nodes = match containers {
         Some(containers) => Ok(Nodes::Containers(containers)),
-        None => processes(count, seed, &directory),
+        None => processes(count, args.engine.as_deref(), seed, &directory),
     };
     let ran = match nodes {
         Ok(mut nodes) => drive(&mut nodes, &plan, context).await,
@@ -153,7 +157,7 @@ pub async fn run(args: ChaosArgs, context: &Context) -> Result<(), Failure> {
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let duration = super::parse_time(text)?;
+    let duration = parse_time(text)?;
     match (DURATION_MIN..=DURATION_MAX).contains(&duration) {
         true => Ok(duration),
         false => Err("must be from 10s to 24h".to_owned()),
@@ -189,9 +193,10 @@ fn containers(file: &Path) -> Result<Containers, Failure> {
 }
 
 /// Starts the nodes as processes of this binary.
-fn processes(count: usize, seed: u64, directory: &Directory) -> std::io::Result<Nodes> {
+fn processes(count: usize, engine: Option<&str>, seed: u64, directory: &Directory) -> std::io::Result<Nodes> {
     let binary = std::env::current_exe()?;
-    let flags = SERVE_FLAGS.iter().map(ToString::to_string).collect();
+    let flags = SERVE_FLAGS.iter().map(ToString::to_string);
+    let flags = flags.chain(engine.map(|engine| format!("--engine={engine}"))).collect();
     Nodes::processes(binary, count, directory.path.clone(), flags, seed)
 }
 
@@ -244,6 +249,7 @@ fn command(args: &ChaosArgs, seed: u64) -> String {
     let ChaosArgs {
         nodes,
         compose,
+        engine,
         duration,
         faults,
         list_faults: _,
@@ -261,7 +267,7 @@ fn command(args: &ChaosArgs, seed: u64) -> String {
         Some(file) => ("compose", file.display().to_string()),
         None => ("nodes", nodes.to_string()),
     };
-    let flags = [
+    let mut flags = vec![
         ("seed", seed.to_string()),
         nodes,
         ("duration", duration),
@@ -271,6 +277,7 @@ fn command(args: &ChaosArgs, seed: u64) -> String {
         ("keys", keys.to_string()),
         ("value-size", value_size.to_string()),
     ];
+    flags.extend(engine.clone().map(|engine| ("engine", engine)));
     let command = if *no_moves { "quorate chaos --no-moves" } else { "quorate chaos" };
     command_with(command, &flags)
 }

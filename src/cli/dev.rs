@@ -17,11 +17,11 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
-use crate::cli::cert::authority::Holder;
-use crate::cli::cert::now_s;
-use crate::cli::cert::store::Store;
-use crate::cli::failure::Failure;
-use crate::cli::render::counted;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::render::counted;
+use crate::commands::security::cert::authority::Holder;
+use crate::commands::security::cert::now_s;
+use crate::commands::security::cert::store::Store;
 use crate::env::files::{DiskFiles, Files, keep_new_files_private};
 use crate::types::command::command_with;
 use crate::wire::tls::connect::open_http;
@@ -57,7 +57,8 @@ pub struct Args {
 
     /// Client port of the first node. Its node port is 1 higher and its HTTP port 2 higher. The ports of each
     /// further node are 10 higher [default: 7400, or as in the existing cluster]. The etcd API is on port 2379
-    /// with the default ports, otherwise 3 higher than the client port; it is left out if the port is in use
+    /// with the default ports, otherwise 3 higher than the client port, and the HTTP API is 4 higher. Each of the two is left out if its
+    /// port is in use
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65_000))]
     base_port: Option<u16>,
 
@@ -108,7 +109,7 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     let (mut plan, found) = Plan::resolve(&args)?;
     plan.check_ports()?;
     plan.create_certificates()?;
-    plan.find_etcd_ports();
+    plan.find_optional_ports();
     plan.save()?;
     let mut cluster = Cluster::start(Arc::new(plan))?;
     let outcome = cluster.run_until_stopped(found).await;
@@ -133,6 +134,9 @@ struct Plan {
     /// Nodes whose port for the etcd API is free.
     #[serde(skip)]
     etcd: Vec<u16>,
+    /// The same for the HTTP API.
+    #[serde(skip)]
+    api: Vec<u16>,
     #[serde(skip)]
     etcd_domain: String,
 }
@@ -147,6 +151,7 @@ enum Port {
     Node,
     Http,
     Etcd,
+    Api,
 }
 
 impl Plan {
@@ -159,6 +164,7 @@ impl Plan {
                 base_port: args.base_port.unwrap_or(BASE_PORT),
                 tls: args.tls,
                 etcd: Vec::new(),
+                api: Vec::new(),
                 etcd_domain: args.etcd_domain.clone(),
             };
             return Ok((plan, false));
@@ -204,8 +210,8 @@ impl Plan {
         self.tls.then(|| self.certificates().join(CLIENT))
     }
 
-    /// The options of etcdctl for TLS.
-    fn etcd_certificates(&self) -> String {
+    /// The options of etcdctl and curl for TLS.
+    fn certificate_options(&self) -> String {
         let options = self.client_tls_dir().map(|dir| {
             let dir = dir.display();
             format!(" --cacert {dir}/ca.crt --cert {dir}/tls.crt --key {dir}/tls.key")
@@ -251,6 +257,7 @@ impl Plan {
                 return SocketAddr::from(([127, 0, 0, 1], ETCD_PORT + place * 10));
             }
             Port::Etcd => 3,
+            Port::Api => 4,
         };
         SocketAddr::from(([127, 0, 0, 1], self.base_port + place * 10 + offset))
     }
@@ -278,10 +285,12 @@ impl Plan {
         Ok(())
     }
 
-    /// Selects the nodes that offer the etcd API: the ports of an earlier cluster may be in use.
-    fn find_etcd_ports(&mut self) {
-        let is_free = |place: &u16| TcpListener::bind(self.address(*place, Port::Etcd)).is_ok();
-        self.etcd = self.places().filter(is_free).collect();
+    /// Selects the nodes that offer the etcd API and the HTTP API: the ports of an earlier cluster may be in use.
+    fn find_optional_ports(&mut self) {
+        let free = |port| {
+            self.places().filter(|place| TcpListener::bind(self.address(*place, port)).is_ok()).collect()
+        };
+        (self.etcd, self.api) = (free(Port::Etcd), free(Port::Api));
     }
 
     fn arguments(&self, place: u16) -> Vec<String> {
@@ -304,6 +313,9 @@ impl Plan {
         let mut arguments = vec!["serve".to_owned(), "--stop-on-stdin-close".to_owned()];
         for (flag, value) in options.into_iter().chain(tls) {
             arguments.extend([flag.to_owned(), value]);
+        }
+        if self.api.contains(&place) {
+            arguments.extend(["--listen-api".to_owned(), self.address(place, Port::Api).to_string()]);
         }
         if self.etcd.contains(&place) {
             arguments.extend(["--listen-etcd".to_owned(), self.address(place, Port::Etcd).to_string()]);
@@ -468,10 +480,17 @@ impl Cluster {
         let last = plan.nodes - 1;
         println!("\nTry:\n  {} put hello world", plan.program(0));
         println!("  {} get hello", plan.program(last));
+        let scheme = if plan.tls { "https" } else { "http" };
+        match plan.api.first().map(|place| plan.address(*place, Port::Api)) {
+            Some(address) => {
+                println!("  curl{} {scheme}://{address}/v1/keys/hello", plan.certificate_options())
+            }
+            None => println!("  (the HTTP API is off: {} is in use)", plan.address(0, Port::Api)),
+        }
         match plan.etcd.first() {
             Some(place) => {
                 let address = plan.address(*place, Port::Etcd);
-                println!("  etcdctl --endpoints {address}{} put hello world", plan.etcd_certificates());
+                println!("  etcdctl --endpoints {address}{} put hello world", plan.certificate_options());
             }
             None => println!("\nThe etcd API is off: {} is in use.", plan.address(0, Port::Etcd)),
         }
@@ -651,6 +670,7 @@ mod tests {
             base_port: 7400,
             tls: true,
             etcd: vec![1],
+            api: vec![1],
             etcd_domain: "etcd.test".into(),
         };
         let arguments = plan.arguments(1);
@@ -660,6 +680,7 @@ mod tests {
             "n1=127.0.0.1:7401,n2=127.0.0.1:7411,n3=127.0.0.1:7421",
             "--listen-client 127.0.0.1:7410 --listen-node 127.0.0.1:7411 --listen-http 127.0.0.1:7412",
             "--tls-dir d/certs/n2",
+            "--listen-api 127.0.0.1:7414",
             "--listen-etcd 127.0.0.1:2389 --etcd-domain etcd.test",
         ] {
             assert!(text.contains(part), "{part} is not in {text}");
@@ -681,6 +702,7 @@ mod tests {
             base_port: taken.local_addr().unwrap().port(),
             tls: false,
             etcd: Vec::new(),
+            api: Vec::new(),
             etcd_domain: String::new(),
         };
         let refused = plan.check_ports().unwrap_err();

@@ -19,17 +19,18 @@ use tokio::task::JoinSet;
 use tracing::{error, info, warn};
 
 use crate::cli::Cli;
-use crate::cli::failure::{EXIT_ERROR, Failure};
-use crate::config::ConfigError;
-use crate::config::flags::ServeFlags;
-use crate::config::variables::unknown_variables;
+use crate::commands::common::failure::{EXIT_ERROR, Failure};
 use crate::env::faults::{Faults, FaultsFile, POLL_INTERVAL};
 use crate::env::files::keep_new_files_private;
 use crate::env::tasks::offload;
-use crate::server::options::LogFormat;
+use crate::server;
+use crate::server::start::config;
+use crate::server::start::config::ConfigError;
+use crate::server::start::config::flags::ServeFlags;
+use crate::server::start::config::variables::unknown_variables;
+use crate::server::start::options::LogFormat;
 use crate::server::{Machine, Running, StartError};
 use crate::telemetry::log;
-use crate::{config, server};
 
 /// The node failed while running (`EX_SOFTWARE`). The log contains the reason.
 pub const EXIT_FATAL: u8 = 70;
@@ -60,6 +61,10 @@ pub struct Args {
     #[command(flatten)]
     flags: ServeFlags,
 
+    /// Only check the options and the files of --tls-dir. Opens no port and does not touch the data directory
+    #[arg(long)]
+    check: bool,
+
     /// Stop when standard input is closed, so that the node does not outlive its parent process
     #[arg(long, hide = true)]
     stop_on_stdin_close: bool,
@@ -79,8 +84,8 @@ pub fn make_data_directory(path: &Path) -> Result<(), Failure> {
 /// Runs a node until it is stopped or fails.
 pub async fn run(args: Args) -> Result<(), Failure> {
     keep_new_files_private();
-    let unknown = unknown_variables(std::env::vars_os(), &known_variables())?;
-    let options = config::load(&args.flags)?;
+    let unknown = unknown_variables(std::env::vars_os(), &known_variables()).map_err(invalid_options)?;
+    let options = config::load(&args.flags).map_err(invalid_options)?;
     let format = match options.log_format {
         LogFormat::Auto => log::Format::Auto,
         LogFormat::Text => log::Format::Text,
@@ -89,6 +94,11 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     log::install(&options.log, format).map_err(|error| Failure::bad_input(error.to_string()))?;
     for variable in unknown {
         warn!(variable, "unknown environment variable ignored");
+    }
+    if args.check {
+        server::start::check(&options).await.map_err(not_started)?;
+        println!("the configuration is valid");
+        return Ok(());
     }
     let mut stops = Stops::listen(args.stop_on_stdin_close)?;
     info!(name = %options.name, data_dir = %options.data_dir.display(), version = env!("CARGO_PKG_VERSION"), "starting");
@@ -99,7 +109,7 @@ pub async fn run(args: Args) -> Result<(), Failure> {
             info!(why, "stopped before the node was up");
             return Ok(());
         }
-        started = server::start(options, machine) => started?,
+        started = server::start(options, machine) => started.map_err(not_started)?,
     };
     info!(client = %running.client_address, node = %running.node_address, http = %running.http_address, "running");
     let ready = running.ready();
@@ -116,8 +126,8 @@ pub async fn run(args: Args) -> Result<(), Failure> {
 
 /// The environment variables that any command reads.
 fn known_variables() -> BTreeSet<String> {
-    // No option shows this one.
-    let mut known = BTreeSet::from(["QUORATE_ACCESS_TOKEN".to_owned()]);
+    // No option shows these.
+    let mut known = BTreeSet::from(["QUORATE_ACCESS_TOKEN", "QUORATE_FENCE"].map(str::to_owned));
     let mut commands = vec![Cli::command()];
     while let Some(command) = commands.pop() {
         let variables = command.get_arguments().filter_map(clap::Arg::get_env);
@@ -182,7 +192,7 @@ async fn stop(running: Running, mut stops: Stops, why: &'static str) -> Result<(
     tokio::select! {
         biased;
         stopped = running.stop() => {
-            stopped?;
+            stopped.map_err(not_started)?;
             info!("stopped");
             Ok(())
         }
@@ -263,18 +273,13 @@ fn watch_stdin() -> Result<oneshot::Receiver<()>, Failure> {
     Ok(receiver)
 }
 
-impl From<ConfigError> for Failure {
-    fn from(error: ConfigError) -> Failure {
-        Failure::bad_input(error.to_string())
-    }
+fn invalid_options(error: ConfigError) -> Failure {
+    Failure::bad_input(error.to_string())
 }
 
-impl From<StartError> for Failure {
-    fn from(error: StartError) -> Failure {
-        if error.is_bad_input() {
-            Failure::bad_input(error.to_string())
-        } else {
-            Failure::error(error.to_string())
-        }
+fn not_started(error: StartError) -> Failure {
+    match error.is_bad_input() {
+        true => Failure::bad_input(error.to_string()),
+        false => Failure::error(error.to_string()),
     }
 }

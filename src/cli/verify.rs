@@ -1,6 +1,6 @@
 //! `quorate verify`: checks the data directory of a stopped node for damage.
 //!
-//! The directory is not changed. The log is read with the same rules as at a start. Opening a sled database
+//! The directory is not changed. The log is read with the same rules as at a start. Opening an engine
 //! writes to it, so the engine is checked on a temporary copy.
 
 use std::collections::BTreeMap;
@@ -14,12 +14,12 @@ use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::{Value as Json, json};
 
-use crate::cli::cluster::table;
-use crate::cli::context::Context;
-use crate::cli::failure::Failure;
-use crate::cli::progress::Progress;
-use crate::cli::render::counted;
-use crate::engine::{BufferedEngine, Engine, buffer, sled};
+use crate::commands::admin::cluster::table;
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::progress::Progress;
+use crate::commands::common::render::counted;
+use crate::engine::{BufferedEngine, Engine, buffer, disk};
 use crate::env::files::Files;
 use crate::env::read_only::ReadOnlyFiles;
 use crate::machine::{MachineError, StateMachine};
@@ -266,10 +266,10 @@ fn check_engine(
         let copied = copy_files(&buffer, &buffer::beside(&copy), progress);
         copied.map_err(|error| unfit(scratch, error))?;
     }
-    let engine = match BufferedEngine::on_disk(&copy, &sled::Options::default(), &buffer::Options::default())
+    let engine = match BufferedEngine::on_disk(&copy, &disk::Options::default(), &buffer::Options::default())
     {
         Ok(engine) => Arc::new(engine),
-        Err(sled::OpenError::Damaged { reason, .. }) => {
+        Err(disk::OpenError::Damaged { reason, .. }) => {
             let reason = reason.replace(&*copy.to_string_lossy(), &directory.to_string_lossy());
             return Ok((None, Part::damaged(NAME, reason)));
         }
@@ -353,16 +353,18 @@ impl Drop for Scratch {
     }
 }
 
+fn bytes_below(directory: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let about = entry.metadata()?;
+        bytes += if about.is_dir() { bytes_below(&entry.path())? } else { about.len() };
+    }
+    Ok(bytes)
+}
+
 fn bytes_in(directory: &Path) -> Result<u64, Failure> {
-    let count = || {
-        let mut bytes = 0;
-        for entry in fs::read_dir(directory)? {
-            let about = entry?.metadata()?;
-            bytes += if about.is_file() { about.len() } else { 0 };
-        }
-        Ok::<u64, io::Error>(bytes)
-    };
-    match count() {
+    match bytes_below(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
         counted => counted.map_err(|error| unfit(directory, error)),
     }

@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::client::sender::Sender;
-use crate::client::shards::Shards;
 use crate::error::{Error, Result};
+use crate::sender::Sender;
+use crate::shards::Shards;
 use crate::types::access::AccessOverview;
 use crate::types::keyspace::Definition;
 use crate::types::limits::KeyspaceUsage;
 use crate::types::node::Member;
 use crate::types::overview::{Arrangement, Explained, Overview};
+use crate::types::recovery::{RecoveryReport, RecoveryRequest};
 use crate::types::shard::{Replica, ShardDescriptor};
 use crate::types::{GroupId, Key, NodeId, ReplicaId, ShardId, Timestamp};
 use crate::wire::request::{
@@ -114,6 +115,18 @@ impl Admin {
     /// The status of the node at `address`. Makes one attempt. Cancel-safe.
     pub async fn status_of(&self, address: &str, deadline: Duration) -> Result<NodeStatus> {
         Ok(*self.sender.ask(address, AdminRequest::status(StatusQuery::default()), deadline).await?)
+    }
+
+    /// Lets the node at `address` plan a recovery after the loss of a majority, or carry out the plan that the request names.
+    /// Makes one attempt. A dropped or failed call may have done a part, and can be repeated.
+    pub async fn recover(
+        &self,
+        address: &str,
+        request: RecoveryRequest,
+        deadline: Duration,
+    ) -> Result<RecoveryReport> {
+        let sender = self.sender.with_attempt(deadline)?;
+        Ok(*sender.ask(address, AdminRequest::recover(request), deadline).await?)
     }
 
     /// Whether the node at `address` is ready. Makes one attempt, and needs no credentials. Cancel-safe.

@@ -147,11 +147,9 @@ mod tests {
 
     /// Responds with the keys as values.
     fn answer(batch: &mut BatchRead, group: &KeyGroup) {
-        let found = group
-            .get
-            .keys
-            .iter()
-            .map(|key| Some(StoredValue { value: key.clone(), version: Timestamp(1), ttl: None }));
+        let found = group.get.keys.iter().map(|key| {
+            Some(crate::types::request::Versioned { value: key.clone(), version: Timestamp(1) }.into())
+        });
         batch.take(group, found.collect(), Vec::new()).unwrap();
     }
 

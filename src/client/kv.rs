@@ -9,18 +9,19 @@ use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt};
 use tokio::time::Instant;
 
-use crate::client::retry;
-use crate::client::sender::Sender;
-use crate::client::watch;
-use crate::client::watch::{WatchBatch, WatchOptions};
 use crate::error::{Error, Result};
+use crate::retry;
+use crate::sender::Sender;
 use crate::types::keyspace::KeyspaceName;
 use crate::types::request::{
     Answered, Condition, Mutation, Operation, ReadKind, StoredValue, Versioned, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
+use crate::watch;
+use crate::watch::{WatchBatch, WatchOptions};
 use crate::wire::request::{
-    BatchGet, ConsistentSnapshot, Follow, Get, KeyRequest, KeyResponse, Page, Place, Scan, TypedRequest,
+    BatchGet, ConsistentSnapshot, Get, KeyRequest, KeyResponse, KeyspacePosition, Page, Scan, TypedRequest,
+    WatchShard,
 };
 
 /// Options of a read.
@@ -221,9 +222,15 @@ impl Kv {
         let mut next = Some(Key::new());
         while let Some(start) = next {
             let (part, wait) = (KeyRange { start, end: None }, Duration::ZERO);
-            let follow =
-                Follow { range: range.clone(), part, after: None, wait, age_max: watch::PROGRESS_DEFAULT };
-            let shard = self.sender.send(KeyRequest::follow(follow).within(self.place(None)), None).await?;
+            let follow = WatchShard {
+                range: range.clone(),
+                part,
+                after: None,
+                wait,
+                age_max: watch::PROGRESS_DEFAULT,
+            };
+            let shard =
+                self.sender.send(KeyRequest::watch_shard(follow).within(self.place(None)), None).await?;
             (now, next) = (now.max(shard.up_to), shard.end);
         }
         Ok(now)
@@ -233,8 +240,8 @@ impl Kv {
         &self.sender
     }
 
-    fn place(&self, resume: Option<Key>) -> Place {
-        Place { keyspace: self.keyspace.clone(), resume }
+    fn place(&self, resume: Option<Key>) -> KeyspacePosition {
+        KeyspacePosition { keyspace: self.keyspace.clone(), resume }
     }
 
     /// Reads a key. Cancel-safe.
@@ -374,7 +381,9 @@ impl Kv {
         self.mutate(conditions, operations.into_iter().map(Mutation::from).collect(), options).await
     }
 
-    pub(crate) async fn mutate(
+    /// The general form of a write, for the commands. Any release can change it.
+    #[doc(hidden)]
+    pub async fn mutate(
         &self,
         conditions: Vec<Condition>,
         operations: Vec<Mutation>,
@@ -441,7 +450,7 @@ impl Kv {
     }
 
     /// Like [`Kv::scan`], but reads all shards at the timestamp `at`. Their last timestamps must have reached
-    /// it: [`Snapshots`](crate::client::Snapshots) ensures that.
+    /// it: [`Snapshots`](crate::Snapshots) ensures that.
     pub fn scan_at(&self, scan: ScanOptions, at: Timestamp) -> BoxStream<'static, Result<Page>> {
         self.scan_from(scan, Some(at))
     }
@@ -478,12 +487,7 @@ impl Kv {
 
     /// The last timestamp at which the node at `address` can read a range of one shard: what it has applied, or the one
     /// before the oldest undecided write. Makes one attempt. Works without a quorum. Cancel-safe.
-    pub(crate) async fn decided_at(
-        &self,
-        address: &str,
-        range: KeyRange,
-        deadline: Duration,
-    ) -> Result<Timestamp> {
+    pub async fn decided_at(&self, address: &str, range: KeyRange, deadline: Duration) -> Result<Timestamp> {
         let (read, snapshot) = (ReadKind::Follower, None);
         let scan =
             Scan { range, keys_max: 1, bytes_max: u32::MAX, reverse: false, keys_only: true, read, snapshot };

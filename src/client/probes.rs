@@ -6,14 +6,15 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::client::retry;
+use crate::env::sync::Locked;
 use crate::error::Error;
+use crate::retry;
 use crate::types::Key;
 use crate::types::request::{ReadKind, WriteKind};
 use crate::wire::request::{KeyRequest, KeyspaceRequest, Request};
@@ -70,22 +71,22 @@ pub(super) struct Probe {
 impl Probes {
     /// The line for a request that `what` has refused at this address.
     pub(super) fn line(&self, what: &str, refusal: &Error, address: &str, request: &Request) -> Arc<Line> {
-        let mut lines = lock(&self.0);
+        let mut lines = self.0.locked();
         let line = lines.get(what).and_then(Weak::upgrade).unwrap_or_else(|| {
             let state = Mutex::new(State { probes: 1, due: None, scope: Scope::Unknown });
             let line = Arc::new(Line { refusal: refusal.clone(), free: Semaphore::new(1), state });
             lines.insert(what.to_owned(), Arc::downgrade(&line));
             line
         });
-        lock(&line.state).scope.learn(refusal, address, request);
+        line.state.locked().scope.learn(refusal, address, request);
         line
     }
 
     /// The line that a new request for this address joins without an attempt.
     pub(super) fn long_line(&self, address: &str, request: &Request) -> Option<Arc<Line>> {
-        let mut lines = lock(&self.0);
+        let mut lines = self.0.locked();
         lines.retain(|_, line| line.strong_count() > 0);
-        let keeps = |line: &Arc<Line>| line.is_long() && lock(&line.state).scope.keeps(address, request);
+        let keeps = |line: &Arc<Line>| line.is_long() && line.state.locked().scope.keeps(address, request);
         lines.values().filter_map(Weak::upgrade).find(keeps)
     }
 }
@@ -118,12 +119,12 @@ impl Scope {
 
 impl Line {
     fn is_long(self: &Arc<Line>) -> bool {
-        Arc::strong_count(self) > lock(&self.state).probes + LONG
+        Arc::strong_count(self) > self.state.locked().probes + LONG
     }
 
     /// Whether all nodes are asked between two pauses. A long line that they have all refused asks only one.
     pub(super) fn asks_all(self: &Arc<Line>) -> bool {
-        !self.is_long() || lock(&self.state).due.is_none()
+        !self.is_long() || self.state.locked().due.is_none()
     }
 
     /// The right to retry without a wait: the one that the request has, or a free one.
@@ -139,7 +140,7 @@ impl Line {
         timeout_at(end, self.free.acquire()).await.ok()?.ok()?.forget();
         let probe = Probe { line: Arc::clone(self), successors: 1 };
         let now = Instant::now();
-        let due = lock(&self.state).due.filter(|due| *due > now);
+        let due = self.state.locked().due.filter(|due| *due > now);
         if due.unwrap_or(now) + ATTEMPT_MIN > end {
             drop(probe);
             sleep(retry::wait_before_error(&self.refusal, end.saturating_duration_since(now))).await;
@@ -155,7 +156,7 @@ impl Line {
 impl Probe {
     /// Lets two waiting requests retry.
     pub(super) fn succeed(mut self) {
-        let mut state = lock(&self.line.state);
+        let mut state = self.line.state.locked();
         state.due = None;
         state.probes += 1;
         self.successors = 2;
@@ -163,7 +164,7 @@ impl Probe {
 
     /// Makes the line wait. Only the last probe keeps its right.
     pub(super) fn pause(mut self, pause: Duration) -> Option<Probe> {
-        let mut state = lock(&self.line.state);
+        let mut state = self.line.state.locked();
         state.due = Some(Instant::now() + pause);
         state.probes -= self.line.free.forget_permits(usize::MAX);
         if state.probes > 1 {
@@ -198,8 +199,4 @@ fn only_key(request: &Request) -> Option<&Key> {
 /// Whether the limits of a caller apply to the request.
 fn needs_turn(request: &Request) -> bool {
     matches!(request, Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. }) if request.wait().is_zero())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::client::shards::Shards;
+use crate::shards::Shards;
 use crate::types::key::Anchor;
 use crate::types::request::Answered;
 use crate::types::shard::ShardDescriptor;

@@ -1,18 +1,19 @@
 //! Sends a request to one node after another, with the same id, until there is a final result or the deadline
 //! has passed. [`retry`] and [`Routes`] select the nodes and the waits.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::client::attempts::Attempts;
-use crate::client::ids::RequestIds;
-use crate::client::probes::{Probe, Probes};
-use crate::client::retry;
-use crate::client::retry::{AttemptState, Next, Target};
-use crate::client::routes::Routes;
+use crate::attempts::Attempts;
+use crate::env::sync::Locked;
 use crate::error::{Error, Result};
+use crate::ids::RequestIds;
+use crate::probes::{Probe, Probes};
+use crate::retry;
+use crate::retry::{AttemptState, Next, Target};
+use crate::routes::Routes;
 use crate::types::key::Anchor;
 use crate::types::request::Answered;
 use crate::types::{ClusterId, GroupId, Key, KeyRange, RequestId};
@@ -94,12 +95,12 @@ impl Sender {
     }
 
     /// A sender for a slow link, which begins with the routes of this one. It has time for two such attempts.
-    pub(crate) fn with_attempt(&self, attempt: Duration) -> Result<Sender> {
+    pub fn with_attempt(&self, attempt: Duration) -> Result<Sender> {
         let deadline = self.options.deadline.max(2 * attempt);
         let options = Options { deadline, attempt, ..self.options.clone() };
         let sender =
             Sender::new(Arc::clone(&self.channel), self.addresses(), Arc::clone(&self.ids), options)?;
-        Ok(Sender { started: self.started, routes: Mutex::new(lock(&self.routes).clone()), ..sender })
+        Ok(Sender { started: self.started, routes: Mutex::new(self.routes.locked().clone()), ..sender })
     }
 
     /// The source of request ids.
@@ -327,7 +328,7 @@ impl Sender {
     /// Updates the routes if a response has shown that they are outdated and there is enough time until
     /// `end`. Cancel-safe.
     async fn refresh(&self, end: Instant) {
-        let Some((address, key)) = lock(&self.route_source).take() else {
+        let Some((address, key)) = self.route_source.locked().take() else {
             return;
         };
         let is_time = || end.saturating_duration_since(Instant::now()) > LEARN_DEADLINE;
@@ -348,7 +349,7 @@ impl Sender {
 
     fn may_learn_now(&self) -> bool {
         let now_ms = self.now_ms();
-        let mut last = lock(&self.last_learned_ms);
+        let mut last = self.last_learned_ms.locked();
         if last.is_some_and(|last| now_ms < last + LEARN_INTERVAL_MS) {
             return false;
         }
@@ -400,7 +401,7 @@ impl Sender {
         leaders.for_each(|answered| self.ids.observe(answered.timestamp));
         if !known {
             let key = request.anchor().map(|anchor| Key::from(anchor.key().into_owned()));
-            *lock(&self.route_source) = Some((address.to_string(), key));
+            *self.route_source.locked() = Some((address.to_string(), key));
         }
     }
 
@@ -449,13 +450,8 @@ impl Sender {
     }
 
     fn with_routes<T>(&self, action: impl FnOnce(&mut Routes) -> T) -> T {
-        action(&mut lock(&self.routes))
+        action(&mut self.routes.locked())
     }
-}
-
-/// The data under these locks is consistent after each statement, so it is valid after a panic.
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether the leader of placement must respond. If it reports that something does not exist, that is final.

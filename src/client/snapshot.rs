@@ -9,10 +9,11 @@ use std::time::Duration;
 use futures::stream;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 
-use crate::client::kv::{ReadOptions, ScanOptions};
-use crate::client::snapshot_time::{common_timestamp, gaps, is_ahead};
-use crate::client::{Admin, Kv};
+use crate::admin::Admin;
 use crate::error::{Error, Result};
+use crate::kv::Kv;
+use crate::kv::{ReadOptions, ScanOptions};
+use crate::snapshot_time::{common_timestamp, gaps, is_ahead};
 use crate::types::request::ReadKind;
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::{Page, ReadableShard};

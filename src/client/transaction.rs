@@ -5,14 +5,15 @@
 
 use std::collections::BTreeMap;
 use std::error;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::client::Kv;
-use crate::client::kv::{Outcome, ReadOptions, WriteOptions};
+use crate::env::sync::Locked;
 use crate::error::{Error, Result};
+use crate::kv::Kv;
+use crate::kv::{Outcome, ReadOptions, WriteOptions};
 use crate::types::number::NoSum;
 use crate::types::request::{Condition, Operation, Versioned};
 use crate::types::{Key, Timestamp, Ttl, Value, number};
@@ -88,12 +89,12 @@ impl Transaction {
     ) -> Result<Vec<Option<Value>>> {
         let keys: Vec<Key> = keys.into_iter().map(|key| Key::copy_from_slice(key.as_ref())).collect();
         let unread: Vec<Key> = {
-            let run = lock(&self.run);
+            let run = self.run.locked();
             keys.iter().filter(|key| !run.is_known(key)).cloned().collect()
         };
         if !unread.is_empty() {
             let found = self.kv.batch_get(unread.clone(), reading_until(self.until)).await;
-            let mut run = lock(&self.run);
+            let mut run = self.run.locked();
             run.has_failed |= found.is_err();
             let found = found?;
             run.snapshots += found.answered.len();
@@ -102,7 +103,7 @@ impl Transaction {
                 run.read.entry(key).or_insert(found);
             }
         }
-        let run = lock(&self.run);
+        let run = self.run.locked();
         keys.iter().map(|key| run.value(key)).collect()
     }
 
@@ -110,20 +111,20 @@ impl Transaction {
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Value>) {
         let key = Key::copy_from_slice(key.as_ref());
         let put = Operation::Put { key: key.clone(), value: value.into() };
-        lock(&self.run).changes.insert(key, put);
+        self.run.locked().changes.insert(key, put);
     }
 
     /// Like [`Transaction::put`], for a value that is deleted after its time to live.
     pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Value>, ttl: Ttl) {
         let key = Key::copy_from_slice(key.as_ref());
         let put = Operation::PutWithTtl { key: key.clone(), value: value.into(), ttl };
-        lock(&self.run).changes.insert(key, put);
+        self.run.locked().changes.insert(key, put);
     }
 
     /// Deletes a key at the end of the transaction.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
         let key = Key::copy_from_slice(key.as_ref());
-        lock(&self.run).changes.insert(key.clone(), Operation::Delete { key });
+        self.run.locked().changes.insert(key.clone(), Operation::Delete { key });
     }
 
     /// Adds to a number at the end of the transaction, as [`Kv::add`]. Several transactions can add to the same number at
@@ -133,7 +134,7 @@ impl Transaction {
     /// [`Error::NoSum`] if the function has changed the key before, and nothing can be added to that.
     pub fn add(&self, key: impl AsRef<[u8]>, amount: i64) -> Result<()> {
         let key = Key::copy_from_slice(key.as_ref());
-        let mut run = lock(&self.run);
+        let mut run = self.run.locked();
         let change = match run.changes.get(&key) {
             None => Operation::Add { key: key.clone(), amount },
             Some(Operation::Add { amount: earlier, .. }) => {
@@ -248,7 +249,7 @@ impl Kv {
         loop {
             let run = Arc::default();
             let returned = function(Transaction { kv: self.clone(), until, run: Arc::clone(&run) }).await;
-            let run = std::mem::take(&mut *lock(&run));
+            let run = std::mem::take(&mut *run.locked());
             let outdated = match returned {
                 Ok(returned) => match run.commit(self, until).await? {
                     Ended::Done(version, numbers) => return Ok(Committed { returned, version, numbers }),
@@ -301,9 +302,4 @@ fn reading_until(until: Instant) -> ReadOptions {
 
 fn version_of(found: &Option<Versioned>) -> Timestamp {
     found.as_ref().map_or(Timestamp::ZERO, |found| found.version)
-}
-
-/// Each change under the lock is one insertion, so the data is valid after a panic.
-fn lock(run: &Mutex<Run>) -> MutexGuard<'_, Run> {
-    run.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -27,7 +27,7 @@ use futures::{FutureExt, StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 use crate::error::{Advice, Error, Result};
-use crate::types::read::{ConsistentSnapshot, Follow, Followed, Scan, WatchStart};
+use crate::types::read::{ConsistentSnapshot, Scan, WatchShard, WatchStart, WatchedShard};
 use crate::types::request::{KeyVersion, ReadKind};
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::{KeyRequest, KeyResponse, Page};
@@ -40,7 +40,7 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Shortest wait of a node for a version, while the resolved timestamp is needed soon.
 const WAIT_MIN: Duration = Duration::from_millis(20);
-/// The lowest [`Follow::age_max`] that nodes accept.
+/// The lowest [`WatchShard::age_max`] that nodes accept.
 const AGE_MIN: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The current keys of a shard are read at one timestamp for this time. Its history must reach back to it afterwards.
@@ -153,7 +153,7 @@ fn disjoint(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
 struct Part {
     /// The watched range to which it belongs.
     range: KeyRange,
-    /// See [`Follow::part`].
+    /// See [`WatchShard::part`].
     keys: KeyRange,
     state: State,
     /// Since when its requests fail.
@@ -172,7 +172,7 @@ enum State {
     /// Begins after this timestamp. It is not returned as resolved: in an idle shard, the next write removes its history.
     Begun(Timestamp),
     /// All versions up to this timestamp were returned.
-    Follow(Timestamp),
+    WatchShard(Timestamp),
 }
 
 impl State {
@@ -182,7 +182,7 @@ impl State {
 
     fn resolved(&self) -> Option<Timestamp> {
         match self {
-            State::Follow(at) => Some(*at),
+            State::WatchShard(at) => Some(*at),
             State::Divide(_) | State::Begin(_) | State::Scan(_) | State::Begun(_) => None,
         }
     }
@@ -304,7 +304,7 @@ impl Watch {
         };
         let wait = (goal.since.elapsed() / 2).max(WAIT_MIN).min(progress);
         let is_behind =
-            matches!(part.state, State::Begun(at) | State::Follow(at) if at < goal.at.max(self.start));
+            matches!(part.state, State::Begun(at) | State::WatchShard(at) if at < goal.at.max(self.start));
         Reader { source, wait, age_max: if is_behind { wait.max(AGE_MIN) } else { progress } }
     }
 
@@ -347,9 +347,9 @@ impl Watch {
 /// Sends one request for one part.
 struct Reader {
     source: Arc<dyn Source>,
-    /// See [`Follow::wait`].
+    /// See [`WatchShard::wait`].
     wait: Duration,
-    /// See [`Follow::age_max`].
+    /// See [`WatchShard::age_max`].
     age_max: Duration,
 }
 
@@ -360,16 +360,21 @@ impl Reader {
             State::Divide(_) => (Some(Timestamp::MAX), Duration::ZERO),
             State::Begin(_) => (None, Duration::ZERO),
             State::Begun(after) => (Some(*after), Duration::ZERO),
-            State::Follow(after) => (Some(*after), self.wait.min(WAIT_MAX)),
+            State::WatchShard(after) => (Some(*after), self.wait.min(WAIT_MAX)),
         };
-        let follow =
-            Follow { range: part.range.clone(), part: part.keys.clone(), after, wait, age_max: self.age_max };
-        let (request, answer_of) = KeyRequest::follow(follow).split();
-        let Followed { versions, up_to, end } = answer_of(self.source.ask(request, None).await?)?;
+        let follow = WatchShard {
+            range: part.range.clone(),
+            part: part.keys.clone(),
+            after,
+            wait,
+            age_max: self.age_max,
+        };
+        let (request, answer_of) = KeyRequest::watch_shard(follow).split();
+        let WatchedShard { versions, up_to, end } = answer_of(self.source.ask(request, None).await?)?;
         let next = match part.state {
             State::Divide(most) => State::Begin(most),
             State::Begin(most) => State::Begun(up_to.min(most)),
-            State::Scan(_) | State::Begun(_) | State::Follow(_) => State::Follow(up_to),
+            State::Scan(_) | State::Begun(_) | State::WatchShard(_) => State::WatchShard(up_to),
         };
         Ok(Step { changes: versions, parts: part.divided(end, next, |_| part.state.clone()) })
     }

@@ -1,13 +1,14 @@
 //! Requests on their way to the writers, and the queues between.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::env::sync::Locked;
 use crate::error::{Error, Result};
 use crate::types::RequestId;
 use crate::types::keyspace::KeyspaceName;
@@ -102,7 +103,7 @@ pub(super) struct RunningWriters(Arc<Mutex<BTreeMap<KeyspaceName, mpsc::Sender<J
 
 impl RunningWriters {
     pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<KeyspaceName, mpsc::Sender<Job>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked()
     }
 }
 

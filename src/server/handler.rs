@@ -13,35 +13,40 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, stream};
 use tokio::time::{Instant, timeout};
 
+use crate::access::audit::Change;
+use crate::access::{audit, rights};
+use crate::admission::fair_use::Admitted;
+use crate::context::Context;
+use crate::env::sync::Locked;
 use crate::error::{Error, Result};
-use crate::etcd::native;
+use crate::forward::Local;
+use crate::health::space_driver::{check_disk_space, while_disk_is_not_full};
+use crate::host::Host;
+use crate::host_cell::HostCell;
+use crate::keys::key_requests::{has_changed, serve_keys};
+use crate::keys::{keyspace_driver, standby, transactions};
 use crate::node::changes::membership_step::MembershipChange;
 use crate::node::cluster::access::Subject;
-use crate::node::replicas::registry::Registry;
-use crate::server::audit::Change;
-use crate::server::context::Context;
-use crate::server::fair_use::Admitted;
-use crate::server::host::Host;
-use crate::server::host_cell::HostCell;
-use crate::server::key_requests::{has_changed_here, serve_keys};
-use crate::server::repeat::{Repeatable, repeat};
-use crate::server::request_kind::request_kind;
-use crate::server::space_driver::{check_disk_space, while_disk_is_not_full};
-use crate::server::{audit, keyspace_driver, rights, standby, transactions};
+use crate::node::recovery::Coordinator;
+use crate::node::replicas::replica::Replica;
+use crate::repeat::{Repeatable, repeat};
+use crate::request_kind::{outcome_of, request_kind};
 use crate::telemetry::metrics;
 use crate::telemetry::metrics::{Outcome, RequestKind};
+use crate::telemetry::traffic::ClientRequest;
 use crate::types::access::Level;
 use crate::types::caller::{Caller, Credentials};
 use crate::types::log::Vote;
 use crate::types::node::DiskSpace;
 use crate::types::shard::ShardDescriptor;
-use crate::types::{ClusterId, ReplicaId, ShardId};
+use crate::types::{ClusterId, GroupId, ShardId};
 use crate::wire::origin::Origin;
 use crate::wire::request::{
     AdminRequest, AdminResponse, AppendRequest, AppendResponse, Call, InternalRequest, InternalResponse,
-    KeyRequest, KeyResponse, QuietHeartbeat, RaftRequest, RaftResponse, Request, Response, Route,
-    RoutingRequest, RoutingResponse, Service, SnapshotHeader, SplitShard, TransferLeader, TypedRequest,
+    KeyRequest, KeyResponse, RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest,
+    RoutingResponse, Service, SnapshotHeader, SplitShard, TransferLeader, TypedRequest,
 };
+use quorate_api::etcd::native;
 
 /// How long a vote request waits for its replica. After a split, the new shard's first leader sends vote
 /// requests before all nodes have applied the split.
@@ -55,11 +60,15 @@ async fn answer(node: HostCell, caller: Caller, call: Call) -> Result<Response> 
     let host = node.get()?;
     check_cluster(call.cluster, host)?;
     let (kind, began) = (request_kind(&call.request), Instant::now());
+    let of_client = (!call.forwarded).then(|| ClientRequest::begin(kind, began, call.deadline));
     let answer = answer_if_allowed(host, &caller, call).await;
-    match Outcome::of(&answer) {
+    let (outcome, took) = (outcome_of(&answer), began.elapsed());
+    if let Some(request) = of_client {
+        request.end(outcome, took);
+    }
+    match outcome {
         Outcome::Denied => audit::refusal(&caller, kind, &answer),
         outcome => {
-            let took = began.elapsed();
             metrics::request_done(kind, outcome, took);
             node.slow_requests.done(&caller, (kind, outcome), took);
         }
@@ -187,6 +196,10 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
             keyspace_driver::arrange(host, arrangement, context).await?;
             Ok(AdminResponse::Arrange)
         }
+        AdminRequest::Recover(request) => {
+            let coordinator = Coordinator { here: &host.survivor, placement: &host.placement };
+            Ok(AdminResponse::Recover(Box::new(coordinator.recover(request).boxed().await?)))
+        }
         for_placement => host.placement.serve(for_placement, context.until, context.is_forwarded).await,
     }
 }
@@ -214,6 +227,8 @@ async fn serve_raft(
 }
 
 async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -> Result<InternalResponse> {
+    // Another node has chosen this one.
+    let forwarded = Context { is_forwarded: true, ..Context::of_node(&host.access, until) };
     Ok(match request {
         InternalRequest::Form(_) => {
             return Err(Error::Internal("the formation answers this request".to_string()));
@@ -242,35 +257,47 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
         InternalRequest::CheckReplica(name, check) => {
             InternalResponse::CheckReplica(host.checks.check(name, check).await?)
         }
+        InternalRequest::History(query) => {
+            InternalResponse::History(Box::new(host.history.locked().part(host.identity.node, &query)))
+        }
         InternalRequest::Merge(request) => InternalResponse::Merge(host.merges.answer(request).await?),
         InternalRequest::Etcd(request) => InternalResponse::Etcd(host.etcd.ask(*request, until).await?),
         InternalRequest::ApplyStep(request) => {
-            InternalResponse::ApplyStep(transactions::apply_step(host, *request, until).await?)
+            InternalResponse::ApplyStep(transactions::apply_step(host, &request, forwarded).await?)
         }
         InternalRequest::AttemptState(question) => {
-            InternalResponse::AttemptState(transactions::attempt_state(host, question).await?)
+            InternalResponse::AttemptState(transactions::attempt_state(host, &question, forwarded).await?)
         }
         InternalRequest::HasChanged(keys, since) => {
-            InternalResponse::HasChanged(has_changed_here(host, keys, since).await?)
+            InternalResponse::HasChanged(has_changed(host, keys, since, forwarded).await?)
         }
         InternalRequest::HoldKeys(hold) => {
-            transactions::hold_here(host, hold)?;
+            transactions::hold(host, hold, forwarded).await?;
             InternalResponse::HoldKeys
         }
+        InternalRequest::SurveyNode(probed) => {
+            InternalResponse::SurveyNode(Box::new(host.survivor.survey(probed).await?))
+        }
+        InternalRequest::RecoverNode(step) => {
+            host.survivor.step(*step).await?;
+            InternalResponse::RecoverNode
+        }
         InternalRequest::Clock => InternalResponse::Clock(host.clock.unchecked_ms()),
-        InternalRequest::QuietHeartbeats(heartbeats) => {
-            InternalResponse::QuietHeartbeats(rejected(&host.registry, &heartbeats))
+        InternalRequest::QuietHeartbeats(quiet) => {
+            let receiver = |route| host.registry.receiver(route).ok();
+            InternalResponse::QuietHeartbeats(host.heard_lists.answer(&quiet, receiver))
+        }
+        InternalRequest::ReadPositions(questions) => {
+            let position = |(group, confirmation): (GroupId, _)| {
+                host.registry.shard(group.as_shard()).ok()?.read_position_at_once(confirmation)
+            };
+            InternalResponse::ReadPositions(questions.into_iter().map(position).collect())
+        }
+        InternalRequest::Terms(routes) => {
+            let term = |route| host.registry.receiver(route).and_then(|group| group.term()).ok();
+            InternalResponse::Terms(routes.into_iter().map(term).collect())
         }
     })
-}
-
-/// The receivers of those quiet heartbeats that differ from the state of their replicas.
-fn rejected(registry: &Registry, heartbeats: &[QuietHeartbeat]) -> Vec<ReplicaId> {
-    let is_accepted = |heartbeat: &&QuietHeartbeat| {
-        registry.receiver(heartbeat.route).is_ok_and(|group| group.accept_heartbeat(heartbeat))
-    };
-    let rejected = heartbeats.iter().filter(|heartbeat| !is_accepted(heartbeat));
-    rejected.map(|heartbeat| heartbeat.route.to).collect()
 }
 
 async fn transfer_leader(host: &Host, transfer: TransferLeader, context: Context<'_>) -> Result<()> {
@@ -286,15 +313,12 @@ async fn split_shard(
     split: &SplitShard,
     context: Context<'_>,
 ) -> Result<(ShardDescriptor, ShardDescriptor)> {
-    let request = AdminRequest::split_shard(split.clone());
-    match host.registry.shard_of(&split.at) {
-        Ok(replica) => {
-            let outcome = host.split_shard(split.clone()).await;
-            host.or_forward(outcome, replica.group().id(), request, context).await
-        }
-        Err(error) if context.is_forwarded => Err(error),
-        Err(_) => host.forward_by_key(&split.at, request, context.until).await,
-    }
+    let request = || AdminRequest::split_shard(split.clone());
+    let here = |replica: Replica| async move {
+        let outcome = host.split_shard(split.clone()).await;
+        Local::Final(host.or_forward(outcome, replica.group().id(), request(), context).await)
+    };
+    host.answer(&split.at, request, context, here).await
 }
 
 /// Changes the membership of a shard on its leader, whichever node that is.

@@ -1,16 +1,20 @@
 //! The parts of an open node that answer requests.
 
-use std::future::pending;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 use tracing::warn;
 
+use crate::admission::fair_use::FairUse;
+use crate::admission::growth::Growth;
 use crate::env::tasks::offload;
 use crate::error::{Error, Result};
-use crate::etcd::names;
+use crate::etcd_jobs::WriterQueue;
+use crate::health::readiness_state::Readiness;
+use crate::health::space::{Space, majority_has};
+use crate::history::History;
 use crate::node::changes::membership::MembershipChanges;
 use crate::node::changes::merge::Merges;
 use crate::node::changes::split;
@@ -19,6 +23,7 @@ use crate::node::cluster::initial_nodes::Formed;
 use crate::node::cluster::members::Members;
 use crate::node::cluster::standby::StandbyMark;
 use crate::node::placement::client::PlacementClient;
+use crate::node::recovery::SurvivorHandle;
 use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::manager::ReplicaManagerHandle;
 use crate::node::replicas::orphans::RemovalHints;
@@ -27,18 +32,11 @@ use crate::node::replicas::replica::Replica;
 use crate::node::routing::keyspaces::Keyspaces;
 use crate::node::routing::round_trips::RoundTrips;
 use crate::node::routing::router::Router;
-use crate::node::routing::routes::Target;
 use crate::node::selfcheck::checks::Checks;
 use crate::placement::{PlacementAnswer, PlacementCommand};
-use crate::raft::{Group, Leadership};
-use crate::server::context::Context;
-use crate::server::etcd_jobs::WriterQueue;
-use crate::server::fair_use::FairUse;
-use crate::server::growth::Growth;
-use crate::server::readiness_state::Readiness;
-use crate::server::space::{Space, majority_has};
-use crate::server::transaction_jobs::Transactions;
-use crate::standby::progress::is_write_of_run;
+use crate::raft::{Group, HeardLists};
+use crate::standby_record::is_write_of_run;
+use crate::transaction_jobs::Transactions;
 use crate::types::keyspace::Definition;
 use crate::types::node::{DiskSpace, Identity, JoiningNode, Member};
 use crate::types::report::{
@@ -50,18 +48,10 @@ use crate::types::shard::ShardDescriptor;
 use crate::types::transaction::{Prepare, Step};
 use crate::types::{GroupId, Key, NodeId, Position, ShardId, Timestamp};
 use crate::wire::request::{
-    AdminRequest, Audience, Call, Channel, Confirmation, CreateReplica, Creation, GroupStatus,
-    InternalRequest, JoinRequest, JoinResponse, KeyRequest, MembershipStatus, NodeStatus, ReadableShard,
-    ReplicaName, Request, Response, RoutingRequest, SplitShard, StatusQuery, TypedRequest,
+    Channel, Confirmation, CreateReplica, Creation, GroupStatus, JoinRequest, JoinResponse, MembershipStatus,
+    NodeStatus, ReadableShard, ReplicaName, SplitShard, StatusQuery,
 };
-
-/// Minimum time to wait for another node's answer, even if a newer route points elsewhere: the route may be
-/// outdated, and a healthy node usually answers in this time.
-const ANSWER_WAIT_MIN: Duration = Duration::from_millis(250);
-/// How long a request that cannot be repeated waits for the old leader's answer after another node has become the leader.
-const OLD_LEADER_WAIT: Duration = Duration::from_secs(1);
-/// How long a node has to show that it is running.
-const ANSWER_MAX: Duration = Duration::from_millis(500);
+use quorate_api::etcd::names;
 
 /// The parts of an open node that answer requests.
 pub struct Host {
@@ -85,6 +75,8 @@ pub struct Host {
     pub standby: Arc<StandbyMark>,
     /// The replicas on this node.
     pub registry: Arc<Registry>,
+    /// The lists of quiet heartbeats that they have joined.
+    pub heard_lists: HeardLists,
     /// Creates and destroys replicas.
     pub replica_manager: ReplicaManagerHandle,
     /// Changes the membership of shards that this node leads.
@@ -95,6 +87,8 @@ pub struct Host {
     pub hints: RemovalHints,
     /// Answers other nodes' checks of the replicas here.
     pub checks: Checks,
+    /// Takes part in a recovery after the loss of a majority.
+    pub survivor: SurvivorHandle,
     /// Sends requests to other nodes.
     pub channel: Arc<dyn Channel>,
     /// The clock for timestamps and request ids.
@@ -107,6 +101,8 @@ pub struct Host {
     pub disk_full_in: watch::Receiver<Option<Duration>>,
     /// The limits of callers and keyspaces.
     pub fair_use: FairUse,
+    /// The last hour of all nodes, for the console.
+    pub history: Mutex<History>,
     /// Whether the node is ready.
     pub readiness: Readiness,
     /// Sends requests of the etcd API to the writers on this node.
@@ -212,7 +208,7 @@ impl Host {
         if let Some(right) = self.find_split(&split) {
             return Ok((replica.reader().descriptor(), right));
         }
-        let (left, right) = split::split(&replica, &self.placement, split.at).await?;
+        let (left, right) = split::split(&replica, &self.placement, split.at, None).await?;
         self.router.learn(&right, Some(self.identity.node));
         Ok((left, right))
     }
@@ -224,141 +220,6 @@ impl Host {
         let origin = row.split_origin.as_ref()?;
         let is_it = origin.parent == split.shard && row.descriptor.range.start == split.at;
         is_it.then(|| row.descriptor.clone())
-    }
-
-    /// Forwards a request to another node.
-    pub async fn forward<A, Q: Audience>(
-        &self,
-        to: NodeId,
-        request: TypedRequest<A, Q>,
-        deadline: Duration,
-    ) -> Result<A> {
-        let (request, answer_of) = request.into_parts();
-        answer_of(self.send(to, request, deadline).await?)
-    }
-
-    async fn send(&self, to: NodeId, request: Request, deadline: Duration) -> Result<Response> {
-        let call = Call { request, deadline, forwarded: true, cluster: Some(self.identity.cluster) };
-        self.channel.node(to).call(call).await
-    }
-
-    /// Forwards a request to the leader of a shard. Stops waiting when `replaced` returns: another node leads then, and
-    /// the old leader may be unreachable.
-    async fn send_to_leader(
-        &self,
-        Target { shard, node }: Target,
-        request: Request,
-        deadline: Duration,
-        replaced: impl Future<Output = ()>,
-    ) -> Result<Response> {
-        let write = request.write_id();
-        tokio::select! {
-            biased;
-            response = self.send(node, request, deadline) => response,
-            () = replaced => {
-                let reason = format!("{node} has not answered and is no longer the leader");
-                Err(match write {
-                    Some(request) => Error::Unknown { request, reason },
-                    None => Error::Unavailable { what: shard.to_string(), reason, retry_after: Duration::ZERO },
-                })
-            }
-        }
-    }
-
-    /// Forwards a request to the leader that a replica here follows.
-    pub async fn forward_to_leader<A, Q: Audience>(
-        &self,
-        replica: &Replica,
-        leader: NodeId,
-        request: TypedRequest<A, Q>,
-        until: Instant,
-    ) -> Result<A> {
-        let (request, answer_of) = request.into_parts();
-        let grace = match request {
-            // It cannot be repeated when its outcome is unknown.
-            Request::Internal(InternalRequest::Etcd(_)) => OLD_LEADER_WAIT,
-            _ => Duration::ZERO,
-        };
-        let target = Target { shard: replica.group().id().as_shard(), node: leader };
-        let replaced = async {
-            another_leads(replica.group(), leader).await;
-            sleep(grace).await;
-        };
-        let left = until.saturating_duration_since(Instant::now());
-        answer_of(self.send_to_leader(target, request, left, replaced).await?)
-    }
-
-    /// Returns the outcome of an administrator's request on this node. If another node must answer it, forwards it there
-    /// once.
-    pub async fn or_forward<A>(
-        &self,
-        outcome: Result<A>,
-        group: GroupId,
-        request: TypedRequest<A, AdminRequest>,
-        context: Context<'_>,
-    ) -> Result<A> {
-        match (outcome, group) {
-            (outcome, _) if context.is_forwarded => outcome,
-            (Err(Error::NotLeader { leader: Some(leader), .. }), _) => {
-                self.forward(leader, request, context.left()).await
-            }
-            (Err(Error::NotFound { .. }), GroupId::Shard(shard)) => {
-                self.forward_to_target(self.router.target_of(shard)?, request, context.until).await
-            }
-            (outcome, _) => outcome,
-        }
-    }
-
-    /// Forwards a request for a key without a replica here, and updates the routes from the answer. Makes one
-    /// attempt; after an error, the next call uses the corrected route.
-    pub async fn forward_by_key<A, Q: Audience>(
-        &self,
-        key: &[u8],
-        request: TypedRequest<A, Q>,
-        until: Instant,
-    ) -> Result<A> {
-        let target = self.router.target(key, until).await?;
-        self.forward_to_target(target, request, until).await
-    }
-
-    async fn forward_to_target<A, Q: Audience>(
-        &self,
-        target: Target,
-        request: TypedRequest<A, Q>,
-        until: Instant,
-    ) -> Result<A> {
-        let (request, answer_of) = request.into_parts();
-        let target = match (&request, &self.round_trips) {
-            // A watch would end when `route_changed` returns.
-            (Request::Keys(read), Some(round_trips)) if read.is_weak_read() && read.wait().is_zero() => {
-                self.router.nearest(target, round_trips)
-            }
-            _ => target,
-        };
-        let left = until.saturating_duration_since(Instant::now());
-        let deadline = match request {
-            // Do not cancel a write early: its outcome would be unknown until the client repeats it. The other one waits on
-            // purpose.
-            Request::Keys(KeyRequest::Write(_) | KeyRequest::Follow(_))
-            | Request::Internal(InternalRequest::Etcd(_)) => left,
-            // Leave time for another attempt if this node does not answer.
-            _ => left / 2,
-        };
-        let is_write = matches!(request, Request::Keys(KeyRequest::Write(_)));
-        let replaced = self.route_changed(target);
-        let answer = self.send_to_leader(target, request, deadline, replaced).await;
-        match &answer {
-            // Only a leader answers a forwarded write.
-            Ok(_) => self.router.reached(target, is_write),
-            Err(error) => self.router.refused(target, error),
-        }
-        answer_of(answer?)
-    }
-
-    /// Returns when [`ANSWER_WAIT_MIN`] is over and the routes point to another node.
-    async fn route_changed(&self, target: Target) {
-        sleep(ANSWER_WAIT_MIN).await;
-        self.router.target_changed(target).await;
     }
 
     /// Adds a node to the cluster. A repeated request returns the same id.
@@ -441,17 +302,6 @@ impl Host {
             }
         }
         Ok(())
-    }
-
-    /// Whether a node answers soon.
-    pub async fn answers(&self, node: NodeId) -> bool {
-        if node == self.identity.node {
-            return true;
-        }
-        let locate = RoutingRequest::locate(Key::new());
-        let answer = timeout(ANSWER_MAX, self.forward(node, locate, ANSWER_MAX)).await;
-        // A node without any shard answers `NotFound`, and a busy one `Overloaded`.
-        matches!(answer, Ok(Ok(_) | Err(Error::NotFound { .. } | Error::Overloaded { .. })))
     }
 
     /// The timestamps of a shard that this node leads. Raises the last one to `at_least`.
@@ -594,18 +444,4 @@ fn needed_by(operations: &[Mutation]) -> DiskSpace {
 /// The error for a feature whose level not all nodes have reported.
 pub(super) fn not_supported(what: &str) -> Error {
     Error::unavailable(what, "not all nodes are known to support it; upgrade them, then retry")
-}
-
-/// Returns when a replica leads, or follows another leader than `leader`. Cancel-safe.
-async fn another_leads(group: &Group, leader: NodeId) {
-    let mut leadership = group.leadership();
-    let another = leadership.wait_for(|now| match now {
-        Leadership::Leading { .. } => true,
-        Leadership::Following { leader: next } => next.is_some_and(|next| next.node != leader),
-        Leadership::Failed => false,
-    });
-    if another.await.is_err() {
-        // The replica is gone, which says nothing about the leader.
-        pending().await
-    }
 }

@@ -3,10 +3,10 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::error::{Error, Result};
-use crate::node::cluster::formation_driver::FormationHandle;
-use crate::server::host::Host;
-use crate::server::slow_requests::SlowRequests;
+use crate::error::Result;
+use crate::host::Host;
+use crate::node::cluster::formation_driver::{FormationHandle, starting};
+use crate::slow_requests::SlowRequests;
 
 /// The open node, or the reason why it is not open yet. Clones share the state.
 #[derive(Clone, Default)]
@@ -44,6 +44,6 @@ impl HostCell {
 
     /// Answers requests that form the cluster.
     pub(super) fn formation(&self) -> Result<&FormationHandle> {
-        self.formation.get().ok_or_else(|| Error::unavailable("the node", "it is starting"))
+        self.formation.get().ok_or_else(starting)
     }
 }

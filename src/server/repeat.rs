@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::client::retry;
+use crate::context::Context;
 use crate::error::{Advice, Effect, Error, Result};
-use crate::server::context::Context;
 use crate::types::RequestId;
 
 /// Pause between two attempts if the error contains no retry time.

@@ -1,6 +1,7 @@
-//! The kinds of requests in the metrics. Pure.
+//! The kinds and outcomes of requests in the metrics. Pure.
 
-use crate::telemetry::metrics::RequestKind;
+use crate::error::Error;
+use crate::telemetry::metrics::{Outcome, RequestKind};
 use crate::types::request::{Write, WriteKind};
 use crate::wire::request::{InternalRequest, KeyRequest, KeyspaceRequest, Request};
 
@@ -8,9 +9,12 @@ pub(super) fn request_kind(request: &Request) -> RequestKind {
     match request {
         Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. }) => kind_of_keys(request),
         Request::Raft(..)
-        | Request::Internal(InternalRequest::ReadPosition(..) | InternalRequest::QuietHeartbeats(_)) => {
-            RequestKind::Raft
-        }
+        | Request::Internal(
+            InternalRequest::ReadPosition(..)
+            | InternalRequest::QuietHeartbeats(_)
+            | InternalRequest::Terms(_)
+            | InternalRequest::ReadPositions(_),
+        ) => RequestKind::Raft,
         Request::Admin(_) | Request::Routing(_) | Request::Internal(_) => RequestKind::Control,
     }
 }
@@ -22,8 +26,38 @@ fn kind_of_keys(request: &KeyRequest) -> RequestKind {
         KeyRequest::Scan(_) => RequestKind::Scan,
         KeyRequest::Write(Write { kind: WriteKind::Keys { .. }, .. }) => RequestKind::Write,
         KeyRequest::Write(Write { kind: WriteKind::Range { .. }, .. }) => RequestKind::DeleteRange,
-        KeyRequest::ReadChanges(_) | KeyRequest::Follow(_) | KeyRequest::RaiseTimestamp(_) => {
+        KeyRequest::ReadChanges(_) | KeyRequest::WatchShard(_) | KeyRequest::RaiseTimestamp(_) => {
             RequestKind::Control
         }
+    }
+}
+
+/// The outcome of a result.
+pub(crate) fn outcome_of<T>(result: &Result<T, Error>) -> Outcome {
+    match result {
+        Ok(_) => Outcome::Done,
+        Err(
+            Error::Invalid { .. }
+            | Error::TooLateToKnow { .. }
+            | Error::ClockAhead { .. }
+            | Error::ClockBehind { .. }
+            | Error::Spanning { .. }
+            | Error::NoSum { .. }
+            | Error::NoKeyspace { .. },
+        ) => Outcome::Invalid,
+        Err(
+            Error::NotLeader { .. }
+            | Error::StaleEpoch { .. }
+            | Error::WrongCluster { .. }
+            | Error::WrongNode { .. }
+            | Error::NotFound { .. },
+        ) => Outcome::Elsewhere,
+        Err(Error::Unauthenticated { .. } | Error::PermissionDenied { .. }) => Outcome::Denied,
+        Err(Error::Unavailable { .. }) => Outcome::Unavailable,
+        Err(Error::Overloaded { .. }) => Outcome::Overloaded,
+        Err(Error::NoSpace { .. } | Error::KeyspaceFull { .. }) => Outcome::NoSpace,
+        Err(Error::Timeout { .. }) => Outcome::Timeout,
+        Err(Error::Unknown { .. }) => Outcome::Unknown,
+        Err(Error::Internal(_)) => Outcome::Internal,
     }
 }

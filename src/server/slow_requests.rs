@@ -1,11 +1,12 @@
 //! Logs requests for keys that take long. Their keys and values are left out.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::warn;
 
+use crate::env::sync::Locked;
 use crate::telemetry::metrics::{Outcome, RequestKind};
 use crate::types::caller::Caller;
 
@@ -39,7 +40,7 @@ impl SlowRequests {
         if self.at_least.is_zero() || took < self.at_least || !is_for_keys {
             return;
         }
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.locked();
         let logged = recent.count(Instant::now());
         drop(recent);
         if let Some(skipped) = logged {

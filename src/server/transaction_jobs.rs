@@ -1,12 +1,13 @@
 //! The writes to several shards that this node coordinates. `transactions/` runs them.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::env::sync::Locked;
 use crate::error::{Error, Result};
 use crate::node::replicas::replica::Replica;
 use crate::types::ShardId;
@@ -61,7 +62,7 @@ impl Transactions {
 
     /// Begins an attempt in the first shard, in the present term of its leader.
     pub fn begin(&self, shard: ShardId, term: u64) -> RunningAttempt {
-        let mut running = self.running();
+        let mut running = self.running.locked();
         running.last_number += 1;
         let attempt = Attempt { shard, term, number: running.last_number };
         running.attempts.insert(attempt);
@@ -77,16 +78,12 @@ impl Transactions {
 
     /// Whether a coordinator here works on an attempt, or its result is unknown.
     pub fn is_running(&self, attempt: Attempt) -> bool {
-        self.running().attempts.contains(&attempt)
+        self.running.locked().attempts.contains(&attempt)
     }
 
     /// Forgets attempts whose result was never known, after their term has ended.
     pub fn retain(&self, is_in_term: impl Fn(Attempt) -> bool) {
-        self.running().attempts.retain(|attempt| is_in_term(*attempt));
-    }
-
-    fn running(&self) -> MutexGuard<'_, Running> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.locked().attempts.retain(|attempt| is_in_term(*attempt));
     }
 }
 
@@ -107,7 +104,7 @@ impl RunningAttempt {
 impl Drop for RunningAttempt {
     fn drop(&mut self) {
         if self.is_known {
-            self.transactions.running().attempts.remove(&self.attempt);
+            self.transactions.running.locked().attempts.remove(&self.attempt);
         }
     }
 }

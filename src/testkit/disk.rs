@@ -9,11 +9,12 @@ use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use crate::env::files::{File, Files, draft_of};
 use crate::env::rng::{Randomness, Seeded};
+use crate::env::sync::Locked;
 
 const SECTOR_BYTES: u64 = 512;
 
@@ -74,78 +75,78 @@ impl CrashDisk {
     /// Simulates a power failure. The seed determines which unsynced data survives. Open files can no longer
     /// be used.
     pub fn crash(&self, seed: u64) {
-        self.state().crash(&mut Seeded::new(seed));
+        self.state.locked().crash(&mut Seeded::new(seed));
     }
 
     /// Simulates the end of the process: open files can no longer be used, but no data is lost.
     pub fn kill(&self) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.life += 1;
         state.locks.clear();
     }
 
     pub fn syncs(&self) -> u64 {
-        self.state().syncs
+        self.state.locked().syncs
     }
 
     pub fn bytes_written(&self) -> u64 {
-        self.state().bytes_written
+        self.state.locked().bytes_written
     }
 
     /// Lets the `nth` sync from now on fail, of data or names; 1 is the next one. As on Linux, the data that
     /// it should have made durable will be lost, although the file still contains it.
     pub fn fail_sync(&self, nth: u64) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.faults.failing_sync = Some(nth);
     }
 
     /// Lets the `nth` write from now on fail after half of its data; 1 is the next one.
     pub fn fail_write(&self, nth: u64) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.faults.failing_write = Some(state.faults.writes + nth);
     }
 
     /// Sets whether the disk is full. Overwriting still works.
     pub fn set_full(&self, full: bool) {
-        self.state().faults.full = full;
+        self.state.locked().faults.full = full;
     }
 
     /// Whether the disk is full.
     pub fn is_full(&self) -> bool {
-        self.state().faults.full
+        self.state.locked().faults.full
     }
 
     /// Whether a fault is set that may end the node.
     pub fn may_fail(&self) -> bool {
-        let faults = &self.state().faults;
+        let faults = &self.state.locked().faults;
         faults.full || faults.failing_sync.is_some() || faults.failing_write.is_some()
     }
 
     /// Delays each batch of log writes by up to this number of milliseconds.
     pub fn set_busy_ms(&self, busy_ms: u64) {
-        self.state().faults.busy_ms = busy_ms;
+        self.state.locked().faults.busy_ms = busy_ms;
     }
 
     /// Removes all faults.
     pub fn repair(&self) {
-        self.state().faults = Faults::default();
+        self.state.locked().faults = Faults::default();
     }
 
     /// Sets whether syncs of data do nothing but report success. Durability tests must detect this fault.
     pub fn set_lying(&self, lying: bool) {
-        self.state().faults.lying = lying;
+        self.state.locked().faults.lying = lying;
     }
 
     /// The current content of a file.
     pub fn content(&self, path: &Path) -> Option<Vec<u8>> {
-        let state = self.state();
+        let state = self.state.locked();
         let inode = state.names.get(path)?;
         Some(state.inodes[inode].now.clone())
     }
 
     /// Creates a file that is already durable.
     pub fn put(&self, path: &Path, content: Vec<u8>) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let inode = state.new_inode(Inode { now: content.clone(), durable: content, writes: Vec::new() });
         state.names.insert(path.to_path_buf(), inode);
         state.durable_names.insert(path.to_path_buf(), inode);
@@ -154,15 +155,11 @@ impl CrashDisk {
     /// Creates another disk with the same files. All of them are durable.
     pub fn copy(&self) -> CrashDisk {
         let copy = CrashDisk::new();
-        let state = self.state();
+        let state = self.state.locked();
         for (path, inode) in &state.names {
             copy.put(path, state.inodes[inode].now.clone());
         }
         copy
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn file(&self, inode: u64, life: u64) -> Arc<dyn File> {
@@ -353,7 +350,7 @@ fn sectors(offset: u64, bytes: &[u8]) -> Vec<(u64, &[u8])> {
 
 impl Files for CrashDisk {
     fn create_zeroed(&self, path: &Path, bytes: u64) -> io::Result<Arc<dyn File>> {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         if state.names.contains_key(path) {
             return Err(io::Error::from(io::ErrorKind::AlreadyExists));
         }
@@ -366,33 +363,33 @@ impl Files for CrashDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let state = self.state();
+        let state = self.state.locked();
         Ok(self.file(state.inode_at(path)?, state.life))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.inode_at(from)?;
         state.change(Rename::Move(from.to_path_buf(), to.to_path_buf()));
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.inode_at(path)?;
         state.change(Rename::Unlink(path.to_path_buf()));
         Ok(())
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let state = self.state();
+        let state = self.state.locked();
         let inside = state.names.keys().filter(|path| path.parent() == Some(dir));
         let names = inside.filter_map(|path| path.file_name()?.to_str());
         Ok(names.map(ToString::to_string).collect())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         if state.faults.sync_fails() {
             return Err(io::Error::other("injected sync failure"));
         }
@@ -410,7 +407,7 @@ impl Files for CrashDisk {
 
     fn write_atomically(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         let draft = draft_of(path);
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let inode = state.new_inode(Inode::default());
         state.change(Rename::Link(draft.clone(), inode));
         state.write(inode, content, 0)?;
@@ -425,17 +422,17 @@ impl Files for CrashDisk {
     }
 
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
-        let full = self.state().faults.full;
+        let full = self.state.locked().faults.full;
         Ok(if full { 0 } else { u64::MAX / 2 })
     }
 
     fn busy(&self) -> Duration {
-        let busy_ms = self.state().faults.busy_ms;
+        let busy_ms = self.state.locked().faults.busy_ms;
         Duration::from_millis(Randomness.below(busy_ms + 1))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Any + Send + Sync>> {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let life = state.life;
         if state.locks.insert(path.to_path_buf(), life).is_some() {
             return Err(io::Error::from(io::ErrorKind::WouldBlock));
@@ -452,7 +449,7 @@ struct Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        let mut state = self.disk.state();
+        let mut state = self.disk.state.locked();
         if state.locks.get(&self.path) == Some(&self.life) {
             state.locks.remove(&self.path);
         }
@@ -467,7 +464,7 @@ struct OpenFile {
 
 impl OpenFile {
     fn living(&self) -> io::Result<MutexGuard<'_, State>> {
-        let state = self.disk.state();
+        let state = self.disk.state.locked();
         if state.life != self.life {
             return Err(io::Error::other("the file was opened before the crash"));
         }

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
-use crate::testkit::relay::Relay;
+use crate::relay::Relay;
 use crate::wire::request::{AdminRequest, Call, NodeStatus, Service, StatusQuery};
 
 /// The nodes of a cluster, in order. Each of them accepts requests for every key.

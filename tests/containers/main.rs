@@ -494,6 +494,7 @@ impl Containers {
             let node = number + 1;
             command.env(format!("QUORATE_PORT_{node}"), port.to_string());
             command.env(format!("QUORATE_HTTP_PORT_{node}"), (port + 2).to_string());
+            command.env(format!("QUORATE_API_PORT_{node}"), (port + 4).to_string());
         }
         command
     }

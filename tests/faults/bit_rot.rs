@@ -27,7 +27,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::codec::layout;
 use quorate::codec::layout::Family;
-use quorate::engine::sled::Options;
+use quorate::engine::disk::Options;
 use quorate::engine::{Batch, BufferedEngine, Engine, buffer};
 use quorate::shard;
 use quorate::shard::Row;
@@ -39,7 +39,7 @@ use quorate::wire::request::{
     AdminRequest, AdminResponse, Call, KeyRequest, KeyResponse, NodeStatus, Request, Response, Service,
     StatusQuery,
 };
-use support::{READY, Rig};
+use support::{FJALL, READY, Rig, SLED};
 use tokio::time::{Instant, sleep};
 
 /// Compares replicas often, so that the test does not have to wait.
@@ -100,7 +100,18 @@ const VOTE: u8 = 3;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_a_damaged_file_does_not_start_and_explains_what_to_do() {
-    let mut rig = cluster_with_data(support::SMALL_LOG).await;
+    refuses_damaged_files(SLED, [("engine", "engine/db", 25), ("flushes", "engine/flushes", 3)]).await;
+}
+
+/// The tests of `engine/fjall` damage all parts of its tables.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_fjall_and_a_damaged_file_does_not_start_either() {
+    refuses_damaged_files(FJALL, [("number", "engine/db/current", 0), ("checksum", "engine/db/current", 9)])
+        .await;
+}
+
+async fn refuses_damaged_files(engine: &str, of_engine: [(&'static str, &str, usize); 2]) {
+    let mut rig = cluster_with_data(&[support::SMALL_LOG, &[engine]].concat()).await;
     let damaged = 1;
     let data = rig.processes.data(damaged).to_owned();
     let writers = support::write(&rig.nodes, "more/", 12);
@@ -113,11 +124,10 @@ async fn a_node_with_a_damaged_file_does_not_start_and_explains_what_to_do() {
         ("segment header", segments(&data).pop().unwrap(), 20),
         place("vote", record(&data, VOTE)),
         place("log entry", record(&data, ENTRIES)),
-        ("engine", data.join("engine/db"), 25),
-        ("flushes", data.join("engine/flushes"), 3),
         ("buffer", buffered, 50),
     ];
-    for (what, file, at) in places {
+    let of_engine = of_engine.map(|(what, file, at)| (what, data.join(file), at));
+    for (what, file, at) in places.into_iter().chain(of_engine) {
         flip(&file, at);
         rig.processes.start(damaged).unwrap();
         let ended = rig.processes.wait_exit(damaged, READY).await.unwrap();
@@ -203,9 +213,11 @@ fn damage_applied_hash(_: &dyn Engine, replica: ReplicaId, mut row: Row) -> Batc
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_with_a_damaged_value_is_rebuilt() {
-    let mut rig = cluster_with_data(FREQUENT_CHECKS).await;
-    let damaged = rig.leader().await;
-    assert_rebuilt_after(&mut rig, (damaged + 1) % 3, "stored data", damage_value).await;
+    for engine in [SLED, FJALL] {
+        let mut rig = cluster_with_data(&[FREQUENT_CHECKS, &[engine]].concat()).await;
+        let damaged = rig.leader().await;
+        assert_rebuilt_after(&mut rig, (damaged + 1) % 3, "stored data", damage_value).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -33,7 +33,7 @@ const REQUIRED: &str = "QUORATE_REQUIRE_NAMESPACES";
 const SMALL_DISK: &[&str] = &["--free-space-reserve-bytes=64MiB", "--cache-bytes=16MiB"];
 /// A quarter of the reserve: a disk with less free space counts as full.
 const FULL_BYTES: u64 = 16 * 1024 * 1024;
-/// Half of the reserve, which a node allocates in advance in the file of its engine.
+/// Half of the reserve, which a node allocates in advance in a file of its engine.
 const RESERVE_ALLOCATED_BYTES: u64 = 32 * 1024 * 1024;
 /// The unit in which the system counts blocks.
 const BLOCK_BYTES: u64 = 512;
@@ -48,7 +48,7 @@ struct SmallDisks {
 }
 
 impl SmallDisks {
-    fn new() -> Option<SmallDisks> {
+    fn new(engine: &str) -> Option<SmallDisks> {
         let directory = tempfile::tempdir().unwrap();
         let disks = match Disks::new(directory.path(), ALL.len()) {
             Ok(disks) => disks,
@@ -57,7 +57,7 @@ impl SmallDisks {
                 return None;
             }
         };
-        let arguments = [support::SMALL_LOG, SMALL_DISK].concat();
+        let arguments = [support::SMALL_LOG, SMALL_DISK, &[engine]].concat();
         let binary = PathBuf::from(env!("CARGO_BIN_EXE_quorate"));
         let rig = Rig::new(&binary, directory.path(), &arguments);
         Some(SmallDisks { rig, disks, _directory: directory })
@@ -73,7 +73,8 @@ impl SmallDisks {
     async fn wait_reserve_allocated(&self) {
         let deadline = Instant::now() + READY;
         for node in ALL {
-            let engine = self.rig.processes.data(node).join("engine/db");
+            let engine = self.rig.processes.data(node).join("engine");
+            let engine = engine.join(if engine.join("db").is_dir() { "reserve" } else { "db" });
             while fs::metadata(&engine).unwrap().blocks() * BLOCK_BYTES < RESERVE_ALLOCATED_BYTES {
                 assert!(Instant::now() < deadline, "nothing is set aside");
                 sleep(Duration::from_millis(20)).await;
@@ -82,11 +83,33 @@ impl SmallDisks {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn one_full_disk_does_not_stop_writes() {
-    let Some(mut small_disks) = SmallDisks::new() else {
-        return;
+/// Runs each of these functions as one test for each engine.
+macro_rules! with_both_engines {
+    ($($name:ident),+) => {
+        with_both_engines!(sled, SLED: $($name),+);
+        with_both_engines!(fjall, FJALL: $($name),+);
     };
+    ($module:ident, $engine:ident: $($name:ident),+) => {
+        mod $module {
+            $(#[tokio::test(flavor = "multi_thread")]
+            async fn $name() {
+                if let Some(small_disks) = super::SmallDisks::new(crate::support::$engine) {
+                    super::$name(small_disks).await;
+                }
+            })+
+        }
+    };
+}
+
+with_both_engines!(
+    one_full_disk_does_not_stop_writes,
+    a_follower_with_a_full_disk_falls_behind_without_slowing_the_others,
+    without_a_majority_with_free_space_writes_are_rejected_and_reads_and_deletes_work,
+    three_disks_that_fill_at_once_lose_no_acknowledged_write,
+    a_node_with_a_full_disk_reports_it_and_starts_once_there_is_space
+);
+
+async fn one_full_disk_does_not_stop_writes(mut small_disks: SmallDisks) {
     small_disks.start().await;
     // First the leader's disk is full, then a follower's.
     for round in 0..2 {
@@ -107,11 +130,7 @@ async fn one_full_disk_does_not_stop_writes() {
     wait_caught_up(&mut small_disks.rig).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_follower_with_a_full_disk_falls_behind_without_slowing_the_others() {
-    let Some(mut small_disks) = SmallDisks::new() else {
-        return;
-    };
+async fn a_follower_with_a_full_disk_falls_behind_without_slowing_the_others(mut small_disks: SmallDisks) {
     small_disks.start().await;
     let nodes = small_disks.rig.nodes.clone();
     let full = (small_disks.rig.leader().await + 1) % 3;
@@ -180,11 +199,9 @@ async fn wait_applied_after(rig: &mut Rig, index: u64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn without_a_majority_with_free_space_writes_are_rejected_and_reads_and_deletes_work() {
-    let Some(mut small_disks) = SmallDisks::new() else {
-        return;
-    };
+async fn without_a_majority_with_free_space_writes_are_rejected_and_reads_and_deletes_work(
+    mut small_disks: SmallDisks,
+) {
     small_disks.start().await;
     for count in [2, 3] {
         let leader = small_disks.rig.leader().await;
@@ -198,7 +215,7 @@ async fn without_a_majority_with_free_space_writes_are_rejected_and_reads_and_de
         for disk in &full {
             small_disks.disks.fill(*disk);
         }
-        wait_rejected(&small_disks.rig.nodes).await;
+        wait_rejected(&small_disks.rig.nodes, &full).await;
         // The rejection must last.
         for _ in 0..20 {
             reads_and_deletes_work(&small_disks.rig.nodes, "kept").await;
@@ -220,11 +237,7 @@ async fn without_a_majority_with_free_space_writes_are_rejected_and_reads_and_de
     wait_caught_up(&mut small_disks.rig).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn three_disks_that_fill_at_once_lose_no_acknowledged_write() {
-    let Some(mut small_disks) = SmallDisks::new() else {
-        return;
-    };
+async fn three_disks_that_fill_at_once_lose_no_acknowledged_write(mut small_disks: SmallDisks) {
     small_disks.start().await;
     let nodes = small_disks.rig.nodes.clone();
     put(&nodes, "kept").await.unwrap();
@@ -232,7 +245,7 @@ async fn three_disks_that_fill_at_once_lose_no_acknowledged_write() {
     support::wait_acknowledged(&writers, 200, "before the disks are full").await;
     ALL.iter().for_each(|disk| small_disks.disks.fill(*disk));
     // Requests that have begun may still succeed, and the writers keep trying.
-    wait_rejected(&nodes).await;
+    wait_rejected(&nodes, &ALL).await;
     for _ in 0..20 {
         reads_and_deletes_work(&nodes, "kept").await;
         let refused = put(&nodes, "refused").await;
@@ -247,11 +260,7 @@ async fn three_disks_that_fill_at_once_lose_no_acknowledged_write() {
     wait_caught_up(&mut small_disks.rig).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_a_full_disk_reports_it_and_starts_once_there_is_space() {
-    let Some(mut small_disks) = SmallDisks::new() else {
-        return;
-    };
+async fn a_node_with_a_full_disk_reports_it_and_starts_once_there_is_space(mut small_disks: SmallDisks) {
     // The very first start, with an empty data directory.
     small_disks.disks.fill(0);
     small_disks.rig.processes.start(0).unwrap();
@@ -321,8 +330,20 @@ async fn reads_and_deletes_work(nodes: &Nodes, kept: &str) {
     write(nodes, Mutation::Delete { key }).await.unwrap();
 }
 
-async fn wait_rejected(nodes: &Nodes) {
+/// Waits until puts are rejected for a reason that lasts. Each node checks its disk at its own moments, and a leader that is
+/// low on space hands its shard to a node that seems to have some. That one accepts puts until it has learned better.
+async fn wait_rejected(nodes: &Nodes, full: &[usize]) {
     let deadline = Instant::now() + READY;
+    for node in ALL {
+        let is_final = |status: NodeStatus| match full.contains(&node) {
+            true => status.free_bytes < 2 * RESERVE_ALLOCATED_BYTES,
+            false => support::shard(&status).role == "leader",
+        };
+        while !is_final(node_status(&nodes[node]).await) {
+            assert!(Instant::now() < deadline, "{:?}", node_status(&nodes[node]).await);
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
     loop {
         match put(nodes, "early").await {
             Err(Error::NoSpace { .. }) => return,

@@ -19,7 +19,7 @@ use std::{fs, io};
 
 use support::disk::{Disk, power_tool, run};
 use support::workload::{Answers, Workload};
-use support::{READY, Rig};
+use support::{FJALL, READY, Rig, SLED};
 
 const ROUNDS: u64 = 20;
 /// Trials of a program without a barrier. Each begins with empty disks.
@@ -91,8 +91,18 @@ async fn power_cuts_of_all_nodes_lose_no_acknowledged_write() {
     if let Ok(binary) = std::env::var("QUORATE_WITHOUT_BARRIER") {
         return count_losses(&PathBuf::from(binary), directory.path()).await;
     }
-    let binary = Path::new(env!("CARGO_BIN_EXE_quorate"));
-    let mut site = NodesWithDisks::new(binary, directory.path());
+    cut_repeatedly(directory.path(), SLED).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fjall_loses_no_acknowledged_write_either() {
+    if !cannot_run("fjall") {
+        cut_repeatedly(tempfile::tempdir().unwrap().path(), FJALL).await;
+    }
+}
+
+async fn cut_repeatedly(directory: &Path, engine: &str) {
+    let mut site = NodesWithDisks::new(Path::new(env!("CARGO_BIN_EXE_quorate")), directory, engine);
     let mut rounds = Vec::new();
     for round in 0..ROUNDS {
         // Before every other power cut, a checkpoint allows the log to be compacted.
@@ -111,7 +121,7 @@ async fn count_losses(binary: &Path, directory: &Path) {
     for trial in 0..TRIALS {
         let directory = directory.join(trial.to_string());
         fs::create_dir(&directory).unwrap();
-        let mut site = NodesWithDisks::new(binary, &directory);
+        let mut site = NodesWithDisks::new(binary, &directory, SLED);
         match site.round(trial, true).await {
             Ok(answers) => println!("trial {trial}: {answers}, none lost"),
             Err(what) => {
@@ -138,11 +148,11 @@ struct NodesWithDisks {
 }
 
 impl NodesWithDisks {
-    fn new(binary: &Path, directory: &Path) -> NodesWithDisks {
+    fn new(binary: &Path, directory: &Path, engine: &str) -> NodesWithDisks {
         let names = ["n1", "n2", "n3"].into_iter();
         let disks = names.map(|name| Disk::new(directory, name).unwrap());
         let disks = disks.collect();
-        NodesWithDisks { rig: Rig::new(binary, directory, support::SMALL_LOG), disks }
+        NodesWithDisks { rig: Rig::new(binary, directory, &[support::SMALL_LOG, &[engine]].concat()), disks }
     }
 
     /// Writes, cuts the power of all nodes, restores it and checks all answers. Returns the violations as an

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::simulation::fault::FIRST_OF_BANK;
+use super::simulation::fault::{FIRST_OF_BANK, FIRST_OF_RECOVERY};
 use super::simulation::seeds;
 
 /// A slow machine runs fewer seeds.
@@ -17,6 +17,7 @@ fn keep_all_promises() {
         assert!(seeds::is_deterministic(seed));
     }
     assert_eq!(seeds::run(FIRST_OF_BANK, 10, None).failed, 0);
+    assert_eq!(seeds::run(FIRST_OF_RECOVERY, 10, None).failed, 0);
     let total = seeds::run(1, 100, Some(LIMIT));
     println!("{total}");
     assert_eq!(total.failed, 0);

@@ -3,7 +3,7 @@
 //! Samples are taken from the data directory of a running node. The test changes each byte, truncates the
 //! sample at each length and splices it with others. No decoder may panic or allocate much more memory than
 //! its input has bytes. What a decoder accepts is encoded again and must decode to the same value
-//! (`testkit::decoders` asserts that).
+//! (`cli::decoders` asserts that).
 //!
 //! `QUORATE_CORPUS=fuzz/corpus cargo test --test processes decoders` also stores the samples as the fuzzer's
 //! initial corpus, in one folder for each decoder.
@@ -23,9 +23,11 @@ use std::{fs, panic};
 
 use bytes::Bytes;
 use prost::Message;
+use quorate::cli::decoders;
+use quorate::cli::decoders::Decoder;
 use quorate::codec::frame::{FrameKind, FrameReader, FrameWriter};
 use quorate::codec::{record, value};
-use quorate::engine::sled::Options;
+use quorate::engine::disk::Options;
 use quorate::engine::{BufferedEngine, Engine, buffer};
 use quorate::error::Error;
 use quorate::machine::{Membership, StateMachine};
@@ -33,8 +35,6 @@ use quorate::placement::{PlacementCommand, PlacementMachine};
 use quorate::shard::command::{Answer, Body};
 use quorate::shard::merge_command::{Absorb, MergeOutcome, MergeStep, Prepare, Unfreeze};
 use quorate::shard::{Command, ShardMachine, Slots};
-use quorate::testkit::decoders;
-use quorate::testkit::decoders::Decoder;
 use quorate::types::keyspace::{Buckets, Definition, Keyspace, Layout as KeyLayout};
 use quorate::types::node::Member;
 use quorate::types::request::WriteOutcome;
@@ -45,7 +45,7 @@ use quorate::types::{
 };
 use quorate::wire::proto::v1;
 use quorate::wire::status::to_detail;
-use quorate::{cli, placement, shard};
+use quorate::{placement, shard};
 use support::Rig;
 
 /// Counts the memory that the current thread has allocated and not released.
@@ -105,10 +105,6 @@ const SAMPLE_BYTES_MAX: usize = 8 * 1024;
 
 type Samples = BTreeMap<&'static str, BTreeSet<Vec<u8>>>;
 
-fn all() -> Vec<Decoder> {
-    [decoders::DECODERS, cli::DECODERS].concat()
-}
-
 /// Decodes the bytes and returns whether they were valid. A panic message contains the bytes, so that they
 /// can be tried again.
 fn read(decoder: &Decoder, bytes: &[u8]) -> bool {
@@ -149,15 +145,15 @@ async fn damaged_input_causes_no_panic_and_no_large_allocation() {
     }
     let tried = tokio::task::spawn_blocking(move || {
         let mut idle = Vec::new();
-        for decoder in all() {
+        for decoder in decoders::DECODERS {
             let nothing = BTreeSet::from([Vec::new()]);
             let samples = samples.get(decoder.name).unwrap_or(&nothing);
-            let whole = samples.iter().filter(|sample| read(&decoder, sample));
+            let whole = samples.iter().filter(|sample| read(decoder, sample));
             let understood = whole.count();
             if understood == 0 {
                 idle.push(decoder.name);
             }
-            let tried = damage(&decoder, samples);
+            let tried = damage(decoder, samples);
             println!(
                 "{}: {} samples, {understood} understood; damaged {} times, {} understood",
                 decoder.name,
@@ -174,10 +170,10 @@ async fn damaged_input_causes_no_panic_and_no_large_allocation() {
 /// Small inputs that need much memory: each pair of bytes repeated, like a repeated empty field of a message.
 #[test]
 fn repeated_bytes_allocate_limited_memory() {
-    for decoder in all() {
+    for decoder in decoders::DECODERS {
         for second in [0, 0xff] {
             for first in 0..=255u8 {
-                read(&decoder, &[first, second].repeat(8 * 1024));
+                read(decoder, &[first, second].repeat(8 * 1024));
             }
         }
     }
@@ -188,7 +184,7 @@ fn damaged_lengths_of_a_list_and_of_a_list_in_it_allocate_limited_memory() {
     let header = [&[1, shard::command::kind::WRITE][..], &[0; 32]].concat();
     let (writes, request_id, kind, conditions) = ([250], [7; 16], [0], [0xfd; 9]);
     let command = [&header[..], &writes, &request_id, &kind, &conditions].concat();
-    assert!(!read(all().iter().find(|it| it.name == "command").unwrap(), &command));
+    assert!(!read(decoders::DECODERS.iter().find(|it| it.name == "command").unwrap(), &command));
 }
 
 /// Returns the number of damaged samples that were tried, and how many of them were valid.
@@ -256,7 +252,7 @@ async fn collect_samples() -> Samples {
     };
     for segment in engine_segments(&data) {
         add("engine header", segment[1..21].to_vec());
-        let decoder = *all().iter().find(|it| it.name == "engine segment").unwrap();
+        let decoder = *decoders::DECODERS.iter().find(|it| it.name == "engine segment").unwrap();
         // Find the end of the first message: others follow it.
         let mut ends = (21..2_048.min(segment.len())).rev();
         if let Some(end) = ends.find(|end| (decoder.read)(&segment[..*end])) {

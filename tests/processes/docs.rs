@@ -13,6 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use quorate::client::Kv;
 use quorate::testkit::processes::{Options, Processes};
 use support::Rig;
 use tempfile::TempDir;
@@ -20,12 +21,16 @@ use tempfile::TempDir;
 const CLIENTS: &str = "docs/clients.md";
 /// Its examples need a cluster with the certificates that they create.
 const SECURITY: &str = "docs/security.md";
+/// The beginning of the example that needs a cluster without a majority, and the id of its plan.
+const RECOVERY: &str = "$ quorate recover";
+const PLAN: &str = "48151623";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn examples_print_the_documented_output() {
-    let rig = Rig::start(&[]).await;
-    let kv = example::connect(vec![rig.processes.client_address(0)]).unwrap();
-    assert_eq!(example::greet(&kv).await.unwrap().unwrap(), "hello");
+    let rig = support::start_with_api(3).await;
+    let address = rig.processes.client_address(0);
+    assert_eq!(example::greet(&address).await.unwrap().unwrap(), "hello");
+    let kv = Kv::connect(&address).unwrap();
     for account in ["account/alice", "account/bob"] {
         kv.put(account.into(), "100".into(), Default::default()).await.unwrap();
     }
@@ -58,6 +63,20 @@ async fn examples_with_tls_print_the_documented_output() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_documented_steps_recover_a_cluster() {
+    let mut rig = Rig::start(&[]).await;
+    let mut shell = Shell::of(&rig);
+    shell.documented_output("quorate put greeting hello && quorate get greeting");
+    rig.processes.kill_these(&[1, 2]).unwrap();
+    let plan: serde_json::Value =
+        serde_json::from_str(&shell.documented_output("quorate recover --lost n2,n3 -o json")).unwrap();
+    shell.addresses.push((PLAN.to_owned(), plan["plan"].as_str().unwrap().to_owned()));
+    let page = read("docs/operations.md");
+    let expected = blocks(&page, "console").into_iter().find(|block| block.starts_with(RECOVERY)).unwrap();
+    assert_eq!(without_numbers(&shell.session(expected)), without_numbers(expected));
+}
+
 #[test]
 fn the_documented_rust_example_equals_the_tested_one() {
     let source = include_str!("example.rs");
@@ -76,10 +95,10 @@ fn every_page_is_linked_from_readme() {
 #[test]
 fn links_paths_and_metrics_exist() {
     let metrics = concat!(
-        include_str!("../../src/telemetry/metrics/declarations.rs"),
-        include_str!("../../src/telemetry/metrics/keyspaces.rs")
+        include_str!("../../src/base/telemetry/metrics/declarations.rs"),
+        include_str!("../../src/base/telemetry/metrics/keyspaces.rs")
     );
-    let of_standby = include_str!("../../src/cli/standby.rs");
+    let of_standby = include_str!("../../src/tools/commands/copies/standby.rs");
     for page in pages() {
         let text = read(&page);
         let folder = root().join(&page).parent().unwrap().to_owned();
@@ -91,7 +110,7 @@ fn links_paths_and_metrics_exist() {
         for word in text.split(['`', ' ', '\n', '(', ')', '[', '{']) {
             let is_path = word.starts_with("src/") || word.starts_with("tests/");
             assert!(!is_path || root().join(word).exists(), "{page}: {word}");
-            let is_metric = word.starts_with("quorate_");
+            let is_metric = word.starts_with("quorate_") && !word.contains("::");
             let is_declared = metrics.contains(&format!("\"{word}\""))
                 || of_standby.contains(&format!("\"{}\"", word.trim_start_matches("quorate_")));
             assert!(!is_metric || is_declared, "{page}: {word}");
@@ -104,6 +123,7 @@ fn pages() -> Vec<String> {
     let names = fs::read_dir(root().join("docs")).unwrap();
     let mut pages: Vec<String> =
         names.map(|entry| format!("docs/{}", entry.unwrap().file_name().display())).collect();
+    pages.retain(|page| page.ends_with(".md"));
     pages.sort();
     pages.insert(0, "README.md".to_owned());
     pages
@@ -136,7 +156,7 @@ impl Shell {
         let nodes = &rig.processes;
         let addresses = (0..nodes.count()).flat_map(|node| {
             let ports = [nodes.client_address(node), nodes.node_address(node), nodes.http_address(node)];
-            let ports = ports.into_iter().enumerate();
+            let ports = ports.into_iter().enumerate().chain([(4, support::api_address(nodes, node))]);
             ports.map(move |(port, real)| (format!("127.0.0.1:74{node}{port}"), real))
         });
         let directory = tempfile::tempdir().unwrap();
@@ -155,7 +175,8 @@ impl Shell {
         let text = read(page);
         let mut updated = text.clone();
         let mut differences = Vec::new();
-        for expected in blocks(&text, "console").into_iter().skip(skipped).take(count) {
+        let examples = blocks(&text, "console").into_iter().filter(|block| !block.starts_with(RECOVERY));
+        for expected in examples.skip(skipped).take(count) {
             let printed = self.session(expected);
             if without_numbers(&printed) != without_numbers(expected) {
                 updated = updated.replacen(expected, &printed, 1);
@@ -199,6 +220,9 @@ impl Shell {
             .args(["-c", &command])
             .current_dir(self.directory.path())
             .env("PATH", std::env::join_paths(path).unwrap())
+            .env("PYTHONPATH", root().join("clients/python/src"))
+            .env("PYTHONDONTWRITEBYTECODE", "1")
+            .env("no_proxy", "*")
             .env("QUORATE_ENDPOINTS", &self.addresses[0].1)
             .output()
             .unwrap();
@@ -228,33 +252,26 @@ fn drill_addresses(directory: &Path, documented: u16) -> [(String, String); 2] {
     ]
 }
 
-/// Needs Python with grpcio and grpcio-tools. `QUORATE_PYTHON` names the interpreter.
+/// Needs Python with the dependencies of `clients/python`. `QUORATE_PYTHON` names the interpreter.
 fn run_python(shell: &Shell) {
     let Ok(python) = std::env::var("QUORATE_PYTHON") else {
         let why = "QUORATE_PYTHON names no Python";
         support::skip("QUORATE_REQUIRE_PYTHON", "the Python example", why);
         return;
     };
-    let page = read(CLIENTS);
-    let mut lines = blocks(&page, "sh").into_iter().flat_map(str::lines);
-    let make_stubs = lines.find(|line| line.starts_with("python3 -m grpc_tools.protoc")).unwrap();
-    let proto = format!(" {}", root().join("proto").display());
-    let make_stubs = make_stubs.replace("python3", &python);
-    assert_eq!(shell.documented_output(&make_stubs.replace(" proto", &proto)), "");
-    let printed = blocks(&page, "python").into_iter().map(|example| {
-        fs::write(shell.directory.path().join("example.py"), shell.with_real_addresses(example)).unwrap();
-        shell.documented_output(&format!("{python} example.py"))
-    });
-    let printed: Vec<String> = printed.collect();
-    assert_eq!(
-        (without_numbers(&printed[0]).as_str(), &printed[1..]),
-        ("hello #\n", &["40 160\n".to_owned()][..])
-    );
+    for (page, expected) in [("README.md", "blue\n"), (CLIENTS, "40 160\n")] {
+        let example = shell.with_real_addresses(blocks(&read(page), "python")[0]);
+        fs::write(shell.directory.path().join("example.py"), example).unwrap();
+        assert_eq!(shell.documented_output(&format!("{python} example.py")), expected);
+    }
 }
 
 /// Replaces numbers by `#` and white space within a line by one blank: ids, versions and columns differ
 /// between runs.
 fn without_numbers(text: &str) -> String {
+    let is_id = |word: &str| word.len() == 32 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let text =
+        text.split('"').map(|word| if is_id(word) { "#" } else { word }).collect::<Vec<_>>().join("\"");
     let mut shown = String::new();
     for letter in text.chars() {
         let letter = match letter {

@@ -1,26 +1,14 @@
 //! The Rust example of docs/clients.md.
 
-use std::sync::Arc;
+use quorate_client::Kv;
+use quorate_client::error::Result;
+use quorate_client::kv::{ReadOptions, WriteOptions};
+use quorate_client::transaction::{FunctionError, TransactionError};
+use quorate_client::types::Value;
 
-use quorate::client::kv::{ReadOptions, WriteOptions};
-use quorate::client::transaction::{FunctionError, TransactionError};
-use quorate::client::{Kv, RequestIds, Sender, sender};
-use quorate::env::clock::Clock;
-use quorate::env::rng::Randomness;
-use quorate::error::Result;
-use quorate::types::Value;
-use quorate::wire::channel::GrpcChannel;
-
-/// Connects to the nodes at `endpoints` (`host:port`).
-pub fn connect(endpoints: Vec<String>) -> Result<Kv> {
-    let ids = RequestIds::new(|| Clock::system().wall_ms(), || Randomness.bytes());
-    let channel = Arc::new(GrpcChannel::of_client());
-    let sender = Sender::new(channel, endpoints, Arc::new(ids), sender::Options::default())?;
-    Ok(Kv::new(Arc::new(sender)))
-}
-
-/// Stores a value and reads it again.
-pub async fn greet(kv: &Kv) -> Result<Option<String>> {
+/// Stores a value and reads it again. `endpoints` is a list such as `n1:7400,n2:7400`.
+pub async fn greet(endpoints: &str) -> Result<Option<String>> {
+    let kv = Kv::connect(endpoints)?;
     kv.put("greeting".into(), "hello".into(), WriteOptions::default()).await?;
     let answer = kv.get("greeting".into(), ReadOptions::default()).await?;
     let text = |value: &[u8]| String::from_utf8_lossy(value).into_owned();

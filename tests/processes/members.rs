@@ -11,7 +11,7 @@ use crate::support;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::engine::{BufferedEngine, Engine, buffer, sled};
+use quorate::engine::{BufferedEngine, Engine, buffer, disk};
 use quorate::error::Error;
 use quorate::types::key::VALUE_BYTES_MAX;
 use quorate::types::request::{Mutation, ReadKind, Write, WriteKind};
@@ -388,7 +388,7 @@ async fn assert_no_keys_left(rig: &mut Rig, node: usize) {
         let engine: Arc<dyn Engine> = Arc::new(
             BufferedEngine::on_disk(
                 &path,
-                &sled::Options { cache_bytes: 16 << 20 },
+                &disk::Options { cache_bytes: 16 << 20 },
                 &buffer::Options::default(),
             )
             .unwrap(),

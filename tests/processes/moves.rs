@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::client::Kv;
 use quorate::client::kv::{ReadOptions, WriteOptions};
-use quorate::engine::{BufferedEngine, Engine, buffer, sled};
+use quorate::engine::{BufferedEngine, Engine, buffer, disk};
 use quorate::testkit::mix::layout::Layout;
 use quorate::testkit::processes::TOKEN;
 use quorate::types::shard::ShardDescriptor;
@@ -225,7 +225,7 @@ async fn stop_empty(rig: &mut Rig, node: usize) {
 /// Keys of shards that are stored on a stopped node.
 fn keys_on_disk(rig: &Rig, node: usize) -> usize {
     let path = rig.processes.data(node).join("engine");
-    let options = sled::Options { cache_bytes: 16 << 20 };
+    let options = disk::Options { cache_bytes: 16 << 20 };
     let engine: Arc<dyn Engine> =
         Arc::new(BufferedEngine::on_disk(&path, &options, &buffer::Options::default()).unwrap());
     let keys = engine.scan(&[0x10], &[0x11], false);

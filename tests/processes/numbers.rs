@@ -2,17 +2,17 @@
 
 #![allow(clippy::unwrap_used)]
 
-use crate::example;
 use crate::support::Rig;
 
 use futures::future::try_join_all;
+use quorate::client::Kv;
 use quorate::client::kv::{ReadOptions, WriteOptions};
 use quorate::error::Error;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_addition_counts_once_and_a_repeated_one_gets_its_number_again() {
     let rig = Rig::start(&[]).await;
-    let clients = [0, 1, 2].map(|node| example::connect(vec![rig.processes.client_address(node)]).unwrap());
+    let clients = [0, 1, 2].map(|node| Kv::connect(&rig.processes.client_address(node)).unwrap());
     let add = |client: usize| clients[client].add("visits".into(), 2, WriteOptions::default());
     let added = try_join_all((0..60).map(|number| add(number % 3))).await.unwrap();
     let mut numbers: Vec<i64> = added.iter().map(|added| added.number).collect();

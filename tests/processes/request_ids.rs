@@ -8,7 +8,6 @@ use quorate::error::{Error, Result};
 use quorate::types::request::{Condition, Operation};
 use quorate::types::{Key, RequestId, Ttl};
 
-use crate::example;
 use crate::support::{Rig, run};
 
 /// Sends a write such as `expect a, put b 1`.
@@ -34,7 +33,7 @@ async fn another_write_with_the_same_id_is_refused_and_a_repetition_is_not() {
     let rig = Rig::start(&[]).await;
     let address = rig.processes.client_address(0);
     run(&address, "shard split --at m").await;
-    let kv = example::connect(vec![address]).unwrap();
+    let kv = Kv::connect(&address).unwrap();
     for (first, others) in [
         ("put a 1", &["put a 2", "lend a 1", "delete a", "add a 5"][..]),
         ("lend a 1", &["put a 1"]),

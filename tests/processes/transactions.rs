@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate::client::kv::{Outcome, ReadOptions, WriteOptions};
 use quorate::client::{Admin, Kv};
 use quorate::env::rng::Randomness;
-use quorate::error::{Error, Result};
+use quorate::error::Result;
 use quorate::testkit::processes::TOKEN;
 use quorate::types::request::{Condition, Operation};
 use quorate::types::{Key, ShardId, Timestamp};
@@ -101,12 +101,8 @@ async fn transfers_between_shards_keep_the_sum_while_nodes_are_killed() {
         let shard = shard_of(&admin, &at).await;
         admin.split_shard(shard, at, None).await.unwrap();
     }
-    // The same request works after the splits, as soon as all nodes have reported their version.
-    let begun = Instant::now();
-    while let Err(error) = kv.write(Vec::new(), open(), WriteOptions::default()).await {
-        assert!(matches!(error, Error::Spanning { .. }) && begun.elapsed() < READY, "{error}");
-        sleep(Duration::from_millis(100)).await;
-    }
+    // The client waits until all nodes have reported their version.
+    kv.write(Vec::new(), open(), WriteOptions::default()).await.unwrap();
     let seen = Arc::<Seen>::default();
     let clients: Vec<_> = (0..CLIENTS)
         .map(|_| {

@@ -305,6 +305,9 @@ async fn rights_are_enforced_by_every_node_and_without_placement() {
         ("/console/", Some("orders.token"), "403"),
         ("/console/", Some("ann.token"), "200"),
         ("/console/state.json", Some("ann.token"), "200"),
+        ("/console/history.json", None, "401"),
+        ("/console/history.json", Some("orders.token"), "403"),
+        ("/console/history.json", Some("ann.token"), "200"),
         ("/metrics", Some("orders.token"), "200"),
         ("/readyz", None, "200"),
     ] {

@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use fake::{Cluster, Fault, START_MS};
 use quorate::cli;
-use quorate::cli::environment::Environment;
 use quorate::client::RequestIds;
+use quorate::commands::common::environment::Environment;
 use quorate::error::Error;
 use quorate::etcd::names;
 use quorate::server::grpc::{GrpcServer, Stop};

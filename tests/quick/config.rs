@@ -10,15 +10,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
-use quorate::config;
-use quorate::config::ConfigError;
-use quorate::config::flags::ServeFlags;
 use quorate::server::host_cell::HostCell;
 use quorate::server::http;
 use quorate::server::http::Check;
-use quorate::server::http::console::Source;
-use quorate::server::options::{Bytes, LogFormat, Options};
+use quorate::server::start::config;
+use quorate::server::start::config::ConfigError;
+use quorate::server::start::config::flags::ServeFlags;
+use quorate::server::start::options::{LogFormat, Options};
 use quorate::telemetry::metrics;
+use quorate::types::size::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -264,8 +264,7 @@ async fn the_http_listener_reports_health_and_stops_on_request() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let console = Source { service: Arc::new(HostCell::default()), identity: Arc::new(|| None) };
-    let served = tokio::spawn(http::serve(listener, None, Arc::new(checks), console, async {
+    let served = tokio::spawn(http::serve(listener, None, Arc::new(checks), HostCell::default(), async {
         stopped.await.unwrap();
     }));
 

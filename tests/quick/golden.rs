@@ -16,7 +16,7 @@ use bytes::Bytes;
 use drawing::Drawing;
 use quorate::codec::layout;
 use quorate::codec::layout::{Family, KeyParts, Slot};
-use quorate::engine::sled::Options;
+use quorate::engine::disk::Options;
 use quorate::engine::{Batch, BufferedEngine, Engine, MemoryEngine, Overlay, buffer};
 use quorate::error::Error;
 use quorate::machine::{Applied, Membership, SnapshotSource, StateMachine};

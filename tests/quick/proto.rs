@@ -60,7 +60,7 @@ fn keys_and_values_are_bytes() {
 
 #[test]
 fn generated_code_matches_the_proto_files() {
-    let listed = fs::read_to_string("proto/generated/checksums").unwrap();
+    let listed = fs::read_to_string("src/api/generated/checksums").unwrap();
     assert_eq!(listed.lines().count(), FILES.len() + 4 + 2 * ETCD.len());
     for line in listed.lines() {
         let (listed, file) = line.split_once("  ").unwrap();

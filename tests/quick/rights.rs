@@ -8,7 +8,7 @@ use prost_types::FileDescriptorSet;
 use quorate::client::routes::Routes;
 use quorate::error::Error;
 use quorate::node::cluster::access::Subject;
-use quorate::server::rights::{Need, check, check_keys, need, visible};
+use quorate::server::access::rights::{Need, check, check_keys, need, visible};
 use quorate::types::access::{AccessChange, AccessRole, KeyGrant, Level};
 use quorate::types::caller::Credentials;
 use quorate::types::key::Anchor;
@@ -22,9 +22,9 @@ use quorate::types::{
 };
 use quorate::wire::proto::DESCRIPTORS;
 use quorate::wire::request::{
-    AddReplica, AdminRequest, AdminResponse, BatchGet, Follow, Get, GroupStatus, KeyRequest, NodeStatus,
+    AddReplica, AdminRequest, AdminResponse, BatchGet, Get, GroupStatus, KeyRequest, NodeStatus,
     OverviewQuery, RaiseTimestamp, ReadChanges, ReplicaName, Request, Response, RoutingRequest,
-    RoutingResponse, Scan, ShardRoute, SplitShard, StatusQuery, TransferLeader,
+    RoutingResponse, Scan, ShardRoute, SplitShard, StatusQuery, TransferLeader, WatchShard,
 };
 
 const KNOWN: Need = Need::Level(Level::None);
@@ -67,6 +67,7 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
         ("Cluster/ReadChanges", Need::Keys, Request::Keys(read_changes(KeyRange::ALL))),
         ("Cluster/AddReplica", OPERATE, admin(AdminRequest::AddReplica(AddReplica { shard, node }))),
         ("Cluster/RemoveReplica", OPERATE, admin(AdminRequest::RemoveReplica(replica_name))),
+        ("Cluster/Recover", ADMIN, admin(AdminRequest::Recover(Default::default()))),
         ("Administration/Overview", VIEW, admin(AdminRequest::Overview(OverviewQuery::default()))),
         ("Administration/Explain", VIEW, admin(AdminRequest::Explain(shard))),
         ("Administration/Arrange", OPERATE, arrange(Arrangement::SetPaused(true))),
@@ -96,7 +97,7 @@ fn read_changes(range: KeyRange) -> KeyRequest {
 
 fn follow(range: KeyRange) -> KeyRequest {
     let (wait, age_max) = (Duration::ZERO, Duration::ZERO);
-    KeyRequest::Follow(Follow { range, part: KeyRange::ALL, after: None, wait, age_max })
+    KeyRequest::WatchShard(WatchShard { range, part: KeyRange::ALL, after: None, wait, age_max })
 }
 
 fn raise_timestamp() -> KeyRequest {

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use quorate::backup::store::Store;
-use quorate::cli::cert;
-use quorate::cli::cert::authority::Holder;
+use quorate::commands::security::cert;
+use quorate::commands::security::cert::authority::Holder;
 use quorate::env::clock::Clock;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};

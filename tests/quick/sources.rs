@@ -212,7 +212,7 @@ fn read_folder(root: &Path, folder: &Path, sources: &mut Vec<Source>) {
     let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     for path in paths {
-        if path.is_dir() && !path.ends_with("target") {
+        if path.is_dir() && !path.ends_with("target") && !path.ends_with("generated") {
             read_folder(root, &path, sources);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             read_file(root, &path, sources);

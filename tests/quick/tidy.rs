@@ -15,8 +15,9 @@ struct Home {
 
 /// The places end in `/` for a folder.
 const HOMES: &[Home] = &[
-    Home { names: &["openraft"], places: &["src/raft/"] },
-    Home { names: &["sled", "libc"], places: &["src/engine/sled.rs", "src/engine/sled/"] },
+    Home { names: &["openraft"], places: &["src/cluster/raft/"] },
+    Home { names: &["lsm_tree"], places: &["src/storage/engine/fjall/"] },
+    Home { names: &["sled", "libc"], places: &["src/storage/engine/sled.rs", "src/storage/engine/sled/"] },
     Home {
         names: &[
             "tonic",
@@ -27,7 +28,7 @@ const HOMES: &[Home] = &[
             "prost",
             "prost_types",
         ],
-        places: &["src/wire/", "src/server/grpc/"],
+        places: &["src/api/wire/", "src/server/grpc/"],
     },
     Home { names: &["http_body"], places: &["src/server/grpc/"] },
     Home {
@@ -40,15 +41,18 @@ const HOMES: &[Home] = &[
             "hyper_util",
             "http_body_util",
         ],
-        places: &["src/wire/tls/"],
+        places: &["src/api/wire/tls/"],
     },
-    Home { names: &["ring"], places: &["src/backup/s3/signature.rs"] },
-    Home { names: &["argon2"], places: &["src/types/password.rs"] },
-    Home { names: &["rcgen"], places: &["src/cli/cert/"] },
-    Home { names: &["bincode"], places: &["src/codec/"] },
-    Home { names: &["axum"], places: &["src/server/http/", "src/server/grpc/etcd/pages/"] },
-    Home { names: &["SystemTime"], places: &["src/env/clock.rs"] },
-    Home { names: &["rand"], places: &["src/env/rng.rs"] },
+    Home { names: &["ring"], places: &["src/tools/backup/s3/signature.rs"] },
+    Home { names: &["argon2"], places: &["src/base/types/password.rs"] },
+    Home { names: &["rcgen"], places: &["src/tools/commands/security/cert/"] },
+    Home { names: &["bincode"], places: &["src/base/codec/"] },
+    Home {
+        names: &["axum"],
+        places: &["src/server/http/", "src/server/grpc/etcd/pages/", "src/server/grpc/http_api/"],
+    },
+    Home { names: &["SystemTime"], places: &["src/base/env/clock.rs"] },
+    Home { names: &["rand"], places: &["src/base/env/rng.rs"] },
 ];
 
 /// Words that a pure file must not contain: tasks, clocks, randomness.
@@ -74,7 +78,18 @@ const IMPURE_PATHS: &[&str] = &["fs", "net", "thread", "process", "env"];
 const VALUES: &[&str] =
     &["IpAddr", "Ipv4Addr", "Ipv6Addr", "SocketAddr", "SocketAddrV4", "SocketAddrV6", "AddrParseError"];
 
-const UNSAFE_HOME: &str = "src/engine/sled.rs";
+const UNSAFE_HOME: &str = "src/storage/engine/sled.rs";
+
+/// Besides the packages, the folders in which a module uses only the modules that are declared above it.
+const ORDERED: &[&str] = &[
+    "src/cluster/node",
+    "src/server/access",
+    "src/server/health",
+    "src/server/admission",
+    "src/server/keys",
+    "src/server/start",
+    "src/tools/commands",
+];
 
 #[test]
 fn the_sources_follow_the_layout_rules() {
@@ -82,10 +97,17 @@ fn the_sources_follow_the_layout_rules() {
     assert!(complaints.is_empty(), "{} broken rules:\n{}", complaints.len(), complaints.join("\n"));
 }
 
+#[test]
+fn tools_and_tests_use_a_cluster_only_as_clients() {
+    for package in ["client", "tools", "testkit"] {
+        let manifest = std::fs::read_to_string(format!("src/{package}/Cargo.toml")).unwrap();
+        for inner in ["quorate-storage", "quorate-cluster", "quorate-server"] {
+            assert!(!manifest.contains(inner), "src/{package} must not depend on {inner}");
+        }
+    }
+}
+
 fn complaints(sources: &[Source]) -> Vec<String> {
-    let modules = module_order(sources, "src/lib.rs");
-    let siblings = ["node", "server"];
-    let siblings = siblings.map(|parent| (parent, module_order(sources, &format!("src/{parent}/mod.rs"))));
     let mut found = Vec::new();
     let mut unsafe_allowed = Vec::new();
     for source in sources {
@@ -95,10 +117,7 @@ fn complaints(sources: &[Source]) -> Vec<String> {
         if !source.path.starts_with("src/") {
             continue;
         }
-        code.uses_only_what_is_above(&modules, &mut found);
-        for (parent, siblings) in &siblings {
-            code.uses_only_siblings_above(parent, siblings, &mut found);
-        }
+        code.uses_only_what_is_above(sources, &mut found);
         code.names_libraries_in_one_place(&mut found);
         if doc_of(&source.text).contains("Pure") {
             code.without_tests().is_pure(&mut found);
@@ -109,13 +128,25 @@ fn complaints(sources: &[Source]) -> Vec<String> {
     found
 }
 
-/// The `mod` lines of a file, lowest module first.
-fn module_order(sources: &[Source], path: &str) -> Vec<String> {
-    let Some(lib) = sources.iter().find(|source| source.path == path) else {
-        return Vec::new();
-    };
-    let words = Code::of(lib).words;
-    words.windows(2).filter(|pair| pair[0].text == "mod").map(|pair| pair[1].text.clone()).collect()
+/// The words of the file that declares the modules of a folder, and its path.
+fn declarations(sources: &[Source], folder: &str) -> Option<(Vec<Word>, String)> {
+    let file = if ORDERED.contains(&folder) { "mod.rs" } else { "lib.rs" };
+    let source = sources.iter().find(|source| source.path == format!("{folder}/{file}"))?;
+    Some((Code::of(source).words, source.path.clone()))
+}
+
+/// The position of a `mod` line.
+fn rank(words: &[Word], module: &str) -> Option<usize> {
+    words.windows(2).position(|pair| pair[0].text == "mod" && pair[1].text == module)
+}
+
+/// Whether the root of a package imports this name from another package.
+fn is_imported(words: &[Word], name: &str) -> bool {
+    let mut imports = words.split(|word| word.text == "use").skip(1);
+    imports.any(|rest| {
+        let path: Vec<_> = rest.iter().take_while(|word| word.text != ";").collect();
+        path[0].text.starts_with("quorate_") && path[path.len() - 1].text == name
+    })
 }
 
 /// The leading `//!` lines.
@@ -174,74 +205,52 @@ impl<'a> Code<'a> {
         format!("{}:{}", self.path, word.line)
     }
 
-    /// `types` for `src/types/key.rs` and for `src/types.rs`; none for the crate's roots.
-    fn module(&self) -> Option<&str> {
-        let inside = self.path.strip_prefix("src/")?;
-        let first = inside.split('/').next()?;
-        let name = first.strip_suffix(".rs").unwrap_or(first);
-        (!["lib", "main"].contains(&name)).then_some(name)
+    /// The folder of the file's package, and its module path there: `types`, `key` for `src/base/types/key.rs`.
+    fn module(&self, sources: &[Source]) -> (String, Vec<&str>) {
+        let mut parts: Vec<&str> = self.path.trim_end_matches(".rs").split('/').skip(1).collect();
+        let package = format!("src/{}", parts[0]);
+        let is_package = declarations(sources, &package).is_some();
+        parts.retain(|part| !["mod", "lib", "main"].contains(part));
+        if is_package { (package, parts.split_off(1)) } else { ("src".to_owned(), parts) }
     }
 
-    /// How many `super::` lead from the file's own level to the crate's root.
-    fn depth(&self) -> usize {
-        let parts = self.path.matches('/').count();
-        if self.path.ends_with("/mod.rs") { parts - 1 } else { parts }
+    /// The path from the root of the package that begins at a word `crate` or `super`.
+    fn path_at<'b>(&'b self, index: usize, own: &[&'b str]) -> Option<Vec<&'b str>> {
+        let word = &self.words[index];
+        if !["crate", "super"].contains(&word.text.as_str()) || self.at(index, -1) == "::" {
+            return None;
+        }
+        let further = (1..).take_while(|step| self.at(index, 2 * step - 1) == "::");
+        let further: Vec<&str> = further.map(|step| self.at(index, 2 * step)).collect();
+        let ups = 1 + further.iter().take_while(|part| **part == "super").count();
+        let kept =
+            if word.text == "crate" { 0 } else { own.len().saturating_sub(ups.checked_sub(word.inside)?) };
+        Some([&own[..kept], &further[ups - 1..]].concat())
     }
 
-    fn uses_only_what_is_above(&self, modules: &[String], found: &mut Vec<String>) {
-        let Some(own) = self.module() else { return };
-        let Some(own_place) = modules.iter().position(|module| module == own) else {
-            found.push(format!("{}:1: src/lib.rs does not declare `{own}`", self.path));
+    fn uses_only_what_is_above(&self, sources: &[Source], found: &mut Vec<String>) {
+        let (package, own) = self.module(sources);
+        let (Some(first), Some((root, file))) = (own.first(), declarations(sources, &package)) else {
             return;
         };
-        for (index, word) in self.words.iter().enumerate() {
-            let named = match word.text.as_str() {
-                "crate" if self.at(index, 1) == "::" => self.at(index, 2),
-                "super" if self.at(index, -1) != "::" => self.beyond_root(index, word),
-                _ => continue,
-            };
-            if named.is_empty() {
-                continue;
-            }
-            match modules.iter().position(|module| module == named) {
-                Some(place) if place <= own_place => {}
-                Some(_) => found.push(format!(
-                    "{}: `{own}` uses `{named}`, which src/lib.rs declares below it",
-                    self.place(word)
-                )),
-                None => found.push(format!(
-                    "{}: `crate::{named}` is no module of src/lib.rs; name the module, so that its place can be checked",
-                    self.place(word)
-                )),
-            }
+        if rank(&root, first).is_none() {
+            return found.push(format!("{}:1: {file} does not declare `{first}`", self.path));
         }
-    }
-
-    /// Inside `src/node` and `src/server`, a module uses only those that `mod.rs` there declares above it.
-    fn uses_only_siblings_above(&self, parent: &str, siblings: &[String], found: &mut Vec<String>) {
-        let inside = self.path.strip_prefix(&format!("src/{parent}/"));
-        let own = inside.and_then(|path| path.split(['/', '.']).next()).filter(|own| *own != "mod");
-        let Some(own) = own else { return };
-        let place = |name: &str| siblings.iter().position(|sibling| sibling == name);
         for (index, word) in self.words.iter().enumerate() {
-            let path = [0, 1, 2, 3].map(|offset| self.at(index, offset));
-            let used = self.at(index, 4);
-            if path == ["crate", "::", parent, "::"] && place(used) > place(own) {
+            let Some(path) = self.path_at(index, &own) else { continue };
+            let Some(depth) = own.iter().zip(&path).position(|(own, used)| own != used) else { continue };
+            let (user, used, place) = (own[depth], path[depth], self.place(word));
+            if depth == 0 && rank(&root, used).is_none() && !is_imported(&root, used) {
                 found.push(format!(
-                    "{}: `{own}` uses `{used}`, which src/{parent}/mod.rs declares below it",
-                    self.place(word)
+                    "{place}: `crate::{used}` is no module of {file}; name the module, so that its place can be checked"
                 ));
             }
+            let folder = [&[package.as_str()], &own[..depth]].concat().join("/");
+            let Some((declared, file)) = declarations(sources, &folder) else { continue };
+            if rank(&declared, used) > rank(&declared, user) {
+                found.push(format!("{place}: `{user}` uses `{used}`, which {file} declares below it"));
+            }
         }
-    }
-
-    /// What a chain of `super::` names at the crate's root; empty while it stays in the module.
-    fn beyond_root(&self, index: usize, word: &Word) -> &str {
-        let mut ups = 0;
-        while self.at(index, 2 * ups) == "super" && self.at(index, 2 * ups + 1) == "::" {
-            ups += 1;
-        }
-        if ups as usize >= self.depth() + word.inside { self.at(index, 2 * ups) } else { "" }
     }
 
     /// Whether the file has a module of ours with this name, which hides a library: it declares the
@@ -334,7 +343,7 @@ fn lies_in(path: &str, place: &str) -> bool {
 mod bad_sources {
     use super::{Source, complaints};
 
-    const LIB: &str = "//! The map.\npub mod low;\npub mod env;\npub mod engine;\npub mod high;\n";
+    const LIB: &str = "//! The map.\npub mod low;\npub mod base;\npub mod storage;\npub mod high;\n";
 
     /// The violations in one file of a crate with four modules.
     fn check(path: &str, text: &str) -> Vec<String> {
@@ -376,16 +385,22 @@ mod bad_sources {
 
     #[test]
     fn a_module_of_the_node_uses_only_those_above_it() {
-        let lib = ("src/lib.rs", "//! The map.\npub mod node;\n");
-        let node = ("src/node/mod.rs", "//! The node.\npub mod first;\npub mod second;\n");
+        let lib = ("src/cluster/lib.rs", "//! The map.\npub mod node;\nuse quorate_base::{env, types};\n");
+        let node = ("src/cluster/node/mod.rs", "//! The node.\npub mod first;\npub mod second;\n");
         let check = |file| {
             let sources = [lib, node, file];
             complaints(&sources.map(|(path, text)| Source { path: path.to_owned(), text: text.to_owned() }))
         };
-        assert!(check(("src/node/second/a.rs", "//! A file.\nuse crate::node::first::X;")).is_empty());
-        let complaints = check(("src/node/first/a.rs", "//! A file.\nuse crate::node::second::X;"));
+        assert!(
+            check((
+                "src/cluster/node/second/a.rs",
+                "//! A file.\nuse crate::node::first::X;\nuse crate::env::Y;"
+            ))
+            .is_empty()
+        );
+        let complaints = check(("src/cluster/node/first/a.rs", "//! A file.\nuse crate::node::second::X;"));
         assert_eq!(complaints.len(), 1, "{complaints:?}");
-        let complaints = check(("src/node/first.rs", "//! A file.\nuse crate::node::second::X;"));
+        let complaints = check(("src/cluster/node/first.rs", "//! A file.\nuse crate::node::second::X;"));
         assert_eq!(complaints.len(), 1, "{complaints:?}");
     }
 
@@ -424,31 +439,31 @@ mod bad_sources {
     #[test]
     fn an_external_library_is_named_in_one_place() {
         for (name, home) in [
-            ("openraft", "src/raft/"),
-            ("sled", "src/engine/sled.rs"),
-            ("libc", "src/engine/sled.rs"),
-            ("tonic", "src/wire/ and src/server/grpc/"),
-            ("bincode", "src/codec/"),
+            ("openraft", "src/cluster/raft/"),
+            ("sled", "src/storage/engine/sled.rs"),
+            ("libc", "src/storage/engine/sled.rs"),
+            ("tonic", "src/api/wire/ and src/server/grpc/"),
+            ("bincode", "src/base/codec/"),
             ("axum", "src/server/http/"),
-            ("rand", "src/env/rng.rs"),
+            ("rand", "src/base/env/rng.rs"),
         ] {
             refused("src/high.rs", &format!("use {name}::X;"), home);
             refused("src/high.rs", &format!("fn f() {{ {name}::f(); }}"), home);
             accepted("src/high.rs", &format!("mod {name};\nuse {name}::X;"));
             accepted("src/high.rs", &format!("use crate::low::{name};\nfn f() {{ {name}::f(); }}"));
         }
-        refused("src/high.rs", "use std::time::SystemTime;", "src/env/clock.rs");
-        accepted("src/env/clock.rs", "use std::time::SystemTime;");
-        accepted("src/env/rng.rs", "use rand::Rng;");
-        refused("src/engine/memory.rs", "use sled::Db;", "src/engine/sled.rs");
+        refused("src/high.rs", "use std::time::SystemTime;", "src/base/env/clock.rs");
+        accepted("src/base/env/clock.rs", "use std::time::SystemTime;");
+        accepted("src/base/env/rng.rs", "use rand::Rng;");
+        refused("src/storage/engine/memory.rs", "use sled::Db;", "src/storage/engine/sled.rs");
     }
 
     #[test]
     fn the_one_allowance_for_unsafe_code() {
-        accepted("src/engine/sled.rs", "#[allow(unsafe_code)]\nfn f() {}");
-        refused("src/engine/sled.rs", "fn f() {}", "must stand once");
+        accepted("src/storage/engine/sled.rs", "#[allow(unsafe_code)]\nfn f() {}");
+        refused("src/storage/engine/sled.rs", "fn f() {}", "must stand once");
         refused(
-            "src/engine/sled.rs",
+            "src/storage/engine/sled.rs",
             "#[allow(unsafe_code)]\nfn f() {}\n#[allow(unsafe_code)]\nfn g() {}",
             "must stand once",
         );

@@ -1073,7 +1073,7 @@ fn a_reader_does_not_wait_for_a_sync() {
         hooks.syncs_held.store(true, Ordering::SeqCst);
         log.append(entries(1, 4..6), no_callback()).await.unwrap();
         while wal.syncs().under_way.is_none() {
-            std::thread::yield_now();
+            tokio::task::yield_now().await;
         }
         assert!(!log.is_cached(&(1..4)));
         assert_eq!(log.read(1..9, usize::MAX).unwrap(), entries(1, 1..6));

@@ -6,7 +6,9 @@
 mod admin;
 mod etcd;
 mod forwards;
+mod history;
 mod merge;
+mod recovery;
 mod transactions;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -43,12 +45,12 @@ use quorate::wire::proto::v1::placement_client::PlacementClient;
 use quorate::wire::request::{
     APPENDS_IN_FLIGHT_MAX, AddReplica, AdminRequest, AdminResponse, AppendRequest, AppendResponse, BatchGet,
     BecomeLeader, Call, ChangesPage, Channel, Check, CheckResult, Confirmation, ConsistentSnapshot,
-    CreateReplica, Creation, Follow, Followed, FormRequest, FormResponse, Get, GroupStatus, HashedRange,
-    InitialNode, InternalRequest, InternalResponse, JoinRequest, JoinResponse, KeyRequest, KeyResponse,
-    MembershipStatus, NodeStatus, Page, QuietHeartbeat, RaftRequest, RaftResponse, RaiseTimestamp,
-    ReadChanges, ReadableShard, ReplicaName, Request, Response, Route, RoutingRequest, RoutingResponse, Scan,
-    Service, ShardRoute, SnapshotHeader, SplitShard, StatusQuery, TransferLeader, Unordered, VoteRequest,
-    VoteResponse,
+    CreateReplica, Creation, FormRequest, FormResponse, Get, GroupStatus, HashedRange, InitialNode,
+    InternalRequest, InternalResponse, JoinRequest, JoinResponse, KeyRequest, KeyResponse, MembershipStatus,
+    NodeStatus, Page, QuietAnswer, QuietHeartbeat, QuietHeartbeats, RaftRequest, RaftResponse,
+    RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName, Request, Response, Route, RoutingRequest,
+    RoutingResponse, Scan, Service, ShardRoute, SnapshotHeader, SplitShard, StatusQuery, TransferLeader,
+    Unordered, VoteRequest, VoteResponse, WatchShard, WatchedShard,
 };
 use quorate::wire::status;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -303,14 +305,14 @@ impl RecordingNode {
                     rest_below: wanted.below,
                 }))
             }
-            Request::Keys(KeyRequest::Follow(follow)) => {
+            Request::Keys(KeyRequest::WatchShard(follow)) => {
                 let version = |value| KeyVersion {
                     key: "k".into(),
                     value,
                     version: Timestamp(3),
                     ttl: quorate::types::Ttl::from_seconds(7),
                 };
-                Response::Keys(KeyResponse::Follow(Followed {
+                Response::Keys(KeyResponse::WatchShard(WatchedShard {
                     versions: vec![version(Some(Bytes::new())), version(None)],
                     up_to: follow.after.unwrap_or(Timestamp(4)),
                     end: follow.part.end,
@@ -373,6 +375,7 @@ impl RecordingNode {
             Request::Internal(InternalRequest::Etcd(request)) => {
                 Response::Internal(InternalResponse::Etcd(etcd::answer(*request)))
             }
+            Request::Internal(InternalRequest::History(_)) => Response::Internal(history::response()),
             Request::Internal(InternalRequest::ApplyStep(request)) => {
                 Response::Internal(transactions::outcome(&request))
             }
@@ -383,10 +386,32 @@ impl RecordingNode {
                 Response::Internal(InternalResponse::HasChanged(since.0 == 8))
             }
             Request::Internal(InternalRequest::HoldKeys(_)) => Response::Internal(InternalResponse::HoldKeys),
+            Request::Admin(AdminRequest::Recover(request)) => {
+                Response::Admin(AdminResponse::Recover(recovery::report(request)))
+            }
+            Request::Internal(InternalRequest::SurveyNode(probed)) => {
+                Response::Internal(InternalResponse::SurveyNode(recovery::survey(probed)))
+            }
+            Request::Internal(InternalRequest::RecoverNode(_)) => {
+                Response::Internal(InternalResponse::RecoverNode)
+            }
             Request::Internal(InternalRequest::Clock) => Response::Internal(InternalResponse::Clock(7)),
             Request::Internal(InternalRequest::QuietHeartbeats(heartbeats)) => {
-                let rejected = heartbeats.iter().skip(1).map(|heartbeat| heartbeat.route.to);
-                Response::Internal(InternalResponse::QuietHeartbeats(rejected.collect()))
+                let rejected = heartbeats.heartbeats.iter().skip(1).map(|heartbeat| heartbeat.route.to);
+                let answer = QuietAnswer { rejected: rejected.collect(), keeps_list: heartbeats.list == 7 };
+                Response::Internal(InternalResponse::QuietHeartbeats(answer))
+            }
+            Request::Internal(InternalRequest::ReadPositions(questions)) => {
+                let position = |(group, Confirmation { term, .. })| {
+                    (group != GroupId::Placement).then_some(Position { term, index: 9 })
+                };
+                Response::Internal(InternalResponse::ReadPositions(
+                    questions.into_iter().map(position).collect(),
+                ))
+            }
+            Request::Internal(InternalRequest::Terms(routes)) => {
+                let term = |route: &Route| (route.group != GroupId::Placement).then_some(route.to.0);
+                Response::Internal(InternalResponse::Terms(routes.iter().map(term).collect()))
             }
         })
     }
@@ -770,7 +795,7 @@ fn one_of_each_request() -> Vec<Request> {
         let part = KeyRange { start: Key::new(), end: end.map(Key::from) };
         let (range, wait, age_max) =
             (KeyRange::of_prefix(b"k"), Duration::from_secs(2), Duration::from_secs(3));
-        Request::Keys(KeyRequest::Follow(Follow { range, part, after, wait, age_max }))
+        Request::Keys(KeyRequest::WatchShard(WatchShard { range, part, after, wait, age_max }))
     };
     let requests = vec![
         put("k", "v"),
@@ -797,7 +822,15 @@ fn one_of_each_request() -> Vec<Request> {
         Request::Raft(route(GroupId::Placement), RaftRequest::Append(append(6))),
         Request::Raft(route(shard), RaftRequest::Term),
         Request::Raft(route(shard), RaftRequest::BecomeLeader(take)),
-        Request::Internal(InternalRequest::QuietHeartbeats(vec![quiet(shard), quiet(GroupId::Placement)])),
+        Request::Internal(InternalRequest::QuietHeartbeats(QuietHeartbeats {
+            heartbeats: vec![quiet(shard), quiet(GroupId::Placement)],
+            list: 7,
+        })),
+        Request::Internal(InternalRequest::ReadPositions(vec![
+            (shard, confirmation),
+            (GroupId::Placement, confirmation),
+        ])),
+        Request::Internal(InternalRequest::Terms(vec![route(shard), route(GroupId::Placement)])),
         Request::Internal(InternalRequest::Form(form)),
         Request::Internal(InternalRequest::Join(JoinRequest {
             token: "token".to_owned(),
@@ -831,9 +864,11 @@ fn one_of_each_request() -> Vec<Request> {
         .into_iter()
         .chain(of_keyspace)
         .chain(admin::requests())
+        .chain([history::request()])
         .chain(merge::requests())
         .chain(etcd::requests())
         .chain(transactions::requests())
+        .chain(recovery::requests())
         // Must be last: its stream sends requests for a moment after the first answer.
         .chain([Request::Routing(RoutingRequest::Routes(0))])
         .collect()
@@ -846,7 +881,7 @@ fn within(request: &Request) -> Option<Request> {
         Request::Keys(KeyRequest::Get(get)) => (KeyRequest::Get(get), None),
         Request::Keys(KeyRequest::BatchGet(get)) => (KeyRequest::BatchGet(get), None),
         Request::Keys(KeyRequest::Scan(scan)) => (KeyRequest::Scan(scan), place()),
-        Request::Keys(KeyRequest::Follow(follow)) => (KeyRequest::Follow(follow), None),
+        Request::Keys(KeyRequest::WatchShard(follow)) => (KeyRequest::WatchShard(follow), None),
         Request::Keys(KeyRequest::Write(write)) => {
             let is_range = matches!(write.kind, WriteKind::Range { .. });
             let resume = place().filter(|_| is_range);

@@ -12,7 +12,7 @@ use quorate::env::clock::Clock;
 use quorate::env::rng::Randomness;
 use quorate::error::Result;
 use quorate::testkit::mix::Target;
-use quorate::types::read::{Follow, ReadChanges};
+use quorate::types::read::{ReadChanges, WatchShard};
 use quorate::types::{Key, KeyRange, Timestamp};
 use quorate::wire::request::KeyRequest;
 use tokio::task::JoinSet;
@@ -137,8 +137,8 @@ impl Reader {
 
 async fn follow(kv: &Kv, range: KeyRange, after: Timestamp) -> Result<Claim> {
     let (start, wait, age_max) = (range.start.clone(), Duration::ZERO, Duration::from_secs(60));
-    let follow = Follow { range, part: KeyRange::ALL, after: Some(after), wait, age_max };
-    let (request, answer_of) = KeyRequest::follow(follow).split();
+    let follow = WatchShard { range, part: KeyRange::ALL, after: Some(after), wait, age_max };
+    let (request, answer_of) = KeyRequest::watch_shard(follow).split();
     let followed = answer_of(kv.ask(request, None).await?)?;
     Ok(Claim::new(
         "Follow",

@@ -11,21 +11,23 @@ use quorate::env::lifetime::Lifetime;
 use quorate::env::tasks::TaskSet;
 use quorate::node::changes::merge::Merges;
 use quorate::node::cluster::initial_nodes::Formed;
+use quorate::node::cluster::introductions::Introductions;
 use quorate::node::cluster::layout;
 use quorate::node::cluster::members::Members;
 use quorate::node::replicas::boot::Boot;
 use quorate::node::replicas::checkpoint::Checkpoints;
 use quorate::node::replicas::registry::Registry;
 use quorate::node::selfcheck;
-use quorate::server::assembly::Assembly;
+use quorate::server::health::readiness_state::Readiness;
+use quorate::server::health::space::Space;
 use quorate::server::host_cell::HostCell;
-use quorate::server::readiness_state::Readiness;
-use quorate::server::space::Space;
+use quorate::server::start::assembly::Assembly;
 use quorate::testkit::disk::CrashDisk;
-use quorate::types::node::{Identity, Role};
+use quorate::types::node::{Identity, Role, StartId};
 use quorate::types::rule::Labels;
 use quorate::types::{ClusterId, Incarnation, NodeId};
-use quorate::wire::request::{Channel, InitialNode};
+use quorate::wire::identity::IdentityCell;
+use quorate::wire::request::{Channel, InitialNode, Introduction};
 use quorate::{raft, wal};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -46,12 +48,18 @@ const BUFFER: buffer::Options = buffer::Options { bytes: 64 * 1024, merged_bytes
 const REPAIR: Duration = Duration::from_millis(700);
 /// Errors that a node may report after a simulated disk fault.
 const EXPECTED_ERRORS: [&str; 2] = ["injected sync failure", "no storage space"];
+/// The error of a lost node that returns.
+const REMOVED: &str = "was removed from the cluster";
+/// Longer than any run.
+const FOREVER: Duration = Duration::from_secs(1_000_000);
 
 pub struct Cluster {
     pub net: Arc<Net>,
     machines: Vec<Machine>,
     sizes: Sizes,
     trace: Trace,
+    /// Whether nodes introduce themselves, as processes do before they open their stores.
+    has_introductions: bool,
 }
 
 /// The disk, engine and clock of a node, and the node itself while it runs.
@@ -66,6 +74,8 @@ struct Machine {
     back_at: Option<Instant>,
     /// A disk fault was injected, so the node may end once without being stopped.
     may_fail: bool,
+    is_lost: bool,
+    starts: Vec<StartId>,
 }
 
 /// A running node.
@@ -108,25 +118,32 @@ impl Cluster {
             node: None,
             back_at: None,
             may_fail: false,
+            is_lost: false,
+            starts: Vec::new(),
         });
-        Cluster { net, machines: machines.collect(), sizes: plan.sizes, trace }
+        Cluster { net, machines: machines.collect(), sizes: plan.sizes, trace, has_introductions: false }
     }
 
-    /// The ids of all nodes.
+    /// Lets nodes introduce themselves from their next start on.
+    pub fn introduce_nodes(&mut self) {
+        self.has_introductions = true;
+    }
+
+    /// The ids of all nodes that are not lost.
     pub fn ids(&self) -> Vec<NodeId> {
-        self.machines.iter().map(|machine| machine.id).collect()
+        self.machines.iter().filter(|machine| !machine.is_lost).map(|machine| machine.id).collect()
     }
 
     /// Starts a stopped node.
     pub fn start(&mut self, id: NodeId) {
         let initial_nodes: Vec<InitialNode> =
             self.machines.iter().map(|machine| initial_node(machine.id)).collect();
-        let channel = self.net.channel(id);
-        let sizes = self.sizes;
-        let machine = self.machine(id);
-        if machine.node.is_some() {
+        if self.runs(id) {
             return;
         }
+        let channel = self.net.channel(id);
+        let (sizes, has_introductions) = (self.sizes, self.has_introductions);
+        let machine = self.machine(id);
         let (life, steps, handler) = (Lifetime::new(), Arc::new(Steps::default()), HostCell::default());
         let (opened, failure) = (Arc::default(), Arc::default());
         let node = Node {
@@ -140,9 +157,17 @@ impl Cluster {
             Ok(assembly) => assembly,
             Err(error) => return machine.remain_stopped(&error.to_string()),
         };
-        let reached = handler.clone();
+        let introductions = has_introductions.then(|| machine.introductions(&assembly));
+        let reached =
+            Reached { handler: handler.clone(), introductions: introductions.clone(), life: life.clone() };
         tokio::spawn(life.clone().run(async move {
             let mut tasks = TaskSet::new();
+            if let Some(introductions) = introductions {
+                if let Err(objection) = introductions.ask().await {
+                    return fail(objection.to_string());
+                }
+                tasks.spawn("introductions", |stop| introductions.run(Arc::clone(&assembly.boot.fail), stop));
+            }
             let why = match assembly.open(&handler, &mut tasks).await {
                 Ok(stores) => {
                     let host = handler.get().expect("it is open");
@@ -169,7 +194,7 @@ impl Cluster {
         });
         machine.node = Some(node);
         machine.back_at = None;
-        self.net.put(id, Reached { handler: reached, life });
+        self.net.put(id, reached);
         self.trace.log(format_args!("{id} starts"));
     }
 
@@ -186,6 +211,32 @@ impl Cluster {
         }
     }
 
+    /// Stops a node, and does not restart it.
+    pub fn lose(&mut self, id: NodeId, how: Crash) {
+        self.crash(&[id], how, None, FOREVER);
+        let machine = self.machine(id);
+        (machine.is_lost, machine.back_at) = (true, None);
+    }
+
+    /// Starts a lost node once.
+    pub fn start_lost(&mut self, id: NodeId) {
+        self.start(id);
+        self.machine(id).planned_crash = Some((Crash::Kill { kept: u64::MAX }, FOREVER));
+    }
+
+    /// Whether a node was started, and its end has not been collected.
+    pub fn runs(&self, id: NodeId) -> bool {
+        self.machines.iter().any(|machine| machine.id == id && machine.node.is_some())
+    }
+
+    /// Cancels the stops that are planned for a later step.
+    pub fn cancel_crashes(&mut self) {
+        self.machines
+            .iter()
+            .filter_map(|machine| machine.node.as_ref())
+            .for_each(|node| node.steps.count_until(None));
+    }
+
     /// Cleans up after nodes that have ended, and restarts nodes that are due.
     pub fn collect_ended(&mut self) -> EndedNodes {
         let mut ended_nodes = EndedNodes::default();
@@ -199,8 +250,10 @@ impl Cluster {
                 machine.planned_crash.take().unwrap_or((Crash::Kill { kept: u64::MAX }, REPAIR));
             self.trace.log(format_args!("{} has ended: {how:?} {failure:?}", machine.id));
             ended_nodes.nodes.push(machine.id);
-            let is_expected =
-                |why: &String| machine.may_fail && EXPECTED_ERRORS.iter().any(|text| why.contains(text));
+            let is_expected = |why: &String| match machine.is_lost {
+                true => why.contains(REMOVED),
+                false => machine.may_fail && EXPECTED_ERRORS.iter().any(|text| why.contains(text)),
+            };
             if let Some(why) = failure.filter(|why| !is_expected(why)) {
                 ended_nodes.unexpected.push(format!("{} ended unexpectedly: {why}", machine.id));
             }
@@ -326,6 +379,24 @@ impl Machine {
             true => None,
             false => lock(&node.opened).clone(),
         }
+    }
+
+    fn introductions(&mut self, assembly: &Assembly) -> Introductions {
+        self.starts.push(StartId(self.starts.len() as u64));
+        let own = Introduction {
+            cluster: CLUSTER,
+            member: assembly.member.clone(),
+            starts: self.starts.clone(),
+            dry_run: false,
+        };
+        let connection = (IdentityCell::of(assembly.identity), Arc::clone(&assembly.boot.channel));
+        Introductions::new(
+            own,
+            assembly.formed.token.clone(),
+            Vec::new(),
+            Arc::clone(&assembly.members),
+            connection,
+        )
     }
 
     fn remain_stopped(&mut self, why: &str) {

@@ -23,8 +23,18 @@ pub struct Plan {
     pub faults: Vec<Fault>,
     /// The only faults are single nodes that end.
     pub has_only_crashes: bool,
+    pub scenario: Scenario,
+}
+
+/// The clients and the course of a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scenario {
+    /// All kinds of clients.
+    Mixed,
     /// The bank has the only clients.
-    pub has_only_bank: bool,
+    Bank,
+    /// A majority is lost after the last fault, and the cluster is recovered.
+    Recovery,
 }
 
 /// Small limits, so that rare events happen within a run.
@@ -107,6 +117,8 @@ const MERGES: u64 = 8;
 const MERGE_MS: u64 = 4_000;
 /// Seeds from this one on have only the bank. Such a run takes a fraction of the time of the others.
 pub const FIRST_OF_BANK: u64 = 1_000_000;
+/// Seeds from this one on lose a majority. These runs are short too.
+pub const FIRST_OF_RECOVERY: u64 = 2_000_000;
 /// The time in which each node of the bank ends once.
 const BANK_MS: u64 = 2_400;
 const HOUR_MS: i64 = 3_600_000;
@@ -118,6 +130,7 @@ impl Plan {
     pub fn of(seed: u64) -> Plan {
         let mut randomness = Seeded::new(seed);
         match seed % MERGES {
+            _ if seed >= FIRST_OF_RECOVERY => Plan::recovery(&mut randomness),
             _ if seed >= FIRST_OF_BANK => Plan::bank(&mut randomness).with_faults_of_time(&mut randomness),
             0 => Plan::merges(&mut randomness),
             _ => Plan::any(&mut randomness).with_faults_of_time(&mut randomness),
@@ -189,7 +202,42 @@ impl Plan {
             settings: Vec::new(),
             faults,
             has_only_crashes: false,
-            has_only_bank: true,
+            scenario: Scenario::Bank,
+        }
+    }
+
+    /// Shards are split, merged and moved while some nodes fall behind. The last split or merge begins just before the loss.
+    fn recovery(randomness: &mut Seeded) -> Plan {
+        let nodes = [3, 3, 4, 5, 5, 6][randomness.below(6) as usize];
+        let mut faults = Vec::new();
+        let has_five_replicas = nodes >= 5 && randomness.below(2) == 0;
+        if has_five_replicas {
+            faults.push(Fault { at_ms: 0, what: What::Rule { prefix: "", replicas: 5 } });
+        }
+        let loss_ms = if has_five_replicas { 4_000 } else { 500 } + randomness.below(1_500);
+        for turn in 0..10 {
+            let (key, node) = (KEYS + randomness.below(ACCOUNTS), 1 + randomness.below(nodes));
+            let what = match if turn == 0 { randomness.below(4) } else { randomness.below(10) } {
+                0 | 1 => What::Split { key },
+                2 | 3 => What::Merge { key },
+                4 | 5 => What::Move { key, to: node },
+                6 => What::Transfer { key, to: node },
+                7 => What::Cut { links: cut_links(randomness, nodes), for_ms: 50 + randomness.below(2_000) },
+                8 => What::Slow { node, delay_ms: 1 + randomness.below(300), clients: false, for_ms: 2_000 },
+                _ => What::Checkpoint { node },
+            };
+            let before_ms = if turn == 0 { 0 } else { randomness.below(loss_ms.min(1_500)) };
+            faults.push(Fault { at_ms: loss_ms - before_ms, what });
+        }
+        faults.sort_by_key(|fault| fault.at_ms);
+        Plan {
+            nodes,
+            drifts_ppm: vec![0; nodes as usize],
+            sizes: sizes(randomness),
+            settings: Vec::new(),
+            faults,
+            has_only_crashes: false,
+            scenario: Scenario::Recovery,
         }
     }
 
@@ -223,7 +271,7 @@ impl Plan {
             settings: Vec::new(),
             faults,
             has_only_crashes: true,
-            has_only_bank: false,
+            scenario: Scenario::Mixed,
         }
     }
 
@@ -272,7 +320,7 @@ impl Plan {
             settings: settings(randomness),
             faults,
             has_only_crashes: false,
-            has_only_bank: false,
+            scenario: Scenario::Mixed,
         }
     }
 
@@ -280,6 +328,7 @@ impl Plan {
     /// some itself.
     pub fn least_voters(&self) -> usize {
         let wanted = self.faults.iter().map(|fault| match fault.what {
+            _ if self.scenario == Scenario::Recovery => 0,
             What::Move { .. } => 0,
             What::Rule { replicas, .. } => replicas,
             _ => 3,
@@ -402,7 +451,7 @@ fn victims(randomness: &mut Seeded, nodes: u64) -> Vec<u64> {
     }
 }
 
-fn crash(randomness: &mut Seeded) -> Crash {
+pub fn crash(randomness: &mut Seeded) -> Crash {
     let kept = match randomness.below(3) {
         0 => 0,
         1 => u64::MAX,

@@ -1,5 +1,5 @@
-//! Workers that compete for a lock with a time to live. They renew it for a while, and never release it. No two may hold it
-//! at once.
+//! Workers that compete for a lock with a time to live. No two may hold it at once. Some renew it by hand for a
+//! while and never release it, and one uses `Kv::lock`.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -32,6 +32,8 @@ pub struct Locks {
 struct Held {
     /// The last holder, and until when it may use the lock.
     last: Option<(usize, Instant)>,
+    /// The version with which the lock was last taken.
+    fence: Timestamp,
     taken: u64,
     violations: Vec<String>,
 }
@@ -42,6 +44,7 @@ impl Locks {
         for worker in 0..WORKERS {
             workers.spawn(work(worker, Kv::new(copies::sender(target, worker)), Arc::clone(&held)));
         }
+        workers.spawn(work_with_lock(WORKERS, Kv::new(copies::sender(target, WORKERS)), Arc::clone(&held)));
         Locks { _workers: workers, held }
     }
 
@@ -71,17 +74,42 @@ async fn work(worker: usize, kv: Kv, held: Arc<Mutex<Held>>) {
         let (Outcome::Done { version: own, .. }, true) = (written.outcome, Instant::now() < until) else {
             continue;
         };
-        let mut held = lock(&held);
-        if let Some((other, end)) = held.last.filter(|(other, end)| *other != worker && *end > Instant::now())
-        {
-            let early = end - Instant::now();
-            held.violations
-                .push(format!("worker {worker} has got the lock of worker {other} {early:?} too early"));
-        }
-        held.last = Some((worker, until));
-        held.taken += u64::from(expected == Timestamp::ZERO);
+        lock(&held).record(worker, until, (expected == Timestamp::ZERO).then_some(own));
         if Randomness.below(3) > 0 {
             version = own;
         }
+    }
+}
+
+async fn work_with_lock(worker: usize, kv: Kv, held: Arc<Mutex<Held>>) {
+    let ttl = Ttl::from_seconds(TTL_S).expect("it is not 0");
+    loop {
+        sleep(Duration::from_millis(1 + Randomness.below(10 * PAUSE_MS))).await;
+        let Ok(Some(mut own)) = kv.lock(KEY, ttl, Some(4 * ttl.duration())).await else { continue };
+        let (end, mut fence) = (Instant::now() + ttl.duration(), Some(own.fence()));
+        while own.is_held() && Instant::now() < end {
+            lock(&held).record(worker, own.until(), fence.take());
+            own.changed().await;
+        }
+        lock(&held).last.take_if(|(holder, _)| *holder == worker);
+        let _ = own.release().await;
+    }
+}
+
+impl Held {
+    /// `fence` is set if the worker has just taken the free lock.
+    fn record(&mut self, worker: usize, until: Instant, fence: Option<Timestamp>) {
+        if let Some((other, end)) = self.last.filter(|(other, end)| *other != worker && *end > Instant::now())
+        {
+            let early = end - Instant::now();
+            self.violations
+                .push(format!("worker {worker} has got the lock of worker {other} {early:?} too early"));
+        }
+        self.last = Some((worker, until));
+        let Some(fence) = fence else { return };
+        if fence <= self.fence {
+            self.violations.push(format!("worker {worker} has the fence {fence} after {}", self.fence));
+        }
+        (self.fence, self.taken) = (fence, self.taken + 1);
     }
 }

@@ -5,6 +5,7 @@
 //! cargo test --test simulation                          100 seeds
 //! cargo test --test simulation -- --seeds 500           more seeds
 //! cargo test --test simulation -- --first 1000000       short runs with only the bank
+//! cargo test --test simulation -- --first 2000000       short runs that lose a majority and recover
 //! cargo test --test simulation -- --seed 17             one seed, with the events before a failure
 //! cargo test --test simulation -- --seed 17 --shrink    the fewest faults that still cause the failure
 //! cargo test --test simulation -- --seed 17 --trace     all events
@@ -13,11 +14,11 @@
 //!
 //! A run starts with a fault phase, in which clients use all operations of a shard. In the recovery phase,
 //! every node must restart, every group must get a leader, the replicas of each shard must become equal, and
-//! all acknowledged writes must be present. `quorate::testkit::invariants` is checked during the whole run,
+//! all acknowledged writes must be present. `invariants` is checked during the whole run,
 //! and `quorate::testkit::linear` afterwards. During the fault phase, all keys are also read at one timestamp after the
 //! other, as by a backup, and compared with the acknowledged writes. So are the changes that a watch of all keys returns.
 //! `claims` requires of every reader of changes that nothing is missing up to the timestamp that it reports.
-//! `bank`, `counters`, `locks` and `weak_reads` check their own promises.
+//! `bank`, `counters`, `crowds`, `locks` and `weak_reads` check their own promises.
 //!
 //! Simulated are time (tokio's paused clock, which advances when no task can run), random numbers
 //! (`env::rng`, and the generators of openraft and tokio use the seed), the network (`net`, which implements
@@ -27,6 +28,8 @@
 #![allow(clippy::unwrap_used)]
 #![allow(unreachable_pub)]
 
+// The program `processes` runs the unit tests of these modules. Here they are left out, but not their imports.
+#[allow(unused_imports, dead_code)]
 #[path = "mod.rs"]
 mod simulation;
 
@@ -157,7 +160,7 @@ fn shrink(seed: u64, whole: Plan) -> ExitCode {
 
 fn many(arguments: &Arguments) -> ExitCode {
     let (mut passed, mut failed) = (0, 0);
-    for seed in seeds::REPEATED {
+    for seed in seeds::REPEATED.map(|seed| arguments.first + seed - 1) {
         match seeds::is_deterministic(seed) {
             true => passed += 1,
             false => failed += 1,

@@ -1,12 +1,15 @@
 //! A simulated cluster, for the program `simulation` and for `cargo test`.
 
+pub mod invariants;
 pub mod bank;
 pub mod changes;
 pub mod claims;
 pub mod cluster;
 pub mod copies;
 pub mod counters;
+pub mod crowds;
 pub mod fault;
+pub mod ledger;
 pub mod locks;
 pub mod net;
 pub mod run;

@@ -18,14 +18,16 @@ use futures::{FutureExt, StreamExt, stream};
 use quorate::env::lifetime::Lifetime;
 use quorate::env::rng::Randomness;
 use quorate::error::{Error, Result};
+use quorate::node::cluster::introductions::Introductions;
 use quorate::server::host_cell::HostCell;
 use quorate::types::NodeId;
 use quorate::types::log::Vote;
 use quorate::types::node::{DiskSpace, Member};
 use quorate::types::report::FEATURE_LEVEL;
 use quorate::wire::request::{
-    APPENDS_IN_FLIGHT_MAX, AppendRequest, AppendResponse, Call, Channel, InternalRequest, KeyRequest,
-    RaftRequest, Request, Response, Route, RoutingRequest, Service, SnapshotHeader,
+    APPENDS_IN_FLIGHT_MAX, AppendRequest, AppendResponse, Call, Channel, FormResponse, InternalRequest,
+    InternalResponse, KeyRequest, RaftRequest, Request, Response, Route, RoutingRequest, Service,
+    SnapshotHeader,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -71,6 +73,8 @@ pub struct Slow {
 #[derive(Clone)]
 pub struct Reached {
     pub handler: HostCell,
+    /// `None` in runs whose nodes do not introduce themselves.
+    pub introductions: Option<Introductions>,
     pub life: Lifetime,
 }
 
@@ -85,6 +89,8 @@ struct State {
     nodes: BTreeMap<NodeId, Reached>,
     /// Nodes whose machine has no power, so that connections are not refused but time out.
     off: BTreeSet<NodeId>,
+    /// Each running node with the members that it knows to be removed. It exchanges only introductions with them.
+    removed: BTreeSet<(NodeId, NodeId)>,
     links: LinkState,
 }
 
@@ -125,6 +131,7 @@ impl Net {
 
     /// The channel of a node or of the clients.
     pub fn channel(self: &Arc<Net>, from: NodeId) -> Arc<dyn Channel> {
+        self.state().removed.retain(|(node, _)| *node != from);
         Arc::new(Port { net: Arc::clone(self), from })
     }
 
@@ -180,6 +187,15 @@ impl Net {
             .ok_or_else(|| Error::unavailable(node, "connection refused"))
     }
 
+    /// The receiver of a call that names its sender.
+    fn find_member(&self, from: NodeId, to: NodeId) -> Result<Reached> {
+        let is_removed = [(from, to), (to, from)].iter().any(|pair| self.state().removed.contains(pair));
+        match is_removed {
+            true => Err(Error::unavailable(to, "one of the nodes was removed")),
+            false => self.find(to),
+        }
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("nothing panics under this lock")
     }
@@ -201,7 +217,11 @@ impl Channel for Port {
         self.node(NodeId(id.expect("an address is n and a number")))
     }
 
-    fn learn(&self, _member: Member) {}
+    fn learn(&self, member: Member) {
+        if member.is_removed() {
+            self.net.state().removed.insert((self.from, member.id));
+        }
+    }
 
     /// Copies the information that real nodes attach to their answers. `None` if the node is not reachable.
     fn disk_space(&self, node: NodeId) -> Option<DiskSpace> {
@@ -227,7 +247,10 @@ impl Connection {
         }
         let (write, what) = (call.request.write_id(), kind(&call.request));
         self.net.travel(self.from, self.to).await?;
-        let reached = self.net.find(self.to)?;
+        let reached = match call.request {
+            Request::Internal(InternalRequest::Form(_)) => self.net.find(self.to)?,
+            _ => self.net.find_member(self.from, self.to)?,
+        };
         self.net.trace.log(format_args!("{} → {} {what}", self.from, self.to));
         self.net.watch.request(self.from, self.to, &call.request);
         // Writes are not duplicated here, because clients retry them under the same id. If a write was
@@ -318,10 +341,22 @@ impl Connection {
 /// Calls the handler of a node. `None` if the node ends before it answers.
 async fn deliver(reached: &Reached, call: Call) -> Option<Result<Response>> {
     let (answered, answer) = oneshot::channel();
-    let handler = reached.handler.clone();
-    let life = reached.life.clone();
+    let Reached { handler, introductions, life } = reached.clone();
     tokio::spawn(life.run(async move {
-        let _ = answered.send(handler.call(call).await);
+        let response = match (&call.request, introductions) {
+            (Request::Internal(InternalRequest::Form(request)), Some(introductions)) => {
+                let welcome = Some(Box::new(introductions.welcome(request).await));
+                let formed = FormResponse::Formed {
+                    token: request.token.clone(),
+                    cluster: request.list,
+                    initial_nodes: Vec::new(),
+                    welcome,
+                };
+                Ok(Response::Internal(InternalResponse::Form(formed)))
+            }
+            _ => handler.call(call).await,
+        };
+        let _ = answered.send(response);
     }));
     answer.await.ok()
 }
@@ -353,7 +388,7 @@ impl Service for Connection {
     ) -> BoxStream<'static, Result<AppendResponse>> {
         let to = self.to;
         let cut = move || Error::unavailable(to, "the connection broke");
-        let reached = match self.net.find(to) {
+        let reached = match self.net.find_member(self.from, to) {
             Ok(reached) => reached,
             Err(error) => return stream::once(self.clone().refused(error)).boxed(),
         };
@@ -425,7 +460,7 @@ impl Service for Connection {
         header: SnapshotHeader,
         chunks: BoxStream<'static, Result<Bytes>>,
     ) -> BoxFuture<'static, Result<Vote>> {
-        let reached = match self.net.find(self.to) {
+        let reached = match self.net.find_member(self.from, self.to) {
             Ok(reached) => reached,
             Err(error) => return self.clone().refused(error).boxed(),
         };
@@ -476,7 +511,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Internal(InternalRequest::Report(_)) => "report",
         Request::Keys(KeyRequest::RaiseTimestamp(_)) => "raise timestamp",
         Request::Keys(KeyRequest::ReadChanges(_)) => "read changes",
-        Request::Keys(KeyRequest::Follow(_)) => "follow",
+        Request::Keys(KeyRequest::WatchShard(_)) => "follow",
         Request::Admin(_) => "administration",
         Request::Keyspace(_) => "within",
         Request::Routing(RoutingRequest::Locate(_)) => "locate",
@@ -485,13 +520,18 @@ fn kind(request: &Request) -> &'static str {
         Request::Internal(InternalRequest::Membership(_)) => "membership",
         Request::Internal(InternalRequest::ReplicaLeft(_)) => "replica left",
         Request::Internal(InternalRequest::CheckReplica(..)) => "check replica",
+        Request::Internal(InternalRequest::History(_)) => "history",
         Request::Internal(InternalRequest::Merge(_)) => "merge",
         Request::Internal(InternalRequest::Etcd(_)) => "etcd",
         Request::Internal(InternalRequest::QuietHeartbeats(_)) => "quiet heartbeats",
+        Request::Internal(InternalRequest::Terms(_)) => "terms",
+        Request::Internal(InternalRequest::ReadPositions(_)) => "read positions",
         Request::Internal(InternalRequest::ApplyStep(_)) => "step",
         Request::Internal(InternalRequest::AttemptState(_)) => "attempt state",
         Request::Internal(InternalRequest::HasChanged(..)) => "has changed",
         Request::Internal(InternalRequest::HoldKeys(_)) => "hold keys",
+        Request::Internal(InternalRequest::SurveyNode(_)) => "survey",
+        Request::Internal(InternalRequest::RecoverNode(_)) => "step of a recovery",
         Request::Internal(InternalRequest::Clock) => "clock",
     }
 }

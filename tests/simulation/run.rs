@@ -2,11 +2,13 @@
 //! recovers and no data is missing.
 
 mod only_bank;
+mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::simulation::invariants::ranges;
 use quorate::client::kv::WriteOptions;
 use quorate::client::{Admin, Kv, RequestIds, Sender, sender};
 use quorate::env::clock::Clock;
@@ -15,9 +17,8 @@ use quorate::env::rng::Randomness;
 use quorate::hlc::OBSERVE_AHEAD_MS_MAX;
 use quorate::node::changes::merge::MergePlan;
 use quorate::node::replicas::registry::Registry;
-use quorate::placement::{PlacementState, Policy};
+use quorate::placement::PlacementState;
 use quorate::raft::Leadership;
-use quorate::testkit::invariants::ranges;
 use quorate::testkit::linear::CheckResult;
 use quorate::testkit::mix::Mix;
 use quorate::testkit::mix::layout::Layout;
@@ -26,6 +27,7 @@ use quorate::testkit::observed::{Answer, Observed};
 use quorate::testkit::{linear, mix};
 use quorate::types::node::Duty;
 use quorate::types::overview::Arrangement;
+use quorate::types::policy::Policy;
 use quorate::types::rule::{Rule, rule_of};
 use quorate::types::shard::ShardDescriptor;
 use quorate::types::{GroupId, Key, NodeId, ReplicaId, ShardId};
@@ -39,7 +41,8 @@ use super::claims;
 use super::cluster::{Cluster, EPOCH_MS, Opened};
 use super::copies::Copies;
 use super::counters::{self, Counters};
-use super::fault::{Crash, Fault, KEYS, Plan, What};
+use super::crowds::Crowds;
+use super::fault::{Crash, Fault, KEYS, Plan, Scenario, What};
 use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
 use super::seeds;
@@ -100,9 +103,10 @@ pub fn run(seed: u64, plan: &Plan, trace_all: bool) -> Outcome {
     let _seeded = rng::seed_thread(seed);
     let mut outcome = runtime.block_on(async {
         let mut run = Run::new(seed, plan, trace_all);
-        match plan.has_only_bank {
-            true => run.play_bank(plan).await,
-            false => run.play(plan).await,
+        match plan.scenario {
+            Scenario::Mixed => run.play(plan).await,
+            Scenario::Bank => run.play_bank(plan).await,
+            Scenario::Recovery => run.play_recovery(plan).await,
         }
         run.outcome()
     });
@@ -182,7 +186,7 @@ impl Run {
         let mix = Mix::start(&target, &options).expect("there are addresses");
         let (copies, bank) = (Copies::start(&target), Bank::start(&target));
         let (locks, weak_reads) = (Locks::start(&target), WeakReads::start(&target));
-        let counters = Counters::start(&target);
+        let (counters, crowds) = (Counters::start(&target), Crowds::start(&target));
         let standby = Standby::start(&target, plan);
         let change_readers = ChangeReaders::start(&target, plan);
         bank::borders().into_iter().for_each(|border| self.split_at(border));
@@ -222,7 +226,7 @@ impl Run {
         self.wait_for("the standby catches up", PATIENCE, |_| standby.has_caught_up(healthy)).await;
         standby.stop().await.into_iter().for_each(|violation| self.watch.report(violation));
         locks.stop().into_iter().chain(weak_reads.stop()).for_each(|violation| self.watch.report(violation));
-        counters.stop().into_iter().for_each(|violation| self.watch.report(violation));
+        counters.stop().into_iter().chain(crowds.stop()).for_each(|violation| self.watch.report(violation));
         let history = mix.stop().await;
         let sums = bank.stop().await.into_iter();
         let Found { states, claims: watched, violations, .. } = watcher.stop();
@@ -263,6 +267,11 @@ impl Run {
             false => Err("all heartbeats go through openraft, although no log changes".to_owned()),
         };
         self.wait_for("heartbeats are quiet", PATIENCE, is_quiet).await;
+        let sleeps = |run: &Run| {
+            let mut groups = run.cluster.open().into_iter().flat_map(|(_, opened)| opened.registry.groups());
+            groups.any(|group| group.is_asleep()).then_some(()).ok_or_else(|| "all are awake".to_owned())
+        };
+        self.wait_for("a leader sleeps", PATIENCE, sleeps).await;
         let mut led: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (_, view) in self.led().unwrap_or_default().into_values() {
             if let Some(leader) = view.leader {

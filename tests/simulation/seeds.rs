@@ -89,6 +89,8 @@ pub struct Total {
     copies: u64,
     operators: usize,
     openraft_failures: u64,
+    /// All recoveries, their interruptions, and the recoveries with keys that had no replica.
+    recoveries: [u64; 3],
     virtual_time: Duration,
 }
 
@@ -112,6 +114,9 @@ impl Total {
         self.copies += outcome.statistics.copies;
         self.operators += outcome.statistics.operators;
         self.openraft_failures += outcome.openraft_failures;
+        self.recoveries[0] += outcome.statistics.recoveries;
+        self.recoveries[1] += outcome.statistics.interrupted_recoveries;
+        self.recoveries[2] += outcome.statistics.lost_ranges;
         self.virtual_time += outcome.lasted;
     }
 }
@@ -125,7 +130,7 @@ impl Total {
         let counts = [
             ("a transfer between shards", self.transfers),
             ("a crash", self.crashes),
-            ("a copy at one timestamp", self.copies),
+            ("a copy at one timestamp, or a recovery", self.copies + self.recoveries[0]),
             ("a split", self.splits),
             ("a move", self.moves),
             ("a merge", self.merges as u64),
@@ -164,7 +169,13 @@ impl fmt::Display for Total {
             self.operators,
             self.snapshots,
             self.openraft_failures
-        )
+        )?;
+        match self.recoveries {
+            [0, ..] => Ok(()),
+            [all, interruptions, lost] => {
+                write!(f, ", {all} recoveries ({interruptions} interruptions, {lost} with lost keys)")
+            }
+        }
     }
 }
 

@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use crate::simulation::invariants::entries::Entries;
+use crate::simulation::invariants::leaders::Leaders;
+use crate::simulation::invariants::replicas::Replicas;
+use crate::simulation::invariants::states::States;
+use crate::simulation::invariants::voters::Voters;
+use crate::simulation::invariants::votes::Votes;
+use crate::simulation::invariants::{Violation, ranges};
 use quorate::error::Result;
 use quorate::node::replicas::registry::Registry;
 use quorate::placement::PlacementState;
 use quorate::raft::{Group, Leadership};
 use quorate::shard::Row;
-use quorate::testkit::invariants::entries::Entries;
-use quorate::testkit::invariants::leaders::Leaders;
-use quorate::testkit::invariants::replicas::Replicas;
-use quorate::testkit::invariants::states::States;
-use quorate::testkit::invariants::voters::Voters;
-use quorate::testkit::invariants::votes::Votes;
-use quorate::testkit::invariants::{Violation, ranges};
 use quorate::testkit::mix::copies;
 use quorate::testkit::mix::copies::KeysAt;
 use quorate::testkit::mix::layout::Layout;
@@ -54,6 +54,9 @@ struct State {
     splits: u64,
     moves: u64,
     crashes: u64,
+    recoveries: u64,
+    interrupted_recoveries: u64,
+    lost_ranges: u64,
     copies: u64,
     /// Shards that were merged into others.
     absorbed: BTreeSet<ShardId>,
@@ -82,6 +85,10 @@ pub enum Event {
     Split,
     Move,
     Crash,
+    Recovery,
+    InterruptedRecovery,
+    /// A recovery has found keys without a replica.
+    LostRange,
 }
 
 /// Statistics of the observed events.
@@ -100,6 +107,18 @@ pub struct Statistics {
     pub copies: u64,
     pub operators: usize,
     pub quiet_heartbeats: u64,
+    pub recoveries: u64,
+    pub interrupted_recoveries: u64,
+    pub lost_ranges: u64,
+}
+
+/// After a recovery, placement is another Raft group with the same name. It may repeat the terms and positions of the lost
+/// replicas. Its replicas have ids above all that a run reaches otherwise.
+fn raft_group(group: GroupId, replica: ReplicaId) -> GroupId {
+    match group {
+        GroupId::Placement if replica.0 > 10_000 => GroupId::Shard(ShardId(u64::MAX)),
+        GroupId::Placement | GroupId::Shard(_) => group,
+    }
 }
 
 impl Watch {
@@ -127,10 +146,10 @@ impl Watch {
         }
         if let (
             Request::Internal(InternalRequest::QuietHeartbeats(sent)),
-            Ok(Response::Internal(InternalResponse::QuietHeartbeats(rejected))),
+            Ok(Response::Internal(InternalResponse::QuietHeartbeats(answer))),
         ) = (request, response)
         {
-            self.state().quiet_heartbeats += (sent.len() - rejected.len()) as u64;
+            self.state().quiet_heartbeats += (sent.heartbeats.len() - answer.rejected.len()) as u64;
         }
         let (Request::Raft(route, RaftRequest::Vote(asked)), Ok(Response::Raft(RaftResponse::Vote(answer)))) =
             (request, response)
@@ -139,20 +158,22 @@ impl Watch {
         };
         if answer.granted && !asked.pre_vote {
             let (term, candidate) = (asked.vote.term, asked.vote.replica);
-            self.check(|state| state.votes.granted(route.group, route.to, term, candidate));
+            self.check(|state| {
+                state.votes.granted(raft_group(route.group, route.to), route.to, term, candidate)
+            });
         }
     }
 
     /// Records entries that a leader sent.
     pub fn append(&self, route: Route, append: &AppendRequest) {
         let vote = append.vote;
-        self.check(|state| state.leaders.observe(route.group, vote.term, vote.replica));
+        self.check(|state| state.leaders.observe(raft_group(route.group, route.to), vote.term, vote.replica));
         for entry in &append.entries {
             let committed = append.committed;
             let is_committed = committed.is_some_and(|upto| entry.position <= upto);
             self.check(|state| match is_committed {
-                true => state.entries.committed(route.group, entry),
-                false => state.entries.proposed(route.group, entry),
+                true => state.entries.committed(raft_group(route.group, route.to), entry),
+                false => state.entries.proposed(raft_group(route.group, route.to), entry),
             });
         }
     }
@@ -160,14 +181,15 @@ impl Watch {
     /// Records the answer of a replica to a leader of this term.
     pub fn appended(&self, route: Route, term: u64, answer: &AppendResponse) {
         if matches!(answer, AppendResponse::Matched(_)) {
-            self.state().votes.acknowledged(route.group, route.to, term);
+            self.state().votes.acknowledged(raft_group(route.group, route.to), route.to, term);
         }
     }
 
     /// Checks a running node. `deep` also compares the states of its shards.
     pub fn node(&self, node: NodeId, registry: &Registry, deep: bool) {
         for group in registry.groups() {
-            let (id, replica, view) = (group.id(), group.replica(), group.view());
+            let (id, replica, view) =
+                (raft_group(group.id(), group.replica()), group.replica(), group.view());
             self.check(|state| state.replicas.observe(replica, id, node));
             self.check(|state| state.votes.reached(id, replica, view.term));
             if view.role == "leader" {
@@ -281,6 +303,9 @@ impl Watch {
             Event::Split => state.splits += 1,
             Event::Move => state.moves += 1,
             Event::Crash => state.crashes += 1,
+            Event::Recovery => state.recoveries += 1,
+            Event::InterruptedRecovery => state.interrupted_recoveries += 1,
+            Event::LostRange => state.lost_ranges += 1,
         }
     }
 
@@ -316,6 +341,9 @@ impl Watch {
             frozen_max: state.frozen_max,
             leaderless_max: state.leaderless_max,
             crashes: state.crashes,
+            recoveries: state.recoveries,
+            interrupted_recoveries: state.interrupted_recoveries,
+            lost_ranges: state.lost_ranges,
             copies: state.copies,
             operators: state.operators.len(),
             quiet_heartbeats: state.quiet_heartbeats,

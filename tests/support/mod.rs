@@ -4,6 +4,7 @@
 // Each test program uses only a part of this file.
 #![allow(dead_code, unreachable_pub)]
 
+pub mod browser;
 pub mod connect;
 pub mod disk;
 pub mod s3;
@@ -46,6 +47,10 @@ const QUIET: &[&str] = &["--log=info,openraft=warn"];
 /// test.
 pub const SMALL_LOG: &[&str] =
     &["--checkpoint-interval=1s", "--log-entries-kept=50", "--log-segment-bytes=8MiB"];
+
+/// The flags for each storage engine.
+pub const SLED: &str = "--engine=sled";
+pub const FJALL: &str = "--engine=fjall";
 
 /// A cluster of child processes with connections to its nodes. Prints the last lines of all logs if the test
 /// fails.
@@ -151,6 +156,24 @@ impl Drop for Rig {
             eprintln!("{}", self.processes.logs());
         }
     }
+}
+
+/// The address of the HTTP API. It takes the port of the etcd API, which these tests do not use.
+pub fn api_address(processes: &Processes, node: usize) -> String {
+    processes.etcd_address(node)
+}
+
+/// Starts nodes that offer the HTTP API.
+pub async fn start_with_api(count: usize) -> Rig {
+    let make = |options| {
+        let mut processes = Processes::new(options).unwrap();
+        for node in 0..count {
+            let address = api_address(&processes, node);
+            processes.set_arguments(node, &["--listen-api", &address]);
+        }
+        processes
+    };
+    Rig::start_with(count, &[], make).await
 }
 
 /// The program with these words as arguments, as a client of some nodes.

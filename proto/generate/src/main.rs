@@ -1,4 +1,4 @@
-//! Turns the files below `proto/quorate` and `proto/etcd` into the Rust code in `proto/generated`, which is part of the repository, so
+//! Turns the files below `proto/quorate` and `proto/etcd` into the Rust code in `src/api/generated`, which is part of the repository, so
 //! that building Quorate needs no code generator. Run it after each change of a `.proto` file:
 //!
 //! ```text
@@ -31,7 +31,7 @@ const LINE_BYTES: usize = 48;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let proto = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let generated = proto.join("generated");
+    let generated = proto.join("../src/api/generated");
     let files = FILES.map(|name| format!("quorate/v1/{name}.proto"));
     let mut descriptors: FileDescriptorSet = protox::compile(files, [&proto])?;
     keep_only_comments(&mut descriptors);
@@ -86,7 +86,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "etcd_descriptors",
     ];
     let results = results.into_iter().chain(ETCD_FILES.map(|(_, _, name)| name));
-    let results = results.map(|name| format!("generated/{name}.rs"));
+    let results = results.map(|name| format!("../src/api/generated/{name}.rs"));
     let lines = sources.chain(results).map(|file| {
         let hash = Sha256::digest(fs::read(proto.join(&file))?);
         Ok(format!("{hash:x}  {file}\n"))

@@ -15,13 +15,13 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error};
 
+use crate::access::passwords::Passwords;
 use crate::env::clock::Clock;
 use crate::env::tasks::TaskResult;
 use crate::error::{Error, Result};
-use crate::server::etcd::EtcdApi;
-use crate::server::etcd::keys::StoredKeys;
-use crate::server::host_cell::HostCell;
-use crate::server::passwords::Passwords;
+use crate::etcd::EtcdApi;
+use crate::etcd::keys::StoredKeys;
+use crate::host_cell::HostCell;
 use crate::types::caller::Caller;
 use crate::types::keyspace::{ETCD_KEYSPACE, Keyspace, KeyspaceName};
 use crate::types::rights::KeyAccess;
@@ -58,7 +58,7 @@ impl EtcdApis {
     }
 
     /// A new API for a keyspace. It knows nothing of what another one has told clients.
-    pub(in crate::server) fn api(&self, keyspace: Keyspace) -> EtcdApi {
+    pub(crate) fn api(&self, keyspace: Keyspace) -> EtcdApi {
         let inner = &self.0;
         let url = match &inner.domain {
             Some(domain) if keyspace.is_of_tenant() => url_below(&inner.url, &keyspace.name, domain),
@@ -69,13 +69,13 @@ impl EtcdApis {
     }
 
     /// Whether the node is ready.
-    pub(in crate::server) fn ready(&self) -> Result<watch::Receiver<bool>> {
+    pub(crate) fn ready(&self) -> Result<watch::Receiver<bool>> {
         Ok(self.0.host.get()?.readiness.watch())
     }
 
     /// Why this node cannot choose the keyspace for the name of a host, if it cannot. Without a domain, it would give
     /// the keyspace `etcd` to the clients of all tenants.
-    pub(in crate::server) fn refusal_of(&self, host: &str) -> Option<&'static str> {
+    pub(crate) fn refusal_of(&self, host: &str) -> Option<&'static str> {
         if self.0.domain.is_some() || host.parse::<IpAddr>().is_ok() || host == host_in(&self.0.url) {
             return None;
         }
@@ -85,7 +85,7 @@ impl EtcdApis {
     }
 
     /// The name of the keyspace that the name of a host chooses; `None` for the keyspace `etcd`.
-    pub(in crate::server) fn chosen_by(&self, host: &str) -> Option<String> {
+    pub(crate) fn chosen_by(&self, host: &str) -> Option<String> {
         name_in(host, self.0.domain.as_deref()?).filter(|name| name != ETCD_KEYSPACE)
     }
 
@@ -93,20 +93,20 @@ impl EtcdApis {
     ///
     /// # Errors
     /// [`Error::NoKeyspace`] if clients of etcd cannot use it.
-    pub(in crate::server) async fn find(&self, name: &KeyspaceName) -> Result<Keyspace> {
+    pub(crate) async fn find(&self, name: &KeyspaceName) -> Result<Keyspace> {
         let host = self.0.host.get()?;
         let found = host.keyspaces.find(name, &host.placement, Instant::now() + FIND_MAX).await?;
         if found.is_for_etcd() { Ok(found) } else { Err(Error::NoKeyspace { name: name.to_string() }) }
     }
 
     /// Whether a caller may read all keys of a keyspace, which need not exist.
-    pub(in crate::server) fn may_read(&self, caller: &Caller, keyspace: &Keyspace) -> bool {
+    pub(crate) fn may_read(&self, caller: &Caller, keyspace: &Keyspace) -> bool {
         let subject = self.0.host.get().and_then(|host| host.access.subject(&caller.credentials));
         subject.is_ok_and(|subject| subject.rights.has_range(KeyAccess::Read, &keyspace.range()))
     }
 
     /// Whether a keyspace that was found has not been deleted since then.
-    pub(in crate::server) fn still_exists(&self, name: &KeyspaceName) -> bool {
+    pub(crate) fn still_exists(&self, name: &KeyspaceName) -> bool {
         self.0.host.get().is_ok_and(|host| !host.keyspaces.is_deleted(name))
     }
 

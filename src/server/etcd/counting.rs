@@ -3,8 +3,9 @@
 use tokio::time::Instant;
 
 use crate::error::Result;
-use crate::telemetry::metrics;
+use crate::request_kind::outcome_of;
 use crate::telemetry::metrics::{Outcome, RequestKind};
+use crate::telemetry::{metrics, traffic};
 use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal};
 
 /// A request in progress. It is counted when it is dropped, because a client ends its call at the deadline.
@@ -26,7 +27,7 @@ impl CountedRequest {
             Ok(Err(EtcdRefusal::NoSpace)) => Outcome::NoSpace,
             Ok(Err(EtcdRefusal::TooManyRequests)) => Outcome::Overloaded,
             Ok(Err(_)) => Outcome::Invalid,
-            Ok(Ok(_)) | Err(_) => Outcome::of(&answer),
+            Ok(Ok(_)) | Err(_) => outcome_of(&answer),
         });
         answer
     }
@@ -44,6 +45,7 @@ impl Drop for CountedRequest {
         let now = Instant::now();
         if let Some(outcome) = self.outcome_at(now) {
             metrics::request_done(self.kind, outcome, now - self.began);
+            traffic::request_done(self.kind, outcome, now - self.began);
         }
     }
 }

@@ -5,24 +5,25 @@
 //! its watches first and reads up to the feed's newest revision then, so that no event is lost between the two.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
+use crate::env::sync::Locked;
 use crate::env::tasks::spawn;
 use crate::error::{Error, Result};
-use crate::etcd::names;
-use crate::etcd::names::Change;
+use crate::etcd::EtcdApi;
+use crate::etcd::range::scan;
 use crate::raft::Group;
-use crate::server::etcd::EtcdApi;
-use crate::server::etcd::range::scan;
 use crate::shard::interests::{Interests, StreamNumber};
 use crate::types::request::ReadKind;
 use crate::types::{KeyRange, Timestamp};
 use crate::wire::request::Scan;
+use quorate_api::etcd::names;
+use quorate_api::etcd::names::Change;
 
 /// Revisions whose lists are kept in memory. Streams that are further behind read the stored lists.
 const RECENT_MAX: usize = 65_536;
@@ -77,13 +78,9 @@ pub(super) struct Subscription {
 }
 
 impl Feed {
-    fn state(&self) -> MutexGuard<'_, FeedState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a stream without watches. The first one starts the feed.
     pub(super) fn subscribe(self: &Arc<Feed>, api: &EtcdApi) -> Subscription {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.last_number += 1;
         let number = state.last_number;
         let (sender, news) = watch::channel(None);
@@ -97,12 +94,12 @@ impl Feed {
 
     /// The newest revision; `None` while the feed is starting.
     pub(super) fn head(&self) -> Option<i64> {
-        self.state().head
+        self.state.locked().head
     }
 
     /// The revisions of a range, if all of them are in memory.
     pub(super) fn recent(&self, first: i64, last: i64) -> Option<Vec<Arc<Revision>>> {
-        let state = self.state();
+        let state = self.state.locked();
         let oldest = state.recent.front()?.number;
         let skipped = usize::try_from(first - oldest).ok()?;
         let count = usize::try_from(last - first + 1).ok()?;
@@ -156,11 +153,11 @@ impl Feed {
     }
 
     fn is_used(&self) -> bool {
-        !self.state().streams.is_empty()
+        !self.state.locked().streams.is_empty()
     }
 
     fn stop_if_unused(&self) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let is_unused = state.streams.is_empty();
         if is_unused {
             state.is_running = false;
@@ -173,7 +170,7 @@ impl Feed {
 
     /// Ends all streams, because the keyspace was deleted.
     fn end_streams(&self) {
-        self.state().streams.clear();
+        self.state.locked().streams.clear();
     }
 
     async fn read_new(&self, api: &EtcdApi) -> Result<()> {
@@ -193,7 +190,7 @@ impl Feed {
 
     /// Records new revisions and wakes the streams that they concern.
     pub(super) fn publish(&self, head: i64, revisions: Vec<Revision>) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         // Streams that registered before the start have read nothing yet.
         let at_start = state.head.is_none().then_some(0);
         state.head = Some(head);
@@ -214,7 +211,7 @@ impl Feed {
 
     /// Revisions are missing here because they were compacted. The streams find out which of their watches end.
     fn skip_to(&self, head: i64) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let first = state.head.map_or(1, |head| head + 1);
         state.head = Some(head);
         state.recent.clear();
@@ -251,14 +248,14 @@ impl Subscription {
     /// Wakes the stream from now on for changes in this range.
     pub(super) fn add(&mut self, range: &KeyRange) {
         self.ranges.push(range.clone());
-        self.feed.state().interests.add(self.number, range);
+        self.feed.state.locked().interests.add(self.number, range);
     }
 
     /// Ends one interest in this range.
     pub(super) fn remove(&mut self, range: &KeyRange) {
         if let Some(place) = self.ranges.iter().position(|known| known == range) {
             self.ranges.swap_remove(place);
-            self.feed.state().interests.remove(self.number, range);
+            self.feed.state.locked().interests.remove(self.number, range);
         }
     }
 
@@ -270,7 +267,7 @@ impl Subscription {
     /// The first revision since the last call that concerns the stream.
     pub(super) fn take(&mut self) -> Option<i64> {
         let mut taken = None;
-        if let Some(stream) = self.feed.state().streams.get(&self.number) {
+        if let Some(stream) = self.feed.state.locked().streams.get(&self.number) {
             stream.send_if_modified(|first| {
                 taken = first.take();
                 false
@@ -282,7 +279,7 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        let mut state = self.feed.state();
+        let mut state = self.feed.state.locked();
         state.streams.remove(&self.number);
         for range in &self.ranges {
             state.interests.remove(self.number, range);

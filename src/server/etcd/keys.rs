@@ -5,23 +5,24 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::context::Context;
 use crate::env::clock::Clock;
 use crate::env::rng::Randomness;
 use crate::error::{Error, Result};
-use crate::etcd::names;
+use crate::host::Host;
+use crate::host_cell::HostCell;
+use crate::keys::key_requests::ask_keys;
+use crate::keys::keyspace::KeyMapper;
+use crate::keys::keyspace_driver::has_keys;
 use crate::node::replicas::replica::Replica;
-use crate::server::context::Context;
-use crate::server::etcd::ask;
-use crate::server::host::Host;
-use crate::server::host_cell::HostCell;
-use crate::server::keyspace::KeyMapper;
-use crate::server::keyspace_driver::has_keys;
 use crate::types::keyspace::Keyspace;
 use crate::types::request::{
     DELETE_RANGE_KEYS_MAX, KeyValue, ReadKind, StoredValue, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{Key, KeyRange, RequestId};
+use crate::wire::request::TypedRequest;
 use crate::wire::request::{Get, KeyRequest, Page, Scan};
+use quorate_api::etcd::names;
 
 /// How long one step of a deletion is tried.
 const DELETION_MAX: Duration = Duration::from_secs(60);
@@ -174,4 +175,9 @@ fn without_prefix(page: Page, keyspace: &Keyspace) -> Page {
         Some(KeyValue { key, ..item })
     });
     Page { items: items.collect(), rest: page.rest.map(|rest| keyspace.user_range(&rest)), ..page }
+}
+
+/// Makes a request for stored keys.
+async fn ask<A>(host: &Host, request: TypedRequest<A, KeyRequest>, until: Instant) -> Result<A> {
+    ask_keys(host, request, Context::of_node(&host.access, until)).await
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::server::etcd_jobs::Job;
+use crate::etcd_jobs::Job;
 use crate::types::RequestId;
 use crate::wire::request::{EtcdAnswer, EtcdCommand};
 

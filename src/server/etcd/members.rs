@@ -6,17 +6,17 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use crate::error::Result;
-use crate::etcd::names;
-use crate::server::etcd::EtcdApi;
-use crate::server::etcd::range::scan;
+use crate::etcd::EtcdApi;
+use crate::etcd::range::scan;
 use crate::types::limits::FullKeyspace;
 use crate::types::node::DiskSpace;
 use crate::types::request::{Mutation, WriteKind};
 use crate::types::{NodeId, Value};
 use crate::wire::proto::etcd::{Member, ResponseHeader, StatusResponse};
+use quorate_api::etcd::names;
 
 /// The release of etcd whose API this is. Clients choose features by it.
-pub(in crate::server) const ETCD_VERSION: &str = "3.5.13";
+pub(crate) const ETCD_VERSION: &str = "3.5.13";
 /// How long a health check waits for a leader.
 const HEALTH_MAX: Duration = Duration::from_secs(2);
 const PUBLISH_MAX: Duration = Duration::from_secs(5);
@@ -24,15 +24,15 @@ const PUBLISH_MAX: Duration = Duration::from_secs(5);
 const MEMBERS_MAX: u32 = 1_000;
 
 /// What monitoring wants to know of a keyspace.
-pub(in crate::server) struct Numbers {
+pub(crate) struct Numbers {
     /// Whether this node reaches its leader.
-    pub(in crate::server) has_leader: bool,
+    pub(crate) has_leader: bool,
     /// The term of its Raft group, which rises with each change of the leader; 0 without a replica here.
-    pub(in crate::server) leader_changes: u64,
+    pub(crate) leader_changes: u64,
     /// The size with its history.
-    pub(in crate::server) bytes: i64,
+    pub(crate) bytes: i64,
     /// The newest known revision.
-    pub(in crate::server) revision: Option<i64>,
+    pub(crate) revision: Option<i64>,
 }
 
 impl EtcdApi {
@@ -58,7 +58,7 @@ impl EtcdApi {
     }
 
     /// The nodes of the cluster.
-    pub(in crate::server) async fn members(&self, until: Instant) -> Result<Vec<Member>> {
+    pub(crate) async fn members(&self, until: Instant) -> Result<Vec<Member>> {
         self.ensure_keyspace(until).await?;
         let mut addresses = self.addresses(until).await?;
         addresses.insert(self.host()?.identity.node, self.0.url.clone());
@@ -75,7 +75,7 @@ impl EtcdApi {
     }
 
     /// Adds to a header what is the same in all answers of this node.
-    pub(in crate::server) fn header(&self, header: Option<ResponseHeader>) -> Option<ResponseHeader> {
+    pub(crate) fn header(&self, header: Option<ResponseHeader>) -> Option<ResponseHeader> {
         let host = self.host().ok()?;
         let revision = header.unwrap_or_default().revision;
         self.told(revision);
@@ -91,28 +91,28 @@ impl EtcdApi {
     }
 
     /// Whether this node has too little disk space for puts.
-    pub(in crate::server) fn is_short_of_space(&self) -> bool {
+    pub(crate) fn is_short_of_space(&self) -> bool {
         self.host().is_ok_and(|host| host.space.disk_space() < DiskSpace::Enough)
     }
 
     /// Whether the keyspace has reached its limit.
-    pub(in crate::server) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         let is_own = |full: &FullKeyspace| full.prefix == self.0.keys.keyspace().prefix;
         self.host().is_ok_and(|host| host.fair_use.full_keyspaces().iter().any(is_own))
     }
 
     /// Whether this node is ready.
-    pub(in crate::server) fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         self.host().is_ok_and(|host| host.readiness.is_ready())
     }
 
     /// Whether this node can read keys now, with `may_be_old` without asking the leader.
-    pub(in crate::server) async fn can_read(&self, may_be_old: bool) -> bool {
+    pub(crate) async fn can_read(&self, may_be_old: bool) -> bool {
         matches!(timeout(HEALTH_MAX, self.head(may_be_old)).await, Ok(Ok(_)))
     }
 
     /// The numbers for monitoring. Does not create the keyspace.
-    pub(in crate::server) async fn numbers(&self) -> Numbers {
+    pub(crate) async fn numbers(&self) -> Numbers {
         let newest = async |may_be_old| match timeout(HEALTH_MAX, self.head(may_be_old)).await {
             Ok(Ok(head)) => Some(head.revision),
             Ok(Err(_)) | Err(_) => None,
@@ -136,7 +136,7 @@ impl EtcdApi {
     }
 
     /// The state of this node.
-    pub(in crate::server) async fn status(&self, until: Instant) -> Result<StatusResponse> {
+    pub(crate) async fn status(&self, until: Instant) -> Result<StatusResponse> {
         self.ensure_keyspace(until).await?;
         let head = self.head(true).await?;
         let bytes = self.stored_bytes();

@@ -1,4 +1,30 @@
 //! The etcd API on a node: finds the writer for changes, and answers reads itself.
+//!
+//! Clients of etcd expect each change of a keyspace to have a *revision*, a number that rises by one. Shards
+//! have no such numbers. So a keyspace stays in one shard, and one task on its leader, the *writer*,
+//! evaluates all changes in order. It stores each revision with one conditional write. The pure module `etcd`
+//! has the rules and the stored keys; this module acts on them.
+//!
+//! A client sends `put color red` to n2. The leader is n1, and the newest revision is 7:
+//!
+//! ```text
+//! n2  forwards the request to the writer on n1
+//! n1  evaluates it on the applied state and the writes in flight
+//! n1  writes     color = red, changed in revision 8;  revision 8 = [color]
+//!     only if    the writer's token is still current, and revision 7 exists
+//! n1  answers with revision 8 after the commit, and n2 returns the answer
+//!     each node with watches reads the list of revision 8, and wakes the watches of color
+//! ```
+//!
+//! A new writer first writes the token key. The conditions of the former writer then fail, so a write is
+//! applied only to the state on which it was evaluated.
+//!
+//! | files | purpose |
+//! |---|---|
+//! | `apis.rs` | selects the keyspace by host name |
+//! | `writers.rs`, `writer.rs`, `session.rs` | start the writers, take the token, and order the changes |
+//! | `range.rs` | answers reads on any node, from one consistent snapshot |
+//! | `feed.rs`, `watch.rs` | read new revisions, and send their events to watchers |
 
 mod counting;
 mod keys;
@@ -19,30 +45,30 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::access::passwords::{Passwords, refused};
+use crate::access::{audit, rights};
+use crate::context::Context;
 use crate::env::rng::Randomness;
 use crate::error::{Error, Result};
+use crate::etcd::counting::CountedRequest;
+use crate::etcd::feed::Feed;
+use crate::etcd::keys::StoredKeys;
+use crate::host::Host;
+use crate::keys::keyspace_driver;
+use crate::node::replicas::replica::Replica;
 use crate::raft::Group;
-use crate::server::context::Context;
-use crate::server::etcd::counting::CountedRequest;
-use crate::server::etcd::feed::Feed;
-use crate::server::etcd::keys::StoredKeys;
-use crate::server::host::Host;
-use crate::server::key_requests::ask_keys;
-use crate::server::keyspace_driver;
-use crate::server::passwords::{Passwords, refused};
-use crate::server::repeat::{Repeatable, repeat};
-use crate::server::{audit, rights};
+use crate::repeat::{Repeatable, repeat};
 use crate::telemetry::metrics::RequestKind;
 use crate::types::access::{TokenHash, is_token};
 use crate::types::caller::{Caller, Credentials};
 use crate::types::keyspace::Keyspace;
 use crate::types::overview::Arrangement;
 use crate::types::rights::KeyAccess;
-use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, InternalRequest, KeyRequest, TypedRequest};
+use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, InternalRequest, TypedRequest};
 
 pub use apis::EtcdApis;
-pub(in crate::server) use members::ETCD_VERSION;
-pub(in crate::server) use watch::{StreamEnd, WatchStream};
+pub(crate) use members::ETCD_VERSION;
+pub(crate) use watch::{StreamEnd, WatchStream};
 pub use writers::Writers;
 
 /// How long a request is tried, as in etcd.
@@ -167,22 +193,17 @@ impl EtcdApi {
         check()?;
         let lost = host.readiness.majority_lost(check);
         let context = Context::of_node(&host.access, until);
-        match repeat(Repeatable::Change, context, lost, || self.attempt(&request, until)).await? {
+        let request = &request;
+        let forwarded = || InternalRequest::etcd(Box::new(request.clone()));
+        let here = |replica: Replica| async move {
+            replica.group().leading()?;
+            host.etcd.ask(request.clone(), until).await
+        };
+        match repeat(Repeatable::Change, context, lost, || host.answer(anchor, forwarded, context, here))
+            .await?
+        {
             Ok(response) => Ok(Ok(answer_of(response)?)),
             Err(refusal) => Ok(Err(refusal)),
-        }
-    }
-
-    async fn attempt(&self, request: &EtcdRequest, until: Instant) -> Result<EtcdAnswer> {
-        let host = self.host()?;
-        let forwarded = || InternalRequest::etcd(Box::new(request.clone()));
-        match (self.0.keys.leader(), self.0.keys.replica()) {
-            (Ok(_), _) => host.etcd.ask(request.clone(), until).await,
-            (Err(Error::NotLeader { leader: Some(leader), .. }), Ok(replica)) => {
-                host.forward_to_leader(&replica, leader, forwarded(), until).await
-            }
-            (Err(error @ Error::NotLeader { .. }), _) => Err(error),
-            (Err(_no_replica), _) => host.forward_by_key(self.0.keys.anchor(), forwarded(), until).await,
         }
     }
 
@@ -202,9 +223,4 @@ impl EtcdApi {
             None => Err(self.0.keys.unavailable("it has just been created")),
         }
     }
-}
-
-/// Makes a request for stored keys.
-async fn ask<A>(host: &Host, request: TypedRequest<A, KeyRequest>, until: Instant) -> Result<A> {
-    ask_keys(host, request, Context::of_node(&host.access, until)).await
 }

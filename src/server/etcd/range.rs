@@ -5,11 +5,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::error::{Error, Result};
-use crate::etcd::names::Record;
-use crate::etcd::range::{Needed, needed, respond};
-use crate::etcd::{check, names};
-use crate::server::etcd::EtcdApi;
-use crate::server::etcd::counting::CountedRequest;
+use crate::etcd::EtcdApi;
+use crate::etcd::counting::CountedRequest;
 use crate::telemetry::metrics::RequestKind;
 use crate::types::request::{KeyValue as StoredValue, ReadKind};
 use crate::types::{KeyRange, Timestamp};
@@ -17,6 +14,9 @@ use crate::wire::proto::etcd::{
     HashKvResponse, KeyValue, LeaseStatus, RangeRequest, RangeResponse, ResponseHeader,
 };
 use crate::wire::request::{ConsistentSnapshot, EtcdRefusal, Page, Scan};
+use quorate_api::etcd::names::Record;
+use quorate_api::etcd::range::{Needed, needed, respond};
+use quorate_api::etcd::{check, names};
 
 const PAGE_KEYS_MAX: usize = 1_000;
 const PAGE_BYTES_MAX: u32 = 2 * 1024 * 1024;
@@ -31,14 +31,14 @@ const SNAPSHOTS_MAX: usize = 3;
 
 /// The newest revision at a timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) struct Head {
-    pub(in crate::server) revision: i64,
-    pub(in crate::server) as_of: Timestamp,
+pub(crate) struct Head {
+    pub(crate) revision: i64,
+    pub(crate) as_of: Timestamp,
 }
 
 impl EtcdApi {
     /// Reads a range.
-    pub(in crate::server) async fn range(
+    pub(crate) async fn range(
         &self,
         request: &RangeRequest,
         until: Instant,
@@ -76,7 +76,7 @@ impl EtcdApi {
 
     /// The newest revision. With `may_be_old`, reads the local replica. Never returns an older revision than this
     /// node has sent to a client.
-    pub(in crate::server) async fn head(&self, may_be_old: bool) -> Result<Head> {
+    pub(crate) async fn head(&self, may_be_old: bool) -> Result<Head> {
         if may_be_old {
             let head = self.read_head(ReadKind::Follower, Duration::from_secs(1)).await;
             if let Ok(head) = head.as_ref()
@@ -103,14 +103,18 @@ impl EtcdApi {
 
     /// Before the first writer, the keyspace is as in etcd: revision 1, without keys.
     async fn first_revision(&self, read: ReadKind, within: Duration) -> Result<i64> {
-        let records = names::records(&KeyRange::ALL);
-        let scan = Scan { keys_only: true, read, ..scan(records, 1, PAGE_BYTES_MAX, None) };
-        let page = self.first_page(scan, within).await?;
-        if page.items.is_empty() { Ok(1) } else { Err(self.0.keys.being_restored()) }
+        // A restore has begun with its first record, or with its mark.
+        for restored in [names::records(&KeyRange::ALL), KeyRange::of_key(&names::compacted())] {
+            let scan = Scan { keys_only: true, read, ..scan(restored, 1, PAGE_BYTES_MAX, None) };
+            if !self.first_page(scan, within).await?.items.is_empty() {
+                return Err(self.0.keys.being_restored());
+            }
+        }
+        Ok(1)
     }
 
     /// The timestamp at which a revision was the newest one.
-    pub(in crate::server) async fn time_of(
+    pub(crate) async fn time_of(
         &self,
         revision: i64,
         head: Head,
@@ -130,7 +134,7 @@ impl EtcdApi {
     }
 
     /// The compacted revision; -1 if there is none.
-    pub(in crate::server) async fn compacted(&self, head: Head, until: Instant) -> Result<i64> {
+    pub(crate) async fn compacted(&self, head: Head, until: Instant) -> Result<i64> {
         let stored = self.stored(KeyRange::of_key(&names::compacted()), head, until).await?;
         stored.map_or(Ok(-1), |item| decoded("the compacted revision", &item.versioned.value))
     }
@@ -183,7 +187,7 @@ impl EtcdApi {
     }
 
     /// A hash of all keys at a revision.
-    pub(in crate::server) async fn hash(&self, revision: i64) -> Result<Result<HashKvResponse, EtcdRefusal>> {
+    pub(crate) async fn hash(&self, revision: i64) -> Result<Result<HashKvResponse, EtcdRefusal>> {
         let until = self.until(None);
         self.ensure_keyspace(until).await?;
         let head = self.head(false).await?;
@@ -206,10 +210,7 @@ impl EtcdApi {
         Ok(Ok(HashKvResponse { header, hash, compact_revision }))
     }
 
-    pub(in crate::server) async fn leases(
-        &self,
-        until: Instant,
-    ) -> Result<(ResponseHeader, Vec<LeaseStatus>)> {
+    pub(crate) async fn leases(&self, until: Instant) -> Result<(ResponseHeader, Vec<LeaseStatus>)> {
         self.ensure_keyspace(until).await?;
         let head = self.head(false).await?;
         let (mut leases, mut left) = (Vec::new(), Some(names::leases()));
@@ -236,7 +237,7 @@ impl EtcdApi {
     }
 
     /// A page of the keyspace.
-    pub(in crate::server) async fn page(&self, scan: Scan, until: Instant) -> Result<Page> {
+    pub(crate) async fn page(&self, scan: Scan, until: Instant) -> Result<Page> {
         self.0.keys.page(scan, until).await
     }
 
@@ -261,12 +262,7 @@ where
 }
 
 /// A forward scan, of now or of a consistent snapshot.
-pub(in crate::server) fn scan(
-    range: KeyRange,
-    keys_max: u32,
-    bytes_max: u32,
-    as_of: Option<Timestamp>,
-) -> Scan {
+pub(crate) fn scan(range: KeyRange, keys_max: u32, bytes_max: u32, as_of: Option<Timestamp>) -> Scan {
     Scan {
         range,
         keys_max,

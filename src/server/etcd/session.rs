@@ -17,21 +17,20 @@ use tracing::{info, warn};
 
 use crate::env::tasks::{offload, spawn};
 use crate::error::{Advice, Effect, Error, Result};
-use crate::etcd::command::{Evaluated, evaluate, may_take_long, native_write};
-use crate::etcd::leases::{LeaseTimes, TICKS_PER_S};
-use crate::etcd::overlay::{Layered, Overlay};
-use crate::etcd::txn::Failure;
-use crate::etcd::{names, txn};
+use crate::etcd::keys::StoredKeys;
+use crate::etcd::long_requests::LongRequests;
+use crate::etcd::state::AppliedState;
+use crate::etcd_jobs::Job;
 use crate::raft::Leadership;
-use crate::server::etcd::keys::StoredKeys;
-use crate::server::etcd::long_requests::LongRequests;
-use crate::server::etcd::state::AppliedState;
-use crate::server::etcd::writer::later;
-use crate::server::etcd_jobs::Job;
 use crate::types::request::{Write, WriteAnswer};
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::proto::etcd::{CompactionRequest, LeaseRevokeRequest};
 use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, EtcdResponse};
+use quorate_api::etcd::command::{Evaluated, evaluate, may_take_long, native_write};
+use quorate_api::etcd::leases::{LeaseTimes, TICKS_PER_S};
+use quorate_api::etcd::overlay::{Layered, Overlay};
+use quorate_api::etcd::txn::Failure;
+use quorate_api::etcd::{names, txn};
 
 /// Requests that are evaluated and not answered. Full: further ones wait in the queue.
 const IN_FLIGHT_MAX: usize = 1_024;
@@ -474,6 +473,11 @@ async fn remove_lists(keys: &StoredKeys, compacted: i64) {
     }
 }
 
+/// Far enough in the future for requests of the writer itself.
+pub(super) fn later() -> Instant {
+    Instant::now() + Duration::from_secs(60)
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -481,13 +485,13 @@ mod tests {
     use super::*;
     use crate::engine::{Engine, MemoryEngine};
     use crate::env::clock::Clock;
-    use crate::etcd::txn::Changes;
+    use crate::host_cell::HostCell;
     use crate::machine::Applied;
-    use crate::server::host_cell::HostCell;
     use crate::shard::{Seed, ShardMachine, Slots, seed};
     use crate::types::shard::{Epoch, ShardDescriptor};
     use crate::types::{ReplicaId, ShardId};
     use crate::wire::proto::etcd::LeaseRevokeResponse;
+    use quorate_api::etcd::txn::Changes;
 
     /// A session on a node that is not open yet, so that it refuses all writes.
     fn session() -> Session {

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::etcd::names;
-use crate::etcd::overlay::{Found, View};
-use crate::etcd::txn::History;
+use crate::node::replicas::read_error::read_failed;
 use crate::shard::{ReadError, ShardReader};
 use crate::types::keyspace::Keyspace;
 use crate::types::request::{ReadKind, Versioned};
 use crate::types::{Key, KeyRange, Timestamp, Value};
 use crate::wire::request::{ConsistentSnapshot, Scan};
+use quorate_api::etcd::names;
+use quorate_api::etcd::overlay::{Found, View};
+use quorate_api::etcd::txn::History;
 
 /// Bytes of values that one scan returns.
 const SCAN_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -32,7 +33,7 @@ impl AppliedState {
     }
 
     fn failed(&self, error: ReadError) -> Error {
-        error.into_error(self.reader.descriptor().id.group())
+        read_failed(error, self.reader.descriptor().id.group())
     }
 
     /// The newest value of a key with its version.

@@ -10,16 +10,17 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::error::{Error, Result};
-use crate::etcd::names;
-use crate::etcd::names::{Change, Record};
-use crate::etcd::watch::{Batch, Watch, canceled, compacted, created, event, not_created, progress};
-use crate::server::etcd::EtcdApi;
-use crate::server::etcd::feed::{Deleted, Feed, Revision, Subscription};
-use crate::server::etcd::range::{Head, scan};
+use crate::etcd::EtcdApi;
+use crate::etcd::feed::{Deleted, Feed, Revision, Subscription};
+use crate::etcd::range::{Head, scan};
+use crate::telemetry::traffic::OpenWatches;
 use crate::types::request::ReadKind;
 use crate::types::{KeyRange, Timestamp};
 use crate::wire::proto::etcd::watch_request::RequestUnion;
 use crate::wire::proto::etcd::{Event, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse};
+use quorate_api::etcd::names;
+use quorate_api::etcd::names::{Change, Record};
+use quorate_api::etcd::watch::{Batch, Watch, canceled, compacted, created, event, not_created, progress};
 
 /// Watches of one stream. Further ones are refused.
 const WATCHES_MAX: usize = 10_000;
@@ -37,7 +38,7 @@ const HISTORY_MS: u64 = 9 * 60 * 1_000;
 
 /// Why a stream ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::server) enum StreamEnd {
+pub(crate) enum StreamEnd {
     /// The client has closed it or does not read any more.
     Closed,
     /// The client requires a leader, and there is none.
@@ -52,7 +53,7 @@ impl From<Deleted> for StreamEnd {
     }
 }
 
-pub(in crate::server) struct WatchStream {
+pub(crate) struct WatchStream {
     api: EtcdApi,
     feed: Arc<Feed>,
     subscription: Subscription,
@@ -79,7 +80,7 @@ impl From<Error> for Missing {
 
 impl WatchStream {
     /// Opens a stream whose responses go to `responses`.
-    pub(in crate::server) fn new(
+    pub(crate) fn new(
         api: EtcdApi,
         responses: mpsc::Sender<WatchResponse>,
         needs_leader: bool,
@@ -98,14 +99,13 @@ impl WatchStream {
     }
 
     /// Serves the requests of a client until the stream ends.
-    pub(in crate::server) async fn run(
-        mut self,
-        mut requests: impl Stream<Item = WatchRequest> + Unpin,
-    ) -> StreamEnd {
+    pub(crate) async fn run(mut self, mut requests: impl Stream<Item = WatchRequest> + Unpin) -> StreamEnd {
         let responses = self.responses.clone();
         let mut progress_ticks = ticks(PROGRESS_INTERVAL).await;
         let mut leader_ticks = ticks(LEADER_CHECK_INTERVAL).await;
+        let mut counted = OpenWatches::new(0);
         loop {
+            counted.set(self.watches.len());
             let served = tokio::select! {
                 biased;
                 () = responses.closed() => Err(StreamEnd::Closed),
@@ -424,8 +424,8 @@ async fn ticks(every: Duration) -> tokio::time::Interval {
 mod tests {
     use super::*;
     use crate::env::clock::Clock;
-    use crate::server::etcd::EtcdApis;
-    use crate::server::host_cell::HostCell;
+    use crate::etcd::EtcdApis;
+    use crate::host_cell::HostCell;
 
     #[tokio::test]
     async fn a_watch_from_now_waits_until_the_node_knows_a_revision() {

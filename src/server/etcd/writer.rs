@@ -15,19 +15,19 @@ use tracing::{debug, info};
 
 use crate::env::tasks::{TaskResult, offload};
 use crate::error::{Error, Result};
-use crate::etcd::leases::LeaseTimes;
-use crate::etcd::names::Lease;
-use crate::etcd::overlay::View;
-use crate::etcd::{command, names};
+use crate::etcd::keys::StoredKeys;
+use crate::etcd::session::Session;
+use crate::etcd::state::AppliedState;
+use crate::etcd_jobs::Job;
+use crate::keys::standby;
 use crate::node::replicas::replica::Replica;
 use crate::raft::Leadership;
-use crate::server::etcd::keys::StoredKeys;
-use crate::server::etcd::session::Session;
-use crate::server::etcd::state::AppliedState;
-use crate::server::etcd_jobs::Job;
-use crate::server::standby;
 use crate::types::request::{Condition, Mutation, WriteAnswer, WriteKind};
 use crate::types::{KeyRange, Timestamp};
+use quorate_api::etcd::leases::LeaseTimes;
+use quorate_api::etcd::names::Lease;
+use quorate_api::etcd::overlay::View;
+use quorate_api::etcd::{command, names};
 
 /// How long a writer without a session waits for a request before it checks whether there are leases, which end
 /// without one.
@@ -192,9 +192,4 @@ fn load(state: &AppliedState) -> Result<(Option<i64>, LeaseTimes)> {
 
 fn has_no_records(state: &AppliedState) -> Result<bool> {
     Ok(state.scan(&names::records(&KeyRange::ALL), 1)?.items.is_empty())
-}
-
-/// Far enough in the future for requests of the writer itself.
-pub(super) fn later() -> Instant {
-    Instant::now() + Duration::from_secs(60)
 }

@@ -12,10 +12,10 @@ use tracing::warn;
 use crate::env::clock::Clock;
 use crate::env::tasks::{TaskResult, TaskSet};
 use crate::error::Error;
-use crate::server::etcd::keys::StoredKeys;
-use crate::server::etcd::writer::Writer;
-use crate::server::etcd_jobs::{Job, WriterJobs, jobs_of_writer};
-use crate::server::host_cell::HostCell;
+use crate::etcd::keys::StoredKeys;
+use crate::etcd::writer::Writer;
+use crate::etcd_jobs::{Job, WriterJobs, jobs_of_writer};
+use crate::host_cell::HostCell;
 use crate::types::keyspace::{Definition, Keyspace, KeyspaceName};
 use crate::types::{GroupId, KeyRange};
 

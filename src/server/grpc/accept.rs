@@ -8,7 +8,7 @@ use std::future::Future;
 use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use tokio::time::{Instant, Sleep};
 use tonic::transport::server::Connected;
 use tracing::{debug, warn};
 
-use crate::server::grpc::gathering::Gathering;
+use crate::env::sync::Locked;
+use crate::grpc::gathering::Gathering;
 use crate::telemetry::metrics;
 use crate::telemetry::metrics::Port;
 use crate::types::caller::Caller;
@@ -91,7 +92,7 @@ impl Sockets {
 
     /// Closes all connections immediately.
     pub fn cut_off(&self) {
-        let mut open = self.lock();
+        let mut open = self.0.locked();
         open.cut_off = true;
         for handle in open.handles.values() {
             // The connection may have ended already.
@@ -111,7 +112,7 @@ impl Sockets {
         let handle = socket.try_clone()?;
         let socket = TcpStream::from_std(socket)?;
         let (port, added) = {
-            let mut open = self.lock();
+            let mut open = self.0.locked();
             (open.limit.port, open.add(handle)?)
         };
         let (number, exceeded_limit) = added;
@@ -134,10 +135,6 @@ impl Sockets {
             exceeded_limit: exceeded_limit
                 .map(|limit| (limit, Box::pin(tokio::time::sleep(REJECTED_DURATION)))),
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, OpenSockets> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -266,7 +263,7 @@ struct Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.sockets.lock().remove(self.number);
+        self.sockets.0.locked().remove(self.number);
     }
 }
 
@@ -354,7 +351,7 @@ mod tests {
         sockets.cut_off();
         assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
         drop(accepted);
-        assert!(sockets.lock().handles.is_empty(), "ended connections are removed");
+        assert!(sockets.0.locked().handles.is_empty(), "ended connections are removed");
         let _late = TcpStream::connect(address).await.unwrap();
         assert!(incoming.next().await.unwrap().is_err());
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::server::grpc::endpoint::Endpoint;
+use crate::grpc::endpoint::Endpoint;
 use crate::wire::convert::{access, admin};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::administration_server::Administration;

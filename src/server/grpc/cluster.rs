@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::server::grpc::endpoint::Endpoint;
-use crate::wire::convert::cluster;
+use crate::grpc::endpoint::Endpoint;
+use crate::wire::convert::{cluster, recovery};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::cluster_server::Cluster;
 use crate::wire::request::{AdminRequest, KeyRequest};
@@ -62,6 +62,14 @@ impl Cluster for ClusterService {
     ) -> Result<Response<v1::RemoveReplicaResponse>, Status> {
         let write = |shard| v1::RemoveReplicaResponse { shard: cluster::changed_out(shard) };
         self.endpoint.serve(request, cluster::remove_replica_of, AdminRequest::remove_replica, write).await
+    }
+
+    async fn recover(
+        &self,
+        request: Request<v1::RecoverRequest>,
+    ) -> Result<Response<v1::RecoverResponse>, Status> {
+        let write = |report: Box<_>| recovery::report_out(*report);
+        self.endpoint.serve(request, recovery::request_of, AdminRequest::recover, write).await
     }
 
     async fn raise_timestamp(

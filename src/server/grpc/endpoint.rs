@@ -1,7 +1,7 @@
 //! Checks that apply to all gRPC calls: the caller's identity, deadlines and the limit of requests.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -13,12 +13,13 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
+use crate::env::sync::Locked;
 use crate::env::tasks::spawn_on;
 use crate::error::{Error, Result};
-use crate::server::grpc::REQUESTS_IN_WORK_MAX;
-use crate::server::request_kind::request_kind;
-use crate::telemetry::metrics;
+use crate::grpc::REQUESTS_IN_WORK_MAX;
+use crate::request_kind::request_kind;
 use crate::telemetry::metrics::Queue;
+use crate::telemetry::{metrics, traffic};
 use crate::types::caller::{Caller, Credentials};
 use crate::types::{ClusterId, RequestId};
 use crate::wire::convert::kv;
@@ -131,7 +132,7 @@ impl Endpoint {
 
     fn log_once(&self, headers: &MetadataMap, error: &Error) {
         let sender = identity::sender(headers).unwrap_or_default();
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.locked();
         if logged.len() < REFUSALS_LOGGED_MAX && logged.insert(format!("{sender} {error}")) {
             tracing::warn!(%sender, %error, "rejected a call for another node or cluster");
         }
@@ -161,7 +162,15 @@ impl Endpoint {
         let taken = REQUESTS_IN_WORK_MAX.saturating_sub(self.in_work.available_permits());
         metrics::queue_depth(Queue::Requests, taken);
         let permit = self.in_work.try_acquire();
+        if permit.is_err() && self.is_for_clients() {
+            traffic::request_rejected();
+        }
         permit.map_err(|_full| overloaded("requests in progress", OVERLOADED_RETRY))
+    }
+
+    /// Whether the calls come from clients, and not from other nodes.
+    pub fn is_for_clients(&self) -> bool {
+        matches!(self.guard, Guard::Clients)
     }
 
     /// Sends a client's request to the node.
@@ -191,7 +200,12 @@ impl Endpoint {
         let asked = SentCall { what: "the request", write, deadline };
         let is_of_raft = matches!(
             call.request,
-            Request::Raft(..) | Request::Internal(InternalRequest::QuietHeartbeats(_))
+            Request::Raft(..)
+                | Request::Internal(
+                    InternalRequest::QuietHeartbeats(_)
+                        | InternalRequest::Terms(_)
+                        | InternalRequest::ReadPositions(_)
+                )
         );
         let span = caller
             .trace

@@ -19,10 +19,10 @@ use tonic::{Status, Streaming};
 
 use crate::env::tasks::{spawn, spawn_on};
 use crate::error::{Error, Result};
-use crate::server::grpc::CALLS_PER_NODE_MAX;
-use crate::server::grpc::endpoint::{CallContext, Endpoint, OVERLOADED_RETRY, overloaded};
+use crate::grpc::CALLS_PER_NODE_MAX;
+use crate::grpc::endpoint::{CallContext, Endpoint, OVERLOADED_RETRY, overloaded};
 use crate::types::caller::Caller;
-use crate::wire::convert::{kv, transport as convert};
+use crate::wire::convert::{kv, transactions, transport as convert};
 use crate::wire::origin::Origin;
 use crate::wire::outbox::{Outbox, WaitingFrames};
 use crate::wire::proto::v1;
@@ -58,7 +58,7 @@ impl ForwardEndpoint {
         };
         let serving = serve(receiver, requests, closing, self.runtime.clone());
         let receiving = AbortOnDropHandle::new(spawn(serving));
-        let responses = WaitingFrames::gathered(outbox).map(move |frames| {
+        let responses = WaitingFrames::of(outbox).map(move |frames| {
             let _receiving = &receiving;
             Ok(v1::ForwardResponse { frames })
         });
@@ -196,6 +196,10 @@ async fn answer(
             let question = InternalRequest::read_position(group, confirmation);
             let position = endpoint.ask(caller, question, None).await?;
             Ok(Answer::ReadPosition(convert::position_found_out(position)))
+        }
+        Some(Body::ApplyStep(step)) => {
+            let step = InternalRequest::apply_step(Box::new(transactions::step_of(step)?));
+            Ok(Answer::ApplyStep(transactions::outcome_out(endpoint.ask(caller, step, None).await?)))
         }
         Some(Body::Cancel(_)) | None => Err(Error::invalid("frame", "unexpected kind for a receiver")),
     }

@@ -4,13 +4,13 @@
 //! would write each answer alone. A [`Gathering`] delays the write until the thread has no other task that is ready. In an
 //! idle runtime this costs a look at the sockets, and it wakes no other thread.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures::task::AtomicWaker;
-use tokio::task::yield_now;
+
+use crate::env::turn::wake_after_turn;
 
 /// The delay of the writes of one connection.
 #[derive(Debug, Default)]
@@ -37,9 +37,7 @@ impl Gathering {
     pub fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let turn = self.turn.get_or_insert_with(|| {
             let turn = Arc::new(Turn::default());
-            let waker = Waker::from(Arc::clone(&turn));
-            // Its first poll asks the runtime to wake the turn.
-            let _ = pin!(yield_now()).poll(&mut Context::from_waker(&waker));
+            wake_after_turn(&Waker::from(Arc::clone(&turn)));
             turn
         });
         turn.writer.register(context.waker());

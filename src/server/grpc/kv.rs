@@ -13,17 +13,18 @@ use tonic::{Request, Response, Status, async_trait};
 
 use crate::client::{WatchOptions, retry};
 use crate::error::{Error, Result};
-use crate::server::grpc::endpoint::{CallContext, DEADLINE_DEFAULT, Endpoint, OVERLOADED_RETRY, overloaded};
-use crate::server::grpc::watches;
-use crate::server::grpc::watches::Watcher;
-use crate::server::grpc::{SCANS_OPEN_MAX, WATCHES_OPEN_MAX};
+use crate::grpc::endpoint::{CallContext, DEADLINE_DEFAULT, Endpoint, OVERLOADED_RETRY, overloaded};
+use crate::grpc::watches;
+use crate::grpc::watches::Watcher;
+use crate::grpc::{SCANS_OPEN_MAX, WATCHES_OPEN_MAX};
+use crate::telemetry::traffic::OpenWatches;
 use crate::types::request::{Answered, Write, WriteAnswer};
 use crate::types::{ClusterId, Key, RequestId};
 use crate::wire::convert::kv;
 use crate::wire::convert::kv::{ForCluster, WholeScan};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::kv_server::Kv;
-use crate::wire::request::{KeyRequest, Page, Place};
+use crate::wire::request::{KeyRequest, KeyspacePosition, Page};
 use crate::wire::status::to_status;
 
 /// Maximum number of keys in one page of a scan. Between pages other requests are served.
@@ -55,8 +56,10 @@ impl KvService {
         KvService { endpoint, scans, watches: Arc::new(Semaphore::new(WATCHES_OPEN_MAX)), closing }
     }
 
-    fn open_watch(&self) -> Result<OwnedSemaphorePermit> {
-        self.watches.clone().try_acquire_owned().map_err(|_full| overloaded("open watches", WATCH_RETRY))
+    fn open_watch(&self) -> Result<(OwnedSemaphorePermit, OpenWatches)> {
+        let permit = self.watches.clone().try_acquire_owned();
+        let permit = permit.map_err(|_full| overloaded("open watches", WATCH_RETRY))?;
+        Ok((permit, OpenWatches::new(self.endpoint.is_for_clients().into())))
     }
 
     fn stopping() -> Status {
@@ -72,7 +75,7 @@ impl KvService {
         &self,
         caller: CallContext,
         WriteId { mut id, is_ours }: WriteId,
-        (place, checked): (Result<Place>, Result<ForCluster<Write>>),
+        (place, checked): (Result<KeyspacePosition>, Result<ForCluster<Write>>),
     ) -> Result<(WriteAnswer, Answered, RequestId), Status> {
         let outcome = async {
             let place = place?;
@@ -101,7 +104,7 @@ impl KvService {
         &self,
         caller: CallContext,
         write: Write,
-        place: Place,
+        place: KeyspacePosition,
         cluster: Option<ClusterId>,
     ) -> impl Future<Output = Result<(WriteAnswer, Answered)>> + use<> {
         self.endpoint.ask(caller, KeyRequest::write(write).within(place), cluster)
@@ -164,7 +167,7 @@ impl Kv for KvService {
         let id = self.write_id(&request.request_id)?;
         // Without a keyspace, the range itself begins at the resume key.
         let place = match request.keyspace.is_empty() {
-            true => Ok(Place::default()),
+            true => Ok(KeyspacePosition::default()),
             false => place_of(&request.keyspace, &request.resume_key),
         };
         let checked = (place, kv::delete_range_of(request, id.id));
@@ -235,15 +238,15 @@ impl Kv for KvService {
             let place = place(&message.keyspace)?;
             kv::follow_of(message).map(|(follow, cluster)| ((follow, place), cluster))
         };
-        let ask = |(follow, place)| KeyRequest::follow(follow).within(place);
+        let ask = |(follow, place)| KeyRequest::watch_shard(follow).within(place);
         let followed = self.endpoint.serve(request, read, ask, kv::followed_out);
         self.closing.run_until_cancelled(followed).await.unwrap_or_else(|| Err(KvService::stopping()))
     }
 }
 
 /// The keyspace of a request, and the key at which it continues.
-fn place_of(keyspace: &str, resume: &Key) -> Result<Place> {
-    let place = Place { keyspace: kv::keyspace_of(keyspace)?, resume: kv::resume_of(resume)? };
+fn place_of(keyspace: &str, resume: &Key) -> Result<KeyspacePosition> {
+    let place = KeyspacePosition { keyspace: kv::keyspace_of(keyspace)?, resume: kv::resume_of(resume)? };
     match place.keyspace.is_none() && place.resume.is_some() {
         true => Err(Error::invalid("resume_key", "only allowed for hash keyspaces")),
         false => Ok(place),
@@ -256,7 +259,7 @@ struct Pages {
     caller: CallContext,
     ends: Option<Instant>,
     cluster: Option<ClusterId>,
-    place: Place,
+    place: KeyspacePosition,
     /// The rest of the scan. `None` at the end and after an error.
     left: Option<WholeScan>,
     _open: OwnedSemaphorePermit,
@@ -327,7 +330,7 @@ fn rest_of(mut whole: WholeScan, page: &Page) -> Option<WholeScan> {
     Some(whole)
 }
 
-fn place(keyspace: &str) -> Result<Place> {
+fn place(keyspace: &str) -> Result<KeyspacePosition> {
     place_of(keyspace, &Key::new())
 }
 

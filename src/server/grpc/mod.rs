@@ -13,6 +13,7 @@ pub mod placement;
 pub mod forwards;
 pub mod transport;
 pub mod etcd;
+mod http_api;
 
 use std::future::{Ready, ready};
 use std::sync::Arc;
@@ -35,10 +36,10 @@ use tracing::info;
 
 use crate::env::open_files;
 use crate::error::{Error, Result};
-use crate::server::grpc::accept::{Limit, Sockets};
-use crate::server::grpc::endpoint::{Endpoint, Guard};
-use crate::server::grpc::forwards::ForwardEndpoint;
-use crate::server::grpc::request_budget::RequestBudget;
+use crate::grpc::accept::{Limit, Sockets};
+use crate::grpc::endpoint::{Endpoint, Guard};
+use crate::grpc::forwards::ForwardEndpoint;
+use crate::grpc::request_budget::RequestBudget;
 use crate::telemetry::metrics::Port;
 use crate::types::RequestId;
 use crate::wire::connector::{CONNECTION_WINDOW_BYTES, MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES, sentence};
@@ -54,7 +55,7 @@ use crate::wire::request::Service;
 use crate::wire::status::to_status;
 use crate::wire::tls::directory::NodeTls;
 
-pub use crate::server::fair_use::REQUESTS_IN_WORK_MAX;
+pub use crate::admission::fair_use::REQUESTS_IN_WORK_MAX;
 
 /// Open scans per listener, so that clients with many open scans do not block other nodes. A client that
 /// stops reading occupies one page here and about as much in tonic. Full: rejected with `RESOURCE_EXHAUSTED`
@@ -104,6 +105,8 @@ pub struct GrpcServer {
     client_connections_max: usize,
     /// The budget of each port for clients.
     request_bytes: usize,
+    /// Shared by gRPC and the HTTP API.
+    clients_budget: RequestBudget,
     /// `None`: without TLS.
     tls: Option<NodeTls>,
     /// Where the requests are answered that other nodes forward. `None`: where they arrive.
@@ -141,6 +144,7 @@ impl GrpcServer {
             in_work: Arc::new(Semaphore::new(requests_in_work_max)),
             client_connections_max: CLIENT_CONNECTIONS_MAX,
             request_bytes: request_budget::BYTES_MAX,
+            clients_budget: RequestBudget::of_clients(request_budget::BYTES_MAX),
             tls: None,
             runtime: None,
         }
@@ -154,7 +158,7 @@ impl GrpcServer {
     /// Sets a lower limit than [`request_budget::BYTES_MAX`] for the requests of clients. That also limits what this node
     /// forwards and replicates.
     pub fn with_request_bytes(self, request_bytes: usize) -> GrpcServer {
-        GrpcServer { request_bytes, ..self }
+        GrpcServer { request_bytes, clients_budget: RequestBudget::of_clients(request_bytes), ..self }
     }
 
     /// Answers the requests that other nodes forward in this runtime, because they may wait for the disk. Their messages
@@ -177,7 +181,7 @@ impl GrpcServer {
         stop: Stop,
     ) -> Result<()> {
         let endpoint = Arc::new(self.endpoint(Guard::Clients));
-        let budget = RequestBudget::of_clients(self.request_bytes).checked_by(self.service.clone());
+        let budget = self.clients_budget.clone().checked_by(self.service.clone());
         let (reporter, health) = tonic_health::server::health_reporter();
         let router = server(CALLS_PER_CLIENT_MAX)
             .add_service(OtherPort)

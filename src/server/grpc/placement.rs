@@ -9,7 +9,7 @@ use futures::{Stream, StreamExt, stream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::server::grpc::endpoint::{CallContext, Endpoint};
+use crate::grpc::endpoint::{CallContext, Endpoint};
 use crate::types::ClusterId;
 use crate::wire::convert::placement;
 use crate::wire::proto::v1;

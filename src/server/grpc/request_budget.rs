@@ -8,7 +8,7 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -24,10 +24,11 @@ use tonic::codegen::http::{Request, Response, Version};
 use tonic::codegen::{Body as HttpBody, Service};
 use tonic::server::NamedService;
 
+use crate::access::{audit, callers};
+use crate::env::sync::Locked;
 use crate::error::Error;
-use crate::server::grpc::accept::Peer;
-use crate::server::grpc::endpoint::overloaded;
-use crate::server::{audit, callers};
+use crate::grpc::accept::Peer;
+use crate::grpc::endpoint::overloaded;
 use crate::telemetry::metrics::{Port, RequestKind};
 use crate::types::access::Level;
 use crate::types::caller::Credentials;
@@ -48,7 +49,7 @@ const HEALTH_CALLS_MAX: usize = 256;
 /// Bytes of health checks. Their requests contain only a name.
 const HEALTH_BYTES_MAX: usize = 256 * 1024;
 /// Time limit for receiving a message. The largest one needs 140 KiB/s.
-const ARRIVAL_MAX: Duration = Duration::from_secs(30);
+pub(super) const ARRIVAL_MAX: Duration = Duration::from_secs(30);
 /// How long a refused call waits for the rest of its request.
 const REFUSAL_MAX: Duration = Duration::from_millis(100);
 /// When to retry after a rejection.
@@ -119,6 +120,11 @@ impl RequestBudget {
         self.bytes.clone().try_acquire_many_owned(bytes).map_err(|_| full("bytes of requests in progress"))
     }
 
+    /// Takes the place of a call until the result is dropped.
+    pub(super) fn open_call(&self) -> Result<OwnedSemaphorePermit, Status> {
+        self.calls.clone().try_acquire_owned().map_err(|_| full("calls in progress"))
+    }
+
     /// Wraps a service so that its calls use this budget.
     pub fn limited<S>(&self, service: S) -> Bounded<S> {
         Bounded { service, budget: self.clone() }
@@ -161,9 +167,9 @@ where
         if let Err(status) = admitted.and_then(|()| check_limit(&request)) {
             return refuse(status, request.into_body()).boxed();
         }
-        let Ok(open) = self.budget.calls.clone().try_acquire_owned() else {
-            let to_error_status = full("calls in progress").into_http();
-            return std::future::ready(Ok(to_error_status)).boxed();
+        let open = match self.budget.open_call() {
+            Ok(open) => open,
+            Err(status) => return std::future::ready(Ok(status.into_http())).boxed(),
         };
         let (head, body) = request.into_parts();
         let held = Arc::new(HeldBytes::default());
@@ -218,12 +224,12 @@ fn check_caller(request: &mut Request<Body>, node: Option<&dyn Node>) -> Result<
     Ok(())
 }
 
-fn check_limit(request: &Request<Body>) -> Result<(), Status> {
+pub(super) fn check_limit<B>(request: &Request<B>) -> Result<(), Status> {
     limit_over(request).map_or(Ok(()), |limit| Err(full(&limit)))
 }
 
 /// The connection limit because of which a call is rejected.
-fn limit_over(request: &Request<Body>) -> Option<String> {
+fn limit_over<B>(request: &Request<B>) -> Option<String> {
     let limit = request.extensions().get::<Peer>()?.exceeded_limit?;
     let connections = limit.connections;
     (!PROBES.contains(&request.uri().path())).then(|| match limit.port {
@@ -234,6 +240,7 @@ fn limit_over(request: &Request<Body>) -> Option<String> {
             format!("the node's limit of {connections} connections of other nodes")
         }
         Port::Etcd => format!("the node's limit of {connections} connections to the etcd API"),
+        Port::Api => format!("the node's limit of {connections} connections to the HTTP API"),
     })
 }
 
@@ -243,7 +250,7 @@ struct HeldBytes(Mutex<Option<OwnedSemaphorePermit>>);
 
 impl HeldBytes {
     fn add(&self, more: OwnedSemaphorePermit) {
-        let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.0.locked();
         match held.as_mut() {
             Some(held) => held.merge(more),
             None => *held = Some(more),
@@ -251,7 +258,7 @@ impl HeldBytes {
     }
 
     fn give_back(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.0.locked().take();
     }
 }
 

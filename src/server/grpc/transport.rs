@@ -18,13 +18,15 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use crate::error::{Error, Result};
-use crate::server::grpc::endpoint::Endpoint;
-use crate::server::grpc::forwards::ForwardEndpoint;
+use crate::grpc::endpoint::Endpoint;
+use crate::grpc::forwards::ForwardEndpoint;
 use crate::types::Timestamp;
-use crate::wire::convert::{etcd, merges, placement, transactions, transport as convert};
+use crate::wire::convert::{etcd, history, merges, placement, recovery, transactions, transport as convert};
+use crate::wire::forwards::STEPS_HEADER;
 use crate::wire::outbox::{Discarded, Outbox, WaitingFrames};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::append_frame::{Beat, Body, End};
@@ -99,7 +101,9 @@ impl Transport for TransportService {
         request: Request<Streaming<v1::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
         self.endpoint.admit(&request)?;
-        Ok(Response::new(self.forwards.responses(request.into_inner(), self.closing.clone())))
+        let mut response = Response::new(self.forwards.responses(request.into_inner(), self.closing.clone()));
+        response.metadata_mut().insert(STEPS_HEADER, AsciiMetadataValue::from_static("1"));
+        Ok(response)
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Result<Response<v1::VoteResponse>, Status> {
@@ -223,12 +227,36 @@ impl Transport for TransportService {
         self.serve(request, read, ask, |changed| v1::HasChangedResponse { changed }).await
     }
 
+    async fn read_history(
+        &self,
+        request: Request<v1::ReadHistoryRequest>,
+    ) -> Result<Response<v1::ReadHistoryResponse>, Status> {
+        self.serve(request, history::query_of, InternalRequest::history, |part| history::part_out(*part))
+            .await
+    }
+
     async fn hold_keys(
         &self,
         request: Request<v1::HoldKeysRequest>,
     ) -> Result<Response<v1::HoldKeysResponse>, Status> {
         let write = |()| v1::HoldKeysResponse {};
         self.serve(request, transactions::hold_of, InternalRequest::hold_keys, write).await
+    }
+
+    async fn survey_node(
+        &self,
+        request: Request<v1::SurveyNodeRequest>,
+    ) -> Result<Response<v1::SurveyNodeResponse>, Status> {
+        let write = |survey: Box<_>| recovery::survey_out(&survey);
+        self.serve(request, recovery::probed_of, InternalRequest::survey_node, write).await
+    }
+
+    async fn recover_node(
+        &self,
+        request: Request<v1::RecoverNodeRequest>,
+    ) -> Result<Response<v1::RecoverNodeResponse>, Status> {
+        let ask = |step| InternalRequest::recover_node(Box::new(step));
+        self.serve(request, recovery::step_of, ask, |()| v1::RecoverNodeResponse {}).await
     }
 
     async fn read_clock(
@@ -342,6 +370,8 @@ impl ConnectionReceiver {
             Some(Body::Request(entries)) => self.request(stream, entries),
             Some(Body::Beat(beat)) => self.beat(stream, beat),
             Some(Body::Question(route)) => self.question(stream, route),
+            Some(Body::Questions(questions)) => self.questions(stream, questions),
+            Some(Body::PositionQuestions(questions)) => self.position_questions(stream, questions),
             Some(Body::Quiet(heartbeats)) => self.quiet(stream, heartbeats),
             Some(Body::End(_)) => {
                 if let Some(queue) = self.streams.get_mut(&stream) {
@@ -353,9 +383,15 @@ impl ConnectionReceiver {
                 self.abort(stream);
                 Ok(())
             }
-            Some(Body::Response(_) | Body::Term(_) | Body::Rejected(_) | Body::Failed(_)) | None => {
-                Err(Error::invalid("frame", "unexpected kind for the receiver of a stream"))
-            }
+            Some(
+                Body::Response(_)
+                | Body::Term(_)
+                | Body::Terms(_)
+                | Body::Positions(_)
+                | Body::Rejected(_)
+                | Body::Failed(_),
+            )
+            | None => Err(Error::invalid("frame", "unexpected kind for the receiver of a stream")),
         };
         if let Err(error) = taken {
             self.abort(stream);
@@ -388,6 +424,18 @@ impl ConnectionReceiver {
     fn question(&mut self, stream: u64, route: v1::Route) -> Result<()> {
         let route = convert::route_of(Some(route))?;
         self.answer_one(stream, route.message(RaftRequest::term()), Body::Term);
+        Ok(())
+    }
+
+    fn questions(&mut self, stream: u64, questions: v1::TermQuestions) -> Result<()> {
+        let request = InternalRequest::terms(convert::questions_of(questions)?);
+        self.answer_one(stream, request, |terms| Body::Terms(convert::terms_out(terms)));
+        Ok(())
+    }
+
+    fn position_questions(&mut self, stream: u64, questions: v1::PositionQuestions) -> Result<()> {
+        let request = InternalRequest::read_positions(convert::position_questions_of(questions)?);
+        self.answer_one(stream, request, |positions| Body::Positions(convert::positions_out(positions)));
         Ok(())
     }
 

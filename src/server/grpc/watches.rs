@@ -11,12 +11,12 @@ use tonic::Status;
 use crate::client::watch;
 use crate::client::watch::{Source, WatchBatch, WatchOptions};
 use crate::error::Result;
-use crate::server::grpc::endpoint::{CallContext, Endpoint};
+use crate::grpc::endpoint::{CallContext, Endpoint};
 use crate::types::keyspace::KeyspaceName;
 use crate::types::{ClusterId, Key};
 use crate::wire::convert::kv;
 use crate::wire::proto::v1::WatchResponse;
-use crate::wire::request::{KeyRequest, KeyResponse, Place, TypedRequest};
+use crate::wire::request::{KeyRequest, KeyResponse, KeyspacePosition, TypedRequest};
 
 /// Time limit of a request, in addition to the time that it waits on purpose.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ impl Source for Watcher {
     fn ask(&self, request: KeyRequest, resume: Option<Key>) -> BoxFuture<'static, Result<KeyResponse>> {
         let Watcher { endpoint, caller, cluster, keyspace } = self.clone();
         let caller = CallContext { deadline: Some(request.wait() + ANSWER_MAX), trace: None, ..caller };
-        let request = TypedRequest::from(request).within(Place { keyspace, resume });
+        let request = TypedRequest::from(request).within(KeyspacePosition { keyspace, resume });
         async move { endpoint.ask(caller, request, cluster).await }.boxed()
     }
 }

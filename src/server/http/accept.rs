@@ -5,7 +5,7 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use tokio::time::{Instant, Sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::{debug, error};
 
+use crate::env::sync::Locked;
 use crate::telemetry::metrics;
 use crate::telemetry::metrics::Port;
 use crate::types::caller::{Caller, Credentials};
@@ -62,12 +63,8 @@ struct Activity {
 }
 
 impl OpenConnections {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Activity>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn record_activity(&self, number: u64, has_request: bool) {
-        if let Some(activity) = self.lock().get_mut(&number) {
+        if let Some(activity) = self.0.locked().get_mut(&number) {
             activity.has_request = has_request;
             activity.last = Instant::now();
         }
@@ -75,7 +72,7 @@ impl OpenConnections {
 
     /// Closes the connection that has been idle longest, preferably one without a request.
     fn close_idlest(&self) {
-        let mut open = self.lock();
+        let mut open = self.0.locked();
         let idlest = open
             .iter()
             .min_by_key(|(_, activity)| (activity.has_request, activity.last))
@@ -181,7 +178,7 @@ impl Connection {
         let end = CancellationToken::new();
         let ended = Box::pin(end.clone().cancelled_owned());
         let activity = Activity { has_request: false, last: Instant::now(), end };
-        open.lock().insert(number, activity);
+        open.0.locked().insert(number, activity);
         Connection {
             socket,
             number,
@@ -209,7 +206,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.open.lock().remove(&self.number);
+        self.open.0.locked().remove(&self.number);
     }
 }
 

@@ -1,8 +1,7 @@
-//! The web console at `/console/`: three static files and two JSON resources. Read-only.
+//! The web console at `/console/`: static files and three JSON resources. Read-only.
 //!
 //! The content security policy forbids requests to other origins and embedding the page in others.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -13,14 +12,27 @@ use axum::response::{IntoResponse, Redirect, Response as HttpResponse};
 use axum::routing::get;
 use serde_json::{Value as Json, json};
 
+use crate::env::sync::Locked;
 use crate::error::{Error, Result};
-use crate::server::http::overview_json::{explanation_json, overview_json};
-use crate::types::{ClusterId, NodeId, ShardId};
+use crate::host_cell::HostCell;
+use crate::http::history_json::history_json;
+use crate::http::keyspaces_json::keyspaces_json;
+use crate::http::overview_json::{explanation_json, overview_json};
+use crate::types::{Key, NodeId, ShardId};
 use crate::wire::request::{AdminRequest, Call, OverviewQuery, Service, TypedRequest};
 
-const PAGE: &str = include_str!("console/index.html");
-const STYLE: &str = include_str!("console/console.css");
-const SCRIPT: &str = include_str!("console/console.js");
+/// The path below `/console/`, the type and the content of each file.
+const FILES: &[(&str, &str, &str)] = &[
+    ("", "text/html", include_str!("console/index.html")),
+    ("console.css", "text/css", include_str!("console/console.css")),
+    ("console.js", "text/javascript", include_str!("console/console.js")),
+    ("elements.js", "text/javascript", include_str!("console/elements.js")),
+    ("graphs.js", "text/javascript", include_str!("console/graphs.js")),
+    ("history.js", "text/javascript", include_str!("console/history.js")),
+    ("keyspaces.js", "text/javascript", include_str!("console/keyspaces.js")),
+    ("services.js", "text/javascript", include_str!("console/services.js")),
+    ("text.js", "text/javascript", include_str!("console/text.js")),
+];
 
 /// Time limit for placement's answer. Shorter than the page's own time limit.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -34,24 +46,17 @@ const HEADERS: [(HeaderName, &str); 3] = [
     (CACHE_CONTROL, "no-store"),
 ];
 
-/// Where the console gets its data.
-#[derive(Clone)]
-pub struct Source {
-    pub service: Arc<dyn Service>,
-    /// The node's ids, once they are known.
-    pub identity: Arc<dyn Fn() -> Option<(ClusterId, NodeId)> + Send + Sync>,
-}
-
 /// The routes below `/console`.
-pub fn router(source: Source) -> Router {
-    Router::new()
+pub fn router(node: HostCell) -> Router {
+    let files = FILES.iter().fold(Router::new(), |router, &(path, kind, content)| {
+        router.route(&format!("/console/{path}"), get(move || file(kind, content)))
+    });
+    files
         .route("/console", get(|| async { Redirect::permanent("/console/") }))
-        .route("/console/", get(|| file("text/html", PAGE)))
-        .route("/console/console.css", get(|| file("text/css", STYLE)))
-        .route("/console/console.js", get(|| file("text/javascript", SCRIPT)))
-        .route("/console/state.json", get(state))
-        .route("/console/explain.json", get(explain))
-        .with_state(source)
+        .route("/console/state.json", get(async |State(node)| answer(state(&node).await)))
+        .route("/console/explain.json", get(async |State(node), query| answer(explain(&node, query).await)))
+        .route("/console/history.json", get(async |State(node), query| answer(history(&node, query))))
+        .with_state(node)
 }
 
 async fn file(kind: &'static str, content: &'static str) -> HttpResponse {
@@ -59,19 +64,42 @@ async fn file(kind: &'static str, content: &'static str) -> HttpResponse {
     (HEADERS, [(CONTENT_TYPE, kind)], content).into_response()
 }
 
-async fn state(State(source): State<Source>) -> HttpResponse {
-    answer(source.state().await)
+async fn state(node: &HostCell) -> Result<Json> {
+    let host = node.get()?;
+    let (overview, usage) = tokio::join!(
+        ask(node, AdminRequest::overview(OverviewQuery { shards: true })),
+        ask(node, AdminRequest::list_keyspace_usage()),
+    );
+    let overview = overview?;
+    let mut state = overview_json(&overview, host.identity.cluster, host.identity.node);
+    // The rest of the page is useful without the sizes.
+    state["keyspaces"] = keyspaces_json(&host.keyspaces.list(), &usage.unwrap_or_default(), &overview.shards);
+    Ok(state)
 }
 
-async fn explain(State(source): State<Source>, RawQuery(query): RawQuery) -> HttpResponse {
-    let query = query.unwrap_or_default();
-    let mut parts = query.split('&');
-    let shard = parts.find_map(|part| part.strip_prefix("shard=")?.parse().ok());
-    let explained = async {
-        let shard = shard.ok_or_else(|| Error::invalid("shard", "must be a shard number, as in ?shard=7"))?;
-        source.explain(ShardId(shard)).await
-    };
-    answer(explained.await)
+async fn explain(node: &HostCell, query: RawQuery) -> Result<Json> {
+    let shard = parameter(&query, "shard=").and_then(|text| text.parse().ok());
+    let shard = shard.ok_or_else(|| Error::invalid("shard", "must be a shard number, as in ?shard=7"))?;
+    let explained = ask(node, AdminRequest::explain(ShardId(shard))).await?;
+    Ok(explanation_json(&explained))
+}
+
+/// Asks no other node, so it also works while the cluster has no majority.
+fn history(node: &HostCell, query: RawQuery) -> Result<Json> {
+    let after_ms = parameter(&query, "after_ms=").map_or(Ok(0), str::parse);
+    let after_ms = after_ms.map_err(|_| Error::invalid("after_ms", "must be milliseconds since 1970"))?;
+    let host = node.get()?;
+    let members: Vec<NodeId> = host.members.list().iter().map(|member| member.id).collect();
+    let locate = |key: &Key| host.locate_shard(key).map(|shard| shard.id);
+    Ok(history_json(&host.history.locked(), after_ms, &members, locate))
+}
+
+fn parameter<'a>(RawQuery(query): &'a RawQuery, prefix: &str) -> Option<&'a str> {
+    query.as_ref()?.split('&').find_map(|part| part.strip_prefix(prefix))
+}
+
+async fn ask<A>(node: &(dyn Service + 'static), request: TypedRequest<A, AdminRequest>) -> Result<A> {
+    node.ask(Call { request, deadline: ANSWER_MAX, forwarded: false, cluster: None }).await
 }
 
 fn answer(answer: Result<Json>) -> HttpResponse {
@@ -88,24 +116,4 @@ fn answer(answer: Result<Json>) -> HttpResponse {
     };
     let kind = [(CONTENT_TYPE, "application/json")];
     (status, HEADERS, kind, body.to_string()).into_response()
-}
-
-impl Source {
-    async fn state(&self) -> Result<Json> {
-        let identity = (self.identity)();
-        let (cluster, node) = identity.ok_or_else(|| Error::unavailable("the node", "it is starting"))?;
-        let query = OverviewQuery { shards: true };
-        let overview = self.ask(AdminRequest::overview(query)).await?;
-        Ok(overview_json(&overview, cluster, node))
-    }
-
-    async fn explain(&self, shard: ShardId) -> Result<Json> {
-        let explained = self.ask(AdminRequest::explain(shard)).await?;
-        Ok(explanation_json(&explained))
-    }
-
-    async fn ask<A>(&self, request: TypedRequest<A, AdminRequest>) -> Result<A> {
-        let call = Call { request, deadline: ANSWER_MAX, forwarded: false, cluster: None };
-        self.service.ask(call).await
-    }
 }

@@ -7,8 +7,10 @@
 
 pub mod accept;
 pub mod overview_json;
+mod keyspaces_json;
+mod history_json;
 pub mod console;
-mod rebinding;
+pub(crate) mod rebinding;
 
 use std::convert::Infallible;
 use std::future::{Future, IntoFuture};
@@ -26,9 +28,10 @@ use axum::routing::get;
 use axum::serve::IncomingStream;
 use tokio::net::TcpListener;
 
+use crate::access::{audit, callers};
 use crate::error::{Error, Result};
-use crate::server::http::accept::LimitedListener;
-use crate::server::{audit, callers};
+use crate::host_cell::HostCell;
+use crate::http::accept::LimitedListener;
 use crate::telemetry::metrics;
 use crate::telemetry::metrics::RequestKind;
 use crate::types::caller::Caller;
@@ -67,16 +70,16 @@ pub async fn serve(
     listener: TcpListener,
     tls: Option<NodeTls>,
     checks: Arc<dyn Checks>,
-    console: console::Source,
+    node: HostCell,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
-    let node = Arc::clone(&console.service);
-    let mut console = console::router(console);
+    let mut console = console::router(node.clone());
+    let node: Arc<dyn Service> = Arc::new(node);
     if tls.is_none() && listener.local_addr()?.ip().is_loopback() {
         console = console.layer(from_fn(rebinding::check_site));
     }
     let router = router(checks).merge(console).layer(from_fn_with_state(node, check_caller));
-    let service = router.into_make_service_with_connect_info::<Caller>();
+    let service = router.into_make_service_with_connect_info::<Connection>();
     let server = axum::serve(LimitedListener::new(listener, tls), service).with_graceful_shutdown(stop);
     tokio::select! {
         biased;
@@ -85,16 +88,20 @@ pub async fn serve(
     }
 }
 
-impl Connected<IncomingStream<'_, LimitedListener>> for Caller {
-    fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Caller {
-        stream.remote_addr().clone()
+/// The caller that a connection proves.
+#[derive(Clone)]
+struct Connection(Caller);
+
+impl Connected<IncomingStream<'_, LimitedListener>> for Connection {
+    fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Connection {
+        Connection(stream.remote_addr().clone())
     }
 }
 
 /// Refuses a request whose caller does not have the level that its path needs.
 async fn check_caller(
     State(node): State<Arc<dyn Service>>,
-    ConnectInfo(connection): ConnectInfo<Caller>,
+    ConnectInfo(Connection(connection)): ConnectInfo<Connection>,
     request: Request,
     next: Next,
 ) -> Response {

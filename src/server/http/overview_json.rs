@@ -80,6 +80,7 @@ fn node(node: &NodeOverview) -> Json {
         "labels": report.map(|report| report.labels.clone()).unwrap_or_default(),
         "used_bytes": report.map_or(0, |report| report.used_bytes),
         "capacity_bytes": report.map_or(0, |report| report.capacity_bytes),
+        "processor_percent": report.and_then(|report| report.processor_percent),
         "silent_ms": report.map(|_| milliseconds(node.silent_for)),
         "sync_us": report.map(|report| microseconds(report.sync)),
         "round_trip_us": report.map(|report| microseconds(report.round_trip)),

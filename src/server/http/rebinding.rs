@@ -23,7 +23,7 @@ pub(super) async fn check_site(request: Request, next: Next) -> Response {
     }
 }
 
-fn is_own_site(headers: &HeaderMap) -> bool {
+pub(crate) fn is_own_site(headers: &HeaderMap) -> bool {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     // Browsers send this header only with HTTPS, so there is a proxy with a certificate of its own.
     let is_same_site = matches!(text("sec-fetch-site"), Some("same-origin" | "none"));

@@ -7,12 +7,12 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::chaos::evaluation::ExecutedChange;
+use crate::chaos::schedule::{Change, ChangeKind};
 use crate::client::admin::ShardView;
 use crate::client::{Admin, Sender};
 use crate::error::{Error, Result};
-use crate::testkit::chaos::evaluation::ExecutedChange;
-use crate::testkit::chaos::schedule::{Change, ChangeKind};
-use crate::testkit::mix::Target;
+use crate::mix::Target;
 use crate::types::overview::Arrangement;
 use crate::types::{GroupId, Key, NodeId};
 

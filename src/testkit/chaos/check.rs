@@ -1,9 +1,9 @@
 //! Runs the linearizability checker on a chaos run. Pure.
 
-use crate::testkit::chaos::evaluation::Linearizability;
-use crate::testkit::linear;
-use crate::testkit::linear::{CheckResult, Options};
-use crate::testkit::observed::{Observed, show};
+use crate::chaos::evaluation::Linearizability;
+use crate::linear;
+use crate::linear::{CheckResult, Options};
+use crate::observed::{Observed, show};
 
 /// Checks all requests together with the final reads.
 pub fn check(mut history: Vec<Observed>, finals: &[Observed]) -> Linearizability {

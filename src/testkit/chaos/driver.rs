@@ -12,23 +12,23 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::chaos::changer::Changer;
+use crate::chaos::evaluation::{ExecutedChange, Findings};
+use crate::chaos::fault::FaultAction;
+use crate::chaos::gaps::InjectedFault;
+use crate::chaos::nodes::Nodes;
+use crate::chaos::schedule::{Planned, Schedule};
+use crate::chaos::watcher::ObservedLeaders;
+use crate::chaos::{settled, watcher};
 use crate::client::{RequestIds, Sender, sender};
 use crate::env::clock::Clock;
 use crate::env::faults::Faults;
 use crate::env::rng::Randomness;
 use crate::error::Error;
-use crate::testkit::chaos::changer::Changer;
-use crate::testkit::chaos::evaluation::{ExecutedChange, Findings};
-use crate::testkit::chaos::fault::FaultAction;
-use crate::testkit::chaos::gaps::InjectedFault;
-use crate::testkit::chaos::nodes::Nodes;
-use crate::testkit::chaos::schedule::{Planned, Schedule};
-use crate::testkit::chaos::watcher::ObservedLeaders;
-use crate::testkit::chaos::{settled, watcher};
-use crate::testkit::mix;
-use crate::testkit::mix::layout::{Kind, Layout};
-use crate::testkit::mix::{Mix, Target, final_reads};
-use crate::testkit::observed::Moment;
+use crate::mix;
+use crate::mix::layout::{Kind, Layout};
+use crate::mix::{Mix, Target, final_reads};
+use crate::observed::Moment;
 use crate::types::Key;
 use crate::wire::request::Channel;
 
@@ -81,7 +81,18 @@ pub type ProgressSender = watch::Sender<RunProgress>;
 ///
 /// # Errors
 /// If the cluster did not start, or a fault could not be injected or ended. Then there is no result.
-pub async fn run(
+pub fn run<'a>(
+    nodes: &'a mut Nodes,
+    channel: Arc<dyn Channel>,
+    plan: &'a Plan,
+    show: &'a ProgressSender,
+    stop: watch::Receiver<bool>,
+) -> futures::future::LocalBoxFuture<'a, io::Result<Findings>> {
+    // Boxed, so that its code is compiled with this package and not again with the caller.
+    Box::pin(run_plan(nodes, channel, plan, show, stop))
+}
+
+async fn run_plan(
     nodes: &mut Nodes,
     channel: Arc<dyn Channel>,
     plan: &Plan,

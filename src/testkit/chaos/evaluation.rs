@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::testkit::chaos::gaps;
-use crate::testkit::chaos::gaps::{Effect, InjectedFault, KindSummary, Writes};
-use crate::testkit::mix::layout::Layout;
-use crate::testkit::mix::lost;
-use crate::testkit::mix::lost::Lost;
-use crate::testkit::observed::{Answer, Asked, Moment, Observed};
+use crate::chaos::gaps;
+use crate::chaos::gaps::{Effect, InjectedFault, KindSummary, Writes};
+use crate::mix::layout::Layout;
+use crate::mix::lost;
+use crate::mix::lost::Lost;
+use crate::observed::{Answer, Asked, Moment, Observed};
 use crate::types::request::WriteAnswer;
 
 /// With fewer acknowledged writes, a run has no result.
@@ -231,8 +231,8 @@ impl RunOutcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testkit::chaos::sample::findings;
-    use crate::testkit::mix::model::StoreFault;
+    use crate::chaos::sample::findings;
+    use crate::mix::model::StoreFault;
 
     #[tokio::test(start_paused = true)]
     async fn a_run_on_a_correct_store_is_consistent() {

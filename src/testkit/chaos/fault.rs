@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::testkit::relay::{Link, Rule};
+use crate::relay::{Link, Rule};
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

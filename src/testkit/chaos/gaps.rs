@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::testkit::chaos::fault::Kind;
-use crate::testkit::observed::{Answer, Asked, Moment, Observed};
+use crate::chaos::fault::Kind;
+use crate::observed::{Answer, Asked, Moment, Observed};
 use crate::types::request::WriteAnswer;
 
 /// A fault that was injected.

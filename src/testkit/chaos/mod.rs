@@ -18,6 +18,5 @@ pub mod watcher;
 pub mod changer;
 pub mod settled;
 pub mod driver;
-
-#[cfg(test)]
-pub(crate) mod sample;
+#[doc(hidden)]
+pub mod sample;

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
+use crate::chaos::containers::Containers;
 use crate::env::faults::Faults;
-use crate::testkit::chaos::containers::Containers;
-use crate::testkit::processes;
-use crate::testkit::processes::Processes;
-use crate::testkit::relay::{Link, Relay, Rule};
+use crate::processes;
+use crate::processes::Processes;
+use crate::relay::{Link, Relay, Rule};
 
 /// How long a node may take to shut down.
 const STOP_WITHIN: Duration = Duration::from_secs(30);

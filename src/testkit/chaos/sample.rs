@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use crate::testkit::chaos::evaluation::{Findings, LeaderChange};
-use crate::testkit::chaos::fault::Kind;
-use crate::testkit::chaos::gaps::InjectedFault;
-use crate::testkit::mix;
-use crate::testkit::mix::model::{Model, StoreFault};
-use crate::testkit::mix::{Mix, final_reads};
-use crate::testkit::observed::Moment;
+use crate::chaos::evaluation::{Findings, LeaderChange};
+use crate::chaos::fault::Kind;
+use crate::chaos::gaps::InjectedFault;
+use crate::mix;
+use crate::mix::model::{Model, StoreFault};
+use crate::mix::{Mix, final_reads};
+use crate::observed::Moment;
 
 /// Runs the mixed workload against the store in virtual time and invents one fault.
-pub(crate) async fn findings(store_fault: StoreFault, seed: u64) -> Findings {
+pub async fn findings(store_fault: StoreFault, seed: u64) -> Findings {
     let target = Model::new(store_fault, seed).target();
     let options = mix::Options { seed, ..mix::Options::default() };
-    let mix = Mix::start(&target, &options).unwrap();
+    let mix = Mix::start(&target, &options).expect("the options are valid");
     assert!(mix.wait_acknowledged(1_500, Duration::from_secs(600)).await);
     let history = mix.stop().await;
     let ended = target.moment();
@@ -26,7 +26,7 @@ pub(crate) async fn findings(store_fault: StoreFault, seed: u64) -> Findings {
         duration: Duration::from_micros(ended.0),
         prefix: String::new(),
         history,
-        finals: finals.unwrap(),
+        finals: finals.expect("the model answers"),
         faults: vec![InjectedFault {
             kind: Kind::Kill,
             what: "kill n1".to_owned(),

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::chaos::fault::{Fault, Kind};
 use crate::env::rng::Seeded;
-use crate::testkit::chaos::fault::{Fault, Kind};
 
 /// A planned fault. Times are relative to the start of the fault phase.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::testkit::chaos::watcher::statuses;
-use crate::testkit::mix::Target;
+use crate::chaos::watcher::statuses;
+use crate::mix::Target;
 use crate::types::shard::ShardDescriptor;
 use crate::types::{GroupId, NodeId};
 use crate::wire::request::{GroupStatus, NodeStatus};

@@ -1,13 +1,14 @@
 //! Observes the leaders of all shards by polling every node.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::testkit::chaos::evaluation::LeaderChange;
-use crate::testkit::mix::Target;
+use crate::chaos::evaluation::LeaderChange;
+use crate::env::sync::Locked;
+use crate::mix::Target;
 use crate::types::{GroupId, ShardId};
 use crate::wire::request::{AdminRequest, Call, NodeStatus, StatusQuery};
 
@@ -58,7 +59,7 @@ impl ObservedLeaders {
 
     fn with<T>(&self, action: impl FnOnce(&mut Inner) -> T) -> T {
         // The data is consistent after each statement.
-        action(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner))
+        action(&mut self.inner.locked())
     }
 
     /// Processes the status of all nodes. `None`: a node did not respond.

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use crate::testkit::observed::Moment;
+use crate::observed::Moment;
 use crate::types::{Key, Timestamp};
 
 /// A request of one part of a history.

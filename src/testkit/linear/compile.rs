@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::testkit::linear::call::{Call, Count, Effect, NEVER, Names, Need, RangeDelete};
-use crate::testkit::linear::groups::split;
-use crate::testkit::linear::part::Part;
-use crate::testkit::observed::{Answer, Asked, Observed, value_left};
+use crate::linear::call::{Call, Count, Effect, NEVER, Names, Need, RangeDelete};
+use crate::linear::groups::split;
+use crate::linear::part::Part;
+use crate::observed::{Answer, Asked, Observed, value_left};
 use crate::types::request::{
     Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };

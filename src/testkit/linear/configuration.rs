@@ -7,10 +7,10 @@
 //! still read the current version and no remaining write can restore it. Without this rule, the search would
 //! spend a long time on orders that cannot be completed.
 
-use crate::testkit::linear::call::{Call, Effect, Need};
-use crate::testkit::linear::links::Links;
-use crate::testkit::linear::part::{Maker, Part};
-use crate::testkit::observed::Moment;
+use crate::linear::call::{Call, Effect, Need};
+use crate::linear::links::Links;
+use crate::linear::part::{Maker, Part};
+use crate::observed::Moment;
 
 /// The state of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

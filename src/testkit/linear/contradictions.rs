@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::testkit::linear::compile::{Effective, effective, last_of_each_key};
-use crate::testkit::linear::show;
-use crate::testkit::observed::{Answer, Asked, Moment, Observed, value_left};
+use crate::linear::compile::{Effective, effective, last_of_each_key};
+use crate::linear::show;
+use crate::observed::{Answer, Asked, Moment, Observed, value_left};
 use crate::types::request::{Condition, KeyValue, Mutation, ReadKind, Versioned, WriteAnswer, WriteKind};
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Value};
 

@@ -6,10 +6,10 @@
 
 use std::collections::HashMap;
 
-use crate::testkit::linear::compile::{Effective, effective};
-use crate::testkit::linear::contradictions::{Writers, seen};
-use crate::testkit::linear::show;
-use crate::testkit::observed::{Asked, Observed};
+use crate::linear::compile::{Effective, effective};
+use crate::linear::contradictions::{Writers, seen};
+use crate::linear::show;
+use crate::observed::{Asked, Observed};
 use crate::types::request::{Mutation, ReadKind, WriteKind};
 use crate::types::{Key, Timestamp};
 

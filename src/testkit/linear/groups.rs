@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::testkit::linear::call::{Call, Effect, Names, Need, gather};
-use crate::testkit::linear::part::Part;
+use crate::linear::call::{Call, Effect, Names, Need, gather};
+use crate::linear::part::Part;
 
 /// Splits calls into parts without common keys. Keys are connected if one call uses both. A key that is never
 /// written is always absent, so reading it connects nothing.

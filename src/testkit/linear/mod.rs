@@ -48,9 +48,9 @@
 
 use std::fmt;
 
-use crate::testkit::linear::part::Part;
-use crate::testkit::linear::search::{Limits, Outcome, Search};
-use crate::testkit::observed::{Answer, Observed};
+use crate::linear::part::Part;
+use crate::linear::search::{Limits, Outcome, Search};
+use crate::observed::{Answer, Observed};
 use crate::types::Key;
 
 mod call;
@@ -265,7 +265,7 @@ impl fmt::Display for CheckResult {
             CheckResult::Linearizable(counts) => write!(f, "linearizable: {counts}"),
             CheckResult::Violated(violation) => violation.fmt(f),
             CheckResult::Inconclusive { counts, keys } => {
-                let keys: Vec<String> = keys.iter().map(crate::testkit::observed::show).collect();
+                let keys: Vec<String> = keys.iter().map(crate::observed::show).collect();
                 write!(f, "undecided for {}: {counts}", keys.join(", "))
             }
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::testkit::linear::call::{Call, Effect, Names, Need, gather};
+use crate::linear::call::{Call, Effect, Names, Need, gather};
 use crate::types::Timestamp;
 
 /// Calls with derived data that is the same for every order.

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::env::rng::Seeded;
-use crate::testkit::observed::{Answer, Asked, Moment, Observed, value_left};
+use crate::observed::{Answer, Asked, Moment, Observed, value_left};
 use crate::types::request::{
     Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };

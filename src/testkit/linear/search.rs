@@ -13,9 +13,9 @@
 
 use std::collections::HashSet;
 
-use crate::testkit::linear::call::{Call, Effect, NEVER, Need};
-use crate::testkit::linear::configuration::{Blocked, Configuration, UndoPoint};
-use crate::testkit::linear::part::Part;
+use crate::linear::call::{Call, Effect, NEVER, Need};
+use crate::linear::configuration::{Blocked, Configuration, UndoPoint};
+use crate::linear::part::Part;
 use crate::types::Timestamp;
 
 /// The result of a search.

@@ -1,10 +1,10 @@
 //! Formats requests and the reasons of violations as text. Pure.
 
-use crate::testkit::linear::call::{Call, Need};
-use crate::testkit::linear::configuration::{Blocked, Held};
-use crate::testkit::linear::part::Part;
-use crate::testkit::linear::search::DeadEnd;
-use crate::testkit::observed::{Answer, Asked, Moment, Observed, show};
+use crate::linear::call::{Call, Need};
+use crate::linear::configuration::{Blocked, Held};
+use crate::linear::part::Part;
+use crate::linear::search::DeadEnd;
+use crate::observed::{Answer, Asked, Moment, Observed, show};
 use crate::types::Timestamp;
 use crate::types::request::{Condition, Mutation, ReadKind, Versioned, WriteAnswer, WriteKind};
 

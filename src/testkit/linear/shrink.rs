@@ -11,9 +11,9 @@
 //! requirements are left out. In the result each call is necessary, although a different subset may be
 //! smaller.
 
-use crate::testkit::linear::call::{Call, Effect, Need};
-use crate::testkit::linear::part::{Maker, Part};
-use crate::testkit::linear::search::{Limits, Outcome, Search};
+use crate::linear::call::{Call, Effect, Need};
+use crate::linear::part::{Maker, Part};
+use crate::linear::search::{Limits, Outcome, Search};
 
 /// Reduces a part that has no order. An attempt that reaches the limits counts as ordered.
 pub(super) fn shrink(part: &Part, limits: Limits) -> Part {

@@ -1,7 +1,7 @@
 //! Chooses the next action of a client of the mixed workload. Pure: the seed determines everything.
 
 use crate::env::rng::Seeded;
-use crate::testkit::mix::layout::{Counts, Kind, Layout, PAIR_KEYS, SPAN_KEYS};
+use crate::mix::layout::{Counts, Kind, Layout, PAIR_KEYS, SPAN_KEYS};
 use crate::types::{Key, KeyRange};
 
 /// The relative frequency of each action.

@@ -11,12 +11,10 @@ use tokio::sync::watch;
 use crate::client::kv::ReadOptions;
 use crate::client::{Kv, Sender};
 use crate::error::{Effect, Result};
-use crate::testkit::mix::choice::{Action, Choice, Entry, Precondition};
-use crate::testkit::mix::layout::{
-    ELEMENTS_MAX, Kind, Layout, counter_value, elements, number_in, with_element,
-};
-use crate::testkit::mix::{Options, Progress, Target};
-use crate::testkit::observed::{Answer, Asked, Moment, Observed, value_left};
+use crate::mix::choice::{Action, Choice, Entry, Precondition};
+use crate::mix::layout::{ELEMENTS_MAX, Kind, Layout, counter_value, elements, number_in, with_element};
+use crate::mix::{Options, Progress, Target};
+use crate::observed::{Answer, Asked, Moment, Observed, value_left};
 use crate::types::request::{
     Answered, Condition, Mutation, ReadKind, StoredValue, Versioned, Write, WriteAnswer, WriteKind,
 };

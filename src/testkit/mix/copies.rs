@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::testkit::mix::keys_of;
-use crate::testkit::mix::layout::Layout;
-use crate::testkit::mix::lost::lost;
-use crate::testkit::observed::{Answer, Asked, Moment, Observed, show};
+use crate::mix::keys_of;
+use crate::mix::layout::Layout;
+use crate::mix::lost::lost;
+use crate::observed::{Answer, Asked, Moment, Observed, show};
 use crate::types::request::{Answered, ReadKind, Versioned, WriteAnswer};
 use crate::types::{Key, ReplicaId, ShardId, Timestamp};
 
@@ -79,7 +79,7 @@ impl KeysAt {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testkit::mix::model::ANSWERED;
+    use crate::mix::model::ANSWERED;
     use crate::types::RequestId;
     use crate::types::request::{Mutation, Write, WriteKind};
 

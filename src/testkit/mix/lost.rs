@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::testkit::mix::layout::{Kind, Layout, elements, number_in};
-use crate::testkit::observed::{Answer, Asked, Observed, show, value_left};
+use crate::mix::layout::{Kind, Layout, elements, number_in};
+use crate::observed::{Answer, Asked, Observed, show, value_left};
 use crate::types::request::{Mutation, Versioned, WriteAnswer, WriteKind};
 use crate::types::{Key, KeyRange, Timestamp, Value};
 
@@ -216,8 +216,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::testkit::mix::model::ANSWERED;
-    use crate::testkit::observed::Moment;
+    use crate::mix::model::ANSWERED;
+    use crate::observed::Moment;
     use crate::types::RequestId;
     use crate::types::request::{ReadKind, Write};
 

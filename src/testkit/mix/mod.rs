@@ -16,11 +16,11 @@ pub mod lost;
 pub mod copies;
 mod client;
 
-#[cfg(test)]
-pub(crate) mod model;
+#[doc(hidden)]
+pub mod model;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -30,11 +30,12 @@ use tokio::time::Instant;
 use crate::client::{RequestIds, Sender, sender};
 use crate::env::clock::Clock;
 use crate::env::rng::Seeded;
+use crate::env::sync::Locked;
 use crate::error::Result;
-use crate::testkit::mix::choice::{Choice, Ratios};
-use crate::testkit::mix::client::Client;
-use crate::testkit::mix::layout::{Counts, Layout};
-use crate::testkit::observed::{Answer, Asked, Moment, Observed};
+use crate::mix::choice::{Choice, Ratios};
+use crate::mix::client::Client;
+use crate::mix::layout::{Counts, Layout};
+use crate::observed::{Answer, Asked, Moment, Observed};
 use crate::types::Key;
 use crate::types::request::{ReadKind, WriteKind};
 use crate::wire::request::{Channel, Get, KeyRequest};
@@ -66,7 +67,7 @@ impl Target {
             move || wall.wall_ms(),
             move || {
                 let mut bytes = [0; 10];
-                let mut randomness = randomness.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut randomness = randomness.locked();
                 randomness.fill(&mut bytes);
                 bytes
             },
@@ -251,8 +252,8 @@ fn seed_of(seed: u64, client: u32) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testkit::mix::lost::lost;
-    use crate::testkit::mix::model::{Model, StoreFault};
+    use crate::mix::lost::lost;
+    use crate::mix::model::{Model, StoreFault};
     use crate::types::request::WriteAnswer;
 
     /// Runs the workload on a store with this fault. Returns its history and the final reads.

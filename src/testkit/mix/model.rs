@@ -11,9 +11,10 @@ use futures::stream::BoxStream;
 
 use crate::env::clock::Clock;
 use crate::env::rng::Seeded;
+use crate::env::sync::Locked;
 use crate::error::{Error, Result};
-use crate::testkit::mix::Target;
-use crate::testkit::observed::value_left;
+use crate::mix::Target;
+use crate::observed::value_left;
 use crate::types::log::Vote;
 use crate::types::node::Member;
 use crate::types::request::{
@@ -26,7 +27,7 @@ use crate::wire::request::{
 };
 
 /// The replica named in all answers.
-pub(crate) const ANSWERED: Answered = Answered {
+pub const ANSWERED: Answered = Answered {
     shard: ShardId(1),
     replica: ReplicaId(1),
     leader: true,
@@ -36,7 +37,7 @@ pub(crate) const ANSWERED: Answered = Answered {
 
 /// The deliberate fault of the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StoreFault {
+pub enum StoreFault {
     None,
     /// Executes a resent write again.
     ForgetsIds,
@@ -48,7 +49,7 @@ pub(crate) enum StoreFault {
 
 /// A cluster with a single map. It serves every address.
 #[derive(Clone)]
-pub(crate) struct Model {
+pub struct Model {
     store_fault: StoreFault,
     state: Arc<Mutex<State>>,
 }
@@ -61,7 +62,7 @@ struct State {
 }
 
 impl Model {
-    pub(crate) fn new(store_fault: StoreFault, seed: u64) -> Model {
+    pub fn new(store_fault: StoreFault, seed: u64) -> Model {
         let state = State {
             keys: BTreeMap::new(),
             outcomes: BTreeMap::new(),
@@ -72,7 +73,7 @@ impl Model {
     }
 
     /// A target for the mixed workload, with tokio's clock.
-    pub(crate) fn target(&self) -> Target {
+    pub fn target(&self) -> Target {
         Target {
             channel: Arc::new(self.clone()),
             addresses: vec!["n1:1".to_owned(), "n2:1".to_owned()],
@@ -82,7 +83,7 @@ impl Model {
     }
 
     fn answer(&self, request: Request) -> Result<Response> {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.locked();
         let is_faulty = self.store_fault != StoreFault::None && state.randomness.below(20) == 0;
         match request {
             Request::Keys(KeyRequest::Write(write)) => {
@@ -242,7 +243,7 @@ impl State {
 impl Service for Model {
     fn call(&self, call: Call) -> BoxFuture<'static, Result<Response>> {
         let model = self.clone();
-        let waits = model.state.lock().unwrap().randomness.below(5_000);
+        let waits = model.state.locked().randomness.below(5_000);
         Box::pin(async move {
             tokio::time::sleep(Duration::from_micros(waits / 2)).await;
             let answer = model.answer(call.request);

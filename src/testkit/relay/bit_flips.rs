@@ -2,11 +2,12 @@
 //!
 //! The place is determined by the data itself, so that a test can select a key or a value.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 
-use crate::testkit::relay::Link;
+use crate::env::sync::Locked;
+use crate::relay::Link;
 
 /// The selected data and links, and the number of flipped bits.
 #[derive(Debug, Default)]
@@ -49,7 +50,7 @@ impl BitFlips {
 
     /// The data is consistent after each statement.
     fn with<T>(&self, action: impl FnOnce(&mut State) -> T) -> T {
-        action(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        action(&mut self.0.locked())
     }
 }
 

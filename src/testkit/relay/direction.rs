@@ -11,9 +11,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::env::rng::Seeded;
-use crate::testkit::relay::bit_flips::BitFlips;
-use crate::testkit::relay::timing::Timing;
-use crate::testkit::relay::{Link, Passage, Rule, Rules, rule_of, wait_for_change};
+use crate::relay::bit_flips::BitFlips;
+use crate::relay::timing::Timing;
+use crate::relay::{Link, Passage, Rule, Rules, rule_of, wait_for_change};
 
 /// Maximum size of a segment, which is the size of one read.
 const SEGMENT_BYTES: usize = 16 * 1024;

@@ -27,9 +27,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::testkit::relay::bit_flips::BitFlips;
-use crate::testkit::relay::direction::{Broken, Direction};
-use crate::testkit::relay::opener::Processes;
+use crate::relay::bit_flips::BitFlips;
+use crate::relay::direction::{Broken, Direction};
+use crate::relay::opener::Processes;
 
 /// One direction between two nodes, which are numbered from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

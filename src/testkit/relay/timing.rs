@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::env::rng::Seeded;
-use crate::testkit::relay::Rule;
+use crate::relay::Rule;
 
 /// The first retransmission timeout, which is the minimum of Linux.
 const REPEAT_AFTER: Duration = Duration::from_millis(200);

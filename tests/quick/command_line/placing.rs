@@ -374,6 +374,8 @@ async fn placement_status_is_shown_and_placement_can_be_paused() {
     run_command(&cluster, &MOVE).await;
     let result = run_command(&cluster, &["placement", "pause"]).await;
     check(&result, 0, "placement is paused\n", &[]);
+    let result = run_command(&cluster, &["shard", "move", "s1", "--from", "n4", "--to", "n1"]).await;
+    check(&result, 1, "", &["placement is paused; nothing was changed", "placement resume"]);
     run_command(&cluster, &["node", "drain", "n2", "--no-wait"]).await;
     run_command(&cluster, &["rule", "set", "a"]).await;
     run_command(&cluster, &["placement", "set", "lag_max", "5"]).await;

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use quorate::placement::node::Health;
 use quorate::placement::observed::placement_rule;
-use quorate::placement::operator::Progress;
-use quorate::placement::{Policy, ShardView, View, plan};
+use quorate::placement::operator::{Progress, progress};
+use quorate::placement::{ShardView, View, plan};
 use quorate::types::operator::{Operator, SplitPoint, Step};
+use quorate::types::policy::Policy;
 use quorate::types::shard::{Epoch, Replica};
 use quorate::types::{Key, KeyRange, NodeId, ReplicaId, ShardId, Timestamp};
 
@@ -80,7 +81,7 @@ impl Drawing {
 
     fn advance(&mut self, operator: &Operator) -> OperatorResult {
         let shard = self.view.shard(operator.shard).unwrap();
-        match operator.next(shard) {
+        match progress(operator, shard) {
             Progress::Done => OperatorResult::Done,
             Progress::Stale => OperatorResult::Stale,
             Progress::Next(..) if operator.has_expired(self.now) => OperatorResult::Expired,
@@ -129,7 +130,7 @@ impl Drawing {
                 shard.leader = None;
             } else if live.iter().all(|voter| Some(voter.id) != shard.leader) {
                 shard.leader = Some(live[0].id);
-                shard.led_for = Duration::ZERO;
+                (shard.led_for, shard.has_changed_leader) = (Duration::ZERO, true);
             }
         }
     }
@@ -171,7 +172,7 @@ impl Drawing {
             Step::TransferLeader(node) => {
                 let shard = self.shard(id);
                 shard.leader = Some(shard.voter_on(node).unwrap().id);
-                shard.led_for = Duration::ZERO;
+                (shard.led_for, shard.has_changed_leader) = (Duration::ZERO, true);
             }
             Step::Split(at) => self.split(id, at),
             Step::Merge { right, epoch } => self.merge(id, right, epoch),

@@ -289,7 +289,8 @@ fn draw_shard(words: &[&str]) -> ShardView {
         let on_node = |node: &str| ReplicaId(id * 10 + number(node));
         match word.split_once(':') {
             Some(("keys", value)) => shard.keys = number(value),
-            Some(("led", value)) => shard.led_for = time(value),
+            Some(("led", value)) => (shard.led_for, shard.has_changed_leader) = (time(value), true),
+            Some(("first-led", value)) => shard.led_for = time(value),
             Some(("busy", value)) => shard.busy_for = time(value),
             Some(("quiet", value)) => shard.quiet_for = time(value),
             Some(("sample", value)) => {

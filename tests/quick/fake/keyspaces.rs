@@ -74,7 +74,7 @@ impl State {
             }
             KeyRequest::BatchGet(_)
             | KeyRequest::ReadChanges(_)
-            | KeyRequest::Follow(_)
+            | KeyRequest::WatchShard(_)
             | KeyRequest::RaiseTimestamp(_) => {
                 return Err(Error::invalid("keys", "not in this cluster"));
             }

@@ -32,9 +32,9 @@ use quorate::types::{
 };
 use quorate::wire::request::{
     AdminRequest, AdminResponse, AppendRequest, AppendResponse, Call, ChangesPage, Channel,
-    ConsistentSnapshot, Follow, Followed, GroupStatus, KeyRequest, KeyResponse, NodeStatus, Page,
-    ReadChanges, ReadableShard, Request, Response, Route, RoutingRequest, RoutingResponse, Scan, Service,
-    ShardRoute, SnapshotHeader,
+    ConsistentSnapshot, GroupStatus, KeyRequest, KeyResponse, NodeStatus, Page, ReadChanges, ReadableShard,
+    Request, Response, Route, RoutingRequest, RoutingResponse, Scan, Service, ShardRoute, SnapshotHeader,
+    WatchShard, WatchedShard,
 };
 
 /// The cluster's time at the start.
@@ -281,7 +281,7 @@ impl State {
             Request::Admin(AdminRequest::ListAccess) => "access",
             Request::Keys(KeyRequest::RaiseTimestamp(_)) => "raise",
             Request::Keys(KeyRequest::ReadChanges(_)) => "changes",
-            Request::Keys(KeyRequest::Follow(_)) => "follow",
+            Request::Keys(KeyRequest::WatchShard(_)) => "follow",
             Request::Keyspace(_) => "within",
             Request::Admin(AdminRequest::Arrange(_)) => "arrange",
             Request::Routing(RoutingRequest::Locate(_)) => "locate",
@@ -402,8 +402,8 @@ impl State {
             Request::Keys(KeyRequest::ReadChanges(wanted)) => {
                 Ok(Response::Keys(KeyResponse::ReadChanges(self.read_changes(&wanted)?)))
             }
-            Request::Keys(KeyRequest::Follow(wanted)) => {
-                Ok(Response::Keys(KeyResponse::Follow(self.follow(&wanted))))
+            Request::Keys(KeyRequest::WatchShard(wanted)) => {
+                Ok(Response::Keys(KeyResponse::WatchShard(self.follow(&wanted))))
             }
             Request::Routing(RoutingRequest::Locate(key)) => {
                 let shard = self.shards[self.shard_at(Anchor::At(&key))].clone();
@@ -649,7 +649,7 @@ impl State {
     }
 
     /// Never waits.
-    fn follow(&self, wanted: &Follow) -> Followed {
+    fn follow(&self, wanted: &WatchShard) -> WatchedShard {
         let keys = wanted.keys();
         let shard = &self.shards[self.shard_at(Anchor::At(&keys.start))].range;
         let part = keys.intersect(shard);
@@ -657,7 +657,7 @@ impl State {
         let is_wanted = |one: &&KeyVersion| part.contains(&one.key) && one.version > after;
         let versions = self.history.iter().filter(is_wanted).cloned().collect();
         let end = shard.end.clone().filter(|end| keys.has_inside(end));
-        Followed { versions, up_to: self.timestamp, end }
+        WatchedShard { versions, up_to: self.timestamp, end }
     }
 
     fn nodes(&self) -> RangeInclusive<u64> {

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use quorate::error::{Error, Result};
 use quorate::placement::access;
-use quorate::placement::policy::Policy;
 use quorate::types::limits::Limited;
 use quorate::types::node::Duty;
 use quorate::types::overview::{
     Arrangement, Event, Explained, Finding, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
 };
+use quorate::types::policy::Policy;
 use quorate::types::report::{Load, NodeReport, ShardReport};
 use quorate::types::rule::Rule;
 use quorate::types::shard::{Replica, ShardDescriptor, Size};

@@ -19,7 +19,9 @@ use quorate::error::{Error, Result};
 use quorate::machine::{
     Applied, MachineError, Membership, Prerequisite, Received, SnapshotReceiver, SnapshotSource, StateMachine,
 };
-use quorate::raft::{Group, Leadership, NoLocalReplicas, Opening, Options, send_heartbeats};
+use quorate::raft::{
+    Group, HeardLists, Leadership, NoLocalReplicas, Opening, Options, ReadQuestions, send_heartbeats,
+};
 use quorate::shard::command::{Answer, Body, Header};
 use quorate::shard::{Seed, ShardMachine, ShardReader, Slots};
 use quorate::testkit::disk::CrashDisk;
@@ -192,6 +194,8 @@ impl TestReplica {
         let flushed = Arc::clone(&engine);
         let failed = Arc::clone(&witness);
         let channel = network.channel(id);
+        let (questions, asking) = ReadQuestions::new(Arc::clone(&channel));
+        tokio::spawn(asking);
         let opening = Opening {
             group: GROUP,
             replica,
@@ -207,11 +211,13 @@ impl TestReplica {
             local_replicas: Arc::new(NoLocalReplicas),
             descriptor_source: Arc::new(|| None),
             snapshot_throttle: Arc::default(),
+            short_batches: Arc::default(),
+            questions,
             options: ground.options.clone(),
             refuses_leadership: false,
         };
         let group = Group::open(opening).await.unwrap();
-        network.put(id, Arc::new(ReplicaService(group.clone())));
+        network.put(id, Arc::new(ReplicaService(group.clone(), Arc::default())));
         let (sender, period) = (group.clone(), group.heartbeat());
         let groups = move || vec![sender.clone()];
         let heartbeats = send_heartbeats(groups, channel, period, CancellationToken::new());
@@ -308,7 +314,7 @@ impl ReplicaHandle {
     pub async fn checkpoint(&self) {
         let applied = self.group.machine_applied();
         self.engine.flush().expect("an engine of a test is flushed");
-        self.group.checkpointed(applied).await;
+        self.group.checkpointed(applied, quorate::raft::LogShare::default()).await;
     }
 
     /// Reads the number stored under a key. The read is linearizable and fails unless this replica is the
@@ -437,11 +443,11 @@ impl StateMachine for CheckedMachine {
 }
 
 /// The network interface of a real replica.
-struct ReplicaService(Group);
+struct ReplicaService(Group, Arc<HeardLists>);
 
 impl Service for ReplicaService {
     fn call(&self, call: Call) -> BoxFuture<'static, Result<Response>> {
-        let group = self.0.clone();
+        let (group, lists) = (self.0.clone(), Arc::clone(&self.1));
         async move {
             match call.request {
                 Request::Raft(_, RaftRequest::Vote(vote)) => {
@@ -457,9 +463,8 @@ impl Service for ReplicaService {
                     group.become_leader(take).await.map(RaftResponse::BecomeLeader).map(Response::Raft)
                 }
                 Request::Internal(InternalRequest::QuietHeartbeats(heartbeats)) => {
-                    let rejected = heartbeats.iter().filter(|heartbeat| !group.accept_heartbeat(heartbeat));
-                    let rejected = rejected.map(|heartbeat| heartbeat.route.to).collect();
-                    Ok(Response::Internal(InternalResponse::QuietHeartbeats(rejected)))
+                    let answer = lists.answer(&heartbeats, |_| Some(group.clone()));
+                    Ok(Response::Internal(InternalResponse::QuietHeartbeats(answer)))
                 }
                 other => unexpected(&other),
             }

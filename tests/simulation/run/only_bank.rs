@@ -16,14 +16,7 @@ impl Run {
         if !self.wait_for("a first leader", FIRST, Run::settled).await {
             return;
         }
-        for (splits, border) in (1..).zip(bank::borders()) {
-            self.split_at(border);
-            let is_split = |run: &Run| match run.watch.statistics().splits >= splits {
-                true => run.settled(),
-                false => Err("no answer".to_owned()),
-            };
-            self.wait_for("the accounts are split", PATIENCE, is_split).await;
-        }
+        self.split_accounts().await;
         let target = self.target();
         let (copies, bank) = (Copies::start(&target), Bank::start(&target));
         self.inject_faults(plan).await;
@@ -44,6 +37,17 @@ impl Run {
             Err(error) => Some(format!("the accounts cannot be read: {error}")),
         };
         at_end.into_iter().for_each(|violation| self.watch.report(format!("at the end: {violation}")));
+    }
+
+    pub(super) async fn split_accounts(&mut self) {
+        for (splits, border) in (1..).zip(bank::borders()) {
+            self.split_at(border);
+            let is_split = |run: &Run| match run.watch.statistics().splits >= splits {
+                true => run.settled(),
+                false => Err("no answer".to_owned()),
+            };
+            self.wait_for("the accounts are split", PATIENCE, is_split).await;
+        }
     }
 
     /// Waits until the bank has made some further transfers.

@@ -3,8 +3,8 @@
 use tonic::{Request, Response, Status, async_trait};
 
 use crate::error::Error;
-use crate::server::grpc::endpoint::caller_of;
-use crate::server::grpc::etcd::{EtcdService, not_offered, refused};
+use crate::grpc::endpoint::caller_of;
+use crate::grpc::etcd::{EtcdService, not_offered, refused};
 use crate::types::caller::Credentials;
 use crate::wire::convert::etcd::error_status;
 use crate::wire::proto::etcd::auth_server::Auth;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -18,13 +18,14 @@ use tonic::codegen::{Body as HttpBody, Service};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 
-use crate::server::grpc::etcd::not_offered;
+use crate::env::sync::Locked;
+use crate::grpc::etcd::not_offered;
 use crate::wire::convert::etcd::invalid_token;
 use crate::wire::json::GrpcMethod;
 
 /// The calls of a keyspace's clients. Clones share the numbers.
 #[derive(Clone, Default)]
-pub(in crate::server) struct Calls(Arc<Mutex<Counts>>);
+pub(crate) struct Calls(Arc<Mutex<Counts>>);
 
 #[derive(Default)]
 struct Counts {
@@ -54,8 +55,8 @@ impl Calls {
     }
 
     /// The numbers in the text format of Prometheus.
-    pub(in crate::server) fn render(&self) -> String {
-        let counts = self.counts();
+    pub(crate) fn render(&self) -> String {
+        let counts = self.0.locked();
         let mut text = String::new();
         text.push_str("# HELP grpc_server_started_total Calls of etcd clients that have begun.\n");
         text.push_str("# TYPE grpc_server_started_total counter\n");
@@ -71,14 +72,10 @@ impl Calls {
         text
     }
 
-    fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts the beginning of a call. `None` for paths that the API does not have: clients could invent any number.
     fn begin(&self, path: &str) -> Option<Call> {
         let method = GrpcMethod::of(path)?;
-        *self.counts().started.entry(method).or_default() += 1;
+        *self.0.locked().started.entry(method).or_default() += 1;
         Some(Call { calls: self.clone(), method, code: Code::Cancelled })
     }
 }
@@ -91,7 +88,7 @@ fn labels(method: GrpcMethod) -> String {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        *self.calls.counts().handled.entry((self.method, name_of(self.code))).or_default() += 1;
+        *self.calls.0.locked().handled.entry((self.method, name_of(self.code))).or_default() += 1;
     }
 }
 

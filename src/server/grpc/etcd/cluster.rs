@@ -2,8 +2,8 @@
 
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::server::grpc::endpoint::deadline_of;
-use crate::server::grpc::etcd::{EtcdService, not_offered};
+use crate::grpc::endpoint::deadline_of;
+use crate::grpc::etcd::{EtcdService, not_offered};
 use crate::wire::convert::etcd::error_status;
 use crate::wire::proto::etcd::cluster_server::Cluster;
 use crate::wire::proto::etcd::{EmptyRequest, EmptyResponse, MemberListRequest, MemberListResponse};

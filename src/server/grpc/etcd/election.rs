@@ -4,10 +4,8 @@ use futures::stream::BoxStream;
 use futures::{TryStreamExt, stream};
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::etcd::election;
-use crate::etcd::election::Candidate;
-use crate::server::grpc::etcd::EtcdService;
-use crate::server::grpc::etcd::session::Session;
+use crate::grpc::etcd::EtcdService;
+use crate::grpc::etcd::session::Session;
 use crate::types::{Key, Value};
 use crate::wire::proto::etcd::event::EventType;
 use crate::wire::proto::etcd::{Event, ResponseHeader, WatchCreateRequest};
@@ -16,6 +14,8 @@ use crate::wire::proto::etcd_election::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
+use quorate_api::etcd::election;
+use quorate_api::etcd::election::Candidate;
 
 /// The texts of etcd.
 const NO_LEADER: &str = "election: no leader";

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::ready;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -18,15 +18,16 @@ use tonic::codegen::{Body as HttpBody, Service, StdError};
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
+use crate::access::callers;
+use crate::env::sync::Locked;
 use crate::error::{Error, Result};
-use crate::etcd::names;
-use crate::server::callers;
-use crate::server::etcd::EtcdApis;
-use crate::server::grpc::accept::Peer;
-use crate::server::grpc::etcd::Services;
+use crate::etcd::EtcdApis;
+use crate::grpc::accept::Peer;
+use crate::grpc::etcd::Services;
 use crate::types::caller::Caller;
 use crate::types::keyspace::{Keyspace, KeyspaceName};
 use crate::wire::convert::etcd::error_status;
+use quorate_api::etcd::names;
 
 /// The header with which clients of etcd send the token of a user, without a scheme.
 const ETCD_TOKEN_HEADER: &str = "token";
@@ -53,16 +54,12 @@ impl Services {
 }
 
 impl Inner {
-    fn tenants(&self) -> MutexGuard<'_, BTreeMap<KeyspaceName, Routes>> {
-        self.tenants.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The services of a tenant. `caller` is `None` if the request has no valid credentials.
     async fn tenant(&self, name: &str, caller: Option<Caller>) -> Result<Routes> {
         let exists = |name: &KeyspaceName| self.apis.still_exists(name);
         let missing = |_no_name| Error::NoKeyspace { name: name.to_owned() };
         let name: KeyspaceName = name.parse().map_err(missing)?;
-        let known = self.tenants().get(&name).cloned();
+        let known = self.tenants.locked().get(&name).cloned();
         if let Some(routes) = known.filter(|_| exists(&name)) {
             return Ok(routes);
         }
@@ -72,7 +69,7 @@ impl Inner {
             return Ok(self.services.of_keyspace(self.apis.api(keyspace)));
         }
         let keyspace = self.apis.find(&name).await?;
-        let mut tenants = self.tenants();
+        let mut tenants = self.tenants.locked();
         tenants.retain(|name, _| exists(name));
         let create = || self.services.of_keyspace(self.apis.api(keyspace.clone()));
         Ok(tenants.entry(keyspace.name.clone()).or_insert_with(create).clone())

@@ -15,10 +15,10 @@ use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, 
 use tonic::service::Routes;
 use tonic::{Code, Status, Streaming};
 
-use crate::server::callers;
-use crate::server::grpc::accept::Peer;
-use crate::server::grpc::etcd::MESSAGE_BYTES_MAX;
-use crate::server::grpc::request_budget::RequestBudget;
+use crate::access::callers;
+use crate::grpc::accept::Peer;
+use crate::grpc::etcd::MESSAGE_BYTES_MAX;
+use crate::grpc::request_budget::RequestBudget;
 use crate::wire::convert::etcd::refusal_status;
 use crate::wire::json::JsonMethod;
 use crate::wire::request::EtcdRefusal;
@@ -34,20 +34,20 @@ const HEADERS: [(&str, &str); 3] = [
 
 /// Answers requests in JSON.
 #[derive(Clone)]
-pub(in crate::server) struct JsonApi {
+pub(crate) struct JsonApi {
     services: Routes,
     budget: RequestBudget,
     /// For calls that need no credentials.
     public_budget: RequestBudget,
 }
 
-pub(in crate::server) struct JsonAnswer {
-    pub(in crate::server) status: StatusCode,
-    pub(in crate::server) body: JsonBody,
+pub(crate) struct JsonAnswer {
+    pub(crate) status: StatusCode,
+    pub(crate) body: JsonBody,
 }
 
 /// The body of an answer.
-pub(in crate::server) enum JsonBody {
+pub(crate) enum JsonBody {
     Whole(String),
     /// One line for each message of a stream.
     Lines(BoxStream<'static, String>),
@@ -60,7 +60,7 @@ impl JsonApi {
     }
 
     /// Calls a method.
-    pub(in crate::server) async fn call(
+    pub(crate) async fn call(
         &self,
         method: JsonMethod,
         (peer, headers): (Peer, &HeaderMap),

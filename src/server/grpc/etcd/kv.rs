@@ -2,9 +2,8 @@
 
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::etcd::check;
-use crate::server::grpc::endpoint::deadline_of;
-use crate::server::grpc::etcd::{EtcdService, refused};
+use crate::grpc::endpoint::deadline_of;
+use crate::grpc::etcd::{EtcdService, refused};
 use crate::wire::convert::etcd::{error_status, refusal_status};
 use crate::wire::proto::etcd::kv_server::Kv;
 use crate::wire::proto::etcd::{
@@ -12,6 +11,7 @@ use crate::wire::proto::etcd::{
     RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
 use crate::wire::request::EtcdCommand;
+use quorate_api::etcd::check;
 
 #[async_trait]
 impl Kv for EtcdService {

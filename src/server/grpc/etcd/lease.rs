@@ -4,8 +4,8 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-use crate::server::grpc::endpoint::{caller_of, deadline_of};
-use crate::server::grpc::etcd::{EtcdService, answered};
+use crate::grpc::endpoint::{caller_of, deadline_of};
+use crate::grpc::etcd::{EtcdService, answered};
 use crate::types::rights::KeyAccess;
 use crate::wire::convert::etcd::error_status;
 use crate::wire::proto::etcd::lease_server::Lease;

@@ -2,8 +2,8 @@
 
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::server::grpc::etcd::EtcdService;
-use crate::server::grpc::etcd::session::Session;
+use crate::grpc::etcd::EtcdService;
+use crate::grpc::etcd::session::Session;
 use crate::types::Value;
 use crate::wire::proto::etcd::DeleteRangeRequest;
 use crate::wire::proto::etcd::kv_server::Kv as _;

@@ -3,8 +3,8 @@
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::server::grpc::endpoint::deadline_of;
-use crate::server::grpc::etcd::{EtcdService, not_offered};
+use crate::grpc::endpoint::deadline_of;
+use crate::grpc::etcd::{EtcdService, not_offered};
 use crate::wire::convert::etcd::{error_status, refusal_status};
 use crate::wire::proto::etcd::alarm_request::AlarmAction;
 use crate::wire::proto::etcd::maintenance_server::Maintenance;

@@ -29,15 +29,13 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
 use crate::error::Result;
-use crate::server::etcd::{EtcdApi, EtcdApis};
-use crate::server::grpc::accept::Limit;
-use crate::server::grpc::endpoint::{OVERLOADED_RETRY, caller_of, deadline_of, overloaded};
-use crate::server::grpc::etcd::pages::add_pages;
-use crate::server::grpc::etcd::pages::json::add_json;
-use crate::server::grpc::request_budget::RequestBudget;
-use crate::server::grpc::{
-    GrpcServer, HEALTH_NAMES, REQUESTS_IN_WORK_MAX, Stop, follow_readiness, serve, server,
-};
+use crate::etcd::{EtcdApi, EtcdApis};
+use crate::grpc::accept::Limit;
+use crate::grpc::endpoint::{OVERLOADED_RETRY, caller_of, deadline_of, overloaded};
+use crate::grpc::etcd::pages::add_pages;
+use crate::grpc::etcd::pages::json::add_json;
+use crate::grpc::request_budget::RequestBudget;
+use crate::grpc::{GrpcServer, HEALTH_NAMES, REQUESTS_IN_WORK_MAX, Stop, follow_readiness, serve, server};
 use crate::telemetry::metrics::Port;
 use crate::types::caller::Caller;
 use crate::types::rights::KeyAccess;

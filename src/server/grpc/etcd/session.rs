@@ -7,10 +7,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Request, Status};
 
 use crate::env::tasks::spawn;
-use crate::etcd::election;
-use crate::etcd::election::{Candidate, Entered};
-use crate::server::grpc::endpoint::caller_of;
-use crate::server::grpc::etcd::EtcdService;
+use crate::grpc::endpoint::caller_of;
+use crate::grpc::etcd::EtcdService;
 use crate::types::caller::Caller;
 use crate::types::{Key, Value};
 use crate::wire::proto::etcd::kv_server::Kv as _;
@@ -22,6 +20,8 @@ use crate::wire::proto::etcd::{
     WatchCreateRequest, WatchRequest,
 };
 use crate::wire::request::EtcdCommand;
+use quorate_api::etcd::election;
+use quorate_api::etcd::election::{Candidate, Entered};
 
 /// Time to live of a lease that a client leaves to the node, as in etcd.
 const LEASE_TTL_S: i64 = 60;

@@ -9,9 +9,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use crate::env::tasks::spawn;
-use crate::server::etcd::{StreamEnd, WatchStream};
-use crate::server::grpc::endpoint::caller_of;
-use crate::server::grpc::etcd::EtcdService;
+use crate::etcd::{StreamEnd, WatchStream};
+use crate::grpc::endpoint::caller_of;
+use crate::grpc::etcd::EtcdService;
 use crate::types::caller::Caller;
 use crate::types::rights::KeyAccess;
 use crate::wire::convert::etcd::no_leader;

@@ -1,8 +1,20 @@
-// The console of a Quorate node: loads placement's overview of the cluster once a second and shows it.
+// The console of a Quorate node: loads placement's overview and the history of the cluster, and shows them.
 //
 // Everything shown comes from users or from the network. It is only used as text (textContent, fillText),
 // never as markup, selector or property name. Elements are created once and then updated in place, so that
-// focus, selection and scroll positions are kept. The page itself records the history for the heat map.
+// focus, selection and scroll positions are kept.
+
+import { KeyedList, byId, element, keyOfPlace, setAttribute, setHidden, setStyle, setText } from './elements.js';
+import { renderGraphs } from './graphs.js';
+import { PERIOD_MINUTES, extended, fittingMinutes, loadsIn, periodOf, timeTicks } from './history.js';
+import { renderKeyspaces, shardNames } from './keyspaces.js';
+import { renderServices } from './services.js';
+import {
+  byteText, clockFormat, counted, durationText, latencyText, minuteFormat, nodeText, plain, shortened, whole,
+} from './text.js';
+
+/** @typedef {import('./history.js').NodeFacts} NodeFacts */
+/** @typedef {import('./history.js').Sample} Sample */
 
 const POLL_INTERVAL_MS = 1_000;
 const POLL_PAUSE_MIN_MS = 250;
@@ -13,8 +25,10 @@ const EXPLAIN_INTERVAL_MS = 5_000;
 const BUSIEST_INTERVAL_MS = 5_000;
 const BUSIEST_MAX = 5;
 
-const SLOT_MS = 5_000;
-const SLOTS = 120;
+const HISTORY_INTERVAL_MS = 3_000;
+// Earlier samples change too: when those of a node arrive late, and when shards are merged.
+const HISTORY_RELOAD_MS = 30_000;
+
 const HEAT_STEPS = 64;
 const HEAT_STOPS = 7;
 const HEAT_ROW_MIN_PX = 7;
@@ -22,7 +36,6 @@ const HEAT_AXIS_PX = 20;
 const BRIEF_KEY_MAX = 18;
 
 const MIB = 1024 * 1024;
-const BYTE_UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
 
 // The strip uses the largest cells with which it does not exceed its height. Small cells are just large
 // enough for touch screens.
@@ -53,6 +66,10 @@ const MEASURES = new Map([
 
 const HEALTHS = new Set(['up', 'slow', 'wrong-clock', 'suspect', 'dead']);
 
+// What the administrative states and the roles of nodes mean.
+const DUTIES = new Map([['serve', ''], ['drain', 'drained: leads nothing'], ['leave', 'leaving: gives up replicas']]);
+const ROLES = new Map([['both', 'shards and placement'], ['data', 'shards only'], ['placement', 'placement only']]);
+
 const page = {
   snapshot: null,
   sums: null,
@@ -63,7 +80,12 @@ const page = {
   explanation: null,
   markedNode: null,
   measure: 'operations',
-  history: [],
+  history: null,
+  historyReloadedAt: -Infinity,
+  // The period that the user has chosen; null: the shortest one with all samples.
+  minutes: null,
+  period: null,
+  heat: null,
   palette: null,
   cell: CELLS[0],
   columns: 1,
@@ -78,121 +100,7 @@ const page = {
   renderPending: false,
 };
 
-const elementsById = new Map();
-for (const found of document.querySelectorAll('[id]')) elementsById.set(found.id, found);
-const byId = (id) => elementsById.get(id);
-
-// ---------------------------------------------------------------- elements
-
-function element(name, className = '', ...children) {
-  const made = document.createElement(name);
-  if (className) made.className = className;
-  made.append(...children);
-  return made;
-}
-
-function setText(node, text) {
-  if (node.textContent !== text) node.textContent = text;
-}
-
-function setAttribute(node, name, value) {
-  if (value === null) node.removeAttribute(name);
-  else if (node.getAttribute(name) !== value) node.setAttribute(name, value);
-}
-
-function setHidden(node, hidden) {
-  if (node.hidden !== hidden) node.hidden = hidden;
-}
-
-function setStyle(node, property, value) {
-  if (node.style.getPropertyValue(property) !== value) node.style.setProperty(property, value);
-}
-
-// The children of one element, one for each item. An item with the same key keeps its element.
-class KeyedList {
-  constructor(parent, create) {
-    this.parent = parent;
-    this.create = create;
-    this.entries = new Map();
-  }
-
-  update(items, keyOf, fill) {
-    const keys = items.map(keyOf);
-    this.removeAllBut(new Set(keys));
-    items.forEach((item, place) => fill(this.entryAt(keys[place], place), item, place));
-  }
-
-  removeAllBut(keys) {
-    for (const [key, entry] of this.entries) {
-      if (keys.has(key)) continue;
-      entry.root.remove();
-      this.entries.delete(key);
-    }
-  }
-
-  entryAt(key, place) {
-    let entry = this.entries.get(key);
-    if (!entry) {
-      entry = this.create(key);
-      this.entries.set(key, entry);
-    }
-    const there = this.parent.children[place];
-    if (there !== entry.root) this.parent.insertBefore(entry.root, there ?? null);
-    return entry;
-  }
-}
-
-// The key for items without an id.
-function keyOfPlace(item, place) {
-  return place;
-}
-
-// ---------------------------------------------------------------- words and numbers
-
-const wholeFormat = new Intl.NumberFormat('en', { maximumFractionDigits: 0 });
-const tenthFormat = new Intl.NumberFormat('en', { minimumFractionDigits: 1, maximumFractionDigits: 1 });
-const clockFormat = new Intl.DateTimeFormat(undefined, {
-  hour: '2-digit', minute: '2-digit', second: '2-digit', hourCycle: 'h23',
-});
-
-function whole(value) {
-  return wholeFormat.format(value);
-}
-
-function byteText(bytes) {
-  const power = bytes < 1024 ? 0 : Math.floor(Math.log2(bytes) / 10);
-  const unit = Math.min(power, BYTE_UNITS.length - 1);
-  const value = bytes / 1024 ** unit;
-  const format = unit > 0 && value < 10 ? tenthFormat : wholeFormat;
-  return `${format.format(value)}\u00a0${BYTE_UNITS[unit]}`;
-}
-
-function latencyText(microseconds) {
-  if (microseconds === null || microseconds === undefined) return '–';
-  const milliseconds = microseconds / 1_000;
-  const format = milliseconds < 10 ? tenthFormat : wholeFormat;
-  return `${format.format(milliseconds)}\u00a0ms`;
-}
-
-function durationText(milliseconds) {
-  const seconds = Math.max(0, Math.floor(milliseconds / 1_000));
-  const pair = (large, largeUnit, small, smallUnit) =>
-    small === 0 ? `${large}\u00a0${largeUnit}` : `${large}\u00a0${largeUnit} ${small}\u00a0${smallUnit}`;
-  if (seconds < 60) return `${seconds}\u00a0s`;
-  if (seconds < 3_600) return pair(Math.floor(seconds / 60), 'min', seconds % 60, 's');
-  if (seconds < 86_400) return pair(Math.floor(seconds / 3_600), 'h', Math.floor(seconds / 60) % 60, 'min');
-  return pair(Math.floor(seconds / 86_400), 'd', Math.floor(seconds / 3_600) % 24, 'h');
-}
-
-function counted(count, one, many) {
-  return `${whole(count)}\u00a0${count === 1 ? one : many}`;
-}
-
-// Escapes invisible characters and those that change the text direction.
-function plain(value) {
-  const unseen = /[\u0000-\u001f\u007f-\u009f\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]/g;
-  return String(value).replace(unseen, (found) => `\\u{${found.charCodeAt(0).toString(16)}}`);
-}
+// ---------------------------------------------------------------- words
 
 // What people read for the goals of placement.
 const GOALS = new Map([
@@ -207,10 +115,6 @@ const GOALS = new Map([
 
 function goal({ aim }) {
   return GOALS.get(aim) ?? plain(aim);
-}
-
-function shortened(text, most) {
-  return text.length <= most ? text : `${text.slice(0, most - 1)}…`;
 }
 
 // The common prefix of all keys except the empty one, if the keys are too long to be shown completely.
@@ -232,16 +136,23 @@ function briefStartText(start) {
   return `…${plain(start.slice(sharedPrefix.length))}`;
 }
 
+/**
+ * The keyspace of a shard, or else its first key. The key at the end of a keyspace, such as `users0`, would confuse.
+ * @param {{id: number, name: string | null, start: string}} shard
+ */
+function briefName(shard) {
+  const before = page.snapshot.keyspaces.find(({ shards }) => {
+    return page.snapshot.places.get(shards.at(-1)) === page.snapshot.places.get(shard.id) - 1;
+  });
+  return shard.name ?? (before ? `after ${plain(before.name)}` : briefStartText(shard.start));
+}
+
 function startText(start) {
   return start === '' ? 'first key' : plain(start);
 }
 
 function endText(end) {
   return end === null ? 'last key' : plain(end);
-}
-
-function nodeText(id) {
-  return id === null ? 'no node' : `n${id}`;
 }
 
 function nodeNameText(id) {
@@ -299,7 +210,6 @@ function accept(answer) {
   if (snapshot.at !== page.snapshot?.at) page.advancedAt = performance.now();
   page.snapshot = snapshot;
   page.sums = sumsOf(snapshot.shards, page.sums);
-  recordHistory(snapshot);
 }
 
 // The load and size of all shards. A new shard reports about a second after its split. Until then its keys are in no
@@ -320,7 +230,8 @@ function sumsOf(shards, earlier) {
 
 function snapshotOf(answer) {
   const operators = new Map(answer.operators.map((operator) => [operator.shard, operator]));
-  const shards = answer.shards.map((shard) => shardOf(shard, answer, operators));
+  const names = shardNames(answer.keyspaces);
+  const shards = answer.shards.map((shard) => shardOf(shard, answer, operators, names));
   const snapshot = {
     at: answer.at_ms,
     cluster: answer.cluster,
@@ -330,17 +241,18 @@ function snapshotOf(answer) {
     policy: answer.policy,
     rules: answer.rules,
     events: answer.events,
+    keyspaces: answer.keyspaces,
     nodes: new Map(answer.nodes.map((node) => [node.id, node])),
     shards,
     places: new Map(shards.map((shard, place) => [shard.id, place])),
     operators,
-    sharedPrefix: sharedPrefixOf(shards),
+    sharedPrefix: sharedPrefixOf(shards.filter((shard) => shard.name === null)),
   };
   snapshot.shares = sharesOf(shards);
   return snapshot;
 }
 
-function shardOf(shard, answer, operators) {
+function shardOf(shard, answer, operators, names) {
   const replicas = shard.replicas.map(([id, node, lag, learner]) => {
     return { id, node, lag, learner: learner === 1 };
   });
@@ -350,6 +262,7 @@ function shardOf(shard, answer, operators) {
   const cost = shard.operations + shard.load_bytes / Math.max(1, answer.policy.operation_bytes);
   return {
     ...shard,
+    name: names.get(shard.id) ?? null,
     replicas,
     leader,
     hasReported: shard.leader !== null,
@@ -387,72 +300,57 @@ function selectedShard() {
 
 // ---------------------------------------------------------------- history
 
-// A time slot contains the maximum load of each shard. Slots with the same shards in the same order share a
-// layout.
-function recordHistory(snapshot) {
-  const number = Math.floor(snapshot.at / SLOT_MS);
-  const last = page.history.at(-1);
-  if (last && number < last.number) return;
-  const slot = slotOf(snapshot, number, last);
-  if (last && number === last.number) page.history.pop();
-  page.history.push(slot);
-  while (page.history[0].number <= number - SLOTS) page.history.shift();
-}
-
-function slotOf(snapshot, number, last) {
-  const isSame = last && isLayoutOf(last.layout, snapshot.shards);
-  const layout = isSame ? last.layout : { places: snapshot.places, count: snapshot.shards.length };
-  const slot = {
-    number,
-    layout,
-    operations: Float64Array.from(snapshot.shards, (shard) => shard.operations),
-    bytes: Float64Array.from(snapshot.shards, (shard) => shard.loadBytes),
-    most: new Map(),
-    rows: null,
-  };
-  if (isSame && last.number === number) keepGreater(slot, last);
-  for (const name of MEASURES.keys()) {
-    slot.most.set(name, slot[name].reduce((one, other) => Math.max(one, other), 0));
-  }
-  return slot;
-}
-
-function isLayoutOf(layout, shards) {
-  if (layout.count !== shards.length) return false;
-  return shards.every((shard, place) => layout.places.get(shard.id) === place);
-}
-
-function keepGreater(slot, earlier) {
-  for (const name of MEASURES.keys()) {
-    slot[name].forEach((value, place) => {
-      slot[name][place] = Math.max(value, earlier[name][place]);
-    });
+// The history does not depend on placement, so the graphs also work while the rest of the page has no data.
+async function pollHistory() {
+  try {
+    if (!document.hidden) await loadHistory();
+  } finally {
+    setTimeout(pollHistory, HISTORY_INTERVAL_MS);
   }
 }
 
-// The load of each row of the heat map in one slot, or -1 without data. A row shows its busiest shard, so
-// that the colours match those of the strip.
-function rowsOf(slot, layout, count) {
-  const key = slot.rows;
-  if (key && key.layout === layout && key.count === count && key.measure === page.measure) return key.loads;
-  const loads = new Float64Array(count).fill(-1);
-  const places = placesIn(slot.layout);
-  places.forEach((place, shard) => {
-    const row = Math.floor((shard * count) / places.length);
-    if (place >= 0) loads[row] = Math.max(loads[row], slot[page.measure][place]);
-  });
-  slot.rows = { layout, count, measure: page.measure, loads };
-  return loads;
+async function loadHistory() {
+  const isReload = performance.now() - page.historyReloadedAt >= HISTORY_RELOAD_MS;
+  const afterMs = isReload ? 0 : page.history.end_ms;
+  // The status of the page already says when this node does not respond.
+  const answer = await request(`history.json?after_ms=${afterMs}`).catch(() => null);
+  if (answer === null) return;
+  if (isReload) page.historyReloadedAt = performance.now();
+  page.history = extended(page.history, answer, afterMs);
+  choosePeriod(page.minutes);
 }
 
-// The position of each current shard in an earlier layout. A shard that did not exist yet was split from the
-// one to its left, and gets that shard's load.
-function placesIn(layout) {
-  let place = -1;
-  return page.snapshot.shards.map((shard) => {
-    place = layout.places.get(shard.id) ?? place;
-    return place;
-  });
+/** @param {number | null} minutes */
+function choosePeriod(minutes) {
+  const shown = minutes ?? fittingMinutes(page.history);
+  page.minutes = minutes;
+  page.period = periodOf(page.history, shown);
+  for (const input of byId('periods').querySelectorAll('input')) input.checked = input.value === String(shown);
+  render();
+}
+
+/**
+ * The rows of the heat map in each slot of the period, and the highest load. They are computed again only after a change.
+ * @returns {{columns: (number[] | null)[], most: number}}
+ */
+function heatColumns() {
+  const { period, heatRows } = page;
+  const layout = `${page.measure} ${heatRows} ${[...page.snapshot.places.keys()]}`;
+  if (page.heat?.period === period && page.heat.layout === layout) return page.heat;
+  const columns = (period?.slots ?? []).map((sample) => sample && rowsOf(sample));
+  const most = Math.max(0, ...columns.map((rows) => Math.max(0, ...(rows ?? []))));
+  page.heat = { period, layout, columns, most };
+  return page.heat;
+}
+
+/**
+ * A row shows its busiest shard, so that the colours match those of the strip.
+ * @param {Sample} sample
+ */
+function rowsOf(sample) {
+  const loads = loadsIn(sample, page.snapshot.shards, page.measure);
+  const busiestOf = (_, row) => Math.max(0, ...loads.slice(firstOfRow(row), firstOfRow(row + 1)));
+  return Array.from({ length: page.heatRows }, busiestOf);
 }
 
 // ---------------------------------------------------------------- colours
@@ -485,10 +383,11 @@ function luminance(channels) {
   return 0.2126 * red + 0.7152 * green + 0.0722 * blue;
 }
 
-// The load with the strongest colour: a round number above all loads in the history, so that colours rarely
+// The load with the strongest colour: a round number above all loads in the period, so that colours rarely
 // change.
 function topLoad() {
-  return measure().ceiling(Math.max(...page.history.map((slot) => slot.most.get(page.measure))));
+  const most = page.snapshot.shards.reduce((found, shard) => Math.max(found, loadOf(shard)), heatColumns().most);
+  return measure().ceiling(most);
 }
 
 function decimalCeiling(load) {
@@ -606,12 +505,15 @@ function createNodeFields() {
     leads: element('span', 'chip', 'placement leader'),
     sign: element('span', 'sign'),
     health: element('b'),
-    duty: element('span', 'duty'),
-    role: element('span'),
+    duty: element('span', 'duty below'),
+    role: element('span', 'below'),
     silent: element('span', 'soft below'),
-    labels: createTableCell('labels', 'Labels'),
+    labels: element('span', 'labels'),
     meter: element('span', 'meter', element('span', 'fill'), element('span', 'limit')),
     disk: element('span', 'soft below'),
+    processor: createNumber('Processor'),
+    memory: createNumber('Memory'),
+    version: createNumber('Version'),
     replicas: createNumber('Replicas'),
     leaders: createNumber('Leaders'),
     load: createNumber('Leader load'),
@@ -622,12 +524,12 @@ function createNodeFields() {
 
 function nodeCells(node) {
   const health = element('span', 'health', node.sign, node.health);
-  const duty = element('span', 'below', node.duty, ' · ', node.role);
-  const numbers = [node.replicas, node.leaders, node.load, node.sync, node.roundTrip];
+  const title = element('span', 'title', node.mark, node.leads);
+  const { processor, memory, replicas, leaders, load, sync, roundTrip, version } = node;
+  const numbers = [processor, memory, replicas, leaders, load, sync, roundTrip, version];
   return [
-    createTableCell('who', 'Node', node.mark, node.leads, node.address),
-    createTableCell('state', 'State', health, duty, node.silent),
-    node.labels,
+    createTableCell('who', 'Node', title, element('span', 'where', node.address, node.labels)),
+    createTableCell('state', 'State', health, node.duty, node.role, node.silent),
     createTableCell('disk', 'Disk', node.meter, node.disk),
     ...numbers.map((number) => number.cell),
   ];
@@ -657,8 +559,8 @@ function renderNodes() {
   nodeList.update(nodes, (node) => node.id, fillNode);
   setHidden(byId('nodes-empty'), nodes.length > 0);
   const { markedNode } = page;
-  const help = 'Select a node to highlight its shards in the key space.';
-  const marked = markedNode === null ? help : `The shards of ${nodeNameText(markedNode)} are highlighted in the key space.`;
+  const help = 'Select a node to highlight its shards below.';
+  const marked = markedNode === null ? help : `The shards of ${nodeNameText(markedNode)} are highlighted below.`;
   setText(byId('nodes-summary'), marked);
 }
 
@@ -675,6 +577,7 @@ function fillNode(entry, node) {
     setText(label.root, `${plain(name)}=${plain(value)}`);
   });
   fillDisk(entry, node);
+  fillProcess(entry, node, page.history?.nodes.find((facts) => facts.id === node.id));
   setText(entry.replicas.value, whole(share.replicas));
   setText(entry.leaders.value, whole(share.leaders));
   setText(entry.load.value, `${whole(share.operations)}\u00a0ops/s`);
@@ -683,13 +586,25 @@ function fillNode(entry, node) {
   setText(entry.roundTrip.value, latencyText(node.round_trip_us));
 }
 
+/**
+ * @param {ReturnType<typeof createNodeFields>} entry
+ * @param {{processor_percent: number | null, silent_ms: number | null}} node
+ * @param {NodeFacts | undefined} facts
+ */
+function fillProcess(entry, node, facts) {
+  const percent = node.silent_ms >= STALE_AFTER_MS ? null : node.processor_percent;
+  setText(entry.processor.value, percent === null ? '–' : `${percent}\u00a0%`);
+  setText(entry.memory.value, facts?.memory_bytes ? byteText(facts.memory_bytes) : '–');
+  setText(entry.version.value, plain(facts?.version ?? '–'));
+  setText(entry.version.more, plain(facts?.engine ?? ''));
+}
+
 function fillNodeState(entry, node) {
   const isUp = node.health === 'up';
   setAttribute(entry.sign, 'data-health', HEALTHS.has(node.health) ? node.health : 'unknown');
   setText(entry.health, plain(node.health));
-  setText(entry.duty, plain(node.duty));
-  setAttribute(entry.duty, 'data-away', node.duty === 'serve' ? null : '');
-  setText(entry.role, plain(node.role));
+  setText(entry.duty, DUTIES.get(node.duty) ?? plain(node.duty));
+  setText(entry.role, node.silent_ms === null ? '' : ROLES.get(node.role) ?? plain(node.role));
   const isSilent = node.silent_ms === null || node.silent_ms >= STALE_AFTER_MS;
   setText(entry.silent, isUp || !isSilent ? '' : lastReportText(node.silent_ms));
 }
@@ -770,7 +685,7 @@ const strip = new KeyedList(byId('strip'), createCell);
 function createCell(id) {
   const texts = ['id', 'from', 'size', 'leader', 'load'].map((name) => [name, element('span', name)]);
   const bar = element('i', 'bar');
-  const root = element('div', 'cell', ...texts.map(([, made]) => made), bar);
+  const root = element('div', 'cell', ...texts.map(([, made]) => made), bar, element('i', 'cut'));
   root.id = `shard-${id}`;
   root.setAttribute('role', 'option');
   root.addEventListener('click', () => select(id));
@@ -802,7 +717,7 @@ function renderShards() {
   setText(byId('strip-help'), stripHelp(visible.length));
   renderTabStop();
   setHidden(byId('shards-empty'), shards.length > 0);
-  setText(byId('shards-summary'), counted(shards.length, 'shard', 'shards') + ', in key order');
+  setText(byId('shards-summary'), `${whole(shards.length)}, in key order`);
   renderPager(visible, top);
   renderBusiest();
   renderShardLine();
@@ -869,7 +784,7 @@ function fillCell(entry, shard, size, top) {
     setText(entry.size, byteText(shard.bytes));
   }
   if (size === 'large') {
-    setText(entry.from, briefStartText(shard.start));
+    setText(entry.from, briefName(shard));
     setText(entry.load, measure().text(loadOf(shard)));
   }
   const filled = Math.min(1, shard.bytes / page.snapshot.policy.split_bytes);
@@ -905,7 +820,7 @@ function shardText(shard) {
   const leader = shard.leader === null ? 'no leader known' : `leader ${nodeText(shard.leader.node)}`;
   const range = `${shortened(startText(shard.start), 40)} to ${shortened(endText(shard.end), 40)}`;
   const load = measure().text(loadOf(shard));
-  return [`s${shard.id}`, range, byteText(shard.bytes), leader, load, ...signTexts(shard)].join(', ');
+  return [`s${shard.id}`, shard.name ?? range, byteText(shard.bytes), leader, load, ...signTexts(shard)].join(', ');
 }
 
 function signTexts(shard) {
@@ -1017,9 +932,8 @@ const busiest = new KeyedList(byId('busiest'), () => {
 // With few shards, the busiest ones are easy to see in the strip.
 function renderBusiest() {
   const { shards } = page.snapshot;
-  setHidden(byId('busiest'), shards.length <= BUSIEST_MAX);
-  if (shards.length <= BUSIEST_MAX) return;
   chooseBusiest(shards);
+  setHidden(byId('busiest'), shards.length <= BUSIEST_MAX || page.busiest.length === 0);
   busiest.update(page.busiest, keyOfPlace, fillBusy);
 }
 
@@ -1027,7 +941,7 @@ function renderBusiest() {
 function chooseBusiest(shards) {
   if (performance.now() - page.busiestAt < BUSIEST_INTERVAL_MS) return;
   page.busiestAt = performance.now();
-  const sorted = [...shards].sort((one, other) => loadOf(other) - loadOf(one));
+  const sorted = shards.filter((shard) => loadOf(shard) > 0).sort((one, other) => loadOf(other) - loadOf(one));
   page.busiest = sorted.slice(0, BUSIEST_MAX).map((shard) => shard.id);
 }
 
@@ -1121,6 +1035,7 @@ const ruleList = new KeyedList(byId('rule-list'), () => ({ root: element('li', '
 function renderDetails() {
   const shard = selectedShard();
   setText(byId('details-title'), page.selected === null ? 'Shard' : `Shard s${page.selected}`);
+  setText(byId('details-summary'), shard?.name ?? '');
   setHidden(byId('details-close'), page.selected === null);
   setHidden(byId('details'), shard === null);
   setHidden(byId('details-empty'), shard !== null);
@@ -1238,9 +1153,19 @@ function heatFrame() {
   return { left: labels, width: box.clientWidth - labels, height, count, rowHeight: height / count };
 }
 
+// A few shards need less room than many.
+function sizeHeat() {
+  const height = Math.min(300, Math.max(80, 20 * page.snapshot.shards.length));
+  setStyle(byId('heat-frame'), 'block-size', `${height + HEAT_AXIS_PX}px`);
+  page.heatRows = heatFrame().count;
+}
+
+function slotCount() {
+  return page.period?.slots.length ?? 1;
+}
+
 function renderHeat() {
   const frame = heatFrame();
-  page.heatRows = frame.count;
   const canvas = byId('heat');
   const { context } = prepareCanvas(canvas, byId('heat-frame').clientWidth, byId('heat-frame').clientHeight);
   if (frame.count > 0) {
@@ -1261,17 +1186,12 @@ function heatSummary(frame) {
 
 function drawHeat(context, frame) {
   const top = topLoad();
-  const layout = page.history.at(-1).layout;
-  const last = page.history.at(-1).number;
   const gap = frame.rowHeight >= 6 ? 1 : 0;
-  for (const slot of page.history) {
-    const left = frame.left + ((SLOTS - 1 - (last - slot.number)) * frame.width) / SLOTS;
-    rowsOf(slot, layout, frame.count).forEach((load, row) => {
-      if (load < 0) return;
-      context.fillStyle = page.palette.steps[heatStep(load, top)].fill;
-      context.fillRect(left, row * frame.rowHeight, frame.width / SLOTS + 0.5, frame.rowHeight - gap);
-    });
-  }
+  const width = frame.width / slotCount();
+  heatColumns().columns.forEach((rows, slot) => rows?.forEach((load, row) => {
+    context.fillStyle = page.palette.steps[heatStep(load, top)].fill;
+    context.fillRect(frame.left + slot * width, row * frame.rowHeight, width + 1, frame.rowHeight - gap);
+  }));
   context.strokeStyle = page.palette.line;
   context.lineWidth = 1;
   context.strokeRect(frame.left + 0.5, 0.5, frame.width - 1, frame.height - 1);
@@ -1286,7 +1206,7 @@ function drawHeatKeys(context, frame) {
   const every = Math.ceil(15 / frame.rowHeight);
   for (let row = 0; row < frame.count; row += every) {
     const shard = page.snapshot.shards[firstOfRow(row)];
-    const text = shortened(briefStartText(shard.start), most);
+    const text = shortened(briefName(shard), most);
     context.fillText(text, frame.left - 8, Math.max(6, (row + 0.5) * frame.rowHeight));
   }
 }
@@ -1295,20 +1215,17 @@ function drawHeatTimes(context, frame) {
   context.font = '11px system-ui, sans-serif';
   context.fillStyle = page.palette.soft;
   context.textBaseline = 'alphabetic';
-  const minutes = frame.width < 420 ? [10, 5, 0] : [10, 8, 6, 4, 2, 0];
-  for (const minute of minutes) {
-    const at = frame.left + frame.width * (1 - minute / 10);
-    context.textAlign = minute === 10 ? 'left' : minute === 0 ? 'right' : 'center';
-    const latest = page.failure ? 'last update' : 'now';
-    context.fillText(minute === 0 ? latest : `${minute} min ago`, at, frame.height + 15);
+  context.textAlign = 'center';
+  for (const { atMs, share } of page.period ? timeTicks(page.period, frame.width) : []) {
+    context.fillText(minuteFormat.format(atMs), frame.left + share * frame.width, frame.height + 15);
   }
 }
 
 function drawHeatCursor(context, frame) {
   const cursor = page.heatCursor;
   if (!cursor) return;
-  const width = frame.width / SLOTS;
-  const left = frame.left + (SLOTS - 1 - cursor.ago) * width;
+  const width = frame.width / slotCount();
+  const left = frame.left + (slotCount() - 1 - cursor.ago) * width;
   context.strokeStyle = page.palette.ink;
   context.lineWidth = 1;
   context.strokeRect(frame.left + 0.5, cursor.row * frame.rowHeight - 0.5, frame.width - 1, frame.rowHeight);
@@ -1326,22 +1243,17 @@ function shardsOfRow(row) {
 
 function renderHeatLine() {
   const cursor = page.heatCursor;
-  const watched = `This page has recorded the load for ${durationText(recordedTime())}.`;
-  setText(byId('heat-line'), cursor && cursor.row < page.heatRows ? heatCursorText(cursor) : watched);
-}
-
-function recordedTime() {
-  return (page.history.at(-1).number - page.history[0].number + 1) * SLOT_MS;
+  const help = 'Point to a key range and a time to see its load.';
+  setText(byId('heat-line'), cursor && cursor.row < page.heatRows && page.period ? heatCursorText(cursor) : help);
 }
 
 function heatCursorText(cursor) {
   const shards = shardsOfRow(cursor.row);
   const [from, to] = [startText(shards[0].start), endText(shards.at(-1).end)];
-  const range = `${shortened(from, 32)} to ${shortened(to, 32)}`;
-  const last = page.history.at(-1);
-  const slot = page.history.find((candidate) => candidate.number === last.number - cursor.ago);
-  const load = slot ? rowsOf(slot, last.layout, page.heatRows)[cursor.row] : -1;
-  const when = cursor.ago === 0 ? 'now' : `${durationText(cursor.ago * SLOT_MS)} ago`;
+  const name = shards.length === 1 ? shards[0].name : null;
+  const range = name ?? `${shortened(from, 32)} to ${shortened(to, 32)}`;
+  const load = heatColumns().columns.at(-1 - cursor.ago)?.[cursor.row] ?? -1;
+  const when = clockFormat.format(page.period.endMs - cursor.ago * page.period.sampleMs);
   const most = shards.length > 1 ? 'the busiest shard had ' : '';
   return `${when}, ${range}: ${load < 0 ? 'no data' : most + measure().text(load)}`;
 }
@@ -1350,7 +1262,7 @@ function moveHeatCursor(row, ago) {
   if (page.heatRows === 0) return;
   page.heatCursor = {
     row: Math.max(0, Math.min(page.heatRows - 1, row)),
-    ago: Math.max(0, Math.min(SLOTS - 1, ago)),
+    ago: Math.max(0, Math.min(slotCount() - 1, ago)),
   };
   renderHeat();
 }
@@ -1360,7 +1272,7 @@ function heatPoint(event) {
   const frame = heatFrame();
   const row = Math.floor((event.clientY - box.top) / frame.rowHeight);
   const share = (event.clientX - box.left - frame.left) / frame.width;
-  moveHeatCursor(row, SLOTS - 1 - Math.floor(share * SLOTS));
+  moveHeatCursor(row, slotCount() - 1 - Math.floor(share * slotCount()));
 }
 
 function heatClick(event) {
@@ -1383,7 +1295,7 @@ function heatKey(event) {
   const moves = new Map([
     ['ArrowUp', [row - 1, ago]], ['ArrowDown', [row + 1, ago]],
     ['ArrowLeft', [row, ago + 1]], ['ArrowRight', [row, ago - 1]],
-    ['Home', [row, SLOTS - 1]], ['End', [row, 0]],
+    ['Home', [row, slotCount() - 1]], ['End', [row, 0]],
   ]);
   const move = moves.get(event.key);
   if (event.key === 'Enter') selectBusiestOfRow();
@@ -1475,10 +1387,16 @@ function render() {
   page.renderPending = false;
   renderStatus();
   renderNotice();
+  if (page.history) {
+    renderGraphs(page.history, page.period);
+    renderServices(page.history);
+  }
   if (!page.snapshot) return;
   setHidden(byId('cluster-view'), false);
+  sizeHeat();
   renderHeader();
   renderNodes();
+  renderKeyspaces(page.snapshot.keyspaces, page.snapshot.shards);
   renderOperators();
   renderShards();
   renderDetails();
@@ -1505,6 +1423,15 @@ function createMeasures() {
   }
 }
 
+function createPeriods() {
+  for (const minutes of PERIOD_MINUTES) {
+    const input = element('input');
+    Object.assign(input, { type: 'radio', name: 'period', value: String(minutes) });
+    input.addEventListener('click', () => choosePeriod(minutes));
+    byId('periods').append(element('label', '', input, element('span', '', durationText(minutes * 60_000))));
+  }
+}
+
 function changeMeasure(name) {
   page.measure = name;
   page.busiestAt = -Infinity;
@@ -1527,13 +1454,16 @@ function listen() {
   document.addEventListener('visibilitychange', () => {
     if (!document.hidden && page.renderPending) render();
   });
-  const observer = new ResizeObserver(() => requestAnimationFrame(renderIfReady));
+  const observer = new ResizeObserver(() => requestAnimationFrame(render));
+  observer.observe(byId('graphs'));
   observer.observe(byId('strip'));
   observer.observe(byId('heat-frame'));
 }
 
 readPalette();
 createMeasures();
+createPeriods();
 listen();
 explain();
 poll();
+pollHistory();

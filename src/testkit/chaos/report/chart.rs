@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use crate::testkit::chaos::evaluation::{Evaluation, Findings};
-use crate::testkit::chaos::report::series::Series;
-use crate::testkit::chaos::report::{escape, seconds};
-use crate::testkit::observed::Moment;
+use crate::chaos::evaluation::{Evaluation, Findings};
+use crate::chaos::report::series::Series;
+use crate::chaos::report::{escape, seconds};
+use crate::observed::Moment;
 
 /// Space for the labels on the left.
 const LEFT: f64 = 64.0;

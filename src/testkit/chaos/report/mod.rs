@@ -8,7 +8,7 @@ mod chart;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use crate::testkit::chaos::evaluation::{Counts, Evaluation, Findings, Linearizability, RunOutcome};
+use crate::chaos::evaluation::{Counts, Evaluation, Findings, Linearizability, RunOutcome};
 
 const STYLE: &str = include_str!("style.css");
 
@@ -255,10 +255,10 @@ fn changes(findings: &Findings) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testkit::chaos::evaluation::{ExecutedChange, evaluate};
-    use crate::testkit::chaos::sample::findings;
-    use crate::testkit::mix::model::StoreFault;
-    use crate::testkit::observed::Moment;
+    use crate::chaos::evaluation::{ExecutedChange, evaluate};
+    use crate::chaos::sample::findings;
+    use crate::mix::model::StoreFault;
+    use crate::observed::Moment;
 
     const NASTY: &str = "<script>alert('\"1\" & 2')</script>";
 

@@ -1,6 +1,6 @@
 //! Divides a history into time slices with the number of answers and their latency. Pure.
 
-use crate::testkit::observed::{Answer, Observed};
+use crate::observed::{Answer, Observed};
 use crate::types::request::WriteAnswer;
 
 /// Minimum length of a slice in microseconds.
@@ -77,8 +77,8 @@ fn p99(mut latencies: Vec<u64>) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testkit::mix::model::ANSWERED;
-    use crate::testkit::observed::{Asked, Moment};
+    use crate::mix::model::ANSWERED;
+    use crate::observed::{Asked, Moment};
     use crate::types::request::ReadKind;
 
     fn read(began: u64, ended: u64, answer: Answer) -> Observed {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::testkit::observed::{Answer, Asked, Observed, value_left};
+use crate::observed::{Answer, Asked, Observed, value_left};
 use crate::types::request::{Condition, Mutation, WriteAnswer, WriteKind};
 use crate::types::{Key, Timestamp, Value};
 

@@ -1,7 +1,7 @@
 //! Linearizable histories and histories with a known violation. Pure.
 
-use crate::testkit::linear::tests::text_format::history;
-use crate::testkit::linear::{CheckResult, Options, check, check_followers};
+use crate::linear::tests::text_format::history;
+use crate::linear::{CheckResult, Options, check, check_followers};
 
 fn result(text: &str) -> CheckResult {
     check(&history(text), &Options::default())

@@ -2,11 +2,11 @@
 //! histories are modified at random. Pure.
 
 use crate::env::rng::Seeded;
-use crate::testkit::linear::contradictions::{alone, made_version, puts, seen};
-use crate::testkit::linear::sample::{Shape, sample};
-use crate::testkit::linear::tests::brute_force;
-use crate::testkit::linear::{CheckResult, Options, check};
-use crate::testkit::observed::{Answer, Moment, Observed};
+use crate::linear::contradictions::{alone, made_version, puts, seen};
+use crate::linear::sample::{Shape, sample};
+use crate::linear::tests::brute_force;
+use crate::linear::{CheckResult, Options, check};
+use crate::observed::{Answer, Moment, Observed};
 use crate::types::Timestamp;
 use crate::types::request::{ReadKind, Versioned, WriteAnswer};
 

@@ -16,7 +16,7 @@
 
 use bytes::Bytes;
 
-use crate::testkit::observed::{Answer, Asked, Moment, Observed};
+use crate::observed::{Answer, Asked, Moment, Observed};
 use crate::types::request::{
     Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };

@@ -11,9 +11,9 @@ use axum::routing::post;
 use axum::{Extension, Router};
 use futures::{StreamExt, TryStreamExt};
 
-use crate::server::grpc::accept::Peer;
-use crate::server::grpc::etcd::json::{JsonApi, JsonBody};
-use crate::server::grpc::etcd::pages::not_found;
+use crate::grpc::accept::Peer;
+use crate::grpc::etcd::json::{JsonApi, JsonBody};
+use crate::grpc::etcd::pages::not_found;
 use crate::wire::json::JsonMethod;
 
 /// Some clients still use the prefixes of etcd 3.3 and earlier.
@@ -22,7 +22,7 @@ const PREFIXES: [&str; 3] = ["/v3", "/v3beta", "/v3alpha"];
 const REFUSAL: &str = "refused: web pages may not call the etcd API\n";
 
 /// Adds the API to the services of a port.
-pub(in crate::server::grpc::etcd) fn add_json(services: Router, api: JsonApi) -> Router {
+pub(in crate::grpc::etcd) fn add_json(services: Router, api: JsonApi) -> Router {
     PREFIXES.iter().fold(services, |services, prefix| {
         services.route(&format!("{prefix}/{{*path}}"), post(call).with_state(api.clone()))
     })

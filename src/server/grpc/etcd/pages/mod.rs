@@ -21,10 +21,10 @@ use futures::StreamExt;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::server::etcd::{ETCD_VERSION, EtcdApi};
-use crate::server::grpc::accept::Peer;
-use crate::server::grpc::etcd::Calls;
-use crate::server::http::{Check, METRICS_FORMAT, admit, livez, refusal, report};
+use crate::etcd::{ETCD_VERSION, EtcdApi};
+use crate::grpc::accept::Peer;
+use crate::grpc::etcd::Calls;
+use crate::http::{Check, METRICS_FORMAT, admit, livez, refusal, report};
 use crate::telemetry::metrics;
 use crate::types::caller::Caller;
 use crate::types::rights::KeyAccess;

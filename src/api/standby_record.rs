@@ -1,0 +1,139 @@
+//! The record that says how far a standby is, and which keys are copied. Pure.
+//!
+//! It is stored in the standby itself, so that a run can be started again anywhere.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, Result};
+use crate::etcd::names;
+use crate::types::keyspace::{KeyspaceName, in_etcd_keyspace};
+use crate::types::request::{Condition, KeyVersion, WriteKind};
+use crate::types::standby::is_internal_key;
+pub use crate::types::standby::{OWNER_KEY, PROGRESS_KEY};
+use crate::types::{Key, Timestamp, Value};
+
+/// How far a standby is.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Progress {
+    /// The id of the source. Another cluster at the same address has other changes.
+    pub source: String,
+    /// The standby has all writes of the source up to this timestamp. `ZERO` until the first copy has ended.
+    pub complete: Timestamp,
+    /// Whether it can have some later writes too.
+    pub has_later: bool,
+    /// Number of rounds that have ended.
+    pub rounds: u64,
+    /// Number of times that changes were stored. Shows that a long round continues.
+    pub steps: u64,
+    /// The keyspaces of etcd clients, with the newest revision that the source had.
+    pub etcd: BTreeMap<KeyspaceName, i64>,
+    pub is_promoted: bool,
+    /// Whether the run maintains the following fields. A run of an earlier release removes them.
+    #[serde(default)]
+    pub is_detailed: bool,
+    /// A timestamp **of the standby** at which it had the keys of the source at one moment. All writes of later rounds
+    /// are above it.
+    #[serde(default)]
+    pub whole_at: Option<Timestamp>,
+    /// The newest version that a client of the source is known to have written.
+    #[serde(default)]
+    pub written_at: Timestamp,
+    /// The keyspace that the run creates or deletes at the moment. Nodes refuse that for any other one.
+    #[serde(default)]
+    pub defining: Option<KeyspaceName>,
+    /// The time of the last recovery of the source that the standby follows, as in the setting of the source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_recovery: Option<String>,
+}
+
+impl Progress {
+    /// Whether the standby has the keys of the source at one moment.
+    pub fn is_whole(&self) -> bool {
+        self.complete != Timestamp::ZERO && !self.has_later
+    }
+
+    /// [`Progress::whole_at`], if it is at most this long before `now`.
+    pub fn whole_within(&self, now: Timestamp, age_ms_max: u64) -> Option<Timestamp> {
+        self.whole_at.filter(|at| *at <= now && now.wall_ms() - at.wall_ms() <= age_ms_max)
+    }
+
+    /// Whether clients have written to the source since an earlier progress.
+    pub fn is_written_since(&self, earlier: &Progress) -> bool {
+        match self.is_detailed {
+            true => self.written_at > earlier.written_at,
+            false => self.steps > earlier.steps,
+        }
+    }
+
+    pub fn encode(&self) -> Value {
+        serde_json::to_vec(self).expect("all keys of its maps are text").into()
+    }
+
+    pub fn decode(stored: &[u8]) -> Result<Progress> {
+        serde_json::from_slice(stored).map_err(|error| {
+            Error::invalid("standby", format!("the key {} is damaged: {error}", PROGRESS_KEY.escape_ascii()))
+        })
+    }
+}
+
+/// The keyspace of etcd clients to which a stored key belongs, and the key without its prefix.
+pub fn etcd_keyspace_of(key: &Key) -> Option<(KeyspaceName, Key)> {
+    let (name, stored) = in_etcd_keyspace(key)?;
+    Some((std::str::from_utf8(name).ok()?.parse().ok()?, key.slice_ref(stored)))
+}
+
+/// The revisions of etcd clients that a record of a cluster or of a standby proves. The record is `age` older than the
+/// copy that has it. A standby can have lost its source then, while the revisions continued elsewhere.
+pub fn revisions_in(key: &Key, value: &[u8], age: Duration) -> Vec<(KeyspaceName, i64)> {
+    if *key == PROGRESS_KEY {
+        // Only copies of earlier releases have this key.
+        let etcd = Progress::decode(value).map(|progress| progress.etcd).unwrap_or_default();
+        return etcd.into_iter().collect();
+    }
+    let Some((name, stored)) = etcd_keyspace_of(key) else {
+        return Vec::new();
+    };
+    let revision = match stored == names::source_revision() {
+        true => names::decode("a revision", value).ok().map(|newest| names::revision_reached(newest, age)),
+        false => names::revision_of(&stored),
+    };
+    revision.map(|revision| (name, revision)).into_iter().collect()
+}
+
+/// Whether a stored key is copied. The revisions of etcd clients begin anew at the promotion, as after a restore. The source
+/// may be a standby itself.
+pub fn is_copied(key: &Key) -> bool {
+    match in_etcd_keyspace(key) {
+        Some((_, stored)) => etcd_keyspace_of(key).is_some() && names::is_restored(stored),
+        None => !is_internal_key(key),
+    }
+}
+
+/// Whether a write has the condition that every write of a run has, see `standby/target.rs`.
+pub fn is_write_of_run(kind: &WriteKind) -> bool {
+    let WriteKind::Keys { conditions, .. } = kind else {
+        return false;
+    };
+    let [Condition::Version { key, .. }] = &conditions[..] else {
+        return false;
+    };
+    is_internal_key(key) || etcd_keyspace_of(key).is_some_and(|(_, stored)| stored == names::compacted())
+}
+
+/// The newest of these versions that only a client can have made. Nodes also delete keys: at the end of a time to live,
+/// and with the attachments of a lease. Deletions of native keys are left to the caller, who can look at the key.
+pub fn newest_of_clients(versions: &[KeyVersion]) -> Timestamp {
+    let stored = |one: &KeyVersion| etcd_keyspace_of(&one.key).map(|(_, stored)| stored);
+    let ends_lease = |one: &KeyVersion| {
+        one.value.is_none() && stored(one).is_some_and(|key| names::attached_key(&key).is_some())
+    };
+    let has_lease_ended = versions.iter().any(ends_lease);
+    let of_clients = versions.iter().filter(|one| match stored(one) {
+        Some(key) => names::user_key(&key).is_some() && (one.value.is_some() || !has_lease_ended),
+        None => one.value.is_some() && is_copied(&one.key),
+    });
+    of_clients.map(|one| one.version).max().unwrap_or_default()
+}

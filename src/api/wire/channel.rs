@@ -1,0 +1,433 @@
+//! Implements [`Channel`] over gRPC: finds the connections to a node and sends requests on them.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, timeout_at};
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
+
+use crate::env::sync::Locked;
+use crate::error::{Error, Result};
+use crate::types::NodeId;
+use crate::types::log::Vote;
+use crate::types::node::{DiskSpace, Member};
+use crate::wire::appends::{FrameStream, FrameStreams};
+use crate::wire::calls::{Failure, Outgoing};
+use crate::wire::connector::{Connector, KeepAlive};
+use crate::wire::forwards::{ForwardStreams, Forwarding};
+use crate::wire::identity::IdentityCell;
+use crate::wire::request::{
+    AdminRequest, AppendRequest, AppendResponse, Call, Channel, InternalRequest, InternalResponse,
+    RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest, Service, SnapshotHeader,
+};
+use crate::wire::status::{REQUIRES_TLS, SentCall};
+use crate::wire::tls::directory::{ClientTls, NodeTls, OutgoingTls};
+use crate::wire::trace::{Kind, Span};
+use crate::wire::{appends, forwards, snapshots};
+
+/// Maximum number of addresses with open connections, without the addresses of known nodes. Full: unused
+/// connections are closed.
+const ADDRESSES_MAX: usize = 64;
+
+/// Formation requests and introductions do not name their receiver, so the wrong node does not refuse them. Their connection
+/// is renewed after this time, in case the name in the address points to another node by then.
+const FORMATION_CONNECTION_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// Upper limit for deadlines, so that adding one to the current time does not overflow.
+const DEADLINE_MAX: Duration = Duration::from_secs(3_600);
+
+/// The gRPC connections of a node or a client. Clones share them.
+#[derive(Clone)]
+pub struct GrpcChannel {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    owner: Owner,
+    /// `None`: without TLS.
+    tls: Option<OutgoingTls>,
+    /// For the connections of a node. A client's connections run in the runtime that first uses them, since the
+    /// program may stop other runtimes.
+    runtime: Option<Handle>,
+    nodes: RwLock<HashMap<NodeId, Arc<Peer>>>,
+    addresses: Mutex<HashMap<String, Arc<Peer>>>,
+}
+
+/// The owner of the channel.
+enum Owner {
+    /// A node. It calls the node ports of other nodes and sends its identity.
+    Node(IdentityCell),
+    /// A client. It calls client ports, with these headers.
+    Client(MetadataMap),
+}
+
+impl GrpcChannel {
+    /// A channel for a node without TLS. Its connections belong to the current runtime. Until the identity is set, only
+    /// [`Channel::address`] works.
+    pub fn of_node(identity: IdentityCell) -> GrpcChannel {
+        GrpcChannel::new(Owner::Node(identity), None)
+    }
+
+    /// Like [`GrpcChannel::of_node`], with TLS.
+    pub fn of_node_with_tls(identity: IdentityCell, tls: NodeTls) -> GrpcChannel {
+        GrpcChannel::new(Owner::Node(identity), Some(OutgoingTls::Node(tls)))
+    }
+
+    /// A channel for a client without TLS.
+    pub fn of_client() -> GrpcChannel {
+        GrpcChannel::new(Owner::Client(MetadataMap::new()), None)
+    }
+
+    /// A channel for a client with TLS.
+    pub fn of_client_with_tls(tls: ClientTls) -> GrpcChannel {
+        GrpcChannel::new(Owner::Client(MetadataMap::new()), Some(OutgoingTls::Client(tls)))
+    }
+
+    /// Like [`GrpcChannel::of_client_with_tls`], for the user with this token. A text that cannot be a token is not
+    /// sent.
+    pub fn of_user(tls: ClientTls, token: &str) -> GrpcChannel {
+        let mut headers = MetadataMap::new();
+        if let Ok(mut value) = format!("Bearer {token}").parse::<AsciiMetadataValue>() {
+            value.set_sensitive(true);
+            headers.insert("authorization", value);
+        }
+        GrpcChannel::new(Owner::Client(headers), Some(OutgoingTls::Client(tls)))
+    }
+
+    fn new(owner: Owner, tls: Option<OutgoingTls>) -> GrpcChannel {
+        let runtime = match &owner {
+            Owner::Node(_) => Handle::try_current().ok(),
+            Owner::Client(_) => None,
+        };
+        let shared = Shared { owner, tls, runtime, nodes: RwLock::default(), addresses: Mutex::default() };
+        GrpcChannel { shared: Arc::new(shared) }
+    }
+}
+
+impl Channel for GrpcChannel {
+    fn node(&self, id: NodeId) -> Arc<dyn Service> {
+        let shared = self.shared.clone();
+        Arc::new(Remote(Target::Node { shared, id }))
+    }
+
+    fn address(&self, address: &str) -> Arc<dyn Service> {
+        let mut addresses = self.shared.addresses.locked();
+        if let Some(peer) = addresses.get(address) {
+            return Arc::new(Remote(Target::Address(peer.clone())));
+        }
+        if addresses.len() >= ADDRESSES_MAX {
+            addresses.retain(|_, peer| Arc::strong_count(peer) > 1);
+        }
+        let what = address.to_owned();
+        let peer = Arc::new(Peer::new(address, what, None, &self.shared));
+        addresses.insert(address.to_owned(), peer.clone());
+        Arc::new(Remote(Target::Address(peer)))
+    }
+
+    fn learn(&self, member: Member) {
+        let mut nodes = self.shared.nodes.write().unwrap_or_else(PoisonError::into_inner);
+        if let (Owner::Node(identity), true) = (&self.shared.owner, member.is_removed()) {
+            identity.remove(member.id);
+            // It has no address. Groups and routes can still name it, so calls must fail as for a node that is down.
+            nodes.remove(&member.id);
+            return;
+        }
+        let known = nodes.get(&member.id).and_then(|peer| peer.member.as_ref());
+        if known == Some(&member) {
+            return;
+        }
+        let address = match self.shared.owner {
+            Owner::Node(_) => &member.node_address,
+            Owner::Client(_) => &member.client_address,
+        };
+        let what = format!("{} at {address}", member.id);
+        let peer = Peer::new(address, what, Some(member.clone()), &self.shared);
+        nodes.insert(member.id, Arc::new(peer));
+    }
+
+    fn disk_space(&self, node: NodeId) -> Option<DiskSpace> {
+        let nodes = &self.shared.nodes;
+        let nodes = nodes.read().unwrap_or_else(PoisonError::into_inner);
+        nodes.get(&node)?.heartbeats.disk_space()
+    }
+}
+
+/// The connections to one node or address.
+struct Peer {
+    what: Arc<str>,
+    member: Option<Member>,
+    /// For log entries and forwarded requests.
+    bulk: Arc<Connector>,
+    /// For votes, heartbeats and other short requests.
+    urgent: Arc<Connector>,
+    snapshot: Arc<Connector>,
+    /// The stream of frames with log entries, on `bulk`.
+    appends: FrameStreams,
+    /// The stream of frames with heartbeats, on `urgent`.
+    heartbeats: FrameStreams,
+    /// The stream of frames with forwarded reads and writes of keys and with steps of writes, on `bulk`.
+    forwards: ForwardStreams,
+    /// The stream of frames with questions for read positions, on `urgent`.
+    read_positions: ForwardStreams,
+    /// The headers of its calls. Not set: none, or the identity of this node is not known yet.
+    headers: OnceLock<MetadataMap>,
+    is_of_client: bool,
+}
+
+impl Peer {
+    fn new(address: &str, what: String, member: Option<Member>, shared: &Shared) -> Peer {
+        let connector = |keep_alive| {
+            let connector = Connector::new(address, &what, keep_alive, shared.tls.clone());
+            Arc::new(connector.in_runtime(shared.runtime.clone()))
+        };
+        let (keep_alive, snapshots_keep_alive) = match shared.owner {
+            Owner::Node(_) => (KeepAlive::NODE, KeepAlive::SNAPSHOTS),
+            Owner::Client(_) => (KeepAlive::CLIENT, KeepAlive::CLIENT),
+        };
+        let headers = match &shared.owner {
+            // They name the receiver, which is not known yet.
+            Owner::Node(_) => OnceLock::new(),
+            Owner::Client(headers) => OnceLock::from(headers.clone()),
+        };
+        let heartbeats = FrameStreams::default();
+        Peer {
+            bulk: connector(keep_alive),
+            urgent: connector(keep_alive),
+            snapshot: connector(snapshots_keep_alive),
+            what: what.as_str().into(),
+            member,
+            appends: heartbeats.sibling(),
+            heartbeats,
+            forwards: ForwardStreams::default(),
+            read_positions: ForwardStreams::default(),
+            headers,
+            is_of_client: matches!(shared.owner, Owner::Client(_)),
+        }
+    }
+
+    fn headers(&self) -> MetadataMap {
+        self.headers.get().cloned().unwrap_or_default()
+    }
+
+    /// Makes an error final if a retry of the client cannot succeed. A node retries, because the other node may be
+    /// restarted without TLS.
+    fn error_of_call(&self, error: Error) -> Error {
+        match error {
+            Error::Unavailable { reason, .. } if self.is_of_client && reason == REQUIRES_TLS => {
+                Error::Unauthenticated { reason: format!("{}: {reason}", self.what) }
+            }
+            error => error,
+        }
+    }
+}
+
+/// The receiver of a call. A node is looked up for each call, because its address can change.
+#[derive(Clone)]
+enum Target {
+    Node { shared: Arc<Shared>, id: NodeId },
+    Address(Arc<Peer>),
+}
+
+impl Target {
+    /// The connections to the receiver.
+    fn find(&self) -> Result<Arc<Peer>> {
+        let (shared, id) = match self {
+            Target::Address(peer) => return Ok(peer.clone()),
+            Target::Node { shared, id } => (shared, id),
+        };
+        let nodes = shared.nodes.read().unwrap_or_else(PoisonError::into_inner);
+        let peer = nodes.get(id).cloned();
+        drop(nodes);
+        let peer = peer.ok_or_else(|| {
+            Error::unavailable(id, "its address is not known yet, or it was removed; retry")
+        })?;
+        if let (None, Owner::Node(identity)) = (peer.headers.get(), &shared.owner) {
+            let (Some(me), Some(member)) = (identity.get(), &peer.member) else {
+                return Err(Error::unavailable(id, "this node is still forming its cluster"));
+            };
+            peer.headers.get_or_init(|| identity.headers(&me, member));
+        }
+        Ok(peer)
+    }
+}
+
+/// Another node, as a [`Service`].
+struct Remote(Target);
+
+impl Service for Remote {
+    fn call(&self, call: Call) -> BoxFuture<'static, Result<Response>> {
+        let found = self.0.find();
+        async move {
+            let peer = found?;
+            match call.request {
+                Request::Raft(route, RaftRequest::Append(append)) => {
+                    let heartbeat = async |stream: &FrameStream| stream.heartbeat(route, append).await;
+                    let answer = framed(&peer, heartbeat, call.deadline).await;
+                    answer.map(|answer| Response::Raft(RaftResponse::Append(answer)))
+                }
+                Request::Raft(route, RaftRequest::Term) => {
+                    let question = async |stream: &FrameStream| stream.term(route).await;
+                    let term = framed(&peer, question, call.deadline).await;
+                    term.map(|term| Response::Raft(RaftResponse::Term(term)))
+                }
+                Request::Internal(InternalRequest::QuietHeartbeats(heartbeats)) => {
+                    let send = async |stream: &FrameStream| stream.quiet_heartbeats(heartbeats).await;
+                    let rejected = framed(&peer, send, call.deadline).await;
+                    rejected.map(|rejected| Response::Internal(InternalResponse::QuietHeartbeats(rejected)))
+                }
+                Request::Internal(InternalRequest::Terms(routes)) => {
+                    let question = async |stream: &FrameStream| stream.terms(routes).await;
+                    let terms = framed(&peer, question, call.deadline).await;
+                    terms.map(|terms| Response::Internal(InternalResponse::Terms(terms)))
+                }
+                Request::Internal(InternalRequest::ReadPositions(questions)) => {
+                    let question = async |stream: &FrameStream| stream.positions(questions).await;
+                    let positions = framed(&peer, question, call.deadline).await;
+                    positions.map(|positions| Response::Internal(InternalResponse::ReadPositions(positions)))
+                }
+                request => send(&peer, Call { request, ..call }).await,
+            }
+        }
+        .boxed()
+    }
+
+    /// Asks with gRPC's health check, which needs no credentials.
+    fn is_ready(&self, deadline: Duration) -> BoxFuture<'static, Result<bool>> {
+        let found = self.0.find();
+        async move { is_ready(&*found?, deadline).await }.boxed()
+    }
+
+    fn append(
+        &self,
+        route: Route,
+        requests: BoxStream<'static, AppendRequest>,
+    ) -> BoxStream<'static, Result<AppendResponse>> {
+        let found = self.0.find();
+        let opening = async move {
+            let peer = found?;
+            peer.appends.stream(&peer.bulk, &peer.what, || peer.headers()).await
+        };
+        appends::appends(opening, route, requests)
+    }
+
+    fn snapshot(
+        &self,
+        snapshot: SnapshotHeader,
+        chunks: BoxStream<'static, Result<Bytes>>,
+    ) -> BoxFuture<'static, Result<Vote>> {
+        let found = self.0.find();
+        async move {
+            let peer = found?;
+            snapshots::send(&peer.what, &peer.snapshot, peer.headers(), snapshot, chunks).await
+        }
+        .boxed()
+    }
+}
+
+async fn is_ready(peer: &Peer, deadline: Duration) -> Result<bool> {
+    let sent = SentCall { what: &peer.what, write: None, deadline };
+    let checked = async {
+        let connection = peer.urgent.connection().await?;
+        let mut health = HealthClient::new(connection.channel.clone());
+        let checked = health.check(HealthCheckRequest::default()).await;
+        let checked = checked.map_err(|status| peer.error_of_call(sent.failed(&status)))?;
+        Ok(checked.into_inner().status() == ServingStatus::Serving)
+    };
+    let answer = timeout_at(Instant::now() + deadline.min(DEADLINE_MAX), checked).await;
+    answer.unwrap_or_else(|_elapsed| Err(sent.timed_out()))
+}
+
+async fn send(peer: &Peer, call: Call) -> Result<Response> {
+    let deadline = Instant::now() + call.deadline.min(DEADLINE_MAX);
+    let sent = SentCall { what: &peer.what, write: call.request.write_id(), deadline: call.deadline };
+    let connector = connector_of(peer, &call.request);
+    let too_late = |_| Error::unavailable(&peer.what, "could not connect in time");
+    let span = Span::child(if call.forwarded { "forward" } else { "send" }, Kind::Client);
+    // A frame has no headers.
+    if let Some(streams) = streams_of(peer, &call).filter(|_| span.is_none()) {
+        let opening = streams.open(connector, &peer.what, || peer.headers());
+        let forwarding = timeout_at(deadline, opening).await.map_err(too_late)??;
+        if let Forwarding::Frames(stream) = &*forwarding
+            && stream.accepts(&call.request)
+        {
+            return stream.call(call.request, sent, deadline).await;
+        }
+    }
+    let connection = timeout_at(deadline, connector.connection()).await.map_err(too_late)??;
+    if matches!(call.request, Request::Internal(InternalRequest::Form(_))) {
+        connector.expire(&connection, FORMATION_CONNECTION_AGE_MAX);
+    }
+    let mut headers = peer.headers();
+    span.iter().for_each(|span| span.add_to(&mut headers));
+    let outgoing = Outgoing {
+        channel: connection.channel.clone(),
+        headers,
+        forwarded: call.forwarded,
+        cluster: call.cluster,
+        deadline,
+    };
+    // From here on the receiver may have received the request.
+    match timeout_at(deadline, outgoing.send(call.request)).await {
+        Ok(Ok(response)) => Ok(response),
+        Ok(Err(Failure::Status(status))) => {
+            connector.check(&connection, &status);
+            Err(peer.error_of_call(sent.failed(&status)))
+        }
+        Ok(Err(Failure::Answer(error))) => Err(sent.unreadable(&error)),
+        Err(_elapsed) => Err(sent.timed_out()),
+    }
+}
+
+/// Sends a heartbeat or a question for a term. They share one stream of frames, so that an idle group costs a
+/// frame instead of a call.
+async fn framed<T>(
+    peer: &Peer,
+    send: impl AsyncFnOnce(&FrameStream) -> Result<T>,
+    within: Duration,
+) -> Result<T> {
+    let answered = async {
+        let stream = peer.heartbeats.stream(&peer.urgent, &peer.what, || peer.headers()).await?;
+        send(&stream).await
+    };
+    let answer = timeout_at(Instant::now() + within.min(DEADLINE_MAX), answered).await;
+    answer.unwrap_or_else(|_| {
+        Err(Error::Timeout { what: format!("a heartbeat to {}", peer.what), after: within })
+    })
+}
+
+/// The stream for a request that is forwarded as a frame.
+fn streams_of<'a>(peer: &'a Peer, call: &Call) -> Option<&'a ForwardStreams> {
+    if !call.forwarded || peer.is_of_client || !forwards::is_framed(&call.request) {
+        return None;
+    }
+    Some(match call.request {
+        Request::Internal(InternalRequest::ReadPosition(..)) => &peer.read_positions,
+        _ => &peer.forwards,
+    })
+}
+
+fn connector_of<'a>(peer: &'a Peer, request: &Request) -> &'a Arc<Connector> {
+    match request {
+        Request::Admin(AdminRequest::ListKeyspaces) | Request::Routing(RoutingRequest::Locate(_)) => {
+            &peer.urgent
+        }
+        Request::Internal(
+            InternalRequest::Report(_)
+            | InternalRequest::CheckReplica(..)
+            | InternalRequest::History(_)
+            | InternalRequest::Etcd(_)
+            | InternalRequest::ApplyStep(_),
+        ) => &peer.bulk,
+        Request::Keys(_) | Request::Keyspace(_) | Request::Admin(_) | Request::Routing(_) => &peer.bulk,
+        Request::Raft(..) | Request::Internal(_) => &peer.urgent,
+    }
+}

@@ -1,0 +1,196 @@
+//! Converts users, roles and their table. Pure.
+//!
+//! Placement stores the table as the message `AccessTable`, so that later versions can add fields.
+
+use prost::Message;
+
+use crate::error::{Error, Result};
+use crate::types::access::{
+    AccessChange, AccessName, AccessOverview, AccessRole, AccessTable, AccessToken, AccessUser, KeyGrant,
+    Level, StoredAccess, TokenHash,
+};
+use crate::types::password::{PasswordHash, StoredPassword};
+use crate::types::{ClusterId, Key, NodeId};
+use crate::wire::convert::kv::ForCluster;
+use crate::wire::convert::{at_most, cluster_bytes, cluster_of, range_of, range_out, required, sixteen};
+use crate::wire::proto::v1;
+use crate::wire::proto::v1::arrange_request::Arrangement as Sent;
+
+/// Largest encoded table. Every change of placement's state writes it to the disk.
+const TABLE_BYTES_MAX: usize = 256 * 1024;
+/// Longest name of a certificate, in bytes.
+const CERTIFICATE_BYTES_MAX: usize = 512;
+
+/// Encodes the table for placement.
+///
+/// # Errors
+/// [`Error::Invalid`] if it is too large.
+pub fn encode_table(table: AccessTable) -> Result<Key> {
+    let encoded = table_out(table).encode_to_vec();
+    at_most("access", "bytes of users and roles", encoded.len(), TABLE_BYTES_MAX)?;
+    Ok(encoded.into())
+}
+
+pub fn decode_table(stored: &StoredAccess) -> Result<AccessTable> {
+    let table = v1::AccessTable::decode(stored.table.clone());
+    table_of(table.map_err(|error| Error::invalid("access", format!("cannot be decoded: {error}")))?)
+}
+
+pub(super) fn stored_out(stored: StoredAccess) -> v1::StoredAccess {
+    v1::StoredAccess { number: stored.number, table: stored.table }
+}
+
+pub(super) fn stored_of(stored: v1::StoredAccess) -> StoredAccess {
+    StoredAccess { number: stored.number, table: stored.table }
+}
+
+pub(super) fn change_out(change: AccessChange) -> Sent {
+    match change {
+        AccessChange::PutUser(user) => Sent::PutUser(user_out(user)),
+        AccessChange::DeleteUser(name) => Sent::DeleteUser(v1::DeleteUser { name: name.to_string() }),
+        AccessChange::PutRole(role) => Sent::PutRole(role_out(role)),
+        AccessChange::DeleteRole(name) => Sent::DeleteRole(v1::DeleteRole { name: name.to_string() }),
+        AccessChange::AcceptCertified(accepts) => Sent::AcceptCertified(accepts),
+    }
+}
+
+pub fn list_access_of(request: v1::ListAccessRequest) -> Result<ForCluster<()>> {
+    Ok(((), cluster_of(&request.cluster_id)?))
+}
+
+pub fn list_access_out(cluster: Option<ClusterId>) -> v1::ListAccessRequest {
+    v1::ListAccessRequest { cluster_id: cluster_bytes(cluster) }
+}
+
+pub fn access_out(overview: AccessOverview) -> v1::ListAccessResponse {
+    v1::ListAccessResponse {
+        number: overview.number,
+        table: Some(table_out(overview.table)),
+        pending_nodes: overview.pending.into_iter().map(|node| node.0).collect(),
+    }
+}
+
+pub fn access_of(response: v1::ListAccessResponse) -> Result<AccessOverview> {
+    Ok(AccessOverview {
+        number: response.number,
+        table: table_of(required("table", response.table)?)?,
+        pending: response.pending_nodes.into_iter().map(NodeId).collect(),
+    })
+}
+
+fn table_out(table: AccessTable) -> v1::AccessTable {
+    v1::AccessTable {
+        users: table.users.into_iter().map(user_out).collect(),
+        roles: table.roles.into_iter().map(role_out).collect(),
+        refuse_certified: !table.accepts_certified,
+        refused_certificates: table.refused_certificates,
+    }
+}
+
+fn table_of(table: v1::AccessTable) -> Result<AccessTable> {
+    let (users, roles) = (table.users.into_iter(), table.roles.into_iter());
+    Ok(AccessTable {
+        users: users.map(user_of).collect::<Result<_>>()?,
+        roles: roles.map(role_of).collect::<Result<_>>()?,
+        accepts_certified: !table.refuse_certified,
+        refused_certificates: table.refused_certificates,
+    })
+}
+
+fn user_out(user: AccessUser) -> v1::AccessUser {
+    let tokens = user.tokens.into_iter().map(|token| v1::AccessToken {
+        sha256: Key::copy_from_slice(&token.hash.0),
+        expires_ms: token.expires_ms.unwrap_or(0),
+    });
+    v1::AccessUser {
+        name: user.name.to_string(),
+        roles: user.roles.iter().map(AccessName::to_string).collect(),
+        tokens: tokens.collect(),
+        certificates: user.certificates,
+        password: user.password.map(|password| v1::AccessPassword {
+            salt: Key::copy_from_slice(&password.salt),
+            argon2id: Key::copy_from_slice(password.bytes()),
+            is_of_token: !password.reveals_token(),
+        }),
+        change: user.change,
+    }
+}
+
+pub(super) fn user_of(user: v1::AccessUser) -> Result<AccessUser> {
+    for certificate in &user.certificates {
+        if certificate.is_empty() {
+            return Err(Error::invalid("user.certificates", "must not be empty"));
+        }
+        at_most("user.certificates", "bytes", certificate.len(), CERTIFICATE_BYTES_MAX)?;
+    }
+    let roles = user.roles.iter().map(|role| name_of("user.roles", role));
+    Ok(AccessUser {
+        name: name_of("user.name", &user.name)?,
+        roles: roles.collect::<Result<_>>()?,
+        tokens: user.tokens.into_iter().map(token_of).collect::<Result<_>>()?,
+        certificates: user.certificates,
+        password: user.password.map(password_of).transpose()?,
+        change: user.change,
+    })
+}
+
+fn password_of(password: v1::AccessPassword) -> Result<StoredPassword> {
+    let hash = <[u8; 32]>::try_from(&*password.argon2id);
+    let hash = hash.map_err(|_| Error::invalid("user.password.argon2id", "must be 32 bytes"))?;
+    Ok(StoredPassword {
+        salt: sixteen("user.password.salt", &password.salt)?,
+        hash: match password.is_of_token {
+            true => PasswordHash::OfToken(TokenHash(hash)),
+            false => PasswordHash::OfPassword(hash),
+        },
+    })
+}
+
+fn token_of(token: v1::AccessToken) -> Result<AccessToken> {
+    let hash = <[u8; 32]>::try_from(&*token.sha256);
+    let hash = hash.map_err(|_| Error::invalid("token.sha256", "must be 32 bytes"))?;
+    let expires_ms = (token.expires_ms != 0).then_some(token.expires_ms);
+    Ok(AccessToken { hash: TokenHash(hash), expires_ms })
+}
+
+fn role_out(role: AccessRole) -> v1::AccessRole {
+    let keys = role.keys.into_iter().map(|grant| v1::KeyGrant {
+        range: Some(range_out(grant.range)),
+        read: grant.read,
+        write: grant.write,
+    });
+    v1::AccessRole { name: role.name.to_string(), keys: keys.collect(), level: level_out(role.level).into() }
+}
+
+pub(super) fn role_of(role: v1::AccessRole) -> Result<AccessRole> {
+    let level = level_of(&role)?;
+    let keys = role.keys.into_iter().map(|grant| {
+        let range = range_of("role.keys.range", required("role.keys.range", grant.range)?)?;
+        Ok(KeyGrant { range, read: grant.read, write: grant.write })
+    });
+    Ok(AccessRole { keys: keys.collect::<Result<_>>()?, name: name_of("role.name", &role.name)?, level })
+}
+
+fn level_out(level: Level) -> v1::AccessLevel {
+    match level {
+        Level::None => v1::AccessLevel::Unspecified,
+        Level::View => v1::AccessLevel::View,
+        Level::Operate => v1::AccessLevel::Operate,
+        Level::Admin => v1::AccessLevel::Admin,
+    }
+}
+
+fn level_of(role: &v1::AccessRole) -> Result<Level> {
+    let level = v1::AccessLevel::try_from(role.level);
+    let level = level.map_err(|_| Error::invalid("role.level", "is unknown to this version"))?;
+    Ok(match level {
+        v1::AccessLevel::Unspecified => Level::None,
+        v1::AccessLevel::View => Level::View,
+        v1::AccessLevel::Operate => Level::Operate,
+        v1::AccessLevel::Admin => Level::Admin,
+    })
+}
+
+pub(super) fn name_of(field: &str, name: &str) -> Result<AccessName> {
+    name.parse::<AccessName>().map_err(|reason| Error::invalid(field, reason))
+}

@@ -1,0 +1,99 @@
+//! Converts the history that nodes exchange for the console. Pure.
+
+use crate::error::{Error, Result};
+use crate::types::history::{Answers, HistoryPart, HistoryQuery, NodeFacts, Sample, Traffic};
+use crate::types::latencies::Latencies;
+use crate::types::report::Load;
+use crate::types::{Key, NodeId, ShardId};
+use crate::wire::convert::required;
+use crate::wire::proto::v1;
+use crate::wire::proto::v1::history_sample::ShardLoad;
+use crate::wire::proto::v1::read_history_request::Known;
+use crate::wire::proto::v1::read_history_response::ShardStart;
+
+pub fn query_out(query: HistoryQuery) -> v1::ReadHistoryRequest {
+    let known = query.known.into_iter();
+    let known = known.map(|(node, (first_ms, last_ms))| Known { node: node.0, first_ms, last_ms });
+    v1::ReadHistoryRequest { known: known.collect(), with_copies: query.with_copies }
+}
+
+pub fn query_of(message: v1::ReadHistoryRequest) -> Result<HistoryQuery> {
+    let known = message.known.iter().map(|known| (NodeId(known.node), (known.first_ms, known.last_ms)));
+    Ok(HistoryQuery { known: known.collect(), with_copies: message.with_copies })
+}
+
+pub fn part_out(part: HistoryPart) -> v1::ReadHistoryResponse {
+    let NodeFacts { version, engine, memory_bytes, watches, last_backup_ms } = part.facts;
+    let starts = part.shard_starts.into_iter().map(|(shard, key)| ShardStart { shard: shard.0, key });
+    v1::ReadHistoryResponse {
+        samples: part.samples.iter().map(sample_out).collect(),
+        shard_starts: starts.collect(),
+        version,
+        engine,
+        memory_bytes,
+        watches,
+        last_backup_ms,
+    }
+}
+
+pub fn part_of(message: v1::ReadHistoryResponse) -> Result<HistoryPart> {
+    let v1::ReadHistoryResponse {
+        samples,
+        shard_starts,
+        version,
+        engine,
+        memory_bytes,
+        watches,
+        last_backup_ms,
+    } = message;
+    // A slice would keep the whole message in memory.
+    let starts = shard_starts.iter().map(|start| (ShardId(start.shard), Key::copy_from_slice(&start.key)));
+    Ok(HistoryPart {
+        facts: NodeFacts { version, engine, memory_bytes, watches, last_backup_ms },
+        samples: samples.into_iter().map(sample_of).collect::<Result<_>>()?,
+        shard_starts: starts.collect(),
+    })
+}
+
+fn sample_out(sample: &Sample) -> v1::HistorySample {
+    let load_out = |(shard, load): &(ShardId, Load)| ShardLoad {
+        shard: shard.0,
+        operations: load.operations,
+        bytes: load.bytes,
+    };
+    v1::HistorySample {
+        node: sample.node.0,
+        end_ms: sample.end_ms,
+        reads: Some(answers_out(&sample.traffic.reads)),
+        writes: Some(answers_out(&sample.traffic.writes)),
+        rejected: sample.traffic.rejected,
+        loads: sample.loads.iter().map(load_out).collect(),
+        newest_shard: sample.newest_shard.0,
+    }
+}
+
+fn sample_of(message: v1::HistorySample) -> Result<Sample> {
+    let load_of = |ShardLoad { shard, operations, bytes }| (ShardId(shard), Load { operations, bytes });
+    let reads = answers_of(required("reads", message.reads)?)?;
+    let writes = answers_of(required("writes", message.writes)?)?;
+    Ok(Sample {
+        node: NodeId(message.node),
+        end_ms: message.end_ms,
+        traffic: Traffic { reads, writes, rejected: message.rejected },
+        loads: message.loads.into_iter().map(load_of).collect(),
+        newest_shard: ShardId(message.newest_shard),
+    })
+}
+
+fn answers_out(answers: &Answers) -> v1::history_sample::Answers {
+    let (buckets, counts) = answers.latencies.buckets().map(|(bucket, count)| (bucket as u32, count)).unzip();
+    v1::history_sample::Answers { buckets, counts, failed: answers.failed }
+}
+
+fn answers_of(message: v1::history_sample::Answers) -> Result<Answers> {
+    if message.buckets.len() != message.counts.len() {
+        return Err(Error::invalid("counts", "must have one number for each bucket"));
+    }
+    let buckets = message.buckets.into_iter().map(|bucket| bucket as usize);
+    Ok(Answers { latencies: Latencies::of(buckets.zip(message.counts)), failed: message.failed })
+}

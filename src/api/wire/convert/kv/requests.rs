@@ -1,0 +1,372 @@
+//! Converts the requests of `kv.proto`. Pure.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::error::{Error, Result};
+use crate::types::key::KEY_BYTES_MAX;
+use crate::types::keyspace::KeyspaceName;
+use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Mutation, ReadKind, Write, WriteKind};
+use crate::types::{ClusterId, Key, KeyRange, RequestId, Timestamp, Ttl};
+use crate::wire::convert::{
+    KEYS_MAX, Size, at_most, check_bound, cluster_bytes, cluster_of, range_of, range_out, required, sixteen,
+    sixteen_bytes,
+};
+use crate::wire::proto::v1;
+use crate::wire::request::{BatchGet, ConsistentSnapshot, Get, Scan};
+
+/// A request, and the cluster id that it expects.
+pub type ForCluster<T> = (T, Option<ClusterId>);
+
+pub fn keyspace_of(name: &str) -> Result<Option<KeyspaceName>> {
+    if name.is_empty() {
+        return Ok(None);
+    }
+    let name = name.parse::<KeyspaceName>();
+    name.map(Some).map_err(|reason| Error::invalid("keyspace", reason))
+}
+
+pub fn resume_of(resume: &Key) -> Result<Option<Key>> {
+    at_most("resume_key", "bytes", resume.len(), KEY_BYTES_MAX + 1)?;
+    Ok((!resume.is_empty()).then(|| resume.clone()))
+}
+
+pub fn get_of(request: v1::GetRequest) -> Result<ForCluster<Get>> {
+    let cluster = cluster_of(&request.cluster_id)?;
+    let key = Size::default().key("key", request.key)?;
+    let read = read_of(request.read, request.freshness)?;
+    Ok((Get { key, read }, cluster))
+}
+
+pub fn batch_get_of(request: v1::BatchGetRequest) -> Result<ForCluster<BatchGet>> {
+    let cluster = cluster_of(&request.cluster_id)?;
+    if request.keys.is_empty() {
+        return Err(Error::invalid("keys", "at least one key is needed"));
+    }
+    at_most("keys", "keys", request.keys.len(), KEYS_MAX)?;
+    let mut size = Size::default();
+    let keys = request.keys.into_iter().map(|key| size.key("keys", key));
+    let keys = keys.collect::<Result<Vec<_>>>()?;
+    let read = read_of(request.read, request.freshness)?;
+    Ok((BatchGet { keys, read }, cluster))
+}
+
+pub fn put_of(request: v1::PutRequest, id: RequestId) -> Result<ForCluster<Write>> {
+    let cluster = cluster_of(&request.cluster_id)?;
+    let mut size = Size::default();
+    let key = size.key("key", request.key)?;
+    let value = size.value("value", &key, request.value)?;
+    Ok((one(id, Mutation::Put { key, value }), cluster))
+}
+
+pub fn delete_of(request: v1::DeleteRequest, id: RequestId) -> Result<ForCluster<Write>> {
+    let cluster = cluster_of(&request.cluster_id)?;
+    let key = Size::default().key("key", request.key)?;
+    Ok((one(id, Mutation::Delete { key }), cluster))
+}
+
+pub fn delete_range_of(request: v1::DeleteRangeRequest, id: RequestId) -> Result<ForCluster<Write>> {
+    let cluster = cluster_of(&request.cluster_id)?;
+    let mut range = range_of("range", required("range", request.range)?)?;
+    if let Some(resume) = resume_of(&request.resume_key)?.filter(|_| request.keyspace.is_empty()) {
+        if !range.contains(&resume) {
+            return Err(Error::invalid("resume_key", "is outside of the range"));
+        }
+        range.start = resume;
+    }
+    let limit = match request.limit {
+        0 => DELETE_RANGE_KEYS_MAX,
+        limit => limit,
+    };
+    at_most("limit", "keys", limit as usize, DELETE_RANGE_KEYS_MAX as usize)?;
+    let kind = WriteKind::Range { range, limit };
+    Ok((Write { id, kind }, cluster))
+}
+
+pub fn write_of(request: v1::WriteRequest, id: RequestId) -> Result<ForCluster<Write>> {
+    let cluster = cluster_of(&request.cluster_id)?;
+    if request.operations.is_empty() {
+        return Err(Error::invalid("operations", "at least one operation is needed"));
+    }
+    at_most("operations", "operations", request.operations.len(), KEYS_MAX)?;
+    at_most("conditions", "conditions", request.conditions.len(), KEYS_MAX)?;
+    let mut size = Size::default();
+    let conditions = request.conditions.into_iter();
+    let conditions = conditions.map(|condition| condition_of(condition, &mut size));
+    let conditions = conditions.collect::<Result<Vec<_>>>()?;
+    let operations = request.operations.into_iter();
+    let operations = operations.map(|operation| operation_of(operation, &mut size));
+    let operations = operations.collect::<Result<Vec<_>>>()?;
+    check_each_key_once(&operations)?;
+    let kind = WriteKind::Keys { conditions, operations };
+    Ok((Write { id, kind }, cluster))
+}
+
+/// A checked scan. The server reads it in pages.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WholeScan {
+    /// The range and options. Its limits apply to the whole scan, and are reduced to `u32`.
+    pub scan: Scan,
+    /// Maximum number of keys.
+    pub keys_max: u64,
+    /// Maximum size of keys and values in bytes.
+    pub bytes_max: u64,
+    /// Stops at the end of the first consistent snapshot, which covers one shard.
+    pub one_snapshot: bool,
+}
+
+/// A limit of 0 means no limit.
+pub fn scan_of(request: v1::ScanRequest) -> Result<ForCluster<WholeScan>> {
+    let cluster = cluster_of(&request.cluster_id)?;
+    check_bound("prefix", &request.prefix)?;
+    let range = match request.range {
+        Some(_) if !request.prefix.is_empty() => {
+            return Err(Error::invalid("prefix", "cannot be combined with range"));
+        }
+        Some(range) => range_of("range", range)?,
+        None => KeyRange::of_prefix(&request.prefix),
+    };
+    let unlimited = |limit: u64| if limit == 0 { u64::MAX } else { limit };
+    let narrow = |limit: u64| u32::try_from(limit).unwrap_or(u32::MAX);
+    let (keys_max, bytes_max) = (unlimited(request.limit), unlimited(request.limit_bytes));
+    let scan = Scan {
+        range,
+        keys_max: narrow(keys_max),
+        bytes_max: narrow(bytes_max),
+        reverse: request.reverse,
+        keys_only: request.keys_only,
+        read: read_of(request.read, request.freshness)?,
+        snapshot: snapshot_of(("as_of", request.as_of), ("border", request.border))?,
+    };
+    Ok((WholeScan { scan, keys_max, bytes_max, one_snapshot: request.one_cut }, cluster))
+}
+
+pub fn id_of(bytes: &[u8], make: &dyn Fn() -> RequestId) -> Result<RequestId> {
+    if bytes.is_empty() { Ok(make()) } else { given_id_of(bytes) }
+}
+
+pub fn given_id_of(bytes: &[u8]) -> Result<RequestId> {
+    let id = RequestId(sixteen("request_id", bytes)?);
+    if !id.is_valid() {
+        return Err(Error::invalid("request_id", "is not a UUID of version 7"));
+    }
+    Ok(id)
+}
+
+fn read_of(number: i32, freshness: Option<v1::Freshness>) -> Result<ReadKind> {
+    use v1::freshness::Bound;
+    let read = v1::ReadKind::try_from(number);
+    let read = read.map_err(|_| Error::invalid("read", format!("{number} is not a valid ReadKind")))?;
+    match (read, freshness.map(|freshness| required("freshness.bound", freshness.bound)).transpose()?) {
+        (v1::ReadKind::Follower, None) => Ok(ReadKind::Follower),
+        (v1::ReadKind::Follower, Some(_)) => {
+            Err(Error::invalid("freshness", "cannot be combined with READ_KIND_FOLLOWER"))
+        }
+        (_, None) => Ok(ReadKind::Linearizable),
+        (_, Some(Bound::MaxStalenessMs(ms))) => Ok(ReadKind::MaxStaleness(Duration::from_millis(ms.into()))),
+        (_, Some(Bound::After(after))) => Ok(ReadKind::After(Timestamp(after))),
+        (_, Some(Bound::At(at))) => Ok(ReadKind::At(Timestamp(at))),
+    }
+}
+
+fn condition_of(condition: v1::Condition, size: &mut Size) -> Result<Condition> {
+    use v1::condition::Must;
+    let key = size.key("conditions.key", condition.key)?;
+    match required("conditions.must", condition.must)? {
+        Must::Version(version) => Ok(Condition::Version { key, version: Timestamp(version) }),
+        Must::Value(value) => {
+            let value = size.value("conditions.value", &key, value)?;
+            Ok(Condition::Value { key, value })
+        }
+        Must::Exists(true) => Ok(Condition::Exists { key }),
+        Must::Exists(false) => {
+            let reason = "must be true; to require an absent key, use version 0";
+            Err(Error::invalid("conditions.exists", reason))
+        }
+    }
+}
+
+fn operation_of(operation: v1::Operation, size: &mut Size) -> Result<Mutation> {
+    use v1::operation::Kind;
+    match required("operations.kind", operation.kind)? {
+        Kind::Put(put) => {
+            let key = size.key("operations.put.key", put.key)?;
+            let value = size.value("operations.put.value", &key, put.value)?;
+            Ok(Mutation::Put { key, value })
+        }
+        Kind::PutWithTtl(put) => {
+            let key = size.key("operations.put_with_ttl.key", put.key)?;
+            let value = size.value("operations.put_with_ttl.value", &key, put.value)?;
+            let is_zero = || Error::invalid("operations.put_with_ttl.ttl_s", "must be at least 1");
+            Ok(Mutation::PutWithTtl { key, value, ttl: Ttl::from_seconds(put.ttl_s).ok_or_else(is_zero)? })
+        }
+        Kind::Delete(delete) => {
+            let key = size.key("operations.delete.key", delete.key)?;
+            Ok(Mutation::Delete { key })
+        }
+        Kind::Add(add) => {
+            let key = size.key("operations.add.key", add.key)?;
+            Ok(Mutation::Add { key, amount: add.amount })
+        }
+        Kind::AddWithTtl(add) => {
+            let key = size.key("operations.add_with_ttl.key", add.key)?;
+            let is_zero = || Error::invalid("operations.add_with_ttl.ttl_s", "must be at least 1");
+            let ttl = Ttl::from_seconds(add.ttl_s).ok_or_else(is_zero)?;
+            Ok(Mutation::AddWithTtl { key, amount: add.amount, ttl })
+        }
+    }
+}
+
+fn check_each_key_once(operations: &[Mutation]) -> Result<()> {
+    if operations.len() == 1 {
+        return Ok(());
+    }
+    let mut seen = HashSet::with_capacity(operations.len());
+    for (at, operation) in operations.iter().enumerate() {
+        if !seen.insert(operation.key()) {
+            let reason = format!("operation {at} changes the same key as an earlier operation");
+            return Err(Error::invalid("operations", reason));
+        }
+    }
+    Ok(())
+}
+
+fn one(id: RequestId, operation: Mutation) -> Write {
+    let kind = WriteKind::Keys { conditions: Vec::new(), operations: vec![operation] };
+    Write { id, kind }
+}
+
+pub fn get_out(get: Get, cluster: Option<ClusterId>) -> v1::GetRequest {
+    v1::GetRequest {
+        key: get.key,
+        read: read_out(get.read),
+        freshness: freshness_out(get.read),
+        cluster_id: cluster_bytes(cluster),
+        keyspace: String::new(),
+    }
+}
+
+pub fn batch_get_out(batch: BatchGet, cluster: Option<ClusterId>) -> v1::BatchGetRequest {
+    v1::BatchGetRequest {
+        keys: batch.keys,
+        read: read_out(batch.read),
+        freshness: freshness_out(batch.read),
+        cluster_id: cluster_bytes(cluster),
+        keyspace: String::new(),
+    }
+}
+
+pub fn scan_out(scan: Scan, cluster: Option<ClusterId>) -> v1::ScanRequest {
+    let (as_of, border) = snapshot_out(scan.snapshot);
+    v1::ScanRequest {
+        range: Some(range_out(scan.range)),
+        prefix: Bytes::new(),
+        limit: scan.keys_max.into(),
+        reverse: scan.reverse,
+        keys_only: scan.keys_only,
+        read: read_out(scan.read),
+        freshness: freshness_out(scan.read),
+        as_of,
+        border,
+        cluster_id: cluster_bytes(cluster),
+        limit_bytes: scan.bytes_max.into(),
+        one_cut: true,
+        keyspace: String::new(),
+        resume_key: Key::new(),
+    }
+}
+
+/// The message of a write, for one of two calls.
+#[derive(Debug, Clone, PartialEq)]
+pub enum WriteOut {
+    Keys(v1::WriteRequest),
+    /// For `DeleteRange`.
+    Range(v1::DeleteRangeRequest),
+}
+
+pub fn write_out(write: Write, cluster: Option<ClusterId>) -> WriteOut {
+    let request_id = sixteen_bytes(write.id.0);
+    let cluster_id = cluster_bytes(cluster);
+    match write.kind {
+        WriteKind::Keys { conditions, operations } => WriteOut::Keys(v1::WriteRequest {
+            conditions: conditions.into_iter().map(condition_out).collect(),
+            operations: operations.into_iter().map(operation_out).collect(),
+            request_id,
+            cluster_id,
+            keyspace: String::new(),
+        }),
+        WriteKind::Range { range, limit } => WriteOut::Range(v1::DeleteRangeRequest {
+            range: Some(range_out(range)),
+            limit,
+            request_id,
+            cluster_id,
+            keyspace: String::new(),
+            resume_key: Key::new(),
+        }),
+    }
+}
+
+/// A node of an earlier release ignores the freshness, and then answers with the stronger guarantee.
+fn read_out(read: ReadKind) -> i32 {
+    if read == ReadKind::Follower { v1::ReadKind::Follower } else { v1::ReadKind::Linearizable }.into()
+}
+
+fn freshness_out(read: ReadKind) -> Option<v1::Freshness> {
+    use v1::freshness::Bound;
+    let bound = match read {
+        ReadKind::Linearizable | ReadKind::Follower => return None,
+        ReadKind::MaxStaleness(bound) => {
+            Bound::MaxStalenessMs(u32::try_from(bound.as_millis()).unwrap_or(u32::MAX))
+        }
+        ReadKind::After(after) => Bound::After(after.0),
+        ReadKind::At(at) => Bound::At(at.0),
+    };
+    Some(v1::Freshness { bound: Some(bound) })
+}
+
+fn condition_out(condition: Condition) -> v1::Condition {
+    use v1::condition::Must;
+    let (key, must) = match condition {
+        Condition::Version { key, version } => (key, Must::Version(version.0)),
+        Condition::Value { key, value } => (key, Must::Value(value)),
+        Condition::Exists { key } => (key, Must::Exists(true)),
+    };
+    v1::Condition { key, must: Some(must) }
+}
+
+fn operation_out(operation: Mutation) -> v1::Operation {
+    use v1::operation;
+    let kind = match operation {
+        Mutation::Put { key, value } => operation::Kind::Put(operation::Put { key, value }),
+        Mutation::PutWithTtl { key, value, ttl } => {
+            operation::Kind::PutWithTtl(operation::PutWithTtl { key, value, ttl_s: ttl.seconds() })
+        }
+        Mutation::Delete { key } => operation::Kind::Delete(operation::Delete { key }),
+        Mutation::Add { key, amount } => operation::Kind::Add(operation::Add { key, amount }),
+        Mutation::AddWithTtl { key, amount, ttl } => {
+            operation::Kind::AddWithTtl(operation::AddWithTtl { key, amount, ttl_s: ttl.seconds() })
+        }
+    };
+    v1::Operation { kind: Some(kind) }
+}
+
+pub(super) fn snapshot_out(snapshot: Option<ConsistentSnapshot>) -> (u64, Bytes) {
+    match snapshot {
+        Some(snapshot) => (snapshot.as_of.0, snapshot.border.unwrap_or_default()),
+        None => (0, Bytes::new()),
+    }
+}
+
+/// The snapshot to continue. A border requires a timestamp.
+pub(super) fn snapshot_of(as_of: (&str, u64), border: (&str, Bytes)) -> Result<Option<ConsistentSnapshot>> {
+    let ((timestamp, as_of), (field, border)) = (as_of, border);
+    at_most(field, "bytes", border.len(), KEY_BYTES_MAX + 1)?;
+    let border = Some(border).filter(|border| !border.is_empty());
+    match (as_of, border) {
+        (0, None) => Ok(None),
+        (0, Some(_)) => Err(Error::invalid(field, format!("requires {timestamp}"))),
+        (as_of, border) => Ok(Some(ConsistentSnapshot { as_of: Timestamp(as_of), border })),
+    }
+}

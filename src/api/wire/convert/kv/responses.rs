@@ -1,0 +1,215 @@
+//! Converts the responses of `kv.proto`. Pure.
+
+use bytes::Bytes;
+
+use crate::error::{Error, Result};
+use crate::types::request::{Answered, KeyValue, StoredValue, Versioned, WriteAnswer};
+use crate::types::{ReplicaId, RequestId, ShardId, Timestamp, Ttl};
+use crate::wire::convert::kv::requests::{resume_of, snapshot_of, snapshot_out};
+use crate::wire::convert::{range_of, range_out, required, sixteen_bytes};
+use crate::wire::proto::v1;
+use crate::wire::request::{Page, Unordered};
+
+/// Maximum size of the values in a BatchGet response. The whole message stays below 4 MiB, the default limit
+/// of gRPC clients.
+pub const BATCH_ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024 - 64 * 1024;
+
+pub fn got_out((found, answered): (Option<StoredValue>, Answered)) -> v1::GetResponse {
+    let found = found.map(|found| versioned_out(found, answered.timestamp));
+    v1::GetResponse { found, answered: Some(answered_out(answered, None)) }
+}
+
+/// Fails if the values are too large for one response.
+pub fn batch_got_out(
+    (found, answered): (Vec<Option<StoredValue>>, Vec<Answered>),
+) -> Result<v1::BatchGetResponse> {
+    let bytes: usize = found.iter().flatten().map(|versioned| versioned.value.len()).sum();
+    if bytes > BATCH_ANSWER_BYTES_MAX {
+        let reason = format!(
+            "{bytes} bytes of values exceed the limit of {BATCH_ANSWER_BYTES_MAX}; request fewer keys"
+        );
+        return Err(Error::invalid("keys", reason));
+    }
+    let now = answered.iter().map(|answered| answered.timestamp).max().unwrap_or_default();
+    let items =
+        found.into_iter().map(|found| v1::BatchGetItem { found: found.map(|it| versioned_out(it, now)) });
+    let answered = answered.into_iter();
+    Ok(v1::BatchGetResponse {
+        items: items.collect(),
+        answered: answered.map(|one| answered_out(one, None)).collect(),
+    })
+}
+
+pub fn page_out(page: Page) -> v1::ScanResponse {
+    let (resume_as_of, resume_border) = snapshot_out(page.rest_snapshot);
+    let items = page.items.into_iter().map(|item| v1::KeyValue {
+        ttl_s: page.ttls.get(&item.key).map_or(0, |ttl| ttl.seconds()),
+        key: item.key,
+        value: item.versioned.value,
+        version: item.versioned.version.0,
+    });
+    v1::ScanResponse {
+        unordered: page.unordered.is_some(),
+        resume_key: page.unordered.and_then(|it| it.resume).unwrap_or_default(),
+        items: items.collect(),
+        resume: page.rest.map(range_out),
+        as_of: page.as_of.0,
+        resume_as_of,
+        resume_border,
+        answered: Some(answered_out(page.answered, None)),
+    }
+}
+
+/// The response to a Put. Like the next two functions, it fails if a condition failed: these calls have none.
+pub fn put_done_out(outcome: WriteAnswer, answered: Answered, id: RequestId) -> Result<v1::PutResponse> {
+    let WriteAnswer::Done { version, .. } = outcome else {
+        return Err(without_conditions());
+    };
+    Ok(v1::PutResponse { version: version.0, answered: Some(answered_out(answered, Some(id))) })
+}
+
+pub fn delete_done_out(
+    outcome: WriteAnswer,
+    answered: Answered,
+    id: RequestId,
+) -> Result<v1::DeleteResponse> {
+    let WriteAnswer::Done { version, deleted, .. } = outcome else {
+        return Err(without_conditions());
+    };
+    Ok(v1::DeleteResponse {
+        version: version.0,
+        deleted: deleted > 0,
+        answered: Some(answered_out(answered, Some(id))),
+    })
+}
+
+pub fn range_done_out(
+    outcome: WriteAnswer,
+    answered: Answered,
+    id: RequestId,
+) -> Result<v1::DeleteRangeResponse> {
+    let WriteAnswer::Done { version, deleted, resume, .. } = outcome else {
+        return Err(without_conditions());
+    };
+    Ok(v1::DeleteRangeResponse {
+        version: version.0,
+        deleted,
+        resume_key: resume.unwrap_or_default(),
+        answered: Some(answered_out(answered, Some(id))),
+    })
+}
+
+pub fn written_out(outcome: WriteAnswer, answered: Answered, id: RequestId) -> v1::WriteResponse {
+    use v1::write_response::{ConditionFailed, Done, Outcome};
+    let outcome = match outcome {
+        WriteAnswer::Done { version, deleted, numbers, .. } => {
+            Outcome::Done(Done { version: version.0, deleted, numbers })
+        }
+        WriteAnswer::ConditionFailed { condition, actual } => {
+            Outcome::ConditionFailed(ConditionFailed { condition, actual: actual.0 })
+        }
+    };
+    v1::WriteResponse { outcome: Some(outcome), answered: Some(answered_out(answered, Some(id))) }
+}
+
+fn without_conditions() -> Error {
+    Error::Internal("a condition of a write without conditions has failed".to_owned())
+}
+
+fn versioned_out(stored: StoredValue, now: Timestamp) -> v1::Versioned {
+    v1::Versioned {
+        ttl_s: stored.ttl.map_or(0, Ttl::seconds),
+        ttl_left_ms: stored.time_left(now).map_or(0, |left| left.as_millis() as u64),
+        version: stored.version.0,
+        value: stored.value,
+    }
+}
+
+fn answered_out(answered: Answered, id: Option<RequestId>) -> v1::Answered {
+    let role = if answered.leader { v1::Role::Leader } else { v1::Role::Follower };
+    v1::Answered {
+        shard: answered.shard.0,
+        replica: answered.replica.0,
+        role: role.into(),
+        timestamp: answered.timestamp.0,
+        as_of: answered.as_of.0,
+        request_id: id.map_or_else(Bytes::new, |id| sixteen_bytes(id.0)),
+    }
+}
+
+pub fn got_of(response: v1::GetResponse) -> Result<(Option<StoredValue>, Answered)> {
+    let answered = answered_of(response.answered)?;
+    Ok((response.found.map(versioned_of), answered))
+}
+
+pub fn batch_got_of(
+    response: v1::BatchGetResponse,
+    requested: usize,
+) -> Result<(Vec<Option<StoredValue>>, Vec<Answered>)> {
+    if response.items.len() != requested {
+        let reason = format!("{} items for {requested} keys", response.items.len());
+        return Err(Error::invalid("items", reason));
+    }
+    let answered = response.answered.into_iter();
+    let answered = answered.map(|one| answered_of(Some(one)));
+    let items = response.items.into_iter();
+    let found = items.map(|item| item.found.map(versioned_of));
+    Ok((found.collect(), answered.collect::<Result<_>>()?))
+}
+
+pub fn page_of(response: v1::ScanResponse) -> Result<Page> {
+    let ttl_of = |item: &v1::KeyValue| Ttl::from_seconds(item.ttl_s).map(|ttl| (item.key.clone(), ttl));
+    let ttls = response.items.iter().filter_map(ttl_of).collect();
+    let items = response.items.into_iter().map(|item| KeyValue {
+        key: item.key,
+        versioned: Versioned { value: item.value, version: Timestamp(item.version) },
+    });
+    let rest = response.resume.map(|range| range_of("resume", range));
+    let resume = resume_of(&response.resume_key)?;
+    let snapshot =
+        snapshot_of(("resume_as_of", response.resume_as_of), ("resume_border", response.resume_border))?;
+    Ok(Page {
+        unordered: response.unordered.then_some(Unordered { resume }),
+        items: items.collect(),
+        ttls,
+        rest: rest.transpose()?,
+        as_of: Timestamp(response.as_of),
+        rest_snapshot: snapshot,
+        answered: answered_of(response.answered)?,
+    })
+}
+
+pub fn range_done_of(response: v1::DeleteRangeResponse) -> Result<(WriteAnswer, Answered)> {
+    let resume = (!response.resume_key.is_empty()).then_some(response.resume_key);
+    let outcome = WriteAnswer::done(Timestamp(response.version), response.deleted, resume);
+    Ok((outcome, answered_of(response.answered)?))
+}
+
+pub fn written_of(response: v1::WriteResponse) -> Result<(WriteAnswer, Answered)> {
+    use v1::write_response::{Done, Outcome};
+    let outcome = match required("outcome", response.outcome)? {
+        Outcome::Done(Done { version, deleted, numbers }) => {
+            WriteAnswer::Done { version: Timestamp(version), deleted, resume: None, numbers }
+        }
+        Outcome::ConditionFailed(failed) => {
+            WriteAnswer::ConditionFailed { condition: failed.condition, actual: Timestamp(failed.actual) }
+        }
+    };
+    Ok((outcome, answered_of(response.answered)?))
+}
+
+fn versioned_of(versioned: v1::Versioned) -> StoredValue {
+    let v1::Versioned { value, version, ttl_s, ttl_left_ms: _ } = versioned;
+    StoredValue::new(Versioned { value, version: Timestamp(version) }, Ttl::from_seconds(ttl_s))
+}
+
+fn answered_of(answered: Option<v1::Answered>) -> Result<Answered> {
+    let answered = required("answered", answered)?;
+    Ok(Answered {
+        shard: ShardId(answered.shard),
+        replica: ReplicaId(answered.replica),
+        leader: answered.role() == v1::Role::Leader,
+        timestamp: Timestamp(answered.timestamp),
+        as_of: Timestamp(answered.as_of),
+    })
+}

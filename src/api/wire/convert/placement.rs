@@ -1,0 +1,375 @@
+//! Converts the messages of `placement.proto`, and the messages for placement in `transport.proto`. Pure.
+
+use crate::codec::value;
+use crate::error::{Error, Result};
+use crate::types::keyspace::Definition;
+use crate::types::limits::{FullKeyspace, Limits};
+use crate::types::node::{JoiningNode, Member};
+use crate::types::operator::{SplitPoint, Step};
+use crate::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
+use crate::types::report::{Report, ShardStep};
+use crate::types::shard::{Epoch, ShardDescriptor};
+use crate::types::{ClusterId, Incarnation, Key, NodeId, ShardId};
+use crate::wire::convert::access::{stored_of, stored_out};
+use crate::wire::convert::admin::{
+    definition_of, definition_out, node_report_of, node_report_out, rule_of, rule_out, shard_report_of,
+    shard_report_out, usage_of, usage_out,
+};
+use crate::wire::convert::cluster::{
+    member_of, member_out, numbered, replica_of, replica_out, shard_of, shard_out,
+};
+use crate::wire::convert::kv::ForCluster;
+use crate::wire::convert::transport::{initial_node_of, initial_node_out};
+use crate::wire::convert::{
+    at_most, check_bound, cluster_bytes, cluster_of, required, sixteen, sixteen_bytes,
+};
+use crate::wire::proto::v1;
+use crate::wire::request::{JoinRequest, JoinResponse, ShardRoute};
+
+/// Version of the format of `ChangePlacementRequest.logged`.
+const LOGGED_FORMAT: u8 = 1;
+
+/// Commands that any node may send have fields of their own, so that a node of another version can name the
+/// unknown field in its error. All others are sent in the format of the log.
+pub fn command_out(command: PlacementCommand) -> v1::ChangePlacementRequest {
+    use v1::change_placement_request::Command;
+    let command = match command {
+        PlacementCommand::RecordMember(member) => Command::RecordMember(member_out(member)),
+        PlacementCommand::RecordShard(shard) => Command::RecordShard(shard_out(shard)),
+        PlacementCommand::AllocateIds { count } => Command::TakeIds(count),
+        PlacementCommand::AddMember(joining_node) => Command::AddMember(joining_node_out(joining_node)),
+        other @ (PlacementCommand::DescribeNode { .. }
+        | PlacementCommand::SetDuty { .. }
+        | PlacementCommand::SetSilentSince { .. }
+        | PlacementCommand::SetRule(_)
+        | PlacementCommand::DeleteRule { .. }
+        | PlacementCommand::SetSetting { .. }
+        | PlacementCommand::SetPaused(_)
+        | PlacementCommand::RecordOperators(_)
+        | PlacementCommand::EndOperator { .. }
+        | PlacementCommand::CreateKeyspace(_)
+        | PlacementCommand::RetireKeyspace { .. }
+        | PlacementCommand::SetAccess { .. }) => Command::Logged(value::encode(LOGGED_FORMAT, &other).into()),
+    };
+    v1::ChangePlacementRequest { command: Some(command) }
+}
+
+/// Rejects commands that have fields of their own, because their checks would be skipped.
+fn logged_of(logged: &[u8]) -> Result<PlacementCommand> {
+    let command = value::decode("a change of placement", LOGGED_FORMAT, logged)
+        .map_err(|error| Error::invalid("logged", error.to_string()))?;
+    match command {
+        PlacementCommand::RecordMember(_)
+        | PlacementCommand::RecordShard(_)
+        | PlacementCommand::AllocateIds { .. }
+        | PlacementCommand::AddMember(_) => {
+            Err(Error::invalid("logged", "this command must use its own field"))
+        }
+        PlacementCommand::SetAccess { .. } => {
+            Err(Error::invalid("logged", "only placement's leader changes users and roles"))
+        }
+        PlacementCommand::SetRule(rule) => Ok(PlacementCommand::SetRule(rule_of(rule_out(rule))?)),
+        PlacementCommand::CreateKeyspace(keyspace) => {
+            let sent = definition_out(Definition { keyspace, retired: false });
+            let checked = definition_of(sent)?.keyspace;
+            Ok(PlacementCommand::CreateKeyspace(checked))
+        }
+        other @ (PlacementCommand::DescribeNode { .. }
+        | PlacementCommand::SetDuty { .. }
+        | PlacementCommand::SetSilentSince { .. }
+        | PlacementCommand::DeleteRule { .. }
+        | PlacementCommand::SetSetting { .. }
+        | PlacementCommand::SetPaused(_)
+        | PlacementCommand::RecordOperators(_)
+        | PlacementCommand::EndOperator { .. }
+        | PlacementCommand::RetireKeyspace { .. }) => Ok(other),
+    }
+}
+
+/// Maximum number of ids in one request. A split or a membership change needs far fewer.
+const IDS_AT_ONCE_MAX: usize = 1_000;
+
+pub fn command_of(request: v1::ChangePlacementRequest) -> Result<PlacementCommand> {
+    use v1::change_placement_request::Command;
+    Ok(match required("command", request.command)? {
+        Command::RecordMember(member) => PlacementCommand::RecordMember(member_of(member)?),
+        Command::RecordShard(shard) => PlacementCommand::RecordShard(recorded_of(shard)?),
+        Command::TakeIds(0) => return Err(Error::invalid("take_ids", "must be at least 1")),
+        Command::TakeIds(count) => {
+            at_most("take_ids", "ids", count as usize, IDS_AT_ONCE_MAX)?;
+            PlacementCommand::AllocateIds { count }
+        }
+        Command::AddMember(joining_node) => PlacementCommand::AddMember(joining_node_of(joining_node)?),
+        Command::Logged(logged) => logged_of(&logged)?,
+    })
+}
+
+pub fn answer_out(answer: PlacementAnswer) -> v1::ChangePlacementResponse {
+    use v1::change_placement_response::{Answer, Missing, Outdated, Recorded};
+    let answer = match answer {
+        PlacementAnswer::Recorded => Answer::Recorded(Recorded {}),
+        PlacementAnswer::Outdated => Answer::Outdated(Outdated {}),
+        PlacementAnswer::FirstId(first) => Answer::FirstId(first),
+        PlacementAnswer::Member(node) => Answer::Member(node.0),
+        PlacementAnswer::Missing => Answer::Missing(Missing {}),
+    };
+    v1::ChangePlacementResponse { answer: Some(answer) }
+}
+
+pub fn answer_of(response: v1::ChangePlacementResponse) -> Result<PlacementAnswer> {
+    use v1::change_placement_response::Answer;
+    Ok(match required("answer", response.answer)? {
+        Answer::Recorded(_) => PlacementAnswer::Recorded,
+        Answer::Outdated(_) => PlacementAnswer::Outdated,
+        Answer::FirstId(first) => PlacementAnswer::FirstId(first),
+        Answer::Member(node) => PlacementAnswer::Member(NodeId(node)),
+        Answer::Missing(_) => PlacementAnswer::Missing,
+    })
+}
+
+pub fn report_out(report: Report) -> v1::ReportRequest {
+    let counted = report.counted_bytes.into_iter();
+    v1::ReportRequest {
+        counted_bytes: counted.map(|(shard, bytes)| v1::CountedBytes { shard: shard.0, bytes }).collect(),
+        changed: report.changed.into_iter().map(shard_out).collect(),
+        since: report.since,
+        node: Some(node_report_out(report.node)),
+        led: report.led.into_iter().map(shard_report_out).collect(),
+    }
+}
+
+pub fn report_of(request: v1::ReportRequest) -> Result<Report> {
+    let led = request.led.into_iter().map(shard_report_of);
+    Ok(Report {
+        changed: shards_of(request.changed)?,
+        since: request.since,
+        node: node_report_of(required("node", request.node)?)?,
+        led: led.collect::<Result<_>>()?,
+        counted_bytes: request.counted_bytes.iter().map(|it| (ShardId(it.shard), it.bytes)).collect(),
+    })
+}
+
+pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
+    let ReportReply {
+        changes,
+        steps,
+        hosts,
+        snapshot_bytes_per_second,
+        access,
+        feature_level,
+        limits,
+        is_standby,
+    } = orders;
+    let full = limits.full.into_iter().map(|FullKeyspace { name, prefix, limit_bytes }| v1::FullKeyspace {
+        name,
+        prefix,
+        limit_bytes,
+    });
+    let rates = limits
+        .rates
+        .into_iter()
+        .map(|(user, operations_per_second)| v1::UserRate { user, operations_per_second });
+    v1::ReportResponse {
+        upto: changes.upto,
+        more: changes.more,
+        members: changes.members.into_iter().map(member_out).collect(),
+        shards: changes.shards.into_iter().map(shard_out).collect(),
+        steps: steps.into_iter().map(step_out).collect(),
+        hosts: hosts.into_iter().map(|node| node.0).collect(),
+        snapshot_bytes_per_second,
+        keyspaces: changes.keyspaces.into_iter().map(definition_out).collect(),
+        access: access.map(stored_out),
+        full_keyspaces: full.collect(),
+        user_rates: rates.collect(),
+        limited_keyspaces: usage_out(limits.usage),
+        is_standby,
+        feature_level,
+    }
+}
+
+pub fn report_reply_of(response: v1::ReportResponse) -> Result<ReportReply> {
+    let keyspaces = response.keyspaces.into_iter().map(definition_of);
+    let changes = Changes {
+        upto: response.upto,
+        more: response.more,
+        members: members_of(response.members)?,
+        shards: shards_of(response.shards)?,
+        keyspaces: keyspaces.collect::<Result<_>>()?,
+    };
+    let steps = response.steps.into_iter().map(step_of);
+    let full = response
+        .full_keyspaces
+        .into_iter()
+        .map(|v1::FullKeyspace { name, prefix, limit_bytes }| FullKeyspace { name, prefix, limit_bytes });
+    let rates = response.user_rates.into_iter().map(|rate| (rate.user, rate.operations_per_second));
+    Ok(ReportReply {
+        limits: Limits {
+            full: full.collect(),
+            usage: usage_of(response.limited_keyspaces),
+            rates: rates.collect(),
+        },
+        changes,
+        steps: steps.collect::<Result<_>>()?,
+        hosts: response.hosts.into_iter().map(NodeId).collect(),
+        snapshot_bytes_per_second: response.snapshot_bytes_per_second,
+        access: response.access.map(stored_of),
+        feature_level: response.feature_level,
+        is_standby: response.is_standby,
+    })
+}
+
+fn step_out(step: ShardStep) -> v1::ShardStep {
+    use v1::shard_step::Step as Sent;
+    let sent = match step.step {
+        Step::AddReplica(node) => Sent::AddReplica(node.0),
+        Step::RemoveReplica(replica) => Sent::RemoveReplica(replica_out(replica)),
+        Step::TransferLeader(node) => Sent::TransferLeader(node.0),
+        Step::Split(SplitPoint::Middle) => Sent::Split(Key::new()),
+        Step::Split(SplitPoint::Key(key)) => Sent::Split(key),
+        Step::Merge { right, epoch } => Sent::Merge(v1::AbsorbNeighbour {
+            right: right.0,
+            conf_epoch: epoch.conf,
+            bounds_epoch: epoch.bounds,
+        }),
+    };
+    v1::ShardStep {
+        shard: step.shard.0,
+        conf_epoch: step.epoch.conf,
+        bounds_epoch: step.epoch.bounds,
+        step: Some(sent),
+    }
+}
+
+fn step_of(step: v1::ShardStep) -> Result<ShardStep> {
+    use v1::shard_step::Step as Sent;
+    let shard = ShardId(step.shard);
+    let epoch = Epoch { conf: step.conf_epoch, bounds: step.bounds_epoch };
+    let step = match required("step", step.step)? {
+        Sent::AddReplica(node) => Step::AddReplica(NodeId(node)),
+        Sent::RemoveReplica(replica) => Step::RemoveReplica(replica_of(replica)),
+        Sent::TransferLeader(node) => Step::TransferLeader(NodeId(node)),
+        Sent::Split(key) if key.is_empty() => Step::Split(SplitPoint::Middle),
+        Sent::Split(key) => {
+            check_bound("step.split", &key)?;
+            Step::Split(SplitPoint::Key(key))
+        }
+        Sent::Merge(merge) => Step::Merge {
+            right: ShardId(numbered("step.merge.right", merge.right)?),
+            epoch: Epoch { conf: merge.conf_epoch, bounds: merge.bounds_epoch },
+        },
+    };
+    Ok(ShardStep { shard, epoch, step })
+}
+
+pub fn join_out(join: JoinRequest) -> v1::JoinRequest {
+    v1::JoinRequest {
+        token: join.token,
+        newcomer: Some(joining_node_out(join.joining_node)),
+        feature_level: join.feature_level,
+    }
+}
+
+pub fn join_of(request: v1::JoinRequest) -> Result<JoinRequest> {
+    Ok(JoinRequest {
+        token: request.token,
+        joining_node: joining_node_of(required("newcomer", request.newcomer)?)?,
+        feature_level: request.feature_level,
+    })
+}
+
+pub fn joined_out(joined: JoinResponse) -> v1::JoinResponse {
+    v1::JoinResponse {
+        node: joined.node.0,
+        cluster_id: sixteen_bytes(joined.cluster.0),
+        founders: joined.initial_nodes.into_iter().map(initial_node_out).collect(),
+        members: joined.members.into_iter().map(member_out).collect(),
+    }
+}
+
+pub fn joined_of(response: v1::JoinResponse) -> Result<JoinResponse> {
+    let initial_nodes = response.founders.into_iter().map(initial_node_of);
+    Ok(JoinResponse {
+        node: NodeId(response.node),
+        cluster: ClusterId(sixteen("cluster_id", &response.cluster_id)?),
+        initial_nodes: initial_nodes.collect::<Result<_>>()?,
+        members: members_of(response.members)?,
+    })
+}
+
+pub fn locate_of(request: v1::LocateRequest) -> Result<ForCluster<Key>> {
+    check_bound("key", &request.key)?;
+    Ok((request.key, cluster_of(&request.cluster_id)?))
+}
+
+pub fn locate_out(key: Key, cluster: Option<ClusterId>) -> v1::LocateRequest {
+    v1::LocateRequest { key, cluster_id: cluster_bytes(cluster) }
+}
+
+pub fn located_out(route: ShardRoute) -> v1::LocateResponse {
+    v1::LocateResponse { route: Some(route_out(route)) }
+}
+
+pub fn located_of(response: v1::LocateResponse) -> Result<ShardRoute> {
+    route_of(required("route", response.route)?)
+}
+
+pub fn watch_of(request: &v1::WatchRoutesRequest) -> Result<Option<ClusterId>> {
+    cluster_of(&request.cluster_id)
+}
+
+pub fn watch_out(cluster: Option<ClusterId>) -> v1::WatchRoutesRequest {
+    v1::WatchRoutesRequest { cluster_id: cluster_bytes(cluster) }
+}
+
+pub fn routes_out(routes: Vec<ShardRoute>) -> v1::WatchRoutesResponse {
+    v1::WatchRoutesResponse { routes: routes.into_iter().map(route_out).collect() }
+}
+
+pub fn routes_of(response: v1::WatchRoutesResponse) -> Result<Vec<ShardRoute>> {
+    response.routes.into_iter().map(route_of).collect()
+}
+
+fn route_out(route: ShardRoute) -> v1::ShardRoute {
+    v1::ShardRoute { shard: Some(shard_out(route.shard)), leader: route.leader.map(|node| node.0) }
+}
+
+fn route_of(route: v1::ShardRoute) -> Result<ShardRoute> {
+    Ok(ShardRoute {
+        shard: shard_of(required("route.shard", route.shard)?)?,
+        leader: route.leader.map(NodeId),
+    })
+}
+
+fn joining_node_out(joining_node: JoiningNode) -> v1::Newcomer {
+    v1::Newcomer {
+        incarnation: sixteen_bytes(joining_node.incarnation.0),
+        name: joining_node.name,
+        node_address: joining_node.node_address,
+        client_address: joining_node.client_address,
+    }
+}
+
+fn joining_node_of(joining_node: v1::Newcomer) -> Result<JoiningNode> {
+    Ok(JoiningNode {
+        incarnation: Incarnation(sixteen("newcomer.incarnation", &joining_node.incarnation)?),
+        name: joining_node.name,
+        node_address: joining_node.node_address,
+        client_address: joining_node.client_address,
+    })
+}
+
+fn members_of(members: Vec<v1::Member>) -> Result<Vec<Member>> {
+    members.into_iter().map(member_of).collect()
+}
+
+fn shards_of(shards: Vec<v1::ShardDescriptor>) -> Result<Vec<ShardDescriptor>> {
+    shards.into_iter().map(recorded_of).collect()
+}
+
+/// Placement's own group is never recorded.
+fn recorded_of(shard: v1::ShardDescriptor) -> Result<ShardDescriptor> {
+    match shard.id {
+        0 => Err(Error::invalid("shard.id", "must be at least 1")),
+        _ => shard_of(shard),
+    }
+}

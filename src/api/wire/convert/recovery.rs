@@ -1,0 +1,106 @@
+//! Converts the messages of a recovery in `cluster.proto` and `transport.proto`. Pure.
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::codec::value;
+use crate::error::{Error, Result};
+use crate::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
+use crate::types::{ClusterId, NodeId, ShardId, Timestamp};
+use crate::wire::convert::kv::ForCluster;
+use crate::wire::convert::{at_most, cluster_bytes, cluster_of, range_of, range_out, required};
+use crate::wire::proto::v1;
+use crate::wire::request::{NodeSurvey, RecoveryStep};
+
+const FORMAT: u8 = 1;
+/// Nodes that one request can name.
+const LOST_MAX: usize = 1_000;
+
+pub fn request_out(request: RecoveryRequest, cluster: Option<ClusterId>) -> v1::RecoverRequest {
+    v1::RecoverRequest {
+        cluster_id: cluster_bytes(cluster),
+        lost: request.lost,
+        plan: request.plan.unwrap_or_default(),
+        accept_loss: request.accept_loss,
+    }
+}
+
+pub fn request_of(request: v1::RecoverRequest) -> Result<ForCluster<RecoveryRequest>> {
+    let v1::RecoverRequest { cluster_id, lost, plan, accept_loss } = request;
+    at_most("lost", "nodes", lost.len(), LOST_MAX)?;
+    let plan = (!plan.is_empty()).then_some(plan);
+    Ok((RecoveryRequest { lost, plan, accept_loss }, cluster_of(&cluster_id)?))
+}
+
+pub fn report_out(report: RecoveryReport) -> v1::RecoverResponse {
+    let shards = report.shards.into_iter().map(|shard| v1::RecoveredShard {
+        shard: shard.shard.0,
+        range: Some(range_out(shard.range)),
+        node: shard.node,
+        complete_up_to: shard.complete_up_to.0,
+        last_contact: shard.last_contact.unwrap_or_default().0,
+    });
+    v1::RecoverResponse {
+        plan: report.plan,
+        placement: report.placement.unwrap_or_default(),
+        shards: shards.collect(),
+        lost_ranges: report.lost_ranges.into_iter().map(range_out).collect(),
+        undecided_keys: report.undecided_keys,
+        standby: report.is_standby,
+    }
+}
+
+pub fn report_of(response: v1::RecoverResponse) -> Result<RecoveryReport> {
+    let shards = response.shards.into_iter().map(|shard| {
+        Ok(RecoveredShard {
+            shard: ShardId(shard.shard),
+            range: range_of("range", required("range", shard.range)?)?,
+            node: shard.node,
+            complete_up_to: Timestamp(shard.complete_up_to),
+            last_contact: (shard.last_contact != 0).then_some(Timestamp(shard.last_contact)),
+        })
+    });
+    let lost_ranges = response.lost_ranges.into_iter().map(|range| range_of("lost_ranges", range));
+    Ok(RecoveryReport {
+        plan: response.plan,
+        placement: (!response.placement.is_empty()).then_some(response.placement),
+        shards: shards.collect::<Result<_>>()?,
+        lost_ranges: lost_ranges.collect::<Result<_>>()?,
+        undecided_keys: response.undecided_keys,
+        is_standby: response.standby,
+    })
+}
+
+pub fn probed_out(probed: Vec<NodeId>) -> v1::SurveyNodeRequest {
+    v1::SurveyNodeRequest { probed: probed.into_iter().map(|node| node.0).collect() }
+}
+
+pub fn probed_of(request: v1::SurveyNodeRequest) -> Result<Vec<NodeId>> {
+    at_most("probed", "nodes", request.probed.len(), LOST_MAX)?;
+    Ok(request.probed.into_iter().map(NodeId).collect())
+}
+
+pub fn survey_out(survey: &NodeSurvey) -> v1::SurveyNodeResponse {
+    v1::SurveyNodeResponse { survey: encoded(survey) }
+}
+
+pub fn survey_of(response: v1::SurveyNodeResponse) -> Result<NodeSurvey> {
+    decoded("survey", &response.survey)
+}
+
+pub fn step_out(step: &RecoveryStep) -> v1::RecoverNodeRequest {
+    v1::RecoverNodeRequest { step: encoded(step) }
+}
+
+pub fn step_of(request: v1::RecoverNodeRequest) -> Result<RecoveryStep> {
+    decoded("step", &request.step)
+}
+
+fn encoded(value: &impl Serialize) -> Bytes {
+    value::encode(FORMAT, value).into()
+}
+
+fn decoded<T: DeserializeOwned>(field: &'static str, bytes: &[u8]) -> Result<T> {
+    value::decode(field, FORMAT, bytes).map_err(|error| Error::invalid(field, error.to_string()))
+}

@@ -1,0 +1,127 @@
+//! Converts the messages with which nodes form a cluster in `transport.proto`. Pure.
+
+use bytes::Bytes;
+
+use crate::error::Result;
+use crate::types::node::StartId;
+use crate::types::{ClusterId, Incarnation};
+use crate::wire::convert::{cluster, optional_sixteen, required, sixteen, sixteen_bytes};
+use crate::wire::proto::v1;
+use crate::wire::request::{FormRequest, FormResponse, InitialNode, Introduction, Objection, Welcome};
+
+pub fn form_out(request: FormRequest) -> v1::FormRequest {
+    let confirmed = request.confirmed;
+    v1::FormRequest {
+        token: request.token,
+        list: sixteen_bytes(request.list.0),
+        from: Some(initial_node_out(request.from)),
+        confirmed: confirmed.map_or_else(Bytes::new, |hash| sixteen_bytes(hash.0)),
+        introduction: request.introduction.map(|it| introduction_out(*it)),
+    }
+}
+
+pub fn form_of(request: v1::FormRequest) -> Result<FormRequest> {
+    Ok(FormRequest {
+        token: request.token,
+        list: ClusterId(sixteen("list", &request.list)?),
+        from: initial_node_of(required("from", request.from)?)?,
+        confirmed: optional_sixteen("confirmed", &request.confirmed)?.map(ClusterId),
+        introduction: request.introduction.map(introduction_of).transpose()?.map(Box::new),
+    })
+}
+
+fn introduction_out(introduction: Introduction) -> v1::Introduction {
+    v1::Introduction {
+        cluster_id: sixteen_bytes(introduction.cluster.0),
+        member: Some(cluster::member_out(introduction.member)),
+        starts: introduction.starts.iter().map(|start| start.0).collect(),
+        only_asked: introduction.dry_run,
+    }
+}
+
+fn introduction_of(introduction: v1::Introduction) -> Result<Introduction> {
+    Ok(Introduction {
+        cluster: ClusterId(sixteen("cluster_id", &introduction.cluster_id)?),
+        member: cluster::member_of(required("member", introduction.member)?)?,
+        starts: introduction.starts.into_iter().map(StartId).collect(),
+        dry_run: introduction.only_asked,
+    })
+}
+
+fn welcome_out(welcome: Welcome) -> v1::Welcome {
+    let objection = welcome.objection.map(|objection| {
+        let (member, outdated) = match objection {
+            Objection::Runs(member) => (member, false),
+            Objection::Outdated(member) => (member, true),
+        };
+        v1::Objection { member: Some(cluster::member_out(member)), outdated }
+    });
+    v1::Welcome {
+        from: Some(introduction_out(welcome.from)),
+        objection,
+        members: welcome.members.into_iter().map(cluster::member_out).collect(),
+    }
+}
+
+fn welcome_of(welcome: v1::Welcome) -> Result<Welcome> {
+    let objection = welcome.objection.map(|objection| {
+        let member = cluster::member_of(required("objection.member", objection.member)?)?;
+        Ok(match objection.outdated {
+            true => Objection::Outdated(member),
+            false => Objection::Runs(member),
+        })
+    });
+    let members = welcome.members.into_iter().map(cluster::member_of);
+    Ok(Welcome {
+        from: introduction_of(required("welcome.from", welcome.from)?)?,
+        objection: objection.transpose()?,
+        members: members.collect::<Result<_>>()?,
+    })
+}
+
+pub fn formed_out(response: FormResponse) -> v1::FormResponse {
+    use v1::form_response;
+    let state = match response {
+        FormResponse::Forming(request) => form_response::State::Forming(form_out(request)),
+        FormResponse::Formed { token, cluster, initial_nodes, welcome } => {
+            form_response::State::Formed(form_response::Formed {
+                token,
+                cluster_id: sixteen_bytes(cluster.0),
+                founders: initial_nodes.into_iter().map(initial_node_out).collect(),
+                welcome: welcome.map(|welcome| welcome_out(*welcome)),
+            })
+        }
+    };
+    v1::FormResponse { state: Some(state) }
+}
+
+pub fn formed_of(response: v1::FormResponse) -> Result<FormResponse> {
+    use v1::form_response::State;
+    match required("state", response.state)? {
+        State::Forming(request) => Ok(FormResponse::Forming(form_of(request)?)),
+        State::Formed(formed) => Ok(FormResponse::Formed {
+            token: formed.token,
+            cluster: ClusterId(sixteen("cluster_id", &formed.cluster_id)?),
+            initial_nodes: formed.founders.into_iter().map(initial_node_of).collect::<Result<_>>()?,
+            welcome: formed.welcome.map(welcome_of).transpose()?.map(Box::new),
+        }),
+    }
+}
+
+pub fn initial_node_out(initial_node: InitialNode) -> v1::Founder {
+    v1::Founder {
+        name: initial_node.name,
+        incarnation: sixteen_bytes(initial_node.incarnation.0),
+        node_address: initial_node.node_address,
+        client_address: initial_node.client_address,
+    }
+}
+
+pub fn initial_node_of(initial_node: v1::Founder) -> Result<InitialNode> {
+    Ok(InitialNode {
+        name: initial_node.name,
+        incarnation: Incarnation(sixteen("founder.incarnation", &initial_node.incarnation)?),
+        node_address: initial_node.node_address,
+        client_address: initial_node.client_address,
+    })
+}

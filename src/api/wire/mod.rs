@@ -1,0 +1,40 @@
+//! Requests between nodes and clients, and their transport over gRPC.
+//!
+//! [`request`] defines the requests that a node answers. Clients, Raft and nodes send them only through the
+//! trait [`Channel`](request::Channel), which the simulation replaces. [`channel`] implements it for gRPC.
+//!
+//! A node has three connections to each other node, so that no kind of traffic delays another:
+//! - `bulk` for log entries of all groups ([`appends`]) and forwarded requests ([`forwards`]),
+//! - `urgent` for votes, heartbeats and other short requests,
+//! - `snapshot` for snapshots.
+//!
+//! A write has an unknown outcome unless the receiver reports it or the request was never sent ([`status`]).
+//! Messages between nodes carry a checksum ([`checked`]). Connections can use TLS ([`tls`]).
+
+pub mod merge;
+pub mod request;
+pub mod proto;
+#[doc(hidden)]
+pub mod json;
+pub mod identity;
+#[doc(hidden)]
+pub mod convert;
+pub mod status;
+pub mod output;
+pub mod codec;
+pub mod checked;
+pub mod outbox;
+pub mod tls;
+mod otlp;
+pub mod trace_settings;
+pub mod trace;
+pub mod origin;
+pub mod connector;
+pub mod streams;
+pub mod appends;
+pub mod forwards;
+mod calls;
+mod snapshots;
+pub mod channel;
+#[doc(hidden)]
+pub mod decode_any;

@@ -1,0 +1,69 @@
+//! Requests between nodes, except Raft messages, and their responses. Pure.
+
+use crate::types::history::{HistoryPart, HistoryQuery};
+use crate::types::placement::{PlacementAnswer, PlacementCommand, ReportReply};
+use crate::types::report::Report;
+use crate::types::shard::ShardDescriptor;
+use crate::types::transaction::{AttemptState, StepOutcome};
+use crate::types::{GroupId, Key, NodeId, Position, Timestamp};
+use crate::wire::merge::{MergeReply, MergeRequest};
+use crate::wire::request::{
+    AttemptQuestion, Check, CheckResult, Confirmation, CreateReplica, Creation, EtcdAnswer, EtcdRequest,
+    FormRequest, FormResponse, HoldKeys, JoinRequest, JoinResponse, MembershipStatus, NodeSurvey,
+    QuietAnswer, QuietHeartbeats, RecoveryStep, ReplicaName, Route, StepRequest, requests,
+};
+
+requests! {
+    /// A request from another node.
+    #[derive(Debug, Clone)]
+    InternalRequest => InternalResponse in Internal;
+
+    /// Forms a cluster.
+    form: Form(form: FormRequest) -> response: FormResponse;
+    /// Adds the sender to the cluster.
+    join: Join(join: JoinRequest) -> joined: JoinResponse;
+    /// Returns the position that a follower must have applied before it answers a linearizable read. For the
+    /// leader of the group. A follower of an earlier release confirms nothing.
+    read_position: ReadPosition(group: GroupId, confirmation: Option<Confirmation>) -> position: Position;
+    /// Changes placement's state. For the leader of placement's group.
+    placement: Placement(command: PlacementCommand) -> answer: PlacementAnswer;
+    /// Reports the state of the sending node and its shards. For the leader of placement's group.
+    report: Report(report: Box<Report>) -> reply: ReportReply;
+    /// Creates a replica on the receiving node.
+    create_replica: CreateReplica(create: CreateReplica) -> creation: Creation;
+    /// Returns whether a replica is a member of its shard's group, and the shard as its leader knows it. If the shard was
+    /// absorbed, that is the absorbing shard. For the shard's leader.
+    membership: Membership(name: ReplicaName) -> status: MembershipStatus, shard: ShardDescriptor;
+    /// Reports that a replica on the receiving node was probably removed from its shard. The receiver checks
+    /// this with [`InternalRequest::Membership`].
+    replica_left: ReplicaLeft(name: ReplicaName);
+    /// Checks the state of a replica on the receiving node.
+    check_replica: CheckReplica(name: ReplicaName, check: Check) -> checked: CheckResult;
+    /// Returns the samples that the sender lacks, for its console.
+    history: History(query: HistoryQuery) -> part: Box<HistoryPart>;
+    /// One step of a merge.
+    merge: Merge(request: MergeRequest) -> reply: MergeReply;
+    /// A request of the etcd API. For the leader of the keyspace's shard.
+    etcd: Etcd(request: Box<EtcdRequest>) -> answer: EtcdAnswer;
+    /// Applies a step of a write to several shards. For the leader of the shard.
+    apply_step: ApplyStep(request: Box<StepRequest>) -> outcome: StepOutcome;
+    /// Returns whether an attempt to write to several shards can still commit. For the leader of its first shard.
+    attempt_state: AttemptState(question: AttemptQuestion) -> state: AttemptState;
+    /// Returns whether any of these keys of one shard may have changed since they were read at a timestamp.
+    has_changed: HasChanged(keys: Vec<Key>, since: Timestamp) -> has_changed: bool;
+    /// Delays writes of keys for a read of several shards, or ends that. For the leader of the shard.
+    hold_keys: HoldKeys(hold: HoldKeys);
+    /// Returns what the receiving node has, and which of these nodes answer it. For the plan of a recovery.
+    survey_node: SurveyNode(probed: Vec<NodeId>) -> survey: Box<NodeSurvey>;
+    /// Performs a step of a recovery on the receiving node.
+    recover_node: RecoverNode(step: Box<RecoveryStep>);
+    /// Returns the time on the wall clock of the receiving node, in milliseconds since 1970.
+    clock: Clock -> wall_ms: u64;
+    /// The heartbeats of the quiet groups that the sender leads, to their replicas on the receiving node.
+    quiet_heartbeats: QuietHeartbeats(quiet: QuietHeartbeats) -> answer: QuietAnswer;
+    /// Returns the last term in which each of these replicas on the receiving node voted or followed a leader; `None` if it
+    /// does not exist.
+    terms: Terms(routes: Vec<Route>) -> terms: Vec<Option<u64>>;
+    /// Like [`InternalRequest::ReadPosition`], for several shards. `None` where the leader cannot answer at once.
+    read_positions: ReadPositions(questions: Vec<(GroupId, Confirmation)>) -> positions: Vec<Option<Position>>;
+}

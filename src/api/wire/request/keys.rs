@@ -1,0 +1,212 @@
+//! Requests that read and write keys, and their responses. Pure.
+
+use std::collections::BTreeMap;
+use std::slice;
+use std::time::Duration;
+
+use crate::types::key::Anchor;
+use crate::types::keyspace::KeyspaceName;
+use crate::types::read::{ChangesPage, ConsistentSnapshot, ReadChanges, Scan, WatchShard, WatchedShard};
+use crate::types::request::{Answered, KeyValue, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer};
+use crate::types::shard::ShardDescriptor;
+use crate::types::{Key, KeyRange, Timestamp, Ttl};
+use crate::wire::request::{Audience, Request, Requests, Response, TypedRequest, requests};
+
+/// Reads one key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Get {
+    pub key: Key,
+    /// Linearizable, or from any replica.
+    pub read: ReadKind,
+}
+
+/// Reads several keys. Keys of one shard are read from one consistent snapshot. Keys of different shards are
+/// read from different snapshots. Each snapshot of a linearizable read is newer than the request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BatchGet {
+    pub keys: Vec<Key>,
+    /// Linearizable, or from any replica.
+    pub read: ReadKind,
+}
+
+/// One page of a scan. A range over several shards is read from one consistent snapshot per shard, in order.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Page {
+    /// The keys found.
+    pub items: Vec<KeyValue>,
+    /// The times to live of the items that have one.
+    pub ttls: BTreeMap<Key, Ttl>,
+    /// The unread part of the range. `None`: the scan is complete.
+    pub rest: Option<KeyRange>,
+    /// The timestamp at which this page was read.
+    pub as_of: Timestamp,
+    /// The snapshot with which `rest` continues. `None`: nothing is left, or the next shard starts a new
+    /// snapshot.
+    pub rest_snapshot: Option<ConsistentSnapshot>,
+    /// The replica that answered.
+    pub answered: Answered,
+    /// Set for a hash keyspace only, whose keys are not in key order.
+    pub unordered: Option<Unordered>,
+}
+
+impl Page {
+    /// Takes the items, each with its time to live.
+    pub fn take_versions(&mut self) -> Vec<KeyVersion> {
+        let versions = std::mem::take(&mut self.items).into_iter().map(|KeyValue { key, versioned }| {
+            let ttl = self.ttls.remove(&key);
+            KeyVersion { key, value: Some(versioned.value), version: versioned.version, ttl }
+        });
+        versions.collect()
+    }
+}
+
+/// Marks a page of a hash keyspace, which returns keys bucket by bucket.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Unordered {
+    /// Pass this opaque value as [`KeyspaceRequest::resume`] to continue with `rest`.
+    pub resume: Option<Key>,
+}
+
+/// Requests the last timestamp of the shard with a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RaiseTimestamp {
+    /// A stored key in the shard.
+    pub key: Key,
+    /// The timestamp that the shard must have reached; `ZERO` for any.
+    pub at_least: Timestamp,
+}
+
+/// A shard, and the timestamps at which it can be read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReadableShard {
+    pub shard: ShardDescriptor,
+    /// The last timestamp. A read at it includes every write that was acknowledged before the request.
+    pub last: Timestamp,
+    /// The oldest timestamp that can be read now.
+    pub oldest: Timestamp,
+    /// How long replaced versions are kept, in milliseconds.
+    pub history_ms: u64,
+    /// The clock of the shard's leader, in milliseconds.
+    pub clock_ms: u64,
+}
+
+/// A request for keys of a keyspace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyspaceRequest {
+    pub keyspace: KeyspaceName,
+    /// The request, with keys as the client gave them.
+    pub request: KeyRequest,
+    /// Continues a scan or a range deletion: the value from the previous response.
+    pub resume: Option<Key>,
+}
+
+requests! {
+    /// A request that reads or writes keys.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    KeyRequest => KeyResponse in Keys;
+
+    /// Returns the newest version of a key. `None`: the key does not exist.
+    get: Get(get: Get) -> found: Option<StoredValue>, answered: Answered;
+    /// Returns the versions in the order of the keys, and one [`Answered`] for each consistent snapshot read.
+    batch_get: BatchGet(get: BatchGet) -> found: Vec<Option<StoredValue>>, answered: Vec<Answered>;
+    /// Reads one page of a range.
+    scan: Scan(scan: Scan) -> page: Page;
+    /// Writes or deletes keys.
+    write: Write(write: Write) -> outcome: WriteAnswer, answered: Answered;
+    /// Returns one page of the versions that were made in a span of time. Has stored keys.
+    read_changes: ReadChanges(wanted: ReadChanges) -> page: ChangesPage;
+    /// Returns the next versions in a shard, or waits for them.
+    watch_shard: WatchShard(watch: WatchShard) -> followed: WatchedShard;
+    /// Returns the last timestamp of a shard, and raises it if necessary. Has a stored key.
+    raise_timestamp: RaiseTimestamp(raise: RaiseTimestamp) -> raised: Box<ReadableShard>;
+}
+
+/// Where the keys of a request are.
+#[derive(Debug, Clone, Default)]
+pub struct KeyspacePosition {
+    /// The keyspace. `None`: the request has stored keys.
+    pub keyspace: Option<KeyspaceName>,
+    /// As [`KeyspaceRequest::resume`].
+    pub resume: Option<Key>,
+}
+
+impl<A> TypedRequest<A, KeyRequest> {
+    /// The same request for keys in this place.
+    pub fn within(self, place: KeyspacePosition) -> TypedRequest<A, (KeyspacePosition, KeyRequest)> {
+        self.map(|request| (place, request))
+    }
+}
+
+impl Requests for (KeyspacePosition, KeyRequest) {
+    type Response = KeyResponse;
+}
+
+impl Audience for (KeyspacePosition, KeyRequest) {
+    fn into_request(self) -> Request {
+        let (KeyspacePosition { keyspace, resume }, request) = self;
+        request.of(keyspace, resume)
+    }
+
+    fn response_in(response: Response) -> Option<KeyResponse> {
+        KeyRequest::response_in(response)
+    }
+}
+
+impl KeyRequest {
+    /// The request for stored keys, or for keys of a keyspace.
+    pub fn of(self, keyspace: Option<KeyspaceName>, resume: Option<Key>) -> Request {
+        match keyspace {
+            Some(keyspace) => Request::Keyspace(KeyspaceRequest { keyspace, request: self, resume }),
+            None => Request::Keys(self),
+        }
+    }
+
+    /// The consistency of a read. `None`: only the leader answers.
+    pub fn read_kind(&self) -> Option<ReadKind> {
+        match self {
+            KeyRequest::Get(get) => Some(get.read),
+            KeyRequest::BatchGet(get) => Some(get.read),
+            KeyRequest::Scan(scan) => Some(scan.read),
+            KeyRequest::ReadChanges(_) | KeyRequest::WatchShard(_) => Some(ReadKind::Follower),
+            KeyRequest::Write(_) | KeyRequest::RaiseTimestamp(_) => None,
+        }
+    }
+
+    /// Whether it is a read that a replica can often answer without its leader.
+    pub fn is_weak_read(&self) -> bool {
+        self.read_kind().is_some_and(|read| read != ReadKind::Linearizable)
+    }
+
+    /// How long a node may wait on purpose before it answers.
+    pub fn wait(&self) -> Duration {
+        match self {
+            KeyRequest::WatchShard(follow) => follow.wait,
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Selects the first shard of the request. `None` for a batch without keys.
+    pub fn anchor(&self) -> Option<Anchor<'_>> {
+        match self {
+            KeyRequest::Get(get) => Some(Anchor::At(&get.key)),
+            KeyRequest::BatchGet(get) => get.keys.first().map(|key| Anchor::At(key)),
+            KeyRequest::Scan(scan) => Some(scan.anchor()),
+            KeyRequest::Write(write) => Some(Anchor::At(write.first_key())),
+            KeyRequest::ReadChanges(wanted) => Some(Anchor::At(&wanted.range.start)),
+            KeyRequest::WatchShard(follow) => Some(Anchor::At((&follow.range.start).max(&follow.part.start))),
+            KeyRequest::RaiseTimestamp(raise) => Some(Anchor::At(&raise.key)),
+        }
+    }
+}
+
+impl KeyResponse {
+    /// The replicas that answered: one for each consistent snapshot read. Empty if the response does not name them.
+    pub fn answered(&self) -> &[Answered] {
+        match self {
+            KeyResponse::Get(_, answered) | KeyResponse::Write(_, answered) => slice::from_ref(answered),
+            KeyResponse::BatchGet(_, answered) => answered,
+            KeyResponse::Scan(page) => slice::from_ref(&page.answered),
+            KeyResponse::ReadChanges(_) | KeyResponse::WatchShard(_) | KeyResponse::RaiseTimestamp(_) => &[],
+        }
+    }
+}

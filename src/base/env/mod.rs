@@ -1,0 +1,13 @@
+//! Access to the operating system: clock, random numbers, files and tasks, with replacements for tests.
+
+pub mod clock;
+pub mod rng;
+pub mod files;
+pub mod read_only;
+pub mod open_files;
+pub mod lifetime;
+pub mod tasks;
+pub mod turn;
+pub mod faults;
+pub mod throttle;
+pub mod sync;

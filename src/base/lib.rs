@@ -1,0 +1,7 @@
+//! Types, encodings, clocks, logs and metrics that all parts of Quorate use.
+
+pub mod types;
+pub mod codec;
+pub mod hlc;
+pub mod telemetry;
+pub mod env;

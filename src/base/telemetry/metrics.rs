@@ -1,0 +1,346 @@
+//! All metrics, and the functions that update them.
+//!
+//! Names are `quorate_<what>_<unit>`. The values of labels come from the enums in `labels.rs`. Keys, shards,
+//! nodes and addresses are never labels, because the number of time series would grow with the data. Before
+//! [`install`], updates have no effect and cost almost nothing.
+
+#[cfg_attr(not(feature = "output"), allow(dead_code))]
+mod declarations;
+#[cfg(feature = "output")]
+mod exporter;
+#[cfg(feature = "output")]
+mod keyspaces;
+mod labels;
+
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use metrics::{Counter, Gauge, Histogram};
+
+use crate::telemetry::metrics::declarations::*;
+
+#[cfg(feature = "output")]
+pub use exporter::{install, render, render_log_syncs, upkeep};
+#[cfg(feature = "output")]
+pub use keyspaces::limited_keyspaces;
+pub use labels::{Outcome, Port, ProposalOutcome, Queue, RequestKind, SnapshotWay};
+
+/// Metrics that were looked up once, so that updates need no search.
+struct Handles {
+    requests: Vec<Vec<Counter>>,
+    request_duration: Vec<Histogram>,
+    log_sync_duration: Histogram,
+    log_batch_records: Histogram,
+    log_batch_bytes: Histogram,
+    entry_requests: Histogram,
+    proposals: Vec<Counter>,
+    apply_batch_entries: Histogram,
+    leader_changes: Counter,
+    snapshots: Vec<Counter>,
+    checkpoint_duration: Histogram,
+    replicas_compared: Counter,
+    replicas_differ: Counter,
+    quarantines: Counter,
+    scrubbed: Counter,
+    queue_depth: Vec<Gauge>,
+    connections: Vec<Gauge>,
+    connections_refused: Vec<Counter>,
+    calls_refused: Counter,
+    log_lines_dropped: Counter,
+}
+
+static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
+    requests: RequestKind::ALL.iter().map(|kind| of_outcomes(*kind)).collect(),
+    request_duration: RequestKind::ALL
+        .iter()
+        .map(|kind| metrics::histogram!(REQUEST_DURATION, "kind" => kind.as_str()))
+        .collect(),
+    log_sync_duration: metrics::histogram!(LOG_SYNC_DURATION),
+    log_batch_records: metrics::histogram!(LOG_BATCH_RECORDS),
+    log_batch_bytes: metrics::histogram!(LOG_BATCH_BYTES),
+    entry_requests: metrics::histogram!(ENTRY_REQUESTS),
+    proposals: ProposalOutcome::ALL
+        .iter()
+        .map(|outcome| metrics::counter!(PROPOSALS, "outcome" => outcome.as_str()))
+        .collect(),
+    apply_batch_entries: metrics::histogram!(APPLY_BATCH_ENTRIES),
+    leader_changes: metrics::counter!(LEADER_CHANGES),
+    snapshots: SnapshotWay::ALL
+        .iter()
+        .map(|way| metrics::counter!(SNAPSHOTS, "way" => way.as_str()))
+        .collect(),
+    checkpoint_duration: metrics::histogram!(CHECKPOINT_DURATION),
+    replicas_compared: metrics::counter!(REPLICAS_COMPARED),
+    replicas_differ: metrics::counter!(REPLICAS_DIFFER),
+    quarantines: metrics::counter!(QUARANTINES),
+    scrubbed: metrics::counter!(SCRUBBED),
+    queue_depth: Queue::ALL
+        .iter()
+        .map(|queue| metrics::gauge!(QUEUE_DEPTH, "queue" => queue.as_str()))
+        .collect(),
+    connections: Port::ALL.iter().map(|port| metrics::gauge!(CONNECTIONS, "port" => port.as_str())).collect(),
+    connections_refused: Port::ALL
+        .iter()
+        .map(|port| metrics::counter!(CONNECTIONS_REFUSED, "port" => port.as_str()))
+        .collect(),
+    calls_refused: metrics::counter!(CALLS_REFUSED),
+    log_lines_dropped: metrics::counter!(LOG_LINES_DROPPED),
+});
+
+fn of_outcomes(kind: RequestKind) -> Vec<Counter> {
+    let counter = |outcome: &Outcome| metrics::counter!(REQUESTS, "kind" => kind.as_str(), "outcome" => outcome.as_str());
+    Outcome::ALL.iter().map(counter).collect()
+}
+
+static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
+
+/// The metrics; `None` before [`install`], because metrics that are looked up before it never record
+/// anything.
+fn handles() -> Option<&'static Handles> {
+    IS_INSTALLED.load(Ordering::Acquire).then(|| &*HANDLES)
+}
+
+/// Records a completed request.
+pub fn request_done(kind: RequestKind, outcome: Outcome, took: Duration) {
+    let Some(handles) = handles() else { return };
+    handles.requests[kind as usize][outcome as usize].increment(1);
+    handles.request_duration[kind as usize].record(took);
+}
+
+/// Records a request for keys that a user has sent to this node.
+pub fn user_request(user: &str) {
+    metrics::counter!(USER_REQUESTS, "user" => user.to_owned()).increment(1);
+}
+
+/// Records a request that was refused because of its caller.
+pub fn request_refused(kind: RequestKind) {
+    let Some(handles) = handles() else { return };
+    handles.requests[kind as usize][Outcome::Denied as usize].increment(1);
+}
+
+/// Records a sync of the log.
+pub fn log_synced(took: Duration, records: usize, bytes: usize) {
+    let Some(handles) = handles() else { return };
+    handles.log_sync_duration.record(took);
+    handles.log_batch_records.record(records as f64);
+    handles.log_batch_bytes.record(bytes as f64);
+}
+
+/// Records the number of client writes in a log entry.
+pub fn entry_proposed(requests: usize) {
+    let Some(handles) = handles() else { return };
+    handles.entry_requests.record(requests as f64);
+}
+
+/// Records the result of a proposal.
+pub fn proposal_done(outcome: ProposalOutcome) {
+    let Some(handles) = handles() else { return };
+    handles.proposals[outcome as usize].increment(1);
+}
+
+/// Records the number of log entries that were applied in one batch.
+pub fn applied(entries: usize) {
+    let Some(handles) = handles() else { return };
+    handles.apply_batch_entries.record(entries as f64);
+}
+
+/// Records that a replica of this node has observed a new leader.
+pub fn leader_changed() {
+    let Some(handles) = handles() else { return };
+    handles.leader_changes.increment(1);
+}
+
+/// Records a snapshot that was sent or installed.
+pub fn snapshot_done(way: SnapshotWay) {
+    let Some(handles) = handles() else { return };
+    handles.snapshots[way as usize].increment(1);
+}
+
+/// Records a checkpoint of the engine.
+pub fn checkpoint_done(took: Duration) {
+    let Some(handles) = handles() else { return };
+    handles.checkpoint_duration.record(took);
+}
+
+/// Records a comparison of the replicas of a shard.
+pub fn replicas_compared() {
+    let Some(handles) = handles() else { return };
+    handles.replicas_compared.increment(1);
+}
+
+/// Records that a replica on any node differs from the others of its shard.
+pub fn replicas_differ() {
+    let Some(handles) = handles() else { return };
+    handles.replicas_differ.increment(1);
+}
+
+/// Records that a replica of this node was quarantined.
+pub fn replica_quarantined() {
+    let Some(handles) = handles() else { return };
+    handles.quarantines.increment(1);
+}
+
+/// Sets the number of quarantined replicas of this node.
+pub fn replicas_quarantined(count: usize) {
+    REPLICAS_QUARANTINED.set(count as f64);
+}
+
+/// Sets the number of replicas whose last rebuilds have failed.
+pub fn rebuilds_stuck(count: usize) {
+    REBUILDS_STUCK.set(count as f64);
+}
+
+/// Records bytes that were read to compare replicas.
+pub fn scrubbed(bytes: u64) {
+    let Some(handles) = handles() else { return };
+    handles.scrubbed.increment(bytes);
+}
+
+/// Sets the time since the last checkpoint.
+pub fn checkpoint_age(age: Duration) {
+    metrics::gauge!(CHECKPOINT_AGE).set(age);
+}
+
+/// Sets the number of groups with a replica on this node, how many it leads, and how many have failed.
+pub fn groups(all: usize, leading: usize, failed: usize) {
+    GROUPS.set(all as f64);
+    LEADERS.set(leading as f64);
+    GROUPS_FAILED.set(failed as f64);
+}
+
+/// Sets the number of groups with a replica on this node that have no leader, and the longest time for which one has had none.
+pub fn groups_without_leader(count: usize, longest: Duration) {
+    metrics::gauge!(WITHOUT_LEADER).set(count as f64);
+    metrics::gauge!(WITHOUT_LEADER_TIME).set(longest);
+}
+
+/// Sets the number of members that do not report, and of groups that lack replicas.
+pub fn cluster_shortage(silent_nodes: usize, groups_lacking_replicas: usize) {
+    metrics::gauge!(NODES_SILENT).set(silent_nodes as f64);
+    metrics::gauge!(LACKING_REPLICAS).set(groups_lacking_replicas as f64);
+}
+
+/// Sets the number of log entries that the slowest follower of this node's leaders lacks.
+pub fn replication_lag(entries: u64) {
+    metrics::gauge!(REPLICATION_LAG).set(entries as f64);
+}
+
+/// Sets the number of unapplied log entries of the group that lags most.
+pub fn apply_lag(entries: u64) {
+    metrics::gauge!(APPLY_LAG).set(entries as f64);
+}
+
+/// Sets the length of a queue.
+pub fn queue_depth(queue: Queue, items: usize) {
+    let Some(handles) = handles() else { return };
+    handles.queue_depth[queue as usize].set(items as f64);
+}
+
+/// Sets the number of open connections of a port.
+pub fn connections(port: Port, open: usize) {
+    let Some(handles) = handles() else { return };
+    handles.connections[port as usize].set(open as f64);
+}
+
+/// Records a connection that was refused, or closed for another one, because of the port's limit.
+pub fn connection_refused(port: Port) {
+    let Some(handles) = handles() else { return };
+    handles.connections_refused[port as usize].increment(1);
+}
+
+/// Records a call that was refused because of a limit.
+pub fn call_refused() {
+    let Some(handles) = handles() else { return };
+    handles.calls_refused.increment(1);
+}
+
+/// Records a dropped log line.
+pub fn log_line_dropped() {
+    let Some(handles) = handles() else { return };
+    handles.log_lines_dropped.increment(1);
+}
+
+/// Sets the time until the node's certificate expires; negative afterwards.
+pub fn certificate_expires(seconds: i64) {
+    metrics::gauge!(CERTIFICATE_EXPIRES).set(seconds as f64);
+}
+
+/// Sets the free disk space.
+pub fn free_space(bytes: u64) {
+    metrics::gauge!(FREE_SPACE).set(bytes as f64);
+}
+
+#[cfg(test)]
+#[cfg(feature = "output")]
+mod tests {
+    use super::*;
+    use crate::telemetry::process;
+
+    #[test]
+    fn metrics_are_rendered_with_their_help() {
+        install();
+        install();
+        request_done(RequestKind::Get, Outcome::Done, Duration::from_millis(3));
+        log_synced(Duration::from_micros(90), 5, 4096);
+        queue_depth(Queue::Writes, 12);
+        groups(2, 1, 0);
+        let text = render();
+        for line in [
+            "# HELP quorate_requests_total Completed requests, by kind and outcome.",
+            "quorate_requests_total{kind=\"get\",outcome=\"done\"} 1",
+            "quorate_request_duration_seconds_bucket{kind=\"get\",le=\"0.005\"} 1",
+            "quorate_queue_depth_items{queue=\"writes\"} 12",
+            "quorate_groups 2",
+            "quorate_groups_count 2",
+            "# TYPE process_cpu_seconds_total counter",
+        ] {
+            assert!(text.contains(line), "{line} is not in\n{text}");
+        }
+    }
+
+    #[test]
+    fn alert_rules_and_dashboard_use_metrics_that_exist() {
+        let process = process::render();
+        let files = ["alerts.yaml", "alerts-test.yaml", "dashboard.json"];
+        for file in files.map(|file| format!("../../deploy/monitoring/{file}")) {
+            let text = std::fs::read_to_string(&file).unwrap();
+            let words = text.split(|letter: char| !letter.is_ascii_lowercase() && letter != '_');
+            let mut used = 0;
+            for word in words.filter(|word| word.starts_with("quorate_") || word.starts_with("process_")) {
+                let name = word.strip_suffix("_bucket").unwrap_or(word);
+                let is_declared = DECLARED.iter().any(|Declared(declared, ..)| *declared == name);
+                assert!(is_declared || process.contains(&format!("\n{name} ")), "{file}: {word}");
+                used += 1;
+            }
+            assert!(used > 2, "{file}");
+        }
+    }
+
+    #[test]
+    fn metric_names_are_unique_and_end_with_a_unit() {
+        let units = ["total", "seconds", "records", "bytes", "requests", "entries", "items", "info"];
+        // These metrics count what their names say.
+        let counts = [
+            CONNECTIONS,
+            GROUPS.0,
+            LEADERS.0,
+            GROUPS_FAILED.0,
+            WITHOUT_LEADER,
+            NODES_SILENT,
+            LACKING_REPLICAS,
+            REPLICAS_QUARANTINED.0,
+            REBUILDS_STUCK.0,
+        ];
+        for (place, Declared(name, _, _, help)) in DECLARED.iter().enumerate() {
+            assert!(
+                counts.contains(name)
+                    || help.starts_with("Former name of ")
+                    || units.iter().any(|unit| name.ends_with(&format!("_{unit}"))),
+                "{name}"
+            );
+            assert!(help.ends_with('.'), "{name}: {help}");
+            assert!(DECLARED[..place].iter().all(|Declared(other, ..)| other != name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! Logs and metrics. All modules write to them; neither reads from other modules.
+
+pub mod control_groups;
+#[cfg(feature = "output")]
+mod lines;
+#[cfg(feature = "output")]
+pub mod log;
+pub mod metrics;
+#[cfg(feature = "output")]
+pub mod process;
+pub mod processors;
+pub mod traffic;

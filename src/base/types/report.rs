@@ -1,0 +1,122 @@
+//! Reports that nodes send to placement every second, and the steps that they receive. Pure.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::id::{NodeId, ReplicaId, ShardId};
+use crate::types::key::Key;
+use crate::types::node::Role;
+use crate::types::operator::Step;
+use crate::types::rule::Labels;
+use crate::types::shard::{Epoch, ShardDescriptor, Size};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Load {
+    /// Reads and writes per second.
+    pub operations: u64,
+    /// Bytes of their keys and values per second.
+    pub bytes: u64,
+}
+
+/// The state of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NodeReport {
+    pub node: NodeId,
+    /// Its labels, as configured.
+    pub labels: Labels,
+    /// What it stores.
+    pub role: Role,
+    /// The size of its disk; 0 if unknown.
+    pub capacity_bytes: u64,
+    /// Used disk space, including files of other programs.
+    pub used_bytes: u64,
+    /// Duration of a sync of its log.
+    pub sync: Duration,
+    /// Duration of a round trip to its peers.
+    pub round_trip: Duration,
+    /// The node's wall clock when it reported, in milliseconds since 1970; 0 if unknown, as in reports of
+    /// earlier versions.
+    pub clock_ms: u64,
+    /// What its program supports, such as [`ACCESS_FEATURE_LEVEL`]; 0 for earlier versions.
+    pub feature_level: u32,
+    /// The number of the table of users and roles that it uses and has saved.
+    pub access_number: u64,
+    /// How busy its processors were during the last seconds, in percent; `None` if unknown.
+    pub processor_percent: Option<u64>,
+}
+
+/// The feature level of this program.
+pub const FEATURE_LEVEL: u32 = 7;
+/// The first feature level with users and roles.
+pub const ACCESS_FEATURE_LEVEL: u32 = 1;
+/// The first feature level with passwords.
+pub const PASSWORD_FEATURE_LEVEL: u32 = 2;
+/// The first feature level with tenants of the etcd API. Earlier programs answer all clients from one keyspace.
+pub const TENANT_FEATURE_LEVEL: u32 = 3;
+/// The first feature level that compares passwords with the hashes of their tokens.
+pub const TOKEN_HASH_FEATURE_LEVEL: u32 = 3;
+/// The first feature level that applies writes to several shards and the operation `Add`. Leaders of shards
+/// ask `Members::all_support` before they propose them.
+pub const TRANSACTION_FEATURE_LEVEL: u32 = 4;
+/// The first feature level with intents that keep the history of their shard.
+pub const KEPT_HISTORY_FEATURE_LEVEL: u32 = 6;
+/// The first feature level with keys that expire.
+pub const TTL_FEATURE_LEVEL: u32 = 5;
+/// The first feature level that adds to counters with a time to live.
+pub const EXPIRING_COUNTER_FEATURE_LEVEL: u32 = 6;
+/// The first feature level with limits for keyspaces.
+pub const LIMITS_FEATURE_LEVEL: u32 = 5;
+/// The first feature level that corrects the sizes of shards, and sends [`Report::counted_bytes`].
+pub const EXACT_SIZES_FEATURE_LEVEL: u32 = 6;
+/// The first feature level with reads at a given timestamp. Earlier programs read the present instead.
+pub const PAST_READ_FEATURE_LEVEL: u32 = 5;
+
+/// The state of a shard, as reported by its leader.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardReport {
+    pub shard: ShardId,
+    pub epoch: Epoch,
+    /// The replica that leads.
+    pub leader: ReplicaId,
+    pub term: u64,
+    /// How long the node has led the shard. For a shard that was split off, the time as leader of the parent
+    /// counts too.
+    pub led_for: Duration,
+    /// Replicas that are not voters.
+    pub learners: Vec<ReplicaId>,
+    /// How many entries each replica is behind, for the replicas that have responded.
+    pub lags: Vec<(ReplicaId, u64)>,
+    /// Keys and bytes in the shard.
+    pub size: Size,
+    /// The mean load over some seconds.
+    pub load: Load,
+    /// Keys of randomly selected operations, in no order. Every operation has the same probability. Empty at
+    /// low load.
+    pub sample: Vec<Key>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Report {
+    /// The state of the node.
+    pub node: NodeReport,
+    /// Shards led by the node that have changed since the last acknowledged report.
+    pub changed: Vec<ShardDescriptor>,
+    /// The state of shards that the node leads: all of them, or a batch.
+    pub led: Vec<ShardReport>,
+    /// For shards with a keyspace of etcd clients: the bytes that count for its limit. A new leader leaves a shard out until
+    /// it has measured it.
+    pub counted_bytes: BTreeMap<ShardId, u64>,
+    /// Number of the last change of placement's state that the node has received; 0 for none.
+    pub since: u64,
+}
+
+/// A step for the leader of a shard.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardStep {
+    pub shard: ShardId,
+    /// The epoch for which the step was planned. The leader rejects the step at another epoch.
+    pub epoch: Epoch,
+    pub step: Step,
+}

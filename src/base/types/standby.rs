@@ -1,0 +1,32 @@
+//! Where a standby keeps its own state. Pure.
+//!
+//! Until the promotion, it has two keys. Placement has two settings, each of which is set once.
+
+use std::collections::BTreeMap;
+
+use crate::types::Key;
+use crate::types::recovery::RECOVERY_SETTING;
+
+/// Has the progress of the standby, as JSON.
+pub const PROGRESS_KEY: Key = Key::from_static(b"\0standby/progress");
+/// Has the id of the process that may write. Its version is a condition of every write.
+pub const OWNER_KEY: Key = Key::from_static(b"\0standby/owner");
+/// Has the id of the source. It is set after the keys exist.
+pub const SOURCE_SETTING: &str = "standby.source";
+/// Has the last progress. It is set before the keys are deleted.
+pub const PROMOTION_SETTING: &str = "standby.promotion";
+
+/// Whether a key describes the standby itself. No other cluster may get it.
+pub fn is_internal_key(key: &[u8]) -> bool {
+    key.starts_with(b"\0standby/")
+}
+
+/// Whether a setting describes the standby or the cluster itself. No other cluster may get it.
+pub fn is_internal_setting(name: &str) -> bool {
+    [SOURCE_SETTING, PROMOTION_SETTING, RECOVERY_SETTING].contains(&name)
+}
+
+/// Whether the settings of placement are those of a standby.
+pub fn is_marked(settings: &BTreeMap<String, String>) -> bool {
+    settings.contains_key(SOURCE_SETTING) && !settings.contains_key(PROMOTION_SETTING)
+}

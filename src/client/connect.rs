@@ -1,0 +1,108 @@
+//! Creates clients that use gRPC, and the clock and the random numbers of the system.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::admin::Admin;
+use crate::endpoints::Endpoints;
+use crate::env::clock::Clock;
+use crate::env::rng::Randomness;
+use crate::error::{Error, Result};
+use crate::ids::RequestIds;
+use crate::kv::Kv;
+use crate::sender;
+use crate::sender::Sender;
+use crate::types::ClusterId;
+use crate::types::access::is_token;
+use crate::wire::channel::GrpcChannel;
+use crate::wire::tls::directory::ClientTls;
+
+/// How a client connects. The default is without TLS, to any cluster, with 10 s for each request.
+#[derive(Clone, Default)]
+pub struct Options {
+    tls_dir: Option<PathBuf>,
+    token: Option<String>,
+    sender: sender::Options,
+}
+
+impl Options {
+    /// Connects with TLS. The directory has `ca.crt`, and `tls.crt` and `tls.key` if a certificate identifies the client.
+    pub fn tls_dir(self, directory: impl Into<PathBuf>) -> Options {
+        Options { tls_dir: Some(directory.into()), ..self }
+    }
+
+    /// Identifies the client by the token of a user. Needs [`Options::tls_dir`].
+    pub fn token(self, token: impl AsRef<str>) -> Options {
+        Options { token: Some(token.as_ref().trim().to_owned()), ..self }
+    }
+
+    /// The time limit of each request, including retries.
+    pub fn timeout(mut self, timeout: Duration) -> Options {
+        self.sender.deadline = timeout;
+        self
+    }
+
+    /// The expected cluster. Nodes of another one refuse all requests.
+    pub fn cluster(mut self, cluster: ClusterId) -> Options {
+        self.sender.cluster = Some(cluster);
+        self
+    }
+
+    fn channel(&self) -> Result<GrpcChannel> {
+        let is_valid = |token: &str| is_token(token) && token.bytes().all(|byte| byte.is_ascii_graphic());
+        match (self.tls_dir.as_deref().map(ClientTls::new), &self.token) {
+            (None, None) => Ok(GrpcChannel::of_client()),
+            (None, Some(_)) => Err(Error::invalid("token", "is sent only with TLS; also set `tls_dir`")),
+            (Some(tls), None) => Ok(GrpcChannel::of_client_with_tls(tls)),
+            (Some(tls), Some(token)) if is_valid(token) => Ok(GrpcChannel::of_user(tls, token)),
+            (Some(_), Some(_)) => {
+                Err(Error::invalid("token", "is no token; create one with `quorate user token`"))
+            }
+        }
+    }
+
+    fn into_sender(self, endpoints: &str) -> Result<Arc<Sender>> {
+        let Endpoints(endpoints) = endpoints.parse().map_err(|reason| Error::invalid("endpoints", reason))?;
+        let ids = RequestIds::new(|| Clock::system().wall_ms(), || Randomness.bytes());
+        Ok(Arc::new(Sender::new(Arc::new(self.channel()?), endpoints, Arc::new(ids), self.sender)?))
+    }
+}
+
+impl Kv {
+    /// A client of the nodes at `endpoints`, such as `"n1:7400,n2:7400"`. It connects at the first request.
+    pub fn connect(endpoints: &str) -> Result<Kv> {
+        Kv::connect_with(endpoints, Options::default())
+    }
+
+    /// Like [`Kv::connect`], with TLS, a token or other options.
+    pub fn connect_with(endpoints: &str, options: Options) -> Result<Kv> {
+        options.into_sender(endpoints).map(Kv::new)
+    }
+}
+
+impl Admin {
+    /// A client of the nodes at `endpoints`, such as `"n1:7400,n2:7400"`. It connects at the first request.
+    pub fn connect(endpoints: &str) -> Result<Admin> {
+        Admin::connect_with(endpoints, Options::default())
+    }
+
+    /// Like [`Admin::connect`], with TLS, a token or other options.
+    pub fn connect_with(endpoints: &str, options: Options) -> Result<Admin> {
+        options.into_sender(endpoints).map(Admin::new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_addresses_and_tokens_are_refused_before_any_request() {
+        let refusal = |endpoints, options| Kv::connect_with(endpoints, options).err().unwrap().to_string();
+        assert!(refusal("n1", Options::default()).contains("has no port"));
+        assert!(refusal("n1:7400", Options::default().token("a")).contains("only with TLS"));
+        assert!(refusal("n1:7400", Options::default().tls_dir("tls").token("a b")).contains("is no token"));
+        assert!(Kv::connect("n1:7400, n2:7400").is_ok());
+    }
+}

@@ -1,0 +1,52 @@
+//! The client library: reads and writes keys, and administers a cluster.
+//!
+//! ```text
+//! let kv = quorate_client::Kv::connect("n1:7400,n2:7400")?;
+//! kv.put("greeting".into(), "hello".into(), Default::default()).await?;
+//! let found = kv.get("greeting".into(), Default::default()).await?.found;
+//! ```
+//!
+//! [`Kv`] and [`Admin`] are the interface for programs. [`Sender`] sends one request until it has a final
+//! result. [`Routes`] and [`retry`] select the node and the time of the next attempt. A write is never
+//! repeated under a new id if an earlier attempt may still be applied.
+//!
+//! The types in the signatures of [`Kv`], [`Admin`] and [`Sender::new`], and the types of their fields, get no new case and no
+//! new field unless they are `#[non_exhaustive]`. The enums of requests and responses behind [`Channel`](crate::wire::request::Channel) are internal: any
+//! release can change them.
+
+#![warn(missing_docs)]
+
+pub mod ids;
+pub mod retry;
+pub mod attempts;
+mod probes;
+pub mod shards;
+pub mod routes;
+pub mod batch_read;
+pub mod sender;
+pub mod watch;
+pub mod kv;
+pub mod transaction;
+pub mod lock;
+pub mod admin;
+pub mod snapshot_time;
+pub mod snapshot;
+pub mod endpoints;
+mod connect;
+
+use quorate_api::wire;
+use quorate_base::{env, hlc};
+
+pub use quorate_api::error;
+pub use quorate_base::types;
+
+pub use admin::Admin;
+pub use connect::Options;
+pub use ids::RequestIds;
+pub use kv::Kv;
+pub use lock::Lock;
+pub use routes::Routes;
+pub use sender::Sender;
+pub use snapshot::Snapshots;
+pub use transaction::Transaction;
+pub use watch::WatchOptions;

@@ -1,0 +1,372 @@
+//! Reports to placement once a second: the state of this node and of the shards that it leads. The answer
+//! contains changes elsewhere and steps for this node. Placement records only changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+
+use crate::env::clock::Clock;
+use crate::env::tasks::TaskResult;
+use crate::env::throttle::SnapshotThrottle;
+use crate::error::Result;
+use crate::node::agent::health::NodeHealth;
+use crate::node::agent::stepper::StepQueue;
+use crate::node::cluster::access::Access;
+use crate::node::cluster::members::Members;
+use crate::node::cluster::standby::StandbyMark;
+use crate::node::placement::client::PlacementClient;
+use crate::node::replicas::load_counter::Rates;
+use crate::node::replicas::registry::Registry;
+use crate::node::replicas::replica::Replica;
+use crate::node::replicas::sweep::Sweep;
+use crate::node::routing::keyspaces::Keyspaces;
+use crate::node::routing::round_trips::RoundTrips;
+use crate::node::routing::router::Router;
+use crate::placement::PlacementCommand;
+use crate::placement::state::removal_notice;
+use crate::telemetry::metrics;
+use crate::types::limits::Limits;
+use crate::types::node::{Member, Role};
+use crate::types::report::{FEATURE_LEVEL, NodeReport, Report, ShardReport};
+use crate::types::rule::Labels;
+use crate::types::shard::ShardDescriptor;
+use crate::types::{NodeId, ShardId};
+use crate::wal::SyncStats;
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Shards in one report. The rest follows at once in further reports.
+const REPORT_SHARDS_MAX: usize = 500;
+/// Bytes of key samples in the reports of one round. Further shards are reported without a sample.
+const SAMPLE_BYTES_MAX: usize = 1024 * 1024;
+/// Shards with fewer operations per second are reported without a key sample.
+const SAMPLED_FROM: u64 = 20;
+
+/// The sources of a node's report.
+pub struct ReportSources {
+    /// The node and its addresses.
+    pub own: Member,
+    pub labels: Labels,
+    pub role: Role,
+    /// Returns the size of the disk and the used bytes.
+    pub disk: Box<dyn Fn() -> (u64, u64) + Send + Sync>,
+    /// Returns how busy the processors are, in percent.
+    pub processors: Box<dyn FnMut() -> Option<u64> + Send + Sync>,
+    /// The limit for sending snapshots, which placement sets.
+    pub snapshot_throttle: Arc<SnapshotThrottle>,
+    /// Receives the limits of keyspaces and users.
+    pub limits: watch::Sender<Limits>,
+    /// See [`Report::counted_bytes`].
+    pub counted_bytes: watch::Receiver<BTreeMap<ShardId, u64>>,
+    /// Receives whether the cluster is a standby.
+    pub standby: Arc<StandbyMark>,
+    pub clock: Clock,
+    /// The distances to all nodes; `None` on a node without a region.
+    pub round_trips: Option<Arc<RoundTrips>>,
+    /// Returns the times of the log's syncs.
+    pub syncs: Box<dyn Fn() -> SyncStats + Send + Sync>,
+}
+
+/// The task that reports.
+pub struct Reporter {
+    reported: ReportSources,
+    health: NodeHealth,
+    registry: Arc<Registry>,
+    placement: PlacementClient,
+    members: Arc<Members>,
+    keyspaces: Arc<Keyspaces>,
+    access: Arc<Access>,
+    router: Arc<Router>,
+    steps: StepQueue,
+    acknowledged: Acknowledged,
+    led_shards: LedShards,
+    /// The number of the last change that this node has received from placement.
+    since: u64,
+}
+
+impl Reporter {
+    /// Creates the task with empty state.
+    pub fn new(
+        (reported, health): (ReportSources, NodeHealth),
+        registry: Arc<Registry>,
+        placement: PlacementClient,
+        (members, keyspaces, access): (Arc<Members>, Arc<Keyspaces>, Arc<Access>),
+        router: Arc<Router>,
+        steps: StepQueue,
+    ) -> Reporter {
+        Reporter {
+            reported,
+            health,
+            registry,
+            placement,
+            members,
+            keyspaces,
+            access,
+            router,
+            steps,
+            acknowledged: Acknowledged::default(),
+            led_shards: LedShards::default(),
+            since: 0,
+        }
+    }
+
+    /// Reports every second and whenever a step has ended, until `stop`. A failed report is repeated a second
+    /// later. Returns an error, which ends the node, if the node was removed from the cluster.
+    pub async fn run(mut self, stop: CancellationToken) -> TaskResult {
+        let (mut ticks, mut sweep) = (interval(REPORT_INTERVAL), Sweep::default());
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            // Both are cancel-safe: a tick or notification that is not received stays.
+            let due = async {
+                tokio::select! {
+                    biased;
+                    () = self.steps.ended() => {}
+                    _ = ticks.tick() => {}
+                }
+            };
+            if stop.run_until_cancelled(due).await.is_none() {
+                return Ok(());
+            }
+            self.router.learn_own(&mut sweep);
+            let Some(round) = stop.run_until_cancelled(self.round()).await else {
+                return Ok(());
+            };
+            match round {
+                Ok(Standing::Member) => {}
+                Ok(Standing::Removed) => return Err(removal_notice(self.reported.own.id).into()),
+                Err(error) => debug!(%error, "report to placement failed"),
+            }
+        }
+    }
+
+    /// Sends reports until neither side has anything new.
+    async fn round(&mut self) -> Result<Standing> {
+        let node = self.node().await;
+        let led = self.led();
+        let mut reports = self.led_shards.update(&led, Instant::now());
+        loop {
+            let rows: Vec<_> = led.iter().map(|replica| replica.reader().row()).collect();
+            let due = self.acknowledged.due(rows.iter().map(|row| &row.descriptor));
+            let rest = reports.split_off(reports.len().min(REPORT_SHARDS_MAX));
+            let is_last = due.len() < REPORT_SHARDS_MAX && rest.is_empty();
+            let report = Report {
+                node: NodeReport {
+                    clock_ms: self.reported.clock.wall_ms(),
+                    access_number: self.access.number(),
+                    ..node.clone()
+                },
+                changed: due.clone(),
+                led: std::mem::replace(&mut reports, rest),
+                counted_bytes: self.reported.counted_bytes.borrow().clone(),
+                since: self.since,
+            };
+            let orders = self.placement.report(report).await?;
+            if is_removed(self.reported.own.id, &orders.changes.members) {
+                return Ok(Standing::Removed);
+            }
+            self.acknowledged.record(due);
+            // Several reports of one round may return the same step. The second one is ignored while the
+            // first is running.
+            self.steps.push(orders.steps);
+            self.placement.learn_hosts(orders.hosts);
+            self.reported.snapshot_throttle.set(orders.snapshot_bytes_per_second);
+            metrics::limited_keyspaces(&orders.limits.usage);
+            self.reported.limits.send_replace(orders.limits);
+            self.reported.standby.learn(orders.is_standby).await;
+            let changes = orders.changes;
+            for shard in changes.shards {
+                self.router.learn(&shard, None);
+            }
+            self.correct_own_member(&changes.members).await?;
+            if let Err(error) = self.members.learn(changes.members).await {
+                warn!(%error, "members not saved; they are received again after a restart");
+            }
+            if let Err(error) = self.members.learn_feature_level(orders.feature_level).await {
+                warn!(%error, "feature level not saved; new kinds of commands have to wait");
+            }
+            self.keyspaces.record(changes.keyspaces).await;
+            // Confirm a new table at once: a command waits until all nodes have it.
+            let confirms = self.access.learn(orders.access).await;
+            // Set this last, so that changes are sent again if one of them could not be stored.
+            self.since = changes.upto;
+            if is_last && !changes.more && !confirms {
+                return Ok(Standing::Member);
+            }
+        }
+    }
+
+    async fn node(&mut self) -> NodeReport {
+        let (capacity_bytes, used_bytes) = (self.reported.disk)();
+        let to_peers = self.health.round_trip().await;
+        NodeReport {
+            node: self.reported.own.id,
+            labels: self.reported.labels.clone(),
+            role: self.reported.role,
+            capacity_bytes,
+            used_bytes,
+            sync: self.health.sync((self.reported.syncs)()),
+            // Two nodes of a region can share their groups with different regions, and would then seem to differ.
+            round_trip: self.reported.round_trips.as_ref().map_or(to_peers, |all| all.median()),
+            feature_level: FEATURE_LEVEL,
+            processor_percent: (self.reported.processors)(),
+            // Set when the report is sent.
+            clock_ms: 0,
+            access_number: 0,
+        }
+    }
+
+    /// Placement may have old addresses of this node.
+    async fn correct_own_member(&self, members: &[Member]) -> Result<()> {
+        let own = &self.reported.own;
+        let mut members = members.iter();
+        if !members.any(|member| member.id == own.id && member != own) {
+            return Ok(());
+        }
+        let command = PlacementCommand::RecordMember(own.clone());
+        self.placement.propose(command).await.map(drop)
+    }
+
+    fn led(&self) -> Vec<Replica> {
+        self.registry.shards_where(Replica::leads)
+    }
+}
+
+/// Whether this node is still a member of the cluster.
+enum Standing {
+    Member,
+    Removed,
+}
+
+fn is_removed(own: NodeId, members: &[Member]) -> bool {
+    let mut members = members.iter();
+    members.any(|member| member.id == own && member.is_removed())
+}
+
+/// The shards that this node leads, since when, and their load.
+#[derive(Default)]
+struct LedShards(BTreeMap<ShardId, LedShard>);
+
+struct LedShard {
+    since: Instant,
+    /// The load of the range with this bounds epoch.
+    rates: Rates,
+    bounds: u64,
+}
+
+impl LedShards {
+    /// Reports the state of all led shards. Drops the others.
+    fn update(&mut self, led: &[Replica], now: Instant) -> Vec<ShardReport> {
+        let mut bytes_left = SAMPLE_BYTES_MAX;
+        let reports = led.iter().map(|replica| {
+            let mut report = self.report(replica, now);
+            let bytes: usize = report.sample.iter().map(|key| key.len() + 8).sum();
+            match bytes_left.checked_sub(bytes) {
+                Some(left) => bytes_left = left,
+                None => report.sample.clear(),
+            }
+            report
+        });
+        let reports: Vec<ShardReport> = reports.collect();
+        let ids: BTreeSet<ShardId> = reports.iter().map(|report| report.shard).collect();
+        self.0.retain(|id, _| ids.contains(id));
+        reports
+    }
+
+    fn report(&mut self, replica: &Replica, now: Instant) -> ShardReport {
+        let row = replica.reader().row();
+        let shard = row.descriptor.id;
+        // The leader of the parent also leads the new shard, whose load has been on this node for as long.
+        let parent = row.split_origin.and_then(|split_origin| self.0.get(&split_origin.parent));
+        let since = parent.map_or(now, |parent| parent.since);
+        let bounds = row.descriptor.epoch.bounds;
+        let lead = self.0.entry(shard).or_insert_with(|| LedShard { since, rates: Rates::default(), bounds });
+        if std::mem::replace(&mut lead.bounds, bounds) != bounds {
+            lead.rates = Rates::default();
+        }
+        let load = lead.rates.update(replica.load_counter().totals(), now);
+        let progress = replica.group().progress();
+        ShardReport {
+            shard,
+            epoch: row.descriptor.epoch,
+            leader: replica.group().replica(),
+            term: progress.term,
+            led_for: now.saturating_duration_since(lead.since),
+            learners: progress.learners,
+            lags: progress.lags,
+            size: row.size,
+            load,
+            sample: match load.operations >= SAMPLED_FROM {
+                true => replica.load_counter().sample(),
+                false => Vec::new(),
+            },
+        }
+    }
+}
+
+/// The shards as last acknowledged by placement.
+#[derive(Default)]
+struct Acknowledged(BTreeMap<ShardId, ShardDescriptor>);
+
+impl Acknowledged {
+    /// The led shards that have changed since the last acknowledgement, at most one report. Drops shards that
+    /// this node no longer leads: other nodes may change them, so they count as new when they return.
+    fn due<'a>(&mut self, led: impl Iterator<Item = &'a ShardDescriptor> + Clone) -> Vec<ShardDescriptor> {
+        let ids: BTreeSet<ShardId> = led.clone().map(|shard| shard.id).collect();
+        self.0.retain(|id, _| ids.contains(id));
+        let changed = led.filter(|shard| self.0.get(&shard.id) != Some(shard));
+        changed.take(REPORT_SHARDS_MAX).cloned().collect()
+    }
+
+    fn record(&mut self, shards: Vec<ShardDescriptor>) {
+        self.0.extend(shards.into_iter().map(|shard| (shard.id, shard)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::KeyRange;
+    use crate::types::shard::Epoch;
+
+    fn shard(id: u64, bounds: u64) -> ShardDescriptor {
+        ShardDescriptor {
+            id: ShardId(id),
+            range: KeyRange::ALL,
+            epoch: Epoch { conf: 1, bounds },
+            replicas: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn only_changes_since_the_last_acknowledgement_are_reported() {
+        let mut acknowledged = Acknowledged::default();
+        let led = || vec![shard(1, 1), shard(2, 1)];
+        assert_eq!(acknowledged.due(led().iter()), led());
+        assert_eq!(acknowledged.due(led().iter()), led(), "not acknowledged yet");
+        acknowledged.record(led());
+        assert_eq!(acknowledged.due(led().iter()), []);
+        assert_eq!(acknowledged.due([shard(1, 2), shard(2, 1)].iter()), [shard(1, 2)]);
+        assert_eq!(acknowledged.due([shard(1, 1)].iter()), []);
+        assert_eq!(acknowledged.due(led().iter()), [shard(2, 1)], "another node led it in between");
+    }
+
+    #[test]
+    fn many_shards_are_reported_in_batches() {
+        let mut acknowledged = Acknowledged::default();
+        let led = || (0..1_200).map(|id| shard(id, 1)).collect::<Vec<_>>();
+        let mut portions = Vec::new();
+        loop {
+            let due = acknowledged.due(led().iter());
+            if due.is_empty() {
+                break;
+            }
+            portions.push(due.len());
+            acknowledged.record(due);
+        }
+        assert_eq!(portions, [500, 500, 200]);
+    }
+}

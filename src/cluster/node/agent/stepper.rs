@@ -1,0 +1,313 @@
+//! Performs placement's steps for the shards that this node leads, one step of a shard at a time.
+//!
+//! Placement returns a step with each report until it observes that the step is done, so nothing needs to be
+//! stored here. A step for a busy shard is dropped, and one for another epoch is refused. Leadership
+//! transfers do not wait for other steps: a node that is being drained transfers its leaderships within
+//! seconds, even while it adds a replica that needs ten minutes to catch up. The next leader continues that
+//! change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+
+use crate::env::tasks::{TaskResult, offload};
+use crate::error::{Error, Result};
+use crate::node::changes::membership::MembershipChanges;
+use crate::node::changes::membership_step::MembershipChange;
+use crate::node::changes::merge::{MergePlan, Merges};
+use crate::node::changes::split;
+use crate::node::placement::client::PlacementClient;
+use crate::node::replicas::registry::Registry;
+use crate::node::replicas::replica::Replica;
+use crate::node::routing::router::Router;
+use crate::types::node::DiskSpace;
+use crate::types::operator::{SplitPoint, Step};
+use crate::types::report::ShardStep;
+use crate::types::shard::ShardDescriptor;
+use crate::types::{GroupId, NodeId, ShardId};
+use crate::wire::request::Channel;
+
+/// Steps that wait. Full: further steps are dropped, and placement sends them again.
+const STEPS_WAITING_MAX: usize = 256;
+
+/// The pause before the same step is tried again.
+const STEP_PAUSE: Duration = Duration::from_secs(1);
+
+/// Accepts steps. Clones share the queue.
+#[derive(Clone)]
+pub struct StepQueue {
+    queue: mpsc::Sender<ShardStep>,
+    done: Arc<Notify>,
+}
+
+impl StepQueue {
+    /// Queues steps, and drops those that do not fit.
+    pub fn push(&self, steps: Vec<ShardStep>) {
+        for step in steps {
+            if self.queue.try_send(step).is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns when a step has been completed since the last call. Cancel-safe.
+    pub async fn ended(&self) {
+        self.done.notified().await;
+    }
+}
+
+/// The task that performs the steps.
+pub struct Stepper {
+    worker: Worker,
+    queue: mpsc::Receiver<ShardStep>,
+    done: Arc<Notify>,
+    under_way: UnderWay,
+    /// The last step of each shard, and when it ended.
+    last: BTreeMap<ShardId, (Step, Instant)>,
+    work: FuturesUnordered<BoxFuture<'static, (ShardStep, Result<()>)>>,
+}
+
+/// The components that perform the steps. Clones share them.
+#[derive(Clone)]
+pub struct Worker {
+    pub me: NodeId,
+    /// The replicas on this node.
+    pub registry: Arc<Registry>,
+    /// Allocates ids.
+    pub placement: PlacementClient,
+    /// Changes the replicas of groups.
+    pub changes: MembershipChanges,
+    /// Merges shards.
+    pub merges: Merges,
+    /// Receives the routes of new shards.
+    pub router: Arc<Router>,
+    /// Has the free disk space of the other nodes.
+    pub channel: Arc<dyn Channel>,
+    /// Returns the free disk space of this node.
+    pub disk_space: Arc<dyn Fn() -> DiskSpace + Send + Sync>,
+}
+
+impl Stepper {
+    /// The handle and the task.
+    pub fn new(worker: Worker) -> (StepQueue, Stepper) {
+        let (queue, waiting) = mpsc::channel(STEPS_WAITING_MAX);
+        let done = Arc::new(Notify::new());
+        let stepper = Stepper {
+            worker,
+            queue: waiting,
+            done: Arc::clone(&done),
+            under_way: UnderWay::default(),
+            last: BTreeMap::new(),
+            work: FuturesUnordered::new(),
+        };
+        (StepQueue { queue, done }, stepper)
+    }
+
+    /// Runs until `stop`, which interrupts running steps as a crash does.
+    pub async fn run(mut self, stop: CancellationToken) -> TaskResult {
+        loop {
+            // All of these are cancel-safe: a dropped one has taken nothing.
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(()),
+                Some((step, outcome)) = self.work.next() => self.end(&step, &outcome),
+                Some(step) = self.queue.recv() => self.begin(step),
+            }
+        }
+    }
+
+    /// Ignores a step that has just ended: placement has not received that yet, or the step has failed and
+    /// would fail again.
+    fn begin(&mut self, step: ShardStep) {
+        self.last.retain(|_, (_, ended)| ended.elapsed() < STEP_PAUSE);
+        let last = self.last.get(&step.shard);
+        let is_repeat = last.is_some_and(|(last, _)| *last == step.step);
+        if is_repeat || !self.under_way.begin(&step) {
+            return;
+        }
+        let worker = self.worker.clone();
+        let work = async move {
+            let outcome = worker.perform(&step).await;
+            (step, outcome)
+        };
+        self.work.push(work.boxed());
+    }
+
+    fn end(&mut self, step: &ShardStep, outcome: &Result<()>) {
+        self.under_way.end(step);
+        let ended = (step.step.clone(), Instant::now());
+        self.last.insert(step.shard, ended);
+        let (shard, what) = (step.shard, &step.step);
+        match outcome {
+            Ok(()) => {
+                debug!(%shard, step = %what, "step done");
+                self.done.notify_one();
+            }
+            // Placement has older state, and now receives the newer one.
+            Err(Error::StaleEpoch { .. } | Error::NotLeader { .. }) => {
+                debug!(%shard, step = %what, "step not done: the shard has changed");
+            }
+            Err(error) => warn!(%shard, step = %what, %error, "step not done"),
+        }
+    }
+}
+
+/// The shards with a running step. The flag is true for leadership transfers, which run independently of
+/// other steps.
+#[derive(Default)]
+struct UnderWay(BTreeSet<(ShardId, bool)>);
+
+impl UnderWay {
+    fn key(step: &ShardStep) -> (ShardId, bool) {
+        (step.shard, matches!(step.step, Step::TransferLeader(_)))
+    }
+
+    /// Returns false if the shard is busy.
+    fn begin(&mut self, step: &ShardStep) -> bool {
+        self.0.insert(UnderWay::key(step))
+    }
+
+    fn end(&mut self, step: &ShardStep) {
+        self.0.remove(&UnderWay::key(step));
+    }
+}
+
+/// A step applies only to the epoch for which it was planned.
+fn check_epoch(current: ShardDescriptor, order: &ShardStep) -> Result<()> {
+    match current.epoch == order.epoch {
+        true => Ok(()),
+        false => Err(Error::StaleEpoch { group: order.shard.group(), current: vec![current] }),
+    }
+}
+
+/// Refuses to transfer leadership to a node with less free disk space. A node with low disk space would
+/// transfer it back, and reject puts until then. Placement observes that the transfer failed, and chooses
+/// another node.
+fn check_target_space(group: GroupId, here: DiskSpace, there: Option<DiskSpace>) -> Result<()> {
+    match there {
+        Some(there) if there < here && group != GroupId::Placement => {
+            let reason = "the new leader's node has too little free disk space";
+            Err(Error::unavailable(group, reason))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+impl Worker {
+    async fn perform(&self, order: &ShardStep) -> Result<()> {
+        let id = order.shard.group();
+        check_epoch(self.registry.descriptor(id)?, order)?;
+        match &order.step {
+            Step::AddReplica(node) => self.change(id, MembershipChange::Add { node: *node }).await,
+            Step::RemoveReplica(leaving) => {
+                let change = MembershipChange::Remove { replica: leaving.id };
+                self.change(id, change).await
+            }
+            Step::TransferLeader(node) => {
+                check_target_space(id, (self.disk_space)(), self.channel.disk_space(*node))?;
+                self.registry.group(id)?.transfer_leader(Some(*node)).await
+            }
+            Step::Split(at) => self.split(&self.registry.shard(order.shard)?, at).await,
+            Step::Merge { right, epoch } => {
+                let plan = MergePlan {
+                    left: order.shard,
+                    left_epoch: order.epoch,
+                    right: *right,
+                    right_epoch: *epoch,
+                };
+                self.merge(plan).await
+            }
+        }
+    }
+
+    async fn change(&self, id: GroupId, change: MembershipChange) -> Result<()> {
+        self.changes.change(id, change).await.map(drop)
+    }
+
+    async fn split(&self, replica: &Replica, at: &SplitPoint) -> Result<()> {
+        let (at, left) = match at {
+            SplitPoint::Key(key) => (key.clone(), None),
+            SplitPoint::Middle => {
+                let (reader, group) = (replica.reader().clone(), replica.group().id());
+                let middle = offload(move || reader.middle()).await;
+                let middle = middle.map_err(|error| Error::Internal(format!("measure {group}: {error}")))?;
+                let none = || Error::unavailable(group, "it cannot be split: it has fewer than two keys");
+                middle.map(|(at, left)| (at, Some(left))).ok_or_else(none)?
+            }
+        };
+        let (_, right) = split::split(replica, &self.placement, at, left).await?;
+        self.router.learn(&right, Some(self.me));
+        Ok(())
+    }
+
+    async fn merge(&self, plan: MergePlan) -> Result<()> {
+        let merged = self.merges.merge(plan).await?;
+        self.router.learn(&merged, Some(self.me));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::KeyRange;
+    use crate::types::shard::Epoch;
+
+    #[test]
+    fn leadership_transfers_run_beside_other_steps_and_those_run_one_at_a_time() {
+        let step = |shard, step| ShardStep { shard: ShardId(shard), epoch: Epoch::default(), step };
+        let add = |shard| step(shard, Step::AddReplica(NodeId(4)));
+        let pass = |to| step(5, Step::TransferLeader(NodeId(to)));
+        let mut under_way = UnderWay::default();
+        assert!(under_way.begin(&add(5)) && under_way.begin(&add(6)));
+        assert!(!under_way.begin(&step(5, Step::Split(SplitPoint::Middle))));
+        assert!(under_way.begin(&pass(2)) && !under_way.begin(&pass(3)));
+        under_way.end(&pass(2));
+        assert!(under_way.begin(&pass(3)) && !under_way.begin(&add(5)));
+        under_way.end(&add(5));
+        assert!(under_way.begin(&step(5, Step::Split(SplitPoint::Middle))));
+    }
+
+    #[test]
+    fn leadership_is_not_transferred_to_a_node_with_less_disk_space() {
+        let shard = GroupId::Shard(ShardId(5));
+        for there in [None, Some(DiskSpace::Enough)] {
+            assert_eq!(check_target_space(shard, DiskSpace::Enough, there), Ok(()));
+        }
+        for there in [Some(DiskSpace::Low), Some(DiskSpace::Full)] {
+            let check = |group, here| check_target_space(group, here, there);
+            assert!(check(shard, DiskSpace::Enough).is_err());
+            assert_eq!(check(GroupId::Placement, DiskSpace::Enough), Ok(()));
+            assert_eq!(check(shard, DiskSpace::Full), Ok(()), "no node has more");
+        }
+    }
+
+    #[test]
+    fn a_step_for_another_epoch_is_refused_with_the_current_shard() {
+        let epoch = |conf, bounds| Epoch { conf, bounds };
+        let current = ShardDescriptor {
+            id: ShardId(5),
+            range: KeyRange::ALL,
+            epoch: epoch(3, 4),
+            replicas: Vec::new(),
+        };
+        let check = |epoch| {
+            let order = ShardStep { shard: ShardId(5), epoch, step: Step::Split(SplitPoint::Middle) };
+            check_epoch(current.clone(), &order)
+        };
+        assert_eq!(check(epoch(3, 4)), Ok(()));
+        let stale =
+            Err(Error::StaleEpoch { group: GroupId::Shard(ShardId(5)), current: vec![current.clone()] });
+        for other in [epoch(2, 4), epoch(3, 3), epoch(4, 4), epoch(3, 5)] {
+            assert_eq!(check(other), stale);
+        }
+    }
+}

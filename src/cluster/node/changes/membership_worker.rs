@@ -1,0 +1,304 @@
+//! Performs the steps of a membership change, and checks that the group keeps a majority meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use tracing::info;
+
+use crate::env::sync::Locked;
+use crate::error::{Error, Result};
+use crate::node::changes::membership_step::{ChangeRefusal, MembershipChange, NextStep, next_step};
+use crate::node::placement::client::PlacementClient;
+use crate::node::replicas::registry::Registry;
+use crate::node::replicas::replica::merge_in_progress;
+use crate::raft::{Group, Leadership, ObservedMembership};
+use crate::shard::row::MergeRole;
+use crate::types::shard::ShardDescriptor;
+use crate::types::{GroupId, NodeId, ReplicaId, ShardId, shard};
+use crate::wire::request::{
+    Call, Channel, CreateReplica, Creation, InternalRequest, ReplicaName, TypedRequest,
+};
+
+/// How long a completed change is remembered. Meanwhile a repeated request gets its outcome, and the added
+/// replica counts as a possible member.
+const REMEMBERED: Duration = Duration::from_secs(10);
+/// How long a new replica may take to catch up, besides the time for its bytes at the lowest rate that an administrator
+/// can set. After that it is removed.
+const CATCH_UP_MAX: Duration = Duration::from_secs(600);
+const BYTES_PER_SECOND_MIN: u64 = 1024 * 1024;
+/// How long a new replica may be silent while it catches up. Limited, since the change blocks all others of
+/// the shard.
+const NO_ANSWER_MAX: Duration = Duration::from_secs(30);
+/// A replica has caught up if it lacks at most this many entries. It gets them before the change is
+/// committed.
+const LAG_MAX: u64 = 100;
+/// A voter must have answered within this time, since it counts for the quorum after the change.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
+/// The pause between two checks for an answer. Much shorter than a heartbeat.
+const ANSWER_PAUSE: Duration = Duration::from_millis(10);
+/// How long a node may take to create a new replica: another one there may still have its keys.
+const CREATE_MAX: Duration = Duration::from_secs(10);
+/// The pause between two attempts to create it.
+const CREATE_PAUSE: Duration = Duration::from_millis(100);
+/// How long one call to another node may take.
+const CALL_MAX: Duration = Duration::from_secs(2);
+/// How long a leader that is to be removed waits for the next leader.
+const TRANSFER_MAX: Duration = Duration::from_secs(2);
+
+/// The replicas that are being added, or were added recently.
+#[derive(Default)]
+pub(super) struct Candidates {
+    /// When each change ended; `None` while it is running.
+    ended: Mutex<BTreeMap<ReplicaId, Option<Instant>>>,
+}
+
+impl Candidates {
+    pub(super) fn has(&self, replica: ReplicaId) -> bool {
+        let ended = self.ended.locked().get(&replica).copied();
+        ended.is_some_and(is_recent)
+    }
+
+    /// Counts the replica as a candidate until the guard is dropped, and for [`REMEMBERED`] after that.
+    fn expect(self: &Arc<Self>, replica: ReplicaId) -> CandidateGuard {
+        let mut known = self.ended.locked();
+        known.retain(|_, ended| is_recent(*ended));
+        known.insert(replica, None);
+        CandidateGuard { candidates: Arc::clone(self), replica }
+    }
+}
+
+pub(super) fn is_recent(ended: Option<Instant>) -> bool {
+    ended.is_none_or(|ended| ended.elapsed() < REMEMBERED)
+}
+
+/// Marks a replica that is being added.
+struct CandidateGuard {
+    candidates: Arc<Candidates>,
+    replica: ReplicaId,
+}
+
+impl Drop for CandidateGuard {
+    fn drop(&mut self) {
+        let now = Some(Instant::now());
+        self.candidates.ended.locked().insert(self.replica, now);
+    }
+}
+
+/// Performs the steps. Clones share the state.
+#[derive(Clone)]
+pub(super) struct Worker {
+    pub(super) registry: Arc<Registry>,
+    pub(super) placement: PlacementClient,
+    pub(super) channel: Arc<dyn Channel>,
+    pub(super) candidates: Arc<Candidates>,
+}
+
+impl Worker {
+    /// A group that this node leads, and its shard.
+    pub(super) fn led(&self, id: GroupId) -> Result<(Group, ShardDescriptor)> {
+        let group = self.registry.group(id)?;
+        group.leading()?;
+        Ok((group, self.registry.descriptor(id)?))
+    }
+
+    pub(super) async fn change(&self, group: &Group, asked: MembershipChange) -> Result<ShardDescriptor> {
+        let mut leaving = None;
+        let mut expected = None;
+        let mut change = asked;
+        loop {
+            // Read the membership before the barrier, so that the barrier covers this membership and this
+            // term.
+            let observed = group.observed_membership()?;
+            self.check_alone(group).await?;
+            let membership = &observed.membership;
+            if let MembershipChange::Remove { replica } = change {
+                leaving = membership.nodes.get(&replica).copied().or(leaving);
+            }
+            let step = next_step(membership, group.replica(), change);
+            match step.map_err(|refusal| refused(group.id(), refusal))? {
+                NextStep::Done => break,
+                NextStep::Create { node } => {
+                    let added = ReplicaId(self.placement.take_ids(1).await?);
+                    expected = Some(self.candidates.expect(added));
+                    self.add(group, &observed, shard::Replica { id: added, node }).await?;
+                    change = MembershipChange::Promote { replica: added };
+                }
+                NextStep::Promote { learner, voters } => {
+                    let bytes = self.registry.bytes_of(group.id());
+                    catch_up((group, bytes), &observed, learner, &voters).await?;
+                    group.set_voters(&observed, voters).await?;
+                    change = MembershipChange::Promote { replica: learner };
+                }
+                NextStep::SetVoters(voters) => {
+                    check_majority_remains(group, &voters).await?;
+                    group.set_voters(&observed, voters).await?;
+                }
+                NextStep::RemoveLearner(learner) => group.remove_learner(&observed, learner).await?,
+                NextStep::TransferLeader(voters) => {
+                    check_majority_remains(group, &voters).await?;
+                    return Err(transfer_leader(group).await?);
+                }
+            }
+        }
+        drop(expected);
+        let shard = self.registry.descriptor(group.id())?;
+        if let (MembershipChange::Remove { replica }, Some(node)) = (change, leaving) {
+            self.notify_removed(shard.id, replica, node).await;
+        }
+        Ok(shard)
+    }
+
+    /// A merge relies on the replicas that the shards had when it began. The barrier shows a merge that has
+    /// begun, and none can begin while this change is running.
+    async fn check_alone(&self, group: &Group) -> Result<()> {
+        let GroupId::Shard(shard) = group.id() else {
+            return Ok(());
+        };
+        let position = group.read_position().await?;
+        group.wait_applied(position).await?;
+        let row = self.registry.shard(shard)?.reader().row();
+        match row.merge.role == MergeRole::Idle {
+            true => Ok(()),
+            false => Err(merge_in_progress(group)),
+        }
+    }
+
+    /// Creates a replica on its node and adds it as a learner. The id must be new: a replica that an earlier
+    /// attempt created may have been removed.
+    async fn add(&self, leader: &Group, observed: &ObservedMembership, added: shard::Replica) -> Result<()> {
+        let create = CreateReplica { descriptor: self.registry.descriptor(leader.id())?, replica: added.id };
+        let made = timeout(CREATE_MAX, self.create(added.node, create)).await;
+        made.unwrap_or_else(|_| {
+            let reason = "another replica on that node still has keys of the shard";
+            Err(Error::unavailable(added.node, reason))
+        })?;
+        leader.add_learner(observed, added).await
+    }
+
+    async fn create(&self, node: NodeId, create: CreateReplica) -> Result<()> {
+        loop {
+            match self.ask(node, InternalRequest::create_replica(create.clone())).await? {
+                Creation::Open => return Ok(()),
+                Creation::NotYet => sleep(CREATE_PAUSE).await,
+                Creation::Removed => {
+                    let what = format!("{node} has removed the new replica {}", create.replica);
+                    return Err(Error::Internal(what));
+                }
+            }
+        }
+    }
+
+    /// Notifies a removed replica, which may not have received its removal. Without this it asks by itself.
+    async fn notify_removed(&self, shard: ShardId, replica: ReplicaId, node: NodeId) {
+        let name = ReplicaName { shard, replica };
+        if let Err(error) = self.ask(node, InternalRequest::replica_left(name)).await {
+            info!(%node, %replica, %error, "removed replica not notified; it will ask by itself");
+        }
+    }
+
+    async fn ask<A>(&self, node: NodeId, request: TypedRequest<A, InternalRequest>) -> Result<A> {
+        let call = Call { request, deadline: CALL_MAX, forwarded: true, cluster: None };
+        self.channel.node(node).ask(call).await
+    }
+}
+
+/// Checks that a majority of the remaining voters answers. If one of three is down and another one is
+/// removed, the leader could not change anything any more, not even revert the removal. Only new answers
+/// count, from voters that have all of the leader's present entries: a voter that has just failed answered a
+/// moment ago, and one with a full disk answers without accepting entries.
+async fn check_majority_remains(group: &Group, voters: &BTreeSet<ReplicaId>) -> Result<()> {
+    let lagging = missing(group, voters, ANSWERED_WITHIN).await?;
+    if lagging.is_empty() {
+        return Ok(());
+    }
+    let lagging: Vec<String> = lagging.iter().map(ToString::to_string).collect();
+    let lagging = lagging.join(", ");
+    let reason = format!(
+        "{lagging} does not answer or lacks entries, and the remaining voters would need it for a majority; \
+         remove it first"
+    );
+    Err(Error::invalid("replica", reason))
+}
+
+/// Returns an empty list as soon as a majority of the voters has answered and has all of the leader's present
+/// entries. After `patience`, returns the voters that have not.
+async fn missing(group: &Group, voters: &BTreeSet<ReplicaId>, patience: Duration) -> Result<Vec<ReplicaId>> {
+    let (began, last) = (Instant::now(), group.view().last_index);
+    loop {
+        let lagging = group.unavailable_among(voters, last, began.elapsed())?;
+        if is_majority(voters.len() - lagging.len(), voters.len()) {
+            return Ok(Vec::new());
+        }
+        if began.elapsed() >= patience {
+            return Ok(lagging.into_iter().collect());
+        }
+        sleep(ANSWER_PAUSE).await;
+    }
+}
+
+fn is_majority(part: usize, voters: usize) -> bool {
+    part * 2 > voters
+}
+
+/// Waits until a learner has caught up; otherwise it would be missing from the quorum as a voter. The new
+/// voters must also have a majority that accepts entries, or the change could neither be committed nor
+/// reverted. Removes a learner that fails to catch up.
+async fn catch_up(
+    (group, shard_bytes): (&Group, u64),
+    observed: &ObservedMembership,
+    learner: ReplicaId,
+    voters: &BTreeSet<ReplicaId>,
+) -> Result<()> {
+    let caught_up = group.caught_up(learner, LAG_MAX, ANSWERED_WITHIN);
+    let time_limit = CATCH_UP_MAX + Duration::from_secs(shard_bytes / BYTES_PER_SECOND_MIN);
+    let why = tokio::select! {
+        caught_up = timeout(time_limit, caught_up) => match caught_up {
+            Ok(caught_up) => {
+                caught_up?;
+                let lagging = missing(group, voters, NO_ANSWER_MAX).await?;
+                if lagging.is_empty() {
+                    return Ok(());
+                }
+                if !lagging.contains(&learner) {
+                    // Keep the learner: it can become a voter when the others are back.
+                    let reason = "too few of its voters accept entries";
+                    return Err(Error::unavailable(group.id(), reason));
+                }
+                "stopped accepting entries"
+            }
+            Err(_) => "did not catch up",
+        },
+        () = group.unresponsive(learner, NO_ANSWER_MAX) => "did not answer",
+    };
+    group.remove_learner(observed, learner).await?;
+    let reason = format!("the new replica {learner} {why} and was removed again");
+    Err(Error::unavailable(group.id(), reason))
+}
+
+/// Transfers the leadership, since the next leader has to remove this replica. Returns the error that names
+/// that leader.
+async fn transfer_leader(group: &Group) -> Result<Error> {
+    group.transfer_leader(None).await?;
+    let mut leadership = group.leadership();
+    let follows = |now: &Leadership| matches!(now, Leadership::Following { leader: Some(_) });
+    let _ = timeout(TRANSFER_MAX, leadership.wait_for(follows)).await;
+    match group.leading() {
+        Err(next @ Error::NotLeader { leader: Some(_), .. }) => Ok(next),
+        Ok(_) | Err(_) => Err(Error::unavailable(
+            group.id(),
+            "its leader is to be removed, and no other replica has become leader yet",
+        )),
+    }
+}
+
+pub(super) fn refused(group: GroupId, refusal: ChangeRefusal) -> Error {
+    match refusal {
+        ChangeRefusal::Joint | ChangeRefusal::Unfinished { .. } | ChangeRefusal::Removed { .. } => {
+            Error::unavailable(group, refusal)
+        }
+        ChangeRefusal::HasReplica { .. } => Error::invalid("node", refusal.to_string()),
+        ChangeRefusal::LastVoter { .. } => Error::invalid("replica", refusal.to_string()),
+    }
+}

@@ -1,0 +1,264 @@
+//! Runs a recovery, on the node that has received the request.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use tokio::time::{Instant, sleep};
+use tracing::info;
+
+use crate::env::rng::Randomness;
+use crate::error::{Error, Result};
+use crate::node::placement::client::PlacementClient;
+use crate::node::recovery::plan::Plan;
+use crate::node::recovery::surveys::Surveys;
+use crate::node::recovery::survivor::SurvivorHandle;
+use crate::types::node::Member;
+use crate::types::placement::PlacementCommand;
+use crate::types::recovery::{RECOVERY_SETTING, RecoveryReport, RecoveryRequest};
+use crate::types::{NodeId, ReplicaId, RequestId};
+use crate::wire::request::{
+    Call, Fence, InternalRequest, NodeSurvey, RecoveryRun, RecoveryStep, ReplicaChange, Takeover,
+};
+
+/// A member that has not answered the first survey after this time is silent.
+const SILENT_AFTER: Duration = Duration::from_secs(5);
+/// How long a survivor or placement may take for one request.
+const STEP_MAX: Duration = Duration::from_secs(60);
+/// The pause between two surveys that must give the same plan. Shards with a majority split and merge meanwhile.
+const SURVEY_PAUSE: Duration = Duration::from_millis(300);
+/// How long the plan may keep changing. A removed replica asks its leader at least every 30 s.
+const SETTLING_MAX: Duration = Duration::from_secs(40);
+/// Replicas that a node takes over in one step.
+const TAKEOVERS_MAX: usize = 64;
+/// Plans that one run carries out. The second one is usually empty.
+const ROUNDS_MAX: usize = 5;
+
+/// Plans and carries out recoveries.
+pub struct Coordinator<'a> {
+    pub here: &'a SurvivorHandle,
+    pub placement: &'a PlacementClient,
+}
+
+/// A recovery that the administrator has confirmed.
+struct Confirmed {
+    fence: Fence,
+    survivors: Vec<NodeId>,
+    accept_loss: bool,
+}
+
+impl Coordinator<'_> {
+    /// Returns the plan, and carries it out if the request names it. A dropped call may have done a part, and can be repeated.
+    ///
+    /// # Errors
+    /// `Unknown` if the recovery has begun and is not complete. After any other error this call has changed nothing.
+    pub async fn recover(&self, request: RecoveryRequest) -> Result<RecoveryReport> {
+        let first = self.survey_members().await?;
+        let (lost, survivors) = (first.lost(&request.lost)?, first.nodes());
+        let probed: Vec<NodeId> = lost.iter().map(|member| member.id).collect();
+        self.survey(&survivors, &probed).await?.check_silent(&lost)?;
+        let (surveys, plan) = self.settled_plan(&survivors).await?;
+        let is_repeated = surveys.fences().any(|fence| {
+            request.plan.as_ref() == Some(&fence.plan)
+                && lost.iter().all(|member| fence.lost.contains(member))
+        });
+        if plan.is_empty() && !is_repeated {
+            return Err(Error::invalid("lost", "every group has a majority, so there is nothing to recover"));
+        }
+        let Some(id) = request.plan else {
+            return Ok(plan.report(plan.id(&lost), &surveys));
+        };
+        if !is_repeated && id != plan.id(&lost) {
+            return Err(Error::invalid(
+                "plan",
+                format!("{id} is not the current plan; request the plan again"),
+            ));
+        }
+        check_loss(&plan, request.accept_loss)?;
+        let confirmed =
+            Confirmed { fence: next_fence(&surveys, &id, lost), survivors, accept_loss: request.accept_loss };
+        self.run(&confirmed).await.map_err(|error| Error::Unknown {
+            request: RequestId::default(),
+            reason: error.to_string().replace("; nothing was changed", ""),
+        })?;
+        Ok(plan.report(id, &surveys))
+    }
+
+    /// Surveys all members that any survivor knows. Those that do not answer are left out.
+    async fn survey_members(&self) -> Result<Surveys> {
+        let parts = &self.here.parts;
+        let mut surveys = Surveys(BTreeMap::from([(parts.own.id, self.here.survey(Vec::new()).await?)]));
+        let mut asked = BTreeSet::from([parts.own.id]);
+        loop {
+            let mut due = surveys.members();
+            due.retain(|id, member| !member.is_removed() && asked.insert(*id));
+            if due.is_empty() {
+                return Ok(surveys);
+            }
+            let known = parts.members.with_removed();
+            let unknown = due.values().filter(|member| known.iter().all(|it| it.id != member.id));
+            unknown.for_each(|member| parts.channel.learn(member.clone()));
+            let answers = join_all(due.keys().map(|node| self.survey_node(*node, &[], SILENT_AFTER))).await;
+            for (member, answer) in due.into_values().zip(answers) {
+                match answer {
+                    Ok(survey) => drop(surveys.0.insert(member.id, survey)),
+                    Err(error @ Error::Internal(_)) => return Err(not_supported(&member, &error)),
+                    Err(_silent) => {}
+                }
+            }
+        }
+    }
+
+    async fn survey(&self, survivors: &[NodeId], probed: &[NodeId]) -> Result<Surveys> {
+        let surveys =
+            try_join_all(survivors.iter().map(|node| self.survey_node(*node, probed, STEP_MAX))).await?;
+        Ok(Surveys(survivors.iter().copied().zip(surveys).collect()))
+    }
+
+    async fn survey_node(&self, node: NodeId, probed: &[NodeId], deadline: Duration) -> Result<NodeSurvey> {
+        if node == self.here.parts.own.id {
+            return self.here.survey(probed.to_vec()).await;
+        }
+        let request = InternalRequest::survey_node(probed.to_vec());
+        let call = Call { request, deadline, forwarded: true, cluster: None };
+        Ok(*self.here.parts.channel.node(node).ask(call).await?)
+    }
+
+    /// The plan that two surveys in a row have given. One alone can miss a shard that is just being split off or merged.
+    async fn settled_plan(&self, survivors: &[NodeId]) -> Result<(Surveys, Plan)> {
+        let (until, mut before) = (Instant::now() + SETTLING_MAX, None);
+        loop {
+            let surveys = self.survey(survivors, &[]).await?;
+            let obstacle = match Plan::of(&surveys) {
+                Ok(plan) => {
+                    let now = Some((plan.id(&[]), plan.discarded.clone()));
+                    if std::mem::replace(&mut before, now.clone()) == now {
+                        return Ok((surveys, plan));
+                    }
+                    Error::unavailable("the plan", "the replicas keep changing; nothing was changed, retry")
+                }
+                Err(error @ Error::Unavailable { .. }) => {
+                    before = None;
+                    error
+                }
+                Err(error) => return Err(error),
+            };
+            if Instant::now() >= until {
+                return Err(obstacle);
+            }
+            sleep(SURVEY_PAUSE).await;
+        }
+    }
+
+    /// Only a plan that is made after the fence includes all steps of earlier runs.
+    async fn run(&self, confirmed: &Confirmed) -> Result<()> {
+        let fence = |node: &NodeId| self.step(*node, RecoveryStep::Fence(confirmed.fence.clone()));
+        try_join_all(confirmed.survivors.iter().map(fence)).await?;
+        for _ in 0..ROUNDS_MAX {
+            let (surveys, plan) = self.settled_plan(&confirmed.survivors).await?;
+            check_loss(&plan, confirmed.accept_loss)?;
+            self.recover_placement(confirmed, &surveys, &plan).await?;
+            if plan.is_empty() {
+                info!(plan = confirmed.fence.plan, "recovery complete");
+                return Ok(());
+            }
+            self.recover_shards(confirmed, &surveys, &plan).await?;
+        }
+        Err(Error::unavailable("a replica", "it has not taken over its keys"))
+    }
+
+    async fn recover_placement(&self, confirmed: &Confirmed, surveys: &Surveys, plan: &Plan) -> Result<()> {
+        if let Some(found) = &plan.placement {
+            let takeover = Box::new(surveys.for_placement(found.replica, plan.intact.clone()));
+            self.change(confirmed, found.replica.node, ReplicaChange::Placement(takeover)).await?;
+        }
+        for lost in &confirmed.fence.lost {
+            self.propose(PlacementCommand::RecordMember(Member::removed(lost.id, lost.incarnation))).await?;
+        }
+        Ok(())
+    }
+
+    async fn recover_shards(&self, confirmed: &Confirmed, surveys: &Surveys, plan: &Plan) -> Result<()> {
+        let count = plan.ranges().count() as u64;
+        if count > 0 {
+            let time = self.here.parts.clock.wall_ms().to_string();
+            self.propose(PlacementCommand::SetSetting {
+                name: RECOVERY_SETTING.to_owned(),
+                value: Some(time),
+            })
+            .await?;
+        }
+        let mut next_id = self.placement.take_ids(2 * count + 1).await?;
+        let mut ids = || {
+            next_id += 1;
+            next_id
+        };
+        let (here, takeovers) = (self.here.parts.own.id, plan.takeovers(&mut ids));
+        let empty_shards = plan.empty_shards(here, &mut ids);
+        try_join_all(takeovers.iter().map(|(node, all)| self.take_over(confirmed, surveys, *node, all)))
+            .await?;
+        let mut discarded: BTreeMap<NodeId, Vec<ReplicaId>> = BTreeMap::new();
+        for replica in &plan.discarded {
+            discarded.entry(replica.node).or_default().push(replica.id);
+        }
+        let discard = |(node, replicas)| self.change(confirmed, node, ReplicaChange::Discard(replicas));
+        try_join_all(discarded.into_iter().map(discard)).await?;
+        self.take_over(confirmed, surveys, here, &empty_shards).await
+    }
+
+    async fn take_over(
+        &self,
+        confirmed: &Confirmed,
+        surveys: &Surveys,
+        node: NodeId,
+        all: &[Takeover],
+    ) -> Result<()> {
+        for some in all.chunks(TAKEOVERS_MAX) {
+            self.change(confirmed, node, ReplicaChange::Shards(some.to_vec(), surveys.etcd_keyspaces()))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn propose(&self, command: PlacementCommand) -> Result<()> {
+        self.placement.propose_until(command, Instant::now() + STEP_MAX).await.map(drop)
+    }
+
+    async fn change(&self, confirmed: &Confirmed, node: NodeId, change: ReplicaChange) -> Result<()> {
+        self.step(node, RecoveryStep::Change(confirmed.fence.run, change)).await
+    }
+
+    async fn step(&self, node: NodeId, step: RecoveryStep) -> Result<()> {
+        if node == self.here.parts.own.id {
+            return self.here.step(step).await;
+        }
+        let request = InternalRequest::recover_node(Box::new(step));
+        let call = Call { request, deadline: STEP_MAX, forwarded: true, cluster: None };
+        self.here.parts.channel.node(node).ask(call).await
+    }
+}
+
+fn next_fence(surveys: &Surveys, plan: &str, lost: Vec<Member>) -> Fence {
+    let last = surveys.fences().map(|fence| fence.run.number).max().unwrap_or(0);
+    let earlier = surveys.fences().flat_map(|fence| fence.lost.clone());
+    let lost: BTreeMap<NodeId, Member> = earlier.chain(lost).map(|member| (member.id, member)).collect();
+    let run = RecoveryRun { number: last + 1, random: Randomness.number() };
+    Fence { run, plan: plan.to_owned(), lost: lost.into_values().collect() }
+}
+
+fn check_loss(plan: &Plan, accept_loss: bool) -> Result<()> {
+    match plan.lost_ranges.first().filter(|_| !accept_loss) {
+        Some(range) => Err(Error::invalid(
+            "accept_loss",
+            format!("no replica of the keys {range} is left; add --accept-loss to continue without them"),
+        )),
+        None => Ok(()),
+    }
+}
+
+fn not_supported(member: &Member, error: &Error) -> Error {
+    Error::invalid(
+        "lost",
+        format!("{} answers but cannot take part in a recovery; upgrade it ({error})", member.name),
+    )
+}

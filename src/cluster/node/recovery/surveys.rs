@@ -1,0 +1,152 @@
+//! The surveys of all nodes that have answered, and which nodes are lost. Pure.
+
+use std::collections::BTreeMap;
+
+use crate::error::{Error, Result};
+use crate::types::NodeId;
+use crate::types::keyspace::{Definition, Keyspace};
+use crate::types::node::Member;
+use crate::types::shard::{Replica, ShardDescriptor};
+use crate::wire::request::{Fence, NodeSurvey, PlacementTakeover, SurveyedReplica};
+
+/// The surveys by node. They were not made at one moment.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Surveys(pub(super) BTreeMap<NodeId, NodeSurvey>);
+
+impl Surveys {
+    pub(super) fn nodes(&self) -> Vec<NodeId> {
+        self.0.keys().copied().collect()
+    }
+
+    pub(super) fn replicas(&self) -> impl Iterator<Item = &SurveyedReplica> {
+        self.0.values().flat_map(|survey| &survey.replicas)
+    }
+
+    pub(super) fn fences(&self) -> impl Iterator<Item = &Fence> {
+        self.0.values().filter_map(|survey| survey.fence.as_ref())
+    }
+
+    /// All members that any survivor knows. One that is removed anywhere is removed.
+    pub(super) fn members(&self) -> BTreeMap<NodeId, Member> {
+        let fenced = self.fences().flat_map(|fence| &fence.lost);
+        let fenced = fenced.map(|lost| Member::removed(lost.id, lost.incarnation));
+        let mut members: Vec<Member> =
+            self.0.values().flat_map(|it| it.members.clone()).chain(fenced).collect();
+        members.sort_by_key(Member::is_removed);
+        members.into_iter().map(|member| (member.id, member)).collect()
+    }
+
+    /// The name of a survivor.
+    pub(super) fn name_of(&self, node: NodeId) -> String {
+        let own = self.0.get(&node).and_then(|survey| survey.members.iter().find(|it| it.id == node));
+        own.map_or_else(|| node.to_string(), |member| member.name.clone())
+    }
+
+    /// The members that the administrator has named as lost, by id.
+    ///
+    /// # Errors
+    /// `Invalid` unless these are exactly the members that do not answer. Those of an earlier recovery may be named too.
+    pub(super) fn lost(&self, named: &[String]) -> Result<Vec<Member>> {
+        let mut members = self.members();
+        members.retain(|_, member| !member.is_removed());
+        let mut known = members.clone();
+        known.extend(self.fences().flat_map(|fence| &fence.lost).map(|lost| (lost.id, lost.clone())));
+        let mut lost = BTreeMap::new();
+        for name in named {
+            lost.extend(self.silent_with_name(&known, name)?.into_iter().map(|it| (it.id, it.clone())));
+        }
+        if let Some(removed) = self.0.keys().find(|node| !members.contains_key(node)) {
+            return Err(refusal(format!("{} was removed but answers; stop it", self.name_of(*removed))));
+        }
+        members.retain(|id, _| !self.0.contains_key(id) && !lost.contains_key(id));
+        match members.is_empty() {
+            true => Ok(lost.into_values().collect()),
+            false => Err(refusal(format!(
+                "no answer from {}; start every node that is not lost, and list all others",
+                names(members.values())
+            ))),
+        }
+    }
+
+    /// A node that has lost its disk can have a successor with the same name.
+    fn silent_with_name<'a>(
+        &self,
+        known: &'a BTreeMap<NodeId, Member>,
+        name: &str,
+    ) -> Result<Vec<&'a Member>> {
+        let mut found: Vec<&Member> = known.values().filter(|member| member.name == name).collect();
+        if found.is_empty() {
+            found.extend(known.values().find(|member| member.id.to_string() == name));
+        }
+        if found.is_empty() {
+            return Err(refusal(format!(
+                "no node is called {name:?}; the cluster has {}",
+                names(known.values())
+            )));
+        }
+        found.retain(|member| !self.0.contains_key(&member.id));
+        match found.is_empty() {
+            true => Err(refusal(format!("{name} answers, so it is not lost"))),
+            false => Ok(found),
+        }
+    }
+
+    /// Fails if a survivor has reached a lost node.
+    pub(super) fn check_silent(&self, lost: &[Member]) -> Result<()> {
+        for (node, survey) in &self.0 {
+            if let Some(member) = lost.iter().find(|member| survey.answering.contains(&member.id)) {
+                return Err(refusal(format!(
+                    "{} answers {}, so it is not lost",
+                    member.name,
+                    self.name_of(*node)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// All keyspaces that any survivor knows. One that is deleted anywhere is deleted.
+    fn keyspaces(&self) -> Vec<Definition> {
+        let mut all: Vec<&Definition> = self.0.values().flat_map(|survey| &survey.keyspaces).collect();
+        all.sort_by_key(|known| known.retired);
+        let by_name: BTreeMap<_, _> = all.into_iter().map(|it| (&it.keyspace.name, it.clone())).collect();
+        by_name.into_values().collect()
+    }
+
+    /// The keyspaces for clients of etcd that exist.
+    pub(super) fn etcd_keyspaces(&self) -> Vec<Keyspace> {
+        let existing = self.keyspaces().into_iter().filter(|known| !known.retired);
+        existing.map(|known| known.keyspace).filter(Keyspace::is_for_etcd).collect()
+    }
+
+    /// What this replica of placement needs to continue. `shards` are those with a majority.
+    pub(super) fn for_placement(&self, source: Replica, shards: Vec<ShardDescriptor>) -> PlacementTakeover {
+        let access = self.0.values().map(|survey| &survey.access).max_by_key(|access| access.number);
+        PlacementTakeover {
+            source,
+            members: self.members().into_values().collect(),
+            shards,
+            keyspaces: self.keyspaces(),
+            access: access.cloned().unwrap_or_default(),
+            highest_id: self.highest_id(),
+        }
+    }
+
+    fn highest_id(&self) -> u64 {
+        let of_groups = self.replicas().flat_map(|found| {
+            let replicas = found.shard.replicas.iter().chain(found.voters.iter().flatten());
+            replicas.flat_map(|it| [it.id.0, it.node.0]).chain([found.replica.id.0, found.shard.id.0])
+        });
+        let removed = self.0.values().flat_map(|survey| &survey.removed).map(|replica| replica.0);
+        let members = self.members().into_keys().map(|node| node.0);
+        of_groups.chain(removed).chain(members).max().unwrap_or(0)
+    }
+}
+
+fn names<'a>(members: impl Iterator<Item = &'a Member>) -> String {
+    members.map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+fn refusal(reason: String) -> Error {
+    Error::invalid("lost", reason)
+}

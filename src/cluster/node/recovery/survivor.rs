@@ -1,0 +1,243 @@
+//! Answers the coordinator of a recovery on a surviving node.
+//!
+//! One task handles the requests in their order. So a step is completed also if its coordinator has ended, and a survey never
+//! sees half of one.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use crate::env::files::Files;
+use crate::env::tasks::{TaskResult, offload};
+use crate::error::{Error, Result};
+use crate::node::cluster::access::Access;
+use crate::node::cluster::initial_nodes::Formed;
+use crate::node::cluster::introductions::identification;
+use crate::node::cluster::members::Members;
+use crate::node::cluster::saved_list::SavedList;
+use crate::node::cluster::standby::StandbyMark;
+use crate::node::replicas::cluster_clock::ClusterClock;
+use crate::node::replicas::manager::ReplicaManagerHandle;
+use crate::node::replicas::registry::Registry;
+use crate::node::routing::keyspaces::Keyspaces;
+use crate::raft::Group;
+use crate::shard::ShardReader;
+use crate::types::node::Member;
+use crate::types::shard::Replica;
+use crate::types::{GroupId, NodeId, Timestamp};
+use crate::wal::Wal;
+use crate::wire::request::{
+    Call, Channel, Fence, FormResponse, InternalRequest, Introduction, NodeSurvey, RecoveryStep,
+    SurveyedReplica,
+};
+
+const FILE: &str = "recovery";
+/// Requests that wait. Full: the caller waits.
+const WAITING_MAX: usize = 8;
+/// How long a node may take to show that it is not lost. A new connection may take one second of it.
+const PROBE_MAX: Duration = Duration::from_secs(2);
+/// Undecided keys of one replica in a survey.
+const UNDECIDED_MAX: usize = 16;
+
+/// The parts of a node that a recovery reads and changes.
+pub struct SurvivorParts {
+    pub own: Member,
+    pub formed: Formed,
+    pub registry: Arc<Registry>,
+    pub wal: Wal,
+    pub replica_manager: ReplicaManagerHandle,
+    pub members: Arc<Members>,
+    pub keyspaces: Arc<Keyspaces>,
+    pub access: Arc<Access>,
+    pub standby: Arc<StandbyMark>,
+    pub clock: ClusterClock,
+    pub channel: Arc<dyn Channel>,
+}
+
+enum Job {
+    Survey(oneshot::Sender<Result<NodeSurvey>>),
+    Step(RecoveryStep, oneshot::Sender<Result<()>>),
+}
+
+/// Sends requests to the task. Clones share it.
+#[derive(Clone)]
+pub struct SurvivorHandle {
+    jobs: mpsc::Sender<Job>,
+    pub(super) parts: Arc<SurvivorParts>,
+}
+
+impl SurvivorHandle {
+    /// What this node has, and which of the `probed` nodes answer it. Cancel-safe.
+    pub async fn survey(&self, probed: Vec<NodeId>) -> Result<NodeSurvey> {
+        let probes = probed.into_iter().map(|node| async move { self.answers(node).await.then_some(node) });
+        let answering = join_all(probes).await.into_iter().flatten().collect();
+        Ok(NodeSurvey { answering, ..self.ask(Job::Survey).await? })
+    }
+
+    /// Performs a step. Cancel-safe: a dropped call continues.
+    pub async fn step(&self, step: RecoveryStep) -> Result<()> {
+        self.ask(|done| Job::Step(step, done)).await
+    }
+
+    async fn ask<T>(&self, job: impl FnOnce(oneshot::Sender<Result<T>>) -> Job) -> Result<T> {
+        let stopping = || Error::unavailable("the node", "it is stopping");
+        let (done, answer) = oneshot::channel();
+        self.jobs.send(job(done)).await.map_err(|_| stopping())?;
+        answer.await.map_err(|_| stopping())?
+    }
+
+    /// A node that is still opening its stores answers only with its identity.
+    async fn answers(&self, node: NodeId) -> bool {
+        let SurvivorParts { own, formed, channel, .. } = &*self.parts;
+        let service = channel.node(node);
+        let identify = InternalRequest::form(identification(own, formed.cluster, formed.token.clone()));
+        let (time, identity) =
+            tokio::join!(service.ask(probe(InternalRequest::clock())), service.ask(probe(identify)));
+        let is_node = |from: &Introduction| from.cluster == formed.cluster && from.member.id == node;
+        time.is_ok()
+            || matches!(identity, Ok(FormResponse::Formed { welcome: Some(it), .. }) if is_node(&it.from))
+    }
+}
+
+fn probe<Q>(request: Q) -> Call<Q> {
+    Call { request, deadline: PROBE_MAX, forwarded: true, cluster: None }
+}
+
+/// The task.
+pub struct Survivor {
+    parts: Arc<SurvivorParts>,
+    saved_fence: Arc<SavedList>,
+    jobs: mpsc::Receiver<Job>,
+}
+
+impl Survivor {
+    /// The handle and the task. The fence is saved in `directory`.
+    pub fn new(parts: SurvivorParts, files: Arc<dyn Files>, directory: &Path) -> (SurvivorHandle, Survivor) {
+        let (sender, jobs) = mpsc::channel(WAITING_MAX);
+        let (parts, saved_fence) = (Arc::new(parts), Arc::new(SavedList::new(files, directory, FILE)));
+        (SurvivorHandle { jobs: sender, parts: Arc::clone(&parts) }, Survivor { parts, saved_fence, jobs })
+    }
+
+    /// Runs until `stop`, which interrupts a step as a crash does.
+    pub async fn run(mut self, stop: CancellationToken) -> TaskResult {
+        let work = async {
+            // A caller may have given up.
+            while let Some(job) = self.jobs.recv().await {
+                match job {
+                    Job::Survey(done) => drop(done.send(self.survey().await)),
+                    Job::Step(step, done) => drop(done.send(self.step(step).await)),
+                }
+            }
+        };
+        stop.run_until_cancelled(work).await;
+        Ok(())
+    }
+
+    async fn step(&self, step: RecoveryStep) -> Result<()> {
+        let current = self.fence().await?.map(|fence| fence.run);
+        match step {
+            RecoveryStep::Fence(fence) if Some(fence.run) >= current => self.set_fence(fence).await,
+            RecoveryStep::Change(run, change) if Some(run) == current => {
+                self.parts.replica_manager.recover(change).await
+            }
+            RecoveryStep::Fence(_) | RecoveryStep::Change(..) => {
+                Err(Error::unavailable(&self.parts.own.name, "another recovery has begun there"))
+            }
+        }
+    }
+
+    async fn fence(&self) -> Result<Option<Fence>> {
+        let saved = Arc::clone(&self.saved_fence);
+        let fences = offload(move || saved.read::<Fence>()).await;
+        Ok(fences.map_err(|error| self.failed("read the last recovery", &error))?.pop())
+    }
+
+    async fn set_fence(&self, fence: Fence) -> Result<()> {
+        let lost: Vec<Member> = fence.lost.iter().map(|it| Member::removed(it.id, it.incarnation)).collect();
+        let ids: Vec<NodeId> = lost.iter().map(|member| member.id).collect();
+        warn!(plan = fence.plan, lost = ?ids, "recovery begun; the lost nodes are refused from now on");
+        let saved = self.saved_fence.write(|| vec![fence]).await;
+        saved.map_err(|error| self.failed("save the recovery", &error))?;
+        self.parts.members.remove(lost).await.map_err(|error| self.failed("save the members", &error))
+    }
+
+    fn failed(&self, what: &str, error: &std::io::Error) -> Error {
+        Error::unavailable(&self.parts.own.name, format!("{what}: {error}"))
+    }
+
+    async fn survey(&self) -> Result<NodeSurvey> {
+        let SurvivorParts { registry, wal, members, keyspaces, access, standby, .. } = &*self.parts;
+        let access = Arc::clone(access);
+        let access = offload(move || access.saved()).await;
+        let access = access.map_err(|error| self.failed("read the users", &error))?;
+        let fence = self.fence().await?;
+        let mut members = members.with_removed();
+        if let Some(placement) = registry.placement() {
+            let state = placement.state();
+            let unknown = state.members().filter(|member| members.iter().all(|known| known.id != member.id));
+            members.extend(unknown.cloned().collect::<Vec<_>>());
+        }
+        // Before the replicas: if one was absorbed, the survey must show the shard that has its keys.
+        let removed =
+            wal.replicas().into_iter().filter(|known| known.removed).map(|known| known.id).collect();
+        Ok(NodeSurvey {
+            removed,
+            replicas: registry.groups().iter().filter_map(|group| self.replica(group)).collect(),
+            members,
+            answering: Vec::new(),
+            keyspaces: keyspaces.list(),
+            access,
+            is_standby: standby.is_set(),
+            fence,
+        })
+    }
+
+    /// `None` if the replica has just ended.
+    fn replica(&self, group: &Group) -> Option<SurveyedReplica> {
+        let SurvivorParts { own, registry, wal, clock, .. } = &*self.parts;
+        let (membership, applied) = (group.membership(), *group.applied().borrow());
+        let located = |id: &_| Some(Replica { id: *id, node: *membership.nodes.get(id)? });
+        let before =
+            |age: Duration| Timestamp::from_wall(clock.wall_ms().saturating_sub(age.as_millis() as u64));
+        let found = SurveyedReplica {
+            replica: Replica { id: group.replica(), node: own.id },
+            shard: registry.descriptor(group.id()).ok()?,
+            voters: membership.voters.iter().map(|set| set.iter().filter_map(located).collect()).collect(),
+            last: wal.log(group.replica())?.state().last.max(applied),
+            is_usable: applied.is_some(),
+            frozen_by: None,
+            absorbed: Vec::new(),
+            complete_up_to: Timestamp::ZERO,
+            last_contact: group.time_since_contact().map(before),
+            undecided: Vec::new(),
+        };
+        match group.id() {
+            GroupId::Placement => Some(found),
+            GroupId::Shard(shard) => Some(with_row(found, registry.shard(shard).ok()?.reader())),
+        }
+    }
+}
+
+fn with_row(found: SurveyedReplica, reader: &ShardReader) -> SurveyedReplica {
+    let row = reader.row();
+    let changes = || row.undecided.intents(&row.descriptor.range).filter(|(_, intent)| intent.is_change);
+    // The commit record of an undecided write is removed when the lost replicas have finished the write.
+    let decided = changes().map(|(_, intent)| Timestamp(intent.timestamp.0.saturating_sub(1)));
+    SurveyedReplica {
+        shard: row.descriptor.clone(),
+        is_usable: found.is_usable && !reader.is_quarantined(),
+        frozen_by: row.frozen().map(|frozen| frozen.attempt.left),
+        absorbed: row.merge.absorbed.clone(),
+        complete_up_to: decided.fold(row.last_timestamp, Timestamp::min),
+        undecided: changes()
+            .take(UNDECIDED_MAX)
+            .map(|(key, it)| (key.clone(), it.first_key.clone()))
+            .collect(),
+        ..found
+    }
+}

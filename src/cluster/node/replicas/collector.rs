@@ -1,0 +1,68 @@
+//! Removes versions and outcomes that are older than the history kept, in small batches between the applied
+//! entries, and clears the data that removed replicas have left behind.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::env::tasks::{TaskResult, background};
+use crate::machine::MachineError;
+use crate::node::replicas::registry::Registry;
+use crate::node::replicas::replica::Replica;
+use crate::node::replicas::sweep::Sweep;
+use crate::shard::Slots;
+
+/// The pause between two rounds over all replicas.
+const ROUND: Duration = Duration::from_secs(1);
+/// Most steps of a round, for collection and for clearing, so that neither has to wait long for the other.
+const STEPS_MAX: usize = 512;
+/// Batches that one step of collection writes.
+const BATCHES: usize = 16;
+
+/// Runs until `stop`. A failure ends the node, since the engine is poisoned then.
+pub async fn run(registry: Arc<Registry>, slots: Arc<Slots>, stop: CancellationToken) -> TaskResult {
+    let mut sweep = Sweep::default();
+    while stop.run_until_cancelled(sleep(ROUND)).await.is_some() {
+        // Only applied entries raise the floors of a shard.
+        let mut replicas = VecDeque::from(sweep.next(&registry));
+        for _ in 0..STEPS_MAX {
+            if replicas.is_empty() || stop.is_cancelled() {
+                break;
+            }
+            replicas = background(move || collect(replicas)).await?;
+        }
+        replicas.iter().for_each(|replica| sweep.keep(replica));
+        clear(&slots, &stop).await?;
+    }
+    Ok(())
+}
+
+/// Collects some batches, one from each replica in turn, and returns the replicas that may have more. Blocks. A replica can
+/// apply entries between two of its batches.
+fn collect(mut replicas: VecDeque<Replica>) -> Result<VecDeque<Replica>, MachineError> {
+    let mut batches = 0;
+    while batches < BATCHES
+        && let Some(replica) = replicas.pop_front()
+    {
+        if replica.group().collect()? {
+            replicas.push_back(replica);
+            batches += 1;
+        }
+    }
+    Ok(replicas)
+}
+
+/// Clears slots at low priority.
+async fn clear(slots: &Arc<Slots>, stop: &CancellationToken) -> Result<(), MachineError> {
+    for _ in 0..STEPS_MAX {
+        let slots = Arc::clone(slots);
+        // A batch always completes: the engine is closed only after this task has ended.
+        if stop.is_cancelled() || !background(move || slots.clear()).await? {
+            return Ok(());
+        }
+    }
+    Ok(())
+}

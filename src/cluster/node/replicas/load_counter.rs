@@ -1,0 +1,239 @@
+//! Counts a replica's operations and their bytes, and samples their keys.
+//!
+//! An operation costs two atomic additions. The sample is a reservoir (Li, "Reservoir-Sampling Algorithms of
+//! Time Complexity O(n log(1 + N/n))", 1994, Algorithm L): it computes in advance which operation it takes
+//! next, so the other operations do not access it. A new sample begins every few seconds. The previous one is
+//! used until the new one is at least as large.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::env::rng::Randomness;
+use crate::env::sync::Locked;
+use crate::types::Key;
+use crate::types::report::Load;
+
+/// Keys in a sample: enough to estimate shares to within a few percent.
+const SAMPLE_KEYS: usize = 64;
+/// How long one sample runs.
+const SAMPLE_TIME: Duration = Duration::from_secs(5);
+/// Time constant of the rates: after this time a rate has followed a change of load by two thirds.
+const RATE_TIME: Duration = Duration::from_secs(5);
+
+/// The load of one replica.
+#[derive(Debug)]
+pub struct LoadCounter {
+    operations: AtomicU64,
+    bytes: AtomicU64,
+    /// The operation that the sample takes next.
+    next: AtomicU64,
+    sample: Mutex<Sample>,
+}
+
+#[derive(Debug)]
+struct Sample {
+    began: Instant,
+    /// The operation count at its start.
+    before: u64,
+    keys: Vec<Key>,
+    /// `W` in Algorithm L.
+    weight: f64,
+    /// The previous sample.
+    earlier: Vec<Key>,
+}
+
+impl Default for LoadCounter {
+    fn default() -> LoadCounter {
+        LoadCounter {
+            operations: AtomicU64::new(0),
+            bytes: AtomicU64::new(0),
+            next: AtomicU64::new(0),
+            sample: Mutex::new(Sample {
+                began: Instant::now(),
+                before: 0,
+                keys: Vec::new(),
+                weight: 1.0,
+                earlier: Vec::new(),
+            }),
+        }
+    }
+}
+
+impl LoadCounter {
+    /// Counts one operation on a key.
+    pub fn count(&self, key: &Key, bytes: usize) {
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        let number = self.operations.fetch_add(1, Ordering::Relaxed);
+        if number >= self.next.load(Ordering::Relaxed) {
+            self.take(key, number);
+        }
+    }
+
+    /// Operations and bytes since the start.
+    pub fn totals(&self) -> Load {
+        Load {
+            operations: self.operations.load(Ordering::Relaxed),
+            bytes: self.bytes.load(Ordering::Relaxed),
+        }
+    }
+
+    /// A sample of the keys used in the last seconds. Each operation is equally likely to be in it.
+    pub fn sample(&self) -> Vec<Key> {
+        let mut sample = self.sample.locked();
+        let total = self.operations.load(Ordering::Relaxed);
+        if sample.began.elapsed() >= SAMPLE_TIME {
+            sample.begin_anew(total);
+            self.next.store(total, Ordering::Relaxed);
+        }
+        match sample.keys.len() >= sample.earlier.len() {
+            true => sample.keys.clone(),
+            false => sample.earlier.clone(),
+        }
+    }
+
+    fn take(&self, key: &Key, number: u64) {
+        let mut sample = self.sample.locked();
+        // Another thread may have taken this operation's place.
+        if number < self.next.load(Ordering::Relaxed) {
+            return;
+        }
+        let next = number + 1 + sample.put(key.clone());
+        self.next.store(next, Ordering::Relaxed);
+    }
+}
+
+impl Sample {
+    fn begin_anew(&mut self, total: u64) {
+        self.earlier = std::mem::take(&mut self.keys);
+        if total == self.before {
+            self.earlier.clear();
+        }
+        self.before = total;
+        self.weight = 1.0;
+        self.began = Instant::now();
+    }
+
+    /// Adds a key and returns how many operations to skip after it.
+    fn put(&mut self, key: Key) -> u64 {
+        if self.keys.len() < SAMPLE_KEYS {
+            self.keys.push(key);
+            if self.keys.len() < SAMPLE_KEYS {
+                return 0;
+            }
+        } else {
+            let place = Randomness.below(SAMPLE_KEYS as u64);
+            self.keys[place as usize] = key;
+        }
+        self.weight *= (random_fraction().ln() / SAMPLE_KEYS as f64).exp();
+        let skipped = random_fraction().ln() / (1.0 - self.weight).ln();
+        // A larger number saturates and is never reached.
+        skipped as u64
+    }
+}
+
+/// A uniformly distributed number between 0 and 1, exclusive.
+fn random_fraction() -> f64 {
+    ((Randomness.number() >> 12) as f64 + 0.5) / (1u64 << 52) as f64
+}
+
+/// Smoothed rates, computed from totals that are read at intervals.
+#[derive(Debug, Default)]
+pub struct Rates {
+    last: Option<(Instant, Load)>,
+    operations: f64,
+    bytes: f64,
+}
+
+impl Rates {
+    /// Updates the rates with the present totals and returns them.
+    pub fn update(&mut self, totals: Load, now: Instant) -> Load {
+        if let Some((then, before)) = self.last {
+            let seconds = now.duration_since(then).as_secs_f64();
+            if seconds <= 0.0 {
+                return self.load();
+            }
+            let old = (-seconds / RATE_TIME.as_secs_f64()).exp();
+            let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
+            let mix = |known: f64, rate: f64| known * old + rate * (1.0 - old);
+            self.operations = mix(self.operations, rate(totals.operations, before.operations));
+            self.bytes = mix(self.bytes, rate(totals.bytes, before.bytes));
+        }
+        self.last = Some((now, totals));
+        self.load()
+    }
+
+    fn load(&self) -> Load {
+        Load { operations: self.operations.round() as u64, bytes: self.bytes.round() as u64 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use crate::env::rng::seed_thread;
+
+    use super::*;
+
+    fn key(number: u64) -> Key {
+        number.to_be_bytes().to_vec().into()
+    }
+
+    #[test]
+    fn each_operation_is_equally_likely_to_be_sampled() {
+        let _scope = seed_thread(7);
+        let mut taken: BTreeMap<u64, usize> = BTreeMap::new();
+        let (rounds, operations) = (400, 1_000);
+        for _ in 0..rounds {
+            let load_counter = LoadCounter::default();
+            (0..operations).for_each(|number| load_counter.count(&key(number), 10));
+            let sample = load_counter.sample();
+            assert_eq!(sample.len(), SAMPLE_KEYS);
+            for key in sample {
+                let number = u64::from_be_bytes(key[..].try_into().unwrap());
+                *taken.entry(number / 100).or_default() += 1;
+            }
+        }
+        // 2,560 are expected in each tenth. 243 is five standard deviations.
+        let expected = rounds * SAMPLE_KEYS / 10;
+        for (tenth, count) in taken {
+            assert!(count.abs_diff(expected) < 243, "{tenth}: {count} of {expected}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn old_operations_leave_the_sample() {
+        let load_counter = LoadCounter::default();
+        (0..100).for_each(|_| load_counter.count(&key(1), 0));
+        assert!(load_counter.sample().iter().all(|it| *it == key(1)));
+        tokio::time::advance(SAMPLE_TIME).await;
+        assert_eq!(load_counter.sample().len(), SAMPLE_KEYS, "no newer operations");
+        (0..100).for_each(|_| load_counter.count(&key(2), 0));
+        assert!(load_counter.sample().iter().all(|it| *it == key(2)));
+        tokio::time::advance(SAMPLE_TIME).await;
+        load_counter.sample();
+        tokio::time::advance(SAMPLE_TIME).await;
+        assert_eq!(load_counter.sample(), Vec::<Key>::new(), "no operations any more");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rate_follows_the_load_up_and_down() {
+        let mut rates = Rates::default();
+        let mut totals = Load::default();
+        rates.update(totals, Instant::now());
+        for _ in 0..30 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            totals.operations += 1_000;
+            totals.bytes += 4_000;
+            rates.update(totals, Instant::now());
+        }
+        let load = rates.update(totals, Instant::now());
+        assert!((990..=1_000).contains(&load.operations), "{load:?}");
+        assert!((3_960..=4_000).contains(&load.bytes), "{load:?}");
+        tokio::time::advance(Duration::from_secs(60)).await;
+        assert_eq!(rates.update(totals, Instant::now()), Load::default());
+    }
+}

@@ -1,0 +1,45 @@
+//! The replicas on this node: opens, reads, writes, flushes and destroys them.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `cluster_clock.rs` | the time for timestamps, checked against the clocks of other nodes |
+//! | `proposer.rs`, `barrier.rs` | batches writes into log entries; shares quorum round trips among reads |
+//! | `load_counter.rs` | counts a replica's operations and samples their keys |
+//! | `decided.rs`, `watch.rs`, `watchers.rs` | waits for writes to several shards; waits for the next versions of keys |
+//! | `reservations.rs`, `turns.rs` | orders requests that want the same keys; lets writes wait for their turn |
+//! | `fresh_reads.rs`, `freshness.rs` | answers reads that may be outdated by a given time |
+//! | `replica.rs`, `registry.rs` | one replica of a shard; all replicas, by group and by key |
+//! | `origin.rs`, `opener.rs` | a replica's creation record; creates, opens and destroys one replica |
+//! | `takeover.rs`, `revisions.rs` | replaces a replica without a majority by new groups; continues the revisions of etcd clients |
+//! | `manager.rs` | owns the tasks of all replicas |
+//! | `merge_preparer.rs` | stops replicas that a merge absorbs |
+//! | `checkpoint.rs`, `collector.rs` | engine flushes and collection |
+//! | `boot.rs` | opens the stores and all replicas at a start |
+//! | `removal_checks.rs`, `orphans.rs` | finds and destroys replicas that were removed from their group |
+
+pub mod read_error;
+pub mod cluster_clock;
+pub mod barrier;
+pub mod proposer;
+pub mod load_counter;
+pub mod reservations;
+mod watchers;
+mod freshness;
+pub mod replica;
+pub mod decided;
+pub mod turns;
+mod watch;
+mod fresh_reads;
+pub mod registry;
+pub mod sweep;
+pub mod origin;
+pub mod opener;
+mod revisions;
+mod takeover;
+pub mod manager;
+pub mod merge_preparer;
+pub mod checkpoint;
+pub mod collector;
+pub mod boot;
+pub mod removal_checks;
+pub mod orphans;

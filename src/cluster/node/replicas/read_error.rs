@@ -1,0 +1,19 @@
+//! What a client is told when a replica cannot be read. Pure.
+
+use crate::error::Error;
+use crate::shard::read::ReadError;
+use crate::types::GroupId;
+
+/// Converts to the error that clients receive.
+pub fn read_failed(error: ReadError, group: GroupId) -> Error {
+    match error {
+        ReadError::OutOfBounds { descriptor } => Error::StaleEpoch { group, current: vec![*descriptor] },
+        ReadError::Ended => Error::StaleEpoch { group, current: Vec::new() },
+        ReadError::TooMuch { .. } => Error::invalid("keys", error),
+        ReadError::TooOld { .. } => Error::invalid("as_of", error),
+        ReadError::NotYet { .. } | ReadError::Undecided | ReadError::Quarantined | ReadError::Frozen => {
+            Error::unavailable(group, error)
+        }
+        ReadError::Machine(error) => Error::Internal(error.0),
+    }
+}

@@ -1,0 +1,557 @@
+//! One replica of a shard, for requests. Writes go to its proposer, linearizable reads through its barrier,
+//! and follower reads directly to the applied state.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::sleep;
+use tracing::debug;
+
+use crate::env::tasks::{TaskSet, offload};
+use crate::error::{Error, Result};
+use crate::hlc::OBSERVE_AHEAD_MS_MAX;
+use crate::mvcc::read::ScanPage;
+use crate::node::replicas::barrier::Barrier;
+use crate::node::replicas::cluster_clock::ClusterClock;
+use crate::node::replicas::freshness::Freshness;
+use crate::node::replicas::load_counter::LoadCounter;
+use crate::node::replicas::proposer::{
+    CHANGES_WAITING_MAX, PendingChange, PendingWrite, Proposer, WRITES_WAITING_MAX,
+};
+use crate::node::replicas::read_error::read_failed;
+use crate::node::replicas::reservations::{Claim, Reservations};
+use crate::node::replicas::watchers::Watchers;
+use crate::raft::Group;
+use crate::shard::command::{Answer, Body, SizeCorrection, Split, SplitOutcome};
+use crate::shard::merge_command::{MergeOutcome, MergeStep};
+use crate::shard::read::Scope;
+use crate::shard::{ReadAt, ReadError, ShardReader};
+use crate::types::request::{Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer, WriteOutcome};
+use crate::types::shard::Epoch;
+use crate::types::transaction::{Step, StepOutcome};
+use crate::types::{Key, Position, RequestId, Timestamp};
+use crate::wire::request::{
+    BatchGet, ChangesPage, Channel, Confirmation, ConsistentSnapshot, Get, Page, ReadChanges, ReadableShard,
+    Scan,
+};
+use crate::wire::trace::{Kind, Span};
+
+/// Clones share the replica; a clone costs one reference count.
+#[derive(Clone)]
+pub struct Replica {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    group: Group,
+    reader: ShardReader,
+    clock: ClusterClock,
+    writes: mpsc::Sender<PendingWrite>,
+    changes: mpsc::Sender<PendingChange>,
+    barrier: Barrier,
+    load_counter: LoadCounter,
+    reservations: Arc<Reservations>,
+    watchers: Watchers,
+    freshness: Freshness,
+    /// For searches that take long.
+    searches: Semaphore,
+}
+
+impl Replica {
+    /// Starts the replica's tasks in `tasks`.
+    pub fn start(
+        group: Group,
+        reader: ShardReader,
+        clock: ClusterClock,
+        channel: Arc<dyn Channel>,
+        tasks: &mut TaskSet,
+    ) -> Replica {
+        let (writes, waiting) = mpsc::channel(WRITES_WAITING_MAX);
+        let (changes, changes_waiting) = mpsc::channel(CHANGES_WAITING_MAX);
+        let waiting = (waiting, changes_waiting);
+        let proposer = Proposer::new(group.clone(), reader.clone(), clock.clone(), waiting);
+        let (barrier, rounds) = Barrier::new(group.clone(), channel);
+        tasks.spawn(format!("proposer of {}", group.id()), |stop| async move {
+            stop.run_until_cancelled(proposer.run()).await;
+            Ok(())
+        });
+        tasks.spawn(format!("barrier of {}", group.id()), |stop| async move {
+            stop.run_until_cancelled(rounds).await;
+            Ok(())
+        });
+        let inner = Inner {
+            group,
+            reader,
+            clock,
+            writes,
+            changes,
+            barrier,
+            load_counter: LoadCounter::default(),
+            reservations: Arc::default(),
+            watchers: Watchers::default(),
+            freshness: Freshness::default(),
+            searches: Semaphore::new(1),
+        };
+        Replica { inner: Arc::new(inner) }
+    }
+
+    /// The replica's group.
+    pub fn group(&self) -> &Group {
+        &self.inner.group
+    }
+
+    /// Whether the replica has applied anything. A new replica that has not received any entry has incomplete
+    /// state.
+    pub fn is_filled(&self) -> bool {
+        self.reader().row().applied.position.is_some()
+    }
+
+    /// The replica's load.
+    pub fn load_counter(&self) -> &LoadCounter {
+        &self.inner.load_counter
+    }
+
+    pub(super) fn clock(&self) -> &ClusterClock {
+        &self.inner.clock
+    }
+
+    pub(super) fn reservations(&self) -> &Arc<Reservations> {
+        &self.inner.reservations
+    }
+
+    pub(super) fn watchers(&self) -> &Watchers {
+        &self.inner.watchers
+    }
+
+    pub(super) fn freshness(&self) -> &Freshness {
+        &self.inner.freshness
+    }
+
+    pub(super) fn searches(&self) -> &Semaphore {
+        &self.inner.searches
+    }
+
+    /// Reads the applied state.
+    pub fn reader(&self) -> &ShardReader {
+        &self.inner.reader
+    }
+
+    /// Writes, if this replica is the leader. Waits for other writes that use the keys and are not decided yet. `bounds`
+    /// is the bounds epoch for which the caller has found all keys in the shard. In another one, the write is refused. Not
+    /// cancel-safe: a dropped call may have taken effect.
+    pub async fn write(&self, write: &Write, bounds: Option<u64>) -> Result<(WriteAnswer, Answered)> {
+        if !self.reservations().is_empty() {
+            Box::pin(self.wait_for_reads(write)).await;
+        }
+        let mut _reserved = None;
+        loop {
+            match self.try_write(write.clone(), bounds).await? {
+                WriteOutcome::Blocked => {
+                    let claim = Claim::of_write(write);
+                    _reserved = self.maybe_reserve(&claim);
+                    Box::pin(self.wait_free(&claim)).await?;
+                }
+                outcome => return self.answer_to(write.id, outcome),
+            }
+        }
+    }
+
+    async fn try_write(&self, write: Write, bounds: Option<u64>) -> Result<WriteOutcome> {
+        self.check_serves()?;
+        let request = write.id;
+        self.load_counter().count(write.first_key(), write.bytes());
+        let _span = Span::child("replicate and apply", Kind::Internal);
+        let (outcome, answer) = oneshot::channel();
+        self.inner.writes.try_send(PendingWrite { write, bounds, outcome }).map_err(|_| {
+            Error::Overloaded {
+                queue: "writes waiting to be proposed".to_string(),
+                retry_after: Duration::from_millis(100),
+            }
+        })?;
+        let lost = || Error::Unknown { request, reason: "the node is stopping".to_string() };
+        answer.await.map_err(|_| lost())?
+    }
+
+    /// The answer to a write with this outcome.
+    pub fn answer_to(&self, request: RequestId, outcome: WriteOutcome) -> Result<(WriteAnswer, Answered)> {
+        // The outcome of the write may depend on the damaged data of this replica.
+        if self.reader().is_quarantined() {
+            return Err(unreadable(request));
+        }
+        let answer = match outcome {
+            WriteOutcome::Done { version, deleted, resume } => WriteAnswer::done(version, deleted, resume),
+            WriteOutcome::ConditionFailed { condition, actual } => {
+                WriteAnswer::ConditionFailed { condition, actual }
+            }
+            WriteOutcome::Unreadable => return Err(unreadable(request)),
+            WriteOutcome::StaleEpoch => {
+                let current = vec![self.reader().descriptor()];
+                return Err(Error::StaleEpoch { group: self.group().id(), current });
+            }
+            WriteOutcome::Spanning { key } => return Err(Error::Spanning { request, key }),
+            WriteOutcome::NoSum { key, reason } => return Err(Error::NoSum { key, reason }),
+            WriteOutcome::StaleTimestamp => {
+                return Err(Error::unavailable(self.group().id(), "its leader has changed"));
+            }
+            WriteOutcome::Frozen => return Err(merge_in_progress(self.group())),
+            WriteOutcome::ClockAhead { wait_ms } => {
+                return Err(Error::ClockAhead { wait: Duration::from_millis(wait_ms) });
+            }
+            WriteOutcome::TooLateToKnow { retry_window_ms } => {
+                let now_ms = self.reader().last_timestamp().wall_ms();
+                return Err(Error::ClockBehind {
+                    by: Duration::from_millis(now_ms.saturating_sub(request.wall_ms())),
+                    retry_window: Duration::from_millis(retry_window_ms),
+                });
+            }
+            WriteOutcome::Blocked => return Err(undecided(self.group())),
+        };
+        Ok((answer, self.answered(self.reader().last_timestamp())))
+    }
+
+    /// Splits the shard, if this replica is the leader and the shard's epoch is still `planned`. Not
+    /// cancel-safe: a dropped call may have taken effect.
+    pub async fn split(&self, planned: Epoch, split: Split) -> Result<SplitOutcome> {
+        let outcome = |answer| if let Answer::Split(outcome) = answer { Some(outcome) } else { None };
+        self.change(planned, Body::Split(split), outcome).await
+    }
+
+    /// Corrects the size, if this replica is the leader and the shard still has the range of `measured_at`. Not cancel-safe:
+    /// a dropped call may have taken effect.
+    pub async fn correct_size(&self, measured_at: Epoch, correction: SizeCorrection) -> Result<()> {
+        self.change(measured_at, Body::CorrectSize(correction), |_no_writes| Some(())).await
+    }
+
+    /// Performs a step of a merge, if this replica is the leader and the shard's epoch is still `planned`.
+    /// Not cancel-safe: a dropped call may have taken effect.
+    pub async fn merge(&self, planned: Epoch, step: MergeStep) -> Result<MergeOutcome> {
+        let row = self.reader().row();
+        let begins = matches!(step, MergeStep::Prepare(_) | MergeStep::Freeze(_)) && row.frozen().is_none();
+        // The merged shard has the shorter history of the two, and an undecided write needs the longer one.
+        let old = self.time_ago(Duration::from_millis(row.retry_window_ms / 2));
+        if begins && row.undecided.history_needed() < old {
+            return Err(undecided(self.group()));
+        }
+        let outcome = |answer| if let Answer::Merge(outcome) = answer { Some(outcome) } else { None };
+        self.change(planned, Body::Merge(step), outcome).await
+    }
+
+    /// Applies a step of a write to several shards, if this replica is the leader. Not cancel-safe: a dropped call may
+    /// have taken effect.
+    pub async fn step(&self, step: Step) -> Result<StepOutcome> {
+        let unknown =
+            |reason: &str| Error::Unknown { request: RequestId::default(), reason: reason.to_owned() };
+        if let Some(key) = step.part().and_then(|part| part.keys().next()) {
+            self.load_counter().count(key, step.bytes());
+        }
+        let answer = self.propose(Epoch::default(), Body::Steps(vec![step]))?;
+        let answer = answer.await.map_err(|_| unknown("the node is stopping"))??;
+        let outcome = match answer {
+            Answer::Steps(outcomes) => outcomes.into_iter().next(),
+            Answer::Writes(_) | Answer::Split(_) | Answer::Merge(_) => None,
+        };
+        match outcome {
+            // The outcome may depend on the damaged data of this replica.
+            _ if self.reader().is_quarantined() => Err(unreadable(RequestId::default())),
+            None | Some(StepOutcome::Unreadable) => Err(unreadable(RequestId::default())),
+            Some(StepOutcome::Outdated) => {
+                Err(Error::StaleEpoch { group: self.group().id(), current: vec![self.reader().descriptor()] })
+            }
+            Some(StepOutcome::StaleTimestamp) => {
+                Err(Error::unavailable(self.group().id(), "its leader has changed"))
+            }
+            Some(StepOutcome::Frozen) => Err(merge_in_progress(self.group())),
+            Some(outcome) => Ok(outcome),
+        }
+    }
+
+    /// `outcome` finds the outcome in the answer to this kind of command.
+    async fn change<T>(&self, planned: Epoch, body: Body, outcome: fn(Answer) -> Option<T>) -> Result<T> {
+        let stopping = |_| Error::unavailable("the node", "it is stopping");
+        let answer = self.propose(planned, body)?.await.map_err(stopping)??;
+        // The other nodes act on the change when they apply it. Send them the commit position now and not
+        // with the next heartbeat. If that fails, the change is done all the same.
+        let _ = self.group().announce().await;
+        outcome(answer).ok_or_else(|| Error::Internal("the answer belongs to another command".to_owned()))
+    }
+
+    fn propose(&self, planned: Epoch, body: Body) -> Result<oneshot::Receiver<Result<Answer>>> {
+        self.check_serves()?;
+        let (reply, answer) = oneshot::channel();
+        let pending = PendingChange { planned, body, outcome: reply };
+        self.inner.changes.try_send(pending).map_err(|_| Error::Overloaded {
+            queue: "changes of a shard waiting to be proposed".to_string(),
+            retry_after: Duration::from_millis(100),
+        })?;
+        Ok(answer)
+    }
+
+    /// The newest version of a key.
+    pub async fn get(&self, get: Get) -> Result<(Option<StoredValue>, Answered)> {
+        self.ready(get.read).await?;
+        let read = match self.reader().get(&get.key, get.read.at()) {
+            Err(ReadError::Undecided) => {
+                let at = Box::pin(self.decided_at(get.read, Scope::Key(&get.key))).await?;
+                self.reader().get(&get.key, Some(at))
+            }
+            read => read,
+        };
+        let read = read.map_err(|error| self.read_error(error))?;
+        let found = read.value.into_stored();
+        let bytes = found.as_ref().map_or(0, |found| found.value.len());
+        self.load_counter().count(&get.key, get.key.len() + bytes);
+        Ok((found, self.answered(read.as_of)))
+    }
+
+    /// The newest versions of several keys at one timestamp.
+    pub async fn batch_get(&self, get: BatchGet) -> Result<(Vec<Option<StoredValue>>, Answered)> {
+        self.ready(get.read).await?;
+        let read_at = async |at| {
+            let (reader, keys) = (self.reader().clone(), get.keys.clone());
+            offload(move || reader.get_many(&keys, at)).await
+        };
+        let read = match read_at(get.read.at()).await {
+            Err(ReadError::Undecided) => {
+                read_at(Some(self.decided_at(get.read, Scope::Keys(&get.keys)).await?)).await
+            }
+            read => read,
+        };
+        let read = read.map_err(|error| self.read_error(error))?;
+        for (key, found) in get.keys.iter().zip(&read.value) {
+            let bytes = found.as_ref().map_or(0, |found| found.value.len());
+            self.load_counter().count(key, key.len() + bytes);
+        }
+        Ok((read.value, self.answered(read.as_of)))
+    }
+
+    /// Whether any of these keys may have changed after a timestamp at which it was read.
+    pub async fn has_changed(&self, keys: Vec<Key>, since: Timestamp) -> Result<bool> {
+        self.ready(ReadKind::Linearizable).await?;
+        let reader = self.reader().clone();
+        offload(move || reader.has_changed(&keys, since)).await.map_err(|error| self.read_error(error))
+    }
+
+    /// A page of a range. The first page begins a new consistent snapshot.
+    pub async fn scan(&self, mut scan: Scan) -> Result<Page> {
+        scan.snapshot = scan.snapshot.or(scan.read.at().map(ConsistentSnapshot::at));
+        match &scan.snapshot {
+            // Any replica that has applied the snapshot's timestamp can read the snapshot.
+            Some(snapshot) if self.reader().last_timestamp() >= snapshot.as_of => {}
+            Some(_) | None => self.ready(scan.read).await?,
+        }
+        let mut read = self.read_page(&scan).await?;
+        if read.value.rest.is_some() && self.needs_fresh_timestamp(&scan) && self.leads() {
+            // If this fails, the snapshot is as usable as one that began when its timestamp was new.
+            match self.raise_timestamp().await {
+                Ok(()) => read = self.read_page(&scan).await?,
+                Err(error) => {
+                    debug!(group = %self.group().id(), %error, "timestamp not raised; the scan uses an older timestamp")
+                }
+            }
+        }
+        let answered = self.answered(read.as_of);
+        let bytes = read.value.items.iter();
+        let bytes = bytes.map(|item| item.key.len() + item.versioned.value.len());
+        self.load_counter().count(&scan.range.start, bytes.sum());
+        let rest = read.value.rest;
+        Ok(Page {
+            items: read.value.items,
+            ttls: read.value.ttls,
+            rest_snapshot: rest.as_ref().map(|_| scan.snapshot_at(read.as_of)),
+            rest,
+            as_of: read.as_of,
+            answered,
+            unordered: None,
+        })
+    }
+
+    /// A page of versions. The range must be within the shard's range.
+    pub async fn changes(&self, wanted: ReadChanges) -> Result<ChangesPage> {
+        self.wait_decided(Scope::Range(&wanted.range), wanted.up_to).await?;
+        let (reader, start) = (self.reader().clone(), wanted.range.start.clone());
+        let page = offload(move || reader.changes(&wanted)).await.map_err(|error| self.read_error(error))?;
+        let bytes = page.versions.iter().map(KeyVersion::bytes);
+        self.load_counter().count(&start, bytes.sum());
+        Ok(page)
+    }
+
+    /// Reads a page. If a write to its range is not decided, waits for it.
+    async fn read_page(&self, scan: &Scan) -> Result<ReadAt<ScanPage>> {
+        let read = match self.try_read_page(scan).await {
+            Err(ReadError::Undecided) => {
+                let range = Scope::Range(&scan.range);
+                let at = match &scan.snapshot {
+                    Some(snapshot) => {
+                        self.wait_decided(range, snapshot.as_of).await?;
+                        snapshot.as_of
+                    }
+                    None => self.decided_at(scan.read, range).await?,
+                };
+                let snapshot = Some(ConsistentSnapshot::at(at));
+                self.try_read_page(&Scan { snapshot, ..scan.clone() }).await
+            }
+            read => read,
+        };
+        read.map_err(|error| self.read_error(error))
+    }
+
+    /// Reads a page on a thread for blocking work, unless it has only one key and that is found at once.
+    async fn try_read_page(&self, scan: &Scan) -> Result<ReadAt<ScanPage>, ReadError> {
+        if scan.keys_max == 1 || scan.range.is_of_key() {
+            let read = self.reader().scan_briefly(scan)?;
+            if !read.value.items.is_empty() || read.value.rest.is_none() {
+                return Ok(read);
+            }
+        }
+        let (reader, asked) = (self.reader().clone(), scan.clone());
+        offload(move || reader.scan(&asked)).await
+    }
+
+    /// Whether a consistent snapshot that begins here would have an old timestamp. History is kept relative
+    /// to the newest timestamp, so the next write could leave the scan too little time. A leader therefore
+    /// raises the timestamp before it begins such a snapshot: at most once in a tenth of the history kept,
+    /// and once for each scan that begins at the same moment.
+    pub fn needs_fresh_timestamp(&self, scan: &Scan) -> bool {
+        let row = self.reader().row();
+        let age_ms = self.inner.clock.wall_ms().saturating_sub(row.last_timestamp.wall_ms());
+        scan.snapshot.is_none()
+            && scan.read == ReadKind::Linearizable
+            && age_ms > row.history_retention_ms / 10
+    }
+
+    /// The timestamp that the clock had this long ago.
+    pub fn time_ago(&self, age: Duration) -> Timestamp {
+        let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        Timestamp::from_wall(self.inner.clock.wall_ms().saturating_sub(age_ms))
+    }
+
+    /// Proposes an entry without writes.
+    async fn raise_timestamp(&self) -> Result<()> {
+        let planned = self.reader().descriptor().epoch;
+        self.change(planned, Body::Writes(Vec::new()), |_no_writes| Some(())).await
+    }
+
+    /// The timestamps at which the shard can be read. Fails unless this replica is the leader. The last one
+    /// includes every write acknowledged before this call.
+    pub async fn readable(&self) -> Result<ReadableShard> {
+        let position = self.read_position().await?;
+        self.group().wait_applied(position).await?;
+        let (range, last) = (self.reader().descriptor().range, self.reader().last_timestamp());
+        self.wait_decided(Scope::Range(&range), last).await?;
+        let row = self.reader().row();
+        // The left neighbour may have absorbed a frozen shard and acknowledged newer writes to its keys.
+        if row.frozen().is_some() {
+            return Err(merge_in_progress(self.group()));
+        }
+        Ok(ReadableShard {
+            shard: row.descriptor.clone(),
+            last: row.last_timestamp,
+            oldest: row.floors.history,
+            history_ms: row.history_retention_ms,
+            clock_ms: self.inner.clock.wall_ms(),
+        })
+    }
+
+    /// Raises the last timestamp to `at_least`, after the clock has passed it. Adopting the timestamp instead
+    /// would advance the shard's timestamps ahead of the clock, and delay writes at other leaders. Cancel-safe.
+    pub async fn raise_to(&self, at_least: Timestamp) -> Result<ReadableShard> {
+        loop {
+            let ahead_ms = at_least.plus(0xffff).wall_ms().saturating_sub(self.inner.clock.wall_ms());
+            if ahead_ms > OBSERVE_AHEAD_MS_MAX {
+                let reason =
+                    format!("is {ahead_ms} ms ahead of the clock of the leader of {}", self.group().id());
+                return Err(Error::invalid("at_least", reason));
+            }
+            if ahead_ms == 0 {
+                break;
+            }
+            sleep(Duration::from_millis(ahead_ms)).await;
+        }
+        self.raise_timestamp().await?;
+        match self.readable().await? {
+            readable if readable.last >= at_least => Ok(readable),
+            _ => Err(Error::unavailable(self.group().id(), "its range or its leader has changed")),
+        }
+    }
+
+    /// Whether this replica is the leader according to its own state. Another replica may already lead.
+    pub fn leads(&self) -> bool {
+        self.group().leading().is_ok()
+    }
+
+    /// The position from which reads are linearizable. Fails unless this replica is the leader.
+    pub async fn read_position(&self) -> Result<Position> {
+        self.check_serves()?;
+        self.group().leading()?;
+        self.inner.barrier.position().await
+    }
+
+    /// As [`Replica::read_position`], for the readers of a follower.
+    pub async fn read_position_for(&self, confirmation: Option<Confirmation>) -> Result<Position> {
+        self.check_serves()?;
+        self.group().read_position_for(confirmation).await
+    }
+
+    /// The same, if that needs no message.
+    pub fn read_position_at_once(&self, confirmation: Confirmation) -> Option<Position> {
+        self.check_serves().ok()?;
+        self.group().read_position_at_once(confirmation)
+    }
+
+    pub(super) async fn ready(&self, read: ReadKind) -> Result<()> {
+        match read {
+            ReadKind::Follower => Ok(()),
+            ReadKind::MaxStaleness(bound) => self.wait_fresh(bound).await,
+            ReadKind::After(at) | ReadKind::At(at) if self.reader().last_timestamp() >= at => Ok(()),
+            ReadKind::Linearizable | ReadKind::After(_) | ReadKind::At(_) => self.wait_current().await,
+        }
+    }
+
+    /// Returns when the replica has applied every write that was acknowledged before this call.
+    pub(super) async fn wait_current(&self) -> Result<()> {
+        let _span = Span::child("confirm with a majority", Kind::Internal);
+        let position = self.inner.barrier.quickest_position(self.group()).await?;
+        self.group().wait_applied(position).await
+    }
+
+    fn check_serves(&self) -> Result<()> {
+        match self.reader().is_quarantined() {
+            false => Ok(()),
+            true => Err(self.read_error(ReadError::Quarantined)),
+        }
+    }
+
+    pub(super) fn read_error(&self, error: ReadError) -> Error {
+        read_failed(error, self.group().id())
+    }
+
+    /// This replica and the time of its state.
+    pub fn answered(&self, as_of: Timestamp) -> Answered {
+        let row = self.reader().row();
+        let wall = Timestamp::from_wall(self.inner.clock.wall_ms());
+        Answered {
+            shard: row.descriptor.id,
+            replica: self.group().replica(),
+            leader: self.leads(),
+            timestamp: wall.max(row.last_timestamp),
+            as_of,
+        }
+    }
+}
+
+/// The error for a request to a shard that is being merged. The request had no effect.
+pub fn merge_in_progress(group: &Group) -> Error {
+    Error::unavailable(group.id(), "it is being merged; retry")
+}
+
+/// The error for a key of another write that is not decided yet. The request had no effect.
+pub(super) fn undecided(group: &Group) -> Error {
+    let reason = "a write to several shards uses one of the keys and is not decided yet; retry";
+    Error::unavailable(group.id(), reason)
+}
+
+/// The next leader has the outcome of the write.
+fn unreadable(request: RequestId) -> Error {
+    Error::Unknown { request, reason: "the leader cannot read its stored data".to_string() }
+}

@@ -1,0 +1,418 @@
+//! Routes: which shard has a key, and which node leads the shard, as far as this node has received. Pure:
+//! `router.rs` sends the requests.
+//!
+//! Routes come from placement, other nodes and rejected requests, late and in any order. They are hints: a
+//! node that is asked in vain reports a better route, or the route is dropped. If two shards overlap, the one
+//! with the higher `bounds` is newer, since a change of bounds raises it in every resulting shard. The older
+//! shard keeps the rest of its range. Keys without a route are looked up again, so gaps are harmless.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use crate::error::Error;
+use crate::types::shard::ShardDescriptor;
+use crate::types::{GroupId, Key, KeyRange, NodeId, ShardId};
+use crate::wire::request::ShardRoute;
+
+/// The known routes of a node.
+#[derive(Debug)]
+pub struct Routes {
+    /// The known key ranges by their start. They do not overlap.
+    parts: BTreeMap<Key, KeyPart>,
+    /// All shards that have a part, and no others.
+    shards: BTreeMap<ShardId, KnownShard>,
+    /// Shards whose routes were dropped because none of their replicas answered.
+    unanswered: BTreeMap<ShardId, ShardDescriptor>,
+    /// The number of the last change. Begins at 1: a client uses 0 to request everything.
+    changes: u64,
+}
+
+impl Default for Routes {
+    fn default() -> Routes {
+        Routes { parts: BTreeMap::new(), shards: BTreeMap::new(), unanswered: BTreeMap::new(), changes: 1 }
+    }
+}
+
+#[derive(Debug)]
+struct KeyPart {
+    end: Option<Key>,
+    shard: ShardId,
+}
+
+#[derive(Debug)]
+struct KnownShard {
+    shard: ShardDescriptor,
+    leader: Option<NodeId>,
+    /// Failed requests since the last answer.
+    failures: usize,
+    /// The number of the shard's last change.
+    change: u64,
+}
+
+/// Where to send a request for a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Target {
+    /// The shard that probably has the key.
+    pub shard: ShardId,
+    /// The leader's node if it is known, otherwise one with a replica.
+    pub node: NodeId,
+}
+
+impl Routes {
+    /// Updates a shard, and its leader if that is known. An older descriptor changes nothing.
+    pub fn learn(&mut self, shard: &ShardDescriptor, leader: Option<NodeId>) {
+        match self.shards.get(&shard.id) {
+            Some(known) if shard.epoch.is_before(known.shard.epoch) => {}
+            Some(known) if known.shard == *shard => {}
+            Some(_) | None => self.insert_shard(shard.clone()),
+        }
+        self.set_leader(shard.id, leader);
+    }
+
+    /// The target for a key when node `me` sends the request; `None` without a route.
+    pub fn target(&self, key: &[u8], me: NodeId) -> Option<Target> {
+        self.target_of(self.shard_of(key)?, me)
+    }
+
+    /// The target for a shard when node `me` sends the request.
+    pub fn target_of(&self, shard: ShardId, me: NodeId) -> Option<Target> {
+        let known = self.shards.get(&shard)?;
+        let replicas = known.shard.replicas.iter().map(|replica| replica.node);
+        let others: Vec<NodeId> = replicas.filter(|node| *node != me).collect();
+        let leader = known.leader.filter(|leader| *leader != me);
+        let turn = || others.get(known.failures % others.len().max(1)).copied();
+        let node = leader.or_else(turn)?;
+        Some(Target { shard, node })
+    }
+
+    /// The nodes with a replica of a shard; none if the last request for it has failed.
+    pub fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
+        let known = self.shards.get(&shard).filter(|known| known.failures == 0);
+        known.iter().flat_map(|known| &known.shard.replicas).map(|replica| replica.node).collect()
+    }
+
+    /// The target has answered, which shows whether it leads the shard.
+    pub fn reached(&mut self, target: Target, leads: bool) {
+        if let Some(known) = self.shards.get_mut(&target.shard) {
+            known.failures = 0;
+        }
+        self.set_leader(target.shard, leads.then_some(target.node));
+    }
+
+    /// The target has failed. Changes to the leader that it reports, or to another replica. Drops a shard
+    /// that was not where the route points, or all of whose replicas have failed.
+    pub fn refused(&mut self, target: Target, error: &Error) {
+        let Some(known) = self.shards.get_mut(&target.shard) else {
+            return;
+        };
+        let group = GroupId::Shard(target.shard);
+        match error {
+            Error::NotLeader { group: of, leader: Some(leader) }
+                if *of == group && *leader != target.node =>
+            {
+                self.set_leader(target.shard, Some(*leader));
+            }
+            Error::StaleEpoch { current, .. } => {
+                self.drop_shard(target.shard);
+                for shard in current {
+                    self.learn(shard, None);
+                }
+            }
+            Error::NotFound { .. } | Error::WrongNode { .. } => self.drop_shard(target.shard),
+            Error::NotLeader { .. }
+            | Error::Unavailable { .. }
+            | Error::Timeout { .. }
+            | Error::Unknown { .. } => {
+                known.leader = known.leader.filter(|leader| *leader != target.node);
+                known.failures += 1;
+                if known.failures > known.shard.replicas.len() {
+                    self.unanswered.insert(target.shard, known.shard.clone());
+                    self.drop_shard(target.shard);
+                }
+            }
+            Error::Invalid { .. }
+            | Error::Overloaded { .. }
+            | Error::NoSpace { .. }
+            | Error::KeyspaceFull { .. }
+            | Error::ClockAhead { .. }
+            | Error::ClockBehind { .. }
+            | Error::TooLateToKnow { .. }
+            | Error::Spanning { .. }
+            | Error::NoSum { .. }
+            | Error::WrongCluster { .. }
+            | Error::NoKeyspace { .. }
+            | Error::Unauthenticated { .. }
+            | Error::PermissionDenied { .. }
+            | Error::Internal(_) => {}
+        }
+    }
+
+    /// The shards whose routes were dropped since the last call, because none of their replicas answered.
+    pub fn take_unanswered(&mut self) -> Vec<ShardDescriptor> {
+        std::mem::take(&mut self.unanswered).into_values().collect()
+    }
+
+    /// The shard that has a key and its leader, as far as known.
+    pub fn locate(&self, key: &[u8]) -> Option<ShardRoute> {
+        let known = self.shards.get(&self.shard_of(key)?)?;
+        Some(known.route())
+    }
+
+    /// The number of the last change, at least 1.
+    pub fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    /// All routes that have changed since the change numbered `since`, ordered by key; 0 returns all routes.
+    pub fn changes_since(&self, since: u64) -> Vec<ShardRoute> {
+        let changed = self.shards.values().filter(|known| known.change > since);
+        let mut routes: Vec<ShardRoute> = changed.map(KnownShard::route).collect();
+        routes.sort_by(|one, other| one.shard.range.start.cmp(&other.shard.range.start));
+        routes
+    }
+
+    fn shard_of(&self, key: &[u8]) -> Option<ShardId> {
+        let (_, part) = self.parts.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        let inside = part.end.as_ref().is_none_or(|end| *key < **end);
+        inside.then_some(part.shard)
+    }
+
+    fn set_leader(&mut self, shard: ShardId, leader: Option<NodeId>) {
+        let Some(known) = self.shards.get_mut(&shard) else {
+            return;
+        };
+        if leader.is_some() && known.leader != leader {
+            self.changes += 1;
+            known.leader = leader;
+            known.change = self.changes;
+        }
+    }
+
+    fn drop_shard(&mut self, shard: ShardId) {
+        self.parts.retain(|_, part| part.shard != shard);
+        self.shards.remove(&shard);
+    }
+
+    /// Assigns the shard its range, except what newer shards have.
+    fn insert_shard(&mut self, shard: ShardDescriptor) {
+        let before = self.shards.get(&shard.id).and_then(|known| known.leader);
+        self.drop_shard(shard.id);
+        let mut free = vec![shard.range.clone()];
+        for (part, other) in self.overlapping(&shard.range) {
+            let bounds = self.shards[&other].shard.epoch.bounds;
+            if bounds < shard.epoch.bounds {
+                self.remove_range(&part, &shard.range, other);
+            } else {
+                free = free.iter().flat_map(|range| range.without(&part)).collect();
+            }
+        }
+        if free.is_empty() {
+            return;
+        }
+        for range in free {
+            self.insert(range, shard.id);
+        }
+        self.changes += 1;
+        let known = KnownShard {
+            // The leader stays, unless it is no longer a replica.
+            leader: before.filter(|leader| shard.replica_on(*leader).is_some()),
+            shard,
+            failures: 0,
+            change: self.changes,
+        };
+        self.shards.insert(known.shard.id, known);
+    }
+
+    fn overlapping(&self, range: &KeyRange) -> Vec<(KeyRange, ShardId)> {
+        let parts = self.parts.iter().map(|(start, part)| {
+            let range = KeyRange { start: start.clone(), end: part.end.clone() };
+            (range, part.shard)
+        });
+        parts.filter(|(part, _)| part.overlaps(range)).collect()
+    }
+
+    fn remove_range(&mut self, part: &KeyRange, range: &KeyRange, shard: ShardId) {
+        self.parts.remove(&part.start);
+        for rest in part.without(range) {
+            self.insert(rest, shard);
+        }
+        if !self.parts.values().any(|part| part.shard == shard) {
+            self.shards.remove(&shard);
+        }
+    }
+
+    fn insert(&mut self, range: KeyRange, shard: ShardId) {
+        let end = range.end;
+        self.parts.insert(range.start, KeyPart { end, shard });
+    }
+}
+
+impl KnownShard {
+    fn route(&self) -> ShardRoute {
+        ShardRoute { shard: self.shard.clone(), leader: self.leader }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::ReplicaId;
+    use crate::types::shard::{Epoch, Replica};
+
+    const ME: NodeId = NodeId(9);
+
+    /// `2@3[m,t)` is shard 2 with bounds 3 from m to t; an empty end means no end. Replicas on nodes 1, 2 and
+    /// 3.
+    fn shard(text: &str) -> ShardDescriptor {
+        let (name, range) = text.split_once('[').unwrap();
+        let (id, bounds) = name.split_once('@').unwrap();
+        let (start, end) = range.trim_end_matches(')').split_once(',').unwrap();
+        let id: u64 = id.parse().unwrap();
+        ShardDescriptor {
+            id: ShardId(id),
+            range: KeyRange {
+                start: Key::copy_from_slice(start.as_bytes()),
+                end: (!end.is_empty()).then(|| Key::copy_from_slice(end.as_bytes())),
+            },
+            epoch: Epoch { conf: 1, bounds: bounds.parse().unwrap() },
+            replicas: (1..=3)
+                .map(|node| Replica { id: ReplicaId(id * 10 + node), node: NodeId(node) })
+                .collect(),
+        }
+    }
+
+    fn routes(learned: &str) -> Routes {
+        let mut routes = Routes::default();
+        for text in learned.split_whitespace() {
+            routes.learn(&shard(text), None);
+        }
+        routes
+    }
+
+    /// The known parts in order, as `m..t:2`.
+    fn shown(routes: &Routes) -> String {
+        let text = |key: &[u8]| key.escape_ascii().to_string();
+        let parts = routes.parts.iter().map(|(start, part)| {
+            let end = part.end.as_ref().map_or(String::new(), |end| text(end));
+            format!("{}..{end}:{}", text(start), part.shard.0)
+        });
+        parts.collect::<Vec<_>>().join(" ")
+    }
+
+    #[track_caller]
+    fn check(learned: &str, expected: &str) {
+        assert_eq!(shown(&routes(learned)), expected, "after {learned}");
+    }
+
+    #[test]
+    fn newer_shards_replace_older_ones_in_any_order_of_arrival() {
+        check("1@1[,)", "..:1");
+        check("1@1[,) 2@2[m,)", "..m:1 m..:2");
+        check("1@1[,) 2@2[m,) 1@2[,m)", "..m:1 m..:2");
+        check("1@1[,) 1@2[,m)", "..m:1");
+        check("2@2[m,) 1@1[,)", "..m:1 m..:2");
+        check("1@1[,) 3@3[f,k)", "..f:1 f..k:3 k..:1");
+        check("3@3[f,k) 1@1[,)", "..f:1 f..k:3 k..:1");
+        check("3@3[f,k) 1@2[,m) 2@2[m,)", "..f:1 f..k:3 k..m:1 m..:2");
+        check("1@5[,m) 1@4[,)", "..m:1");
+        check("2@5[,) 1@4[,m)", "..:2");
+        check("1@1[,) 2@2[a,b) 3@2[b,c) 4@3[a,c)", "..a:1 a..c:4 c..:1");
+    }
+
+    #[test]
+    fn every_order_of_the_same_updates_gives_the_same_routes() {
+        let reports = ["1@1[,)", "1@2[,m)", "2@2[m,)", "2@3[m,t)", "3@3[t,)"];
+        let mut orders = vec![Vec::new()];
+        for report in reports {
+            orders = orders
+                .into_iter()
+                .flat_map(|order: Vec<&str>| {
+                    (0..=order.len()).map(move |at| {
+                        let mut order = order.clone();
+                        order.insert(at, report);
+                        order
+                    })
+                })
+                .collect();
+        }
+        for order in orders {
+            check(&order.join(" "), "..m:1 m..t:2 t..:3");
+        }
+    }
+
+    #[test]
+    fn the_target_is_the_leader_if_known_and_never_the_sender() {
+        let mut routes = routes("1@2[,m) 2@2[m,)");
+        let asked =
+            |routes: &Routes, key: &[u8], me| routes.target(key, me).map(|to| (to.shard.0, to.node.0));
+        assert_eq!(asked(&routes, b"a", ME), Some((1, 1)));
+        assert_eq!(asked(&routes, b"m", ME), Some((2, 1)));
+        assert_eq!(asked(&routes, b"m", NodeId(1)), Some((2, 2)));
+        routes.learn(&shard("2@2[m,)"), Some(NodeId(3)));
+        assert_eq!(asked(&routes, b"m", ME), Some((2, 3)));
+        assert_eq!(asked(&routes, b"m", NodeId(3)), Some((2, 1)));
+        routes.learn(&shard("2@3[m,t)"), None);
+        assert_eq!(asked(&routes, b"m", ME), Some((2, 3)), "the leader stays");
+        assert_eq!(asked(&routes, b"t", ME), None);
+    }
+
+    fn refuse(routes: &mut Routes, error: &Error) -> Option<u64> {
+        let target = routes.target(b"k", ME)?;
+        routes.refused(target, error);
+        routes.target(b"k", ME).map(|to| to.node.0)
+    }
+
+    #[test]
+    fn a_failure_changes_the_target_to_the_reported_leader_or_the_next_replica() {
+        let mut routes = routes("1@1[,)");
+        let group = GroupId::Shard(ShardId(1));
+        let named = |leader| Error::NotLeader { group, leader: Some(NodeId(leader)) };
+        assert_eq!(refuse(&mut routes, &named(3)), Some(3));
+        let unreachable = Error::unavailable("n3", "no connection");
+        assert_eq!(refuse(&mut routes, &unreachable), Some(2));
+        assert_eq!(refuse(&mut routes, &unreachable), Some(3));
+        routes.reached(routes.target(b"k", ME).unwrap(), false);
+        assert_eq!(refuse(&mut routes, &Error::invalid("key", "long")), Some(1));
+        assert_eq!(refuse(&mut routes, &unreachable), Some(2));
+        assert_eq!(refuse(&mut routes, &unreachable), Some(3));
+        assert_eq!(refuse(&mut routes, &unreachable), Some(1));
+        assert_eq!(refuse(&mut routes, &unreachable), None, "all replicas have failed");
+    }
+
+    #[test]
+    fn a_node_that_answered_as_leader_becomes_the_known_leader() {
+        let mut routes = routes("1@1[,)");
+        let second = routes.target(b"k", NodeId(1)).unwrap();
+        assert_eq!(second.node, NodeId(2));
+        routes.reached(second, true);
+        assert_eq!(routes.target(b"k", ME), Some(second));
+        assert_eq!(routes.locate(b"k").unwrap().leader, Some(NodeId(2)));
+    }
+
+    #[test]
+    fn a_shard_that_was_not_found_is_dropped() {
+        let lost = [
+            Error::NotFound { what: "r1".into() },
+            Error::StaleEpoch { group: GroupId::Shard(ShardId(1)), current: Vec::new() },
+        ];
+        for error in lost {
+            assert_eq!(refuse(&mut routes("1@1[,)"), &error), None);
+        }
+    }
+
+    #[test]
+    fn each_change_is_returned_once() {
+        let mut routes = routes("2@2[m,) 1@2[,m)");
+        let changed_since = |routes: &Routes, since| -> Vec<u64> {
+            let changed = routes.changes_since(since);
+            changed.iter().map(|route| route.shard.id.0).collect()
+        };
+        assert_eq!(changed_since(&routes, 0), [1, 2]);
+        let since = routes.changes();
+        routes.learn(&shard("1@2[,m)"), None);
+        assert_eq!((routes.changes(), changed_since(&routes, since)), (since, vec![]));
+        routes.learn(&shard("1@2[,m)"), Some(NodeId(2)));
+        routes.learn(&shard("1@2[,m)"), Some(NodeId(2)));
+        assert_eq!((routes.changes(), changed_since(&routes, since)), (since + 1, vec![1]));
+    }
+}

@@ -1,0 +1,218 @@
+//! Scrubbing: compares the stored data of all replicas of the shards that this node leads.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, warn};
+
+use crate::env::tasks::{TaskResult, background};
+use crate::error::{Error, Result};
+use crate::machine::MachineError;
+use crate::node::replicas::read_error::read_failed;
+use crate::node::replicas::replica::Replica;
+use crate::node::selfcheck::comparison;
+use crate::node::selfcheck::comparison::ComparisonResult;
+use crate::node::selfcheck::rounds;
+use crate::node::selfcheck::rounds::{NextScrub, ScrubRounds};
+use crate::shard::ReadError;
+use crate::telemetry::metrics;
+use crate::types::{Key, KeyRange, ReplicaId, shard};
+use crate::wire::request::{Check, CheckResult, HashedRange};
+
+use crate::node::selfcheck::driver::SelfCheck;
+
+/// Bytes of newest versions in one page.
+const PAGE_BYTES: u64 = 512 * 1024;
+/// How often a follower that lags behind the leader is asked again, and the pause in between.
+const PAGE_ATTEMPTS: usize = 5;
+const PAGE_PAUSE: Duration = Duration::from_millis(200);
+/// How often the reached key is saved. Rarely, so that an idle engine stays idle.
+const SAVE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The result of comparing one page.
+struct Compared {
+    page: HashedRange,
+    bytes: u64,
+    read: comparison::ReadResults<u64>,
+    result: ComparisonResult<u64>,
+}
+
+/// A compared page.
+struct Scrubbed {
+    upto: Option<Key>,
+    bytes: u64,
+    is_settled: bool,
+}
+
+fn has_no_difference(found: &Result<Option<Compared>, ReadError>) -> bool {
+    match found {
+        Ok(Some(Compared { read, result, .. })) => {
+            *result == ComparisonResult::Equal && read.diverged.is_empty() && !read.is_lost
+        }
+        Ok(None) => true,
+        Err(_) => false,
+    }
+}
+
+impl SelfCheck {
+    /// Compares the stored data of all led shards until `stop`.
+    pub async fn scrub(self, stop: CancellationToken) -> TaskResult {
+        let rate = self.options.scrub_bytes_per_s;
+        if rate == 0 {
+            return Ok(());
+        }
+        let mut saved = (self.checks.scrub_position().await?, Instant::now());
+        let mut rounds = ScrubRounds::new(saved.0.clone(), self.options.scrub_interval);
+        let began = Instant::now();
+        loop {
+            let led = self.led();
+            let pause = match rounds.next(began.elapsed()) {
+                _ if led.is_empty() => rounds::PAUSE,
+                NextScrub::Wait(pause) => pause,
+                NextScrub::Compare(range) => {
+                    let scrubbed = self.scrub_next(led, &range, rate);
+                    let Some((reached, is_settled)) = stop.run_until_cancelled(scrubbed).await else {
+                        return Ok(());
+                    };
+                    rounds.compared(reached, is_settled, began.elapsed());
+                    Duration::ZERO
+                }
+            };
+            let next_key = rounds.next_key();
+            if next_key != saved.0 && saved.1.elapsed() >= SAVE_INTERVAL {
+                self.checks.save_scrub_position(next_key.clone()).await?;
+                saved = (next_key, Instant::now());
+            }
+            if stop.run_until_cancelled(sleep(pause)).await.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Compares the first page of these keys that belongs to a led shard. Returns the key to continue from,
+    /// `None` at the end, and whether the page needs no further comparison.
+    async fn scrub_next(&self, led: Vec<Replica>, keys: &KeyRange, rate: u64) -> (Option<Key>, bool) {
+        // Read each descriptor once: the shard may be split at any time.
+        let mut led = led.into_iter().map(|it| (it.reader().descriptor(), it));
+        let Some((descriptor, replica)) = led.find(|(shard, _)| shard.range.overlaps(keys)) else {
+            return (None, true);
+        };
+        let end = descriptor.range.end;
+        let began = Instant::now();
+        let (bytes, reached, is_settled) = match self.scrub_page(&replica, &keys.start).await {
+            Ok(Some(Scrubbed { upto, bytes, is_settled })) => (bytes, upto, is_settled),
+            // The page belongs to another shard by now.
+            Ok(None) => (0, end, false),
+            Err(error) => {
+                warn!(%error, "page not compared; retrying soon");
+                (PAGE_BYTES, end, false)
+            }
+        };
+        // Every replica reads the same amount.
+        let read = bytes * descriptor.replicas.len() as u64;
+        let due = Duration::from_secs_f64(read as f64 / rate as f64);
+        sleep(due.saturating_sub(began.elapsed())).await;
+        (reached, is_settled)
+    }
+
+    async fn scrub_page(&self, replica: &Replica, from: &Key) -> Result<Option<Scrubbed>> {
+        let mut found = self.compare_page(replica, from).await;
+        // Quarantine a replica only for a difference that was found twice.
+        if !has_no_difference(&found) {
+            found = self.compare_page(replica, from).await;
+        }
+        // The next comparison shows whether the difference is gone.
+        let is_settled = has_no_difference(&found);
+        match found {
+            Ok(None) => Ok(None),
+            Ok(Some(compared)) => {
+                let Compared { page, bytes, read, result } = compared;
+                self.handle_unreadable(replica, read).await;
+                self.handle_result(replica, "stored data", result).await;
+                Ok(Some(Scrubbed { upto: page.range.end, bytes, is_settled }))
+            }
+            Err(ReadError::Machine(error)) => {
+                self.handle_unreadable_here(replica, &error).await;
+                Err(Error::Internal(error.0))
+            }
+            Err(error) => Err(read_failed(error, replica.group().id())),
+        }
+    }
+
+    /// Quarantines the replicas that cannot read their data.
+    pub(super) async fn handle_unreadable(&self, replica: &Replica, read: comparison::ReadResults<u64>) {
+        let shard = replica.reader().row().descriptor.id;
+        if read.is_lost {
+            metrics::replicas_differ();
+            error!(%shard, "stored data unreadable on all answering replicas: restore it from a backup");
+        }
+        for id in read.diverged {
+            metrics::replicas_differ();
+            error!(%shard, replica = %id, "replica cannot read its stored data, but another replica can");
+            if let Err(error) = self.quarantine(replica, id).await {
+                warn!(%shard, replica = %id, %error, "replica not quarantined yet; retrying");
+            }
+        }
+    }
+
+    /// This replica cannot read its data to find the end of the page, so the others cannot be asked about the
+    /// same page. At least one of them must be healthy.
+    async fn handle_unreadable_here(&self, replica: &Replica, error: &MachineError) {
+        let own = replica.group().replica();
+        error!(replica = %own, %error, "stored data cannot be read");
+        let others = self.state_of_others(replica).await;
+        let mut found = vec![(own, None)];
+        found.extend(others.healthy.into_iter().map(|id| (id, Some(0))));
+        self.handle_unreadable(replica, comparison::read(&found)).await;
+    }
+
+    async fn compare_page(&self, replica: &Replica, from: &Key) -> Result<Option<Compared>, ReadError> {
+        let (reader, from) = (replica.reader().clone(), from.clone());
+        let read = background(move || {
+            let Some(page) = reader.next_range(&from, PAGE_BYTES)? else {
+                return Ok(None);
+            };
+            let hashed = match reader.hash_range(&page) {
+                Ok(hashed) => Some(hashed),
+                Err(ReadError::Machine(error)) => {
+                    error!(%error, "stored data cannot be read");
+                    None
+                }
+                Err(error) => return Err(error),
+            };
+            Ok(Some((page, hashed)))
+        });
+        let Some((page, hashed)) = read.await? else {
+            return Ok(None);
+        };
+        let others = self.others(replica);
+        let asked = others.iter().map(|other| async {
+            let hash = self.hash_of(replica, *other, &page).await?;
+            Some((other.id, hash))
+        });
+        let answers = join_all(asked).await;
+        let mut found: Vec<(ReplicaId, Option<u64>)> = answers.into_iter().flatten().collect();
+        found.push((replica.group().replica(), hashed.map(|hashed| hashed.hash)));
+        let bytes = hashed.map_or(PAGE_BYTES, |hashed| hashed.bytes);
+        metrics::scrubbed(bytes);
+        let read = comparison::read(&found);
+        let result = comparison::compare(&read.values, others.len() + 1);
+        Ok(Some(Compared { page, bytes, read, result }))
+    }
+
+    /// Retries if the replica has not applied enough yet. `None`: it does not answer. `Some(None)`: it cannot
+    /// read its data.
+    async fn hash_of(&self, of: &Replica, peer: shard::Replica, page: &HashedRange) -> Option<Option<u64>> {
+        for _ in 0..PAGE_ATTEMPTS {
+            match self.ask(of, peer, Check::RangeHash(page.clone())).await {
+                Ok(CheckResult::RangeHash(hash)) => return Some(Some(hash)),
+                Ok(CheckResult::Unreadable) => return Some(None),
+                Ok(CheckResult::RollingHashes(_) | CheckResult::Quarantined) => return None,
+                Err(_) => sleep(PAGE_PAUSE).await,
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,236 @@
+//! Operators that an administrator requests: moving a replica, merging two shards. Pure.
+
+use std::collections::BTreeSet;
+
+use crate::placement::plan::Excluded;
+use crate::placement::shard::ShardView;
+use crate::placement::view::View;
+use crate::types::operator::{Action, Goal, Operator};
+use crate::types::policy::Policy;
+use crate::types::{NodeId, ShardId, Timestamp};
+
+/// Moves a replica of a shard from one node to another. The error says why this is not possible.
+pub fn move_replica(
+    view: &View,
+    policy: &Policy,
+    now: Timestamp,
+    (id, from, to): (ShardId, NodeId, NodeId),
+) -> Result<Operator, String> {
+    let shard = view.shards.get(&id);
+    let shard = shard.ok_or_else(|| format!("{id} does not exist"))?;
+    let leaving = shard.voter_on(from);
+    let leaving = leaving.ok_or_else(|| format!("{id} has no replica on {from}"))?;
+    if shard.voter_on(to).is_some() {
+        return Err(format!("{id} already has a replica on {to}"));
+    }
+    let node = view.nodes.get(&to);
+    let node = node.ok_or_else(|| format!("{to} does not exist"))?;
+    if let Err(unfit) = node.fitness(id, policy) {
+        return Err(format!("{to} {unfit}"));
+    }
+    let rule = view.rule(shard, policy);
+    if let Some(excluded) = Excluded::by_labels(rule, &node.labels) {
+        return Err(format!("{to} {excluded}, according to the placement rule for {id}"));
+    }
+    let expires_ms = now.wall_ms() + policy.copy_time(shard.bytes).as_millis() as u64;
+    Ok(Operator {
+        shard: id,
+        goal: Goal::Order,
+        action: Action::Move { from: leaving, to },
+        reason: "requested by an administrator".to_owned(),
+        epoch: shard.descriptor.epoch,
+        voters: shard.voters().collect(),
+        bytes: shard.bytes,
+        expires: Timestamp::from_wall(expires_ms),
+    })
+}
+
+/// Merges a shard with its right neighbour. The error says why this is not possible and what to do first.
+pub fn merge(view: &View, policy: &Policy, now: Timestamp, id: ShardId) -> Result<Operator, String> {
+    let left = view.shards.get(&id);
+    let left = left.ok_or_else(|| format!("{id} does not exist"))?;
+    let right = right_of(view, left)?;
+    check_free(view, left)?;
+    check_free(view, right)?;
+    check_rule(view, left, right)?;
+    check_nodes(left, right)?;
+    check_size(policy, left, right)?;
+    let expires_ms = now.wall_ms() + policy.operator_time.as_millis() as u64;
+    Ok(Operator {
+        shard: id,
+        goal: Goal::Order,
+        action: Action::Merge { right: right.descriptor.id, epoch: right.descriptor.epoch },
+        reason: "requested by an administrator".to_owned(),
+        epoch: left.descriptor.epoch,
+        voters: left.voters().collect(),
+        bytes: 0,
+        expires: Timestamp::from_wall(expires_ms),
+    })
+}
+
+fn right_of<'a>(view: &'a View, left: &ShardView) -> Result<&'a ShardView, String> {
+    let id = left.descriptor.id;
+    let Some(end) = &left.descriptor.range.end else {
+        return Err(format!("{id} is the last shard and has no right neighbour"));
+    };
+    let neighbours = view.shards.values();
+    let neighbours = neighbours.filter(|shard| shard.descriptor.range.start == end);
+    let right = neighbours.max_by_key(|shard| shard.descriptor.epoch.bounds);
+    right.ok_or_else(|| format!("the right neighbour of {id} has not been reported to placement yet; retry"))
+}
+
+fn check_free(view: &View, shard: &ShardView) -> Result<(), String> {
+    let id = shard.descriptor.id;
+    let mut operators = view.operators.values();
+    let takes = |it: &&Operator| it.shard == id || it.action.absorbed() == Some(id);
+    if let Some(operator) = operators.find(takes) {
+        return Err(format!(
+            "another operator is in progress: {operator}; to cancel it, run `quorate operator cancel {}`",
+            operator.shard
+        ));
+    }
+    match shard.learner() {
+        Some(learner) => Err(format!("a replica of {id} is being added on {}; retry later", learner.node)),
+        None => Ok(()),
+    }
+}
+
+fn check_rule(view: &View, left: &ShardView, right: &ShardView) -> Result<(), String> {
+    let (left, right) = (&left.descriptor, &right.descriptor);
+    let mut both = left.range.clone();
+    both.end.clone_from(&right.range.end);
+    match view.wanted_bound(&both) {
+        Some(bound) => Err(format!("{bound}, so {} and {} cannot be merged", left.id, right.id)),
+        None => Ok(()),
+    }
+}
+
+fn check_nodes(left: &ShardView, right: &ShardView) -> Result<(), String> {
+    let nodes = |shard: &ShardView| -> BTreeSet<NodeId> { shard.voters().map(|voter| voter.node).collect() };
+    let (here, there) = (nodes(left), nodes(right));
+    if here == there {
+        return Ok(());
+    }
+    let (left, right) = (left.descriptor.id, right.descriptor.id);
+    let not_together = format!(
+        "{left} is on {} and {right} is on {}, but both must be on the same nodes",
+        list(&here),
+        list(&there)
+    );
+    let relocation = there.difference(&here).next().zip(here.difference(&there).next());
+    Err(match relocation {
+        Some((from, to)) => {
+            format!("{not_together}; first run `quorate shard move {right} --id --from {from} --to {to}`")
+        }
+        None => not_together,
+    })
+}
+
+fn check_size(policy: &Policy, left: &ShardView, right: &ShardView) -> Result<(), String> {
+    let (bytes, keys) = (left.bytes + right.bytes, left.keys + right.keys);
+    if keys >= policy.split_keys {
+        return Err(format!(
+            "together they have {keys} keys, and shards are split at {} keys",
+            policy.split_keys
+        ));
+    }
+    match bytes >= policy.split_bytes {
+        true => Err(format!(
+            "together they have {bytes} bytes, and shards are split at {} bytes",
+            policy.split_bytes
+        )),
+        false => Ok(()),
+    }
+}
+
+fn list(nodes: &BTreeSet<NodeId>) -> String {
+    let names: Vec<String> = nodes.iter().map(ToString::to_string).collect();
+    names.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::types::rule::Rule;
+    use crate::types::shard::{Epoch, Replica, ShardDescriptor};
+    use crate::types::{KeyRange, ReplicaId};
+
+    use super::*;
+
+    fn shard(id: u64, start: &'static str, end: &'static str, nodes: &[u64]) -> ShardView {
+        let replicas =
+            nodes.iter().map(|node| Replica { id: ReplicaId(10 * id + node), node: NodeId(*node) });
+        ShardView::new(ShardDescriptor {
+            id: ShardId(id),
+            range: KeyRange { start: start.into(), end: (!end.is_empty()).then(|| end.into()) },
+            epoch: Epoch { conf: 1, bounds: id },
+            replicas: replicas.collect(),
+        })
+    }
+
+    fn view(shards: Vec<ShardView>) -> View {
+        let shards = shards.into_iter();
+        View { shards: shards.map(|shard| (shard.descriptor.id, shard)).collect(), ..View::default() }
+    }
+
+    /// s1, s2 and s3, from left to right.
+    fn three_shards() -> View {
+        view(vec![
+            shard(1, "", "g", &[1, 2, 3]),
+            shard(2, "g", "m", &[3, 2, 1]),
+            shard(3, "m", "", &[1, 4, 5]),
+        ])
+    }
+
+    fn request_merge(view: &View, id: u64) -> Result<Operator, String> {
+        merge(view, &Policy::default(), Timestamp::from_wall(1_000), ShardId(id))
+    }
+
+    #[test]
+    fn neighbours_on_the_same_nodes_can_be_merged() {
+        let operator = request_merge(&three_shards(), 1).unwrap();
+        assert_eq!(operator.to_string(), "s1: merge with s2 (requested: requested by an administrator)");
+        let right = Epoch { conf: 1, bounds: 2 };
+        assert!(matches!(operator.action, Action::Merge { epoch, .. } if epoch == right));
+        assert_eq!(operator.expires, Timestamp::from_wall(31_000));
+    }
+
+    #[test]
+    fn an_impossible_merge_is_rejected_with_the_next_step() {
+        let error_for = |view: &View, id| request_merge(view, id).unwrap_err();
+        let mut view = three_shards();
+        assert_eq!(error_for(&view, 9), "s9 does not exist");
+        assert_eq!(error_for(&view, 3), "s3 is the last shard and has no right neighbour");
+        assert_eq!(
+            error_for(&view, 2),
+            "s2 is on n1, n2, n3 and s3 is on n1, n4, n5, but both must be on the same nodes; first run \
+             `quorate shard move s3 --id --from n4 --to n2`"
+        );
+        view.rules = vec![Rule { prefix: "g".into(), ..Rule::default() }];
+        let crosses_rule = "a placement rule begins or ends at g, so s1 and s2 cannot be merged";
+        assert_eq!(error_for(&view, 1), crosses_rule);
+        let mut view = three_shards();
+        let left = view.shards.get_mut(&ShardId(1)).unwrap();
+        left.learners.insert(ReplicaId(12));
+        assert_eq!(error_for(&view, 1), "a replica of s1 is being added on n2; retry later");
+        let mut view = three_shards();
+        let left = view.shards.get_mut(&ShardId(1)).unwrap();
+        left.bytes = Policy::default().split_bytes;
+        let too_large = "together they have 536870912 bytes, and shards are split at 536870912 bytes";
+        assert_eq!(error_for(&view, 1), too_large);
+        let mut view = three_shards();
+        view.shards.remove(&ShardId(2));
+        let not_reported = "the right neighbour of s1 has not been reported to placement yet; retry";
+        assert_eq!(error_for(&view, 1), not_reported);
+    }
+
+    #[test]
+    fn a_shard_with_another_operator_cannot_be_merged() {
+        let mut view = three_shards();
+        let other = request_merge(&view, 1).unwrap();
+        view.operators.insert(ShardId(1), other);
+        let in_progress = "another operator is in progress: s1: merge with s2 (requested: requested by an \
+                     administrator); to cancel it, run `quorate operator cancel s1`";
+        assert_eq!(request_merge(&view, 1).unwrap_err(), in_progress);
+        assert_eq!(request_merge(&view, 2).unwrap_err(), in_progress);
+    }
+}

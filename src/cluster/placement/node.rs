@@ -1,0 +1,338 @@
+//! The state of one node as placement observes it. Pure.
+//!
+//! [`Duty`] is what an administrator has requested of the node; it is replicated. [`Health`] is derived from
+//! the node's reports and the thresholds of the policy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use crate::types::node::{Duty, Role};
+use crate::types::policy::Policy;
+use crate::types::rule::Labels;
+use crate::types::{NodeId, ShardId};
+
+/// How much longer a node that is starting keeps its replicas. Limited, since a node can fail at each start.
+const START_TIME_MAX: Duration = Duration::from_secs(3_600);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// It reports and is as fast as the other nodes.
+    Up,
+    /// Its clock differs from the clocks of most nodes, or did so recently.
+    WrongClock,
+    /// It is much slower than the other nodes, or was so recently.
+    Slow,
+    /// It has not reported for some seconds.
+    Suspect,
+    /// It has not reported for so long that its replicas are replaced, or another node has replaced it.
+    Dead,
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Health::Up => "up",
+            Health::WrongClock => "wrong-clock",
+            Health::Slow => "slow",
+            Health::Suspect => "suspect",
+            Health::Dead => "dead",
+        })
+    }
+}
+
+/// Why a node gets no replicas and no leadership.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unfit {
+    /// Its role excludes this group.
+    Role(Role),
+    /// It is being drained.
+    Draining,
+    /// It is being decommissioned.
+    Leaving,
+    /// Its health is not good.
+    Health(Health),
+}
+
+impl fmt::Display for Unfit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Unfit::Role(Role::Placement) => write!(f, "has the role placement"),
+            Unfit::Role(Role::Both | Role::Data) => write!(f, "has the role data"),
+            Unfit::Draining => write!(f, "is being drained"),
+            Unfit::Leaving => write!(f, "is being decommissioned"),
+            Unfit::Health(Health::WrongClock) => write!(f, "has a wrong clock"),
+            Unfit::Health(health) => write!(f, "is {health}"),
+        }
+    }
+}
+
+/// The state of one node at one moment.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NodeView {
+    pub id: NodeId,
+    pub labels: Labels,
+    pub role: Role,
+    /// What an administrator has requested of it.
+    pub duty: Duty,
+    /// The size of its disk; 0 until the node has reported it.
+    pub capacity_bytes: u64,
+    /// Used bytes of the disk, by Quorate and others.
+    pub used_bytes: u64,
+    /// Time since its last report.
+    pub silent_for: Duration,
+    /// Whether it has just answered that it is starting.
+    pub is_starting: bool,
+    /// Whether another member with its name and address reports.
+    pub is_replaced: bool,
+    /// Duration of a sync of its log.
+    pub sync: Duration,
+    /// Duration of a round trip to the other nodes.
+    pub round_trip: Duration,
+    /// Time since it was last among the [`slow_nodes`]; `None` when that has not been observed.
+    pub slow_ago: Option<Duration>,
+    /// The time that its clock shows, in milliseconds since a moment that is the same for all nodes of the
+    /// view; `None` when it has not reported a time.
+    pub clock_ms: Option<i64>,
+    /// By how many milliseconds its clock is ahead of the other nodes' (negative: behind), if it is among the
+    /// [`wrong_clocks`] or was so recently.
+    pub clock_ahead_ms: Option<i64>,
+    /// How busy its processors were during the last seconds, in percent; `None` if unknown.
+    pub processor_percent: Option<u64>,
+}
+
+impl NodeView {
+    /// Its health according to the policy's thresholds.
+    pub fn health(&self, policy: &Policy) -> Health {
+        let start_time = if self.is_starting { START_TIME_MAX } else { Duration::ZERO };
+        if self.silent_for >= policy.replace_after.saturating_add(start_time) {
+            return Health::Dead;
+        }
+        if self.silent_for >= policy.suspect_after {
+            // It cannot return while another node has its address, so waiting would only leave its groups at risk.
+            return if self.is_replaced { Health::Dead } else { Health::Suspect };
+        }
+        match self.slow_ago {
+            Some(ago) if ago < policy.slow_recovery => Health::Slow,
+            Some(_) | None if self.clock_ahead_ms.is_some() => Health::WrongClock,
+            Some(_) | None => Health::Up,
+        }
+    }
+
+    /// Whether it may get a replica of this shard (or of placement's group) or the leadership of one that it
+    /// has.
+    pub fn fitness(&self, shard: ShardId, policy: &Policy) -> Result<(), Unfit> {
+        if !self.is_for(shard) {
+            return Err(Unfit::Role(self.role));
+        }
+        match self.duty {
+            Duty::Drain => return Err(Unfit::Draining),
+            Duty::Leave => return Err(Unfit::Leaving),
+            Duty::Serve => {}
+        }
+        match self.health(policy) {
+            Health::Up => Ok(()),
+            health @ (Health::WrongClock | Health::Slow | Health::Suspect | Health::Dead) => {
+                Err(Unfit::Health(health))
+            }
+        }
+    }
+
+    /// Whether its role permits a replica of this shard or of placement's group.
+    pub fn is_for(&self, shard: ShardId) -> bool {
+        match self.role {
+            Role::Both => true,
+            Role::Data => shard != ShardId::PLACEMENT,
+            Role::Placement => shard == ShardId::PLACEMENT,
+        }
+    }
+
+    /// Whether it has reported the size of its disk. It does so shortly after its start.
+    pub fn has_reported_disk(&self) -> bool {
+        self.capacity_bytes > 0
+    }
+
+    /// Whether its disk has enough space for this many more bytes. True while the size of the disk is
+    /// unknown.
+    pub fn has_disk_space(&self, more_bytes: u64, policy: &Policy) -> bool {
+        if !self.has_reported_disk() {
+            return true;
+        }
+        let usable = self.capacity_bytes / 100 * policy.full_percent;
+        self.used_bytes.saturating_add(more_bytes) <= usable
+    }
+}
+
+/// The label with the region of a node.
+const REGION: &str = "region";
+
+/// The nodes that are much slower than the others at this moment. The caller remembers when each was last
+/// among them.
+pub fn slow_nodes(nodes: &BTreeMap<NodeId, NodeView>, policy: &Policy) -> BTreeSet<NodeId> {
+    let reporting = || nodes.values().filter(|node| node.silent_for < policy.suspect_after);
+    let slow = reporting().filter(|node| {
+        let peers = || reporting().filter(|peer| peer.id != node.id);
+        // From another region, every round trip is long.
+        let near = peers().filter(|peer| !are_in_different_regions(node, peer));
+        is_slow(node.sync, peers().map(|peer| peer.sync), policy)
+            || is_slow(node.round_trip, near.map(|peer| peer.round_trip), policy)
+    });
+    slow.map(|node| node.id).collect()
+}
+
+/// Whether a time is far above the median of the others. Nodes without measurements are ignored.
+fn is_slow(time: Duration, others: impl Iterator<Item = Duration>, policy: &Policy) -> bool {
+    let median = median(others.filter(|time| !time.is_zero()).collect());
+    median.is_some_and(|median| time > policy.slow_min.max(median * policy.slow_times))
+}
+
+/// False if the region of one is unknown.
+fn are_in_different_regions(one: &NodeView, other: &NodeView) -> bool {
+    let regions = one.labels.get(REGION).zip(other.labels.get(REGION));
+    regions.is_some_and(|(one, other)| one != other)
+}
+
+/// Synchronized clocks differ by less. Requests whose ids are further ahead of a leader's clock have to wait.
+const CLOCKS_APART_MS_MAX: u64 = 1_000;
+
+/// The nodes whose clocks differ from the clocks of most nodes, and by how many milliseconds they are ahead.
+/// Empty when no majority of the reported clocks agrees, since the correct time is unknown then.
+pub fn wrong_clocks(nodes: &BTreeMap<NodeId, NodeView>, policy: &Policy) -> BTreeMap<NodeId, i64> {
+    let reporting = nodes.values().filter(|node| node.silent_for < policy.suspect_after);
+    let with_clock = reporting.filter_map(|node| Some((node.id, node.clock_ms?)));
+    let mut clocks: Vec<(NodeId, i64)> = with_clock.collect();
+    clocks.sort_by_key(|(_, clock_ms)| *clock_ms);
+    // If most clocks agree, the median is one of them.
+    let Some((_, middle_ms)) = clocks.get(clocks.len() / 2).copied() else {
+        return BTreeMap::new();
+    };
+    let (right, wrong): (Vec<_>, Vec<_>) = clocks
+        .iter()
+        .map(|(node, clock_ms)| (*node, clock_ms.saturating_sub(middle_ms)))
+        .partition(|(_, ahead_ms)| ahead_ms.unsigned_abs() <= CLOCKS_APART_MS_MAX);
+    match right.len() > wrong.len() {
+        true => wrong.into_iter().collect(),
+        false => BTreeMap::new(),
+    }
+}
+
+/// The lower one of two middle values.
+fn median(mut times: Vec<Duration>) -> Option<Duration> {
+    times.sort_unstable();
+    times.get(times.len().checked_sub(1)? / 2).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(silent_s: u64, slow_ago_s: Option<u64>) -> NodeView {
+        NodeView {
+            silent_for: Duration::from_secs(silent_s),
+            slow_ago: slow_ago_s.map(Duration::from_secs),
+            ..NodeView::default()
+        }
+    }
+
+    #[test]
+    fn health_follows_from_missing_reports_and_slowness() {
+        let policy = Policy::default();
+        for (silent_s, slow_ago_s, health) in [
+            (0, None, Health::Up),
+            (4, Some(60), Health::Up),
+            (4, Some(59), Health::Slow),
+            (5, Some(0), Health::Suspect),
+            (299, None, Health::Suspect),
+            (300, None, Health::Dead),
+        ] {
+            assert_eq!(node(silent_s, slow_ago_s).health(&policy), health);
+        }
+    }
+
+    #[test]
+    fn only_a_healthy_node_in_service_is_fit() {
+        let policy = Policy::default();
+        let fitness = |role, duty, silent_s| {
+            let node = NodeView { role, duty, ..node(silent_s, None) };
+            node.fitness(ShardId(1), &policy)
+        };
+        assert_eq!(fitness(Role::Data, Duty::Serve, 0), Ok(()));
+        let role = Role::Placement;
+        assert_eq!(fitness(role, Duty::Serve, 0), Err(Unfit::Role(role)));
+        assert_eq!(fitness(Role::Both, Duty::Drain, 0), Err(Unfit::Draining));
+        assert_eq!(fitness(Role::Both, Duty::Leave, 0), Err(Unfit::Leaving));
+        let suspect = Err(Unfit::Health(Health::Suspect));
+        assert_eq!(fitness(Role::Both, Duty::Serve, 9), suspect);
+    }
+
+    #[test]
+    fn a_clock_that_differs_from_most_nodes_is_wrong() {
+        let policy = Policy::default();
+        let wrong = |clocks_ms: &[Option<i64>]| -> Vec<(u64, i64)> {
+            let nodes = (1..).zip(clocks_ms).map(|(id, clock_ms)| {
+                let node = NodeView { id: NodeId(id), clock_ms: *clock_ms, ..NodeView::default() };
+                (node.id, node)
+            });
+            let wrong = wrong_clocks(&nodes.collect(), &policy).into_iter();
+            wrong.map(|(node, ahead_ms)| (node.0, ahead_ms)).collect()
+        };
+        let hour_ms = 3_600_000;
+        assert_eq!(wrong(&[Some(0), Some(hour_ms), Some(900)]), [(2, hour_ms - 900)]);
+        assert_eq!(wrong(&[Some(0), Some(-hour_ms), Some(0)]), [(2, -hour_ms)]);
+        assert_eq!(wrong(&[Some(0), Some(1_000), Some(0)]), [], "the difference is small");
+        assert_eq!(wrong(&[Some(0), Some(hour_ms)]), [], "either may be right");
+        let halves = [Some(0), Some(0), Some(hour_ms), Some(hour_ms)];
+        assert_eq!(wrong(&halves), []);
+        // Nodes of earlier versions do not report their time.
+        assert_eq!(wrong(&[None, None, Some(hour_ms)]), []);
+        assert_eq!(wrong(&[None, Some(0), Some(0), Some(hour_ms)]), [(4, hour_ms)]);
+    }
+
+    #[test]
+    fn a_node_far_above_the_median_of_the_others_is_slow() {
+        let policy = Policy::default();
+        let slow = |syncs_ms: &[u64]| -> Vec<u64> {
+            let nodes = (1..).zip(syncs_ms).map(|(id, sync_ms)| {
+                let node =
+                    NodeView { id: NodeId(id), sync: Duration::from_millis(*sync_ms), ..NodeView::default() };
+                (node.id, node)
+            });
+            let slow = slow_nodes(&nodes.collect(), &policy);
+            slow.into_iter().map(|node| node.0).collect()
+        };
+        assert_eq!(slow(&[10, 10, 60]), [3]);
+        assert_eq!(slow(&[10, 10, 50]), [0; 0], "five times is not far above");
+        assert_eq!(slow(&[1, 1, 40]), [0; 0], "below the minimum of 50 ms");
+        assert_eq!(slow(&[20, 20, 200, 200]), [3, 4]);
+        assert_eq!(slow(&[200, 200, 200]), [0; 0], "all are alike");
+        assert_eq!(slow(&[900]), [0; 0], "there is no other node to compare with");
+        assert_eq!(slow(&[0, 0, 0, 60, 60, 60]), [0; 0], "three are idle");
+        assert_eq!(slow(&[0, 0, 10, 60]), [4]);
+    }
+
+    #[test]
+    fn round_trips_are_compared_within_a_region() {
+        let policy = Policy::default();
+        let slow = |nodes: &[(&str, u64)]| -> Vec<u64> {
+            let nodes = (1..).zip(nodes).map(|(id, (region, round_trip_ms))| {
+                let region = Some(region).filter(|region| !region.is_empty());
+                let node = NodeView {
+                    id: NodeId(id),
+                    labels: region
+                        .map(|region| (REGION.to_owned(), (*region).to_owned()))
+                        .into_iter()
+                        .collect(),
+                    round_trip: Duration::from_millis(*round_trip_ms),
+                    ..NodeView::default()
+                };
+                (node.id, node)
+            });
+            slow_nodes(&nodes.collect(), &policy).into_iter().map(|node| node.0).collect()
+        };
+        // As between Virginia, Ohio and Frankfurt.
+        assert_eq!(slow(&[("virginia", 12), ("ohio", 12), ("frankfurt", 90)]), [0; 0]);
+        assert_eq!(slow(&[("", 12), ("", 12), ("", 90)]), [3], "their regions are unknown");
+        assert_eq!(slow(&[("us", 1), ("us", 1), ("us", 90), ("eu", 90), ("eu", 90)]), [3]);
+        assert_eq!(slow(&[("us", 12), ("us", 12), ("", 90)]), [3]);
+    }
+}

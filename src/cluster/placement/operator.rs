@@ -1,0 +1,242 @@
+//! The progress of an operator: which step comes next for its shard. Pure.
+//!
+//! An operator is recorded in placement's state before its first step begins, so it survives a change of
+//! placement's leader. A shard has at most one operator. The leader of the shard carries it out in *steps*,
+//! one at a time; placement sends the next step in its answers to the node's reports. The next step is not
+//! stored: it follows from the current state of the shard ([`progress`]). So a step that is sent twice,
+//! or by two leaders of placement, is still one step.
+//!
+//! Each step is complete in itself. [`Step::AddReplica`] adds a learner, waits until it has caught up and
+//! makes it a voter. [`Step::RemoveReplica`] transfers the leadership first if the replica leads. A move adds
+//! a replica and then removes the other, so the shard never has fewer voters than before.
+//!
+//! Each step names the shard's epoch for which it was decided, and a node rejects a step with an older epoch.
+//! An operator is *stale* when the shard has been changed by anything else than this operator, for instance a
+//! split or another membership change.
+
+use std::time::Duration;
+
+use crate::placement::shard::ShardView;
+use crate::types::NodeId;
+use crate::types::operator::{Action, Operator, Step};
+use crate::types::policy::Policy;
+use crate::types::shard::{Epoch, Replica, ShardDescriptor};
+
+/// A replica that has not taken the leadership after this time will not take it: an election takes less than
+/// a second.
+const TRANSFER_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The progress of an operator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Progress {
+    /// The next step, and the epoch of the shard that it applies to.
+    Next(Step, Epoch),
+    /// The shard is in the planned state.
+    Done,
+    /// The shard has changed in another way than planned.
+    Stale,
+}
+
+/// The next step for the shard in its current state.
+pub fn progress(operator: &Operator, shard: &ShardView) -> Progress {
+    if is_done(operator, shard) {
+        return Progress::Done;
+    }
+    if !is_allowed(operator, shard) {
+        return Progress::Stale;
+    }
+    Progress::Next(step(operator, shard), shard.descriptor.epoch)
+}
+
+/// The node that is to get a replica or the leadership and has not begun to, and how long to wait for it.
+/// A learner counts as begun.
+pub fn pending_target(
+    operator: &Operator,
+    shard: &ShardDescriptor,
+    policy: &Policy,
+) -> Option<(NodeId, Duration)> {
+    match operator.action {
+        Action::Add { to } | Action::Move { to, .. } => {
+            let is_there = shard.replica_on(to).is_some();
+            (!is_there).then_some((to, policy.operator_time))
+        }
+        Action::Transfer { to, .. } => Some((to, TRANSFER_TIME_MAX)),
+        Action::Remove { .. } | Action::Split { .. } | Action::Merge { .. } => None,
+    }
+}
+
+fn is_done(operator: &Operator, shard: &ShardView) -> bool {
+    let is_gone = |replica: &Replica| !shard.descriptor.replicas.contains(replica);
+    match &operator.action {
+        Action::Add { to } => shard.voter_on(*to).is_some(),
+        Action::Remove { replica } => is_gone(replica),
+        Action::Move { from, to } => is_gone(from) && shard.voter_on(*to).is_some(),
+        Action::Transfer { to, .. } => shard.leading().is_some_and(|leading| leading.node == *to),
+        Action::Split { .. } => shard.descriptor.epoch.bounds > operator.epoch.bounds,
+        // A merge gives the shard higher bounds than both shards had.
+        Action::Merge { epoch, .. } => {
+            shard.descriptor.epoch.bounds > operator.epoch.bounds.max(epoch.bounds)
+        }
+    }
+}
+
+/// Whether the shard differs from its planned state only by this operator's own steps.
+fn is_allowed(operator: &Operator, shard: &ShardView) -> bool {
+    let epoch = shard.descriptor.epoch;
+    let voters = |to: Option<NodeId>| {
+        let known = shard.voters().filter(|voter| Some(voter.node) != to);
+        known.eq(operator.voters.iter().copied())
+    };
+    match &operator.action {
+        Action::Add { to } => epoch.bounds == operator.epoch.bounds && voters(Some(*to)),
+        Action::Move { to, .. } => epoch.bounds == operator.epoch.bounds && voters(Some(*to)),
+        Action::Remove { .. } => epoch.bounds == operator.epoch.bounds && voters(None),
+        // Another leader was not elected because of this operator.
+        Action::Transfer { from, to } => {
+            shard.voter_on(*to).is_some() && shard.leading().is_some_and(|leading| leading.node == *from)
+        }
+        Action::Split { .. } | Action::Merge { .. } => epoch == operator.epoch,
+    }
+}
+
+fn step(operator: &Operator, shard: &ShardView) -> Step {
+    match &operator.action {
+        Action::Add { to } => Step::AddReplica(*to),
+        Action::Remove { replica } => Step::RemoveReplica(*replica),
+        Action::Move { from, to } => match shard.voter_on(*to) {
+            None => Step::AddReplica(*to),
+            // Transfer the leadership to the planned node, rather than to whichever replica wins an
+            // election.
+            Some(_) if shard.leader == Some(from.id) => Step::TransferLeader(*to),
+            Some(_) => Step::RemoveReplica(*from),
+        },
+        Action::Transfer { to, .. } => Step::TransferLeader(*to),
+        Action::Split { at } => Step::Split(at.clone()),
+        Action::Merge { right, epoch } => Step::Merge { right: *right, epoch: *epoch },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::types::operator::{Goal, SplitPoint};
+    use crate::types::{KeyRange, ReplicaId, ShardId, Timestamp};
+
+    use super::*;
+
+    /// Replica `r` is on node `r % 10`.
+    fn replica(id: u64) -> Replica {
+        Replica { id: ReplicaId(id), node: NodeId(id % 10) }
+    }
+
+    fn shard(leader: u64, voters: &[u64], learners: &[u64], bounds: u64) -> ShardView {
+        let ids = voters.iter().chain(learners);
+        let mut shard = ShardView::new(ShardDescriptor {
+            id: ShardId(1),
+            range: KeyRange::ALL,
+            epoch: Epoch { conf: 7, bounds },
+            replicas: ids.map(|id| replica(*id)).collect(),
+        });
+        shard.learners = learners.iter().copied().map(ReplicaId).collect();
+        shard.leader = Some(ReplicaId(leader));
+        shard
+    }
+
+    /// Planned for the voters r1 (the leader), r2 and r3.
+    fn operator(action: Action) -> Operator {
+        Operator {
+            shard: ShardId(1),
+            goal: Goal::Repair,
+            action,
+            reason: String::new(),
+            epoch: Epoch { conf: 7, bounds: 1 },
+            voters: [1, 2, 3].map(replica).into(),
+            bytes: 0,
+            expires: Timestamp(9),
+        }
+    }
+
+    fn step(step: Step) -> Progress {
+        Progress::Next(step, Epoch { conf: 7, bounds: 1 })
+    }
+
+    fn moves(from: u64) -> Operator {
+        operator(Action::Move { from: replica(from), to: NodeId(4) })
+    }
+
+    #[test]
+    fn a_move_adds_a_replica_then_transfers_leadership_then_removes_the_old_one() {
+        let operator = moves(1);
+        let add = step(Step::AddReplica(NodeId(4)));
+        assert_eq!(progress(&operator, &shard(1, &[1, 2, 3], &[], 1)), add);
+        assert_eq!(progress(&operator, &shard(1, &[1, 2, 3], &[14], 1)), add);
+        let transfer_step = step(Step::TransferLeader(NodeId(4)));
+        assert_eq!(progress(&operator, &shard(1, &[1, 2, 3, 14], &[], 1)), transfer_step);
+        let remove = step(Step::RemoveReplica(replica(1)));
+        assert_eq!(progress(&operator, &shard(14, &[1, 2, 3, 14], &[], 1)), remove);
+        assert_eq!(progress(&operator, &shard(2, &[1, 2, 3, 14], &[], 1)), remove);
+        assert_eq!(progress(&operator, &shard(14, &[2, 3, 14], &[], 1)), Progress::Done);
+    }
+
+    #[test]
+    fn an_operator_is_stale_after_any_other_change_of_the_shard() {
+        let add = operator(Action::Add { to: NodeId(4) });
+        let remove = operator(Action::Remove { replica: replica(3) });
+        for operator in [&add, &remove, &moves(3)] {
+            let others = shard(1, &[1, 3, 25], &[], 1);
+            assert_eq!(progress(operator, &others), Progress::Stale, "{operator}");
+            let split = shard(1, &[1, 2, 3], &[], 2);
+            assert_eq!(progress(operator, &split), Progress::Stale, "{operator}");
+        }
+        let added = shard(1, &[1, 2, 3, 14], &[], 1);
+        assert_eq!(progress(&add, &added), Progress::Done);
+        assert_eq!(progress(&remove, &added), Progress::Stale);
+        assert_eq!(progress(&remove, &shard(1, &[1, 2], &[], 1)), Progress::Done);
+        // Both steps were done, and then the new replica was removed again.
+        assert_eq!(progress(&moves(3), &shard(1, &[1, 2], &[], 1)), Progress::Stale);
+    }
+
+    #[test]
+    fn a_transfer_is_stale_when_another_replica_leads() {
+        let transfer = operator(Action::Transfer { from: NodeId(1), to: NodeId(2) });
+        let three = [1, 2, 3];
+        let transfer_step = step(Step::TransferLeader(NodeId(2)));
+        assert_eq!(progress(&transfer, &shard(1, &three, &[], 1)), transfer_step);
+        assert_eq!(progress(&transfer, &shard(2, &three, &[], 1)), Progress::Done);
+        assert_eq!(progress(&transfer, &shard(3, &three, &[], 1)), Progress::Stale);
+        assert_eq!(progress(&transfer, &shard(1, &[1, 3], &[], 1)), Progress::Stale);
+    }
+
+    #[test]
+    fn a_split_applies_to_one_epoch() {
+        let at = SplitPoint::Key("m".into());
+        let split = operator(Action::Split { at: at.clone() });
+        let mut shard = shard(1, &[1, 2, 3], &[], 1);
+        assert_eq!(progress(&split, &shard), step(Step::Split(at)));
+        shard.descriptor.epoch.conf = 8;
+        assert_eq!(progress(&split, &shard), Progress::Stale);
+        shard.descriptor.epoch.bounds = 2;
+        assert_eq!(progress(&split, &shard), Progress::Done);
+    }
+
+    #[test]
+    fn a_merge_applies_to_one_epoch_and_raises_the_bounds() {
+        let right = Epoch { conf: 4, bounds: 3 };
+        let merge = Action::Merge { right: ShardId(2), epoch: right };
+        let merge = operator(merge);
+        let three = [1, 2, 3];
+        let absorb = step(Step::Merge { right: ShardId(2), epoch: right });
+        assert_eq!(progress(&merge, &shard(1, &three, &[], 1)), absorb);
+        // The shard was split instead.
+        assert_eq!(progress(&merge, &shard(1, &three, &[], 2)), Progress::Stale);
+        assert_eq!(progress(&merge, &shard(1, &three, &[], 4)), Progress::Done);
+        let mut others = shard(1, &three, &[], 1);
+        others.descriptor.epoch.conf = 8;
+        assert_eq!(progress(&merge, &others), Progress::Stale);
+    }
+
+    #[test]
+    fn an_operator_expires_at_its_time_limit() {
+        assert!(!moves(1).has_expired(Timestamp(8)));
+        assert!(moves(1).has_expired(Timestamp(9)));
+    }
+}

@@ -1,0 +1,173 @@
+//! The overview and explanations that placement sends to administrators. Pure.
+
+use std::collections::BTreeMap;
+
+use crate::placement::observed::ObservedState;
+use crate::placement::operator::{Progress, progress};
+use crate::placement::plan;
+use crate::placement::plan::Finding as Found;
+use crate::placement::state::PlacementState;
+use crate::placement::view::View;
+use crate::types::limits::Limited;
+use crate::types::operator::{Action, Operator};
+use crate::types::overview::{
+    Explained, Finding, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
+};
+use crate::types::policy::Policy;
+use crate::types::report::ShardReport;
+use crate::types::shard::ShardDescriptor;
+use crate::types::standby::is_internal_setting;
+use crate::types::{NodeId, ShardId, Timestamp};
+
+/// The data from which overviews are made.
+pub struct OverviewSource<'a> {
+    /// The replicated state.
+    pub state: &'a PlacementState,
+    /// The received reports.
+    pub observed: &'a ObservedState,
+    /// Both combined at this moment.
+    pub view: &'a View,
+    /// The thresholds.
+    pub policy: &'a Policy,
+    /// The cluster's clock.
+    pub now: Timestamp,
+}
+
+impl OverviewSource<'_> {
+    /// Everything except the events; shards only on request.
+    pub fn overview(&self, driver: NodeId, shards: bool) -> Overview {
+        let mut listed: Vec<&ShardDescriptor> = match shards {
+            true => self.state.shards().collect(),
+            false => Vec::new(),
+        };
+        listed.sort_by(|one, other| one.range.start.cmp(&other.range.start));
+        let operators = self.state.operators();
+        Overview {
+            driver,
+            at: self.now,
+            paused: self.state.is_paused(),
+            nodes: self.nodes(),
+            shards: listed.into_iter().map(|it| self.shard(it)).collect(),
+            operators: operators.map(|(operator, number)| self.operator(operator, number)).collect(),
+            rules: self.state.rules().to_vec(),
+            settings: self.settings(),
+            events: Vec::new(),
+        }
+    }
+
+    /// Why the replicas of a shard are where they are; `None` when placement does not know the shard.
+    pub fn explain(&self, id: ShardId) -> Option<Explained> {
+        let explanation = plan::explain(self.view, self.policy, self.now, id)?;
+        let shard = self.view.shard(id)?;
+        let paused = self.state.is_paused().then(|| Finding {
+            aim: "placement".to_owned(),
+            state: "held".to_owned(),
+            text: "held: placement is paused".to_owned(),
+        });
+        let findings = explanation.findings.into_iter();
+        Some(Explained {
+            shard: self.shard(&shard.descriptor),
+            rule: self.view.rule(shard, self.policy).clone(),
+            findings: paused
+                .into_iter()
+                .chain(findings.map(|(goal, finding)| Finding {
+                    aim: goal.as_str().to_owned(),
+                    state: state_of(&finding).to_owned(),
+                    text: finding.to_string(),
+                }))
+                .collect(),
+        })
+    }
+
+    fn nodes(&self) -> Vec<NodeOverview> {
+        let mut replicas: BTreeMap<NodeId, u32> = BTreeMap::new();
+        let mut leaders: BTreeMap<NodeId, u32> = BTreeMap::new();
+        for shard in self.view.shards.values() {
+            for replica in &shard.descriptor.replicas {
+                *replicas.entry(replica.node).or_default() += 1;
+            }
+            if let Some(leading) = shard.leading() {
+                *leaders.entry(leading.node).or_default() += 1;
+            }
+        }
+        // Count replicas that are being added: they may exist by the next round.
+        for (operator, _) in self.state.operators() {
+            if let Action::Add { to } | Action::Move { to, .. } = operator.action {
+                let held = self.view.shard(operator.shard);
+                let is_there = held.is_some_and(|shard| shard.descriptor.replica_on(to).is_some());
+                *replicas.entry(to).or_default() += u32::from(!is_there);
+            }
+        }
+        let count = |counts: &BTreeMap<NodeId, u32>, id| counts.get(&id).copied().unwrap_or(0);
+        let members = self.state.members();
+        let nodes = members.map(|member| NodeOverview {
+            member: member.clone(),
+            report: self.observed.node(member.id).cloned(),
+            duty: self.state.node(member.id).duty,
+            health: self.view.health(member.id, self.policy).to_string(),
+            silent_for: self.view.nodes.get(&member.id).map(|node| node.silent_for).unwrap_or_default(),
+            replicas: count(&replicas, member.id),
+            leaders: count(&leaders, member.id),
+        });
+        nodes.collect()
+    }
+
+    fn shard(&self, descriptor: &ShardDescriptor) -> ShardOverview {
+        let report = self.observed.last_report(descriptor.id).cloned();
+        // The sample may be large and is used for planning only.
+        let report = report.map(|report| ShardReport { sample: Vec::new(), ..report });
+        let view = self.view.shard(descriptor.id);
+        ShardOverview {
+            shard: descriptor.clone(),
+            report,
+            busy_for: view.map(|shard| shard.busy_for).unwrap_or_default(),
+            quiet_for: view.map(|shard| shard.quiet_for).unwrap_or_default(),
+        }
+    }
+
+    fn operator(&self, operator: &Operator, number: u64) -> OperatorOverview {
+        let shard = self.view.shard(operator.shard);
+        let (progress, step) = match shard.map(|shard| progress(operator, shard)) {
+            Some(Progress::Next(step, _)) => ("next", step.to_string()),
+            Some(Progress::Done) => ("done", "done".to_owned()),
+            Some(Progress::Stale) | None => ("stale", "none: the shard has changed".to_owned()),
+        };
+        OperatorOverview {
+            shard: operator.shard,
+            number,
+            aim: operator.goal.as_str().to_owned(),
+            action: operator.action.to_string(),
+            reason: operator.reason.clone(),
+            step,
+            progress: progress.to_owned(),
+            bytes: operator.bytes,
+            expires: operator.expires,
+            from_node: operator.action.from_node(),
+            to_node: operator.action.to_node(),
+            right_shard: operator.action.absorbed(),
+        }
+    }
+
+    fn settings(&self) -> Vec<Setting> {
+        let settings = self.policy.settings().into_iter();
+        let settings = settings.map(|(name, value)| Setting {
+            is_set: self.state.settings().contains_key(name),
+            name: name.to_owned(),
+            value,
+        });
+        let is_listed = |name: &str| Limited::of_setting(name).is_some() || is_internal_setting(name);
+        let others = self.state.settings().iter().filter(|(name, _)| is_listed(name));
+        let others =
+            others.map(|(name, value)| Setting { name: name.clone(), value: value.clone(), is_set: true });
+        settings.chain(others).collect()
+    }
+}
+
+fn state_of(found: &Found) -> &'static str {
+    match found {
+        Found::InOrder => "in_order",
+        Found::Planned(..) => "planned",
+        Found::Held(_) => "held",
+        Found::Neighbour(_, found) => state_of(found),
+    }
+}

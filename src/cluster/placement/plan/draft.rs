@@ -1,0 +1,430 @@
+//! A plan in progress. Pure.
+//!
+//! It counts what each node will have once everything in progress or planned is done, so that later decisions
+//! do not repeat earlier ones. It also enforces the limits of the policy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::placement::node::{Health, NodeView, Unfit};
+use crate::placement::plan::hold::{Explanation, Finding, Hold, Limit};
+use crate::placement::shard::ShardView;
+use crate::placement::view::View;
+use crate::types::operator::{Action, Goal, Operator};
+use crate::types::policy::Policy;
+use crate::types::rule::Rule;
+use crate::types::shard::Replica;
+use crate::types::{NodeId, ShardId, Timestamp};
+
+/// The result for one goal and shard: nothing to do, a proposal, or a reason why nothing can be done now.
+pub(super) type Decision = Result<Option<Proposal>, Hold>;
+
+/// A proposed action for one shard.
+pub(super) struct Proposal {
+    pub(super) action: Action,
+    pub(super) reason: String,
+}
+
+/// For checks of a node's role, which are the same for all shards.
+const ANY_SHARD: ShardId = ShardId(1);
+
+/// What a node will have when all planned operators are done.
+pub(super) struct Forecast<'a> {
+    pub(super) node: &'a NodeView,
+    fitness: Result<(), Unfit>,
+    placement_fitness: Result<(), Unfit>,
+    /// Weight of its replicas.
+    pub(super) bytes: u64,
+    /// Load of the shards that it leads.
+    pub(super) leader_load: u64,
+    /// Replicas that are being added on it, and their bytes.
+    arriving: usize,
+    arriving_bytes: u64,
+    /// Replicas that are being copied from its leaders.
+    sending: usize,
+    /// Leadership transfers from or to it.
+    transfers: usize,
+}
+
+impl Forecast<'_> {
+    /// These bytes as a share of the node's disk; 0 while its size is unknown.
+    pub(super) fn share(&self, bytes: u64) -> f64 {
+        match self.node.capacity_bytes {
+            0 => 0.0,
+            capacity_bytes => bytes as f64 / capacity_bytes as f64,
+        }
+    }
+
+    /// Whether the node may get a replica of the shard, or the leadership of one that it has.
+    pub(super) fn fitness(&self, shard: &ShardView) -> Result<(), Unfit> {
+        match shard.is_placement() {
+            true => self.placement_fitness,
+            false => self.fitness,
+        }
+    }
+
+    /// Whether the node may hold and lead shards.
+    pub(super) fn is_fit(&self) -> bool {
+        self.fitness.is_ok()
+    }
+
+    /// Whether balancing may take replicas from the node. A slow node may be slow because it has too many.
+    pub(super) fn may_give(&self) -> bool {
+        matches!(self.fitness, Ok(()) | Err(Unfit::Health(Health::Slow)))
+    }
+}
+
+/// A plan in progress.
+pub(super) struct Draft<'a> {
+    pub(super) view: &'a View,
+    pub(super) policy: &'a Policy,
+    pub(super) forecasts: BTreeMap<NodeId, Forecast<'a>>,
+    now: Timestamp,
+    rules: BTreeMap<ShardId, &'a Rule>,
+    /// Load of leading any shard, in addition to its operations.
+    leader_load_min: u64,
+    moves: usize,
+    splits: usize,
+    merges: usize,
+    /// Shards that are being merged into their left neighbours, or will be.
+    absorbed: BTreeSet<ShardId>,
+    planned: BTreeMap<ShardId, Operator>,
+    order: Vec<ShardId>,
+    /// Shards that wait for a limit or a node. No less urgent goal may act on them first.
+    waiting: BTreeSet<ShardId>,
+    explained: Option<Explanation>,
+}
+
+impl<'a> Draft<'a> {
+    /// An empty plan. Findings about the shard `explained` are kept.
+    pub(super) fn new(
+        view: &'a View,
+        policy: &'a Policy,
+        now: Timestamp,
+        explained: Option<ShardId>,
+    ) -> Draft<'a> {
+        let forecast = |node: &'a NodeView| Forecast {
+            node,
+            fitness: node.fitness(ANY_SHARD, policy),
+            placement_fitness: node.fitness(ShardId::PLACEMENT, policy),
+            bytes: 0,
+            leader_load: 0,
+            arriving: 0,
+            arriving_bytes: 0,
+            sending: 0,
+            transfers: 0,
+        };
+        let costs = view.shards.values().map(|shard| shard.average_load.cost(policy));
+        let mean = costs.sum::<u64>() / (view.shards.len() as u64).max(1);
+        let ruled = view.groups();
+        let mut draft = Draft {
+            view,
+            policy,
+            forecasts: view.nodes.iter().map(|(id, node)| (*id, forecast(node))).collect(),
+            now,
+            rules: ruled.map(|shard| (shard.descriptor.id, view.rule(shard, policy))).collect(),
+            leader_load_min: mean.max(policy.leader_operations),
+            moves: 0,
+            splits: 0,
+            merges: 0,
+            absorbed: BTreeSet::new(),
+            planned: BTreeMap::new(),
+            order: Vec::new(),
+            waiting: BTreeSet::new(),
+            explained: explained.map(|shard| Explanation { shard, findings: Vec::new() }),
+        };
+        for shard in view.groups() {
+            draft.count(shard);
+            if !draft.is_led(shard) {
+                draft.note(shard, Goal::Repair, Finding::Held(Hold::NoLeader));
+            }
+        }
+        for operator in view.operators.values() {
+            if let Some(shard) = view.shard(operator.shard) {
+                draft.take(shard, &operator.action);
+                let held = Finding::Held(Hold::Operator(operator.to_string()));
+                draft.note(shard, operator.goal, held.clone());
+                let right = operator.action.absorbed();
+                if let Some(right) = right.and_then(|right| view.shard(right)) {
+                    let beside = Finding::Neighbour(operator.shard, Box::new(held));
+                    draft.note(right, operator.goal, beside);
+                }
+            }
+        }
+        draft
+    }
+
+    /// The planned operators, in the order in which they were planned.
+    pub(super) fn into_operators(mut self) -> Vec<Operator> {
+        let order = std::mem::take(&mut self.order);
+        let operators = order.iter().filter_map(|shard| self.planned.remove(shard));
+        operators.collect()
+    }
+
+    /// The findings about the explained shard.
+    pub(super) fn into_explanation(self) -> Option<Explanation> {
+        self.explained
+    }
+
+    pub(super) fn rule(&self, shard: &ShardView) -> &'a Rule {
+        let rule = self.rules.get(&shard.descriptor.id);
+        rule.expect("every shard of the view has a rule")
+    }
+
+    pub(super) fn health(&self, node: NodeId) -> Health {
+        self.view.health(node, self.policy)
+    }
+
+    /// Whether a node reports.
+    pub(super) fn is_live(&self, node: NodeId) -> bool {
+        self.health(node) < Health::Suspect
+    }
+
+    /// Weight of a replica of the shard. Placement's replicas are not balanced.
+    pub(super) fn weight(&self, shard: &ShardView) -> u64 {
+        match shard.is_placement() {
+            true => 0,
+            false => shard.bytes + self.policy.replica_bytes,
+        }
+    }
+
+    /// Load of leading the shard. Placement's group is not balanced.
+    pub(super) fn leader_load(&self, shard: &ShardView) -> u64 {
+        match shard.is_placement() {
+            true => 0,
+            false => shard.average_load.cost(self.policy) + self.leader_load_min,
+        }
+    }
+
+    /// Whether the shard has an operator in progress or planned, or waits for a limit.
+    pub(super) fn is_occupied(&self, shard: &ShardView) -> bool {
+        let id = shard.descriptor.id;
+        self.operator(shard).is_some() || self.absorbed.contains(&id) || self.waiting.contains(&id)
+    }
+
+    /// The operator of the shard, in progress or planned.
+    pub(super) fn operator(&self, shard: &ShardView) -> Option<&Operator> {
+        let id = &shard.descriptor.id;
+        let under_way = self.view.operators.get(id);
+        under_way.or_else(|| self.planned.get(id))
+    }
+
+    /// Whether the shard has a leader and a majority of its voters, all on nodes that report. Otherwise no
+    /// operator can be carried out.
+    pub(super) fn is_led(&self, shard: &ShardView) -> bool {
+        let is_live = |voter: &Replica| self.is_live(voter.node);
+        let live = shard.voters().filter(is_live).count();
+        let is_led = shard.leading().is_some_and(|leading| is_live(&leading));
+        is_led && live > shard.voters().count() / 2
+    }
+
+    /// Whether this is the explained shard.
+    pub(super) fn explains(&self, shard: &ShardView) -> bool {
+        let explained = self.explained.as_ref();
+        explained.is_some_and(|explained| explained.shard == shard.descriptor.id)
+    }
+
+    /// Keeps a finding if it is about the explained shard.
+    pub(super) fn note(&mut self, shard: &ShardView, goal: Goal, finding: Finding) {
+        if self.explains(shard)
+            && let Some(explained) = &mut self.explained
+        {
+            explained.findings.push((goal, finding));
+        }
+    }
+
+    /// Adds a proposal to the plan unless a limit prevents it. Returns the finding.
+    pub(super) fn decide(&mut self, shard: &ShardView, goal: Goal, decision: Decision) -> Finding {
+        let admitted = decision.and_then(|proposal| match proposal {
+            Some(proposal) => self.check_limits(shard, goal, &proposal.action).map(|()| Some(proposal)),
+            None => Ok(None),
+        });
+        let finding = match admitted {
+            Ok(None) => Finding::InOrder,
+            Ok(Some(Proposal { action, reason })) => {
+                self.take(shard, &action);
+                self.plan(shard, goal, action.clone(), reason.clone());
+                Finding::Planned(action, reason)
+            }
+            Err(hold) => {
+                if matches!(hold, Hold::Limit(..) | Hold::UnknownDisk(_)) {
+                    self.waiting.insert(shard.descriptor.id);
+                }
+                Finding::Held(hold)
+            }
+        };
+        self.note(shard, goal, finding.clone());
+        finding
+    }
+
+    /// Whether the limits permit an action.
+    pub(super) fn check_limits(&self, shard: &ShardView, goal: Goal, action: &Action) -> Result<(), Hold> {
+        let policy = self.policy;
+        let sending = shard.leading().and_then(|leading| self.forecasts.get(&leading.node));
+        let sending = sending.map_or(0, |forecast| forecast.sending);
+        match action {
+            Action::Add { to } | Action::Move { to, .. } => {
+                self.check_arrivals(*to)?;
+                within(Limit::Sending, sending, policy.moves_per_node)?;
+                within(Limit::Moves, self.moves, policy.moves_per_cluster)
+            }
+            Action::Transfer { from, to } => {
+                let max = match goal == Goal::Relieve {
+                    true => policy.drains_per_node,
+                    false => policy.transfers_per_node,
+                };
+                let forecasts = [from, to].map(|node| self.forecasts.get(node));
+                let transfers = forecasts.into_iter().flatten().map(|forecast| forecast.transfers);
+                within(Limit::Transfers, transfers.max().unwrap_or(0), max)
+            }
+            Action::Split { .. } => within(Limit::Splits, self.splits, policy.splits_at_once),
+            Action::Merge { .. } => within(Limit::Merges, self.merges, policy.merges_at_once),
+            Action::Remove { .. } => Ok(()),
+        }
+    }
+
+    /// Whether one more replica may be added on a node now.
+    pub(super) fn check_arrivals(&self, node: NodeId) -> Result<(), Hold> {
+        let forecast = self.forecasts.get(&node);
+        if forecast.is_some_and(|forecast| !forecast.node.has_reported_disk()) {
+            return Err(Hold::UnknownDisk(node));
+        }
+        let arriving = forecast.map_or(0, |forecast| forecast.arriving);
+        within(Limit::Arriving, arriving, self.policy.moves_per_node)
+    }
+
+    /// Whether a node will have enough disk space for a replica of the shard.
+    pub(super) fn has_disk_space(&self, forecast: &Forecast<'_>, shard: &ShardView) -> bool {
+        let more_bytes = forecast.arriving_bytes + shard.bytes;
+        forecast.node.has_disk_space(more_bytes, self.policy)
+    }
+
+    fn plan(&mut self, shard: &ShardView, goal: Goal, action: Action, reason: String) {
+        let (bytes, time) = match &action {
+            Action::Add { .. } | Action::Move { .. } => (shard.bytes, self.policy.copy_time(shard.bytes)),
+            Action::Split { .. } => (0, self.policy.split_time(shard.bytes)),
+            Action::Remove { .. } | Action::Transfer { .. } | Action::Merge { .. } => {
+                (0, self.policy.operator_time)
+            }
+        };
+        let expires_ms = self.now.wall_ms() + time.as_millis() as u64;
+        let operator = Operator {
+            shard: shard.descriptor.id,
+            goal,
+            action,
+            reason,
+            epoch: shard.descriptor.epoch,
+            voters: shard.voters().collect(),
+            bytes,
+            expires: Timestamp::from_wall(expires_ms),
+        };
+        self.order.push(operator.shard);
+        self.planned.insert(operator.shard, operator);
+    }
+
+    /// Counts the current state of a shard.
+    fn count(&mut self, shard: &ShardView) {
+        let (weight, leader_load) = (self.weight(shard), self.leader_load(shard));
+        for replica in &shard.descriptor.replicas {
+            if let Some(forecast) = self.forecasts.get_mut(&replica.node) {
+                forecast.bytes += weight;
+            }
+        }
+        if let Some(forecast) = self.leader_forecast(shard) {
+            forecast.leader_load += leader_load;
+        }
+    }
+
+    /// Counts an action as in progress, and its result.
+    fn take(&mut self, shard: &ShardView, action: &Action) {
+        match action {
+            Action::Add { to } => self.add(shard, *to),
+            Action::Remove { replica } => self.remove(shard, replica.node),
+            Action::Move { from, to } => {
+                self.add(shard, *to);
+                self.remove(shard, from.node);
+                if shard.leader == Some(from.id) {
+                    self.try_transfer(shard, *to);
+                }
+            }
+            Action::Transfer { from, to } => {
+                self.try_transfer(shard, *to);
+                for node in [from, to] {
+                    if let Some(forecast) = self.forecasts.get_mut(node) {
+                        forecast.transfers += 1;
+                    }
+                }
+            }
+            Action::Split { .. } => self.splits += 1,
+            Action::Merge { right, .. } => self.absorb(shard, *right),
+        }
+    }
+
+    /// After a merge the right shard has no replicas and no leader of its own.
+    fn absorb(&mut self, shard: &ShardView, right: ShardId) {
+        self.merges += 1;
+        let is_first = self.absorbed.insert(right);
+        let Some(right) = self.view.shard(right).filter(|_| is_first) else {
+            return;
+        };
+        for replica in &right.descriptor.replicas {
+            if let Some(forecast) = self.forecasts.get_mut(&replica.node) {
+                forecast.bytes -= self.policy.replica_bytes;
+            }
+        }
+        let (leader_load, cost) = (self.leader_load(right), right.average_load.cost(self.policy));
+        if let Some(forecast) = self.leader_forecast(right) {
+            forecast.leader_load -= leader_load;
+        }
+        if let Some(forecast) = self.leader_forecast(shard) {
+            forecast.leader_load += cost;
+        }
+    }
+
+    fn add(&mut self, shard: &ShardView, to: NodeId) {
+        if shard.voter_on(to).is_some() {
+            return;
+        }
+        let weight = self.weight(shard);
+        self.moves += 1;
+        if let Some(forecast) = self.forecasts.get_mut(&to) {
+            forecast.arriving += 1;
+            forecast.arriving_bytes += shard.bytes;
+            if shard.descriptor.replica_on(to).is_none() {
+                forecast.bytes += weight;
+            }
+        }
+        if let Some(forecast) = self.leader_forecast(shard) {
+            forecast.sending += 1;
+        }
+    }
+
+    fn remove(&mut self, shard: &ShardView, from: NodeId) {
+        let weight = self.weight(shard);
+        let holds = shard.descriptor.replica_on(from).is_some();
+        if let Some(forecast) = self.forecasts.get_mut(&from).filter(|_| holds) {
+            forecast.bytes -= weight;
+        }
+    }
+
+    fn try_transfer(&mut self, shard: &ShardView, to: NodeId) {
+        let leader_load = self.leader_load(shard);
+        if let Some(forecast) = self.leader_forecast(shard) {
+            forecast.leader_load -= leader_load;
+        }
+        if let Some(forecast) = self.forecasts.get_mut(&to) {
+            forecast.leader_load += leader_load;
+        }
+    }
+
+    fn leader_forecast(&mut self, shard: &ShardView) -> Option<&mut Forecast<'a>> {
+        let leading = shard.leading()?;
+        self.forecasts.get_mut(&leading.node)
+    }
+}
+
+fn within(limit: Limit, count: usize, max: usize) -> Result<(), Hold> {
+    match count < max {
+        true => Ok(()),
+        false => Err(Hold::Limit(limit, max)),
+    }
+}

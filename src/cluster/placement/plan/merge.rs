@@ -1,0 +1,336 @@
+//! When two neighbouring shards are merged, and how their replicas get to the same nodes. Pure.
+//!
+//! Two neighbours form a *pair* if both have been small and idle for some time and are still small together.
+//! Pairs are formed in key order and each shard is in at most one. So of three neighbours the first two are
+//! merged, and the third follows once the result has been idle long enough. If both shards of a pair are on
+//! the same nodes, the left one absorbs the right one. Otherwise the replicas of the smaller one move to the
+//! nodes of the other first, one at a time.
+//!
+//! **Merging does not conflict with other goals.** Two neighbours only form a pair if all moves are possible:
+//! each node is suitable and has enough disk space, and no move increases the number of replicas in a zone.
+//! Operators in progress count as done, so they do not change the pairs. The shards of a pair are not moved
+//! for balancing. A merged shard is far from the split thresholds, and shards with different rules never form
+//! a pair.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::placement::plan::draft::{Decision, Draft, Proposal};
+use crate::placement::plan::hold::{Finding, Hold, Unit};
+use crate::placement::plan::replicas::without;
+use crate::placement::plan::targets::{exclusion, replicas_in_zone};
+use crate::placement::shard::ShardView;
+use crate::types::operator::{Action, Goal};
+use crate::types::{Key, NodeId, ShardId};
+
+/// Two neighbours that can be merged.
+#[derive(Clone, Copy)]
+struct Pair<'a> {
+    left: &'a ShardView,
+    right: &'a ShardView,
+}
+
+/// Moves a replica from the first node to the second.
+type Relocation = (NodeId, NodeId);
+
+/// Merge: no more shards than necessary.
+pub(super) fn merge(draft: &mut Draft<'_>) {
+    let pairs = pairs(draft);
+    for pair in &pairs {
+        plan_pair(draft, *pair);
+    }
+    let mut shards = draft.view.shards.values();
+    let explained = shards.find(|shard| draft.explains(shard) && !draft.is_occupied(shard));
+    let unpaired = explained.filter(|shard| !pairs.iter().any(|pair| pair.has(shard)));
+    if let Some(shard) = unpaired {
+        let finding = finding(draft, shard);
+        draft.note(shard, Goal::Merge, finding);
+    }
+}
+
+/// Shards that must not be moved for balancing, since they will be merged.
+pub(super) fn shards_in_pairs(draft: &Draft<'_>) -> BTreeSet<ShardId> {
+    let both = |pair: Pair<'_>| [pair.left, pair.right].map(|shard| shard.descriptor.id);
+    pairs(draft).into_iter().flat_map(both).collect()
+}
+
+impl<'a> Pair<'a> {
+    fn has(self, shard: &ShardView) -> bool {
+        [self.left, self.right].map(|it| it.descriptor.id).contains(&shard.descriptor.id)
+    }
+
+    /// The smaller shard, which is faster to move, and the other one.
+    fn mover(self) -> (&'a ShardView, &'a ShardView) {
+        match self.left.bytes < self.right.bytes {
+            true => (self.left, self.right),
+            false => (self.right, self.left),
+        }
+    }
+
+    fn bytes(self) -> u64 {
+        self.left.bytes + self.right.bytes
+    }
+
+    fn cost(self, draft: &Draft<'_>) -> u64 {
+        self.left.load.cost(draft.policy) + self.right.load.cost(draft.policy)
+    }
+
+    /// Large shards are not worth moving for a merge.
+    fn bytes_max(self, draft: &Draft<'_>) -> u64 {
+        let max = draft.policy.merge_bytes_max().unwrap_or(0);
+        match nodes_after_operator(draft, self.left) == nodes_after_operator(draft, self.right) {
+            true => max.max(draft.policy.merge_in_place_bytes),
+            false => max,
+        }
+    }
+
+    /// Size and load of both together, as text.
+    fn describe_total(self, draft: &Draft<'_>) -> String {
+        let max = Unit::Bytes.of(self.bytes_max(draft));
+        format!(
+            "together {} and {} operations/s, the limits are {max} and {} operations/s",
+            Unit::Bytes.of(self.bytes()),
+            self.cost(draft),
+            draft.policy.merge_operations_max()
+        )
+    }
+}
+
+/// All pairs in key order.
+fn pairs<'a>(draft: &Draft<'a>) -> Vec<Pair<'a>> {
+    let starts = by_start(draft);
+    let mut pairs: Vec<Pair<'a>> = Vec::new();
+    let mut absorbed = BTreeSet::new();
+    for left in starts.values().copied() {
+        // Excludes most shards at low cost.
+        if !left.is_quiet(draft.policy) || absorbed.contains(&left.descriptor.id) {
+            continue;
+        }
+        let right = right_neighbour(&starts, left);
+        let pair = right.map(|right| Pair { left, right });
+        if let Some(pair) = pair.filter(|pair| check(draft, *pair).is_ok()) {
+            absorbed.insert(pair.right.descriptor.id);
+            pairs.push(pair);
+        }
+    }
+    pairs
+}
+
+/// Of two shards with the same first key, the one with the older bounds has not been reported again yet.
+fn by_start<'a>(draft: &Draft<'a>) -> BTreeMap<&'a Key, &'a ShardView> {
+    let mut shards: Vec<&ShardView> = draft.view.shards.values().collect();
+    shards.sort_by_key(|shard| shard.descriptor.epoch.bounds);
+    let starts = shards.into_iter();
+    starts.map(|shard| (&shard.descriptor.range.start, shard)).collect()
+}
+
+fn right_neighbour<'a>(starts: &BTreeMap<&Key, &'a ShardView>, left: &ShardView) -> Option<&'a ShardView> {
+    let right = starts.get(left.descriptor.range.end.as_ref()?)?;
+    (right.descriptor.id != left.descriptor.id).then_some(*right)
+}
+
+/// Whether two neighbours form a pair. If not, returns the finding for the left one.
+fn check(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Finding> {
+    let finding_for = |shard: &ShardView, hold| match shard.descriptor.id == pair.left.descriptor.id {
+        true => Finding::Held(hold),
+        false => Finding::Neighbour(shard.descriptor.id, Box::new(Finding::Held(hold))),
+    };
+    check_size(draft, pair).map_err(Finding::Held)?;
+    check_bounds(draft, pair).map_err(Finding::Held)?;
+    for shard in [pair.left, pair.right] {
+        check_shard(draft, shard).map_err(|hold| finding_for(shard, hold))?;
+    }
+    let (mover, other) = pair.mover();
+    relocations_to(draft, mover, other).map_err(|hold| finding_for(mover, hold))?;
+    Ok(())
+}
+
+fn check_size(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Hold> {
+    let with = pair.right.descriptor.id;
+    let (bytes, max) = (pair.bytes(), pair.bytes_max(draft));
+    if bytes > max {
+        return Err(Hold::TooBig { with, bytes, max });
+    }
+    // Half, so that no merge leads to a split.
+    let (keys, max) = (pair.left.keys + pair.right.keys, draft.policy.split_keys / 2);
+    if keys > max {
+        return Err(Hold::TooManyKeys { with, keys, max });
+    }
+    let (operations, max) = (pair.cost(draft), draft.policy.merge_operations_max());
+    match operations > max {
+        true => Err(Hold::TooBusy { with, operations, max }),
+        false => Ok(()),
+    }
+}
+
+fn check_bounds(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Hold> {
+    let mut both = pair.left.descriptor.range.clone();
+    both.end.clone_from(&pair.right.descriptor.range.end);
+    match draft.view.wanted_bound(&both) {
+        Some(bound) => Err(Hold::SplitBound { with: pair.right.descriptor.id, bound: bound.to_string() }),
+        None => Ok(()),
+    }
+}
+
+/// Whether a shard can be merged with any neighbour.
+fn check_shard(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
+    let (quiet_for, needed) = (shard.quiet_for, draft.policy.merge_sustained);
+    if quiet_for < needed {
+        return Err(Hold::QuietTooShort { quiet_for, needed });
+    }
+    if !draft.is_led(shard) {
+        return Err(Hold::NoLeader);
+    }
+    let is_expected = draft.operator(shard).is_some();
+    if let Some(learner) = shard.learner().filter(|_| !is_expected) {
+        return Err(Hold::Learner(learner));
+    }
+    let (nodes, wanted) = (nodes_after_operator(draft, shard), draft.rule(shard).replicas);
+    if nodes.len() != wanted {
+        let replicas = nodes.len();
+        return Err(Hold::WrongReplicaCount { replicas, wanted });
+    }
+    nodes.into_iter().try_for_each(|node| {
+        let forecast = draft.forecasts.get(&node).ok_or(Hold::NotMember(node))?;
+        let fitness = forecast.fitness(shard);
+        fitness.map_err(|unfit| Hold::Unfit(node, unfit))
+    })
+}
+
+/// The nodes of its voters after its current operator.
+fn nodes_after_operator(draft: &Draft<'_>, shard: &ShardView) -> Vec<NodeId> {
+    let mut nodes: BTreeSet<NodeId> = shard.voters().map(|voter| voter.node).collect();
+    match draft.operator(shard).map(|operator| &operator.action) {
+        Some(Action::Add { to }) => {
+            nodes.insert(*to);
+        }
+        Some(Action::Remove { replica }) => {
+            nodes.remove(&replica.node);
+        }
+        Some(Action::Move { from, to }) => {
+            nodes.remove(&from.node);
+            nodes.insert(*to);
+        }
+        Some(Action::Transfer { .. } | Action::Split { .. } | Action::Merge { .. }) | None => {}
+    }
+    nodes.into_iter().collect()
+}
+
+/// The moves that bring the replicas of one shard to the nodes of the other, in order. Empty if they are
+/// there already.
+fn relocations_to(draft: &Draft<'_>, mover: &ShardView, other: &ShardView) -> Result<Vec<Relocation>, Hold> {
+    let (mut here, there) = (nodes_after_operator(draft, mover), nodes_after_operator(draft, other));
+    let mut leaving: Vec<NodeId> = without_all(&here, &there);
+    // The leader moves last.
+    leaving.sort_by_key(|node| mover.leading().is_some_and(|leading| leading.node == *node));
+    let mut coming: Vec<NodeId> = without_all(&there, &here);
+    for node in &coming {
+        let why = draft.forecasts.get(node).and_then(|forecast| exclusion(draft, mover, forecast));
+        if let Some(why) = why {
+            return Err(Hold::NoNode(vec![(*node, why)]));
+        }
+    }
+    let mut relocations = Vec::new();
+    while !coming.is_empty() {
+        let (from, to) = next_relocation(draft, mover, &here, (&leaving, &coming))?;
+        leaving.retain(|node| *node != from);
+        coming.retain(|node| *node != to);
+        here.retain(|node| *node != from);
+        here.push(to);
+        relocations.push((from, to));
+    }
+    Ok(relocations)
+}
+
+/// Finds a move that does not increase the number of replicas in a zone.
+fn next_relocation(
+    draft: &Draft<'_>,
+    mover: &ShardView,
+    here: &[NodeId],
+    (leaving, coming): (&[NodeId], &[NodeId]),
+) -> Result<Relocation, Hold> {
+    let rule = draft.rule(mover);
+    for from in leaving {
+        let kept = without(here, *from);
+        let replicas_in_zone = |node: NodeId| replicas_in_zone(draft, rule, &kept, node);
+        let to = coming.iter().find(|to| replicas_in_zone(**to) <= replicas_in_zone(*from));
+        if let Some(to) = to {
+            return Ok((*from, *to));
+        }
+    }
+    let fullest = coming.iter().map(|to| replicas_in_zone(draft, rule, here, *to)).max();
+    Err(Hold::NoZone { replicas: fullest.unwrap_or(0) + 1 })
+}
+
+fn without_all(nodes: &[NodeId], left_out: &[NodeId]) -> Vec<NodeId> {
+    let kept = nodes.iter().copied();
+    kept.filter(|node| !left_out.contains(node)).collect()
+}
+
+/// Plans the next action for a pair.
+fn plan_pair(draft: &mut Draft<'_>, pair: Pair<'_>) {
+    if draft.is_occupied(pair.left) || draft.is_occupied(pair.right) {
+        note_occupied(draft, pair);
+        return;
+    }
+    let (mover, _) = pair.mover();
+    let (shard, decision) = match next(draft, pair) {
+        Ok(None) => (pair.left, Ok(Some(absorb(draft, pair)))),
+        other => (mover, other),
+    };
+    let other = match shard.descriptor.id == pair.left.descriptor.id {
+        true => pair.right,
+        false => pair.left,
+    };
+    let finding = draft.decide(shard, Goal::Merge, decision);
+    let finding = Finding::Neighbour(shard.descriptor.id, Box::new(finding));
+    draft.note(other, Goal::Merge, finding);
+}
+
+/// The next move towards a common set of nodes; `None` when both shards are on the same nodes.
+fn next(draft: &Draft<'_>, pair: Pair<'_>) -> Decision {
+    let (mover, other) = pair.mover();
+    let Some((from, to)) = relocations_to(draft, mover, other)?.first().copied() else {
+        return Ok(None);
+    };
+    let from = mover.voter_on(from);
+    let from = from.expect("the shard has no operator, so its voters are on these nodes");
+    if mover.moved_recently(from.id, draft.policy) {
+        return Err(Hold::RecentChange);
+    }
+    Ok(Some(Proposal {
+        action: Action::Move { from, to },
+        reason: format!("{} has a replica there; {}", other.descriptor.id, pair.describe_total(draft)),
+    }))
+}
+
+fn absorb(draft: &Draft<'_>, pair: Pair<'_>) -> Proposal {
+    let right = &pair.right.descriptor;
+    Proposal {
+        action: Action::Merge { right: right.id, epoch: right.epoch },
+        reason: pair.describe_total(draft),
+    }
+}
+
+/// Each shard of a pair waits for the operator of the other.
+fn note_occupied(draft: &mut Draft<'_>, pair: Pair<'_>) {
+    for (shard, other) in [(pair.left, pair.right), (pair.right, pair.left)] {
+        let operator = draft.operator(other).map(ToString::to_string);
+        if let Some(operator) = operator.filter(|_| !draft.is_occupied(shard)) {
+            let held = Finding::Held(Hold::Operator(operator));
+            let finding = Finding::Neighbour(other.descriptor.id, Box::new(held));
+            draft.note(shard, Goal::Merge, finding);
+        }
+    }
+}
+
+/// Why a shard is in no pair. Nothing to explain for a shard that is large or busy or is the last one.
+fn finding(draft: &Draft<'_>, left: &ShardView) -> Finding {
+    if !left.is_quiet(draft.policy) {
+        return Finding::InOrder;
+    }
+    let Some(right) = right_neighbour(&by_start(draft), left) else {
+        return Finding::InOrder;
+    };
+    let checked = check(draft, Pair { left, right });
+    checked.err().unwrap_or(Finding::InOrder)
+}

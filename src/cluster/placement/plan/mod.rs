@@ -1,0 +1,112 @@
+//! Plans what to do next in the cluster: a function of the view, the policy and the time. Pure.
+//!
+//! The goals are handled one after the other, the most urgent first ([`Goal`]). Each one examines the shards
+//! that have no operator in progress or planned yet, so a shard has one operator at a time. Planned operators
+//! and those in progress count as done for everything that is planned after them. So two shards are not both
+//! moved to the node with the most free space, and a plan one second later is empty unless something has
+//! changed.
+//!
+//! Planning terminates. The action for a goal removes the reason for it, and never creates a reason for a
+//! more urgent goal: replicas are placed only on suitable nodes, balancing respects the rules and needs a
+//! clear improvement, a split leaves both halves on the same nodes, and a merged shard is far from the split
+//! thresholds. `tests/quick/plan.rs` checks this with random clusters.
+//!
+//! The same code explains decisions: for one shard, it keeps what it has found for each goal.
+
+mod balance;
+mod draft;
+mod hold;
+mod leaders;
+mod merge;
+mod replicas;
+mod split;
+mod targets;
+
+pub use hold::{Excluded, Explanation, Finding, Hold, Limit, Unit};
+
+use crate::placement::plan::draft::{Decision, Draft};
+use crate::placement::shard::ShardView;
+use crate::placement::view::View;
+use crate::types::operator::{Goal, Operator};
+use crate::types::policy::Policy;
+use crate::types::{ShardId, Timestamp};
+
+/// The operators to record next, the most urgent first. At most one per shard, and none for a shard that has
+/// one.
+pub fn plan(view: &View, policy: &Policy, now: Timestamp) -> Vec<Operator> {
+    draft_plan(view, policy, now, None).into_operators()
+}
+
+/// Why a shard is left as it is, or what is planned for it; `None` when there is no such shard.
+pub fn explain(view: &View, policy: &Policy, now: Timestamp, shard: ShardId) -> Option<Explanation> {
+    view.shard(shard)?;
+    draft_plan(view, policy, now, Some(shard)).into_explanation()
+}
+
+fn draft_plan<'a>(
+    view: &'a View,
+    policy: &'a Policy,
+    now: Timestamp,
+    explained: Option<ShardId>,
+) -> Draft<'a> {
+    let mut draft = Draft::new(view, policy, now, explained);
+    for goal in Goal::ALL {
+        match goal {
+            // Only administrators create these operators.
+            Goal::Order => {}
+            Goal::Relieve => each(&mut draft, goal, leaders::relieve),
+            Goal::Repair => repair(&mut draft),
+            Goal::Reduce => each(&mut draft, goal, replicas::reduce),
+            Goal::Vacate => each(&mut draft, goal, replicas::vacate),
+            Goal::Part => each(&mut draft, goal, split::part),
+            Goal::Obey => each(&mut draft, goal, replicas::obey),
+            Goal::Spread => each(&mut draft, goal, replicas::spread),
+            Goal::Prefer => each(&mut draft, goal, leaders::prefer),
+            Goal::SplitSize => each(&mut draft, goal, split::by_size),
+            Goal::SplitLoad => each(&mut draft, goal, split::by_load),
+            Goal::EvenLoad => balance::even_load(&mut draft),
+            Goal::EvenBytes => balance::even_bytes(&mut draft),
+            Goal::Merge => merge::merge(&mut draft),
+        }
+    }
+    draft
+}
+
+type GoalCheck = fn(&Draft<'_>, &ShardView) -> Decision;
+
+/// Checks one goal for all groups. Goals about keys do not apply to placement's group.
+fn each(draft: &mut Draft<'_>, goal: Goal, check: GoalCheck) {
+    let is_about_keys = match goal {
+        Goal::Relieve | Goal::Repair | Goal::Reduce | Goal::Vacate | Goal::Spread => false,
+        Goal::Order
+        | Goal::Part
+        | Goal::Obey
+        | Goal::Prefer
+        | Goal::SplitSize
+        | Goal::SplitLoad
+        | Goal::EvenLoad
+        | Goal::EvenBytes
+        | Goal::Merge => true,
+    };
+    let groups = draft.view.groups();
+    for shard in groups.filter(|shard| !(is_about_keys && shard.is_placement())) {
+        one(draft, goal, shard, check);
+    }
+}
+
+/// The shards that can lose the fewest replicas come first.
+fn repair(draft: &mut Draft<'_>) {
+    let mut shards: Vec<&ShardView> = draft.view.groups().collect();
+    shards.sort_by_cached_key(|shard| replicas::tolerated_failures(draft, shard));
+    for shard in shards {
+        one(draft, Goal::Repair, shard, replicas::repair);
+    }
+}
+
+fn one(draft: &mut Draft<'_>, goal: Goal, shard: &ShardView, check: GoalCheck) {
+    if draft.is_occupied(shard) || !draft.is_led(shard) {
+        return;
+    }
+    let decision = check(draft, shard);
+    draft.decide(shard, goal, decision);
+}

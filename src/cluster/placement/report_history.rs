@@ -1,0 +1,149 @@
+//! Values that placement's leader derives from the reports of one node or shard over time. Pure.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use crate::types::policy::Policy;
+use crate::types::report::{Load, NodeReport, ShardReport};
+use crate::types::shard::ShardDescriptor;
+use crate::types::{NodeId, ReplicaId};
+
+/// Time constant of the average load: it covers two thirds of a lasting change in this time.
+const AVERAGING_TIME: Duration = Duration::from_secs(30);
+/// A node that has not accepted a replica is only used as the last resort for this time.
+const REJECTION_TIME: Duration = Duration::from_secs(300);
+/// A shard without a report of its leader for this time counts as having no leader.
+pub(super) const LEADER_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
+/// Number of reports by which a node's clock is judged. At least one of them should have arrived without
+/// delay.
+const CLOCKS_KEPT: usize = 7;
+
+/// The reports of one node.
+#[derive(Debug)]
+pub(super) struct NodeHistory {
+    pub(super) report: NodeReport,
+    pub(super) received_at: Duration,
+    /// When it was last slow.
+    pub(super) slow: Option<Duration>,
+    /// The differences between its clock and the local one in its latest reports.
+    clocks_ms: VecDeque<i64>,
+    /// When its clock was last wrong, and by how much it was ahead.
+    pub(super) wrong_clock: Option<(Duration, i64)>,
+}
+
+impl NodeHistory {
+    pub(super) fn new(report: NodeReport, received_at: Duration, before: Option<NodeHistory>) -> NodeHistory {
+        let (slow, mut clocks_ms, wrong_clock) = match before {
+            Some(before) => (before.slow, before.clocks_ms, before.wrong_clock),
+            None => (None, VecDeque::new(), None),
+        };
+        if report.clock_ms > 0 {
+            let here_ms = i64::try_from(received_at.as_millis()).unwrap_or(i64::MAX);
+            let clock_ms = i64::try_from(report.clock_ms).unwrap_or(i64::MAX);
+            clocks_ms.truncate(CLOCKS_KEPT - 1);
+            clocks_ms.push_front(clock_ms.saturating_sub(here_ms));
+        }
+        NodeHistory { report, received_at, slow, clocks_ms, wrong_clock }
+    }
+
+    /// The largest difference, which belongs to the report with the shortest delay.
+    pub(super) fn clock_ms(&self) -> Option<i64> {
+        self.clocks_ms.iter().max().copied()
+    }
+}
+
+/// The reports of one shard.
+#[derive(Debug, Default)]
+pub(super) struct ShardHistory {
+    pub(super) report: Option<(ShardReport, Duration)>,
+    /// Whether the reports have named more than one leader.
+    pub(super) has_changed_leader: bool,
+    /// The bytes that count for the limit of a keyspace of etcd clients.
+    pub(super) counted_bytes: Option<u64>,
+    /// The average load since the key range last changed.
+    pub(super) average_load: Option<MovingAverage>,
+    pub(super) busy_since: Option<Duration>,
+    pub(super) quiet_since: Option<Duration>,
+    /// The epoch of the range for which the load is recorded.
+    pub(super) bounds: u64,
+    pub(super) members: BTreeSet<ReplicaId>,
+    pub(super) arrivals: BTreeMap<ReplicaId, Duration>,
+    /// The operator whose target node has not accepted the replica or the leadership yet, and since when.
+    pub(super) pending: Option<(u64, Duration)>,
+    /// Nodes that did not accept a replica or the leadership, and when that was observed.
+    pub(super) rejections: BTreeMap<NodeId, Duration>,
+}
+
+impl ShardHistory {
+    /// Records when replicas were added. The replicas of the first descriptor do not count as new.
+    pub(super) fn record_members(&mut self, shard: &ShardDescriptor, now: Duration) {
+        let members: BTreeSet<ReplicaId> = shard.replicas.iter().map(|it| it.id).collect();
+        if !self.members.is_empty() {
+            let new = members.difference(&self.members);
+            self.arrivals.extend(new.map(|replica| (*replica, now)));
+        }
+        self.arrivals.retain(|replica, _| members.contains(replica));
+        self.members = members;
+    }
+
+    /// Measures how long the target node has not accepted. Does not count while the shard has no leader,
+    /// since no request is sent then.
+    pub(super) fn record_target(&mut self, pending: Option<(u64, NodeId, Duration)>, now: Duration) {
+        self.rejections.retain(|_, at| now.saturating_sub(*at) < REJECTION_TIME);
+        let received_at = self.report.as_ref().map(|(_, received_at)| *received_at);
+        let is_led = received_at.is_some_and(|received_at| now < received_at + LEADER_REPORT_AGE_MAX);
+        let Some((change, node, time_limit)) = pending.filter(|_| is_led) else {
+            self.pending = None;
+            return;
+        };
+        let before = self.pending.filter(|(pending, _)| *pending == change);
+        let (_, since) = *self.pending.insert(before.unwrap_or((change, now)));
+        if now.saturating_sub(since) >= time_limit {
+            self.rejections.insert(node, now);
+        }
+    }
+
+    pub(super) fn record_load(&mut self, bounds: u64, policy: &Policy, now: Duration) {
+        let report = self.report.as_ref().map(|(report, _)| report);
+        let is_busy = report.is_some_and(|report| policy.is_busy(report.load));
+        let is_quiet = report.is_some_and(|it| policy.is_quiet(it.size.bytes, it.load));
+        // The load of a shard says nothing about its halves, and the load of two shards nothing about the
+        // merged shard.
+        if self.bounds != bounds {
+            (self.busy_since, self.quiet_since) = (None, None);
+            self.average_load = None;
+            self.bounds = bounds;
+        }
+        self.busy_since = is_busy.then(|| self.busy_since.unwrap_or(now));
+        self.quiet_since = is_quiet.then(|| self.quiet_since.unwrap_or(now));
+    }
+}
+
+/// An average of reported loads with exponentially decreasing weights.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MovingAverage {
+    operations: f64,
+    bytes: f64,
+    at: Duration,
+}
+
+impl MovingAverage {
+    pub(super) fn of(load: Load, at: Duration) -> MovingAverage {
+        MovingAverage { operations: load.operations as f64, bytes: load.bytes as f64, at }
+    }
+
+    pub(super) fn with(self, load: Load, at: Duration) -> MovingAverage {
+        let seconds = at.saturating_sub(self.at).as_secs_f64();
+        let old = (-seconds / AVERAGING_TIME.as_secs_f64()).exp();
+        let new = MovingAverage::of(load, at);
+        MovingAverage {
+            operations: self.operations * old + new.operations * (1.0 - old),
+            bytes: self.bytes * old + new.bytes * (1.0 - old),
+            at,
+        }
+    }
+
+    pub(super) fn load(self) -> Load {
+        Load { operations: self.operations.round() as u64, bytes: self.bytes.round() as u64 }
+    }
+}

@@ -1,0 +1,576 @@
+//! One scheduling round of placement's leader: ends operators, records which nodes report, and plans. Pure:
+//! the caller applies the returned changes in order.
+
+use crate::placement::node::{Health, Unfit};
+use crate::placement::observed::ObservedState;
+use crate::placement::operator::{Progress, pending_target, progress};
+use crate::placement::shard::ShardView;
+use crate::placement::state::PlacementState;
+use crate::placement::view::View;
+use crate::placement::{access, node_removal, plan};
+use crate::types::node::{Duty, Member};
+use crate::types::operator::{Action, Goal, Operator};
+use crate::types::placement::PlacementCommand;
+use crate::types::policy::Policy;
+use crate::types::shard::Replica;
+use crate::types::{NodeId, Timestamp};
+
+/// Operators in one log entry: some hundred kilobytes.
+const RECORDED_AT_ONCE_MAX: usize = 256;
+
+/// A change of placement's state, with the events that administrators see.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Change {
+    /// The command to apply.
+    pub command: PlacementCommand,
+    /// What happened, one line each. Empty for changes that administrators need not see.
+    pub events: Vec<String>,
+}
+
+/// All changes of this round, in the order in which they must be applied.
+pub fn changes(
+    state: &PlacementState,
+    observed: &ObservedState,
+    view: &View,
+    policy: &Policy,
+    now: Timestamp,
+) -> Vec<Change> {
+    let mut changes = ended_operators(state, view, policy, now);
+    changes.extend(node_descriptions(state, observed));
+    changes.extend(reporting_changes(state, view, policy, now));
+    changes.extend(node_removals(state, view, policy));
+    let removal = access::removal_of_secrets(state, observed);
+    changes.extend(removal.map(|command| Change { command, events: Vec::new() }));
+    if !state.is_paused() {
+        changes.extend(recorded_operators(plan(view, policy, now)));
+    }
+    changes
+}
+
+/// Ends operators that are done, stale or timed out.
+fn ended_operators(state: &PlacementState, view: &View, policy: &Policy, now: Timestamp) -> Vec<Change> {
+    let ended = state.operators().filter_map(|(operator, change)| {
+        let how = outcome(operator, view, policy, now)?;
+        Some(Change {
+            command: PlacementCommand::EndOperator { shard: operator.shard, change },
+            events: vec![format!("{how}: {operator}")],
+        })
+    });
+    ended.collect()
+}
+
+fn outcome(operator: &Operator, view: &View, policy: &Policy, now: Timestamp) -> Option<&'static str> {
+    let Some(shard) = view.shard(operator.shard) else {
+        return Some("cancelled, the shard no longer exists");
+    };
+    match progress(operator, shard) {
+        Progress::Done => Some("done"),
+        Progress::Stale => Some("cancelled, the shard has changed"),
+        Progress::Next(..) if operator.has_expired(now) => Some("timed out"),
+        Progress::Next(..) if is_not_accepted(operator, shard, policy) => {
+            Some("failed, the target node did not accept it")
+        }
+        Progress::Next(..) if !target_is_suitable(operator, shard, view, policy) => {
+            Some("cancelled, the target node is no longer suitable")
+        }
+        Progress::Next(..) if must_transfer_first(operator, shard, view, policy) => {
+            Some("cancelled, the leadership is transferred first")
+        }
+        Progress::Next(..) if neighbour_has_changed(operator, view) => {
+            Some("cancelled, the right neighbour has changed")
+        }
+        Progress::Next(..) => None,
+    }
+}
+
+/// Whether the target node has had enough time to begin taking the replica or the leadership. Another node
+/// may be able to take it. The time for copying a replica does not count here.
+fn is_not_accepted(operator: &Operator, shard: &ShardView, policy: &Policy) -> bool {
+    let asked = pending_target(operator, &shard.descriptor, policy);
+    asked.is_some_and(|(_, time_limit)| shard.target_waited >= time_limit)
+}
+
+/// Whether the target node is still suitable. A replica may still be added on a slow node: the node was
+/// chosen when no other was suitable, and copying alone can make a node slow. Once the new replica exists,
+/// the operator goes on only while its node reports; otherwise the old replica must not be removed.
+fn target_is_suitable(operator: &Operator, shard: &ShardView, view: &View, policy: &Policy) -> bool {
+    let (to, may_be_slow) = match &operator.action {
+        Action::Add { to } | Action::Move { to, .. } if shard.voter_on(*to).is_some() => {
+            return view.health(*to, policy) < Health::Suspect;
+        }
+        Action::Add { to } | Action::Move { to, .. } => (to, true),
+        Action::Transfer { to, .. } => (to, false),
+        Action::Remove { .. } | Action::Split { .. } | Action::Merge { .. } => return true,
+    };
+    let fitness = view.nodes.get(to).map(|node| node.fitness(operator.shard, policy));
+    match fitness {
+        Some(Ok(())) => true,
+        Some(Err(Unfit::Health(Health::Slow | Health::WrongClock))) => may_be_slow,
+        Some(Err(_)) | None => false,
+    }
+}
+
+/// Whether the shard to be merged has changed. Its nodes would reject the merge.
+fn neighbour_has_changed(operator: &Operator, view: &View) -> bool {
+    let Action::Merge { right, epoch } = &operator.action else {
+        return false;
+    };
+    let right = view.shard(*right);
+    right.is_none_or(|right| right.descriptor.epoch != *epoch)
+}
+
+/// Whether the leadership must be transferred before this operator continues. A node that is being drained
+/// must lose its leaders within seconds, if another replica can lead. The next leader continues the
+/// operator's work.
+fn must_transfer_first(operator: &Operator, shard: &ShardView, view: &View, policy: &Policy) -> bool {
+    let Some(leading) = shard.leading() else {
+        return false;
+    };
+    let node = view.nodes.get(&leading.node);
+    let is_to_lead = node.is_none_or(|node| node.duty == Duty::Serve);
+    let passes = matches!(operator.action, Action::Transfer { .. });
+    let can_lead = |voter: Replica| {
+        let node = view.nodes.get(&voter.node);
+        let is_fit = node.is_some_and(|node| node.fitness(operator.shard, policy).is_ok());
+        let would = !shard.rejected_by.contains(&voter.node);
+        voter != leading && is_fit && would && shard.caught_up(voter.id, policy)
+    };
+    !is_to_lead && !passes && operator.goal > Goal::Relieve && shard.voters().any(can_lead)
+}
+
+/// Records labels and roles that nodes report, where they differ from the recorded ones.
+fn node_descriptions(state: &PlacementState, observed: &ObservedState) -> Vec<Change> {
+    let reports = state.members().filter_map(|member| {
+        let report = observed.node(member.id)?;
+        let record = state.node(member.id);
+        let is_known = record.labels == report.labels && record.role == report.role;
+        (!is_known).then(|| Change {
+            command: PlacementCommand::DescribeNode {
+                node: member.id,
+                labels: report.labels.clone(),
+                role: report.role,
+            },
+            events: Vec::new(),
+        })
+    });
+    reports.collect()
+}
+
+/// Records nodes that have stopped reporting, and nodes that report again.
+fn reporting_changes(state: &PlacementState, view: &View, policy: &Policy, now: Timestamp) -> Vec<Change> {
+    let noted = view.nodes.values().filter_map(|node| {
+        let health = node.health(policy);
+        let is_silent = health >= Health::Suspect;
+        if is_silent == state.node(node.id).is_silent() {
+            return None;
+        }
+        let silent_ms = u64::try_from(node.silent_for.as_millis()).unwrap_or(u64::MAX);
+        let since = Timestamp::from_wall(now.wall_ms().saturating_sub(silent_ms));
+        Some(Change {
+            command: PlacementCommand::SetSilentSince { node: node.id, since: is_silent.then_some(since) },
+            events: vec![match is_silent {
+                true => format!("{} stopped reporting", name_of(state, node.id)),
+                false => format!("{} reports again", name_of(state, node.id)),
+            }],
+        })
+    });
+    noted.collect()
+}
+
+/// Removes members that have left the cluster permanently.
+fn node_removals(state: &PlacementState, view: &View, policy: &Policy) -> Vec<Change> {
+    let removable = node_removal::removable(state, view, policy).into_iter();
+    let changes = removable.map(|member| Change {
+        command: PlacementCommand::RecordMember(Member::removed(member.id, member.incarnation)),
+        events: vec![format!(
+            "{} was removed from the cluster: it is down and has no replicas",
+            name_of(state, member.id)
+        )],
+    });
+    changes.collect()
+}
+
+fn name_of(state: &PlacementState, node: NodeId) -> String {
+    state.member(node).map_or_else(|| node.to_string(), |member| member.label())
+}
+
+fn recorded_operators(mut planned: Vec<Operator>) -> Vec<Change> {
+    let mut changes = Vec::new();
+    while !planned.is_empty() {
+        let rest = planned.split_off(planned.len().min(RECORDED_AT_ONCE_MAX));
+        let batch = std::mem::replace(&mut planned, rest);
+        changes.push(Change {
+            events: batch.iter().map(ToString::to_string).collect(),
+            command: PlacementCommand::RecordOperators(batch),
+        });
+    }
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::types::node::JoiningNode;
+    use crate::types::report::{NodeReport, Report, ShardReport};
+    use crate::types::shard::{Epoch, ShardDescriptor, Size};
+    use crate::types::{Incarnation, KeyRange, ReplicaId, ShardId};
+
+    const WALL: Timestamp = Timestamp::from_wall(1_000_000);
+
+    fn shard(bounds: u64) -> ShardDescriptor {
+        let replicas = (1..=3).map(|id| Replica { id: ReplicaId(id), node: NodeId(id) });
+        ShardDescriptor {
+            id: ShardId(9),
+            range: KeyRange::ALL,
+            epoch: Epoch { conf: 1, bounds },
+            replicas: replicas.collect(),
+        }
+    }
+
+    /// A cluster in which each node has reported at second 0, and one shard with the given size.
+    struct Setup {
+        state: PlacementState,
+        observed: ObservedState,
+        policy: Policy,
+    }
+
+    impl Setup {
+        fn new(bytes: u64) -> Setup {
+            Setup::of(3, bytes)
+        }
+
+        fn of(nodes: u64, bytes: u64) -> Setup {
+            let members = (1..=nodes).map(|id| {
+                let joining_node = JoiningNode {
+                    incarnation: Incarnation([id as u8; 16]),
+                    name: format!("host-{id}"),
+                    node_address: String::new(),
+                    client_address: String::new(),
+                };
+                joining_node.into_member(NodeId(id))
+            });
+            let mut setup = Setup {
+                state: PlacementState::formed(members.collect(), vec![shard(1)], 100),
+                observed: ObservedState::new(Duration::ZERO),
+                policy: Policy::default(),
+            };
+            (1..=nodes).for_each(|node| setup.report(node, bytes));
+            setup
+        }
+
+        fn report(&mut self, node: u64, bytes: u64) {
+            self.report_at(0, node, bytes, Duration::ZERO);
+        }
+
+        fn report_at(&mut self, at_s: u64, node: u64, bytes: u64, sync: Duration) {
+            let led = ShardReport {
+                shard: ShardId(9),
+                epoch: Epoch::default(),
+                leader: ReplicaId(1),
+                term: 1,
+                led_for: Duration::from_secs(100),
+                learners: Vec::new(),
+                lags: (1..=3).map(|id| (ReplicaId(id), 0)).collect(),
+                size: Size { keys: 9, bytes },
+                load: crate::types::report::Load::default(),
+                sample: Vec::new(),
+            };
+            let report = Report {
+                node: NodeReport {
+                    node: NodeId(node),
+                    capacity_bytes: 1 << 40,
+                    sync,
+                    ..NodeReport::default()
+                },
+                led: match node {
+                    1 => vec![led],
+                    _ => Vec::new(),
+                },
+                ..Report::default()
+            };
+            self.observed.record_report(&report, Duration::from_secs(at_s));
+        }
+
+        /// All nodes report at that second; the fourth with the given sync time.
+        fn round_with_four(&mut self, at_s: u64, sync_ms: u64) -> Vec<String> {
+            for node in 1..=4 {
+                let sync = if node == 4 { sync_ms } else { 1 };
+                self.report_at(at_s, node, 0, Duration::from_millis(sync));
+            }
+            self.round(at_s)
+        }
+
+        fn with_replica_added_on_n4() -> (Setup, Operator) {
+            let mut setup = Setup::of(4, 0);
+            let add = Operator {
+                shard: ShardId(9),
+                goal: Goal::Repair,
+                action: Action::Add { to: NodeId(4) },
+                reason: "for the test".to_owned(),
+                epoch: shard(1).epoch,
+                voters: shard(1).replicas,
+                bytes: 0,
+                expires: Timestamp::from_wall(WALL.wall_ms() * 2),
+            };
+            let record = PlacementCommand::RecordOperators(vec![add.clone()]);
+            setup.state.apply(record);
+            (setup, add)
+        }
+
+        /// Runs a round at that second, applies its changes and returns the events.
+        fn round(&mut self, at_s: u64) -> Vec<String> {
+            let now = Duration::from_secs(at_s);
+            let wall = Timestamp::from_wall(WALL.wall_ms() + at_s * 1_000);
+            let view = self.observed.current_view(&self.state, &self.policy, now, wall);
+            let changes = changes(&self.state, &self.observed, &view, &self.policy, wall);
+            let events = changes.iter().flat_map(|change| change.events.clone());
+            let events = events.collect();
+            for change in changes {
+                self.state.apply(change.command);
+            }
+            events
+        }
+    }
+
+    const SPLIT: &str = "s9: split in the middle (split by size: it has 600 MiB, the limit is 512 MiB)";
+
+    #[test]
+    fn an_operator_is_recorded_once_and_ended_when_done() {
+        let mut setup = Setup::new(600 << 20);
+        assert_eq!(setup.round(0), [SPLIT]);
+        assert_eq!(setup.round(1), [""; 0], "it is in progress");
+        setup.state.apply(PlacementCommand::RecordShard(shard(2)));
+        setup.report(1, 300 << 20);
+        assert_eq!(setup.round(2), [format!("done: {SPLIT}")]);
+        assert_eq!(setup.state.operators().count(), 0);
+    }
+
+    /// Copying alone can make a node slow, and a slow node may have been chosen as the last resort.
+    #[test]
+    fn a_slow_node_can_get_a_replica_but_not_the_leadership() {
+        let (mut setup, add) = Setup::with_replica_added_on_n4();
+        assert_eq!(setup.round_with_four(1, 900), [""; 0]);
+        let (_, change) = setup.state.operator(ShardId(9)).unwrap();
+        let shard = ShardId(9);
+        setup.state.apply(PlacementCommand::EndOperator { shard, change });
+        let four = Replica { id: ReplicaId(4), node: NodeId(4) };
+        let mut shard = self::shard(1);
+        shard.epoch.conf += 1;
+        shard.replicas.push(four);
+        setup.state.apply(PlacementCommand::RecordShard(shard));
+        let transfer = Operator { action: Action::Transfer { from: NodeId(1), to: NodeId(4) }, ..add };
+        let ended = "cancelled, the target node is no longer suitable";
+        let events = vec![format!("{ended}: {transfer}")];
+        setup.state.apply(PlacementCommand::RecordOperators(vec![transfer]));
+        assert_eq!(setup.round_with_four(2, 900)[..1], events);
+    }
+
+    #[test]
+    fn adding_a_replica_fails_early_when_the_node_does_not_accept_it() {
+        let (mut setup, add) = Setup::with_replica_added_on_n4();
+        for at_s in 0..30 {
+            assert_eq!(setup.round_with_four(at_s, 1), [""; 0]);
+        }
+        let failure = format!("failed, the target node did not accept it: {add}");
+        assert_eq!(setup.round_with_four(30, 1), [failure]);
+    }
+
+    #[test]
+    fn an_operator_times_out() {
+        let mut setup = Setup::new(600 << 20);
+        assert_eq!(setup.round(0), [SPLIT]);
+        (1..=3).for_each(|node| {
+            setup.observed.record_report(
+                &Report {
+                    node: NodeReport { node: NodeId(node), ..NodeReport::default() },
+                    ..Report::default()
+                },
+                Duration::from_secs(30),
+            );
+        });
+        let failure = format!("timed out: {SPLIT}");
+        assert_eq!(setup.round(30), [failure]);
+    }
+
+    #[test]
+    fn while_paused_nodes_are_still_observed_and_nothing_is_planned() {
+        let mut setup = Setup::new(600 << 20);
+        setup.state.apply(PlacementCommand::SetPaused(true));
+        assert_eq!(setup.round(0), [""; 0]);
+        let silent = [
+            "n1 (host-1) stopped reporting",
+            "n2 (host-2) stopped reporting",
+            "n3 (host-3) stopped reporting",
+        ];
+        assert_eq!(setup.round(5), silent);
+        assert_eq!(setup.round(6), [""; 0], "already recorded");
+        let since = setup.state.node(NodeId(1)).silent_since;
+        assert_eq!(since, Some(WALL), "the time of its last report");
+    }
+
+    #[test]
+    fn a_drained_node_gets_no_replicas_and_loses_its_leaders_first() {
+        let mut setup = Setup::new(1);
+        let move_away = |from, to| Operator {
+            shard: ShardId(9),
+            goal: Goal::EvenBytes,
+            action: Action::Move {
+                from: Replica { id: ReplicaId(from), node: NodeId(from) },
+                to: NodeId(to),
+            },
+            reason: "even".to_owned(),
+            epoch: shard(1).epoch,
+            voters: shard(1).replicas,
+            bytes: 0,
+            expires: Timestamp::MAX,
+        };
+        let drain = |node| PlacementCommand::SetDuty { node: NodeId(node), duty: Duty::Drain };
+        let joining_node = JoiningNode {
+            incarnation: Incarnation([4; 16]),
+            name: "host-4".to_owned(),
+            node_address: String::new(),
+            client_address: String::new(),
+        };
+        let joined = joining_node.into_member(NodeId(100));
+        setup.state.apply(PlacementCommand::RecordMember(joined));
+        let begin = |setup: &mut Setup| {
+            let moves = vec![move_away(3, 100)];
+            setup.state.apply(PlacementCommand::RecordOperators(moves));
+        };
+        begin(&mut setup);
+        assert_eq!(setup.round(0), [""; 0], "it continues");
+        setup.state.apply(drain(100));
+        let ended = "cancelled, the target node is no longer suitable: \
+                     s9: move r3 from n3 to n100 (even bytes: even)";
+        assert_eq!(setup.round(0), [ended]);
+        setup.state.apply(PlacementCommand::SetDuty { node: NodeId(100), duty: Duty::Serve });
+        begin(&mut setup);
+        setup.state.apply(drain(1));
+        let ended =
+            "cancelled, the leadership is transferred first: s9: move r3 from n3 to n100 (even bytes: even)";
+        assert_eq!(setup.round(0), [ended]);
+        let transfer = "s9: transfer leadership from n1 to n2 (move leader: n1 is being drained)";
+        assert_eq!(setup.round(0), [transfer]);
+    }
+
+    #[test]
+    fn a_transfer_to_a_replica_that_does_not_take_it_fails() {
+        let mut setup = Setup::new(1);
+        setup.state.apply(PlacementCommand::SetDuty { node: NodeId(1), duty: Duty::Drain });
+        let round = |setup: &mut Setup, at_s| {
+            (1..=3).for_each(|node| setup.report_at(at_s, node, 1, Duration::ZERO));
+            setup.round(at_s)
+        };
+        let transfer =
+            |to| format!("s9: transfer leadership from n1 to n{to} (move leader: n1 is being drained)");
+        assert_eq!(round(&mut setup, 0), [transfer(2)]);
+        for at_s in 1..6 {
+            assert_eq!(round(&mut setup, at_s), [""; 0], "it has {at_s} s");
+        }
+        let failure = |to| format!("failed, the target node did not accept it: {}", transfer(to));
+        assert_eq!(round(&mut setup, 6), [failure(2)]);
+        assert_eq!(round(&mut setup, 7), [transfer(3)]);
+    }
+
+    #[test]
+    fn the_old_replica_stays_when_the_new_one_stops_reporting() {
+        let mut setup = Setup::of(4, 1);
+        let mut grown = shard(1);
+        let from = grown.replicas[2];
+        let step = Operator {
+            shard: ShardId(9),
+            goal: Goal::EvenBytes,
+            action: Action::Move { from, to: NodeId(4) },
+            reason: "even".to_owned(),
+            epoch: grown.epoch,
+            voters: grown.replicas.clone(),
+            bytes: 0,
+            expires: Timestamp::MAX,
+        };
+        let moves = PlacementCommand::RecordOperators(vec![step]);
+        setup.state.apply(moves);
+        grown.epoch.conf += 1;
+        grown.replicas.push(Replica { id: ReplicaId(4), node: NodeId(4) });
+        setup.state.apply(PlacementCommand::RecordShard(grown));
+        assert_eq!(setup.round(1), [""; 0], "it continues");
+        (1..=3).for_each(|node| setup.report_at(5, node, 1, Duration::ZERO));
+        let said = setup.round(5);
+        let ended =
+            "cancelled, the target node is no longer suitable: s9: move r3 from n3 to n4 (even bytes: even)";
+        assert_eq!(said[0], ended);
+        assert_eq!(said[1..], ["n4 (host-4) stopped reporting"]);
+    }
+
+    #[test]
+    fn a_merge_ends_when_either_shard_changes() {
+        let right =
+            |bounds| ShardDescriptor { id: ShardId(10), range: KeyRange::of_prefix(b"m"), ..shard(bounds) };
+        let merge = Operator {
+            shard: ShardId(9),
+            goal: Goal::Merge,
+            action: Action::Merge { right: ShardId(10), epoch: right(7).epoch },
+            reason: "cold".to_owned(),
+            epoch: shard(1).epoch,
+            voters: shard(1).replicas,
+            bytes: 0,
+            expires: Timestamp::MAX,
+        };
+        let begin = |setup: &mut Setup| {
+            setup.state.apply(PlacementCommand::RecordShard(right(7)));
+            let merges = vec![merge.clone()];
+            setup.state.apply(PlacementCommand::RecordOperators(merges));
+        };
+        let mut setup = Setup::new(1);
+        begin(&mut setup);
+        assert_eq!(setup.round(0), [""; 0], "it continues");
+        setup.state.apply(PlacementCommand::RecordShard(right(8)));
+        let changed = "cancelled, the right neighbour has changed: s9: merge with s10 (merge: cold)";
+        assert_eq!(setup.round(1), [changed]);
+        let mut setup = Setup::new(1);
+        begin(&mut setup);
+        setup.state.apply(PlacementCommand::RecordShard(shard(8)));
+        assert_eq!(setup.round(0), ["done: s9: merge with s10 (merge: cold)"]);
+        assert_eq!(setup.state.shard(ShardId(10)), None);
+    }
+
+    #[test]
+    fn an_operator_ends_when_its_shard_no_longer_exists() {
+        let mut setup = Setup::new(1);
+        let right = ShardDescriptor { id: ShardId(10), range: KeyRange::of_prefix(b"m"), ..shard(7) };
+        setup.state.apply(PlacementCommand::RecordShard(right.clone()));
+        let order = Operator {
+            shard: ShardId(10),
+            goal: Goal::Order,
+            action: Action::Add { to: NodeId(2) },
+            reason: "why".to_owned(),
+            epoch: right.epoch,
+            voters: right.replicas,
+            bytes: 0,
+            expires: Timestamp::MAX,
+        };
+        let orders = vec![order];
+        setup.state.apply(PlacementCommand::RecordOperators(orders));
+        setup.state.apply(PlacementCommand::RecordShard(shard(8)));
+        let ended = "cancelled, the shard no longer exists: s10: add a replica on n2 (requested: why)";
+        assert_eq!(setup.round(0), [ended]);
+    }
+
+    #[test]
+    fn new_labels_of_a_node_are_recorded() {
+        let mut setup = Setup::new(1);
+        let labels = [("zone".to_owned(), "a".to_owned())];
+        let report = Report {
+            node: NodeReport { node: NodeId(2), labels: labels.into(), ..NodeReport::default() },
+            ..Report::default()
+        };
+        setup.observed.record_report(&report, Duration::ZERO);
+        setup.round(0);
+        let record = setup.state.node(NodeId(2));
+        assert_eq!(record.labels, report.node.labels);
+        let before = setup.state.clone();
+        setup.round(1);
+        assert_eq!(setup.state, before);
+    }
+}

@@ -1,0 +1,127 @@
+//! The state of one shard as placement observes it, from its leader's latest report. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::types::policy::Policy;
+use crate::types::report::Load;
+use crate::types::shard::{Replica, ShardDescriptor};
+use crate::types::{Key, NodeId, ReplicaId, ShardId};
+
+const FIRST_LEADER_REST: Duration = Duration::from_secs(10);
+
+/// One shard at one moment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardView {
+    /// Its latest reported descriptor.
+    pub descriptor: ShardDescriptor,
+    /// The learners among its replicas: being added, or left over from an interrupted change.
+    pub learners: BTreeSet<ReplicaId>,
+    /// The leading replica; `None` when none is reported.
+    pub leader: Option<ReplicaId>,
+    /// How long its leader's node has led it, including the time before a split.
+    pub led_for: Duration,
+    /// Whether placement has seen another leader before this one. Not so after a start or a split.
+    pub has_changed_leader: bool,
+    /// How many log entries each replica lacks. Contains only replicas that respond to the leader.
+    pub lags: BTreeMap<ReplicaId, u64>,
+    /// The time since each recent replica was added. Replicas from before a split are not included.
+    pub arrived: BTreeMap<ReplicaId, Duration>,
+    /// Its size.
+    pub bytes: u64,
+    /// How many keys it has.
+    pub keys: u64,
+    /// Its load as an average over some seconds.
+    pub load: Load,
+    /// Its load as an average over half a minute. Used for balancing, so that short peaks move nothing.
+    pub average_load: Load,
+    /// How long its load has been above the split threshold without interruption.
+    pub busy_for: Duration,
+    /// How long its size and load have been below the merge thresholds, without interruption and with the
+    /// same range.
+    pub quiet_for: Duration,
+    /// How long the target node of its operator has not accepted the replica or the leadership.
+    pub target_waited: Duration,
+    /// Nodes that recently did not accept a replica or the leadership.
+    pub rejected_by: BTreeSet<NodeId>,
+    /// A random sample of the keys of its operations, in any order.
+    pub sample: Vec<Key>,
+}
+
+impl ShardView {
+    /// A shard of which only the descriptor is known.
+    pub fn new(descriptor: ShardDescriptor) -> ShardView {
+        ShardView {
+            descriptor,
+            learners: BTreeSet::new(),
+            leader: None,
+            led_for: Duration::ZERO,
+            has_changed_leader: false,
+            lags: BTreeMap::new(),
+            arrived: BTreeMap::new(),
+            bytes: 0,
+            keys: 0,
+            load: Load::default(),
+            average_load: Load::default(),
+            busy_for: Duration::ZERO,
+            quiet_for: Duration::ZERO,
+            target_waited: Duration::ZERO,
+            rejected_by: BTreeSet::new(),
+            sample: Vec::new(),
+        }
+    }
+
+    /// Whether it is placement's own group.
+    pub fn is_placement(&self) -> bool {
+        self.descriptor.id == ShardId::PLACEMENT
+    }
+
+    /// The replicas that count in its quorum.
+    pub fn voters(&self) -> impl Iterator<Item = Replica> {
+        let replicas = self.descriptor.replicas.iter().copied();
+        replicas.filter(|replica| !self.learners.contains(&replica.id))
+    }
+
+    pub fn voter_on(&self, node: NodeId) -> Option<Replica> {
+        self.voters().find(|replica| replica.node == node)
+    }
+
+    pub fn learner(&self) -> Option<Replica> {
+        let mut replicas = self.descriptor.replicas.iter().copied();
+        replicas.find(|replica| self.learners.contains(&replica.id))
+    }
+
+    /// The leading replica, if it is known and still a voter.
+    pub fn leading(&self) -> Option<Replica> {
+        self.voters().find(|voter| Some(voter.id) == self.leader)
+    }
+
+    /// Whether a replica lacks at most `lag_max` log entries.
+    pub fn caught_up(&self, replica: ReplicaId, policy: &Policy) -> bool {
+        let lag = self.lags.get(&replica);
+        lag.is_some_and(|lag| *lag <= policy.lag_max)
+    }
+
+    /// Whether a replica was added so recently that it must not be moved.
+    pub fn moved_recently(&self, replica: ReplicaId, policy: &Policy) -> bool {
+        let ago = self.arrived.get(&replica);
+        ago.is_some_and(|ago| *ago < policy.replica_rest)
+    }
+
+    /// Whether its leader is so new that it must stay. A first leader waits only until its load is known: it was not chosen
+    /// for balance, and one node often wins all first elections.
+    pub fn has_recent_leader(&self, policy: &Policy) -> bool {
+        let rest_max = if self.has_changed_leader { Duration::MAX } else { FIRST_LEADER_REST };
+        self.led_for < policy.leader_rest.min(rest_max)
+    }
+
+    /// Whether its load is above the split threshold now. The caller remembers since when.
+    pub fn is_busy(&self, policy: &Policy) -> bool {
+        policy.is_busy(self.load)
+    }
+
+    /// Whether its size and load are below the merge thresholds now. The caller remembers since when.
+    pub fn is_quiet(&self, policy: &Policy) -> bool {
+        policy.is_quiet(self.bytes, self.load)
+    }
+}

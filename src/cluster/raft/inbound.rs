@@ -1,0 +1,169 @@
+//! Messages from other replicas to a group: votes, entries, snapshots, leadership transfer.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use openraft::raft::{AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest};
+
+use crate::env::tasks::offload;
+use crate::error::{Error, Result};
+use crate::machine::{Applied, MachineError, SnapshotSink};
+use crate::raft::config::{Snapshot, TypeConfig};
+use crate::raft::state_machine::SnapshotData;
+use crate::raft::{Group, convert};
+use crate::types::log::Vote;
+use crate::wire::request::{
+    AppendRequest, AppendResponse, BecomeLeader, SnapshotHeader, VoteRequest, VoteResponse,
+};
+
+impl Group {
+    /// Handles a vote request.
+    pub async fn vote(&self, request: VoteRequest) -> Result<VoteResponse> {
+        if let Some(rejection) = self.reject_vote(&request) {
+            return Ok(rejection);
+        }
+        let raft = self.inner.raft();
+        let rpc = openraft::raft::VoteRequest {
+            vote: convert::to_raft_vote(request.vote),
+            last_log_id: request.last.map(convert::to_log_id),
+            leadership_transfer: request.leadership_transfer,
+        };
+        let answer = if request.pre_vote { raft.pre_vote(rpc).await } else { raft.vote(rpc).await };
+        let answer = answer.map_err(|error| self.inner.raft_error(&error))?;
+        let answer = VoteResponse {
+            vote: convert::to_vote(&answer.vote),
+            last: answer.last_log_id.as_ref().map(convert::to_position),
+            granted: answer.vote_granted,
+        };
+        if request.pre_vote && lacks_entries(&request, &answer) {
+            self.stand_after(request.vote.replica, answer.vote.replica);
+        }
+        Ok(answer)
+    }
+
+    /// Handles a single append request.
+    pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
+        let last = request.entries.last().map(|entry| entry.position).or(request.previous);
+        let previous = request.previous;
+        let rpc = convert::to_raft_append(request).map_err(|error| Error::Internal(error.to_string()))?;
+        let answer = self.inner.raft().append_entries(rpc).await;
+        let answer = answer.map_err(|error| self.inner.raft_error(&error))?;
+        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+            self.inner.record_leader_message();
+        }
+        Ok(match answer {
+            AppendEntriesResponse::Success => AppendResponse::Matched(last),
+            AppendEntriesResponse::PartialSuccess(upto) => {
+                AppendResponse::Matched(upto.as_ref().map(convert::to_position))
+            }
+            AppendEntriesResponse::Conflict => AppendResponse::Conflict(previous.unwrap_or_default()),
+            AppendEntriesResponse::HigherVote(vote) => AppendResponse::HigherVote(convert::to_vote(&vote)),
+        })
+    }
+
+    /// Handles a stream of append requests. Responses come in the order of the requests; the first error ends
+    /// the stream.
+    pub fn append_stream(
+        &self,
+        requests: BoxStream<'static, AppendRequest>,
+    ) -> BoxStream<'static, Result<AppendResponse>> {
+        // A request that cannot be decoded ends the stream; the leader starts another one.
+        let requests =
+            requests.map(convert::to_raft_append).take_while(|rpc| futures::future::ready(rpc.is_ok()));
+        let requests = requests.filter_map(|rpc| futures::future::ready(rpc.ok()));
+        let inner = Arc::clone(&self.inner);
+        let answers = self.inner.raft().stream_append(requests);
+        answers
+            .map(move |answer| {
+                let answer = answer.map(to_append_response);
+                if matches!(answer, Ok(AppendResponse::Matched(_) | AppendResponse::Conflict(_))) {
+                    inner.record_leader_message();
+                }
+                answer.map_err(|fatal| inner.stopped(&fatal))
+            })
+            .boxed()
+    }
+
+    /// Receives a snapshot and installs it; returns the replica's vote.
+    pub async fn install(
+        &self,
+        header: SnapshotHeader,
+        mut chunks: BoxStream<'static, Result<Bytes>>,
+    ) -> Result<Vote> {
+        let machine_error = |error: MachineError| Error::Internal(format!("receive a snapshot: {error}"));
+        let hosted = Arc::clone(&self.inner.hosted);
+        let mut sink: Box<dyn SnapshotSink> =
+            offload(move || hosted.receiver().begin()).await.map_err(machine_error)?;
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk?;
+            let (taken, back) = offload(move || (sink.chunk(chunk), sink)).await;
+            // The leader sends no entries until the snapshot is installed, so each chunk counts as a message
+            // of the leader.
+            self.inner.record_leader_message();
+            taken.map_err(machine_error)?;
+            sink = back;
+        }
+        let received = offload(move || sink.finish()).await.map_err(machine_error)?;
+        let applied = Applied {
+            position: header.position,
+            membership_position: header.membership_position,
+            membership: header.membership,
+        };
+        let meta = convert::to_meta(&applied).map_err(machine_error)?;
+        let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(received) };
+        let vote = convert::to_raft_vote(header.vote);
+        let answer = self.inner.raft().install_full_snapshot(vote, snapshot).await;
+        answer.map(|answer| convert::to_vote(&answer.vote)).map_err(|fatal| self.inner.stopped(&fatal))
+    }
+
+    /// The leader asks this replica to take the leadership, asks whether it would, or announces which replica
+    /// it has asked. Returns false when this replica was asked and cannot lead yet or refuses leadership.
+    pub async fn become_leader(&self, offer: BecomeLeader) -> Result<bool> {
+        if offer.to == self.replica() && self.inner.refuses_leadership() {
+            return Ok(false);
+        }
+        if offer.dry_run {
+            return Ok(true);
+        }
+        let vote = convert::to_raft_vote(offer.vote);
+        let request = TransferLeaderRequest::new(vote, offer.to, offer.last.map(convert::to_log_id));
+        let answer = self.inner.raft().handle_transfer_leader(request).await;
+        answer.map(|taken| taken.is_ok()).map_err(|fatal| self.inner.stopped(&fatal))
+    }
+}
+
+fn to_append_response(result: StreamAppendResult<TypeConfig>) -> AppendResponse {
+    match result {
+        Ok(position) => AppendResponse::Matched(position.as_ref().map(convert::to_position)),
+        Err(StreamAppendError::Conflict(log_id)) => AppendResponse::Conflict(convert::to_position(&log_id)),
+        Err(StreamAppendError::HigherVote(vote)) => AppendResponse::HigherVote(convert::to_vote(&vote)),
+    }
+}
+
+/// Whether a candidate was rejected because it lacks entries, and no other election is under way. Standing
+/// for election during another one would split the votes.
+fn lacks_entries(asked: &VoteRequest, answer: &VoteResponse) -> bool {
+    let knows_no_other = answer.vote.committed && answer.vote.term < asked.vote.term;
+    !answer.granted && answer.last > asked.last && knows_no_other
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Position, ReplicaId};
+
+    #[test]
+    fn missing_entries_are_detected_unless_another_election_is_under_way() {
+        let vote = |term, committed| Vote { term, replica: ReplicaId(1), committed };
+        let last = |index| Some(Position { term: 2, index });
+        let asked =
+            VoteRequest { vote: vote(3, false), last: last(26), pre_vote: true, leadership_transfer: false };
+        let refused = |vote, index| VoteResponse { vote, last: last(index), granted: false };
+        assert!(lacks_entries(&asked, &refused(vote(2, true), 27)));
+        assert!(!lacks_entries(&asked, &refused(vote(2, true), 26)));
+        assert!(!lacks_entries(&asked, &refused(vote(3, false), 27)));
+        assert!(!lacks_entries(&asked, &refused(vote(3, true), 27)));
+    }
+}

@@ -1,0 +1,397 @@
+//! openraft's network, backed by [`Channel`]: sends one replica's messages to another.
+
+use std::future::Future;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt, stream};
+use openraft::OptionalSend;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::v2::RaftNetworkV2;
+use openraft::network::{RPCOption, RaftNetworkFactory};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tracing::info;
+
+use crate::env::sync::Locked;
+use crate::env::tasks::offload;
+use crate::env::throttle::SnapshotThrottle;
+use crate::error::Error;
+use crate::machine::SnapshotSource;
+use crate::raft::commits::{FollowerReaders, join_commits};
+use crate::raft::config::{RaftVote, Snapshot, TypeConfig};
+use crate::raft::convert;
+use crate::raft::replica_creation::{ReplicaCreations, ReplicaCreator};
+use crate::raft::state_machine::SnapshotData;
+use crate::telemetry::metrics;
+use crate::telemetry::metrics::SnapshotWay;
+use crate::types::{GroupId, NodeId, Position, ReplicaId, shard};
+use crate::wire::request;
+use crate::wire::request::{AppendResponse, Call, Channel, RaftRequest, Route, Service, TypedRequest};
+
+/// Creates the senders of one replica.
+#[derive(Clone)]
+pub(super) struct Network {
+    pub(super) group: GroupId,
+    pub(super) from: ReplicaId,
+    pub(super) channel: Arc<dyn Channel>,
+    pub(super) outgoing: Arc<OutgoingSnapshots>,
+    pub(super) creations: Arc<ReplicaCreations>,
+    pub(super) snapshot_throttle: Arc<SnapshotThrottle>,
+    pub(super) follower_readers: Arc<FollowerReaders>,
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = Sender;
+
+    async fn new_client(&mut self, target: ReplicaId, node: &NodeId) -> Sender {
+        let route = Route { group: self.group, from: self.from, to: target };
+        Sender {
+            route,
+            service: self.channel.node(*node),
+            outgoing: Arc::clone(&self.outgoing),
+            snapshot_throttle: Arc::clone(&self.snapshot_throttle),
+            follower_readers: Arc::clone(&self.follower_readers),
+            creator: ReplicaCreator {
+                creations: Arc::clone(&self.creations),
+                service: self.channel.node(*node),
+                to: shard::Replica { id: target, node: *node },
+            },
+            heartbeats_only: false,
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: ReplicaId, node: &NodeId) -> Sender {
+        let sender = self.new_client(target, node).await;
+        Sender { heartbeats_only: true, ..sender }
+    }
+}
+
+/// Sends one replica's messages to another. The channel chooses the connection: votes and heartbeats never
+/// wait behind entries or snapshots.
+pub(super) struct Sender {
+    route: Route,
+    service: Arc<dyn Service>,
+    outgoing: Arc<OutgoingSnapshots>,
+    snapshot_throttle: Arc<SnapshotThrottle>,
+    follower_readers: Arc<FollowerReaders>,
+    creator: ReplicaCreator,
+    /// Whether it sends only heartbeats. openraft sends each as a stream of one append request, which must
+    /// not use the connection for entries.
+    heartbeats_only: bool,
+}
+
+impl Sender {
+    async fn ask<A>(
+        &self,
+        message: TypedRequest<A, RaftRequest>,
+        option: &RPCOption,
+    ) -> Result<A, RPCError<TypeConfig>> {
+        let request = self.route.message(message);
+        let call = Call { request, deadline: option.soft_ttl(), forwarded: false, cluster: None };
+        match self.service.ask(call).await {
+            Ok(answer) => Ok(answer),
+            Err(error) => {
+                self.creator.refused(&error).await;
+                Err(to_rpc_error(error))
+            }
+        }
+    }
+
+    async fn ask_vote(
+        &self,
+        rpc: VoteRequest<TypeConfig>,
+        pre_vote: bool,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let request = request::VoteRequest {
+            vote: convert::to_vote(&rpc.vote),
+            last: rpc.last_log_id.as_ref().map(convert::to_position),
+            leadership_transfer: rpc.leadership_transfer,
+            pre_vote,
+        };
+        let answer = self.ask(RaftRequest::vote(request), &option).await?;
+        Ok(VoteResponse {
+            vote: convert::to_raft_vote(answer.vote),
+            vote_granted: answer.granted,
+            last_log_id: answer.last.map(convert::to_log_id),
+        })
+    }
+}
+
+/// After `Unreachable` openraft waits before it retries. After other errors it first retries a few times at
+/// once.
+fn to_rpc_error(error: Error) -> RPCError<TypeConfig> {
+    match error {
+        Error::Timeout { .. } | Error::Unknown { .. } => RPCError::Network(NetworkError::from_string(error)),
+        other => RPCError::Unreachable(Unreachable::from_string(other)),
+    }
+}
+
+fn to_stream_result(answer: AppendResponse) -> StreamAppendResult<TypeConfig> {
+    match answer {
+        AppendResponse::Matched(position) => Ok(position.map(convert::to_log_id)),
+        AppendResponse::Conflict(position) => Err(StreamAppendError::Conflict(convert::to_log_id(position))),
+        AppendResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(convert::to_raft_vote(vote))),
+    }
+}
+
+impl RaftNetworkV2<TypeConfig> for Sender {
+    type SnapshotData = SnapshotData;
+
+    async fn append_entries(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        Ok(match self.ask(RaftRequest::append(convert::to_append(rpc)), &option).await? {
+            AppendResponse::Matched(position) => {
+                AppendEntriesResponse::PartialSuccess(position.map(convert::to_log_id))
+            }
+            AppendResponse::Conflict(_) => AppendEntriesResponse::Conflict,
+            AppendResponse::HigherVote(vote) => {
+                AppendEntriesResponse::HigherVote(convert::to_raft_vote(vote))
+            }
+        })
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<
+        's,
+        Result<
+            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
+            RPCError<TypeConfig>,
+        >,
+    >
+    where
+        S: futures::Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        if self.heartbeats_only {
+            let sender: &'s Sender = self;
+            let answers = input.then(move |rpc| send_heartbeat(sender, rpc, option.clone()));
+            return async move { Ok(answers.boxed()) }.boxed();
+        }
+        let (service, route) = (Arc::clone(&self.service), self.route);
+        let requests = input.map(convert::to_append);
+        let mut requests = join_commits(requests, Arc::clone(&self.follower_readers)).boxed();
+        // After an error openraft waits before it creates a request, but not before it opens a stream. So
+        // open the stream to the node only with the first request: a node without the replica would otherwise
+        // reject thousands of streams per second.
+        let answers = async move {
+            match requests.next().await {
+                Some(first) => service.append(route, stream::iter([first]).chain(requests).boxed()),
+                None => stream::empty().boxed(),
+            }
+        };
+        let answers = answers.flatten_stream();
+        let creator: &'s ReplicaCreator = &self.creator;
+        let answers = answers.then(async move |answer| match answer {
+            Ok(answer) => Ok(to_stream_result(answer)),
+            Err(error) => {
+                creator.refused(&error).await;
+                Err(to_rpc_error(error))
+            }
+        });
+        async move { Ok(answers.boxed()) }.boxed()
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.ask_vote(rpc, false, option).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.ask_vote(rpc, true, option).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: RaftVote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let SnapshotData::Source(source) = snapshot.snapshot else {
+            return Err(ReplicationClosed::new("a checkpoint has no data to send").into());
+        };
+        let applied = convert::to_applied(&snapshot.meta);
+        let header = request::SnapshotHeader {
+            route: self.route,
+            vote: convert::to_vote(&vote),
+            position: applied.position,
+            membership_position: applied.membership_position,
+            membership: applied.membership,
+        };
+        let _held = self.outgoing.hold(header.position);
+        let sent = async {
+            let _permit = self.snapshot_throttle.acquire().await;
+            let (taken, last) = watch::channel(Taken { bytes: 0, at: Instant::now() });
+            // There is no time limit, because a shard can have any size.
+            tokio::select! {
+                sent = self.service.snapshot(header, chunks(source, &self.snapshot_throttle, taken)) => sent,
+                () = stalled(self.route, last) => Err(timed_out(STALL_MAX)),
+            }
+        };
+        let answer = tokio::select! {
+            biased;
+            closed = cancel => return Err(closed.into()),
+            answer = sent => answer,
+        };
+        match answer {
+            Ok(vote) => {
+                metrics::snapshot_done(SnapshotWay::Sent);
+                Ok(SnapshotResponse::new(convert::to_raft_vote(vote)))
+            }
+            Err(error) => {
+                self.creator.refused(&error).await;
+                Err(to_rpc_error(error).into())
+            }
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        req: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let offer = request::BecomeLeader {
+            vote: convert::to_vote(req.from_leader()),
+            to: *req.to_node_id(),
+            last: req.last_log_id().map(convert::to_position),
+            dry_run: false,
+        };
+        match self.ask(RaftRequest::become_leader(offer), &option).await? {
+            true => Ok(Ok(())),
+            // openraft repeats the request only if the call itself failed.
+            false => Err(RPCError::Network(NetworkError::from_string("the replica refused the leadership"))),
+        }
+    }
+}
+
+async fn send_heartbeat(
+    sender: &Sender,
+    rpc: AppendEntriesRequest<TypeConfig>,
+    option: RPCOption,
+) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
+    let append = RaftRequest::append(convert::to_append(rpc));
+    Ok(to_stream_result(sender.ask(append, &option).await?))
+}
+
+/// How long the log after a snapshot is kept once the snapshot is sent: the receiver continues from there.
+const OUTGOING_LINGER: Duration = Duration::from_secs(30);
+/// How long a receiver may take no further chunk, or install the snapshot.
+const STALL_MAX: Duration = Duration::from_secs(120);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Positions of the snapshots that are being sent or were just sent. The log after them is not purged.
+/// Otherwise, under continuous writes, the receiver would need another snapshot as soon as it has this one.
+#[derive(Default)]
+pub(super) struct OutgoingSnapshots {
+    held: Mutex<Vec<Held>>,
+}
+
+struct Held {
+    index: u64,
+    /// `None` while the snapshot is being sent.
+    until: Option<Instant>,
+}
+
+impl OutgoingSnapshots {
+    /// Keeps the log after `position` until the guard is dropped, and for [`OUTGOING_LINGER`] longer.
+    fn hold(self: &Arc<Self>, position: Option<Position>) -> HeldOutgoing {
+        let index = position.map_or(0, |position| position.index);
+        self.held.locked().push(Held { index, until: None });
+        HeldOutgoing { outgoing: Arc::clone(self), index }
+    }
+
+    /// The last entry that may be purged; `None` when there is no limit.
+    pub(super) fn purgeable(&self) -> Option<u64> {
+        let mut held = self.held.locked();
+        held.retain(|held| held.until.is_none_or(|until| Instant::now() < until));
+        held.iter().map(|held| held.index).min()
+    }
+}
+
+struct HeldOutgoing {
+    outgoing: Arc<OutgoingSnapshots>,
+    index: u64,
+}
+
+impl Drop for HeldOutgoing {
+    fn drop(&mut self) {
+        let mut held = self.outgoing.held.locked();
+        let sent = |held: &&mut Held| held.index == self.index && held.until.is_none();
+        if let Some(held) = held.iter_mut().find(sent) {
+            held.until = Some(Instant::now() + OUTGOING_LINGER);
+        }
+    }
+}
+
+/// The receiver has stalled. The snapshot must not block others that wait to be sent.
+fn timed_out(after: Duration) -> Error {
+    Error::unavailable(
+        "the receiver of a snapshot",
+        format!("sending timed out after {} s; it is sent again", after.as_secs()),
+    )
+}
+
+/// How much of a snapshot the receiver has taken, and when it took the last chunk.
+#[derive(Clone, Copy)]
+struct Taken {
+    bytes: usize,
+    at: Instant,
+}
+
+/// Logs the progress of a snapshot. Returns when the receiver has taken no chunk for [`STALL_MAX`].
+async fn stalled(route: Route, last: watch::Receiver<Taken>) {
+    loop {
+        sleep(PROGRESS_INTERVAL).await;
+        let taken = *last.borrow();
+        if taken.at.elapsed() >= STALL_MAX {
+            return;
+        }
+        info!(group = %route.group, to = %route.to, sent_bytes = taken.bytes, "still sending a snapshot");
+    }
+}
+
+/// Reads a snapshot's chunks on threads that may block. The receiver and the node's rate limit determine the
+/// speed. Records in `taken` when the last chunk was taken.
+fn chunks(
+    source: Box<dyn SnapshotSource>,
+    snapshot_throttle: &Arc<SnapshotThrottle>,
+    taken: watch::Sender<Taken>,
+) -> BoxStream<'static, Result<Bytes, Error>> {
+    let snapshot_throttle = Arc::clone(snapshot_throttle);
+    stream::unfold(Some((source, snapshot_throttle, taken)), |sending| async move {
+        let (mut source, snapshot_throttle, taken) = sending?;
+        let (next, source) = offload(move || (source.next(), source)).await;
+        let bytes = next.iter().flatten().map(Bytes::len).sum::<usize>();
+        taken.send_modify(|taken| *taken = Taken { bytes: taken.bytes + bytes, at: Instant::now() });
+        match next {
+            Ok(Some(chunk)) => {
+                snapshot_throttle.wait_for(chunk.len()).await;
+                Some((Ok(chunk), Some((source, snapshot_throttle, taken))))
+            }
+            Ok(None) => None,
+            Err(error) => Some((Err(Error::Internal(format!("read a snapshot: {error}"))), None)),
+        }
+    })
+    .boxed()
+}

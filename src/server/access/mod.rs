@@ -1,0 +1,7 @@
+//! Who calls, and what the caller may do.
+
+pub mod callers;
+pub mod passwords;
+pub mod rights;
+pub mod audit;
+pub(crate) mod certificates;

@@ -1,0 +1,178 @@
+//! The right that each request needs. Pure.
+//!
+//! A node checks a request when it enters the cluster. Rights on keys are checked for stored keys, after the keys of a
+//! keyspace are translated. A request that is only partly allowed is refused as a whole: otherwise an export would be
+//! incomplete without notice.
+//!
+//! Shards are divided at keys, so their bounds show keys of other users. Below the level `view`, [`visible`] removes them
+//! from the response.
+
+use crate::error::{Error, Result};
+use crate::node::cluster::access::Subject;
+use crate::types::KeyRange;
+use crate::types::access::Level;
+use crate::types::caller::Credentials;
+use crate::types::overview::Arrangement;
+use crate::types::request::WriteKind;
+use crate::types::rights::{KeyAccess, Rights};
+use crate::types::shard::ShardDescriptor;
+use crate::wire::request::{
+    AdminRequest, AdminResponse, KeyRequest, Request, Response, RoutingRequest, RoutingResponse, ShardRoute,
+};
+
+/// Ranges that an error names.
+const NAMED_MAX: usize = 5;
+
+/// What a caller needs for a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Need {
+    /// Rights on the keys, see [`check_keys`].
+    Keys,
+    /// To be known, and this level.
+    Level(Level),
+    /// The certificate of a node.
+    Node,
+}
+
+pub fn need(request: &Request) -> Need {
+    match request {
+        Request::Keys(_) | Request::Keyspace(_) => Need::Keys,
+        Request::Admin(request) => Need::Level(request.level()),
+        Request::Routing(RoutingRequest::Locate(_) | RoutingRequest::Routes(_)) => Need::Level(Level::None),
+        Request::Raft(..) | Request::Internal(_) => Need::Node,
+    }
+}
+
+/// Checks everything but the rights of [`Need::Keys`].
+pub fn check(subject: &Subject, credentials: &Credentials, request: &Request) -> Result<()> {
+    let is_about_users = matches!(
+        request,
+        Request::Admin(AdminRequest::ListAccess | AdminRequest::Arrange(Arrangement::ChangeAccess(_)))
+    );
+    if is_about_users && *credentials == Credentials::Plaintext {
+        let reason =
+            "users need TLS, without which every caller may do everything; start the nodes with --tls-dir";
+        return Err(Error::invalid("access", reason));
+    }
+    if let Request::Routing(RoutingRequest::Locate(key)) = request
+        && subject.rights.level() < Level::View
+        && !subject.rights.has_key(KeyAccess::Write, key)
+    {
+        check_key(subject, KeyAccess::Read, key)?;
+    }
+    match need(request) {
+        Need::Keys => Ok(()),
+        Need::Level(level) => check_level(subject, level),
+        Need::Node => match credentials {
+            Credentials::Plaintext | Credentials::Node | Credentials::NodeCertificate { .. } => Ok(()),
+            Credentials::Certificate { .. } | Credentials::Token(_) | Credentials::Missing => {
+                Err(denied(subject, "only nodes send this request".to_owned()))
+            }
+        },
+    }
+}
+
+/// Checks the level of a caller.
+pub fn check_level(subject: &Subject, level: Level) -> Result<()> {
+    match subject.rights.level() >= level {
+        true => Ok(()),
+        false => Err(denied(subject, format!("it needs a role with the level {level}"))),
+    }
+}
+
+/// The part of an answer that a caller may see: below the level `admin` only its own record, and below the level `view`
+/// only its own ranges.
+pub fn visible(subject: &Subject, answer: Result<Response>) -> Result<Response> {
+    let answer = match answer {
+        Ok(Response::Admin(AdminResponse::ListAccess(mut overview)))
+            if subject.rights.level() < Level::Admin =>
+        {
+            overview.table = overview.table.only(subject.user.as_ref());
+            Ok(Response::Admin(AdminResponse::ListAccess(overview)))
+        }
+        answer => answer,
+    };
+    if subject.rights.level() >= Level::View {
+        return answer;
+    }
+    let own = |shard: ShardDescriptor| {
+        let range = subject.rights.span_in(&shard.range)?;
+        Some(ShardDescriptor { range, ..shard })
+    };
+    let own_route = |ShardRoute { shard, leader }| Some(ShardRoute { shard: own(shard)?, leader });
+    match answer {
+        Ok(Response::Admin(AdminResponse::Status(mut status))) => {
+            for group in &mut status.groups {
+                group.shard = group.shard.take().and_then(own);
+            }
+            Ok(Response::Admin(AdminResponse::Status(status)))
+        }
+        Ok(Response::Routing(RoutingResponse::Routes(up_to, routes))) => {
+            let routes = routes.into_iter().filter_map(own_route).collect();
+            Ok(Response::Routing(RoutingResponse::Routes(up_to, routes)))
+        }
+        Ok(Response::Routing(RoutingResponse::Locate(route))) => {
+            let route = own_route(route).ok_or_else(|| Error::NotFound { what: "the shard".to_owned() })?;
+            Ok(Response::Routing(RoutingResponse::Locate(route)))
+        }
+        Err(Error::StaleEpoch { group, current }) => {
+            Err(Error::StaleEpoch { group, current: current.into_iter().filter_map(own).collect() })
+        }
+        answer => answer,
+    }
+}
+
+/// Checks the rights on the stored keys of a request.
+pub fn check_keys(subject: &Subject, request: &KeyRequest) -> Result<()> {
+    let read = |key: &[u8]| check_key(subject, KeyAccess::Read, key);
+    match request {
+        KeyRequest::Get(get) => read(&get.key),
+        KeyRequest::BatchGet(get) => get.keys.iter().try_for_each(|key| read(key)),
+        KeyRequest::Scan(scan) => check_range(subject, KeyAccess::Read, &scan.range),
+        KeyRequest::ReadChanges(wanted) => check_range(subject, KeyAccess::Read, &wanted.range),
+        KeyRequest::WatchShard(follow) => check_range(subject, KeyAccess::Read, &follow.keys()),
+        KeyRequest::RaiseTimestamp(_) => check_level(subject, Level::Operate),
+        KeyRequest::Write(write) => match &write.kind {
+            WriteKind::Keys { conditions, operations } => {
+                conditions.iter().try_for_each(|condition| read(condition.key()))?;
+                // The answer has the new numbers.
+                write.added_keys().try_for_each(|key| read(key))?;
+                let mut operations = operations.iter();
+                operations.try_for_each(|operation| check_key(subject, KeyAccess::Write, operation.key()))
+            }
+            WriteKind::Range { range, .. } => check_range(subject, KeyAccess::Write, range),
+        },
+    }
+}
+
+/// Checks the right on all keys of a range.
+pub fn check_range(subject: &Subject, access: KeyAccess, range: &KeyRange) -> Result<()> {
+    match subject.rights.has_range(access, range) {
+        true => Ok(()),
+        false => Err(denied(subject, no_right(&subject.rights, access, range))),
+    }
+}
+
+fn check_key(subject: &Subject, access: KeyAccess, key: &[u8]) -> Result<()> {
+    match subject.rights.has_key(access, key) {
+        true => Ok(()),
+        false => Err(denied(subject, no_right(&subject.rights, access, &KeyRange::of_key(key)))),
+    }
+}
+
+fn no_right(rights: &Rights, access: KeyAccess, range: &KeyRange) -> String {
+    let access_name = access.as_str();
+    let granted = rights.ranges(access);
+    let mut named: Vec<String> = granted.iter().take(NAMED_MAX).map(KeyRange::to_string).collect();
+    if granted.len() > NAMED_MAX {
+        named.push(format!("{} others", granted.len() - NAMED_MAX));
+    }
+    match named.is_empty() {
+        true => format!("no role has the right to {access_name} keys"),
+        false => format!("its roles have the right to {access_name} {} only, not {range}", named.join(", ")),
+    }
+}
+
+fn denied(subject: &Subject, reason: String) -> Error {
+    Error::PermissionDenied { user: subject.name.clone(), reason }
+}

@@ -1,0 +1,170 @@
+//! Admits the requests of clients for keys, so that one caller does not stop the others. `shares.rs` and `floods.rs`
+//! decide.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::admission::floods::{Arrival, Floods};
+use crate::admission::shares::{Places, Turns};
+use crate::env::sync::Locked;
+use crate::error::{Error, Result};
+use crate::node::cluster::access::Subject;
+use crate::telemetry::metrics;
+use crate::telemetry::processors::Processors;
+use crate::types::caller::Caller;
+use crate::types::hash::hash;
+use crate::types::limits::{FullKeyspace, Limits};
+use crate::types::request::Mutation;
+use crate::wire::origin::Origin;
+use crate::wire::request::{Call, KeyRequest, KeyspaceRequest, Request};
+
+/// Client requests in progress on a node. Full: further ones are rejected as `Overloaded`.
+pub const REQUESTS_IN_WORK_MAX: usize = 4_096;
+/// Longest wait for a turn.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// When a caller that has its share should return. Not while its requests are held back (`floods.rs`).
+const SHARE_RETRY: Duration = Duration::from_millis(500);
+
+/// The callers of a node.
+pub struct FairUse {
+    limits: watch::Receiver<Limits>,
+    started: Instant,
+    callers: Mutex<Callers>,
+    turns: Mutex<BTreeMap<String, Turns>>,
+}
+
+struct Callers {
+    places: Places<Origin>,
+    floods: Floods<Origin>,
+    processors: Processors,
+}
+
+/// The place of a request, until it is dropped.
+pub(crate) struct Admitted<'a>(&'a FairUse, Origin);
+
+impl Admitted<'_> {
+    pub(crate) fn origin(&self) -> Origin {
+        self.1
+    }
+}
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        self.0.callers.locked().places.release(self.1);
+    }
+}
+
+impl FairUse {
+    /// `limits` are those that placement has sent last.
+    pub fn new(limits: watch::Receiver<Limits>) -> FairUse {
+        let callers =
+            Callers { places: Places::default(), floods: Floods::default(), processors: Processors::over(1) };
+        FairUse { limits, started: Instant::now(), callers: Mutex::new(callers), turns: Mutex::default() }
+    }
+
+    /// Waits for the turn of a request, and shortens its deadline by that time. `None`: it is not limited. Cancel-safe.
+    pub(crate) async fn admit(
+        &self,
+        caller: &Caller,
+        subject: &Subject,
+        call: &mut Call,
+    ) -> Result<Option<Admitted<'_>>> {
+        let (Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. })) = &call.request
+        else {
+            return Ok(None);
+        };
+        let id = if call.forwarded { Origin::current() } else { origin_of(caller, subject) };
+        if id == Origin::NODE || !request.wait().is_zero() {
+            return Ok(None);
+        }
+        let (operations, wait_max) = (operations(request), WAIT_MAX.min(call.deadline / 2));
+        let mut wait = self.take_place(id, operations, wait_max)?;
+        let admitted = Admitted(self, id);
+        // The node that has forwarded a request has applied the limit of its user.
+        if let Some(user) = subject.user.as_ref().filter(|_| !call.forwarded) {
+            metrics::user_request(user.as_str());
+            wait = wait.max(self.turn(user.as_str(), operations, wait_max)?);
+        }
+        if !wait.is_zero() {
+            call.deadline -= wait;
+            sleep(wait).await;
+        }
+        Ok(Some(admitted))
+    }
+
+    /// Returns how long the request must wait in its place.
+    fn take_place(&self, caller: Origin, operations: usize, wait_max: Duration) -> Result<Duration> {
+        let Callers { places, floods, processors } = &mut *self.callers.locked();
+        let arrival = Arrival { caller, operations, now: self.started.elapsed(), wait_max };
+        let wait = floods.take(arrival, places, || processors.busy_percent()).map_err(|after| {
+            refused("the queue of callers with more than 1,000 requests at once".to_owned(), after)
+        })?;
+        match places.take(caller, REQUESTS_IN_WORK_MAX) {
+            true => Ok(wait),
+            false => {
+                Err(refused("the share of this caller in the requests in progress".to_owned(), SHARE_RETRY))
+            }
+        }
+    }
+
+    fn turn(&self, user: &str, operations: usize, wait_max: Duration) -> Result<Duration> {
+        let Some(rate) = self.limits.borrow().rates.get(user).copied() else {
+            return Ok(Duration::ZERO);
+        };
+        let cost = Duration::from_secs_f64(operations as f64 / rate.max(1) as f64);
+        let turn = self.turns.locked().entry(user.to_owned()).or_default().take(
+            self.started.elapsed(),
+            cost,
+            wait_max,
+        );
+        turn.map_err(|after| {
+            refused(format!("the queue of user {user} with {rate} operations per second"), after)
+        })
+    }
+
+    /// The keyspaces that have reached their limit.
+    pub(crate) fn full_keyspaces(&self) -> Vec<FullKeyspace> {
+        self.limits.borrow().full.clone()
+    }
+
+    /// The keyspaces that have reached their limit, and in which one of these changes stores a value.
+    pub(crate) fn full_keyspaces_of(&self, operations: &[Mutation]) -> Vec<FullKeyspace> {
+        let stored = || operations.iter().filter(|operation| operation.leaves_value());
+        let is_written = |full: &&FullKeyspace| stored().any(|it| it.key().starts_with(&full.prefix));
+        self.limits.borrow().full.iter().filter(is_written).cloned().collect()
+    }
+}
+
+/// A caller is a user, or otherwise an address.
+fn origin_of(caller: &Caller, subject: &Subject) -> Origin {
+    let number = match (&subject.user, caller.address.map(|address| address.ip().to_canonical())) {
+        (Some(user), _) => hash(user.as_str().as_bytes()),
+        (None, Some(IpAddr::V4(address))) => !hash(&address.octets()),
+        (None, Some(IpAddr::V6(address))) => !hash(&address.octets()),
+        (None, None) => 0,
+    };
+    Origin(number.max(1))
+}
+
+/// Each key that a request names is one operation, and so is a range.
+fn operations(request: &KeyRequest) -> usize {
+    match request {
+        KeyRequest::BatchGet(get) => get.keys.len(),
+        KeyRequest::Write(write) => write.operations().len().max(1),
+        KeyRequest::Get(_)
+        | KeyRequest::Scan(_)
+        | KeyRequest::ReadChanges(_)
+        | KeyRequest::WatchShard(_)
+        | KeyRequest::RaiseTimestamp(_) => 1,
+    }
+}
+
+fn refused(queue: String, retry_after: Duration) -> Error {
+    metrics::call_refused();
+    Error::Overloaded { queue, retry_after }
+}

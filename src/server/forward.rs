@@ -1,0 +1,229 @@
+//! Takes a request to the node that can answer it: this one, the leader, or a node with a replica of the key.
+//!
+//! A request is forwarded at most once. The functions that send it are private, so that this holds everywhere.
+
+use std::future::pending;
+use std::time::Duration;
+
+use futures::FutureExt;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::context::Context;
+use crate::error::{Error, Result};
+use crate::host::Host;
+use crate::node::replicas::replica::Replica;
+use crate::node::routing::routes::Target;
+use crate::raft::{Group, Leadership};
+use crate::types::{GroupId, Key, NodeId};
+use crate::wire::request::{
+    AdminRequest, Audience, Call, InternalRequest, KeyRequest, Request, Response, RoutingRequest,
+    TypedRequest,
+};
+
+/// Minimum time to wait for another node's answer, even if a newer route points elsewhere: the route may be
+/// outdated, and a healthy node usually answers in this time.
+const ANSWER_WAIT_MIN: Duration = Duration::from_millis(250);
+/// How long a request that cannot be repeated waits for the old leader's answer after another node has become the leader.
+const OLD_LEADER_WAIT: Duration = Duration::from_secs(1);
+/// How long a node has to show that it is running.
+const ANSWER_MAX: Duration = Duration::from_millis(500);
+
+/// What the replica on this node has answered.
+pub(crate) enum Local<A> {
+    Final(Result<A>),
+    /// If it is [`Error::NotLeader`] with a leader, that one is asked.
+    OrAtLeader(Result<A>),
+}
+
+impl<A> From<Result<A>> for Local<A> {
+    fn from(answer: Result<A>) -> Local<A> {
+        Local::OrAtLeader(answer)
+    }
+}
+
+impl Host {
+    /// Makes one attempt of a request for the shard with this key: `here` if the node has a replica, then at the leader if
+    /// that replica names one. Without a replica, it uses the routes. Only a request that is forwarded is built.
+    pub(crate) async fn answer<A: Send, Q: Audience + Send, Here: Future<Output: Into<Local<A>>>>(
+        &self,
+        key: &[u8],
+        request: impl FnOnce() -> TypedRequest<A, Q>,
+        context: Context<'_>,
+        here: impl FnOnce(Replica) -> Here,
+    ) -> Result<A> {
+        let replica = match self.registry.shard_of(key) {
+            Ok(replica) => replica,
+            Err(error) if context.is_forwarded => return Err(error),
+            Err(_) => return self.forward_by_key(key, request(), context.until).boxed().await,
+        };
+        let leader = match here(replica.clone()).await.into() {
+            Local::OrAtLeader(Err(Error::NotLeader { leader: Some(leader), .. }))
+                if !context.is_forwarded =>
+            {
+                leader
+            }
+            Local::OrAtLeader(answer) | Local::Final(answer) => return answer,
+        };
+        self.forward_to_leader(&replica, leader, request(), context.until).boxed().await
+    }
+
+    /// Returns the outcome of an administrator's request on this node. If another node must answer it, forwards it there
+    /// once.
+    pub async fn or_forward<A>(
+        &self,
+        outcome: Result<A>,
+        group: GroupId,
+        request: TypedRequest<A, AdminRequest>,
+        context: Context<'_>,
+    ) -> Result<A> {
+        match (outcome, group) {
+            (outcome, _) if context.is_forwarded => outcome,
+            (Err(Error::NotLeader { leader: Some(leader), .. }), _) => {
+                self.forward(leader, request, context.left()).await
+            }
+            (Err(Error::NotFound { .. }), GroupId::Shard(shard)) => {
+                self.forward_to_target(self.router.target_of(shard)?, request, context.until).await
+            }
+            (outcome, _) => outcome,
+        }
+    }
+
+    /// Whether a node answers soon.
+    pub async fn answers(&self, node: NodeId) -> bool {
+        if node == self.identity.node {
+            return true;
+        }
+        let locate = RoutingRequest::locate(Key::new());
+        let answer = timeout(ANSWER_MAX, self.forward(node, locate, ANSWER_MAX)).await;
+        // A node without any shard answers `NotFound`, and a busy one `Overloaded`.
+        matches!(answer, Ok(Ok(_) | Err(Error::NotFound { .. } | Error::Overloaded { .. })))
+    }
+
+    /// Forwards a request to another node.
+    async fn forward<A, Q: Audience>(
+        &self,
+        to: NodeId,
+        request: TypedRequest<A, Q>,
+        deadline: Duration,
+    ) -> Result<A> {
+        let (request, answer_of) = request.into_parts();
+        answer_of(self.send(to, request, deadline).await?)
+    }
+
+    async fn send(&self, to: NodeId, request: Request, deadline: Duration) -> Result<Response> {
+        let call = Call { request, deadline, forwarded: true, cluster: Some(self.identity.cluster) };
+        self.channel.node(to).call(call).await
+    }
+
+    /// Forwards a request to the leader of a shard. Stops waiting when `replaced` returns: another node leads then, and
+    /// the old leader may be unreachable.
+    async fn send_to_leader(
+        &self,
+        Target { shard, node }: Target,
+        request: Request,
+        deadline: Duration,
+        replaced: impl Future<Output = ()>,
+    ) -> Result<Response> {
+        let write = request.write_id();
+        tokio::select! {
+            biased;
+            response = self.send(node, request, deadline) => response,
+            () = replaced => {
+                let reason = format!("{node} has not answered and is no longer the leader");
+                Err(match write {
+                    Some(request) => Error::Unknown { request, reason },
+                    None => Error::Unavailable { what: shard.to_string(), reason, retry_after: Duration::ZERO },
+                })
+            }
+        }
+    }
+
+    /// Forwards a request to the leader that a replica here follows.
+    async fn forward_to_leader<A, Q: Audience>(
+        &self,
+        replica: &Replica,
+        leader: NodeId,
+        request: TypedRequest<A, Q>,
+        until: Instant,
+    ) -> Result<A> {
+        let (request, answer_of) = request.into_parts();
+        let grace = match request {
+            // It cannot be repeated when its outcome is unknown.
+            Request::Internal(InternalRequest::Etcd(_)) => OLD_LEADER_WAIT,
+            _ => Duration::ZERO,
+        };
+        let target = Target { shard: replica.group().id().as_shard(), node: leader };
+        let replaced = async {
+            another_leads(replica.group(), leader).await;
+            sleep(grace).await;
+        };
+        let left = until.saturating_duration_since(Instant::now());
+        answer_of(self.send_to_leader(target, request, left, replaced).await?)
+    }
+
+    /// Forwards a request for a key without a replica here, and updates the routes from the answer. Makes one
+    /// attempt; after an error, the next call uses the corrected route.
+    async fn forward_by_key<A, Q: Audience>(
+        &self,
+        key: &[u8],
+        request: TypedRequest<A, Q>,
+        until: Instant,
+    ) -> Result<A> {
+        let target = self.router.target(key, until).await?;
+        self.forward_to_target(target, request, until).await
+    }
+
+    async fn forward_to_target<A, Q: Audience>(
+        &self,
+        target: Target,
+        request: TypedRequest<A, Q>,
+        until: Instant,
+    ) -> Result<A> {
+        let (request, answer_of) = request.into_parts();
+        let target = match (&request, &self.round_trips) {
+            // A watch would end when `route_changed` returns.
+            (Request::Keys(read), Some(round_trips)) if read.is_weak_read() && read.wait().is_zero() => {
+                self.router.nearest(target, round_trips)
+            }
+            _ => target,
+        };
+        let left = until.saturating_duration_since(Instant::now());
+        let deadline = match request {
+            // Do not cancel a write early: its outcome would be unknown until the client repeats it. The other one waits on
+            // purpose.
+            Request::Keys(KeyRequest::Write(_) | KeyRequest::WatchShard(_))
+            | Request::Internal(InternalRequest::Etcd(_)) => left,
+            // Leave time for another attempt if this node does not answer.
+            _ => left / 2,
+        };
+        let is_write = matches!(request, Request::Keys(KeyRequest::Write(_)));
+        let replaced = self.route_changed(target);
+        let answer = self.send_to_leader(target, request, deadline, replaced).await;
+        match &answer {
+            // Only a leader answers a forwarded write.
+            Ok(_) => self.router.reached(target, is_write),
+            Err(error) => self.router.refused(target, error),
+        }
+        answer_of(answer?)
+    }
+
+    /// Returns when [`ANSWER_WAIT_MIN`] is over and the routes point to another node.
+    async fn route_changed(&self, target: Target) {
+        sleep(ANSWER_WAIT_MIN).await;
+        self.router.target_changed(target).await;
+    }
+}
+
+/// Returns when a replica leads, or follows another leader than `leader`. Cancel-safe.
+async fn another_leads(group: &Group, leader: NodeId) {
+    let mut leadership = group.leadership();
+    let another = leadership.wait_for(|now| match now {
+        Leadership::Leading { .. } => true,
+        Leadership::Following { leader: next } => next.is_some_and(|next| next.node != leader),
+        Leadership::Failed => false,
+    });
+    if another.await.is_err() {
+        // The replica is gone, which says nothing about the leader.
+        pending().await
+    }
+}

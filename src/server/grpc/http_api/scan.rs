@@ -1,0 +1,61 @@
+//! Where a scan over HTTP continues. Pure.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use prost::Message;
+
+use crate::error::{Error, Result};
+use crate::types::KeyRange;
+use crate::wire::proto::v1;
+
+/// A position in the parts of a range. A range has two parts if it contains the keys of etcd clients, which are left out.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Cursor {
+    part: u8,
+    /// The last page of this part, without its keys.
+    last: v1::ScanResponse,
+}
+
+impl Cursor {
+    pub(super) fn decode(text: &str, parts: &[KeyRange]) -> Result<Cursor> {
+        let decode = || {
+            let bytes = BASE64.decode(text).ok()?;
+            let (part, last) = bytes.split_first()?;
+            let (range, last) = (parts.get(usize::from(*part))?, v1::ScanResponse::decode(last).ok()?);
+            let is_inside = |rest: &v1::KeyRange| {
+                rest.start >= range.start
+                    && range.end.as_ref().is_none_or(|end| !rest.end.is_empty() && rest.end <= end)
+            };
+            last.resume.as_ref().is_none_or(is_inside).then_some(Cursor { part: *part, last })
+        };
+        decode().ok_or_else(|| {
+            Error::invalid("cursor", "must be the field next of a scan with the same parameters")
+        })
+    }
+
+    pub(super) fn encode(&self) -> String {
+        BASE64.encode([vec![self.part], self.last.encode_to_vec()].concat())
+    }
+
+    /// The request that continues here.
+    pub(super) fn request(&self, parts: &[KeyRange], scan: v1::ScanRequest) -> v1::ScanRequest {
+        let v1::ScanResponse { resume, resume_as_of: as_of, resume_key, resume_border: border, .. } =
+            self.last.clone();
+        let range = resume.or_else(|| Some(range_message(&parts[usize::from(self.part)])));
+        v1::ScanRequest { range, as_of, resume_key, border, ..scan }
+    }
+
+    /// The position after the last page of a request; `None` at the end.
+    pub(super) fn after(&self, parts: &[KeyRange], page: v1::ScanResponse) -> Option<Cursor> {
+        let last = v1::ScanResponse { items: Vec::new(), answered: None, as_of: 0, ..page };
+        match last.resume {
+            Some(_) => Some(Cursor { part: self.part, last }),
+            None => (usize::from(self.part) + 1 < parts.len())
+                .then(|| Cursor { part: self.part + 1, ..Cursor::default() }),
+        }
+    }
+}
+
+pub(super) fn range_message(range: &KeyRange) -> v1::KeyRange {
+    v1::KeyRange { start: range.start.clone(), end: range.end.clone().unwrap_or_default() }
+}

@@ -1,0 +1,140 @@
+//! Checks disk space regularly, and applies the limits of `server/health/space.rs`.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use crate::env::files::Files;
+use crate::env::tasks::{TaskResult, TaskSet, offload};
+use crate::error::{Error, Result};
+use crate::health::space::{Space, transfer_order};
+use crate::node::cluster::members::Members;
+use crate::node::replicas::boot::Stores;
+use crate::node::replicas::registry::Registry;
+use crate::telemetry::metrics;
+use crate::types::log::{LogEntry, Payload};
+use crate::types::node::DiskSpace;
+use crate::types::{GroupId, NodeId};
+use crate::wire::request::{AppendRequest, AppendResponse, Channel, Route};
+
+/// How often disk space is checked. Writes between two checks must fit in a quarter of the reserve.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a node has to take over leadership before the next one is asked.
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Checks the disk space of this node and the others ten times a second, maintains the reserved file, and
+/// transfers leadership while this node is low on space.
+pub(crate) fn watch(
+    stores: &Stores,
+    (files, path): (Arc<dyn Files>, PathBuf),
+    space: Arc<Space>,
+    (members, channel): (&Arc<Members>, &Arc<dyn Channel>),
+    this_node: NodeId,
+    tasks: &mut TaskSet,
+) {
+    let engine = stores.engine();
+    let registry = Arc::clone(&stores.registry);
+    let (members, channel) = (Arc::clone(members), Arc::clone(channel));
+    tasks.spawn("space", move |stop: CancellationToken| async move {
+        let mut ticks = interval(CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut last_asked, mut next) = (BTreeMap::new(), Instant::now());
+        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+            let (checked_path, engine, reserved_bytes) =
+                (path.clone(), engine.clone(), space.reserved_file_bytes());
+            let files = Arc::clone(&files);
+            let read_disk = move || {
+                let set_aside = engine.set_aside(reserved_bytes);
+                let free = files.free_bytes(&checked_path)?;
+                std::io::Result::Ok((free, set_aside, files.capacity_bytes(&checked_path)?))
+            };
+            let (free, set_aside, capacity) = offload(read_disk).await?;
+            space.update(free, set_aside);
+            space.set_capacity(capacity);
+            metrics::free_space(space.free_bytes());
+            let other_nodes = members.list().into_iter().map(|member| member.id);
+            let other_nodes: Vec<_> = other_nodes.filter(|node| *node != this_node).collect();
+            let lacks = |node: &NodeId| {
+                channel.disk_space(*node).is_some_and(|disk_space| disk_space != DiskSpace::Enough)
+            };
+            space.set_others_low(other_nodes.iter().any(lacks));
+            match space.disk_space() {
+                DiskSpace::Enough => last_asked.clear(),
+                DiskSpace::Low | DiskSpace::Full if Instant::now() < next => {}
+                DiskSpace::Low | DiskSpace::Full => {
+                    next = Instant::now() + TRANSFER_INTERVAL;
+                    transfer_leaders(&registry, &channel, this_node, &mut last_asked).await;
+                }
+            }
+        }
+        TaskResult::Ok(())
+    });
+}
+
+/// Transfers leadership of all shards led here to replicas with enough disk space, where there are any.
+/// `last_asked` contains the node asked last for each group.
+async fn transfer_leaders(
+    registry: &Registry,
+    channel: &Arc<dyn Channel>,
+    this_node: NodeId,
+    last_asked: &mut BTreeMap<GroupId, NodeId>,
+) {
+    for group in registry.groups() {
+        if group.leading().is_err() || group.id() == GroupId::Placement {
+            continue;
+        }
+        let mut candidates: Vec<NodeId> = group.membership().nodes.into_values().collect();
+        candidates.retain(|node| *node != this_node && channel.disk_space(*node) == Some(DiskSpace::Enough));
+        // A node that cannot take over is rejected at once, and the next one is tried. If a node does not
+        // become leader after all, the next check finds out.
+        for node in transfer_order(candidates, last_asked.get(&group.id()).copied()) {
+            if group.transfer_leader(Some(node)).await.is_ok() {
+                info!(group = %group.id(), to = %node, "low disk space, leadership transferred");
+                last_asked.insert(group.id(), node);
+                break;
+            }
+        }
+    }
+}
+
+/// Rejects a request if this node has less disk space than needed.
+pub(crate) fn check_disk_space(space: &Space, needed: DiskSpace) -> Result<()> {
+    match space.disk_space() >= needed {
+        true => Ok(()),
+        false => Err(Error::NoSpace { free_bytes: space.free_bytes() }),
+    }
+}
+
+/// Passes entries to a shard's replica until the disk is full. Then the stream ends with an error and the
+/// leader retries later. Entries of the placement group are always accepted, since they are small.
+pub(crate) fn while_disk_is_not_full(
+    space: Arc<Space>,
+    route: Route,
+    requests: BoxStream<'static, AppendRequest>,
+    take: impl FnOnce(BoxStream<'static, AppendRequest>) -> BoxStream<'static, Result<AppendResponse>>,
+) -> BoxStream<'static, Result<AppendResponse>> {
+    if route.group == GroupId::Placement {
+        return take(requests);
+    }
+    let rejection = Arc::new(OnceLock::new());
+    let rejection_sink = Arc::clone(&rejection);
+    let requests = requests.take_while(move |request| {
+        // Blank and membership entries are small, and no shard could elect a leader without them.
+        let is_command = |entry: &LogEntry| matches!(entry.payload, Payload::Command(_));
+        let disk_space = match request.entries.iter().any(is_command) {
+            true => check_disk_space(&space, DiskSpace::Low),
+            false => Ok(()),
+        };
+        ready(disk_space.map_err(|error| rejection_sink.set(error)).is_ok())
+    });
+    let end = stream::iter([()]).filter_map(move |()| ready(rejection.get().cloned().map(Err)));
+    take(requests.boxed()).chain(end).boxed()
+}

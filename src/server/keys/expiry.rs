@@ -1,0 +1,152 @@
+//! Deletes the keys whose time to live is over, in the shards that this node leads. [`crate::shard::expiry`] has the rules.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::task::JoinError;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::debug;
+
+use crate::env::rng::Randomness;
+use crate::env::tasks::{TaskResult, offload, spawn};
+use crate::error::{Error, Result};
+use crate::host::Host;
+use crate::host_cell::HostCell;
+use crate::node::replicas::replica::Replica;
+use crate::shard::expiry::Expiries;
+use crate::shard::recent::NewVersion;
+use crate::types::request::{Condition, Mutation, Write, WriteKind};
+use crate::types::{Key, ReplicaId, RequestId, Timestamp};
+
+/// Between two looks at the shards. A key ends up to twice this time late.
+const TICK: Duration = Duration::from_millis(500);
+/// Of a longer time between two looks, only this much counts: the process may have been paused.
+const COUNTED_MAX: Duration = Duration::from_secs(1);
+/// Time counts if a majority has answered within this time.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// Keys of a shard that are deleted at once, so that other writes find a place in the queue.
+const DELETED_MAX: usize = 1_000;
+/// Deletions that take longer are repeated.
+const DELETION_MAX: Duration = Duration::from_secs(2);
+
+/// A replica, and the term in which it leads.
+type Leadership = (ReplicaId, u64);
+
+/// Runs until the node stops. Only a shard that has had expiring keys gets a task.
+pub(crate) async fn run(node: HostCell, stop: CancellationToken) -> TaskResult {
+    let mut shards: BTreeMap<Leadership, LedShard> = BTreeMap::new();
+    while stop.run_until_cancelled(sleep(TICK)).await.is_some() {
+        let Ok(host) = node.get() else { continue };
+        let mut before = std::mem::take(&mut shards);
+        for replica in host.registry.shards_where(Replica::leads) {
+            let Ok(term) = replica.group().leading() else { continue };
+            let leadership = (replica.group().replica(), term);
+            shards.insert(leadership, LedShard::next(before.remove(&leadership), &node, replica).await?);
+        }
+    }
+    Ok(())
+}
+
+enum LedShard {
+    /// No key had a time to live after this number of changes.
+    Permanent(u64),
+    /// Its task ends when it finds no key with a time to live, and returns the number of changes until then.
+    Expiring(AbortOnDropHandle<u64>),
+}
+
+impl LedShard {
+    async fn next(
+        before: Option<LedShard>,
+        node: &HostCell,
+        replica: Replica,
+    ) -> Result<LedShard, JoinError> {
+        let seen = match before {
+            Some(LedShard::Expiring(task)) if !task.is_finished() => return Ok(LedShard::Expiring(task)),
+            Some(LedShard::Expiring(task)) => Some(task.await?),
+            Some(LedShard::Permanent(seen)) => Some(seen),
+            None => None,
+        };
+        Ok(match seen.map(|seen| replica.reader().expiring_since(seen)) {
+            Some((Some(new), added)) if new.is_empty() => LedShard::Permanent(added),
+            Some(_) | None => {
+                LedShard::Expiring(AbortOnDropHandle::new(spawn(expire(node.clone(), replica, seen))))
+            }
+        })
+    }
+}
+
+/// Counts the time of a shard's keys, and deletes them. `seen`: there were none after this number of changes.
+async fn expire(node: HostCell, replica: Replica, mut seen: Option<u64>) -> u64 {
+    let (mut expiries, mut looked) = (Expiries::default(), Instant::now());
+    loop {
+        let found = new_versions(&replica, seen).await;
+        // After the search, so that no time before a version was applied counts for it.
+        let passed = std::mem::replace(&mut looked, Instant::now());
+        if replica.group().is_served(SILENCE_MAX) {
+            expiries.advance((looked - passed).min(COUNTED_MAX));
+        }
+        let deleted = async {
+            let (versions, added) = found?;
+            seen = Some(added);
+            versions.into_iter().for_each(|(version, age)| expiries.begin(version, age));
+            delete_due(node.get()?, &replica, &mut expiries).await
+        };
+        match (deleted.await, seen) {
+            (Ok(_), Some(seen)) if expiries.is_empty() => return seen,
+            (Ok(DELETED_MAX), _) => continue,
+            (Ok(_), _) => {}
+            (Err(error), _) => {
+                debug!(group = %replica.group().id(), %error, "expired keys not deleted; this is repeated")
+            }
+        }
+        sleep(TICK).await;
+    }
+}
+
+/// The versions with a time to live after the first `seen` changes, with their ages, and the number of all changes.
+async fn new_versions(replica: &Replica, seen: Option<u64>) -> Result<(Vec<(NewVersion, Duration)>, u64)> {
+    if let Some((Some(new), added)) = seen.map(|seen| replica.reader().expiring_since(seen)) {
+        return Ok((new.into_iter().map(|version| (version, Duration::ZERO)).collect(), added));
+    }
+    let (reader, added) = (replica.reader().clone(), replica.reader().changes_added());
+    let all = offload(move || reader.expiring()).await.map_err(|error| Error::Internal(error.0))?;
+    let now_ms = replica.time_ago(Duration::ZERO).wall_ms();
+    let with_age = |found: NewVersion| {
+        let age = Duration::from_millis(now_ms.saturating_sub(found.version.wall_ms()));
+        (found, age)
+    };
+    Ok((all.into_iter().map(with_age).collect(), added))
+}
+
+/// Returns the number of versions that are gone.
+async fn delete_due(host: &Host, replica: &Replica, expiries: &mut Expiries) -> Result<usize> {
+    let due: Vec<(Key, Timestamp)> = expiries.due().take(DELETED_MAX).collect();
+    if due.is_empty() {
+        return Ok(0);
+    }
+    let (reader, asked) = (replica.reader().clone(), due.clone());
+    let are_current = move || {
+        asked.iter().map(|(key, version)| reader.is_current(key, *version)).collect::<Result<Vec<bool>, _>>()
+    };
+    let are_current = offload(are_current).await.map_err(|error| Error::Internal(error.0))?;
+    let deletions = due.into_iter().zip(are_current).map(|((key, version), is_current)| async move {
+        let is_gone = !is_current
+            || matches!(timeout(DELETION_MAX, delete(host, replica, &key, version)).await, Ok(Ok(())));
+        is_gone.then_some(key)
+    });
+    let gone: Vec<Key> = join_all(deletions).await.into_iter().flatten().collect();
+    gone.iter().for_each(|key| expiries.forget(key));
+    Ok(gone.len())
+}
+
+async fn delete(host: &Host, replica: &Replica, key: &Key, version: Timestamp) -> Result<()> {
+    let now = replica.answered(Timestamp::ZERO).timestamp;
+    let conditions = vec![Condition::Version { key: key.clone(), version }];
+    let kind = WriteKind::Keys { conditions, operations: vec![Mutation::Delete { key: key.clone() }] };
+    let write = Write { id: RequestId::new(now.wall_ms().saturating_sub(1), Randomness.bytes()), kind };
+    host.check_space(replica, &write)?;
+    replica.write(&write, None).await.map(drop)
+}

@@ -1,0 +1,403 @@
+//! Answers requests for stored keys: finds the shard, asks the local replica or the leader, and retries.
+//!
+//! The local replica answers reads, after a round trip to its leader for linearizable ones. Writes go to the leader and
+//! are forwarded at most once. Each attempt looks up the shard again.
+//!
+//! A request whose shard has lost its majority fails at once, and so do those that wait at that moment.
+//!
+//! A batch read sends requests to all its shards, until none of its keys has changed meanwhile. A scan is answered by one
+//! shard, and the caller continues with the rest of the range.
+
+use std::future::pending;
+use std::sync::Mutex;
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, join_all, try_join_all};
+use tokio::time::{Instant, timeout_at};
+
+use crate::access::rights;
+use crate::admission::growth::Growth;
+use crate::client::batch_read::BatchRead;
+use crate::context::Context;
+use crate::env::rng::Randomness;
+use crate::env::sync::Locked;
+use crate::env::tasks::{maybe_preempt, offload};
+use crate::error::{Error, Result};
+use crate::forward::Local;
+use crate::host::{Host, not_supported};
+use crate::keys::transactions::Extent;
+use crate::keys::{scan_part, transactions, watch_shard};
+use crate::node::replicas::replica::Replica;
+use crate::node::replicas::turns::HOLD_MAX;
+use crate::repeat::{Repeatable, repeat};
+use crate::shard::repetition;
+use crate::types::node::DiskSpace;
+use crate::types::report::{PAST_READ_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL};
+use crate::types::request::{ReadKind, Write, WriteAnswer};
+use crate::types::{Key, KeyRange, RequestId, Timestamp, number};
+use crate::wire::request::{
+    ConsistentSnapshot, Get, HoldKeys, InternalRequest, KeyRequest, KeyResponse, ReadChanges, Scan,
+    TypedRequest,
+};
+
+/// Attempts of a batch read before it delays writes of its keys.
+const ATTEMPTS_WITHOUT_HOLD: usize = 2;
+
+/// Answers a request for stored keys if the caller has the right.
+pub(crate) async fn serve_keys(
+    host: &Host,
+    request: KeyRequest,
+    context: Context<'_>,
+) -> Result<KeyResponse> {
+    rights::check_keys(context.subject, &request)?;
+    if request.read_kind().and_then(ReadKind::at).is_some()
+        && !host.members.all_support(PAST_READ_FEATURE_LEVEL)
+    {
+        return Err(not_supported("a read at a timestamp"));
+    }
+    if !is_for_any_replica(&request) {
+        check_majority(host, &request)?;
+    }
+    let lost = host.readiness.majority_lost(|| check_majority(host, &request));
+    match &request {
+        KeyRequest::BatchGet(get) => {
+            if get.keys.is_empty() {
+                return Err(Error::invalid("keys", "must not be empty"));
+            }
+            let batch = Mutex::new(BatchRead::new(get.clone()));
+            repeat(Repeatable::Read, context, lost, || read_together(host, &batch, context).boxed()).await?;
+            let (found, answered) =
+                batch.into_inner().expect("nothing panics under this lock").into_results();
+            Ok(KeyResponse::BatchGet(found, answered))
+        }
+        KeyRequest::Write(write) => {
+            let written =
+                repeat(Repeatable::Write(write.id), context, lost, || attempt(host, &request, context))
+                    .await?;
+            with_numbers(host, write, written, context).await
+        }
+        // The caller repeats it, maybe at another node.
+        KeyRequest::WatchShard(_) => attempt(host, &request, context).await,
+        KeyRequest::Get(_)
+        | KeyRequest::Scan(_)
+        | KeyRequest::ReadChanges(_)
+        | KeyRequest::RaiseTimestamp(_) => {
+            repeat(Repeatable::Read, context, lost, || attempt(host, &request, context)).await
+        }
+    }
+}
+
+/// Like [`serve_keys`], for a caller that needs the answer to one kind of request.
+pub(crate) async fn ask_keys<A>(
+    host: &Host,
+    request: TypedRequest<A, KeyRequest>,
+    context: Context<'_>,
+) -> Result<A> {
+    let (request, answer_of) = request.split();
+    answer_of(serve_keys(host, request, context).await?)
+}
+
+/// Adds the new numbers to the answer of a write that adds to numbers. They are the values at the version of the write, so
+/// a repeated request gets the same ones. The node that has forwarded a write reads them, since it reaches all shards.
+async fn with_numbers(
+    host: &Host,
+    write: &Write,
+    written: KeyResponse,
+    context: Context<'_>,
+) -> Result<KeyResponse> {
+    let mut keys = write.added_keys().peekable();
+    if context.is_forwarded || keys.peek().is_none() {
+        return Ok(written);
+    }
+    match written {
+        KeyResponse::Write(WriteAnswer::Done { version, deleted, resume, .. }, answered) => {
+            let numbers = try_join_all(keys.map(|key| number_at(host, key, version, context))).await;
+            let numbers = numbers.map_err(|error| Error::Unknown {
+                request: write.id,
+                reason: format!("the new number could not be read: {error}"),
+            })?;
+            Ok(KeyResponse::Write(WriteAnswer::Done { version, deleted, resume, numbers }, answered))
+        }
+        other => Ok(other),
+    }
+}
+
+async fn number_at(host: &Host, key: &Key, version: Timestamp, context: Context<'_>) -> Result<i64> {
+    let scan = Scan {
+        range: KeyRange::of_key(key),
+        keys_max: 1,
+        bytes_max: u32::MAX,
+        reverse: false,
+        keys_only: false,
+        read: ReadKind::Linearizable,
+        snapshot: Some(ConsistentSnapshot::at(version)),
+    };
+    let (request, answer_of) = KeyRequest::scan(scan).split();
+    let page = repeat(Repeatable::Read, context, pending(), || attempt(host, &request, context)).await;
+    let items = answer_of(page?)?.items;
+    // An older value is not the result of this write.
+    let written = items.first().filter(|item| item.versioned.version == version);
+    let number = written.and_then(|item| number::parse(&item.versioned.value));
+    number.ok_or_else(|| Error::Internal(format!("key {} has no number of this write", key.escape_ascii())))
+}
+
+/// Whether a replica can answer the request without its leader.
+fn is_for_any_replica(request: &KeyRequest) -> bool {
+    let continues_snapshot = matches!(request, KeyRequest::Scan(scan) if scan.snapshot.is_some());
+    continues_snapshot || request.is_weak_read()
+}
+
+fn check_majority(host: &Host, request: &KeyRequest) -> Result<()> {
+    match request {
+        KeyRequest::BatchGet(get) => get.keys.iter().try_for_each(|key| host.readiness.check_majority(key)),
+        request => request.anchor().map_or(Ok(()), |anchor| host.readiness.check_majority(&anchor.key())),
+    }
+}
+
+/// Makes one attempt of a request for one shard. Looks up the shard and its replica each time, since they may
+/// have changed.
+async fn attempt(host: &Host, request: &KeyRequest, context: Context<'_>) -> Result<KeyResponse> {
+    let anchor = request.anchor().ok_or_else(|| Error::Internal("the request has no key".to_string()))?;
+    let forwarded = || TypedRequest::from(request.clone());
+    let here = |replica: Replica| async move {
+        maybe_preempt().await;
+        match replica.group().leading() {
+            Err(error @ Error::NotLeader { leader: Some(_), .. })
+                if !context.is_forwarded && needs_leader(host, &replica, request) =>
+            {
+                return Local::OrAtLeader(Err(error));
+            }
+            Ok(_) | Err(_) => {}
+        }
+        let answer = answer_here(host, &replica, request, context.until).await;
+        // A read stays on this node during an election.
+        if request.read_kind().is_some() { Local::Final(answer) } else { Local::OrAtLeader(answer) }
+    };
+    host.answer(&anchor.key(), forwarded, context, here).await
+}
+
+/// Whether only the leader can answer. It answers linearizable reads too while the disk here is full: then this replica
+/// accepts no entries and might wait forever for the read position. And only a leader can start a lasting consistent
+/// snapshot on a shard without recent writes.
+fn needs_leader(host: &Host, replica: &Replica, request: &KeyRequest) -> bool {
+    match request.read_kind() {
+        None => true,
+        Some(ReadKind::Follower) => {
+            matches!(request, KeyRequest::WatchShard(_)) && host.space.disk_space() == DiskSpace::Full
+        }
+        Some(ReadKind::Linearizable | ReadKind::MaxStaleness(_) | ReadKind::After(_) | ReadKind::At(_)) => {
+            let needs_fresh_timestamp =
+                matches!(request, KeyRequest::Scan(scan) if replica.needs_fresh_timestamp(scan));
+            needs_fresh_timestamp || host.space.disk_space() == DiskSpace::Full
+        }
+    }
+}
+
+async fn answer_here(
+    host: &Host,
+    replica: &Replica,
+    request: &KeyRequest,
+    until: Instant,
+) -> Result<KeyResponse> {
+    if let Some(at) = request.read_kind().and_then(ReadKind::at) {
+        watch_shard::reach(host, replica, at, until).boxed().await?;
+    }
+    match request {
+        KeyRequest::Get(get) => {
+            let (found, answered) = replica.get(get.clone()).await?;
+            Ok(KeyResponse::Get(found, answered))
+        }
+        KeyRequest::BatchGet(get) => {
+            let (found, answered) = replica.batch_get(get.clone()).boxed().await?;
+            Ok(KeyResponse::BatchGet(found, vec![answered]))
+        }
+        KeyRequest::Scan(scan) => {
+            let shard = scan_part::range_with(replica.reader().descriptor(), &scan.anchor().key())?;
+            let part = scan_part::part_in_shard(scan, &shard);
+            let page = replica.scan(part.clone()).boxed().await?;
+            Ok(KeyResponse::Scan(scan_part::combined_page(scan, &part, page)))
+        }
+        KeyRequest::Write(write) => {
+            // Only the leader's disk space counts.
+            if replica.leads() {
+                host.check_space(replica, write)?;
+                for growth in host.growth(replica, write) {
+                    check_growth(host, growth, until).await?;
+                }
+            }
+            host.check_supported(write)?;
+            let applied = replica.reader().last_timestamp();
+            let (answer, answered) = match transactions::extent(host, replica, write) {
+                Extent::OneShard(bounds) => replica.write(write, bounds).await?,
+                Extent::SeveralShards => host.transactions.write(write.clone(), until).await?,
+                Extent::NotKnownYet => return Err(not_supported("a write to several shards")),
+                // The shard with the first key may know the result of an earlier attempt.
+                Extent::Refused => replica.write(write, None).await?,
+            };
+            if is_of_other_write(replica, write, &answer, applied).await {
+                return Err(Error::reused_request_id());
+            }
+            Ok(KeyResponse::Write(answer, answered))
+        }
+        KeyRequest::ReadChanges(wanted) => {
+            let shard = scan_part::range_with(replica.reader().descriptor(), &wanted.range.start)?;
+            let part = ReadChanges { range: wanted.range.intersect(&shard), ..wanted.clone() };
+            let page = replica.changes(part).boxed().await?;
+            Ok(KeyResponse::ReadChanges(scan_part::combined_changes(&wanted.range, &shard, page)))
+        }
+        KeyRequest::WatchShard(wanted) => {
+            watch_shard::watch(host, replica, wanted, until).boxed().await.map(KeyResponse::WatchShard)
+        }
+        KeyRequest::RaiseTimestamp(raise) => {
+            let raised = host.raise_timestamp(replica, raise.at_least).boxed().await?;
+            scan_part::range_with(raised.shard.clone(), &raise.key)?;
+            Ok(KeyResponse::RaiseTimestamp(Box::new(raised)))
+        }
+    }
+}
+
+/// Whether the answer belongs to another write with the same id. `applied` is the shard's last timestamp before this
+/// attempt. The versions of a new write are above it, so only repetitions cost a read.
+async fn is_of_other_write(
+    replica: &Replica,
+    write: &Write,
+    answer: &WriteAnswer,
+    applied: Timestamp,
+) -> bool {
+    match *answer {
+        _ if repetition::is_impossible(write, answer) => true,
+        WriteAnswer::Done { version, .. } if version != Timestamp::ZERO && version <= applied => {
+            let (reader, write) = (replica.reader().clone(), write.clone());
+            offload(move || reader.contradicts(&write, version)).boxed().await
+        }
+        WriteAnswer::Done { .. } | WriteAnswer::ConditionFailed { .. } => false,
+    }
+}
+
+/// Reads all keys. If a linearizable read has keys in several shards, it asks all of them again whether a key has changed since
+/// it was read. If none has, all values were there between the last answer to the read and the first question.
+///
+/// Keys that change all the time would never pass. So after a few attempts their leaders delay writes until the read ends.
+/// A read at one timestamp needs no delay, but is not linearizable: with clocks that differ, it can include a write and
+/// miss one that was acknowledged earlier in another shard.
+async fn read_together(host: &Host, batch: &Mutex<BatchRead>, context: Context<'_>) -> Result<()> {
+    let mut changed = None;
+    for _ in 0..ATTEMPTS_WITHOUT_HOLD {
+        changed = read_once(host, batch, context).await?;
+        if changed.is_none() {
+            return Ok(());
+        }
+    }
+    let read = RequestId::new(host.clock.wall_ms(), Randomness.bytes());
+    while let Some(parts) = changed {
+        hold_all(host, (read, &parts), false, context).await;
+        let outcome = read_once(host, batch, context).await;
+        if !matches!(outcome, Ok(Some(_))) {
+            hold_all(host, (read, &parts), true, context).await;
+        }
+        changed = outcome?;
+    }
+    Ok(())
+}
+
+/// Makes one attempt. If a key may have changed, forgets the results and returns the keys by shard.
+async fn read_once(
+    host: &Host,
+    batch: &Mutex<BatchRead>,
+    context: Context<'_>,
+) -> Result<Option<Vec<Vec<Key>>>> {
+    read_missing(host, batch, context).await?;
+    // The node that has forwarded the request asks the questions. A question about keys of several shards fails, and
+    // corrects its routes.
+    if context.is_forwarded || !batch.locked().needs_check() {
+        return Ok(None);
+    }
+    let parts = batch.locked().parts();
+    let changed = parts.iter().map(|(keys, since)| has_changed(host, keys.clone(), *since, context));
+    if !join_all(changed).await.into_iter().any(|changed| changed.unwrap_or(true)) {
+        return Ok(None);
+    }
+    batch.locked().forget();
+    Ok(Some(parts.into_iter().map(|(keys, _)| keys).collect()))
+}
+
+/// Holds or releases the keys of a read. After a failure, the read needs another attempt, or the hold ends by itself.
+async fn hold_all(
+    host: &Host,
+    (read, parts): (RequestId, &[Vec<Key>]),
+    is_release: bool,
+    context: Context<'_>,
+) {
+    let until = Instant::now() + HOLD_MAX.min(context.left()) / 2;
+    let context = Context::of_node(&host.access, until);
+    let holds = parts.iter().map(|keys| HoldKeys { read, keys: keys.clone(), is_release });
+    let _ = timeout_at(until, join_all(holds.map(|hold| transactions::hold(host, hold, context)))).await;
+}
+
+/// Whether any of these keys of one shard may have changed.
+pub(crate) async fn has_changed(
+    host: &Host,
+    keys: Vec<Key>,
+    since: Timestamp,
+    context: Context<'_>,
+) -> Result<bool> {
+    let keys = &keys;
+    let first = keys.first().ok_or_else(|| Error::invalid("keys", "must not be empty"))?;
+    let forwarded = || InternalRequest::has_changed(keys.clone(), since);
+    let here = |replica: Replica| async move { Local::Final(replica.has_changed(keys.clone(), since).await) };
+    match host.answer(first, forwarded, context, here).await {
+        // An older node does not know the question. So no node writes to several shards yet. Other nodes may know
+        // before this one that all have been updated.
+        Err(Error::Internal(_))
+            if host.registry.shard_of(first).is_err()
+                && !host.members.all_support(TRANSACTION_FEATURE_LEVEL) =>
+        {
+            Ok(false)
+        }
+        answer => answer,
+    }
+}
+
+/// Reads the keys that have no result yet from all their shards concurrently.
+async fn read_missing(host: &Host, batch: &Mutex<BatchRead>, context: Context<'_>) -> Result<()> {
+    let groups = batch.locked().groups(|key| {
+        let shard = host.locate_shard(key);
+        Some(shard.map_or_else(|| KeyRange::of_key(key), |shard| shard.range))
+    });
+    let answers = groups.iter().map(|group| async {
+        let (request, answer_of) = KeyRequest::batch_get(group.get.clone()).split();
+        answer_of(attempt(host, &request, context).await?)
+    });
+    let mut outcome = Ok(());
+    for (group, answer) in groups.iter().zip(join_all(answers).await) {
+        match answer {
+            Ok((found, answered)) => batch.locked().take(group, found, answered)?,
+            Err(error) => outcome = outcome.and(Err(error)),
+        }
+    }
+    outcome
+}
+
+/// Rejects a write that needs more space in a full keyspace, after reading the values that it replaces in other shards. Boxed,
+/// because it sends requests while it answers one.
+fn check_growth<'a>(host: &'a Host, mut growth: Growth<'a>, until: Instant) -> BoxFuture<'a, Result<()>> {
+    /// Values can be large, and the first ones are often enough.
+    const READ_AT_ONCE: usize = 16;
+    Box::pin(async move {
+        for operations in growth.take_unread().chunks(READ_AT_ONCE) {
+            let mut reads = Vec::new();
+            for operation in operations {
+                let get = KeyRequest::get(Get { key: operation.key().clone(), read: ReadKind::Linearizable });
+                reads.push(ask_keys(host, get, Context::of_node(&host.access, until)));
+            }
+            let present = try_join_all(reads).await?;
+            for (operation, (found, _)) in operations.iter().zip(present) {
+                growth.subtract(operation, found.map(|found| found.value));
+            }
+            if growth.fits() {
+                return Ok(());
+            }
+        }
+        Err(growth.into_refusal())
+    })
+}

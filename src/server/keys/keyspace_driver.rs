@@ -1,0 +1,396 @@
+//! Serves requests that name a keyspace, by sending requests for stored keys.
+
+use futures::FutureExt as _;
+use futures::future::join_all;
+use tokio::time::Instant;
+
+use crate::access::rights::check_range;
+use crate::context::Context;
+use crate::error::{Error, Result};
+use crate::host::Host;
+use crate::keys::key_requests::{ask_keys, serve_keys};
+use crate::keys::keyspace::{BucketPage, KeyMapper, resume_of};
+use crate::keys::standby::is_copied_keyspace;
+use crate::node::cluster::access::Subject;
+use crate::types::bucket_scan::BucketScan;
+use crate::types::keyspace::{Definition, Keyspace, Layout};
+use crate::types::overview::Arrangement;
+use crate::types::request::{Answered, Condition, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
+use crate::types::rights::KeyAccess;
+use crate::types::{Key, KeyRange, Timestamp};
+use crate::wire::request::{KeyRequest, KeyResponse, KeyspaceRequest, Page, Scan};
+use quorate_api::etcd::names;
+use quorate_api::etcd::native::{ChangesEtcdKeys, may_touch, stop_before};
+
+/// Buckets that one scan reads concurrently.
+const BUCKETS_AT_ONCE: usize = 16;
+
+/// Serves a request for the keys of a keyspace.
+pub(crate) async fn serve(host: &Host, within: KeyspaceRequest, context: Context<'_>) -> Result<KeyResponse> {
+    let found = host.keyspaces.find(&within.keyspace, &host.placement, context.until);
+    let keyspace = found.await?;
+    check_whole_ranges(&keyspace, &within.request, context.subject)?;
+    if keyspace.stays_whole() {
+        return Err(written_by_etcd_clients());
+    }
+    let mapper = KeyMapper(&keyspace);
+    let ask = |request| serve_keys(host, request, context);
+    let answer = match within.request {
+        KeyRequest::Get(get) => ask(KeyRequest::Get(mapper.get(get)?)).await,
+        KeyRequest::BatchGet(get) => ask(KeyRequest::BatchGet(mapper.batch_get(get)?)).await,
+        KeyRequest::Scan(scan) => {
+            let page = match keyspace.layout {
+                Layout::Ordered => scan_ordered(host, mapper, scan, within.resume, context).await,
+                Layout::Hash(_) => scan_hash(host, mapper, scan, within.resume, context).await,
+            };
+            page.map(KeyResponse::Scan)
+        }
+        KeyRequest::Write(write) => {
+            let written = write_keys(host, mapper, write, within.resume, context).await;
+            written.map(|(outcome, answered)| KeyResponse::Write(outcome, answered))
+        }
+        KeyRequest::WatchShard(follow) => {
+            let followed = ask_keys(host, KeyRequest::watch_shard(mapper.follow(&follow)?), context).await;
+            followed.map(|followed| KeyResponse::WatchShard(mapper.followed(&follow.range, followed)))
+        }
+        KeyRequest::ReadChanges(_) | KeyRequest::RaiseTimestamp(_) => {
+            return Err(Error::invalid("keyspace", "the request has stored keys"));
+        }
+    };
+    answer.map_err(|error| mapper.error(error))
+}
+
+/// A range of a hash keyspace has a part in every bucket, and one page reads only some of them. So the right on the
+/// whole keyspace is needed from the first page on. In a keyspace for etcd, every request needs it.
+fn check_whole_ranges(keyspace: &Keyspace, request: &KeyRequest, subject: &Subject) -> Result<()> {
+    let (access, is_range) = match request {
+        KeyRequest::Get(_) | KeyRequest::BatchGet(_) | KeyRequest::RaiseTimestamp(_) => {
+            (KeyAccess::Read, false)
+        }
+        KeyRequest::Scan(_) | KeyRequest::ReadChanges(_) | KeyRequest::WatchShard(_) => {
+            (KeyAccess::Read, true)
+        }
+        KeyRequest::Write(Write { kind: WriteKind::Keys { .. }, .. }) => (KeyAccess::Write, false),
+        KeyRequest::Write(Write { kind: WriteKind::Range { .. }, .. }) => (KeyAccess::Write, true),
+    };
+    let is_whole = match keyspace.layout {
+        Layout::Hash(_) => is_range,
+        Layout::Ordered => keyspace.stays_whole(),
+    };
+    match is_whole {
+        true => check_range(subject, access, &keyspace.range()),
+        false => Ok(()),
+    }
+}
+
+/// The error for keys in a keyspace for etcd. They are stored by revision, so reads would not find them, and no watch
+/// would see a write without a revision.
+pub(crate) fn written_by_etcd_clients() -> Error {
+    Error::invalid("key", "keys of etcd clients are read and changed through the etcd API only")
+}
+
+/// Rejects native writes to keyspaces of etcd clients, except before their first revision. Returns where a range
+/// deletion continues behind them.
+pub(crate) async fn keep_out(host: &Host, request: &mut KeyRequest, until: Instant) -> Result<Option<Key>> {
+    let KeyRequest::Write(write) = request else {
+        return Ok(None);
+    };
+    if !may_touch(&write.kind) {
+        return Ok(None);
+    }
+    let existing = host.keyspaces.for_etcd().into_iter().filter(|known| !known.retired);
+    let existing: Vec<Keyspace> = existing.map(|known| known.keyspace).collect();
+    let ChangesEtcdKeys(touched) = match stop_before(&mut write.kind, &existing) {
+        Ok(behind) => return Ok(behind),
+        Err(inside) => inside,
+    };
+    let context = Context::of_node(&host.access, until);
+    for keyspace in touched {
+        if has_keys(host, keyspace.stored_range(&names::revisions_from(0)), context).boxed().await? {
+            return Err(written_by_etcd_clients());
+        }
+    }
+    Ok(None)
+}
+
+/// Refuses a native write that no read in a hash keyspace would find.
+pub(crate) fn check_places(host: &Host, kind: &WriteKind) -> Result<()> {
+    let WriteKind::Keys { conditions, operations } = kind else {
+        return Ok(());
+    };
+    for key in operations.iter().filter(|it| it.leaves_value()).map(Mutation::key) {
+        let Some(keyspace) = host.keyspaces.misplacing(key) else {
+            continue;
+        };
+        // Backups of earlier releases can contain such keys, and a restore must not fail because of them.
+        let absent = Condition::Version { key: key.clone(), version: Timestamp::ZERO };
+        if !conditions.contains(&absent) {
+            return Err(misplaced(&keyspace, key));
+        }
+    }
+    Ok(())
+}
+
+fn misplaced(keyspace: &Keyspace, stored: &Key) -> Error {
+    let name = &keyspace.name;
+    if let Some(key) = keyspace.key_with_other_buckets(stored) {
+        let reason = format!(
+            "{} is in the form for another number of buckets than the hash keyspace {name} has; export and import \
+             with --keyspace {name}",
+            key.escape_ascii()
+        );
+        return Error::invalid("key", reason);
+    }
+    let key = keyspace.strip_prefix(stored).unwrap_or_default();
+    let reason = format!(
+        "{} would not be found in the hash keyspace {name}; use --keyspace {name} {}",
+        stored.escape_ascii(),
+        key.escape_ascii()
+    );
+    Error::invalid("key", reason)
+}
+
+async fn write_keys(
+    host: &Host,
+    mapper: KeyMapper<'_>,
+    write: Write,
+    resume: Option<Key>,
+    context: Context<'_>,
+) -> Result<(WriteAnswer, Answered)> {
+    let Write { id, kind } = write;
+    let (range, limit) = match kind {
+        WriteKind::Keys { conditions, operations } => {
+            let kind = mapper.write(conditions, operations)?;
+            return send_write(host, Write { id, kind }, context).await;
+        }
+        WriteKind::Range { range, limit } => (range, limit),
+    };
+    mapper.check_range(&range)?;
+    let keyspace = mapper.0;
+    let Some(walk) = BucketScan::new(keyspace, &range, false) else {
+        let range = keyspace.stored_range(&remaining_range(range.clone(), resume)?);
+        let kind = WriteKind::Range { range, limit };
+        let (outcome, answered) = send_write(host, Write { id, kind }, context).await?;
+        let place = |stored: Key| keyspace.strip_prefix(&stored);
+        return Ok((with_resume(outcome, |left| left.and_then(place)), answered));
+    };
+    let span = next_span(keyspace, &walk, resume.as_ref());
+    let range = span.clone();
+    let kind = WriteKind::Range { range, limit };
+    let (outcome, answered) = send_write(host, Write { id, kind }, context).await?;
+    let resume = |left: Option<Key>| resume_of(&walk, &span, left.as_ref());
+    Ok((with_resume(outcome, resume), answered))
+}
+
+/// The part of a range that begins at a resume key.
+fn remaining_range(range: KeyRange, resume: Option<Key>) -> Result<KeyRange> {
+    let Some(start) = resume else {
+        return Ok(range);
+    };
+    match range.contains(&start) {
+        true => Ok(KeyRange { start, ..range }),
+        false => Err(Error::invalid("resume_key", "must be inside the range")),
+    }
+}
+
+fn with_resume(outcome: WriteAnswer, resume: impl FnOnce(Option<Key>) -> Option<Key>) -> WriteAnswer {
+    match outcome {
+        WriteAnswer::Done { version, deleted, resume: left, numbers } => {
+            WriteAnswer::Done { version, deleted, resume: resume(left), numbers }
+        }
+        other => other,
+    }
+}
+
+async fn send_write(host: &Host, write: Write, context: Context<'_>) -> Result<(WriteAnswer, Answered)> {
+    ask_keys(host, KeyRequest::write(write), context).await
+}
+
+async fn scan_ordered(
+    host: &Host,
+    mapper: KeyMapper<'_>,
+    scan: Scan,
+    resume: Option<Key>,
+    context: Context<'_>,
+) -> Result<Page> {
+    if resume.is_some() {
+        let reason = "only allowed for hash keyspaces; send the rest as range instead";
+        return Err(Error::invalid("resume_key", reason));
+    }
+    mapper.check_range(&scan.range)?;
+    let range = mapper.0.stored_range(&scan.range);
+    let page = read(host, Scan { range, ..scan }, context).await?;
+    Ok(mapper.ordered(page))
+}
+
+async fn scan_hash(
+    host: &Host,
+    mapper: KeyMapper<'_>,
+    scan: Scan,
+    resume: Option<Key>,
+    context: Context<'_>,
+) -> Result<Page> {
+    mapper.check_range(&scan.range)?;
+    let (keyspace, requested) = (mapper.0, scan.range.clone());
+    let Some(walk) = BucketScan::new(keyspace, &requested, scan.reverse) else {
+        return Err(Error::Internal("an ordered keyspace has no buckets".to_owned()));
+    };
+    if !walk.is_whole() && scan.snapshot.is_some() {
+        let reason = "a scan of a key range in a hash keyspace cannot continue a consistent snapshot; start a new scan";
+        return Err(Error::invalid("as_of", reason));
+    }
+    if !walk.is_whole() {
+        let mut bucket_page = BucketPage::new(mapper, &walk, &scan, resume.clone());
+        read_buckets(host, &mut bucket_page, &scan, context).await?;
+        if let Some(page) = bucket_page.end(&requested) {
+            return Ok(page);
+        }
+    }
+    let range = next_span(keyspace, &walk, resume.as_ref());
+    let page = read(host, Scan { range, ..scan }, context).await?;
+    Ok(mapper.whole(&walk, page))
+}
+
+/// Reads the same key range in several buckets at a time, until the page is full or half of the time is over.
+async fn read_buckets(
+    host: &Host,
+    bucket_page: &mut BucketPage<'_>,
+    scan: &Scan,
+    context: Context<'_>,
+) -> Result<()> {
+    let half = context.left() / 2;
+    let enough = Instant::now() + half;
+    loop {
+        let spans = bucket_page.spans(BUCKETS_AT_ONCE);
+        if spans.is_empty() {
+            return Ok(());
+        }
+        let parts = spans.iter().map(|span| {
+            let range = span.clone();
+            read(host, Scan { range, ..scan.clone() }, context)
+        });
+        for (span, page) in spans.iter().zip(join_all(parts).await) {
+            let page = match page {
+                Ok(page) => page,
+                // The items read so far are returned, and the next page continues after them.
+                Err(_) if bucket_page.has_items() => return Ok(()),
+                Err(error) => return Err(error),
+            };
+            if !bucket_page.take(span, page) {
+                break;
+            }
+        }
+        if Instant::now() >= enough {
+            return Ok(());
+        }
+    }
+}
+
+/// Where a scan continues. After its end this is an empty range, which any shard can answer.
+fn next_span(keyspace: &Keyspace, walk: &BucketScan<'_>, resume: Option<&Key>) -> KeyRange {
+    let next = walk.spans(resume, 1).into_iter().next();
+    next.unwrap_or_else(|| {
+        let start = keyspace.range().start;
+        KeyRange { end: Some(start.clone()), start }
+    })
+}
+
+async fn read(host: &Host, scan: Scan, context: Context<'_>) -> Result<Page> {
+    ask_keys(host, KeyRequest::scan(scan), context).await
+}
+
+/// Sends an administrator's change to placement. Checks first whether a keyspace has keys, which placement
+/// cannot do.
+pub(crate) async fn arrange(host: &Host, arrangement: Arrangement, context: Context<'_>) -> Result<()> {
+    let until = context.until;
+    let is_about_keyspaces = match &arrangement {
+        Arrangement::CreateKeyspace(keyspace) => {
+            let definitions = host.keyspaces.refresh(&host.placement, until).await?;
+            if keyspace.is_for_etcd() || !is_copied_keyspace(host, &keyspace.name, until).await? {
+                check_creation(host, keyspace, &definitions, context).await?;
+            }
+            true
+        }
+        Arrangement::DeleteKeyspace { name } => {
+            let definitions = host.keyspaces.refresh(&host.placement, until).await?;
+            let mut named = definitions.iter().filter(|definition| definition.keyspace.name == *name);
+            let definition = named.next().ok_or_else(|| Error::NoKeyspace { name: name.to_string() })?;
+            let Definition { keyspace, retired } = definition;
+            if keyspace.is_for_etcd() && !keyspace.is_of_tenant() {
+                let reason = "the keyspace etcd cannot be deleted, because etcd clients use it by default";
+                return Err(Error::invalid("delete_keyspace", reason));
+            }
+            let keys = match keyspace.is_for_etcd() {
+                // The leader of the shard removes the rest.
+                true => keyspace.stored_range(&names::records(&KeyRange::ALL)),
+                false => keyspace.range(),
+            };
+            let is_copied = is_copied_keyspace(host, name, until).await?;
+            // A retired keyspace may have been deleted by this very request, whose answer was lost.
+            if !retired && !is_copied && has_keys(host, keys, context).await? {
+                let reason = format!("keyspace {name} contains keys; delete them first");
+                return Err(Error::invalid("delete_keyspace", reason));
+            }
+            true
+        }
+        Arrangement::SetDuty { .. }
+        | Arrangement::SetRule(_)
+        | Arrangement::DeleteRule { .. }
+        | Arrangement::SetSetting { .. }
+        | Arrangement::SetPaused(_)
+        | Arrangement::CancelOperator { .. }
+        | Arrangement::MoveReplica { .. }
+        | Arrangement::MergeShard { .. }
+        | Arrangement::RemoveNode { .. }
+        | Arrangement::ChangeAccess(_) => false,
+    };
+    host.placement.arrange(arrangement, until).await?;
+    if is_about_keyspaces {
+        // The change is stored. If the refresh fails, the node receives the change within a second.
+        let _ = host.keyspaces.refresh(&host.placement, until).await;
+    }
+    Ok(())
+}
+
+/// Existing keys would be in the wrong buckets.
+async fn check_creation(
+    host: &Host,
+    keyspace: &Keyspace,
+    definitions: &[Definition],
+    context: Context<'_>,
+) -> Result<()> {
+    let is_repeat = definitions.iter().any(|definition| definition.keyspace == *keyspace);
+    if keyspace.layout == Layout::Ordered || is_repeat {
+        return Ok(());
+    }
+    if has_keys(host, keyspace.range(), context).await? {
+        let prefix = keyspace.prefix.escape_ascii();
+        let reason =
+            format!("keys with the prefix {prefix} exist already; choose another prefix or delete them");
+        return Err(Error::invalid("create_keyspace", reason));
+    }
+    Ok(())
+}
+
+/// Whether a stored range has any key. Searches from its end: the newest revision of a keyspace for etcd is always there,
+/// while millions of older ones may have been removed.
+pub(crate) async fn has_keys(host: &Host, range: KeyRange, context: Context<'_>) -> Result<bool> {
+    let mut left = Some(range);
+    while let Some(range) = left.take() {
+        let scan = Scan {
+            range,
+            keys_max: 1,
+            bytes_max: u32::MAX,
+            reverse: true,
+            keys_only: true,
+            read: ReadKind::Linearizable,
+            snapshot: None,
+        };
+        let page = read(host, scan, context).await?;
+        if !page.items.is_empty() {
+            return Ok(true);
+        }
+        left = page.rest;
+    }
+    Ok(false)
+}

@@ -1,0 +1,11 @@
+//! Answers requests for keys, in any shard and keyspace.
+
+pub(crate) mod scan_part;
+pub(crate) mod keyspace;
+pub(crate) mod transactions;
+pub(crate) mod watch_shard;
+pub(crate) mod expiry;
+pub(crate) mod sizes;
+pub(crate) mod key_requests;
+pub(crate) mod standby;
+pub(crate) mod keyspace_driver;

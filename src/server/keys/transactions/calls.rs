@@ -1,0 +1,106 @@
+//! Sends steps and questions about writes to the leaders of shards, and answers those of other nodes.
+
+use std::future::pending;
+
+use tokio::time::{Instant, timeout_at};
+
+use crate::context::Context;
+use crate::error::{Error, Result};
+use crate::host::Host;
+use crate::node::replicas::replica::{Replica, merge_in_progress};
+use crate::repeat::{Repeatable, repeat};
+use crate::types::transaction::{AttemptState, Step, StepOutcome};
+use crate::types::{Key, RequestId};
+use crate::wire::request::{AttemptQuestion, HoldKeys, InternalRequest, StepRequest};
+
+/// Applies a step in the shard with its first key. Repeats it until the shard's leader has answered or the time is over.
+pub(super) async fn send_step(host: &Host, request: StepRequest, until: Instant) -> Result<StepOutcome> {
+    let context = Context::of_node(&host.access, until);
+    // Like a write with an id, a step can be repeated.
+    let repeatable = Repeatable::Write(RequestId::default());
+    let sent = repeat(repeatable, context, pending(), || apply_step(host, &request, context));
+    timeout_at(until, sent).await.unwrap_or_else(|_| Err(silent()))
+}
+
+/// Makes one attempt of a step.
+pub(crate) async fn apply_step(
+    host: &Host,
+    request: &StepRequest,
+    context: Context<'_>,
+) -> Result<StepOutcome> {
+    let forwarded = || InternalRequest::apply_step(Box::new(request.clone()));
+    let here = |replica| async move { apply_here(host, &replica, request.clone(), context.until).await };
+    host.answer(&key_of(&request.step), forwarded, context, here).await
+}
+
+fn silent() -> Error {
+    Error::unavailable("a shard of the write", "its leader does not answer")
+}
+
+/// Asks the leader of the first shard about an attempt.
+pub(crate) async fn attempt_state(
+    host: &Host,
+    question: &AttemptQuestion,
+    context: Context<'_>,
+) -> Result<AttemptState> {
+    let forwarded = || InternalRequest::attempt_state(question.clone());
+    let here = |replica| async move { state_here(host, &replica, question).await };
+    host.answer(&question.first_key, forwarded, context, here).await
+}
+
+/// Holds or releases keys at the leader of their shard. Makes one attempt.
+pub(crate) async fn hold(host: &Host, hold: HoldKeys, context: Context<'_>) -> Result<()> {
+    let hold = &hold;
+    let first = hold.keys.first().ok_or_else(|| Error::invalid("keys", "must not be empty"))?;
+    let here = |replica: Replica| async move {
+        replica.group().leading().map(|_| replica.hold(hold.read, hold.keys.clone(), hold.is_release))
+    };
+    host.answer(first, || InternalRequest::hold_keys(hold.clone()), context, here).await
+}
+
+async fn apply_here(
+    host: &Host,
+    replica: &Replica,
+    request: StepRequest,
+    until: Instant,
+) -> Result<StepOutcome> {
+    let StepRequest { step, may_wait } = request;
+    replica.group().leading()?;
+    host.check_space_for_step(replica, &step)?;
+    match &step {
+        Step::Prepare(prepare) | Step::PrepareKeepingHistory(prepare) => {
+            replica.prepare((&step, prepare), may_wait, until).await
+        }
+        Step::Commit(_) | Step::Finish(_) | Step::Forget(_) => replica.step(step).await,
+    }
+}
+
+async fn state_here(host: &Host, replica: &Replica, question: &AttemptQuestion) -> Result<AttemptState> {
+    let AttemptQuestion { attempt, first_key } = question;
+    // Before the barrier, see [`AttemptState::of`].
+    let may_commit = host.transactions.may_commit(replica, *attempt);
+    let position = replica.read_position().await?;
+    replica.group().wait_applied(position).await?;
+    let row = replica.reader().row();
+    if row.frozen().is_some() {
+        return Err(merge_in_progress(replica.group()));
+    }
+    if !row.descriptor.range.contains(first_key) {
+        let current = vec![row.descriptor.clone()];
+        return Err(Error::StaleEpoch { group: replica.group().id(), current });
+    }
+    let committed = row.undecided.commit(first_key, *attempt).map(|record| record.timestamp);
+    Ok(AttemptState::of(may_commit, committed))
+}
+
+/// The key that selects the shard of a step.
+fn key_of(step: &Step) -> Key {
+    match step {
+        Step::Prepare(prepare) | Step::PrepareKeepingHistory(prepare) => {
+            prepare.part.keys().min().cloned().unwrap_or_default()
+        }
+        Step::Commit(commit) => commit.part.keys().next().cloned().unwrap_or_default(),
+        Step::Finish(finish) => finish.range.start.clone(),
+        Step::Forget(forget) => forget.first_key.clone(),
+    }
+}

@@ -1,0 +1,105 @@
+//! Finishes writes that have lost their coordinator.
+//!
+//! Each leader looks for commit records that no coordinator here works on, and for intents that have existed for a while.
+//! It asks the leader of the first shard what has become of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use crate::context::Context;
+use crate::env::tasks::TaskResult;
+use crate::error::Result;
+use crate::host::Host;
+use crate::host_cell::HostCell;
+use crate::keys::transactions::calls::attempt_state;
+use crate::keys::transactions::coordinator::finish;
+use crate::node::replicas::replica::Replica;
+use crate::node::replicas::sweep::Sweep;
+use crate::types::transaction::{Attempt, AttemptState, Finish, Step};
+use crate::wire::request::AttemptQuestion;
+
+/// Time between two searches while there are undecided writes. An intent is asked about when two searches have met it.
+const BUSY_INTERVAL: Duration = Duration::from_millis(250);
+/// The same when there are none.
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long one search works on what it has found. The next one continues.
+const WORK_MAX: Duration = Duration::from_millis(500);
+/// Writes that one search works on.
+const WRITES_MAX: usize = 256;
+
+/// Searches until the node stops.
+pub(crate) async fn recover(node: HostCell, stop: CancellationToken) -> TaskResult {
+    let (mut met, mut sweep) = (BTreeSet::new(), Sweep::default());
+    loop {
+        let interval = if met.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL };
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return Ok(()),
+            () = sleep(interval) => {}
+        }
+        if let Ok(host) = node.get() {
+            met = search(host, &met, &mut sweep).await;
+        }
+    }
+}
+
+/// Works on the writes that `met` contains, and returns all that are undecided in shards led here.
+async fn search(host: &Host, met: &BTreeSet<Attempt>, sweep: &mut Sweep) -> BTreeSet<Attempt> {
+    let until = Instant::now() + WORK_MAX;
+    let (mut now, mut work) = (BTreeSet::new(), Vec::new());
+    for replica in sweep.next(&host.registry) {
+        let row = replica.reader().row();
+        if row.undecided.is_empty() || !replica.leads() {
+            continue;
+        }
+        sweep.keep(&replica);
+        for ((first_key, attempt), record) in row.undecided.commits() {
+            now.insert(*attempt);
+            if met.contains(attempt) && !host.transactions.is_running(*attempt) {
+                let write = (*attempt, first_key.clone());
+                let finished = finish(host, write, record.changed.clone(), Some(record.timestamp), until);
+                work.push((*attempt, finished.boxed()));
+            }
+        }
+        let intents = row.undecided.intents(&row.descriptor.range);
+        let intents: BTreeMap<_, _> =
+            intents.map(|(_, intent)| (intent.attempt, intent.first_key.clone())).collect();
+        for (attempt, first_key) in intents {
+            now.insert(attempt);
+            if met.contains(&attempt) {
+                let question = AttemptQuestion { attempt, first_key };
+                work.push((attempt, resolve(host, replica.clone(), question, until).boxed()));
+            }
+        }
+    }
+    host.transactions.retain(|attempt| {
+        let replica = host.registry.shard(attempt.shard);
+        replica.is_ok_and(|replica| replica.group().leading() == Ok(attempt.term))
+    });
+    work.truncate(WRITES_MAX);
+    let work = work.into_iter().map(|(attempt, work)| async move {
+        if let Err(error) = work.await {
+            debug!(%attempt, %error, "undecided write not finished; this is repeated");
+        }
+    });
+    // A shard without a majority may not answer. The next search asks it again.
+    let _ = timeout_at(until, join_all(work)).await;
+    now
+}
+
+/// Finishes the intents of an attempt in one shard.
+async fn resolve(host: &Host, replica: Replica, question: AttemptQuestion, until: Instant) -> Result<()> {
+    let committed = match attempt_state(host, &question, Context::of_node(&host.access, until)).await? {
+        AttemptState::Running => return Ok(()),
+        AttemptState::Committed(timestamp) => Some(timestamp),
+        AttemptState::Ended => None,
+    };
+    let range = replica.reader().descriptor().range;
+    replica.step(Step::Finish(Finish { attempt: question.attempt, range, committed })).await.map(drop)
+}

@@ -1,0 +1,71 @@
+//! Answers requests for the next versions in a shard, and prepares reads at a given timestamp.
+//!
+//! If the shard has no writes, its leader adds an empty log entry from time to time. Then the caller knows that it has
+//! everything up to that moment.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::context::Context;
+use crate::error::{Error, Result};
+use crate::host::Host;
+use crate::keys::scan_part;
+use crate::node::replicas::replica::Replica;
+use crate::types::read::{WatchShard, WatchedShard};
+use crate::types::{Key, Timestamp};
+use crate::wire::request::{KeyRequest, RaiseTimestamp};
+
+/// Reads the versions from the replica here, which may follow another leader.
+pub(crate) async fn watch(
+    host: &Host,
+    replica: &Replica,
+    wanted: &WatchShard,
+    until: Instant,
+) -> Result<WatchedShard> {
+    let keys = wanted.keys();
+    let shard = scan_part::range_with(replica.reader().descriptor(), &keys.start)?;
+    let range = keys.intersect(&shard);
+    let end = shard.end.filter(|end| keys.has_inside(end));
+    // The caller follows the keys behind the end only after this answer.
+    let wait = if end.is_some() { Duration::ZERO } else { wanted.wait };
+    let next = match wanted.after {
+        None => replica.begin_watch(&range).await?,
+        Some(after) => {
+            let next = replica.watch(&range, after, wait).await?;
+            let is_recent = !next.versions.is_empty() || next.up_to >= replica.time_ago(wanted.age_max);
+            // Others that ask for the same soon do not need another entry.
+            let at_least = replica.time_ago(wanted.age_max / 2);
+            // Without a majority or with a full disk, the timestamp stays as it is.
+            match is_recent || raise(host, &range.start, at_least, until).await.is_err() {
+                true => next,
+                false => {
+                    replica.begin_watch(&range).await?;
+                    // The new entry may have removed the history between the two timestamps.
+                    replica.watch(&range, next.up_to, Duration::ZERO).await?
+                }
+            }
+        }
+    };
+    Ok(WatchedShard { versions: next.versions, up_to: next.up_to, end })
+}
+
+/// Makes sure that the shard will have no further version at or below a timestamp.
+pub(crate) async fn reach(host: &Host, replica: &Replica, at: Timestamp, until: Instant) -> Result<()> {
+    if replica.reader().last_timestamp() >= at {
+        return Ok(());
+    }
+    match raise(host, &replica.reader().descriptor().range.start, at, until).await {
+        Err(Error::Invalid { reason, .. }) => Err(Error::invalid("at", reason)),
+        raised => raised,
+    }
+}
+
+async fn raise(host: &Host, key: &Key, at_least: Timestamp, until: Instant) -> Result<()> {
+    let forwarded = || KeyRequest::raise_timestamp(RaiseTimestamp { key: key.clone(), at_least });
+    let here = |replica: Replica| async move {
+        replica.group().leading()?;
+        host.raise_timestamp(&replica, at_least).await.map(Box::new)
+    };
+    host.answer(key, forwarded, Context::of_node(&host.access, until), here).await.map(drop)
+}

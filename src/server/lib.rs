@@ -1,0 +1,30 @@
+//! A node as a server: gRPC for clients and other nodes (`grpc/`), and HTTP for probes, metrics and the console
+//! (`http/`). [`handler`] answers all requests, and [`start()`] puts the parts together.
+
+pub mod access;
+pub mod health;
+pub mod etcd_jobs;
+pub mod transaction_jobs;
+pub mod context;
+pub mod admission;
+pub mod history;
+pub mod host;
+mod forward;
+mod slow_requests;
+pub mod host_cell;
+mod request_kind;
+mod repeat;
+mod keys;
+pub mod handler;
+pub mod etcd;
+pub mod http;
+pub mod grpc;
+pub mod start;
+
+use quorate_api::{error, standby_record, wire};
+use quorate_base::{env, hlc, telemetry, types};
+use quorate_client as client;
+use quorate_cluster::{node, placement, raft};
+use quorate_storage::{engine, machine, shard, wal};
+
+pub use start::{EXIT_BROKEN, Machine, Running, StartError, start};

@@ -1,0 +1,543 @@
+//! Starts and stops a node. [`start`] and [`Running::stop`] define the order in which its parts start and stop.
+
+pub mod options;
+pub mod config;
+mod memory;
+pub(crate) mod readiness_driver;
+mod startup_driver;
+pub mod assembly;
+mod start_error;
+mod consensus;
+mod listeners;
+mod state_metrics;
+mod history_driver;
+
+use std::net::SocketAddr;
+use std::process::exit;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::LocalBoxFuture;
+use tokio::join;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{error, info, warn};
+
+use crate::access::certificates;
+use crate::engine::disk::EngineKind;
+use crate::engine::rewrite;
+use crate::engine::{BufferedEngine, Engine, buffer, disk};
+use crate::env::clock::Clock;
+use crate::env::files::{DiskFiles, Files, hide_from_others};
+use crate::env::open_files;
+use crate::env::rng::Randomness;
+use crate::env::tasks::{TaskSet, offload};
+use crate::etcd::EtcdApis;
+use crate::grpc::{GrpcServer, request_budget};
+use crate::health::readiness_state::Readiness;
+use crate::health::space::Space;
+use crate::health::unused_space;
+use crate::host_cell::HostCell;
+use crate::node::cluster::formation_driver::Setup;
+use crate::node::cluster::identity::{DataDirectory, IdentityError};
+use crate::node::cluster::initial_nodes::Formed;
+use crate::node::cluster::introductions::Introductions;
+use crate::node::cluster::layout::{InitialLayout, layout};
+use crate::node::cluster::members::Members;
+use crate::node::cluster::{formation_driver, joining};
+use crate::node::replicas::boot::{Boot, Stores};
+use crate::node::replicas::registry::Registry;
+use crate::node::routing::round_trips::RoundTrips;
+use crate::node::selfcheck;
+use crate::raft::{Fail, Leadership};
+use crate::start::assembly::Assembly;
+use crate::start::consensus::{Consensus, consensus_runtime};
+use crate::start::listeners::{
+    address, listen, maybe_listen, serve_api, serve_clients, serve_etcd, serve_http, serve_nodes,
+};
+use crate::start::options::Options;
+pub use crate::start::start_error::StartError;
+use crate::start::start_error::{internal, members_failed};
+use crate::start::state_metrics::push_metrics;
+use crate::telemetry::control_groups::{ControlGroups, read_file};
+use crate::telemetry::processors::Processors;
+use crate::telemetry::{log, metrics};
+use crate::types::node::{Identity, Member};
+use crate::types::{Incarnation, NodeId, RequestId};
+use crate::wal::Wal;
+use crate::wire::channel::GrpcChannel;
+use crate::wire::identity::IdentityCell;
+use crate::wire::request::Channel;
+use crate::wire::trace::Exporter;
+use crate::wire::trace_settings::TraceSettings;
+use crate::{raft, wal};
+
+/// Exit code of a node that cannot continue (EX_SOFTWARE in sysexits.h).
+pub const EXIT_BROKEN: i32 = 70;
+
+/// How long a stopping leader waits until another replica leads.
+const LEADER_TRANSFER_MAX: Duration = Duration::from_secs(2);
+/// How long a task may take to stop.
+const TASK_STOP_MAX: Duration = Duration::from_secs(5);
+
+pub struct Running {
+    /// The listen address for clients.
+    pub client_address: SocketAddr,
+    /// The listen address for other nodes.
+    pub node_address: SocketAddr,
+    /// The listen address for HTTP.
+    pub http_address: SocketAddr,
+    drain_timeout: Duration,
+    shutdown_delay: Duration,
+    readiness: Readiness,
+    listeners: TaskSet,
+    tasks: TaskSet,
+    stores: Stores,
+    // Dropped after all tasks have ended.
+    _consensus: Consensus,
+    // Dropped last, so that no other process opens the directory before.
+    _directory: DataDirectory,
+}
+
+/// The parts of the operating system that simulations replace.
+#[derive(Clone)]
+pub struct Machine {
+    /// The files of the log and of the node's identity.
+    pub files: Arc<dyn Files>,
+    /// The wall clock.
+    pub clock: Clock,
+}
+
+impl Default for Machine {
+    /// The real files and clock.
+    fn default() -> Machine {
+        Machine { files: Arc::new(DiskFiles), clock: Clock::system() }
+    }
+}
+
+/// Checks the options as a first start does, without the data directory and the ports.
+pub async fn check(options: &Options) -> Result<(), StartError> {
+    options.validate()?;
+    certificates::open(options.tls_dir.clone(), Clock::system()).await?;
+    if options.join.0.is_empty() {
+        formation_driver::check(formation_setup(options))?;
+    }
+    // The exporter is dropped before it has anything to send.
+    export_traces(options, &mut TaskSet::new())
+}
+
+/// Starts a node and returns when it serves requests. At the first start this waits for the other initial
+/// nodes. Dropping the future has the effect of a crash.
+pub fn start(options: Options, machine: Machine) -> LocalBoxFuture<'static, Result<Running, StartError>> {
+    // Boxed, so that its code is compiled with this package and not again with the caller.
+    start_parts(options, machine).boxed_local()
+}
+
+async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, StartError> {
+    options.validate()?;
+    let request_bytes = fit_into_memory(&mut options);
+    open_files::raise_limit();
+    metrics::install();
+    let files = &machine.files;
+    let tls = certificates::open(options.tls_dir.clone(), machine.clock.clone()).await?;
+    let directory = open_directory(&options, files).await?;
+    let clients = listen(options.listen_client, "--listen-client").await?;
+    let nodes = listen(options.listen_node, "--listen-node").await?;
+    let http = listen(options.listen_http, "--listen-http").await?;
+    let api = maybe_listen(options.listen_api, "--listen-api").await?;
+    let etcd = maybe_listen(options.listen_etcd, "--listen-etcd").await?;
+    let addresses = (address(&clients)?, address(&nodes)?, address(&http)?);
+
+    let identity = IdentityCell::new();
+    let consensus = consensus_runtime()?;
+    let channel: Arc<dyn Channel> = Arc::new(consensus.enter(|| match &tls {
+        None => GrpcChannel::of_node(identity.clone()),
+        Some(tls) => GrpcChannel::of_node_with_tls(identity.clone(), tls.clone()),
+    }));
+    let node = HostCell::logging_slow_requests(options.log_slow_requests);
+    let mut listeners = TaskSet::new();
+    export_traces(&options, &mut listeners)?;
+    serve_http((http, tls.clone()), &node, &mut listeners);
+    let grpc = GrpcServer::new(Arc::new(node.clone()), new_request_id)
+        .with_tls(tls.clone())
+        .with_client_connections(options.client_connections_max)
+        .with_request_bytes(request_bytes)
+        .answering_in(Handle::current());
+    let (readiness, grace) = (Readiness::default(), options.drain_timeout);
+    consensus.enter(|| serve_nodes(nodes, &grpc, &identity, (readiness.watch(), grace), &mut listeners));
+    // While the node is starting, it tells clients the reason.
+    serve_clients(clients, &grpc, (readiness.watch(), grace), &mut listeners);
+    if let Some(api) = api {
+        serve_api(api, &grpc, grace, &mut listeners);
+    }
+    certificates::watch(tls, machine.clock.clone(), &mut listeners);
+
+    let setup = formation_setup(&options);
+    let hints = setup.hints();
+    let (setup, directory, joined) = maybe_join(setup, directory, &channel).await?;
+    let (forming, driver) = formation_driver::prepare(setup, directory, Arc::clone(&channel))?;
+    node.form(forming.clone());
+    let (formed, mut directory) = driver.run().await?;
+    let layout = layout(&formed);
+    let member = set_identity(&options, &formed, &directory, &identity)?;
+    let members = open_members(files, &directory, &channel, &layout, &member).await?;
+    members.learn(joined).await.map_err(members_failed)?;
+    let connection = (identity.clone(), Arc::clone(&channel));
+    let introductions =
+        Introductions::begin(&mut directory, &member, hints, Arc::clone(&members), connection)?;
+    forming.introduce(introductions.clone());
+    if let Err(copied) = introductions.ask().await {
+        directory.remove_last_start()?;
+        return Err(copied.into());
+    }
+    let me = Identity { cluster: formed.cluster, node: member.id, incarnation: member.incarnation };
+
+    let mut tasks = TaskSet::new();
+    // Before any other message to nodes that may know this node at another address.
+    tasks.spawn("introductions", |stop| introductions.run(exit_on_failure(), stop));
+    let began = Instant::now();
+    let (log_files, log) = (Arc::clone(files), directory.wal());
+    // The log is opened after the engine, but read at the same time.
+    let reading = offload(move || Wal::read_ahead(log_files.as_ref(), &log));
+    let measuring = measure_round_trips(&options, (files, &directory), me.node, &members, &channel);
+    let (engine, (), round_trips) = join!(open_engine(&options, &directory), reading, measuring);
+    let ((engine, kind), round_trips) = (engine?, round_trips?);
+    info!(engine = %kind, duration_ms = began.elapsed().as_millis() as u64, "engine opened");
+    let mut boot =
+        boot(&options, engine, me.node, layout, &directory, (channel, machine.clone()), &consensus);
+    if let Some(round_trips) = &round_trips {
+        boot.raft = suit_round_trip(boot.raft, round_trips.longest());
+    }
+    let leader_timeout = boot.raft.election_timeout_max;
+    let mut processors = Processors::over(10);
+    let assembly = Assembly {
+        identity: me,
+        member,
+        formed,
+        members,
+        round_trips,
+        boot,
+        space: Space::new(options.free_space_reserve_bytes.0),
+        selfcheck: selfcheck_options(&options),
+        labels: options.labels.0.clone(),
+        role: options.role,
+        readiness: readiness.clone(),
+        processors: Box::new(move || processors.busy_percent()),
+    };
+    let stores = assembly.open(&node, &mut tasks).await?;
+    if options.tls_dir.is_some() {
+        node.get().map_err(internal)?.access.require();
+    }
+    watch_readiness(&node, leader_timeout, &mut tasks);
+    push_metrics(&stores, &mut tasks);
+    tasks.spawn("unused space", |stop| {
+        unused_space::run(directory.engine(), Arc::clone(&stores.registry), stop)
+    });
+    tasks.spawn("history", |stop| history_driver::run(node.clone(), kind.name(), stop));
+    if let (Some(listener), Some(url)) = (etcd, options.etcd_url()) {
+        let domain = options.etcd_domain.clone();
+        let apis = EtcdApis::new(node.clone(), machine.clock.clone(), url, domain);
+        serve_etcd(listener, &grpc, (apis, grace), (&mut listeners, &mut tasks));
+    }
+    info!(cluster = %me.cluster, node = %me.node, name = options.name, clients = %addresses.0, "node started");
+    Ok(Running {
+        client_address: addresses.0,
+        node_address: addresses.1,
+        http_address: addresses.2,
+        drain_timeout: options.drain_timeout,
+        shutdown_delay: options.shutdown_delay,
+        readiness,
+        listeners,
+        tasks,
+        stores,
+        _consensus: consensus,
+        _directory: directory,
+    })
+}
+
+impl Running {
+    /// Reports whether the node is ready.
+    pub fn ready(&self) -> watch::Receiver<bool> {
+        self.readiness.watch()
+    }
+
+    /// Returns the reason when the node cannot continue. Cancel-safe.
+    pub async fn failed(&mut self) -> String {
+        tokio::select! {
+            failure = self.listeners.failed() => failure.to_string(),
+            failure = self.tasks.failed() => failure.to_string(),
+        }
+    }
+
+    /// Stops the node in this order: report not ready, wait for the shutdown delay, transfer leadership,
+    /// finish requests, stop the replicas, flush the engine, close the log.
+    pub async fn stop(self) -> Result<(), StartError> {
+        self.readiness.stop();
+        if !self.shutdown_delay.is_zero() {
+            info!(delay = ?self.shutdown_delay, "not ready; serving until load balancers have noticed");
+            sleep(self.shutdown_delay).await;
+        }
+        transfer_leaders(&self.stores.registry).await;
+        let drained = self.listeners.stop(self.drain_timeout).await;
+        let ended = self.tasks.stop(TASK_STOP_MAX).await;
+        self.stores.close().await?;
+        drained.and(ended).map_err(internal)
+    }
+}
+
+/// Adapts the caches to the limit of the node's control group. Returns the budget for requests of clients.
+fn fit_into_memory(options: &mut Options) -> usize {
+    let Some(limit_bytes) = ControlGroups::find(&read_file).memory_limit_bytes(&read_file) else {
+        return request_budget::BYTES_MAX;
+    };
+    let memory::MemoryPlan { cache_bytes, log_cache_bytes, request_bytes, needed_bytes } =
+        memory::plan(options, limit_bytes);
+    (options.cache_bytes, options.log_cache_bytes) = (cache_bytes, log_cache_bytes);
+    let (cache_bytes, log_cache_bytes) = (cache_bytes.0, log_cache_bytes.0);
+    info!(limit_bytes, cache_bytes, log_cache_bytes, request_bytes, "sizes chosen for the memory limit");
+    if needed_bytes > limit_bytes {
+        warn!(
+            limit_bytes,
+            needed_bytes, "the node may be killed under load; raise its memory limit or lower --cache-bytes"
+        );
+    }
+    request_bytes
+}
+
+fn formation_setup(options: &Options) -> Setup {
+    Setup {
+        name: options.name.clone(),
+        initial_cluster: options.initial_cluster.0.clone(),
+        token: options.initial_cluster_token.clone(),
+        join: options.join.0.clone(),
+        node_address: options.node_address(),
+        client_address: options.client_address(),
+        command: options.command(),
+    }
+}
+
+fn selfcheck_options(options: &Options) -> selfcheck::Options {
+    selfcheck::Options {
+        interval: options.self_check_interval,
+        scrub_bytes_per_s: options.scrub_bytes_per_second.0,
+        scrub_interval: options.scrub_interval,
+    }
+}
+
+fn watch_readiness(node: &HostCell, leader_timeout: Duration, tasks: &mut TaskSet) {
+    let (node, starting) = (node.clone(), node.clone());
+    tasks.spawn("startup", |stop| startup_driver::run(starting, stop));
+    tasks.spawn(
+        "readiness",
+        move |stop| async move { readiness_driver::watch(node, leader_timeout, stop).await },
+    );
+}
+
+async fn open_directory(options: &Options, files: &Arc<dyn Files>) -> Result<DataDirectory, StartError> {
+    let (path, name) = (options.data_dir.clone(), options.name.clone());
+    let (files, fresh) = (Arc::clone(files), Incarnation(Randomness.bytes()));
+    let open = move || {
+        let directory = DataDirectory::open(files, &path, &name, fresh)?;
+        // After the directory has been recognized as a node's.
+        hide_from_others(&path);
+        Ok::<_, IdentityError>(directory)
+    };
+    Ok(offload(open).await?)
+}
+
+/// Joins an existing cluster if the node has none yet and `--join` is set. Returns the members that the
+/// cluster reported.
+async fn maybe_join(
+    mut setup: Setup,
+    directory: DataDirectory,
+    channel: &Arc<dyn Channel>,
+) -> Result<(Setup, DataDirectory, Vec<Member>), StartError> {
+    if setup.join.is_empty() || directory.formed().is_some() {
+        return Ok((setup, directory, Vec::new()));
+    }
+    let (directory, members) = joining::join(&setup, directory, channel).await?;
+    // The node has joined and behaves like a restarted one from now on.
+    setup.join.clear();
+    Ok((setup, directory, members))
+}
+
+/// Opens the stored list of members and adds this node.
+async fn open_members(
+    files: &Arc<dyn Files>,
+    directory: &DataDirectory,
+    channel: &Arc<dyn Channel>,
+    layout: &InitialLayout,
+    own: &Member,
+) -> Result<Arc<Members>, StartError> {
+    let (path, channel) = (directory.path().to_path_buf(), Arc::clone(channel));
+    let (files, own, given) = (Arc::clone(files), own.clone(), layout.members.clone());
+    let open = move || Members::open(files, &path, channel, own, given);
+    offload(open).await.map(Arc::new).map_err(members_failed)
+}
+
+/// `None` on a node without a region.
+async fn measure_round_trips(
+    options: &Options,
+    (files, directory): (&Arc<dyn Files>, &DataDirectory),
+    me: NodeId,
+    members: &Arc<Members>,
+    channel: &Arc<dyn Channel>,
+) -> Result<Option<Arc<RoundTrips>>, StartError> {
+    if !options.labels.0.contains_key("region") {
+        return Ok(None);
+    }
+    let (files, path) = (Arc::clone(files), directory.path().to_path_buf());
+    let (members, channel) = (Arc::clone(members), Arc::clone(channel));
+    let opened = offload(move || RoundTrips::open((files, &path), me, members, channel)).await;
+    let round_trips = opened.map_err(|error| internal(format!("read the saved round trips: {error}")))?;
+    round_trips.measure().await;
+    Ok(Some(Arc::new(round_trips)))
+}
+
+/// Adapts the timeouts to the distance of other regions, unless the administrator has changed one of them.
+fn suit_round_trip(given: raft::Options, round_trip: Duration) -> raft::Options {
+    let times = |it: &raft::Options| (it.heartbeat, it.election_timeout_min, it.election_timeout_max);
+    if times(&given) != times(&raft::Options::default()) {
+        return given;
+    }
+    let suited =
+        raft::Options { entries_kept: given.entries_kept, ..raft::Options::for_round_trip(round_trip) };
+    let (round_trip_ms, timeout_ms) =
+        (round_trip.as_millis() as u64, suited.election_timeout_min.as_millis() as u64);
+    info!(round_trip_ms, election_timeout_min_ms = timeout_ms, "timeouts chosen for the farthest node");
+    suited
+}
+
+/// Determines the node's identity from the data directory, and uses it for all calls from now on.
+fn set_identity(
+    options: &Options,
+    formed: &Formed,
+    directory: &DataDirectory,
+    cell: &IdentityCell,
+) -> Result<Member, StartError> {
+    let incarnation = directory.incarnation();
+    let missing =
+        || StartError::Internal("the cluster's list of nodes does not contain this data directory".into());
+    let node = directory.node().ok_or_else(missing)?;
+    let member = Member {
+        id: node,
+        incarnation,
+        name: options.name.clone(),
+        node_address: options.node_address(),
+        client_address: options.client_address(),
+    };
+    let identity = Identity { cluster: formed.cluster, node, incarnation };
+    cell.set(identity).map_err(|_| StartError::Internal("the node's identity was set twice".into()))?;
+    Ok(member)
+}
+
+async fn open_engine(
+    options: &Options,
+    directory: &DataDirectory,
+) -> Result<(Arc<dyn Engine>, EngineKind), StartError> {
+    let path = directory.engine();
+    let reserved_bytes = Space::new(options.free_space_reserve_bytes.0).reserved_file_bytes();
+    let buffer = buffer::Options::within(reserved_bytes, options.cache_bytes.0 / 4 * 3);
+    let wanted = rewrite::Wanted { kind: options.engine, is_rewritten: options.rewrite_engine };
+    let options = disk::Options { cache_bytes: options.cache_bytes.0 };
+    let open = move || {
+        let kind = rewrite::prepare(&path, wanted, &options)?;
+        BufferedEngine::on_disk(&path, &options, &buffer).map(|engine| (engine, kind))
+    };
+    let (engine, kind) = offload(open).await?;
+    let fail = exit_on_failure();
+    let watched = engine.watch(move |why| fail(why));
+    watched.map_err(|error| StartError::Internal(format!("start the engine's watchdog: {error}")))?;
+    Ok((Arc::new(engine), kind))
+}
+
+fn boot(
+    options: &Options,
+    engine: Arc<dyn Engine>,
+    node: NodeId,
+    layout: InitialLayout,
+    directory: &DataDirectory,
+    (channel, machine): (Arc<dyn Channel>, Machine),
+    consensus: &Consensus,
+) -> Boot {
+    Boot {
+        node,
+        layout,
+        directory: directory.path().to_path_buf(),
+        wal_directory: directory.wal(),
+        engine,
+        checkpoint_interval: options.checkpoint_interval,
+        files: machine.files,
+        clock: machine.clock,
+        channel,
+        wal: wal::Options {
+            segment_bytes: options.log_segment_bytes.0,
+            cache_bytes: options.log_cache_bytes.0 as usize,
+            spare_segments: options.log_spare_segments as usize,
+            ..Default::default()
+        },
+        raft: raft::Options {
+            heartbeat: options.heartbeat_interval,
+            election_timeout_min: options.election_timeout_min,
+            election_timeout_max: options.election_timeout_max,
+            entries_kept: options.log_entries_kept,
+            ..Default::default()
+        },
+        consensus: consensus.handle(),
+        fail: exit_on_failure(),
+    }
+}
+
+/// The handler for errors after which the node must not answer any request: it ends the process.
+fn exit_on_failure() -> Fail {
+    Arc::new(|why| {
+        error!(%why, "the node cannot continue and exits");
+        log::flush();
+        exit(EXIT_BROKEN)
+    })
+}
+
+fn export_traces(options: &Options, listeners: &mut TaskSet) -> Result<(), StartError> {
+    let (settings, ignored) =
+        TraceSettings::read(options.traces.as_deref(), &|name| std::env::var(name).ok());
+    ignored.iter().for_each(|reason| warn!(reason, "variable for traces ignored"));
+    let Some(settings) = settings else {
+        return Ok(());
+    };
+    let exporter = match Exporter::install(settings, &options.name, options.traces_one_in as u64) {
+        Ok(exporter) => exporter,
+        Err(reason) if options.traces.is_some() => return Err(StartError::Traces(reason)),
+        // The variables may be meant for other programs.
+        Err(reason) => {
+            warn!(reason, "the collector in the variables of OpenTelemetry cannot be used; traces are off");
+            return Ok(());
+        }
+    };
+    listeners.spawn("traces", |stop| async move {
+        exporter.run(stop).await;
+        Ok(())
+    });
+    Ok(())
+}
+
+/// The id of a request that came without one. It only covers the retries of this node.
+fn new_request_id() -> RequestId {
+    RequestId::new(Clock::system().wall_ms(), Randomness.bytes())
+}
+
+/// Transfers leadership of all groups that this node leads, and waits for the result.
+async fn transfer_leaders(registry: &Registry) {
+    let transfers = registry.groups().into_iter().map(|group| async move {
+        let mut leadership = group.leadership();
+        // Fails if the group has no other voter.
+        if matches!(*leadership.borrow(), Leadership::Leading { .. })
+            && group.transfer_leader(None).await.is_ok()
+        {
+            let transferred = leadership.wait_for(|now| !matches!(now, Leadership::Leading { .. }));
+            let _ = timeout(LEADER_TRANSFER_MAX, transferred).await;
+        }
+    });
+    futures::future::join_all(transfers).await;
+}

@@ -1,0 +1,84 @@
+//! Why a node did not start.
+
+use std::net::SocketAddr;
+
+use crate::engine::disk::OpenError;
+use crate::node::cluster::formation_driver::FormationError;
+use crate::node::cluster::identity::IdentityError;
+use crate::node::cluster::introductions::CopiedDirectory;
+use crate::node::cluster::joining::JoinError;
+use crate::node::replicas::boot::BootError;
+use crate::start::options::OptionError;
+use crate::wire::tls::directory::TlsError;
+
+/// Why a node did not start. All its parts have been stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// An option is invalid.
+    #[error(transparent)]
+    Options(#[from] OptionError),
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// The cluster could not be formed.
+    #[error(transparent)]
+    Formation(#[from] FormationError),
+    /// The storage engine could not be opened.
+    #[error(transparent)]
+    Engine(#[from] OpenError),
+    /// The node could not join a cluster.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The data directory is a copy of another node's.
+    #[error(transparent)]
+    CopiedDirectory(#[from] CopiedDirectory),
+    /// The log or the replicas could not be opened.
+    #[error(transparent)]
+    Boot(#[from] BootError),
+    /// The directory of certificates cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The address of the collector is invalid.
+    #[error("--traces: {0}")]
+    Traces(String),
+    /// A listen address is not available.
+    #[error("cannot listen on {address}: {source}; choose another address with {flag}")]
+    Listen {
+        address: SocketAddr,
+        /// The flag that sets the address.
+        flag: &'static str,
+        /// The error of the operating system.
+        source: std::io::Error,
+    },
+    /// An internal error.
+    #[error("{0}")]
+    Internal(String),
+}
+
+impl StartError {
+    /// Whether the administrator must change the options or the data directory.
+    pub fn is_bad_input(&self) -> bool {
+        match self {
+            StartError::Options(_)
+            | StartError::Formation(_)
+            | StartError::CopiedDirectory(_)
+            | StartError::Tls(_)
+            | StartError::Traces(_)
+            | StartError::Listen { .. } => true,
+            StartError::Join(error) => {
+                matches!(error, JoinError::Refused { .. } | JoinError::Forming)
+            }
+            StartError::Identity(error) => !matches!(error, IdentityError::Io { .. }),
+            StartError::Engine(error) => matches!(error, OpenError::NoSpaceForCopy { .. }),
+            StartError::Boot(_) | StartError::Internal(_) => false,
+        }
+    }
+}
+
+pub(crate) fn internal(error: impl std::fmt::Display) -> StartError {
+    StartError::Internal(error.to_string())
+}
+
+pub(crate) fn members_failed(error: std::io::Error) -> StartError {
+    StartError::Internal(format!("store the list of members: {error}"))
+}

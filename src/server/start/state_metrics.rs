@@ -1,0 +1,42 @@
+//! Updates the metrics that describe the state of a node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::interval;
+use tokio_util::sync::CancellationToken;
+
+use crate::env::tasks::{TaskResult, TaskSet};
+use crate::node::replicas::boot::Stores;
+use crate::node::replicas::registry::Registry;
+use crate::raft;
+use crate::telemetry::metrics;
+
+const METRICS_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) fn push_metrics(stores: &Stores, tasks: &mut TaskSet) {
+    let registry = Arc::clone(&stores.registry);
+    let checkpoints = stores.checkpoints.clone();
+    tasks.spawn("watch", move |stop: CancellationToken| async move {
+        let mut ticks = interval(METRICS_INTERVAL);
+        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+            metrics::checkpoint_age(checkpoints.age());
+            push_group_metrics(&registry);
+            metrics::upkeep();
+        }
+        TaskResult::Ok(())
+    });
+}
+
+fn push_group_metrics(registry: &Registry) {
+    let groups = registry.groups();
+    // A leader that sleeps has no lag, and neither have its followers.
+    let (asleep, awake): (Vec<_>, Vec<_>) = groups.iter().partition(|group| group.is_asleep());
+    let lags = awake.iter().filter(|group| group.leading().is_ok()).flat_map(|group| group.progress().lags);
+    metrics::replication_lag(lags.map(|(_, entries)| entries).max().unwrap_or(0));
+    let views: Vec<_> = awake.into_iter().map(raft::Group::view).collect();
+    let count = |role: &str| views.iter().filter(|view| view.role == role).count();
+    metrics::groups(groups.len(), asleep.len() + count("leader"), count("failed"));
+    let lag = views.iter().map(|view| view.last_index.saturating_sub(view.applied_index)).max();
+    metrics::apply_lag(lag.unwrap_or(0));
+}

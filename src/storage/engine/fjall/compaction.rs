@@ -1,0 +1,140 @@
+//! Runs the compactions that `plan.rs` asks for.
+//!
+//! A compaction that finds the disk full is not a failure: its tables are removed, and the tree stays as it was.
+
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use lsm_tree::compaction::{Leveled, PullDown};
+use lsm_tree::{AbstractTree as _, Table, TableId};
+use tracing::warn;
+
+use crate::engine::EngineError;
+use crate::engine::fjall::open::{TABLES, current_list};
+use crate::engine::fjall::plan::{
+    Compaction, RUNS_LIMIT, RUNS_WAITED_FOR, SECOND_LEVEL_TABLES, Shape, TABLE_BYTES,
+};
+use crate::engine::fjall::{NEWEST, Shared, is_disk_full, plan};
+use crate::env::sync::Locked as _;
+
+/// How often a tree without flushes is looked at. Disk space may have become free.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Between two compactions, so that a flush that waits for the lock gets it.
+const PAUSE: Duration = Duration::from_millis(1);
+
+impl Shared {
+    pub(super) fn compact_until_closed(&self) {
+        while !self.is_closing.load(Ordering::Acquire) {
+            match catch_unwind(AssertUnwindSafe(|| self.compact_once())) {
+                Ok(Ok(true)) => thread::park_timeout(PAUSE),
+                Ok(Ok(false)) => thread::park_timeout(CHECK_INTERVAL),
+                // The next call of the engine reports it.
+                Ok(Err(_)) => return,
+                Err(_) => return drop(self.poison("compact", "the library panicked")),
+            }
+        }
+    }
+
+    /// Compacts on this thread while the first level has too many runs.
+    pub(super) fn wait_for_compactions(&self) -> Result<(), EngineError> {
+        while self.tree.l0_run_count() >= RUNS_WAITED_FOR && self.compact_once()? {}
+        match self.tree.l0_run_count() >= RUNS_LIMIT {
+            true => {
+                Err(self.poison("compact", "No space left on device; free disk space and restart the node"))
+            }
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether another compaction may be possible at once.
+    pub(super) fn compact_once(&self) -> Result<bool, EngineError> {
+        let mut unfinished = self.compacting.locked();
+        self.check()?;
+        let free_bytes = self.reserve.locked().free_bytes();
+        let Some(compaction) = plan::next(self.shape(), *unfinished, free_bytes) else {
+            return Ok(false);
+        };
+        let (before, first_new) = (self.tables(), self.tree.next_table_id());
+        match self.compact(compaction) {
+            Ok(()) => {}
+            Err(error) if is_disk_full(&error) => {
+                warn!("no compaction of the engine; free disk space on this node");
+                self.remove_unlisted(first_new)
+                    .map_err(|error| self.poison("remove incomplete tables", error))?;
+                return Ok(false);
+            }
+            Err(error) => return Err(self.failed("compact", error)),
+        }
+        // Flushes only add tables, so they are not mistaken for progress.
+        let has_changed = !before.is_subset(&self.tables());
+        let was_unfinished = match compaction {
+            Compaction::Runs => false,
+            Compaction::Levels { .. } => std::mem::replace(&mut unfinished.levels, has_changed),
+            Compaction::Drain => std::mem::replace(&mut unfinished.drain, has_changed),
+        };
+        Ok(has_changed || was_unfinished)
+    }
+
+    fn compact(&self, compaction: Compaction) -> lsm_tree::Result<()> {
+        let levels = Leveled::default().with_table_target_size(TABLE_BYTES);
+        let levels = match compaction {
+            Compaction::Runs => return self.merge_runs(),
+            Compaction::Levels { ratio } => {
+                levels.with_l0_threshold(SECOND_LEVEL_TABLES).with_level_ratio_policy(vec![ratio])
+            }
+            // The sizes of all levels are multiples of this number.
+            Compaction::Drain => levels.with_l0_threshold(0),
+        };
+        self.tree.compact(Arc::new(levels), NEWEST)
+    }
+
+    /// No flush may happen meanwhile, because the library makes the merged run the newest one.
+    fn merge_runs(&self) -> lsm_tree::Result<()> {
+        let mut reserve = self.reserve.locked();
+        let bytes = self.shape().first_level_bytes;
+        if reserve.free_bytes() + reserve.reserved_bytes() < bytes {
+            return Ok(());
+        }
+        reserve.with_space(bytes, || self.tree.compact(Arc::new(PullDown(0, 0)), NEWEST))
+    }
+
+    pub(super) fn shape(&self) -> Shape {
+        let list = self.tree.current_version();
+        let upper_runs = list.iter_levels().take(list.level_count() - 1).flat_map(|level| level.iter());
+        Shape {
+            runs: list.l0().run_count(),
+            first_level_bytes: list.l0().size(),
+            bytes: self.tree.disk_space(),
+            records: self.tree.approximate_len() as u64,
+            deletions: upper_runs.flat_map(|run| run.iter()).map(Table::tombstone_count).sum(),
+        }
+    }
+
+    /// The tables with their levels.
+    fn tables(&self) -> BTreeSet<(TableId, usize)> {
+        let list = self.tree.current_version();
+        let levels = list.iter_levels().enumerate();
+        levels.flat_map(|(number, level)| level.list_ids().into_iter().map(move |id| (id, number))).collect()
+    }
+
+    /// Removes the tables that a failed compaction has begun. Scans may still read replaced tables, which have lower ids.
+    fn remove_unlisted(&self, first: TableId) -> io::Result<()> {
+        let _no_flush = self.reserve.locked();
+        let list = self.tree.current_version();
+        if current_list(&self.path)?.is_none_or(|(number, _)| number != list.id()) {
+            return Err(io::Error::other("the list of tables was replaced only on the disk"));
+        }
+        let listed: BTreeSet<TableId> = list.iter_tables().map(Table::id).collect();
+        for id in (first..self.tree.next_table_id()).filter(|id| !listed.contains(id)) {
+            match fs::remove_file(self.path.join(TABLES).join(id.to_string())) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                Ok(()) | Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+}

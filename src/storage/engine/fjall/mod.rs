@@ -1,0 +1,200 @@
+//! The storage engine for large nodes: the LSM tree of fjall (the library `lsm-tree`).
+//!
+//! Changes collect in memory. A flush writes them to a **table**, a sorted file that never changes, and then replaces
+//! the list of tables atomically. A thread merges tables (`compaction.rs`).
+//!
+//! fjall's journal and its workers are deliberately not used. The files of the buffer already are a journal. fjall would
+//! take damage in its own for the end of it, and would stop for good when a compaction finds the disk full.
+//!
+//! This module adds what the library lacks:
+//!
+//! - **Detection of damage** in the list of tables (`open.rs`). The library checks each block of a table when it reads it.
+//! - **Reserved disk space** for flushes (`reserve.rs`).
+
+mod compaction;
+mod open;
+mod plan;
+mod reserve;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::JoinHandle;
+use std::{fmt, io, thread};
+
+use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, IterGuardImpl, SeqNo, SequenceNumberCounter};
+
+use crate::engine::disk::{DATABASE, OpenError, Options, REMEDY, io_error};
+use crate::engine::fjall::plan::Unfinished;
+use crate::engine::fjall::reserve::Reserve;
+use crate::engine::hang::Calls;
+use crate::engine::{Batch, Engine, EngineError, Pair};
+use crate::env::sync::Locked as _;
+
+/// A write flushes when the changes in memory have this size.
+const UNFLUSHED_BYTES_MAX: u64 = 32 * 1024 * 1024;
+/// Reads see the newest value of each key, so no older one is ever kept.
+const NEWEST: SeqNo = SeqNo::MAX;
+
+/// An LSM tree. Every call may block on the disk. After the first failure, all calls fail.
+///
+/// A batch survives a crash as a whole, but readers can observe a part of it. The buffer in front hides that.
+pub struct FjallEngine {
+    shared: Arc<Shared>,
+    /// `None` only while the engine is dropped.
+    compactor: Option<JoinHandle<()>>,
+}
+
+/// What the engine shares with the thread that compacts. A thread takes the locks in the order of the fields.
+struct Shared {
+    tree: AnyTree,
+    /// The directory of the tree.
+    path: PathBuf,
+    /// Locked during a compaction.
+    compacting: Mutex<Unfinished>,
+    /// Locked while tables are added to the first level.
+    reserve: Mutex<Reserve>,
+    /// Numbers the changes. Locked during a batch, so that a flush has all of it or nothing.
+    numbers: Mutex<SequenceNumberCounter>,
+    /// The first failure.
+    failure: OnceLock<String>,
+    is_closing: AtomicBool,
+    calls: Arc<Calls>,
+}
+
+impl FjallEngine {
+    /// Opens the tree in its own directory, which is created if it is missing.
+    pub fn open(directory: &Path, options: &Options) -> Result<FjallEngine, OpenError> {
+        let (tree, numbers) = open::open(directory, options)?;
+        let reserve = Reserve::open(directory).map_err(|error| io_error(directory, error))?;
+        let shared = Arc::new(Shared {
+            tree,
+            path: directory.join(DATABASE),
+            compacting: Mutex::default(),
+            reserve: Mutex::new(reserve),
+            numbers: Mutex::new(numbers),
+            failure: OnceLock::new(),
+            is_closing: AtomicBool::new(false),
+            calls: Arc::default(),
+        });
+        let compacting = Arc::clone(&shared);
+        let compactor = thread::Builder::new().name("compaction".to_owned());
+        let compactor = compactor.spawn(move || compacting.compact_until_closed());
+        let compactor = compactor.map_err(|error| io_error(directory, error))?;
+        Ok(FjallEngine { shared, compactor: Some(compactor) })
+    }
+
+    /// The calls in progress, to detect one that does not end.
+    pub(super) fn calls(&self) -> Arc<Calls> {
+        Arc::clone(&self.shared.calls)
+    }
+}
+
+impl Drop for FjallEngine {
+    /// Waits for the compaction in progress, so that the directory can be opened again at once.
+    fn drop(&mut self) {
+        self.shared.is_closing.store(true, Ordering::Release);
+        if let Some(compactor) = self.compactor.take() {
+            compactor.thread().unpark();
+            // A panic was reported when it happened.
+            let _ = compactor.join();
+        }
+    }
+}
+
+impl Shared {
+    fn check(&self) -> Result<(), EngineError> {
+        match self.failure.get() {
+            Some(failure) => Err(EngineError::Failed(failure.clone())),
+            None => Ok(()),
+        }
+    }
+
+    fn poison(&self, operation: &str, error: impl fmt::Display) -> EngineError {
+        EngineError::Failed(self.failure.get_or_init(|| format!("{operation}: {error}")).clone())
+    }
+
+    fn failed(&self, operation: &str, error: lsm_tree::Error) -> EngineError {
+        match open::system_error(error) {
+            Ok(error) => self.poison(operation, error),
+            Err(damage) => self.poison(operation, format!("{damage}; {REMEDY}")),
+        }
+    }
+
+    /// Writes the changes in memory to tables. Uses reserved space if the disk has no other.
+    fn write_tables(&self) -> Result<(), EngineError> {
+        let _call = self.calls.begin("flush");
+        let mut reserve = self.reserve.locked();
+        self.check()?;
+        let sealed = {
+            let _no_batch = self.numbers.locked();
+            self.tree.rotate_memtable()
+        };
+        let Some(sealed) = sealed else {
+            return Ok(());
+        };
+        let written =
+            reserve.with_space(sealed.size(), || self.tree.flush(&self.tree.get_flush_lock(), NEWEST));
+        written.map(drop).map_err(|error| self.failed("flush", error))
+    }
+}
+
+fn is_disk_full(error: &lsm_tree::Error) -> bool {
+    matches!(error, lsm_tree::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull)
+}
+
+impl Engine for FjallEngine {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+        self.shared.check()?;
+        let value = self.shared.tree.get(key, NEWEST).map_err(|error| self.shared.failed("get", error))?;
+        Ok(value.map(|value| value.to_vec()))
+    }
+
+    fn scan<'a>(
+        &'a self,
+        start: &[u8],
+        end: &[u8],
+        reverse: bool,
+    ) -> Box<dyn Iterator<Item = Result<Pair, EngineError>> + Send + 'a> {
+        if start >= end {
+            return Box::new(std::iter::empty());
+        }
+        if let Err(error) = self.shared.check() {
+            return Box::new(std::iter::once(Err(error)));
+        }
+        let pairs = self.shared.tree.range(start..end, NEWEST, None);
+        let owned = |pair: IterGuardImpl| match pair.into_inner() {
+            Ok((key, value)) => Ok((key.to_vec(), value.to_vec())),
+            Err(error) => Err(self.shared.failed("scan", error)),
+        };
+        if reverse { Box::new(pairs.rev().map(owned)) } else { Box::new(pairs.map(owned)) }
+    }
+
+    fn write(&self, batch: Batch) -> Result<(), EngineError> {
+        self.shared.check()?;
+        let tree = &self.shared.tree;
+        let mut unflushed_bytes = 0;
+        let numbers = self.shared.numbers.locked();
+        for (key, value) in batch.changes {
+            (_, unflushed_bytes) = match value {
+                Some(value) => tree.insert(key, value, numbers.next()),
+                None => tree.remove(key, numbers.next()),
+            };
+        }
+        drop(numbers);
+        if unflushed_bytes >= UNFLUSHED_BYTES_MAX { self.flush() } else { Ok(()) }
+    }
+
+    fn flush(&self) -> Result<(), EngineError> {
+        self.shared.wait_for_compactions()?;
+        self.shared.write_tables()?;
+        self.compactor.iter().for_each(|compactor| compactor.thread().unpark());
+        Ok(())
+    }
+
+    fn set_aside(&self, bytes: u64) -> u64 {
+        self.shared.reserve.locked().resize(bytes)
+    }
+}

@@ -1,0 +1,72 @@
+//! A file that reserves disk space for the tables that are written when the disk is full.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use rustix::fs::{FallocateFlags, fallocate};
+
+use crate::engine::fjall::is_disk_full;
+use crate::env::files::{DiskFiles, Files as _};
+
+const FILE: &str = "reserve";
+/// The unit of `st_blocks`.
+const BLOCK_BYTES: u64 = 512;
+/// Space for the list of tables and for the file system, beyond that for the tables.
+const MARGIN_BYTES: u64 = 1024 * 1024;
+
+pub(super) struct Reserve {
+    file: fs::File,
+    directory: PathBuf,
+}
+
+impl Reserve {
+    /// Releases what an earlier process has reserved, because other files need the space at a start.
+    pub(super) fn open(directory: &Path) -> io::Result<Reserve> {
+        Ok(Reserve { file: fs::File::create(directory.join(FILE))?, directory: directory.to_owned() })
+    }
+
+    /// The free disk space without the reserve; 0 if it is unknown.
+    pub(super) fn free_bytes(&self) -> u64 {
+        DiskFiles.free_bytes(&self.directory).unwrap_or(0)
+    }
+
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        self.file.metadata().map_or(0, |file| (file.blocks() * BLOCK_BYTES).min(file.len()))
+    }
+
+    /// Reserves this many bytes, or as many as the disk has. Returns their number. Errors only make that number lower.
+    pub(super) fn resize(&mut self, bytes: u64) -> u64 {
+        let reserved = self.reserved_bytes();
+        if reserved < bytes {
+            // Not more than is free: a file system can keep a part without changing the length.
+            let more = (bytes - reserved).min(self.free_bytes());
+            let _ = fallocate(&self.file, FallocateFlags::empty(), 0, reserved + more);
+        } else if reserved / 2 > bytes {
+            let _ = self.file.set_len(bytes);
+        }
+        self.reserved_bytes()
+    }
+
+    /// Calls `write`, which needs this much disk space, and releases reserved space for it if the disk has too little.
+    /// Another program can take that space first, so this is repeated until nothing is reserved.
+    pub(super) fn with_space<T>(
+        &mut self,
+        bytes: u64,
+        mut write: impl FnMut() -> lsm_tree::Result<T>,
+    ) -> lsm_tree::Result<T> {
+        let bytes = bytes + MARGIN_BYTES;
+        let mut missing = bytes.saturating_sub(self.free_bytes());
+        loop {
+            if missing > 0 {
+                self.file.set_len(self.reserved_bytes().saturating_sub(missing))?;
+                // ext4 reuses the blocks only when their release is durable.
+                self.file.sync_all()?;
+            }
+            match write() {
+                Err(error) if is_disk_full(&error) && self.reserved_bytes() > 0 => missing = bytes,
+                written => return written,
+            }
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Tests of the tree on a real disk.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::*;
+
+fn open(directory: &Path) -> Result<FjallEngine, OpenError> {
+    FjallEngine::open(directory, &Options::default())
+}
+
+fn random(seed: u32) -> u64 {
+    xxh3_64(&seed.to_be_bytes())
+}
+
+fn all(engine: &FjallEngine) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, EngineError> {
+    engine.scan(&[], &[0xff], false).collect()
+}
+
+fn compact(engine: &FjallEngine) {
+    while engine.shared.compact_once().unwrap() {}
+}
+
+#[test]
+fn the_newest_flushed_values_survive_merges_and_restarts() {
+    let home = tempfile::tempdir().unwrap();
+    let (mut engine, mut model) = (open(home.path()).unwrap(), BTreeMap::new());
+    for round in 0..120 {
+        let mut batch = Batch::default();
+        for step in round * 50..(round + 1) * 50 {
+            let key = ((random(step) % 400) as u32).to_be_bytes().to_vec();
+            let value = (step % 3 != 0).then(|| step.to_be_bytes().to_vec());
+            match value.clone() {
+                Some(value) => model.insert(key.clone(), value),
+                None => model.remove(&key),
+            };
+            batch.changes.push((key, value));
+        }
+        engine.write(batch).unwrap();
+        engine.flush().unwrap();
+        if round % 25 == 24 {
+            engine.write(Batch { changes: vec![(vec![1], Some(b"not flushed".to_vec()))] }).unwrap();
+            drop(engine);
+            engine = open(home.path()).unwrap();
+        }
+        assert_eq!(all(&engine).unwrap(), model, "round {round}");
+        for key in (0..400_u32).map(u32::to_be_bytes) {
+            assert_eq!(engine.get(&key).unwrap().as_ref(), model.get(&key[..]), "round {round}");
+        }
+    }
+    compact(&engine);
+    assert!(engine.shared.shape().runs < 12);
+}
+
+#[test]
+fn the_space_of_deleted_keys_is_returned() {
+    let home = tempfile::tempdir().unwrap();
+    let engine = open(home.path()).unwrap();
+    let key = |number: u32| number.to_be_bytes().to_vec();
+    let value = |number: u32| (0..8).flat_map(|part| random(number * 8 + part).to_be_bytes()).collect();
+    let mut sizes = Vec::new();
+    let puts = (0..120_000).map(|number| (key(number), Some(value(number))));
+    let deletions = (0..120_000).step_by(2).map(|number| (key(number), None));
+    for changes in [puts.collect(), deletions.collect()] {
+        engine.write(Batch { changes }).unwrap();
+        engine.flush().unwrap();
+        compact(&engine);
+        let tables = fs::read_dir(engine.shared.path.join(open::TABLES)).unwrap();
+        sizes.push(tables.map(|table| table.unwrap().metadata().unwrap().len()).sum::<u64>());
+    }
+    assert!(sizes[1] * 10 < sizes[0] * 6, "{sizes:?}");
+    assert_eq!(all(&engine).unwrap().len(), 60_000);
+}
+
+/// Flips bits all over each file, and removes each file.
+#[test]
+fn damage_is_reported_or_harmless() {
+    let home = tempfile::tempdir().unwrap();
+    let engine = open(home.path()).unwrap();
+    for round in 0..2_u32 {
+        let pair = |key: u32| (key.to_be_bytes().to_vec(), Some(random(key + round).to_be_bytes().to_vec()));
+        engine.write(Batch { changes: (0..100).map(pair).collect() }).unwrap();
+        engine.flush().unwrap();
+    }
+    let (expected, path) = (all(&engine).unwrap(), engine.shared.path.clone());
+    drop(engine);
+    let entries = [path.join(open::TABLES), path].map(|directory| fs::read_dir(directory).unwrap());
+    let files = entries.into_iter().flatten().map(|file| file.unwrap().path()).filter(|file| file.is_file());
+    let files: Vec<_> = files.map(|file| (fs::read(&file).unwrap(), file)).collect();
+    let check = |what: String| {
+        let read = open(home.path()).map_err(|error| error.to_string()).and_then(|engine| {
+            let values = expected.keys().map(|key| Ok((key.clone(), engine.get(key)?.unwrap_or_default())));
+            let got = values.collect::<Result<BTreeMap<_, _>, EngineError>>();
+            got.and_then(|got| Ok([got, all(&engine)?])).map_err(|error| error.to_string())
+        });
+        match read {
+            Ok(read) => assert!(read.iter().all(|read| *read == expected), "{what}: wrong values"),
+            Err(error) => assert!(error.contains("damaged"), "{what}: {error}"),
+        }
+    };
+    for (bytes, file) in &files {
+        for offset in (0..bytes.len()).step_by(if bytes.len() < 500 { 1 } else { 13 }) {
+            let mut flipped = bytes.clone();
+            flipped[offset] ^= 1 << (offset % 8);
+            fs::write(file, flipped).unwrap();
+            check(format!("{} at {offset}", file.display()));
+        }
+        fs::remove_file(file).unwrap();
+        check(format!("{} removed", file.display()));
+        fs::write(file, bytes).unwrap();
+    }
+}

@@ -1,0 +1,166 @@
+//! The storage engine: an ordered map of bytes with atomic batches. It stores the state that results from
+//! applying the log.
+//!
+//! A batch is durable when [`Engine::flush`] has returned. After a crash, the node applies lost batches again
+//! from the log. Each node has one engine for all groups.
+
+pub mod memory;
+pub mod overlay;
+pub mod format;
+mod hang;
+pub mod inspect;
+pub mod disk;
+pub mod sled;
+pub mod fjall;
+pub mod rewrite;
+pub mod buffer;
+
+pub use buffer::BufferedEngine;
+pub use memory::MemoryEngine;
+pub use overlay::Overlay;
+pub use sled::SledEngine;
+
+use std::time::Duration;
+
+use crate::types::Timestamp;
+
+/// Why a call of the engine failed.
+#[derive(Debug, thiserror::Error)]
+pub enum EngineError {
+    /// The engine rejects all later calls, so the node must end.
+    #[error("engine: {0}")]
+    Failed(String),
+    /// A flush found no disk space. The engine keeps all changes in memory and continues to work. Nothing was
+    /// lost, and a later flush can succeed. Only [`Engine::flush`] returns this error.
+    #[error("flush the engine: No space left on device")]
+    NoSpace,
+}
+
+/// A key and its value.
+pub type Pair = (Vec<u8>, Vec<u8>);
+
+/// A key, and its new value or `None` to remove it.
+pub type Change = (Vec<u8>, Option<Vec<u8>>);
+
+/// A list of changes. If a key occurs more than once, its last change counts.
+#[derive(Debug, Default, Clone)]
+pub struct Batch {
+    /// The changes, in the order in which they were added.
+    pub changes: Vec<Change>,
+}
+
+impl Batch {
+    /// Stores a value.
+    pub fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
+        self.changes.push((key, Some(value)));
+    }
+
+    /// Removes a key.
+    pub fn delete(&mut self, key: Vec<u8>) {
+        self.changes.push((key, None));
+    }
+}
+
+/// Ended versions (`codec/layout.rs`) between two keys.
+#[derive(Debug, Clone)]
+pub struct EndedRange {
+    /// The first key.
+    pub start: Vec<u8>,
+    /// The end of the range, which is not included.
+    pub end: Vec<u8>,
+    /// Versions that ended at or before this timestamp may be missing.
+    pub after: Timestamp,
+    /// Whether all versions in the range belong to one user's key, and `start` has a timestamp.
+    pub is_one_key: bool,
+}
+
+/// Ended versions of one slot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EndedSpan {
+    /// The key of the first version.
+    pub first: Vec<u8>,
+    /// The key of the last one.
+    pub last: Vec<u8>,
+    /// None of them has ended later.
+    pub up_to: Timestamp,
+}
+
+/// Whether a reader may request any of these versions.
+pub type IsNeeded<'a> = &'a dyn Fn(&EndedSpan) -> bool;
+
+/// How much deferred work an engine has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Backlog {
+    /// No work, or too little to start.
+    Nothing,
+    /// Work with a lower priority than requests.
+    Some,
+    /// So much work that writes will soon be blocked by it.
+    Much,
+}
+
+/// An ordered map of bytes. Every call may block on the disk.
+pub trait Engine: Send + Sync + 'static {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
+
+    /// The pairs with `start <= key < end`, in ascending or descending order. The scan is not a consistent
+    /// snapshot: it may or may not include concurrent changes.
+    fn scan<'a>(
+        &'a self,
+        start: &[u8],
+        end: &[u8],
+        reverse: bool,
+    ) -> Box<dyn Iterator<Item = Result<Pair, EngineError>> + Send + 'a>;
+
+    /// The ended versions in a range, in ascending order. An engine that keeps them in files does not return those from
+    /// [`Engine::scan`].
+    fn scan_ended<'a>(
+        &'a self,
+        range: &EndedRange,
+    ) -> Box<dyn Iterator<Item = Result<Pair, EngineError>> + Send + 'a> {
+        self.scan(&range.start, &range.end, false)
+    }
+
+    /// Removes the ended versions that no reader can request. Call this after a flush. `is_needed` decides
+    /// from a state before that flush: otherwise a crash could restore an earlier state, whose readers would miss them.
+    /// Few versions that ended at or before `up_to` are still needed.
+    fn forget_ended(&self, _up_to: Timestamp, _is_needed: IsNeeded<'_>) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    /// Makes all changes atomically.
+    fn write(&self, batch: Batch) -> Result<(), EngineError>;
+
+    /// Makes the changes one by one. Much faster than [`Engine::write`], but readers can observe a part of
+    /// the changes, and a crash can lose a part.
+    fn write_each(&self, batch: Batch) -> Result<(), EngineError> {
+        self.write(batch)
+    }
+
+    /// Returns when everything written before the call is durable. Concurrent calls run one after another.
+    fn flush(&self) -> Result<(), EngineError>;
+
+    /// How long a flush that begins now takes. Only simulated engines use this, because they cannot block a
+    /// thread. A real engine blocks the caller of [`Engine::flush`] instead.
+    fn busy(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Whether writes leave work for [`Engine::work_off`]. Otherwise it need not be called.
+    fn defers_work(&self) -> bool {
+        false
+    }
+
+    /// Does a part of the work that earlier writes deferred, and returns how much is left. The node calls
+    /// this function repeatedly.
+    fn work_off(&self) -> Result<Backlog, EngineError> {
+        Ok(Backlog::Nothing)
+    }
+
+    /// Reserves disk space for later writes of the engine, in addition to the space that it uses now. Returns
+    /// the number of reserved bytes. That can be less than requested, and is 0 if the file system cannot
+    /// reserve space.
+    fn set_aside(&self, _bytes: u64) -> u64 {
+        0
+    }
+}

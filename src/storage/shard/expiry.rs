@@ -1,0 +1,148 @@
+//! When the keys of a shard expire. Pure.
+//!
+//! The ends are in the memory of the leader only. It deletes a key with an ordinary write, on condition that the version
+//! has not changed. The rules, each with what would happen without it:
+//!
+//! - **A key ends by a log entry, not by the clock of a reader.** Otherwise it could be gone at one node and there again
+//!   at the next.
+//! - **Time counts from the moment at which the leader sees the version, not from its timestamp.** Otherwise a wrong clock
+//!   would end a lock while its holder still uses it.
+//! - **Time counts only while a majority answers the leader.** Otherwise all locks would end after a pause of all nodes,
+//!   before their holders can renew them.
+//! - **A new leader gives a key at most [`RESTARTED_MAX`] more.** Otherwise a key with a long time to live might never end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::codec::layout;
+use crate::codec::layout::{Family, KeyParts};
+use crate::machine::MachineError;
+use crate::mvcc::version::Header;
+use crate::shard::read::ShardReader;
+use crate::shard::recent::NewVersion;
+use crate::shard::row::{Row, SlotRange};
+use crate::types::ttl::RESTARTED_MAX;
+use crate::types::{Key, Timestamp};
+
+/// The ends of a shard's keys, in time that the leader has counted. Can contain versions that have been replaced.
+#[derive(Debug, Default)]
+pub struct Expiries {
+    counted: Duration,
+    keys: BTreeMap<Key, (Timestamp, Duration)>,
+    ends: BTreeSet<(Duration, Key)>,
+}
+
+impl Expiries {
+    /// Whether no key is waiting for its end.
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// Counts time that has passed since the last call.
+    pub fn advance(&mut self, passed: Duration) {
+        self.counted += passed;
+    }
+
+    /// Begins the time of a version, unless it is running. `age` is how long ago it was made, as far as that is known.
+    pub fn begin(&mut self, NewVersion { key, version, ttl }: NewVersion, age: Duration) {
+        let is_known = self.keys.get(&key).is_some_and(|(known, _)| *known >= version);
+        let Some(ttl) = ttl.filter(|_| !is_known) else {
+            return;
+        };
+        let left = ttl.duration().saturating_sub(age).max(ttl.duration().min(RESTARTED_MAX));
+        let end = self.counted + left;
+        self.forget(&key);
+        self.keys.insert(key.clone(), (version, end));
+        self.ends.insert((end, key));
+    }
+
+    /// The versions whose time is over, the earliest first.
+    pub fn due(&self) -> impl Iterator<Item = (Key, Timestamp)> {
+        let due = self.ends.iter().take_while(|(end, _)| *end <= self.counted);
+        due.map(|(_, key)| (key.clone(), self.keys[key].0))
+    }
+
+    /// Forgets a key, because its version is gone.
+    pub fn forget(&mut self, key: &Key) {
+        if let Some((_, end)) = self.keys.remove(key) {
+            self.ends.remove(&(end, key.clone()));
+        }
+    }
+}
+
+impl ShardReader {
+    /// The versions with a time to live among the changes after the first `added` ones, and the number of all changes.
+    /// `None`: some are missing, see [`ShardReader::expiring`].
+    pub fn expiring_since(&self, added: u64) -> (Option<Vec<NewVersion>>, u64) {
+        let changes = self.recent_changes();
+        (changes.expiring_since(added), changes.added())
+    }
+
+    /// All current versions with a time to live, except some that change meanwhile. Blocks on the engine.
+    pub fn expiring(&self) -> Result<Vec<NewVersion>, MachineError> {
+        let (row, mut found) = (self.row(), Vec::new());
+        for SlotRange { range, slot } in &row.slot_ranges {
+            let (start, end) = layout::family(*slot, Family::Expiring, range);
+            for pair in self.engine().scan(&start, &end, false) {
+                let key = Key::from(KeyParts::of(&pair?.0)?.key);
+                if let Some(Header { author, ttl, .. }) = self.newest(&row, &key)? {
+                    found.push(NewVersion { key, version: author.timestamp, ttl });
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether the shard has this key with this version. Blocks on the engine.
+    pub fn is_current(&self, key: &Key, version: Timestamp) -> Result<bool, MachineError> {
+        Ok(self.newest(&self.row(), key)?.is_some_and(|newest| newest.author.timestamp == version))
+    }
+
+    fn newest(&self, row: &Row, key: &Key) -> Result<Option<Header>, MachineError> {
+        let record = row.slot_of(key).map(|slot| self.engine().get(&layout::newest(slot, key)));
+        record.transpose()?.flatten().map(|record| Header::of(&record)).transpose()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Ttl;
+
+    fn begin(expiries: &mut Expiries, (key, version): (&'static str, u64), ttl_s: u32, age_s: u64) {
+        let new = NewVersion { key: key.into(), version: Timestamp(version), ttl: Ttl::from_seconds(ttl_s) };
+        expiries.begin(new, Duration::from_secs(age_s));
+    }
+
+    fn due_after(expiries: &mut Expiries, seconds: u64) -> String {
+        expiries.advance(Duration::from_secs(seconds));
+        let due = expiries.due().map(|(key, version)| format!("{}@{}", key.escape_ascii(), version.0));
+        due.collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn a_renewal_begins_the_time_again_and_a_second_search_does_not() {
+        let mut expiries = Expiries::default();
+        begin(&mut expiries, ("lock", 1), 10, 0);
+        begin(&mut expiries, ("other", 2), 10, 0);
+        assert_eq!(due_after(&mut expiries, 9), "");
+        begin(&mut expiries, ("lock", 3), 10, 0);
+        begin(&mut expiries, ("other", 2), 10, 9);
+        assert_eq!(due_after(&mut expiries, 1), "other@2");
+        expiries.forget(&"other".into());
+        assert_eq!(due_after(&mut expiries, 8), "");
+        assert_eq!(due_after(&mut expiries, 1), "lock@3");
+    }
+
+    #[test]
+    fn a_new_leader_trusts_the_clock_only_for_long_times() {
+        let mut expiries = Expiries::default();
+        begin(&mut expiries, ("lock", 1), 10, 7_200);
+        begin(&mut expiries, ("overdue", 2), 3_600, 7_200);
+        begin(&mut expiries, ("half", 3), 3_600, 1_800);
+        assert_eq!(due_after(&mut expiries, 9), "");
+        assert_eq!(due_after(&mut expiries, 590), "lock@1");
+        assert_eq!(due_after(&mut expiries, 1), "lock@1 overdue@2");
+        assert_eq!(due_after(&mut expiries, 1_200), "lock@1 overdue@2 half@3");
+    }
+}

@@ -1,0 +1,98 @@
+//! Hashes the stored records of a key range, to find damaged records. Pure.
+//!
+//! The rolling hash covers what a replica did, but not what happened to its records on disk. To compare
+//! stored records, all replicas hash the same range at the same timestamp, although they are at different
+//! positions: for each key the versions above a floor and the one in force at the floor, and the outcomes
+//! above it. The floor is high enough that no replica has collected any of them, and the timestamp low enough
+//! that all replicas have applied it.
+
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::codec::layout;
+use crate::codec::layout::{Family, KeyParts};
+use crate::machine::MachineError;
+use crate::shard::read::{ReadError, ShardReader};
+use crate::shard::row::SlotRange;
+use crate::shard::walk::Walk;
+use crate::types::read::HashedRange;
+use crate::types::{Key, KeyRange, Timestamp};
+
+/// The maximum number of keys in one range.
+const KEYS_MAX: usize = 20_000;
+
+/// The result of hashing a range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RangeHash {
+    /// The hash. Equal on equal replicas.
+    pub hash: u64,
+    /// The bytes of keys and records that were hashed.
+    pub bytes: u64,
+}
+
+impl ShardReader {
+    /// The next range to hash: it begins at `key`, has about `bytes_max` bytes, and is hashed at the
+    /// replica's last timestamp. `None`: the shard has no keys from `key` on.
+    pub fn next_range(&self, key: &Key, bytes_max: u64) -> Result<Option<HashedRange>, ReadError> {
+        let row = self.row();
+        let shard = &row.descriptor.range;
+        let start = key.max(&shard.start).clone();
+        let range = KeyRange { start, end: shard.end.clone() };
+        if range.is_empty() {
+            return Ok(None);
+        }
+        let end = self.end_of(row.slot_ranges_in(&range), bytes_max)?;
+        // The other replicas have half of the retry window to hash the same range.
+        let kept_ms = row.retry_window_ms / 2;
+        let before = row.last_timestamp.wall_ms().saturating_sub(kept_ms);
+        Ok(Some(HashedRange {
+            range: KeyRange { end: end.or(range.end), ..range },
+            as_of: row.last_timestamp,
+            // A replica that has finished an intent must still have the version before it. A shard that a recovery has
+            // created has no earlier history.
+            floor: Timestamp::from_wall(before).min(row.undecided.history_needed()).max(row.horizon()),
+        }))
+    }
+
+    /// The first key beyond the limits.
+    fn end_of(&self, slot_ranges: Vec<SlotRange>, bytes_max: u64) -> Result<Option<Key>, MachineError> {
+        let (mut bytes, mut keys) = (0, 0);
+        for slot_range in slot_ranges {
+            let (start, end) = layout::family(slot_range.slot, Family::Newest, &slot_range.range);
+            for pair in self.engine().scan(&start, &end, false) {
+                let (place, record) = pair?;
+                if bytes >= bytes_max || keys >= KEYS_MAX {
+                    return Ok(Some(KeyParts::of(&place)?.key.into()));
+                }
+                bytes += (place.len() + record.len()) as u64;
+                keys += 1;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Hashes a range. Does not block other reads and writes.
+    ///
+    /// # Errors
+    /// `NotYet`, `TooOld` and `OutOfBounds` if this replica cannot read the range at that timestamp. They do
+    /// not indicate damage.
+    pub fn hash_range(&self, requested: &HashedRange) -> Result<RangeHash, ReadError> {
+        let mut walk = Walk::over_range(self, requested)?;
+        Ok(hash_all(&mut walk, Xxh3::new())?)
+    }
+}
+
+/// Adds all remaining records of the walk to the hash. XXH3 is fast but not cryptographic.
+pub(crate) fn hash_all(walk: &mut Walk, mut hash: Xxh3) -> Result<RangeHash, MachineError> {
+    let mut bytes = 0;
+    while let Some(pairs) = walk.next_batch()? {
+        for (place, record) in pairs {
+            hash.update(&(place.len() as u64).to_be_bytes());
+            hash.update(&place);
+            hash.update(&(record.len() as u64).to_be_bytes());
+            hash.update(&record);
+            bytes += (place.len() + record.len()) as u64;
+        }
+    }
+    let hash = hash.digest();
+    Ok(RangeHash { hash, bytes })
+}

@@ -1,0 +1,248 @@
+//! Sends a replica's state to another replica. Pure.
+//!
+//! The first chunk contains the row and the last one a checksum. The chunks between them contain records
+//! without their slot. Intents and commit records come first, because they are read at once. The receiver stores each chunk in a new slot of its own, and then switches its row in
+//! one small batch.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::codec::frame::{FRAME_BYTES, FrameError, FrameKind, FrameReader, FrameWriter};
+use crate::codec::layout::{Family, KeyParts};
+use crate::codec::{layout, value};
+use crate::engine::{Batch, Engine, Pair};
+use crate::machine::{
+    Applied, MachineError, Received, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReceiver, SnapshotSink, SnapshotSource,
+};
+use crate::mvcc::version::Header;
+use crate::shard::read::ShardReader;
+use crate::shard::row::Row;
+use crate::shard::slots::{Fresh, Slots};
+use crate::shard::walk::Walk;
+use crate::types::shard::Epoch;
+
+const COUNT_FORMAT: u8 = 1;
+
+/// The content of the last chunk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+struct Count {
+    pairs: u64,
+    bytes: u64,
+    checksum: u32,
+}
+
+impl Count {
+    fn add(&mut self, (place, record): &Pair) {
+        self.pairs += 1;
+        self.bytes += (place.len() + record.len()) as u64;
+        self.checksum = crc32c::crc32c_append(self.checksum, place);
+        self.checksum = crc32c::crc32c_append(self.checksum, record);
+    }
+}
+
+/// Sends a snapshot.
+pub(crate) struct Source {
+    reader: ShardReader,
+    walk: Walk,
+    writer: FrameWriter,
+    ready: VecDeque<Pair>,
+    count: Count,
+    stage: Stage,
+}
+
+enum Stage {
+    Head,
+    Pairs,
+    Done,
+}
+
+impl Source {
+    /// Begins at the replica's position. No entry may be applied during this call.
+    pub(crate) fn new(reader: &ShardReader) -> Result<Source, MachineError> {
+        let walk = Walk::begin(reader);
+        Ok(Source {
+            reader: reader.clone(),
+            writer: FrameWriter::default(),
+            ready: walk.undecided()?.into(),
+            walk,
+            count: Count::default(),
+            stage: Stage::Head,
+        })
+    }
+
+    fn pairs(&mut self) -> Result<Option<Bytes>, MachineError> {
+        let mut payload = Vec::new();
+        loop {
+            let Some(pair) = self.ready.front() else {
+                match self.walk.next_batch()? {
+                    Some(pairs) => self.ready.extend(pairs),
+                    None => break,
+                }
+                continue;
+            };
+            let more = 6 + pair.0.len() + pair.1.len();
+            if payload.len() + more > SNAPSHOT_CHUNK_BYTES_MAX - FRAME_BYTES && !payload.is_empty() {
+                break;
+            }
+            self.count.add(pair);
+            put_pair(&mut payload, pair);
+            self.ready.pop_front();
+        }
+        let chunk = || self.writer.frame(FrameKind::Pairs, &payload);
+        Ok((!payload.is_empty()).then(chunk))
+    }
+}
+
+impl SnapshotSource for Source {
+    fn applied(&self) -> Applied {
+        self.walk.row().applied.clone()
+    }
+
+    fn next(&mut self) -> Result<Option<Bytes>, MachineError> {
+        // A quarantined replica may still be leader for a moment. It must not send its state.
+        if self.reader.is_quarantined() {
+            return Err(MachineError("the replica is quarantined".to_owned()));
+        }
+        match self.stage {
+            Stage::Head => {
+                self.stage = Stage::Pairs;
+                let row = self.walk.row().encode();
+                Ok(Some(self.writer.frame(FrameKind::Head, &row)))
+            }
+            Stage::Pairs => {
+                if let Some(chunk) = self.pairs()? {
+                    return Ok(Some(chunk));
+                }
+                self.stage = Stage::Done;
+                let count = value::encode(COUNT_FORMAT, &self.count);
+                Ok(Some(self.writer.frame(FrameKind::End, &count)))
+            }
+            Stage::Done => Ok(None),
+        }
+    }
+}
+
+/// Receives snapshots.
+pub struct Receiver {
+    pub engine: Arc<dyn Engine>,
+    pub slots: Arc<Slots>,
+    /// The shard's epoch in the local row.
+    pub epoch: Arc<dyn Fn() -> Epoch + Send + Sync>,
+}
+
+impl SnapshotReceiver for Receiver {
+    fn begin(&self) -> Result<Box<dyn SnapshotSink>, MachineError> {
+        Ok(Box::new(Sink {
+            engine: self.engine.clone(),
+            slot: self.slots.fresh()?,
+            epoch: Arc::clone(&self.epoch),
+            reader: FrameReader::default(),
+            state: None,
+            count: Count::default(),
+            is_complete: false,
+        }))
+    }
+}
+
+/// Receives one snapshot.
+struct Sink {
+    engine: Arc<dyn Engine>,
+    slot: Fresh,
+    epoch: Arc<dyn Fn() -> Epoch + Send + Sync>,
+    reader: FrameReader,
+    state: Option<Bytes>,
+    count: Count,
+    is_complete: bool,
+}
+
+impl Sink {
+    fn store(&mut self, payload: &Bytes) -> Result<(), MachineError> {
+        let mut batch = Batch::default();
+        let mut rest = &payload[..];
+        while !rest.is_empty() {
+            let (pair, after) = take_pair(rest)?;
+            rest = after;
+            // Rejects keys that this version does not support.
+            let KeyParts { family, key, .. } = KeyParts::without_slot(&pair.0)?;
+            // The list of expiring keys is not sent: it has no history, so it cannot be read as of one position.
+            if family == Family::Newest && Header::of(&pair.1)?.ttl.is_some() {
+                batch.put(layout::expiring(self.slot.slot(), &key), Vec::new());
+            }
+            self.count.add(&pair);
+            batch.put(layout::in_other_slot(self.slot.slot(), &pair.0), pair.1);
+        }
+        Ok(self.engine.write(batch)?)
+    }
+}
+
+impl SnapshotSink for Sink {
+    fn chunk(&mut self, chunk: Bytes) -> Result<(), MachineError> {
+        if self.is_complete {
+            return Err(wrong("there is a chunk after the last one"));
+        }
+        let (kind, payload) = self.reader.open(chunk)?;
+        match (kind, &self.state) {
+            (FrameKind::Head, None) => {
+                let row = Row::decode(&payload)?;
+                // The shard has merged since. A replica created after the merge cannot apply the absorb that
+                // follows such a snapshot. The sender will retry with a later one.
+                let is_older = row.descriptor.epoch.is_before((self.epoch)());
+                if is_older {
+                    return Err(wrong("it is older than this replica's descriptor"));
+                }
+                self.state = Some(payload);
+                Ok(())
+            }
+            (FrameKind::Pairs, Some(_)) => self.store(&payload),
+            (FrameKind::End, Some(_)) => {
+                let sent: Count = value::decode("the count of a snapshot", COUNT_FORMAT, &payload)?;
+                if sent != self.count {
+                    let arrived = self.count;
+                    return Err(wrong(&format!("expected {sent:?}, received {arrived:?}")));
+                }
+                self.is_complete = true;
+                Ok(())
+            }
+            (FrameKind::Head, Some(_)) | (FrameKind::Pairs | FrameKind::End, None) => {
+                Err(wrong("its chunks are out of order"))
+            }
+        }
+    }
+
+    fn finish(self: Box<Self>) -> Result<Received, MachineError> {
+        let Some(state) = self.state.clone().filter(|_| self.is_complete) else {
+            return Err(wrong("its last chunk is missing"));
+        };
+        Ok(Received { slot: Some(self.slot.slot().0), state, hold: Some(Box::new(self.slot)) })
+    }
+}
+
+impl From<FrameError> for MachineError {
+    fn from(error: FrameError) -> MachineError {
+        MachineError(error.to_string())
+    }
+}
+
+fn wrong(reason: &str) -> MachineError {
+    MachineError(format!("a received snapshot is invalid: {reason}"))
+}
+
+fn put_pair(out: &mut Vec<u8>, (place, record): &Pair) {
+    out.extend_from_slice(&(place.len() as u16).to_be_bytes());
+    out.extend_from_slice(&(record.len() as u32).to_be_bytes());
+    out.extend_from_slice(place);
+    out.extend_from_slice(record);
+}
+
+fn take_pair(bytes: &[u8]) -> Result<(Pair, &[u8]), MachineError> {
+    let short = || wrong("a record is truncated");
+    let (place_bytes, rest) = bytes.split_first_chunk::<2>().ok_or_else(short)?;
+    let (record_bytes, rest) = rest.split_first_chunk::<4>().ok_or_else(short)?;
+    let place_bytes = u16::from_be_bytes(*place_bytes) as usize;
+    let record_bytes = u32::from_be_bytes(*record_bytes) as usize;
+    let (place, rest) = rest.split_at_checked(place_bytes).ok_or_else(short)?;
+    let (record, rest) = rest.split_at_checked(record_bytes).ok_or_else(short)?;
+    Ok(((place.to_vec(), record.to_vec()), rest))
+}

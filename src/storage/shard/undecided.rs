@@ -1,0 +1,189 @@
+//! The writes to several shards that are not finished in a shard. Pure.
+//!
+//! This list is derived from the stored intents and commit records, so that requests and reads look for them only if
+//! there are some. It is part of the row in memory, but is not stored with it.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use crate::codec::layout;
+use crate::codec::layout::{Family, KeyParts};
+use crate::engine::overlay::View;
+use crate::machine::MachineError;
+use crate::mvcc::intent::{Change, CommitRecord, Intent, RecordAddress};
+use crate::shard::row::SlotRange;
+use crate::types::transaction::Attempt;
+use crate::types::{Key, KeyRange, RequestId, Timestamp};
+
+/// The intents and commit records of a shard. Cheap to clone.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Undecided(
+    /// `None` if there are none.
+    Option<Arc<Lists>>,
+);
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+struct Lists {
+    intents: BTreeMap<Key, Vec<KeyIntent>>,
+    /// By the first key of the write.
+    commits: BTreeMap<(Key, Attempt), Arc<CommitRecord>>,
+}
+
+/// What is known about an intent without reading it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyIntent {
+    pub attempt: Attempt,
+    /// See [`Intent::timestamp`].
+    pub timestamp: Timestamp,
+    /// See [`Intent::first_key`].
+    pub first_key: Key,
+    /// Whether the key changes if the write commits. Otherwise it is only protected.
+    pub is_change: bool,
+    /// See [`Intent::request`].
+    pub request: RequestId,
+    /// See [`Intent::keeps_history`].
+    pub keeps_history: bool,
+}
+
+impl KeyIntent {
+    /// Describes an intent of an attempt.
+    pub fn of(attempt: Attempt, intent: &Intent) -> KeyIntent {
+        KeyIntent {
+            attempt,
+            timestamp: intent.timestamp,
+            first_key: intent.first_key.clone(),
+            is_change: intent.change != Change::Protect,
+            request: intent.request,
+            keeps_history: intent.keeps_history,
+        }
+    }
+}
+
+impl Undecided {
+    /// Reads the stored intents and commit records.
+    pub fn load(view: &(impl View + ?Sized), slot_ranges: &[SlotRange]) -> Result<Undecided, MachineError> {
+        let mut loaded = Undecided::default();
+        for SlotRange { range, slot } in slot_ranges {
+            for family in [Family::Intent, Family::Commit] {
+                let (start, end) = layout::family(*slot, family, range);
+                for pair in view.scan(&start, &end, false) {
+                    let place = KeyParts::of(&pair?.0)?;
+                    let (attempt, part) = place.attempt()?;
+                    let key = Key::from(place.key);
+                    match (family, part) {
+                        (Family::Intent, 0) => {
+                            let intent = RecordAddress::of_intent(*slot, &key, attempt).read_intent(view)?;
+                            loaded.add_intent(key, KeyIntent::of(attempt, &intent));
+                        }
+                        (_, 0) => {
+                            let record = RecordAddress::of_commit(*slot, &key, attempt).read_commit(view)?;
+                            loaded.add_commit(key, attempt, record);
+                        }
+                        _ => {}
+                    }
+                }
+            }
+        }
+        Ok(loaded)
+    }
+
+    /// Whether there are no intents and no commit records.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// The highest floor with which all undecided changes can still become versions; `MAX` if any floor will do.
+    pub fn history_needed(&self) -> Timestamp {
+        let intents = self.0.iter().flat_map(|lists| lists.intents.values().flatten());
+        let keeping = intents.filter(|intent| intent.keeps_history && intent.is_change);
+        keeping.map(|intent| Timestamp(intent.timestamp.0.saturating_sub(1))).min().unwrap_or(Timestamp::MAX)
+    }
+
+    /// Those of a part of the shard.
+    #[must_use]
+    pub fn within(&self, range: &KeyRange) -> Undecided {
+        let mut part = self.clone();
+        part.change(|lists| {
+            lists.intents.retain(|key, _| range.contains(key));
+            lists.commits.retain(|(key, _), _| range.contains(key));
+        });
+        part
+    }
+
+    /// Adds the intent of an attempt that has none for the key.
+    pub(super) fn add_intent(&mut self, key: Key, intent: KeyIntent) {
+        self.0.get_or_insert_default();
+        self.change(|lists| lists.intents.entry(key).or_default().push(intent));
+    }
+
+    pub(super) fn remove_intent(&mut self, key: &Key, attempt: Attempt) {
+        self.change(|lists| {
+            if let Some(intents) = lists.intents.get_mut(key) {
+                intents.retain(|intent| intent.attempt != attempt);
+                if intents.is_empty() {
+                    lists.intents.remove(key);
+                }
+            }
+        });
+    }
+
+    pub(super) fn add_commit(&mut self, first_key: Key, attempt: Attempt, record: CommitRecord) {
+        self.0.get_or_insert_default();
+        self.change(|lists| _ = lists.commits.insert((first_key, attempt), Arc::new(record)));
+    }
+
+    pub(super) fn remove_commit(&mut self, first_key: &Key, attempt: Attempt) {
+        self.change(|lists| _ = lists.commits.remove(&(first_key.clone(), attempt)));
+    }
+
+    fn change(&mut self, change: impl FnOnce(&mut Lists)) {
+        let Some(lists) = &mut self.0 else {
+            return;
+        };
+        let lists = Arc::make_mut(lists);
+        change(lists);
+        if lists.intents.is_empty() && lists.commits.is_empty() {
+            self.0 = None;
+        }
+    }
+
+    pub fn of_key(&self, key: &[u8]) -> &[KeyIntent] {
+        let lists = self.0.as_ref();
+        lists.and_then(|lists| lists.intents.get(key)).map_or(&[], Vec::as_slice)
+    }
+
+    /// The intents of a range, in key order.
+    pub fn intents(&self, range: &KeyRange) -> impl Iterator<Item = (&Key, &KeyIntent)> {
+        let bounds = (Bound::Included(&range.start), Bound::Unbounded);
+        let keys = self.0.iter().flat_map(move |lists| lists.intents.range::<Key, _>(bounds));
+        let keys = keys.take_while(|(key, _)| range.contains(key));
+        keys.flat_map(|(key, intents)| intents.iter().map(move |intent| (key, intent)))
+    }
+
+    /// The commit records, by the first keys of the writes and their attempts.
+    pub fn commits(&self) -> impl Iterator<Item = (&(Key, Attempt), &Arc<CommitRecord>)> {
+        self.0.iter().flat_map(|lists| &lists.commits)
+    }
+
+    /// The commit record of a write. `None`: it has not committed, or all its changes are finished.
+    pub fn commit(&self, first_key: &Key, attempt: Attempt) -> Option<&Arc<CommitRecord>> {
+        self.0.as_ref()?.commits.get(&(first_key.clone(), attempt))
+    }
+
+    /// Whether another write prevents that the keys of a write are changed and checked now. A key that is only
+    /// protected can be protected by several writes.
+    pub fn blocks<'k>(
+        &self,
+        changed: impl IntoIterator<Item = &'k Key>,
+        checked: impl IntoIterator<Item = &'k Key>,
+        own: Option<Attempt>,
+    ) -> bool {
+        let is_other = |intent: &&KeyIntent| Some(intent.attempt) != own;
+        !self.is_empty()
+            && (changed.into_iter().any(|key| self.of_key(key).iter().any(|intent| is_other(&intent)))
+                || checked
+                    .into_iter()
+                    .any(|key| self.of_key(key).iter().filter(is_other).any(|intent| intent.is_change)))
+    }
+}

@@ -1,0 +1,398 @@
+//! Copies all shards at one timestamp into files, while clients write.
+//!
+//! Every part of the key range is in a file, or listed as missing. A shard that cannot be read at the timestamp of
+//! the backup is copied as of its own last timestamp, or as of before its oldest undecided write, and listed with the
+//! reason.
+//!
+//! An incremental copy reads only the changes since an earlier timestamp. Where a shard no longer keeps the history of
+//! that time, it reads all keys.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::stream;
+use futures::stream::{StreamExt, TryStreamExt};
+use tokio::time::Instant;
+
+use crate::backup::catalog;
+use crate::backup::file::FileWriter;
+use crate::backup::manifest::{FileEntry, Missing, Outside};
+use crate::backup::store::Store;
+use crate::client::kv::{ReadOptions, ScanOptions};
+use crate::client::snapshot::{Survey, range_at, reason_ahead};
+use crate::client::{Admin, Kv};
+use crate::env::throttle::SnapshotThrottle;
+use crate::error::{Error, Result};
+use crate::types::keyspace::in_etcd_keyspace;
+use crate::types::request::{KeyVersion, ReadKind};
+use crate::types::{Key, KeyRange, Timestamp, standby};
+use crate::wire::request::ReadChanges;
+
+/// Time limit for one page, for all attempts. Longer than any failover.
+const PAGE_WAIT: Duration = Duration::from_secs(60);
+/// Time limit for raising the timestamp of a shard. A leader waits up to 10 s for its clock.
+const RAISE_WAIT: Duration = Duration::from_secs(20);
+/// Time limit for asking one node for its replica.
+const REPLICA_WAIT: Duration = Duration::from_secs(2);
+/// Ranges that are copied one after the other, at most. Each begins a file.
+const GROUPS_MAX: usize = 64;
+/// Ranges that are copied at the same time from each node.
+const GROUPS_OF_A_NODE: usize = 2;
+/// The speed is measured for this time before a copy that cannot finish is stopped.
+const MEASURED: Duration = Duration::from_secs(30);
+/// The copy must end this long before the oldest value that it reads is removed.
+const SPARE: Duration = Duration::from_secs(60);
+
+/// Connections that begin at one node.
+pub struct Node {
+    /// `host:port` for clients.
+    pub address: String,
+    /// Reads keys.
+    pub kv: Kv,
+    /// Administers the cluster.
+    pub admin: Admin,
+}
+
+/// A running copy.
+pub struct Copier<'a> {
+    /// The nodes that answer; at least one.
+    pub nodes: Vec<Node>,
+    /// The timestamp and the shards.
+    pub survey: Survey,
+    /// Copies only the changes since this timestamp; `ZERO`: all keys.
+    pub after: Timestamp,
+    /// The storage.
+    pub store: &'a Store,
+    /// The id of the cluster and the name of the backup.
+    pub folder: (String, String),
+    /// Limits the rate of all reads together.
+    pub throttle: SnapshotThrottle,
+    /// Bytes of keys and values in the cluster; `None` if unknown.
+    pub bytes_expected: Option<u64>,
+    /// Called with the numbers of records and bytes that were read.
+    pub report: &'a (dyn Fn(u64, u64) + Sync),
+    /// When the copy began.
+    pub started: Instant,
+    /// Bytes read so far.
+    pub bytes: AtomicU64,
+    pub last_file: AtomicU32,
+}
+
+/// What was copied.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Copied {
+    /// The files in the order of their keys.
+    pub files: Vec<FileEntry>,
+    /// Ranges without a readable replica.
+    pub missing: Vec<Missing>,
+    /// Ranges at another timestamp.
+    pub outside: Vec<Outside>,
+    /// Ranges that an incremental copy had to copy in full, with the reason.
+    pub in_full: Vec<(KeyRange, String)>,
+    /// The names of the keyspaces of etcd clients that have keys.
+    pub etcd_keyspaces: BTreeSet<String>,
+    /// Whether some records have a time to live.
+    pub has_ttls: bool,
+}
+
+/// Where and when a part of the range is read.
+struct Source {
+    range: KeyRange,
+    at: Option<Timestamp>,
+    /// Why it is not the timestamp of the backup, and whether acknowledged writes can be missing.
+    problem: Option<(String, bool)>,
+}
+
+impl Copier<'_> {
+    pub async fn copy(&self, range: &KeyRange) -> Result<Copied> {
+        let starts = self.survey.shards.iter().map(|shard| &shard.shard.range.start);
+        let starts = starts.chain(self.survey.silent.iter().map(|(silent, _)| &silent.start));
+        let groups = groups(range, starts.cloned().collect());
+        let copies = groups.into_iter().enumerate().map(|(number, group)| {
+            let node = &self.nodes[number % self.nodes.len()];
+            Group { copier: self, node, copied: Copied::default(), draft: None }.copy(group)
+        });
+        let copies = stream::iter(copies).buffered(GROUPS_OF_A_NODE * self.nodes.len());
+        copies
+            .try_fold(Copied::default(), async |mut all, group| {
+                all.files.extend(group.files);
+                all.missing.extend(group.missing);
+                all.outside.extend(group.outside);
+                all.in_full.extend(group.in_full);
+                all.etcd_keyspaces.extend(group.etcd_keyspaces);
+                all.has_ttls |= group.has_ttls;
+                Ok(all)
+            })
+            .await
+    }
+
+    /// Waits as long as the rate requires. Fails if the copy cannot end in time.
+    async fn count(&self, records: u64, bytes: usize) -> Result<()> {
+        self.throttle.wait_for(bytes).await;
+        (self.report)(records, bytes as u64);
+        let done = self.bytes.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
+        let (elapsed, limit) = (self.started.elapsed(), time_limit(self.survey.history_ms));
+        match self.bytes_expected {
+            Some(expected) if elapsed > MEASURED && !is_fast_enough(done, expected, elapsed, limit) => {
+                let needed = rate_needed(expected, limit) >> 20;
+                Err(Error::invalid(
+                    "backup",
+                    format!(
+                        "is too slow: shards keep replaced values for {} s only, so it must read {needed} MiB/s, but it \
+                         reads {} MiB/s; raise --rate, or back up one --prefix at a time",
+                        self.survey.history_ms / 1_000,
+                        (done / elapsed.as_secs().max(1)) >> 20
+                    ),
+                ))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// How long a copy may take if shards keep replaced values for `history_ms`.
+pub fn time_limit(history_ms: u64) -> Duration {
+    let history = Duration::from_millis(history_ms);
+    history.checked_sub(SPARE).unwrap_or(history / 2)
+}
+
+/// Bytes per second with which a copy ends in time.
+pub fn rate_needed(bytes: u64, limit: Duration) -> u64 {
+    bytes / limit.as_secs().max(1)
+}
+
+fn is_fast_enough(done: u64, expected: u64, elapsed: Duration, limit: Duration) -> bool {
+    let left = expected.saturating_sub(done) as f64 / done.max(1) as f64;
+    elapsed.mul_f64(1.0 + left) < limit
+}
+
+/// Divides a range at some of the shards' bounds.
+fn groups(range: &KeyRange, mut starts: Vec<Key>) -> Vec<KeyRange> {
+    starts.retain(|start| range.has_inside(start));
+    starts.sort();
+    starts.dedup();
+    let size = starts.len() / GROUPS_MAX + 1;
+    let starts = starts.into_iter().skip(size - 1).step_by(size);
+    let mut groups = Vec::new();
+    let mut rest = range.clone();
+    for start in starts {
+        let (left, right) = rest.split_at(start).expect("the bounds rise and are in the range");
+        groups.push(left);
+        rest = right;
+    }
+    groups.push(rest);
+    groups
+}
+
+/// Copies consecutive shards.
+struct Group<'a> {
+    copier: &'a Copier<'a>,
+    node: &'a Node,
+    copied: Copied,
+    draft: Option<Draft>,
+}
+
+/// A file that is being filled.
+struct Draft {
+    writer: FileWriter,
+    start: Key,
+    from: Timestamp,
+    at: Timestamp,
+    last_key: Option<Key>,
+}
+
+impl Draft {
+    fn new(start: Key, from: Timestamp, at: Timestamp) -> Draft {
+        Draft { writer: FileWriter::new(start.clone(), at), start, from, at, last_key: None }
+    }
+}
+
+impl Group<'_> {
+    async fn copy(mut self, range: KeyRange) -> Result<Copied> {
+        let end = range.end.clone();
+        let mut rest = Some(range);
+        while let Some(next) = rest {
+            let source = self.source(&next.start).await;
+            let part = KeyRange { start: next.start.clone(), end: source.range.intersect(&next).end };
+            rest = part.end.clone().and_then(|end| next.split_at(end)).map(|(_, rest)| rest);
+            self.list_problem(&part, &source);
+            match source.at {
+                None => self.upload(Some(part.start)).await?,
+                Some(at) if self.copier.after == Timestamp::ZERO || source.problem.is_some() => {
+                    self.read(part, at).await?;
+                }
+                Some(at) => self.read_changes(part, at).await?,
+            }
+        }
+        self.upload(end).await?;
+        Ok(self.copied)
+    }
+
+    fn list_problem(&mut self, part: &KeyRange, source: &Source) {
+        let Some((reason, may_miss_writes)) = source.problem.clone() else {
+            return;
+        };
+        let KeyRange { start, end } = part.clone();
+        match source.at {
+            Some(to) => self.copied.outside.push(Outside { start, end, to, reason, may_miss_writes }),
+            None => self.copied.missing.push(Missing { start, end, reason }),
+        }
+    }
+
+    /// Where the shard with a key is read.
+    async fn source(&self, key: &Key) -> Source {
+        let survey = &self.copier.survey;
+        if let Some((range, error)) = survey.silent.iter().find(|(range, _)| range.contains(key)) {
+            return self.newest_replica(range.clone(), error).await;
+        }
+        if let Some(shard) = survey.ahead.iter().find(|shard| shard.shard.range.contains(key)) {
+            let problem = Some((reason_ahead(shard, survey.at), false));
+            return Source { range: shard.shard.range.clone(), at: Some(shard.last), problem };
+        }
+        let admin = &self.node.admin;
+        let error = match admin.raise_timestamp(key.clone(), survey.at, Some(RAISE_WAIT)).await {
+            Ok(shard) => return Source { range: shard.shard.range, at: Some(survey.at), problem: None },
+            Err(error) => error,
+        };
+        // A full disk, or a clock that is far behind. The shard is complete as of its last timestamp.
+        match admin.raise_timestamp(key.clone(), Timestamp::ZERO, None).await {
+            Ok(shard) => {
+                let problem = (shard.last < survey.at).then(|| (error.to_string(), false));
+                Source { range: shard.shard.range, at: Some(shard.last.min(survey.at)), problem }
+            }
+            Err(error) => {
+                let known: Vec<KeyRange> =
+                    survey.shards.iter().map(|known| known.shard.range.clone()).collect();
+                self.newest_replica(range_at(key.clone(), &known), &error).await
+            }
+        }
+    }
+
+    /// A shard without a quorum, or with a write that stays undecided: the replica that can be read at the latest time.
+    async fn newest_replica(&self, range: KeyRange, error: &Error) -> Source {
+        let mut at = None;
+        for node in &self.copier.nodes {
+            at = at.max(node.kv.decided_at(&node.address, range.clone(), REPLICA_WAIT).await.ok());
+        }
+        Source { range, at, problem: Some((error.to_string(), true)) }
+    }
+
+    async fn read(&mut self, part: KeyRange, at: Timestamp) -> Result<()> {
+        self.begin(&part.start, Timestamp::ZERO, at).await?;
+        let mut options = ScanOptions::of(part);
+        // Any replica returns the same at this timestamp.
+        options.options = ReadOptions { read: ReadKind::Follower, deadline: Some(PAGE_WAIT) };
+        let mut pages = self.node.kv.scan_at(options, at);
+        while let Some(mut page) = pages.try_next().await? {
+            self.add(page.take_versions()).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the changes of a part. From where the history is too short, reads all keys.
+    async fn read_changes(&mut self, part: KeyRange, at: Timestamp) -> Result<()> {
+        let after = self.copier.after;
+        self.begin(&part.start, after, at).await?;
+        let mut next = Some(ReadChanges { range: part, after, up_to: at, below: None });
+        while let Some(wanted) = next {
+            let mut rest = wanted.range.clone();
+            let page = match self.node.admin.read_changes(wanted, Some(PAGE_WAIT)).await {
+                Ok(page) => page,
+                // A node of an earlier version has no changes.
+                Err(error @ (Error::Invalid { .. } | Error::Internal(_))) => {
+                    // The newest version of this key has been read.
+                    if self.has_last(&rest.start) {
+                        rest.start = after_key(&rest.start);
+                    }
+                    if !rest.is_empty() {
+                        let reason = match error {
+                            Error::Invalid { reason, .. } => reason,
+                            error => error.to_string(),
+                        };
+                        self.copied.in_full.push((rest.clone(), reason));
+                        self.read(rest, at).await?;
+                    }
+                    return Ok(());
+                }
+                Err(error) => return Err(error),
+            };
+            next = page.rest.map(|range| ReadChanges { range, after, up_to: at, below: page.rest_below });
+            self.add(page.versions).await?;
+        }
+        Ok(())
+    }
+
+    /// Continues the current file, or begins another one: a file has the records of one span of time.
+    async fn begin(&mut self, start: &Key, from: Timestamp, at: Timestamp) -> Result<()> {
+        if self.draft.as_ref().is_none_or(|draft| (draft.from, draft.at) != (from, at)) {
+            // A file that begins here too is empty.
+            self.draft.take_if(|draft| draft.start == *start);
+            self.upload(Some(start.clone())).await?;
+            self.draft = Some(Draft::new(start.clone(), from, at));
+        }
+        Ok(())
+    }
+
+    /// Whether the current file ends with a version of this key.
+    fn has_last(&self, key: &Key) -> bool {
+        self.draft.as_ref().is_some_and(|draft| draft.last_key.as_ref() == Some(key))
+    }
+
+    /// Adds a page to the current file, and begins another one when it is full.
+    async fn add(&mut self, mut items: Vec<KeyVersion>) -> Result<()> {
+        items.retain(|item| !standby::is_internal_key(&item.key));
+        let sizes = items.iter().map(KeyVersion::bytes);
+        self.copied.has_ttls |= items.iter().any(|item| item.ttl.is_some());
+        self.copier.count(items.len() as u64, sizes.sum()).await?;
+        let mut of_etcd: Vec<&[u8]> =
+            items.iter().filter_map(|item| Some(in_etcd_keyspace(&item.key)?.0)).collect();
+        of_etcd.dedup();
+        let names = of_etcd.into_iter().map(|name| String::from_utf8_lossy(name).into_owned());
+        self.copied.etcd_keyspaces.extend(names);
+        for item in items {
+            let full = self.draft.as_ref().filter(|draft| draft.writer.is_full());
+            if let Some((from, at)) = full.map(|full| (full.from, full.at)) {
+                // Both files can have versions of the same key.
+                let end = if self.has_last(&item.key) { after_key(&item.key) } else { item.key.clone() };
+                self.upload(Some(end)).await?;
+                self.draft = Some(Draft::new(item.key.clone(), from, at));
+            }
+            let draft = self.draft.as_mut().expect("a file was begun");
+            draft.last_key = Some(item.key.clone());
+            draft.writer.add(item);
+        }
+        Ok(())
+    }
+
+    /// Ends the current file, if there is one, before the key `end`.
+    async fn upload(&mut self, end: Option<Key>) -> Result<()> {
+        let Some(draft) = self.draft.take() else {
+            return Ok(());
+        };
+        let file = draft.writer.finish();
+        let number = self.copier.last_file.fetch_add(1, Ordering::Relaxed) + 1;
+        let name = format!("{number:05}.data");
+        let (cluster, backup) = &self.copier.folder;
+        let path = catalog::path(cluster, backup, &name);
+        let written = self.copier.store.write(&path, file.bytes.clone()).await;
+        written.map_err(|error| error.of_copy(&format!("write {path}")))?;
+        self.copied.files.push(FileEntry {
+            name,
+            start: draft.start,
+            end,
+            from: draft.from,
+            to: draft.at,
+            records: file.records,
+            bytes: file.bytes.len() as u64,
+            longest_key: file.longest_key,
+            sha256: file.sha256(),
+        });
+        Ok(())
+    }
+}
+
+/// The next possible key.
+fn after_key(key: &Key) -> Key {
+    Key::from([key, &[0][..]].concat())
+}

@@ -1,0 +1,69 @@
+//! Restores the revisions of the etcd API, for each keyspace by itself.
+//!
+//! Clients must not see a revision again that the lost cluster has used for something else, or their watches miss
+//! changes. So the last write of a restore is one revision above all that the lost cluster can have reached. It is
+//! also the compacted revision: clients read all keys again and watch from there. Keys keep the revisions of their last
+//! changes.
+//!
+//! Between [`begin`] and [`finish`] the keyspace has no revision. The API answers nothing then, and nodes accept native
+//! writes to the keyspace.
+
+use std::time::Duration;
+
+use futures::TryStreamExt;
+
+use crate::client::Kv;
+use crate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
+use crate::error::Result;
+use crate::etcd::{command, names};
+use crate::types::keyspace::Keyspace;
+use crate::types::request::{Condition, Operation};
+use crate::types::{Key, Timestamp};
+
+/// Whether the cluster has revisions, which a restore would set back.
+pub async fn has_revisions(kv: &Kv, keyspace: &Keyspace) -> Result<bool> {
+    let revisions = ScanOptions::of(keyspace.stored_range(&names::revisions_from(0)));
+    // From the end: the newest revision is always there, while millions of older ones may have been removed.
+    let mut pages = kv.scan(ScanOptions { limit: Some(1), keys_only: true, reverse: true, ..revisions });
+    while let Some(page) = pages.try_next().await? {
+        if !page.items.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Keeps the nodes from making revisions until [`finish`]. Returns false if there are some already.
+pub async fn begin(kv: &Kv, keyspace: &Keyspace) -> Result<bool> {
+    let compacted = keyspace.with_prefix(&names::compacted());
+    let conditions = vec![absent(keyspace.with_prefix(&names::revision(1))), absent(compacted.clone())];
+    let mark = Operation::Put { key: compacted, value: names::encode(&0_i64) };
+    let written = kv.write(conditions, vec![mark], WriteOptions::default()).await?;
+    // If only the second condition has failed, an interrupted restore has left the mark.
+    Ok(!matches!(written.outcome, Outcome::ConditionFailed { condition: 0, .. }))
+}
+
+/// Creates the current revision. `newest` is the highest revision in the backup, and `age` is the age of the
+/// backup.
+pub async fn finish(kv: &Kv, keyspace: &Keyspace, newest: i64, age: Duration) -> Result<()> {
+    let revision = names::revision_after_loss(newest, age);
+    let (key, changes) = command::list(revision, &[]);
+    let key = keyspace.with_prefix(&key);
+    let operations = vec![
+        Operation::Put { key: key.clone(), value: changes.unwrap_or_default() },
+        Operation::Put { key: keyspace.with_prefix(&names::compacted()), value: names::encode(&revision) },
+        Operation::Delete { key: keyspace.with_prefix(&names::source_revision()) },
+    ];
+    let Err(error) = kv.write(vec![absent(key.clone())], operations, WriteOptions::default()).await else {
+        return Ok(());
+    };
+    // Nodes refuse a repeated attempt after the first one has created the revision.
+    match kv.get(key, ReadOptions::default()).await?.found {
+        Some(_) => Ok(()),
+        None => Err(error),
+    }
+}
+
+fn absent(key: Key) -> Condition {
+    Condition::Version { key, version: Timestamp::ZERO }
+}

@@ -1,0 +1,25 @@
+//! Backups of all shards at one timestamp, in a directory or a bucket.
+//!
+//! ```text
+//! PLACE/CLUSTER-ID/20261220T020003.120Z-1597676574/    00001.data, 00002.data, ..; manifest.json last
+//! ```
+//!
+//! [`copier`] reads the shards with [`crate::client::Snapshots`] while clients write, and [`restorer`] stores the
+//! records of a backup in a cluster. Both are clients: nodes know only the time of the last backup.
+//!
+//! An incremental backup has the changes since another one. Together they are a [`chain`], from which [`state`] reads the
+//! keys at any moment in between.
+
+pub mod file;
+pub mod manifest;
+pub mod catalog;
+mod directory;
+pub mod s3;
+pub mod store;
+pub mod definitions;
+pub mod copier;
+pub mod chain;
+pub mod reader;
+pub mod state;
+pub mod restorer;
+pub mod etcd;

@@ -1,0 +1,11 @@
+//! Commands for the cluster: its status, nodes, placement, rules and keyspaces.
+
+pub(crate) mod access;
+pub mod cluster;
+pub mod nodes;
+pub mod operator;
+pub mod placement;
+pub mod rule_file;
+pub mod rule;
+pub mod limit;
+pub mod keyspace;

@@ -1,0 +1,148 @@
+//! Selects nodes by name or id, and formats them with both.
+
+use clap::Args;
+
+use crate::client::Admin;
+use crate::client::admin::ClusterStatus;
+use crate::commands::admin::cluster::NODE_DEADLINE;
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::text;
+use crate::types::NodeId;
+use crate::types::node::Member;
+use crate::types::overview::Overview;
+use crate::wire::request::OverviewQuery;
+
+/// How the command selects nodes.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct NodeArgs {
+    /// Nodes are given by ID, such as n4, never by name
+    #[arg(long)]
+    id: bool,
+}
+
+/// The members of the cluster.
+#[derive(Debug)]
+pub(crate) struct Nodes(Vec<Member>);
+
+impl Nodes {
+    /// Loads the members from placement or, if it does not answer, from any node.
+    pub(crate) async fn ask(admin: &Admin, context: &Context) -> Result<Nodes, Failure> {
+        let each = context.timeout().min(NODE_DEADLINE);
+        let query = OverviewQuery::default();
+        if let Ok(overview) = admin.overview(query, Some(each)).await {
+            return Ok(Nodes::listed(&overview));
+        }
+        Ok(Nodes(admin.status(None).await?.members))
+    }
+
+    /// The members as listed by placement.
+    pub(crate) fn listed(overview: &Overview) -> Nodes {
+        let members = overview.nodes.iter().map(|node| node.member.clone());
+        Nodes(members.collect())
+    }
+
+    /// The nodes that answered, and the members that they reported.
+    pub(crate) fn seen(cluster: &ClusterStatus) -> Nodes {
+        let answered = cluster.nodes.values().map(|status| &status.member);
+        let silent = cluster.silent.values().map(|(member, _)| member);
+        Nodes(answered.chain(silent).cloned().collect())
+    }
+
+    /// The node with the name `word`, or else with that id. Fails if `word` is the name of one node and the
+    /// id of another.
+    pub(crate) fn find(&self, word: &str, args: NodeArgs) -> Result<NodeId, Failure> {
+        let id = text::decode_node(word);
+        if args.id
+            && let Err(reason) = id
+        {
+            return Err(Failure::bad_input(reason));
+        }
+        let is_meant = |member: &&Member| !args.id && member.name == word;
+        let with_id = self.0.iter().filter(|member| id == Ok(member.id));
+        let mut meant: Vec<&Member> = self.0.iter().filter(is_meant).chain(with_id).collect();
+        meant.sort_by_key(|member| member.id);
+        meant.dedup_by_key(|member| member.id);
+        match meant[..] {
+            [member] => Ok(member.id),
+            [] => Err(Failure::not_found(format!(
+                "node {word} does not exist; nothing was changed; existing nodes: {}",
+                list(self.0.iter())
+            ))),
+            _ => Err(Failure::bad_input(format!(
+                "{word} is ambiguous: {}; nothing was changed; use --id with the ID of the node",
+                list(meant.iter().copied())
+            ))),
+        }
+    }
+
+    /// The id of a node, followed by its name if that is different.
+    pub(crate) fn shown(&self, id: NodeId) -> String {
+        let member = self.0.iter().find(|member| member.id == id);
+        member.map_or_else(|| id.to_string(), both)
+    }
+}
+
+fn both(member: &Member) -> String {
+    let id = member.id.to_string();
+    match member.name == id {
+        true => id,
+        false => format!("{id} ({})", text::shown(member.name.as_bytes())),
+    }
+}
+
+fn list<'a>(members: impl Iterator<Item = &'a Member>) -> String {
+    members.map(both).collect::<Vec<String>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Incarnation;
+
+    fn nodes(names: &[&str]) -> Nodes {
+        let members = (1..).zip(names).map(|(id, name)| Member {
+            id: NodeId(id),
+            incarnation: Incarnation([id as u8; 16]),
+            name: (*name).to_owned(),
+            node_address: String::new(),
+            client_address: String::new(),
+        });
+        Nodes(members.collect())
+    }
+
+    fn find(names: &[&str], word: &str, id: bool) -> Result<u64, String> {
+        let found = nodes(names).find(word, NodeArgs { id });
+        found.map(|node| node.0).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn nodes_are_found_by_name_or_by_id() {
+        let names = ["alpha", "beta", "7"];
+        assert_eq!(find(&names, "beta", false), Ok(2));
+        assert_eq!(find(&names, "n2", false), Ok(2));
+        assert_eq!(find(&names, "2", false), Ok(2));
+        assert_eq!(find(&names, "7", false), Ok(3));
+        assert_eq!(find(&["n1", "n2"], "n2", false), Ok(2));
+        let unknown = find(&names, "n0", false).unwrap_err();
+        assert_eq!(
+            unknown,
+            "node n0 does not exist; nothing was changed; existing nodes: n1 (alpha), n2 (beta), n3 (7)"
+        );
+    }
+
+    #[test]
+    fn an_ambiguous_node_is_refused_unless_id_is_given() {
+        let names = ["n0", "n1", "twin", "twin"];
+        let message = find(&names, "n1", false).unwrap_err();
+        assert_eq!(
+            message,
+            "n1 is ambiguous: n1 (n0), n2 (n1); nothing was changed; use --id with the ID of the node"
+        );
+        assert_eq!(find(&names, "n1", true), Ok(1));
+        assert_eq!(find(&names, "n2", true), Ok(2));
+        assert_eq!(find(&names, "n0", false), Ok(1));
+        assert!(find(&names, "twin", false).unwrap_err().contains("n3 (twin), n4 (twin)"));
+        assert!(find(&names, "twin", true).unwrap_err().contains("is not a node id"));
+    }
+}

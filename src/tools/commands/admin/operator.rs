@@ -1,0 +1,115 @@
+//! Commands for operators, the changes that placement makes to shards: list, cancel.
+
+use clap::{Args, Subcommand};
+use serde_json::{Value as Json, json};
+
+use crate::commands::admin::access;
+use crate::commands::admin::cluster::table;
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::{render, text};
+use crate::error::Error;
+use crate::types::ShardId;
+use crate::types::access::Level;
+use crate::types::operator::Goal;
+use crate::types::overview::{Arrangement, OperatorOverview, Overview};
+use crate::wire::request::OverviewQuery;
+
+#[derive(Debug, Subcommand)]
+pub enum OperatorCommand {
+    /// List the changes in progress, with their reasons
+    List(ListArgs),
+    /// Cancel the change of a shard
+    Cancel(CancelArgs),
+}
+
+pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Failure> {
+    match command {
+        OperatorCommand::List(ListArgs {}) => list(context).await,
+        OperatorCommand::Cancel(args) => cancel(args, context).await,
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+An operator is a change that placement makes to one shard, such as moving a replica. A shard has at
+most one. GOAL is what placement wants to achieve, NEXT the next step, and EXPIRES the time after
+which the operator is canceled.
+
+Example:
+  quorate operator list
+  quorate operator list -o json")]
+pub struct ListArgs {}
+
+async fn list(context: &Context) -> Result<(), Failure> {
+    let query = OverviewQuery::default();
+    let overview = context.admin()?.overview(query, None).await?;
+    if context.is_json() {
+        let operators: Vec<Json> = overview.operators.iter().map(operator_json).collect();
+        let list = json!({ "paused": overview.paused, "operators": operators });
+        return context.print_json(list);
+    }
+    let mut table = table(&["SHARD", "GOAL", "ACTION", "NEXT", "EXPIRES", "REASON"]);
+    for operator in &overview.operators {
+        table.add_row([
+            operator.shard.to_string(),
+            Goal::title(&operator.aim).to_owned(),
+            operator.action.clone(),
+            operator.step.clone(),
+            render::until(overview.at, operator.expires),
+            operator.reason.clone(),
+        ]);
+    }
+    if overview.paused {
+        context.environment.notify("placement is paused");
+    }
+    context.environment.print(format!("{table}\n"))
+}
+
+fn operator_json(operator: &OperatorOverview) -> Json {
+    json!({
+        "shard": operator.shard.to_string(),
+        "number": operator.number,
+        "aim": operator.aim,
+        "action": operator.action,
+        "next": operator.step,
+        "reason": operator.reason,
+        "expires_ms": operator.expires.wall_ms(),
+    })
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Steps that were already done are not undone. Placement may plan the same change again; to prevent
+it, use `placement pause`.
+
+Example:
+  quorate operator cancel s5")]
+pub struct CancelArgs {
+    /// Shard whose operator is canceled, such as s5
+    #[arg(value_parser = text::decode_shard)]
+    shard: ShardId,
+}
+
+async fn cancel(args: CancelArgs, context: &Context) -> Result<(), Failure> {
+    let shard = args.shard;
+    let admin = context.admin()?;
+    let overview = admin.overview(OverviewQuery::default(), None).await;
+    let overview = overview.map_err(access::needs(Level::Operate))?;
+    let operator = operator_of(&overview, shard)?;
+    let arrangement = Arrangement::CancelOperator { shard, number: operator.number };
+    admin.arrange(arrangement, None).await.map_err(|error| match error {
+        Error::NotFound { .. } => {
+            Failure::not_found(format!("the operator of {shard} has just ended; nothing was canceled"))
+        }
+        other => other.into(),
+    })?;
+    let line = format!("canceled: {shard}: {}", operator.action);
+    context.print_result(operator_json(operator), &line)
+}
+
+fn operator_of(overview: &Overview, shard: ShardId) -> Result<&OperatorOverview, Failure> {
+    let mut operators = overview.operators.iter();
+    let found = operators.find(|operator| operator.shard == shard);
+    found.ok_or_else(|| Failure::not_found(format!("{shard} has no operator; nothing was canceled")))
+}

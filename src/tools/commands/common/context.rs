@@ -1,0 +1,142 @@
+//! The context of a command: common options, input and output, and clients created from both.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value as Json;
+
+use crate::client::sender::Options;
+use crate::client::{Admin, Kv, Sender, Snapshots};
+use crate::commands::common::environment::Environment;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::global::Global;
+use crate::commands::common::text::Format;
+use crate::types::ClusterId;
+use crate::types::command::command_with;
+
+/// Time limit of each request including retries, unless `--timeout` is given.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Does a part of a command until Ctrl-C, so that the command can report how much is done.
+pub async fn until_interrupted<T>(part: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    tokio::select! {
+        biased;
+        Ok(()) = tokio::signal::ctrl_c() => Err(Failure::error("interrupted")),
+        done = part => done,
+    }
+}
+
+/// The context in which every command runs.
+pub struct Context {
+    /// The common options.
+    pub global: Global,
+    /// Input, output and network.
+    pub environment: Environment,
+}
+
+impl Context {
+    pub fn new(global: Global, environment: Environment) -> Context {
+        Context { global, environment }
+    }
+
+    /// Formats a command that a message suggests. It works when pasted into a shell: values are quoted, and
+    /// `--endpoints` and `--tls-dir` are repeated if they were given.
+    pub fn command(&self, words: &str, flags: &[(&str, String)]) -> String {
+        let mut command = "quorate".to_owned();
+        if self.global.has_endpoints {
+            command = command_with(&command, &[("endpoints", self.endpoints().join(","))]);
+        }
+        if let Some(dir) = self.global.tls_dir.as_ref().filter(|_| self.global.has_tls_dir) {
+            command = command_with(&command, &[("tls-dir", dir.display().to_string())]);
+        }
+        command_with(&format!("{command} {words}"), flags)
+    }
+
+    /// A client for keys and values.
+    pub fn kv(&self) -> Result<Kv, Failure> {
+        Ok(Kv::new(self.sender(0, self.timeout())?))
+    }
+
+    /// A client for administration.
+    pub fn admin(&self) -> Result<Admin, Failure> {
+        Ok(Admin::new(self.sender(0, self.timeout())?))
+    }
+
+    /// A client that reads all shards at one timestamp.
+    pub fn snapshots(&self) -> Result<Snapshots, Failure> {
+        let sender = self.sender(0, self.timeout())?;
+        Ok(Snapshots::new(Kv::new(Arc::clone(&sender)), Admin::new(sender)))
+    }
+
+    /// Clients of one cluster that use the first of these nodes as long as it answers.
+    pub fn clients_of(&self, cluster: ClusterId, nodes: Vec<String>) -> Result<(Kv, Admin), Failure> {
+        let sender = self.sender_of(cluster, nodes)?;
+        Ok((Kv::new(Arc::clone(&sender)), Admin::new(sender)))
+    }
+
+    /// The sender of such clients.
+    pub fn sender_of(&self, cluster: ClusterId, nodes: Vec<String>) -> Result<Arc<Sender>, Failure> {
+        let options = Options { deadline: self.timeout(), cluster: Some(cluster), ..Options::default() };
+        let ids = Arc::new(self.environment.ids());
+        Ok(Arc::new(Sender::new(self.environment.channel(), nodes, ids, options)?))
+    }
+
+    /// A client for keys and values with its own connections and time limit. It connects to the endpoint with
+    /// the index `first` first.
+    pub fn separate_kv(&self, first: usize, deadline: Duration) -> Result<Kv, Failure> {
+        Ok(Kv::new(self.sender(first, deadline)?))
+    }
+
+    /// The endpoints in the given order.
+    pub fn endpoints(&self) -> Vec<String> {
+        let endpoints = self.global.endpoints.iter();
+        endpoints.flat_map(|some| some.0.clone()).collect()
+    }
+
+    /// Time limit of each request including retries.
+    pub fn timeout(&self) -> Duration {
+        self.global.timeout.unwrap_or(TIMEOUT)
+    }
+
+    /// Whether results are printed as JSON.
+    pub fn is_json(&self) -> bool {
+        self.global.format == Format::Json
+    }
+
+    /// Prints one JSON object on its own line.
+    pub fn print_json(&self, value: impl Into<Json>) -> Result<(), Failure> {
+        self.environment.print(format!("{}\n", value.into()))
+    }
+
+    /// Prints a result: `json` with `-o json`, otherwise `line`.
+    pub fn print_result(&self, json: impl Into<Json>, line: &str) -> Result<(), Failure> {
+        match self.global.format {
+            Format::Json => self.print_json(json),
+            Format::Table => self.environment.print(format!("{line}\n")),
+        }
+    }
+
+    /// Prints the error of a command.
+    pub fn print_failure(&self, failure: &Failure) {
+        if failure.message.is_none() {
+            return;
+        }
+        match self.global.format {
+            Format::Json => self.environment.notify(failure.to_json().to_string()),
+            Format::Table => self.environment.notify(format!("error: {failure}")),
+        }
+    }
+
+    fn sender(&self, first: usize, deadline: Duration) -> Result<Arc<Sender>, Failure> {
+        if self.global.access_token_file.is_some() && self.global.tls_dir.is_none() {
+            let reason = "a token is sent only with TLS; add --tls-dir with a directory that has the ca.crt of the cluster";
+            return Err(Failure::bad_input(reason));
+        }
+        self.global.access_token().map_err(Failure::bad_input)?;
+        let options = Options { deadline, cluster: self.global.cluster, first, ..Options::default() };
+        let endpoints = self.endpoints();
+        let ids = Arc::new(self.environment.ids());
+        let sender = Sender::new(self.environment.channel(), endpoints, ids, options)?;
+        Ok(Arc::new(sender))
+    }
+}

@@ -1,0 +1,122 @@
+//! The environment of a command: standard streams, network and request ids. Tests replace each of them.
+
+mod silence;
+
+use std::io;
+use std::io::{BufWriter, IsTerminal, Read, Write};
+use std::sync::{Arc, Mutex};
+
+use crate::client::RequestIds;
+use crate::commands::common::environment::silence::{AnnouncedChannel, Silence};
+use crate::commands::common::failure::Failure;
+use crate::env::clock::Clock;
+use crate::env::rng::Randomness;
+use crate::env::sync::Locked;
+use crate::telemetry::log::StandardError;
+use crate::wire::request::Channel;
+
+type MakeChannel = Box<dyn Fn() -> Arc<dyn Channel> + Send + Sync>;
+type MakeIds = Box<dyn Fn() -> RequestIds + Send + Sync>;
+
+/// Standard error. Clones share it.
+#[derive(Clone)]
+struct StandardErrorLines(Arc<Mutex<Box<dyn Write + Send>>>);
+
+impl StandardErrorLines {
+    fn write(&self, line: &str) {
+        let mut stderr = self.0.locked();
+        let _ = stderr.write_all(format!("{line}\n").as_bytes());
+        let _ = stderr.flush();
+    }
+}
+
+/// The environment of a command.
+pub struct Environment {
+    make_channel: MakeChannel,
+    make_ids: MakeIds,
+    stdin: Mutex<Option<Box<dyn Read + Send>>>,
+    stdout: Mutex<Box<dyn Write + Send>>,
+    stderr: StandardErrorLines,
+    silence: Arc<Silence>,
+    /// Whether standard output is a terminal.
+    pub stdout_is_terminal: bool,
+    /// Whether standard error is a terminal.
+    pub stderr_is_terminal: bool,
+}
+
+impl Environment {
+    /// The standard streams of the process, the system clock and random numbers, and the given network.
+    pub fn of_process(make_channel: impl Fn() -> Arc<dyn Channel> + Send + Sync + 'static) -> Environment {
+        let clock = Clock::system();
+        let make_ids = move || {
+            let clock = clock.clone();
+            RequestIds::new(move || clock.wall_ms(), || Randomness.bytes())
+        };
+        let mut environment = Environment::new(
+            make_channel,
+            make_ids,
+            io::stdin(),
+            BufWriter::new(io::stdout()),
+            StandardError,
+        );
+        environment.stdout_is_terminal = io::stdout().is_terminal();
+        environment.stderr_is_terminal = io::stderr().is_terminal();
+        environment
+    }
+
+    /// Any streams. None of them counts as a terminal.
+    pub fn new(
+        make_channel: impl Fn() -> Arc<dyn Channel> + Send + Sync + 'static,
+        make_ids: impl Fn() -> RequestIds + Send + Sync + 'static,
+        stdin: impl Read + Send + 'static,
+        stdout: impl Write + Send + 'static,
+        stderr: impl Write + Send + 'static,
+    ) -> Environment {
+        let stderr = StandardErrorLines(Arc::new(Mutex::new(Box::new(stderr))));
+        let lines = stderr.clone();
+        Environment {
+            make_channel: Box::new(make_channel),
+            make_ids: Box::new(make_ids),
+            stdin: Mutex::new(Some(Box::new(stdin))),
+            stdout: Mutex::new(Box::new(stdout)),
+            stderr,
+            silence: Arc::new(Silence::new(move |line| lines.write(line))),
+            stdout_is_terminal: false,
+            stderr_is_terminal: false,
+        }
+    }
+
+    /// A new network channel, which shares no connections with others. Writes a line to standard error if no node
+    /// answers for a second, because requests are repeated until their deadline.
+    pub fn channel(&self) -> Arc<dyn Channel> {
+        Arc::new(AnnouncedChannel { channel: (self.make_channel)(), silence: Arc::clone(&self.silence) })
+    }
+
+    /// A new source of request ids.
+    pub fn ids(&self) -> RequestIds {
+        (self.make_ids)()
+    }
+
+    /// Standard input; an error at the second call.
+    pub fn take_stdin(&self) -> Result<Box<dyn Read + Send>, Failure> {
+        let mut stdin = self.stdin.locked();
+        stdin.take().ok_or_else(|| Failure::bad_input("standard input can be read only once"))
+    }
+
+    /// Writes to standard output, buffered until [`Environment::flush`].
+    pub fn print(&self, bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
+        let mut stdout = self.stdout.locked();
+        Ok(stdout.write_all(bytes.as_ref())?)
+    }
+
+    /// Flushes standard output.
+    pub fn flush(&self) -> Result<(), Failure> {
+        let mut stdout = self.stdout.locked();
+        Ok(stdout.flush()?)
+    }
+
+    /// Writes one line to standard error. Write errors are ignored: the command continues without a reader.
+    pub fn notify(&self, line: impl AsRef<str>) {
+        self.stderr.write(line.as_ref());
+    }
+}

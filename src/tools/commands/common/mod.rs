@@ -1,0 +1,14 @@
+//! What the commands share: options, input and output, errors, and formats.
+
+pub mod failure;
+pub mod text;
+pub mod input;
+pub mod token;
+pub mod global;
+pub mod render;
+pub mod records;
+pub mod environment;
+pub mod progress;
+pub mod context;
+pub mod waiting;
+pub mod consistency;

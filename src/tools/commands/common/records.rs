@@ -1,0 +1,338 @@
+//! The JSON Lines format of import and export: one record or one keyspace definition on each line. Pure.
+//!
+//! Bytes that are not UTF-8 are written in base64, as `key_base64` or `value_base64`.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
+use serde_json::{Map, Value as Json};
+
+use crate::commands::common::text;
+use crate::types::key::KEY_BYTES_MAX;
+use crate::types::keyspace::{
+    Buckets, ETCD_RECORD_BYTES_MAX, Keyspace, KeyspaceName, Layout, value_bytes_max,
+};
+use crate::types::{Key, Ttl, Value};
+
+/// Maximum line length: the longest value with every byte written as `\u0000`, plus 64 KiB for the key.
+pub const LINE_BYTES_MAX: usize = 6 * ETCD_RECORD_BYTES_MAX + 64 * 1024;
+
+/// The content of a line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Line {
+    /// A record.
+    Record(Record),
+    /// The definition of a keyspace. Records of it may follow.
+    Keyspace(Keyspace),
+}
+
+/// One key and its value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Record {
+    /// The key.
+    pub key: Key,
+    /// The value.
+    pub value: Value,
+    /// Its time to live, which begins when it is stored.
+    pub ttl: Option<Ttl>,
+    /// Set if the key is stored in the form of this hash keyspace. Reads find the record only in a keyspace
+    /// with the same prefix and buckets.
+    pub hash_keyspace: Option<KeyspaceName>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Fields {
+    key: Option<Json>,
+    key_base64: Option<Json>,
+    value: Option<Box<RawValue>>,
+    value_base64: Option<Json>,
+    ttl_s: Option<Ttl>,
+    hash_keyspace: Option<String>,
+    keyspace: Option<KeyspaceFields>,
+    // Printed by `get` and `scan`, and ignored: a stored record gets a new version.
+    #[serde(rename = "version")]
+    _version: Option<IgnoredAny>,
+    #[serde(rename = "as_of")]
+    _as_of: Option<IgnoredAny>,
+    #[serde(rename = "ttl_left_ms")]
+    _ttl_left_ms: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct KeyspaceFields {
+    name: String,
+    prefix: Option<Json>,
+    prefix_base64: Option<Json>,
+    kind: Kind,
+    buckets: Option<u32>,
+    parts: Option<u32>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Kind {
+    Ordered,
+    Hash,
+}
+
+/// Parses one line and checks the size limits. The error is a message for the user.
+pub fn parse(line: &[u8]) -> Result<Line, String> {
+    if line.len() > LINE_BYTES_MAX {
+        return Err(format!("the line has more than {LINE_BYTES_MAX} bytes"));
+    }
+    if let Err(error) = std::str::from_utf8(line) {
+        let column = error.valid_up_to() + 1;
+        return Err(format!("the text is not UTF-8 at column {column}: save the file as UTF-8"));
+    }
+    let fields: Fields = serde_json::from_slice(line).map_err(|error| without_place(&error))?;
+    if let Some(keyspace) = fields.keyspace {
+        return keyspace.read().map(Line::Keyspace);
+    }
+    let key = field("key", fields.key, fields.key_base64)?;
+    let value = field("value", fields.value.as_deref().map(text_of).transpose()?, fields.value_base64)?;
+    if key.is_empty() {
+        return Err("the key is empty".to_string());
+    }
+    if key.len() > KEY_BYTES_MAX {
+        let length = key.len();
+        return Err(format!("the key has {length} bytes; at most {KEY_BYTES_MAX} are allowed"));
+    }
+    let value_bytes_max = value_bytes_max(&key);
+    if value.len() > value_bytes_max {
+        let length = value.len();
+        return Err(format!("the value has {length} bytes; at most {value_bytes_max} are allowed"));
+    }
+    let hash_keyspace = fields.hash_keyspace.map(|name| name.parse()).transpose()?;
+    Ok(Line::Record(Record { key, value, ttl: fields.ttl_s, hash_keyspace }))
+}
+
+/// Recognizes other formats by the first line. Returns an error that says how to convert the file.
+pub fn other_format(first_line: &[u8]) -> Option<&'static str> {
+    match first_line {
+        [b'[', ..] => Some(
+            "the input is a JSON array, but import needs one object on each line; convert it with: jq -c '.[]' FILE",
+        ),
+        b"{" => Some(
+            "the input has JSON objects over several lines, but import needs one on each line; convert it with: jq -c . FILE",
+        ),
+        [b'{', ..] => None,
+        line if line.iter().any(|byte| b",;\t".contains(byte)) => Some(
+            "the input looks like CSV, but import needs a JSON object on each line, such as {\"key\":\"a\",\"value\":\"b\"}",
+        ),
+        _ => None,
+    }
+}
+
+/// Formats a record, without the line end.
+pub fn format(key: &[u8], value: &[u8], ttl: Option<Ttl>, hash_keyspace: Option<&KeyspaceName>) -> String {
+    let mut object = Map::new();
+    text::insert_bytes(&mut object, "key", key);
+    text::insert_bytes(&mut object, "value", value);
+    text::insert_ttl(&mut object, ttl);
+    if let Some(name) = hash_keyspace {
+        object.insert("hash_keyspace".into(), name.as_str().into());
+    }
+    Json::from(object).to_string()
+}
+
+/// Formats the definition of a keyspace, without the line end.
+pub fn format_keyspace(keyspace: &Keyspace) -> String {
+    serde_json::json!({ "keyspace": keyspace_object(keyspace) }).to_string()
+}
+
+/// The definition of a keyspace as JSON.
+pub fn keyspace_object(keyspace: &Keyspace) -> Map<String, Json> {
+    let mut object = Map::new();
+    object.insert("name".into(), keyspace.name.as_str().into());
+    text::insert_bytes(&mut object, "prefix", &keyspace.prefix);
+    match keyspace.layout {
+        Layout::Ordered => {
+            object.insert("kind".into(), "ordered".into());
+        }
+        Layout::Hash(Buckets { count, parts }) => {
+            object.insert("kind".into(), "hash".into());
+            object.insert("buckets".into(), count.into());
+            object.insert("parts".into(), parts.into());
+        }
+    }
+    object
+}
+
+impl KeyspaceFields {
+    fn read(self) -> Result<Keyspace, String> {
+        let prefix = field("prefix", self.prefix, self.prefix_base64)?;
+        let layout = match self.kind {
+            Kind::Ordered => Layout::Ordered,
+            Kind::Hash => Layout::Hash(Buckets::of(self.buckets, self.parts)),
+        };
+        Keyspace::new(self.name.parse()?, Some(prefix), layout)
+    }
+}
+
+fn field(name: &str, text: Option<Json>, base64: Option<Json>) -> Result<Bytes, String> {
+    let text = text.map(|text| string(name, text)).transpose()?;
+    let base64 = base64.map(|base64| string(&format!("{name}_base64"), base64)).transpose()?;
+    match (text, base64) {
+        (Some(text), None) => Ok(Bytes::from(text)),
+        (None, Some(base64)) => {
+            BASE64.decode(&base64).map(Bytes::from).map_err(|error| format!("{name}_base64: {error}"))
+        }
+        (None, None) => Err(format!("{name} or {name}_base64 is missing")),
+        (Some(_), Some(_)) => Err(format!("only one of {name} and {name}_base64 is allowed")),
+    }
+}
+
+/// The content of a string. Any other JSON is stored as it is written, so that numbers keep their digits.
+fn text_of(value: &RawValue) -> Result<Json, String> {
+    match value.get() {
+        string if string.starts_with('"') => {
+            serde_json::from_str(string).map_err(|error| format!("value: {}", without_place(&error)))
+        }
+        other => Ok(other.into()),
+    }
+}
+
+/// Other types are not converted: that could change the digits of a number or the order of fields.
+fn string(name: &str, content: Json) -> Result<String, String> {
+    let kind = match content {
+        Json::String(text) => return Ok(text),
+        Json::Null => "null",
+        Json::Bool(_) => "true or false",
+        Json::Number(_) => "a number",
+        Json::Array(_) => "an array",
+        Json::Object(_) => "an object",
+    };
+    Err(format!(
+        "{name} is {kind}, but must be a string; convert the file with: jq -c '.{name} |= tostring' FILE"
+    ))
+}
+
+/// Removes serde_json's line number, which is always 1 here.
+fn without_place(error: &serde_json::Error) -> String {
+    let message = error.to_string();
+    let place = format!(" at line {} column {}", error.line(), error.column());
+    match message.strip_suffix(&place) {
+        Some(what) => format!("{what} at column {}", error.column()),
+        None => message,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn check(line: &str, key: &[u8], value: &[u8]) {
+        let expected = Record {
+            ttl: None,
+            key: Key::copy_from_slice(key),
+            value: Value::copy_from_slice(value),
+            hash_keyspace: None,
+        };
+        assert_eq!(parse(line.as_bytes()), Ok(Line::Record(expected)), "{line}");
+    }
+
+    fn refused(line: &str, why: &str) {
+        assert_eq!(parse(line.as_bytes()), Err(why.to_string()), "{line}");
+    }
+
+    #[test]
+    fn text_and_base64_can_be_mixed() {
+        check(r#"{"key":"a","value":"b"}"#, b"a", b"b");
+        check(r#"{"value":"","key":"a"}"#, b"a", b"");
+        check(r#"{"key_base64":"/w==","value":"\u0000"}"#, &[0xff], &[0]);
+        check(r#"{"key":"a","value_base64":"AAE="}"#, b"a", &[0, 1]);
+    }
+
+    #[test]
+    fn the_output_of_get_and_scan_is_a_valid_record() {
+        let got = r#"{"key":"a","value":"b","version":"115582238728060928","as_of":"1"}"#;
+        check(got, b"a", b"b");
+    }
+
+    #[test]
+    fn formatted_keyspaces_can_be_parsed() {
+        let hash = Layout::Hash(Buckets::of(Some(1024), None));
+        for (prefix, layout) in
+            [(None, Layout::Ordered), (None, hash), (Some(Key::from_static(b"\xff")), hash)]
+        {
+            let keyspace = Keyspace::new("orders".parse().unwrap(), prefix, layout).unwrap();
+            let line = format_keyspace(&keyspace);
+            assert_eq!(parse(line.as_bytes()), Ok(Line::Keyspace(keyspace)));
+        }
+        let wrong = r#"{"keyspace":{"name":"a","prefix":"a/","kind":"hash","buckets":3}}"#;
+        refused(wrong, "buckets: 3 must be a power of two from 2 to 65536");
+    }
+
+    #[test]
+    fn other_formats_are_recognized() {
+        for (line, expected) in [
+            ("[", Some("JSON array")),
+            (r#"[{"key":"a","value":"b"}]"#, Some("JSON array")),
+            ("{", Some("over several lines")),
+            ("key;value", Some("CSV")),
+            ("a\tb", Some("CSV")),
+            (r#"{"key":"a,b"}"#, None),
+            ("a", None),
+        ] {
+            let named = other_format(line.as_bytes());
+            let is_named = expected.is_none_or(|expected| named.is_some_and(|it| it.contains(expected)));
+            assert!(is_named && named.is_some() == expected.is_some(), "{line}: {named:?}");
+        }
+    }
+
+    #[test]
+    fn errors_name_the_problem_and_the_column() {
+        refused(r#"{"value":"b"}"#, "key or key_base64 is missing");
+        refused(
+            r#"{"key":"a","key_base64":"YQ==","value":"b"}"#,
+            "only one of key and key_base64 is allowed",
+        );
+        refused(r#"{"key":"","value":"b"}"#, "the key is empty");
+        refused(
+            r#"{"key":1,"value":"b"}"#,
+            "key is a number, but must be a string; convert the file with: jq -c '.key |= tostring' FILE",
+        );
+        for json in ["1.10", "123456789012345678901234567890", r#"{"b": [1, true], "a":null}"#] {
+            let Ok(Line::Record(record)) = parse(format!(r#"{{"key":"a","value": {json} }}"#).as_bytes())
+            else {
+                panic!("{json}")
+            };
+            assert_eq!(record.value, json);
+        }
+        refused(r#"{"key":"a" "value":"b"}"#, "expected `,` or `}` at column 12");
+        let long = "k".repeat(KEY_BYTES_MAX + 1);
+        refused(
+            &format!(r#"{{"key":"{long}","value":""}}"#),
+            "the key has 2049 bytes; at most 2048 are allowed",
+        );
+        assert!(parse(br#"{"key":"a","value":"b","ttl":1}"#).is_err());
+        assert!(parse(b"{").is_err() && parse(b"[]").is_err());
+        let error = parse(b"{\"key\":\"M\xfcller\",\"value\":\"\"}").unwrap_err();
+        assert!(error.contains("not UTF-8 at column 10"), "{error}");
+    }
+
+    proptest! {
+        #[test]
+        fn formatted_records_can_be_parsed(
+            key in prop::collection::vec(any::<u8>(), 1..40),
+            value in prop::collection::vec(any::<u8>(), 0..80),
+            word: String,
+        ) {
+            for value in [value.as_slice(), word.as_bytes()] {
+                let line = format(&key, value, None, None);
+                prop_assert!(!line.contains('\n'));
+                let Ok(Line::Record(record)) = parse(line.as_bytes()) else {
+                    return Err(TestCaseError::fail(line));
+                };
+                prop_assert_eq!((&record.key[..], &record.value[..]), (&key[..], value));
+            }
+        }
+    }
+}

@@ -1,0 +1,695 @@
+//! `quorate backup`: creates, lists, checks and deletes backups.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Duration;
+use std::{fs, io};
+
+use clap::{Args, Subcommand};
+use futures::StreamExt as _;
+use indicatif::HumanBytes;
+use serde_json::{Value as Json, json};
+use sha2::{Digest, Sha256};
+use tokio::time::Instant;
+
+use crate::backup::catalog::Folder;
+use crate::backup::chain::{Backup, Chain};
+use crate::backup::copier::{Copied, Copier, Node, rate_needed, time_limit};
+use crate::backup::manifest::{
+    FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL, Outside,
+};
+use crate::backup::reader::{ReadError, Wanted, WantedKeys};
+use crate::backup::state::PartReader;
+use crate::backup::store::{Store, StoreError};
+use crate::backup::{catalog, definitions, reader, state};
+use crate::client::snapshot::Survey;
+use crate::client::{Admin, Snapshots};
+use crate::commands::admin::cluster::table;
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::{EXIT_PARTIAL, Failure};
+use crate::commands::common::global::parse_cluster;
+use crate::commands::common::progress::Progress;
+use crate::commands::common::render::counted;
+use crate::commands::common::{records, render, text};
+use crate::env::files::{DiskFiles, Files, keep_new_files_private};
+use crate::env::sync::Locked;
+use crate::env::throttle::SnapshotThrottle;
+use crate::error::Error;
+use crate::standby::reading;
+use crate::types::history::LAST_BACKUP_SETTING;
+use crate::types::keyspace::ETCD_KEYSPACE;
+use crate::types::overview::Arrangement;
+use crate::types::size::Bytes;
+use crate::types::{ClusterId, KeyRange, Timestamp};
+use crate::wire::request::OverviewQuery;
+
+/// Time limit for the status of a node.
+const STATUS_WAIT: Duration = Duration::from_secs(2);
+
+/// The commands for backups.
+#[derive(Debug, Subcommand)]
+pub enum BackupCommand {
+    /// Back up all shards at one timestamp, while clients write
+    Create(CreateArgs),
+    /// List the backups in a directory or bucket
+    #[command(after_help = "Example:\n  quorate backup list /backups")]
+    List {
+        /// Directory or s3://BUCKET/PATH with the backups
+        place: String,
+    },
+    /// Read a whole backup, check it, and print the SHA-256 of its records
+    Verify(VerifyArgs),
+    /// Delete old backups of the cluster
+    Prune(PruneArgs),
+}
+
+/// The backup that a command reads.
+#[derive(Debug, Clone, Args)]
+pub struct BackupArgs {
+    /// Name of the backup [default: the newest one that has all wanted keys]
+    #[arg(long, value_name = "NAME")]
+    backup: Option<String>,
+    /// Read the state at this time, such as 2026-12-20T02:00:03Z or 2026-12-20T03:00:03+01:00, or at a timestamp that a
+    /// command has printed. There must be a backup of that moment, or a later incremental one
+    #[arg(long, value_name = "TIME", conflicts_with = "backup", value_parser = parse_moment)]
+    to: Option<Timestamp>,
+    /// ID of the cluster that was backed up. Needed if there are backups of several clusters
+    #[arg(long, value_name = "ID", value_parser = parse_cluster)]
+    from_cluster: Option<ClusterId>,
+}
+
+impl BackupArgs {
+    /// Opens the backup, with the earlier ones that it needs.
+    pub async fn open(&self, place: &str, store: &Store, keys: WantedKeys) -> Result<Chain, Failure> {
+        let BackupArgs { backup: name, to: at, from_cluster: cluster } = self.clone();
+        let opened = reader::open(store, &Wanted { cluster, name, at, keys }).await;
+        opened.map_err(|error| {
+            let is_named = matches!(error, ReadError::Storage(_));
+            let failure = Failure::from(error);
+            let name = |message| if is_named { message } else { format!("{place}: {message}") };
+            Failure { message: failure.message.map(name), ..failure }
+        })
+    }
+}
+
+fn parse_moment(text: &str) -> Result<Timestamp, String> {
+    let expected = "must be a time with its zone, such as 2026-12-20T02:00:03Z or 2026-12-20T03:00:03+01:00, or a timestamp";
+    text::decode_timestamp(text).ok_or_else(|| expected.to_owned())
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The backup contains every write that was acknowledged before the command was started. It is in a new
+folder below PLACE/CLUSTER-ID. In a directory, only the owner can read it. A standby is read at the
+end of its last round.
+
+For s3://BUCKET/PATH, the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN and
+AWS_REGION have their usual meaning. AWS_ENDPOINT_URL is the address of a storage other than AWS.
+
+Shards keep replaced values for 10 minutes, so the backup must end in that time. The command refuses
+to start if --rate is too low for that.
+
+With --incremental, the backup continues the last ones of the same keys. It has all versions that
+were made since then, so that every moment in between can be restored. Where that is more than 9
+minutes ago, it is a full copy again.
+
+Exits with 0 if the backup is complete. Exits with 6 if it was written, but lacks something: for
+example, a shard without a majority is copied as far as a replica has it, and is listed.
+
+Example:
+  quorate backup create /backups
+  quorate backup create s3://backups/quorate
+  quorate backup create /backups --incremental
+  quorate backup create /backups --prefix user/")]
+pub struct CreateArgs {
+    /// Directory or s3://BUCKET/PATH for the backups of one or more clusters
+    place: String,
+    /// Back up only keys that begin with this prefix
+    #[arg(long, value_name = "KEY")]
+    prefix: Option<String>,
+    /// Copy only what has changed since the newest backup
+    #[arg(long)]
+    incremental: bool,
+    /// Maximum rate of reading from each node, per second
+    #[arg(long, value_name = "SIZE", default_value = "64MiB")]
+    rate: Bytes,
+    /// Print only warnings and errors, for cron
+    #[arg(long, short)]
+    quiet: bool,
+    /// Write time, size and duration of the backup to this file, if it is complete. For the textfile
+    /// collector of Prometheus' node_exporter
+    #[arg(long, value_name = "FILE")]
+    metrics_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Reads every byte, and needs no cluster. Prints the SHA-256 that an export of the same records has,
+so that a restored cluster can be compared with the backup.
+
+Example:
+  quorate backup verify /backups > records.sha256
+  quorate export | sha256sum --check records.sha256")]
+pub struct VerifyArgs {
+    /// Directory or s3://BUCKET/PATH with the backups
+    place: String,
+    #[command(flatten)]
+    backup: BackupArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Keeps the newest complete backups, whatever their age, and everything that is newer than the oldest
+of them. Incremental backups do not count. Backups of different key ranges are counted separately.
+Deletes unfinished backups when a complete one is an hour newer. Backups of other clusters in the same
+place are not touched.
+
+Example:
+  quorate backup create /backups && quorate backup prune /backups --keep 14")]
+pub struct PruneArgs {
+    /// Directory or s3://BUCKET/PATH with the backups
+    place: String,
+    /// Number of complete full backups to keep of each key range
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    keep: u32,
+    /// Print what would be deleted, and delete nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Print only errors, for cron
+    #[arg(long, short, conflicts_with = "dry_run")]
+    quiet: bool,
+}
+
+pub async fn run(command: BackupCommand, context: &Context) -> Result<(), Failure> {
+    match command {
+        BackupCommand::Create(args) => create(args, context).await,
+        BackupCommand::List { place } => list(&place, context).await,
+        BackupCommand::Verify(args) => verify(args, context).await,
+        BackupCommand::Prune(args) => prune(args, context).await,
+    }
+}
+
+/// Opens the storage of backups.
+pub fn open_store(place: &str) -> Result<Store, Failure> {
+    let store = Store::open(place, &|name| std::env::var(name).ok());
+    store.map_err(|reason| Failure::bad_input(format!("{place}: {reason}; nothing was changed")))
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Failure {
+        match &error {
+            StoreError::Directory(missing) if missing.kind() == io::ErrorKind::NotFound => {
+                Failure::not_found(error.to_string())
+            }
+            _ if error.is_temporary() => Failure::unreachable(error.to_string()),
+            _ => Failure::error(error.to_string()),
+        }
+    }
+}
+
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Failure {
+        match error {
+            ReadError::NotFound(reason) => Failure::not_found(reason),
+            ReadError::Ambiguous(reason) => Failure::bad_input(reason).with_kind("SEVERAL_BACKUPS"),
+            ReadError::Damaged { .. } => Failure::error(error.to_string()),
+            ReadError::Storage(error) => Failure::from(error).with_context("read the backups"),
+        }
+    }
+}
+
+async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
+    keep_new_files_private();
+    let started = Instant::now();
+    let store = open_store(&args.place)?;
+    store.prepare().await?;
+    let range = args.prefix.map_or(KeyRange::ALL, |prefix| KeyRange::of_prefix(prefix.as_bytes()));
+    let (cluster, nodes) = nodes(context).await?;
+    let first = &nodes[0];
+    let mut survey = Snapshots::new(first.kv.clone(), first.admin.clone()).survey(&range).await?;
+    // A shard without a quorum is copied as it is, but not one that the caller may not read.
+    let mut errors = survey.silent.iter().map(|(_, error)| error);
+    if let Some(error) = errors.find(|error| matches!(error, Error::PermissionDenied { .. })) {
+        return Err(unfinished(error.clone()));
+    }
+    let mixed = move_to_end_of_round(&mut survey, first, &range).await;
+    let defined = definitions_of(&first.admin, &range).await;
+    if let Err(error) = &defined {
+        let note = format!("the backup will lack keyspaces, rules and settings: {error}");
+        context.environment.notify(note);
+    }
+    let admin_of_all_keys = (range == KeyRange::ALL).then(|| first.admin.clone());
+    let previous = match args.incremental {
+        true => {
+            let found = reader::to_continue(&store, cluster, &range, &survey).await?;
+            if found.is_none() {
+                let note = "no complete backup of these keys is recent enough to continue it; this one is a full copy";
+                context.environment.notify(note);
+            }
+            found
+        }
+        false => None,
+    };
+    let rate = args.rate.0.saturating_mul(nodes.len() as u64);
+    let bytes_expected = defined.as_ref().ok().map(|defined| defined.bytes).filter(|_| previous.is_none());
+    check_rate(&survey, bytes_expected.unwrap_or_default(), rate, nodes.len())?;
+
+    let random = context.environment.ids().next().0;
+    let random = u32::from_be_bytes(random[12..].try_into().expect("four bytes were sliced"));
+    let at = survey.at;
+    let name = catalog::name_of(at, random);
+    let throttle = SnapshotThrottle::default();
+    throttle.set(rate);
+    let progress = (!args.quiet).then(|| Progress::start(&context.environment, "copied", bytes_expected));
+    let progress = Mutex::new(progress);
+    let report = |records, bytes| {
+        if let Some(progress) = &mut *progress.locked() {
+            progress.advance(records, bytes);
+        }
+    };
+    let copier = Copier {
+        nodes,
+        survey,
+        after: previous.as_ref().map(|previous| previous.manifest.timestamp).unwrap_or_default(),
+        store: &store,
+        folder: (cluster.to_string(), name.clone()),
+        throttle,
+        bytes_expected,
+        report: &report,
+        started,
+        bytes: 0.into(),
+        last_file: 0.into(),
+    };
+    let copied = copier.copy(&range).await;
+    if let Some(progress) = &*progress.locked() {
+        progress.clear();
+    }
+    let mut copied = copied.map_err(unfinished)?;
+    copied.outside.extend(mixed);
+    notify_of_full_copies(&copied, context);
+    let manifest = manifest(cluster, range, at, previous, copied, defined.ok());
+    let path = catalog::path(&manifest.cluster, &name, MANIFEST);
+    let written = store.write(&path, manifest.encode()).await;
+    written.map_err(|error| unfinished(error.of_copy(&format!("write {path}"))))?;
+    if let Some(admin) = admin_of_all_keys.filter(|_| manifest.is_complete()) {
+        record_in_cluster(&admin, at).await;
+    }
+    // It concerns the place, not this backup.
+    if let Some(warning) = store.warning().filter(|_| !args.quiet) {
+        context.environment.notify(warning);
+    }
+    if let Some(file) = args.metrics_file.filter(|_| manifest.is_complete()) {
+        let written = write_metrics(&file, &manifest, started.elapsed());
+        written.map_err(|error| {
+            Failure::error(format!("the backup is complete, but {}: {error}", file.display()))
+        })?;
+    }
+    if !args.quiet {
+        print_created(&name, &manifest, started.elapsed(), context)?;
+    }
+    if manifest.is_complete() {
+        return Ok(());
+    }
+    let problems = problems(&manifest).join("\n");
+    Err(Failure::new(EXIT_PARTIAL, format!("the backup was written, but it is not complete:\n{problems}")))
+}
+
+/// Tells the console the time of the backup. The backup is complete without that, and earlier releases refuse it.
+async fn record_in_cluster(admin: &Admin, at: Timestamp) {
+    let (name, value) = (LAST_BACKUP_SETTING.to_owned(), Some(at.wall_ms().to_string()));
+    let _ = admin.arrange(Arrangement::SetSetting { name, value }, Some(STATUS_WAIT)).await;
+}
+
+/// In a standby, selects a timestamp at which all writes of its source are whole. Returns the problem if there is none.
+async fn move_to_end_of_round(survey: &mut Survey, node: &Node, range: &KeyRange) -> Option<Outside> {
+    if !reading::is_standby(&node.kv, &node.admin, range).await {
+        return None;
+    }
+    let reason = match reading::end_of_round(&node.kv, &node.admin, range).await {
+        Ok(Some(at)) => {
+            survey.at = at;
+            return None;
+        }
+        Ok(None) => reading::MIXED.to_owned(),
+        Err(error) => format!("the end of a round of the standby is not known: {error}"),
+    };
+    let KeyRange { start, end } = range.clone();
+    Some(Outside { start, end, to: survey.at, reason, may_miss_writes: false })
+}
+
+fn notify_of_full_copies(copied: &Copied, context: &Context) {
+    if let Some((range, reason)) = copied.in_full.first() {
+        let count = counted(copied.in_full.len() as u64, "range");
+        let note = format!("{count} had to be copied in full, for example keys {range}: {reason}");
+        context.environment.notify(note);
+    }
+}
+
+/// Describes what was copied.
+fn manifest(
+    cluster: ClusterId,
+    range: KeyRange,
+    at: Timestamp,
+    previous: Option<Backup>,
+    copied: Copied,
+    defined: Option<Defined>,
+) -> Manifest {
+    // If everything was copied in full, older programs can restore it too.
+    let previous = previous.filter(|_| copied.files.iter().any(|file| !file.is_full()));
+    let mut etcd_keyspaces = copied.etcd_keyspaces;
+    if let Some(previous) = &previous {
+        etcd_keyspaces.extend(previous.manifest.all_etcd_keyspaces());
+    }
+    let mut needs = needs_of(&etcd_keyspaces);
+    needs.extend(previous.is_some().then(|| NEEDS_CHANGES.to_owned()));
+    needs.extend(copied.has_ttls.then(|| NEEDS_TTL.to_owned()));
+    Manifest {
+        format: FORMAT,
+        needs,
+        program: env!("CARGO_PKG_VERSION").to_owned(),
+        cluster: cluster.to_string(),
+        timestamp: at,
+        time: catalog::time_of(at),
+        start: range.start,
+        end: range.end,
+        previous: previous.map(|previous| previous.folder.name),
+        files: copied.files,
+        missing: copied.missing,
+        outside: copied.outside,
+        etcd_keyspaces: etcd_keyspaces.into_iter().collect(),
+        definitions_complete: defined.is_some(),
+        definitions: defined.map(|defined| defined.calls).unwrap_or_default(),
+    }
+}
+
+/// What a program must support to restore these keyspaces of etcd clients.
+fn needs_of(etcd_keyspaces: &BTreeSet<String>) -> Vec<String> {
+    let needs = etcd_keyspaces.iter().map(|name| match name.as_str() {
+        ETCD_KEYSPACE => NEEDS_ETCD,
+        _of_tenant => NEEDS_TENANTS,
+    });
+    needs.collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
+}
+
+fn write_metrics(file: &Path, manifest: &Manifest, took: Duration) -> io::Result<()> {
+    let metrics = [
+        (
+            "backup_timestamp_seconds",
+            "Time of the newest complete backup",
+            manifest.timestamp.wall_ms() as f64 / 1_000.0,
+        ),
+        ("backup_size_bytes", "Size of the newest complete backup", manifest.bytes() as f64),
+        ("backup_duration_seconds", "Duration of the newest complete backup", took.as_secs_f64()),
+    ];
+    write_gauges(file, &metrics)
+}
+
+/// Writes names, help texts and values for Prometheus. Replaces the file at once, since it can be read at any time. The
+/// reader is another user.
+pub(crate) fn write_gauges(file: &Path, gauges: &[(&str, &str, f64)]) -> io::Result<()> {
+    let lines = gauges.iter().map(|(name, help, value)| {
+        let name = format!("quorate_{name}");
+        format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n")
+    });
+    DiskFiles.write_atomically(file, lines.collect::<String>().as_bytes())?;
+    fs::set_permissions(file, Permissions::from_mode(0o644))
+}
+
+fn unfinished(error: Error) -> Failure {
+    let remedy = match &error {
+        Error::PermissionDenied { .. } => {
+            "a backup needs the level operate and the right to read all of its keys"
+        }
+        _ => "the backup is unfinished and cannot be restored; repeat the command",
+    };
+    let failure = Failure::from(error);
+    Failure { message: failure.message.map(|message| format!("{message}; {remedy}")), ..failure }
+}
+
+/// The cluster, and clients that begin at each node that answers.
+async fn nodes(context: &Context) -> Result<(ClusterId, Vec<Node>), Failure> {
+    let status = context.admin()?.cluster(STATUS_WAIT).await?;
+    let given = context.endpoints();
+    let mut clusters = status.nodes.values().map(|node| node.cluster);
+    let cluster = clusters.next().expect("the status has at least one node");
+    if clusters.any(|other| other != cluster) {
+        let reason = "the nodes in --endpoints belong to different clusters; nothing was written";
+        return Err(Failure::bad_input(reason));
+    }
+    let nodes = status.nodes.values().map(|node| {
+        let address = node.member.client_address.clone();
+        let endpoints = [vec![address.clone()], given.clone()].concat();
+        let (kv, admin) = context.clients_of(cluster, endpoints)?;
+        Ok(Node { address, kv, admin })
+    });
+    Ok((cluster, nodes.collect::<Result<_, Failure>>()?))
+}
+
+/// What placement knows about the cluster.
+struct Defined {
+    /// The calls that create the keyspaces, rules and settings.
+    calls: Vec<String>,
+    /// Bytes of keys and values in the shards of the range.
+    bytes: u64,
+}
+
+async fn definitions_of(admin: &Admin, range: &KeyRange) -> crate::error::Result<Defined> {
+    let keyspaces = admin.keyspaces(None).await?;
+    let overview = admin.overview(OverviewQuery { shards: true }, None).await?;
+    let shards = overview.shards.iter().filter(|shard| shard.shard.range.overlaps(range));
+    let bytes = shards.filter_map(|shard| Some(shard.report.as_ref()?.size.bytes)).sum();
+    Ok(Defined { calls: definitions::encode(keyspaces, overview), bytes })
+}
+
+/// Refuses a backup that cannot end before the values that it reads are removed.
+fn check_rate(survey: &Survey, bytes: u64, rate: u64, nodes: usize) -> Result<(), Failure> {
+    let needed = rate_needed(bytes, time_limit(survey.history_ms));
+    if needed <= rate {
+        return Ok(());
+    }
+    let each = (needed / nodes as u64).div_ceil(1 << 20);
+    Err(Failure::bad_input(format!(
+        "the shards have {}, which must be read in {} s; nothing was written; use --rate {each}MiB, or back up one \
+         --prefix at a time",
+        HumanBytes(bytes),
+        time_limit(survey.history_ms).as_secs()
+    )))
+}
+
+fn print_created(name: &str, manifest: &Manifest, took: Duration, context: &Context) -> Result<(), Failure> {
+    let (records, size) = (manifest.records(), manifest.bytes());
+    let timestamp = text::timestamp(manifest.timestamp);
+    let is_complete = manifest.is_complete();
+    let object = json!({
+        "backup": name, "complete": is_complete, "timestamp": timestamp, "records": records, "bytes": size,
+        "seconds": took.as_secs_f64(), "previous": manifest.previous,
+    });
+    let state = if is_complete { "complete" } else { "not complete" };
+    let records = match manifest.changes_since() {
+        Some(since) => format!("{} since {}", counted(records, "change"), catalog::time_of(since)),
+        None => counted(records, "record"),
+    };
+    let line = format!(
+        "backup {name} is {state}: {records}, {} in {:.1} s, at timestamp {timestamp}",
+        HumanBytes(size),
+        took.as_secs_f64()
+    );
+    context.print_result(object, &line)
+}
+
+/// What a backup lacks, one line for each problem.
+pub fn problems(manifest: &Manifest) -> Vec<String> {
+    let lack = match manifest.previous {
+        Some(_) => "have no changes since the backup before",
+        None => "are missing",
+    };
+    let missing = manifest.missing.iter().map(|part| {
+        let range = KeyRange { start: part.start.clone(), end: part.end.clone() };
+        format!("  keys {range} {lack}: {}", part.reason)
+    });
+    let outside = manifest.outside.iter().map(|part| {
+        let range = KeyRange { start: part.start.clone(), end: part.end.clone() };
+        let writes = if part.may_miss_writes { "; acknowledged writes may be missing" } else { "" };
+        format!("  keys {range} are as of {}{writes}: {}", catalog::time_of(part.to), part.reason)
+    });
+    let definitions = (!manifest.definitions_complete)
+        .then(|| "  keyspaces, rules and settings are missing: placement did not return them".to_owned());
+    missing.chain(outside).chain(definitions).collect()
+}
+
+async fn list(place: &str, context: &Context) -> Result<(), Failure> {
+    let store = open_store(place)?;
+    let folders = catalog::folders(store.list().await.map_err(ReadError::from)?);
+    if folders.is_empty() {
+        context.environment.notify(format!("{place}: there is no backup"));
+    }
+    let mut table = table(&["BACKUP", "STATE", "RECORDS", "SIZE", "KIND", "KEYS", "CLUSTER"]);
+    let mut objects = Vec::new();
+    // The moments at which an incremental backup of the same cluster and keys can begin.
+    let mut moments: HashMap<(&str, KeyRange), BTreeSet<Timestamp>> = HashMap::new();
+    let mut manifests = reader::manifests(&store, folders.iter().collect());
+    while let Some((folder, manifest)) = manifests.next().await {
+        let manifest = match manifest {
+            Err(ReadError::Damaged { .. }) => None,
+            manifest => Some(manifest?),
+        };
+        let state = match &manifest {
+            None if folder.is_finished => "damaged",
+            None => "unfinished",
+            Some(manifest) => {
+                let moments = moments.entry((&folder.cluster, manifest.range())).or_default();
+                let since = manifest.changes_since();
+                match since.is_none_or(|since| moments.range(since..).next().is_some()) {
+                    false => "damaged",
+                    true if manifest.is_complete() => {
+                        moments.insert(manifest.timestamp);
+                        "complete"
+                    }
+                    true => "partial",
+                }
+            }
+        };
+        objects.push(listed(folder, state, manifest.as_ref()));
+        let shown = |text: fn(&Manifest) -> String| manifest.as_ref().map(text).unwrap_or_default();
+        table.add_row([
+            folder.name.clone(),
+            state.to_owned(),
+            shown(|manifest| manifest.records().to_string()),
+            shown(|manifest| HumanBytes(manifest.bytes()).to_string()),
+            shown(|manifest| {
+                if manifest.changes_since().is_some() { "incremental" } else { "full" }.to_owned()
+            }),
+            shown(|manifest| keys(&manifest.range())),
+            folder.cluster.clone(),
+        ]);
+    }
+    context.print_result(json!({ "backups": objects }), &table.to_string())
+}
+
+fn keys(range: &KeyRange) -> String {
+    let (start, end) = render::bounds(range);
+    if *range == KeyRange::ALL { "all".to_owned() } else { format!("{start} to {end}") }
+}
+
+fn listed(folder: &Folder, state: &str, manifest: Option<&Manifest>) -> Json {
+    let mut object = json!({
+        "backup": folder.name, "cluster": folder.cluster, "state": state,
+        "records": manifest.map(Manifest::records), "bytes": manifest.map(Manifest::bytes),
+        "timestamp": manifest.map(|manifest| text::timestamp(manifest.timestamp)),
+        "previous": manifest.and_then(|manifest| manifest.previous.as_ref()),
+    });
+    if let (Some(Manifest { start, end, .. }), Some(object)) = (manifest, object.as_object_mut()) {
+        text::insert_bytes(object, "start", start);
+        if let Some(end) = end {
+            text::insert_bytes(object, "end", end);
+        }
+    }
+    object
+}
+
+async fn verify(args: VerifyArgs, context: &Context) -> Result<(), Failure> {
+    let store = open_store(&args.place)?;
+    let chain = args.backup.open(&args.place, &store, WantedKeys::All).await?;
+    let (hash, records) = hash_of(&store, &chain, context).await?;
+    let Backup { folder, manifest } = chain.last();
+    let (name, timestamp) = (&folder.name, text::timestamp(chain.at));
+    let problems = problems(manifest);
+    let object = json!({
+        "backup": name, "complete": problems.is_empty(), "timestamp": timestamp, "records": records,
+        "sha256": hash,
+    });
+    let records = counted(records, "record");
+    context.environment.notify(format!("backup {name} is undamaged: {records} at timestamp {timestamp}"));
+    // The form that `sha256sum --check` reads.
+    context.print_result(object, &format!("{hash}  -"))?;
+    if !problems.is_empty() {
+        context.environment.notify(format!("the backup is not complete:\n{}", problems.join("\n")));
+    }
+    Ok(())
+}
+
+/// Reads all files. Returns the SHA-256 of the lines that an export prints for the same records, and their number.
+async fn hash_of(store: &Store, chain: &Chain, context: &Context) -> Result<(String, u64), Failure> {
+    chain.definitions().map_err(|reason| Failure::error(format!("{MANIFEST} is damaged: {reason}")))?;
+    let (mut hash, mut count) = (Sha256::new(), 0);
+    let sections = chain.sections(&chain.last().manifest.range());
+    let parts = sections.iter().flat_map(|section| &section.parts);
+    let bytes = parts.map(|part| part.full.1.bytes).sum();
+    let mut progress = Progress::start(&context.environment, "checked", Some(bytes));
+    for section in &sections {
+        let changes = state::changes(store, chain, section).await?;
+        for part in &section.parts {
+            let mut reader = PartReader::open(store, part, &changes).await?;
+            let before = count;
+            while let Some(batch) = reader.batch()? {
+                count += batch.len() as u64;
+                for record in &batch {
+                    hash.update(records::format(
+                        &record.key,
+                        record.value.as_deref().unwrap_or_default(),
+                        record.ttl,
+                        None,
+                    ));
+                    hash.update("\n");
+                }
+            }
+            progress.advance(count - before, part.full.1.bytes);
+        }
+    }
+    progress.clear();
+    Ok((format!("{:x}", hash.finalize()), count))
+}
+
+async fn prune(args: PruneArgs, context: &Context) -> Result<(), Failure> {
+    let store = open_store(&args.place)?;
+    let cluster = match context.global.cluster {
+        Some(cluster) => cluster,
+        None => context.admin()?.status(None).await?.cluster,
+    };
+    let candidates = reader::candidates(&store).await?;
+    let deletable = catalog::deletable(&candidates, cluster, args.keep as usize);
+    let names: Vec<&str> = deletable.iter().map(|folder| folder.name.as_str()).collect();
+    if !args.dry_run {
+        for folder in &deletable {
+            // Without its manifest, a backup that is half deleted cannot be taken for a complete one.
+            let manifest = folder.path(MANIFEST);
+            for file in [&manifest].into_iter().chain(folder.files.iter().filter(|file| **file != manifest)) {
+                let deleted = store.delete(file).await;
+                deleted.map_err(|error| Failure::from(error).with_context(format!("delete {file}")))?;
+            }
+        }
+    }
+    if args.quiet {
+        return Ok(());
+    }
+    let action = if args.dry_run { "would delete" } else { "deleted" };
+    let line = format!("{action} {}", counted(names.len() as u64, "backup"));
+    let lines = [&[line][..], &names.iter().map(|name| format!("  {name}")).collect::<Vec<_>>()].concat();
+    context.print_result(json!({ "deleted": names, "dry_run": args.dry_run }), &lines.join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_moment_has_a_time_zone() {
+        let expected = Timestamp::from_wall(1_766_196_003_500);
+        for text in [
+            "2025-12-20T02:00:03.5Z",
+            "2025-12-20 02:00:03.500Z",
+            "2025-12-20T04:00:03.5+02:00",
+            "2025-12-19 21:30:03.5-04:30",
+            &expected.0.to_string(),
+        ] {
+            assert_eq!(parse_moment(text), Ok(expected), "{text}");
+        }
+        for text in ["2025-12-20 02:00:03", "2025-12-20T02:00:03.5", "2025-12-20", "1969-12-31T23:00:00Z", ""]
+        {
+            assert!(parse_moment(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,418 @@
+//! `quorate export`: writes records as JSON Lines, in key order.
+//!
+//! An interrupted export continues after the last complete line of its file.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use futures::stream;
+use futures::stream::StreamExt;
+
+use crate::client::kv::{ReadOptions, ScanOptions};
+use crate::commands::common::consistency::Moment;
+use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::failure::{Failure, Retry};
+use crate::commands::common::progress::Progress;
+use crate::commands::common::records::{Line, Record};
+use crate::commands::common::render::counted;
+use crate::commands::common::{records, text};
+use crate::commands::copies::keyspace_map::KeyspaceMap;
+use crate::commands::copies::output::Output;
+use crate::commands::copies::record_mapper;
+use crate::commands::data::keys::{EncodingArgs, RangeArgs};
+use crate::standby::reading;
+use crate::types::command::shell_word;
+use crate::types::keyspace::{Keyspace, KeyspaceName, Layout, outside_etcd};
+use crate::types::request::{KeyVersion, ReadKind};
+use crate::types::standby::is_internal_key;
+use crate::types::{Key, KeyRange, Timestamp, Ttl};
+
+/// Time limit for loading the keyspaces, if they are needed only for a warning.
+const KEYSPACES_WAIT: Duration = Duration::from_secs(3);
+/// Names of standard output. It is never replaced, even if it is a regular file: the shell has opened it.
+const STANDARD_OUTPUT: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The file is JSON Lines in UTF-8, with one object on each line:
+  {\"key\": TEXT, \"value\": TEXT}
+Binary data is base64 in key_base64 and value_base64 instead. `import` reads this format.
+
+With --keyspaces, the file also defines the keyspaces, and an import creates them if they are
+missing. Always use it for clusters with keyspaces. Without it, records of a hash keyspace can be
+read only in a cluster that has the same keyspace.
+
+The keys of etcd clients are included, for a new cluster. --without-etcd leaves them out.
+
+A regular file appears under its name when it is complete; until then, the records are in
+FILE.partial. Only the owner can read new files.
+
+After an error, the command exits with 1 or 2 and prints the command that continues the export.
+
+Each shard is read as of one moment, but different shards at different moments. With --at now, all
+shards are read at one timestamp, which is printed. It includes every write that was acknowledged
+before. With --at TIMESTAMP, the same data is exported again. Shards keep replaced values for 10
+minutes, so the export must end in that time. A standby is read at the end of its last round, unless
+--follower is given or --at names another time.
+
+Example:
+  quorate export all.jsonl --keyspaces
+  quorate export users.jsonl --prefix user/
+  quorate export orders.jsonl --keyspace orders
+  quorate export all.jsonl --resume
+  quorate export all.jsonl --at now
+  quorate export | gzip > all.jsonl.gz")]
+pub struct ExportArgs {
+    /// File to write; - writes standard output
+    #[arg(default_value = "-")]
+    file: String,
+    #[command(flatten)]
+    range: RangeArgs,
+    /// Export only this keyspace, with keys relative to it
+    #[arg(long, value_name = "NAME")]
+    keyspace: Option<KeyspaceName>,
+    /// Include the definitions of the keyspaces, so that an import can create them
+    #[arg(long, conflicts_with = "keyspace")]
+    keyspaces: bool,
+    /// Leave out the keys of etcd clients
+    #[arg(long, conflicts_with = "keyspace")]
+    without_etcd: bool,
+    /// Continue the partial file of an interrupted export
+    #[arg(long)]
+    resume: bool,
+    /// Read all shards at one moment: `now`, a time ago such as 5m, a date such as 2026-12-20T02:00:03Z, or the timestamp
+    /// of an earlier export
+    #[arg(long, value_name = "MOMENT", value_parser = Moment::parse)]
+    at: Option<Moment>,
+    /// Read from any replica. The result can be outdated by any time
+    #[arg(long)]
+    follower: bool,
+    #[command(flatten)]
+    encoding: EncodingArgs,
+}
+
+impl ExportArgs {
+    /// The timestamp for all shards, after `now` or a time ago was replaced by one.
+    fn timestamp(&self) -> Option<Timestamp> {
+        match self.at {
+            Some(Moment::At(at)) => Some(at),
+            Some(Moment::Now | Moment::Ago(_)) | None => None,
+        }
+    }
+
+    fn at_flag(&self) -> Option<(&'static str, String)> {
+        self.timestamp().map(|at| ("at", text::timestamp(at)))
+    }
+
+    fn is_to_standard_output(&self) -> bool {
+        STANDARD_OUTPUT.contains(&self.file.as_str())
+    }
+}
+
+pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure> {
+    if args.resume && args.is_to_standard_output() {
+        return Err(Failure::bad_input("--resume needs a FILE: standard output cannot be continued"));
+    }
+    if args.resume && args.at.is_some() && args.timestamp().is_none() {
+        let reason = "--resume needs the timestamp of the interrupted export, not --at now or a time ago";
+        return Err(Failure::bad_input(reason));
+    }
+    let range = args.range.range(&args.encoding)?;
+    let scope = Scope::of(&args, range, context).await?;
+    let mut range = scope.stored_range();
+    if let Some(at) = end_of_round(&args, &range, context).await? {
+        args.at = Some(Moment::At(at));
+    }
+    if let Some(moment) = args.at {
+        args.at = Some(Moment::At(match moment {
+            Moment::Now => context.snapshots()?.now(&range).await?,
+            Moment::Ago(_) | Moment::At(_) => moment.timestamp(&context.kv()?, range.clone()).await?,
+        }));
+    }
+    let mut target = Target::open(&args, &scope)?;
+    match &target.last_key {
+        Some(last) => range.start = range.start.max(after(last)),
+        None if args.keyspaces => target.write(&scope.definitions(), context)?,
+        None => {}
+    }
+    let mut progress = Progress::start(&context.environment, "exported", None);
+    let copying = copy(&args, &scope, range.clone(), &mut target, &mut progress, context);
+    let result = until_interrupted(copying).await;
+    progress.clear();
+    match result {
+        Ok(()) => {
+            if let Some(output) = target.output {
+                output.finish()?;
+            }
+            let at = args.timestamp().map(|at| format!(" at timestamp {}", text::timestamp(at)));
+            context.environment.notify(progress.summary() + &at.unwrap_or_default());
+            Ok(())
+        }
+        // Standard output was closed by its reader.
+        Err(failure) if failure.message.is_none() => Err(failure),
+        // Continuing would fail with the same error, for example because the caller may not read the keys.
+        Err(failure) if progress.records() == 0 && failure.retry == Some(Retry::AfterChange) => Err(failure),
+        Err(failure) => {
+            let records = counted(progress.records(), "record");
+            let next = next_step(&args, &scope, &range, &target, context);
+            let failure = failure.with_context(format!("after {records}"));
+            Err(Failure { message: failure.message.map(|message| format!("{message}; {next}")), ..failure })
+        }
+    }
+}
+
+/// The timestamp for an export of a standby, at which all writes of its source are whole.
+async fn end_of_round(
+    args: &ExportArgs,
+    range: &KeyRange,
+    context: &Context,
+) -> Result<Option<Timestamp>, Failure> {
+    let (kv, admin) = (context.kv()?, context.admin()?);
+    let is_latest = args.at.map_or(!args.follower && !args.resume, |at| at == Moment::Now);
+    if !is_latest || !reading::is_standby(&kv, &admin, range).await {
+        return Ok(None);
+    }
+    let reason = match reading::end_of_round(&kv, &admin, range).await {
+        Ok(Some(at)) => return Ok(Some(at)),
+        Ok(None) => reading::MIXED.to_owned(),
+        Err(error) => format!("the export can have a part of a round of the standby: {error}"),
+    };
+    context.environment.notify(reason);
+    Ok(None)
+}
+
+async fn copy(
+    args: &ExportArgs,
+    scope: &Scope,
+    range: KeyRange,
+    target: &mut Target,
+    progress: &mut Progress<'_>,
+    context: &Context,
+) -> Result<(), Failure> {
+    if range.is_empty() {
+        return target.flush(context);
+    }
+    let parts = if args.without_etcd { outside_etcd(&range) } else { vec![range] };
+    let (kv, snapshots) = (context.kv()?, context.snapshots()?);
+    let mut pages = stream::iter(parts).flat_map(|part| {
+        let read = if args.follower { ReadKind::Follower } else { ReadKind::Linearizable };
+        let options = ScanOptions { options: ReadOptions { read, deadline: None }, ..ScanOptions::of(part) };
+        match args.timestamp() {
+            Some(at) => snapshots.scan(options, at),
+            None => kv.scan(options),
+        }
+    });
+    while let Some(page) = pages.next().await {
+        let mut page = page?;
+        let last_key = page.items.last().map(|item| item.key.clone());
+        for KeyVersion { key, value, ttl, .. } in page.take_versions() {
+            let Some(mut line) = scope.line(&key, &value.unwrap_or_default(), ttl) else {
+                continue;
+            };
+            line.push('\n');
+            target.write(&line, context)?;
+            progress.advance(1, line.len() as u64);
+        }
+        // Only flushed records count as written. An export that continues after a lost record would omit it.
+        target.flush(context)?;
+        target.last_key = last_key.or(target.last_key.take());
+    }
+    Ok(())
+}
+
+/// The exported records and the form of their keys.
+enum Scope {
+    /// Records in a range of stored keys, with their stored keys. `keyspaces` are those that the file defines.
+    Stored { range: KeyRange, keyspaces: KeyspaceMap },
+    /// Records of one keyspace, with keys relative to it.
+    Within { range: KeyRange, keyspace: Keyspace },
+}
+
+impl Scope {
+    async fn of(args: &ExportArgs, range: KeyRange, context: &Context) -> Result<Scope, Failure> {
+        if let Some(name) = &args.keyspace {
+            let keyspace = record_mapper::keyspace_named(name, context).await?;
+            return Ok(Scope::Within { range, keyspace });
+        }
+        if !args.keyspaces {
+            warn_of_hash_keyspaces(&range, context).await?;
+            return Ok(Scope::Stored { range, keyspaces: KeyspaceMap::default() });
+        }
+        let mut definitions = context.admin()?.keyspaces(None).await?;
+        definitions.retain(|known| !(args.without_etcd && known.keyspace.is_for_etcd()));
+        Ok(Scope::Stored { range, keyspaces: KeyspaceMap::new(definitions) })
+    }
+
+    /// Definitions of all exported keyspaces that can have keys in the range, one on each line.
+    fn definitions(&self) -> String {
+        let Scope::Stored { range, keyspaces } = self else {
+            return String::new();
+        };
+        let lines = keyspaces.inside(range).map(records::format_keyspace);
+        lines.map(|line| line + "\n").collect()
+    }
+
+    /// The range of stored keys to read. Keys of any range can be in every bucket of a hash keyspace.
+    fn stored_range(&self) -> KeyRange {
+        match self {
+            Scope::Stored { range, .. } => range.clone(),
+            Scope::Within { range, keyspace } => match keyspace.layout {
+                Layout::Ordered => keyspace.stored_range(range),
+                Layout::Hash(_) => keyspace.range(),
+            },
+        }
+    }
+
+    fn line(&self, stored: &Key, value: &[u8], ttl: Option<Ttl>) -> Option<String> {
+        match self {
+            Scope::Stored { .. } if is_internal_key(stored) => None,
+            Scope::Stored { keyspaces, .. } => {
+                let keyspace = keyspaces.hash_keyspace_of(stored);
+                let name = keyspace.map(|keyspace| &keyspace.name);
+                Some(records::format(stored, value, ttl, name))
+            }
+            Scope::Within { range, keyspace } => {
+                let key = keyspace.user_key(stored).filter(|key| range.contains(key))?;
+                Some(records::format(&key, value, ttl, None))
+            }
+        }
+    }
+
+    /// The stored key of a record that this export has written.
+    fn stored_key(&self, record: Record) -> Key {
+        match self {
+            Scope::Stored { .. } => record.key,
+            Scope::Within { keyspace, .. } => keyspace.stored_key(&record.key),
+        }
+    }
+}
+
+/// An export without the definitions of hash keyspaces is complete, but another cluster cannot read their records.
+async fn warn_of_hash_keyspaces(range: &KeyRange, context: &Context) -> Result<(), Failure> {
+    // Records can be read while placement is unavailable.
+    let Ok(definitions) = context.admin()?.keyspaces(Some(KEYSPACES_WAIT)).await else {
+        return Ok(());
+    };
+    let keyspaces = KeyspaceMap::new(definitions);
+    let mut hash = keyspaces.inside(range).filter(|keyspace| keyspace.layout != Layout::Ordered);
+    if let Some(Keyspace { name, .. }) = hash.next() {
+        context.environment.notify(format!(
+            "the export has records of the hash keyspace {name}, but not its definition; to import them into another \
+             cluster, add --keyspaces"
+        ));
+    }
+    Ok(())
+}
+
+/// How to continue after an error: the end of the error message.
+fn next_step(
+    args: &ExportArgs,
+    scope: &Scope,
+    range: &KeyRange,
+    target: &Target,
+    context: &Context,
+) -> String {
+    if target.output.as_ref().is_some_and(Output::is_resumable) {
+        return format!("to continue: {}", resume_command(args, context));
+    }
+    let Some(last_key) = &target.last_key else {
+        return "repeat the command".to_owned();
+    };
+    let rest = KeyRange { start: after(last_key), end: range.end.clone() };
+    let rest = match scope {
+        Scope::Stored { .. } => rest,
+        Scope::Within { keyspace, .. } if keyspace.layout == Layout::Ordered => keyspace.user_range(&rest),
+        Scope::Within { .. } => {
+            return "repeat the command, or export to a regular file, which can be continued".to_owned();
+        }
+    };
+    let mut flags = keyspace_flag(args);
+    flags.push(("start", hex(&rest.start)));
+    flags.extend(rest.end.as_ref().map(|end| ("end", hex(end))));
+    flags.extend(args.at_flag());
+    let command = format!("export --hex{}{}", etcd_flag(args), follower_flag(args));
+    format!("to get the remaining records: {}", context.command(&command, &flags))
+}
+
+/// The same export with `--resume`.
+fn resume_command(args: &ExportArgs, context: &Context) -> String {
+    let keyspaces = if args.keyspaces { " --keyspaces" } else { "" };
+    let (encoding, freshness) = (args.encoding.flag(), follower_flag(args));
+    let (file, etcd) = (shell_word(&args.file), etcd_flag(args));
+    let command = format!("export {file} --resume{keyspaces}{etcd}{encoding}{freshness}");
+    let mut flags = [keyspace_flag(args), args.range.flags()].concat();
+    flags.extend(args.at_flag());
+    context.command(&command, &flags)
+}
+
+fn follower_flag(args: &ExportArgs) -> &'static str {
+    if args.follower { " --follower" } else { "" }
+}
+
+fn etcd_flag(args: &ExportArgs) -> &'static str {
+    if args.without_etcd { " --without-etcd" } else { "" }
+}
+
+fn keyspace_flag(args: &ExportArgs) -> Vec<(&'static str, String)> {
+    args.keyspace.iter().map(|name| ("keyspace", name.to_string())).collect()
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The first key after `key`.
+fn after(key: &[u8]) -> Key {
+    Bytes::from([key, &[0]].concat())
+}
+
+/// The destination of the lines.
+struct Target {
+    /// `None` for standard output.
+    output: Option<Output>,
+    /// The stored key of the last record that was flushed.
+    last_key: Option<Key>,
+}
+
+impl Target {
+    fn open(args: &ExportArgs, scope: &Scope) -> Result<Target, Failure> {
+        let name = Path::new(&args.file);
+        if args.is_to_standard_output() {
+            return Ok(Target { output: None, last_key: None });
+        }
+        if !args.resume {
+            return Ok(Target { output: Some(Output::create(name)?), last_key: None });
+        }
+        let (output, last_line) = Output::resume(name)?;
+        let last = last_line.map(|line| records::parse(&line)).transpose();
+        let last = last.map_err(|reason| {
+            let name = name.display();
+            Failure::bad_input(format!("{name}.partial is not an export; its last line is invalid: {reason}"))
+        })?;
+        let (output, last_key) = match last {
+            Some(Line::Record(record)) => (output, Some(scope.stored_key(record))),
+            // Some definitions may be missing, so the file is written from the start.
+            Some(Line::Keyspace(_)) | None => {
+                drop(output);
+                (Output::create(name)?, None)
+            }
+        };
+        Ok(Target { output: Some(output), last_key })
+    }
+
+    fn write(&mut self, line: &str, context: &Context) -> Result<(), Failure> {
+        match &mut self.output {
+            None => context.environment.print(line),
+            Some(output) => output.write(line.as_bytes()),
+        }
+    }
+
+    fn flush(&mut self, context: &Context) -> Result<(), Failure> {
+        match &mut self.output {
+            None => context.environment.flush(),
+            Some(output) => output.flush(),
+        }
+    }
+}

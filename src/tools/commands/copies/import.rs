@@ -1,0 +1,540 @@
+//! `quorate import`: stores the records of a JSON Lines file.
+//!
+//! A regular file is checked completely before the first write. Standard input is checked while it is stored,
+//! so records before an invalid line are stored. Records are first mapped to their stored keys, which
+//! determine the shard. Records of one shard share a write. Writes run concurrently, but records with the
+//! same key are stored in file order. Storing a record twice is harmless, so an interrupted import continues
+//! at the first line that may be missing.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::File;
+use std::io;
+use std::io::Read;
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use serde_json::json;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::client::Kv;
+use crate::client::kv::WriteOptions;
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::{EXIT_ERROR, Failure};
+use crate::commands::common::progress::Progress;
+use crate::commands::common::records::{Line, Record};
+use crate::commands::common::text;
+use crate::commands::copies::etcd_import::EtcdImport;
+use crate::commands::copies::lines::Item;
+use crate::commands::copies::record_mapper::RecordMapper;
+use crate::commands::copies::{etcd_import, lines};
+use crate::error::{Advice, Effect, Error};
+use crate::types::command::shell_word;
+use crate::types::keyspace::{Keyspace, KeyspaceName};
+use crate::types::request::Operation;
+use crate::types::{Key, KeyRange};
+
+/// Time limit of a write including retries. Longer than any failover.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Limit of records that are read but not sent. Full: reading waits.
+const RECORDS_WAITING_MAX: usize = 64;
+/// The rate limit applies to this period, since timers are too coarse for single records.
+const RATE_WINDOW: Duration = Duration::from_millis(50);
+/// Maximum number of records in one write.
+const BATCH_RECORDS_MAX: usize = 128;
+/// Maximum length of the lines in one write. A longer record is sent alone.
+const BATCH_BYTES_MAX: u64 = 256 * 1024;
+/// Concurrent writes. Full: records wait in batches.
+const WRITES_MAX: usize = 64;
+/// Concurrent writes to one shard: some are in transit while the shard applies others.
+const WRITES_OF_A_SHARD_MAX: usize = 4;
+/// Maximum length of all lines that are being stored. Full: reading waits.
+const BUSY_BYTES_MAX: u64 = 32 * 1024 * 1024;
+
+#[derive(Debug, Clone, Args)]
+#[command(after_help = "\
+The file is JSON Lines in UTF-8 or UTF-16, with one object on each line:
+  {\"key\": TEXT, \"value\": TEXT}
+Binary data is base64 in key_base64 and value_base64 instead. Import reads the output of `export`,
+`scan -o json` and `get -o json`. JSON arrays, CSV and compressed files are refused.
+
+If the file was written by `export --keyspaces`, missing keyspaces are created. With --keyspace,
+keys are relative to the keyspace, as `export --keyspace` writes them.
+
+Keys of etcd clients are imported as by a restore: into a cluster whose etcd API was not used yet, and
+the API answers UNAVAILABLE until the end. --without-etcd leaves them out.
+
+Each request is retried for up to --timeout (60s). After an error, the command exits with 1, 2 or 3
+and prints the command that continues the import. Storing a record twice is harmless.
+
+Example:
+  quorate import users.jsonl
+  quorate import orders.jsonl --keyspace orders
+  quorate import users.jsonl --rate 500 --from-line 1201
+  zcat users.jsonl.gz | quorate import -")]
+pub struct ImportArgs {
+    /// File to read; - reads standard input
+    file: String,
+    /// Store the records in this keyspace
+    #[arg(long, value_name = "NAME")]
+    keyspace: Option<KeyspaceName>,
+    /// Leave out the keys of etcd clients
+    #[arg(long)]
+    without_etcd: bool,
+    /// Maximum number of records that are being stored at the same time
+    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=4096))]
+    in_flight: u64,
+    /// Maximum number of records per second
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    rate: Option<u64>,
+    /// First line to import, to continue an interrupted import
+    #[arg(long, value_name = "LINE", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    from_line: u64,
+}
+
+/// Why the import stops early.
+#[derive(Debug)]
+enum Stop {
+    BadLine {
+        line: u64,
+        failure: Failure,
+    },
+    Unreadable(io::Error),
+    Refused {
+        line: u64,
+        key: Key,
+        error: Error,
+    },
+    /// All records are stored, but etcd clients cannot use theirs yet.
+    Unfinished(Failure),
+    Interrupted,
+}
+
+pub async fn run(args: ImportArgs, context: &Context) -> Result<(), Failure> {
+    let deadline = context.global.timeout.unwrap_or(TIMEOUT);
+    let kv = context.separate_kv(0, deadline)?;
+    let etcd = EtcdImport::new(kv.clone(), args.without_etcd);
+    let mut record_mapper = RecordMapper::start(args.keyspace.as_ref(), etcd, context).await?;
+    let within = record_mapper.within().cloned();
+    let (source, bytes_total) = open(&args, &mut record_mapper, context).await?;
+    let (sender, lines) = mpsc::channel(RECORDS_WAITING_MAX);
+    let from_line = first_line(&args, within.as_ref());
+    let reader = tokio::task::spawn_blocking(move || lines::read_items(source, from_line, &sender));
+    let progress = Progress::start(&context.environment, "imported", bytes_total);
+    let mut import = Import::new(kv, &args, within, progress);
+    let (sender, records) = mpsc::channel(RECORDS_WAITING_MAX);
+    let mapping = async {
+        map_all(&mut record_mapper, lines, sender, context).await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = import.run(records) => {}
+        () = mapping => {}
+    }
+    import.progress.clear();
+    if import.stop.is_none() {
+        let read = reader.await.map_err(|error| Failure::error(error.to_string()))?;
+        import.stop = read.err().map(Stop::Unreadable);
+    }
+    if import.stop.is_none() {
+        import.stop = record_mapper.etcd.finish().await.err().map(Stop::Unfinished);
+    }
+    import.finish(&args, context)
+}
+
+/// The first line to read. All keys of an etcd keyspace are imported together.
+fn first_line(args: &ImportArgs, within: Option<&Keyspace>) -> u64 {
+    if within.is_some_and(Keyspace::is_for_etcd) { 1 } else { args.from_line }
+}
+
+/// Opens the source. Checks a regular file completely and returns its length.
+async fn open(
+    args: &ImportArgs,
+    record_mapper: &mut RecordMapper,
+    context: &Context,
+) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
+    if args.file == "-" {
+        return Ok((context.environment.take_stdin()?, None));
+    }
+    let name = args.file.clone();
+    let refused = |error: io::Error| Failure::bad_input(format!("{name}: {error}"));
+    let file = File::open(&args.file).map_err(refused)?;
+    let is_file = file.metadata().map_err(refused)?.is_file();
+    if !is_file {
+        return Ok((Box::new(file), None));
+    }
+    let within = record_mapper.within().cloned();
+    let (path, from_line) = (args.file.clone(), first_line(args, within.as_ref()));
+    let check = move || lines::check_file(Path::new(&path), from_line, within.as_ref());
+    let found = tokio::task::spawn_blocking(check).await;
+    let found = found.map_err(|error| Failure::error(error.to_string()))?;
+    let found = found.map_err(refused)?;
+    if !found.bad.is_empty() {
+        let mut message = format!("{name}: nothing was imported");
+        for (line, reason) in found.bad {
+            message.push_str(&format!("; line {line}: {reason}"));
+        }
+        return Err(Failure::bad_input(message));
+    }
+    for keyspace in &found.etcd_keyspaces {
+        record_mapper.etcd.check(keyspace).await.map_err(|failure| {
+            let without = ImportArgs { without_etcd: true, ..args.clone() };
+            let command = continue_command(&without, args.from_line, context);
+            let message = failure.message.map(|message| {
+                format!("{name}: {message}; nothing was imported; to import the other records: {command}")
+            });
+            Failure { message, ..failure }
+        })?;
+    }
+    for (line, content) in found.about_keyspaces {
+        let mapped = record_mapper.place(content, context).await;
+        let place = format!("{name}: no record was imported; line {line}");
+        mapped.map_err(|failure| failure.with_context(place))?;
+    }
+    Ok((Box::new(file), Some(found.bytes)))
+}
+
+/// Maps lines to records with their stored keys, until the end or the first error.
+async fn map_all(
+    record_mapper: &mut RecordMapper,
+    mut lines: mpsc::Receiver<Item<Result<Line, String>>>,
+    records: mpsc::Sender<Item<Result<Record, Failure>>>,
+    context: &Context,
+) {
+    while let Some(item) = lines.recv().await {
+        let mapped = match item.content {
+            Ok(content) => record_mapper.place(content, context).await,
+            Err(reason) => Err(Failure::bad_input(reason)),
+        };
+        let Some(content) = mapped.transpose() else {
+            continue;
+        };
+        let is_bad = content.is_err();
+        let item = Item { line: item.line, bytes: item.bytes, content };
+        if records.send(item).await.is_err() || is_bad {
+            return;
+        }
+    }
+}
+
+/// Records for one write.
+struct Batch {
+    /// The range of the shard that has all the keys; `None` if the shard is unknown: then there is one
+    /// record.
+    range: Option<KeyRange>,
+    entries: Vec<Entry>,
+    bytes: u64,
+}
+
+/// A record and its origin.
+struct Entry {
+    line: u64,
+    /// Length of the line, including its end.
+    bytes: u64,
+    record: Record,
+}
+
+impl Batch {
+    fn is_full(&self) -> bool {
+        self.range.is_none() || self.entries.len() >= BATCH_RECORDS_MAX || self.bytes >= BATCH_BYTES_MAX
+    }
+
+    fn may_take(&self, key: &[u8]) -> bool {
+        let range = self.range.as_ref();
+        !self.is_full() && range.is_some_and(|range| range.contains(key))
+    }
+}
+
+/// The result of a batch. Records after a refused one were not sent.
+struct Stored {
+    batch: Batch,
+    /// Number of stored records, from the first on.
+    stored: usize,
+    refused: Option<Error>,
+}
+
+/// Stores a batch in one write. If the keys belong to several shards, or a record is invalid, stores the
+/// records one by one instead.
+async fn store(kv: Kv, batch: Batch) -> Stored {
+    if batch.entries.len() > 1 {
+        let puts = batch.entries.iter().map(|entry| put_of(&entry.record));
+        let written = kv.write(Vec::new(), puts.collect(), WriteOptions::default());
+        match written.await {
+            Ok(_) => {
+                return Stored { stored: batch.entries.len(), refused: None, batch };
+            }
+            Err(error) if may_succeed_one_by_one(&error) => {}
+            Err(error) => {
+                return Stored { stored: 0, refused: Some(error), batch };
+            }
+        }
+    }
+    let (mut stored, mut refused) = (0, None);
+    for entry in &batch.entries {
+        match kv.write(Vec::new(), vec![put_of(&entry.record)], WriteOptions::default()).await {
+            Ok(_) => stored += 1,
+            Err(error) => {
+                refused = Some(error);
+                break;
+            }
+        }
+    }
+    Stored { batch, stored, refused }
+}
+
+fn put_of(record: &Record) -> Operation {
+    Operation::put(record.key.clone(), record.value.clone(), record.ttl)
+}
+
+/// Whether a refused write may succeed record by record.
+fn may_succeed_one_by_one(error: &Error) -> bool {
+    let advice = error.advice();
+    error.effect() == Effect::None && matches!(advice, Advice::Fix | Advice::Redirect(_))
+}
+
+struct Import<'a> {
+    kv: Kv,
+    /// The keyspace given with `--keyspace`, to show its keys in messages.
+    within: Option<Keyspace>,
+    records_max: usize,
+    /// Minimum time between two records.
+    step: Duration,
+    /// When the next record may be read.
+    slot: Instant,
+    /// Batches that are not sent yet.
+    batches: Vec<Batch>,
+    writes: FuturesUnordered<BoxFuture<'static, Stored>>,
+    /// Number of concurrent writes of each shard, by its first key.
+    writes_of: BTreeMap<Key, usize>,
+    /// Keys that are being stored, with their lines. A second record of such a key waits.
+    busy: HashMap<Key, u64>,
+    busy_bytes: u64,
+    /// The record that waits because its key is being stored. Reading stops until it is in a batch.
+    next: Option<Entry>,
+    /// The first line that may not be stored.
+    resume: Option<u64>,
+    last_line: u64,
+    stop: Option<Stop>,
+    progress: Progress<'a>,
+}
+
+impl<'a> Import<'a> {
+    fn new(kv: Kv, args: &ImportArgs, within: Option<Keyspace>, progress: Progress<'a>) -> Import<'a> {
+        let step = args.rate.map(|rate| Duration::from_secs(1).div_f64(rate as f64));
+        Import {
+            kv,
+            within,
+            records_max: usize::try_from(args.in_flight).unwrap_or(usize::MAX),
+            step: step.unwrap_or_default(),
+            slot: Instant::now(),
+            batches: Vec::new(),
+            writes: FuturesUnordered::new(),
+            writes_of: BTreeMap::new(),
+            busy: HashMap::new(),
+            busy_bytes: 0,
+            next: None,
+            resume: None,
+            last_line: args.from_line - 1,
+            stop: None,
+            progress,
+        }
+    }
+
+    /// Runs until all records are stored or, after an error, until all writes have ended.
+    async fn run(&mut self, mut items: mpsc::Receiver<Item<Result<Record, Failure>>>) {
+        let mut interrupt = Box::pin(tokio::signal::ctrl_c());
+        let mut ended = false;
+        loop {
+            let goes_on = self.stop.is_none();
+            // Records before an invalid line are still stored.
+            if matches!(self.stop, None | Some(Stop::BadLine { .. })) {
+                self.start_writes();
+            }
+            let may_take = goes_on && !ended && self.can_take();
+            if self.writes.is_empty() && !may_take {
+                return;
+            }
+            let slot = self.slot;
+            let item = async {
+                tokio::time::sleep_until(slot).await;
+                items.recv().await
+            };
+            // Cancel-safe: a branch changes something only when it is selected.
+            tokio::select! {
+                biased;
+                Ok(()) = &mut interrupt, if goes_on => self.interrupt(),
+                Some(stored) = self.writes.next(), if !self.writes.is_empty() => self.finish_batch(stored),
+                item = item, if may_take => match item {
+                    Some(item) => self.take(item),
+                    None => ended = true,
+                },
+            }
+        }
+    }
+
+    fn can_take(&self) -> bool {
+        self.next.is_none() && self.busy.len() < self.records_max && self.busy_bytes < BUSY_BYTES_MAX
+    }
+
+    fn take(&mut self, item: Item<Result<Record, Failure>>) {
+        let now = Instant::now();
+        let oldest = now.checked_sub(RATE_WINDOW).unwrap_or(now);
+        self.slot = (self.slot + self.step).max(oldest);
+        let line = item.line;
+        match item.content {
+            Ok(record) => {
+                self.last_line = line;
+                let bytes = item.bytes;
+                self.gather(Entry { line, bytes, record });
+            }
+            Err(failure) => self.stop = Some(Stop::BadLine { line, failure }),
+        }
+    }
+
+    /// Adds a record to a batch of its shard, or postpones it if its key is being stored.
+    fn gather(&mut self, entry: Entry) {
+        let key = &entry.record.key;
+        if self.busy.contains_key(key) {
+            self.next = Some(entry);
+            return;
+        }
+        self.busy.insert(key.clone(), entry.line);
+        self.busy_bytes += entry.bytes;
+        let mut batches = self.batches.iter();
+        let batch = match batches.position(|batch| batch.may_take(key)) {
+            Some(place) => &mut self.batches[place],
+            None => {
+                self.batches.push(Batch { range: self.kv.shard_range(key), entries: Vec::new(), bytes: 0 });
+                self.batches.last_mut().expect("one was pushed")
+            }
+        };
+        batch.bytes += entry.bytes;
+        batch.entries.push(entry);
+    }
+
+    /// Sends batches to all shards with few writes. Meanwhile new records gather in batches, so writes to
+    /// busy shards grow larger.
+    fn start_writes(&mut self) {
+        while self.writes.len() < WRITES_MAX {
+            let may_start = |batch: &Batch| {
+                let shard = batch.range.as_ref();
+                let writes = shard.and_then(|range| self.writes_of.get(&range.start));
+                writes.copied().unwrap_or(0) < WRITES_OF_A_SHARD_MAX
+            };
+            let Some(place) = self.batches.iter().position(may_start) else {
+                return;
+            };
+            let batch = self.batches.remove(place);
+            if let Some(range) = &batch.range {
+                *self.writes_of.entry(range.start.clone()).or_default() += 1;
+            }
+            self.writes.push(Box::pin(store(self.kv.clone(), batch)));
+        }
+    }
+
+    fn finish_batch(&mut self, stored: Stored) {
+        let Stored { batch, stored, refused } = stored;
+        self.count_ended_write(&batch);
+        for entry in &batch.entries {
+            self.busy.remove(&entry.record.key);
+            self.busy_bytes -= entry.bytes;
+        }
+        let (done, left) = batch.entries.split_at(stored);
+        let bytes = done.iter().map(|entry| entry.bytes);
+        self.progress.advance(done.len() as u64, bytes.sum());
+        if let (Some(error), Some(entry)) = (refused, left.first()) {
+            self.refuse(entry, error);
+        }
+        if let Some(next) = self.next.take() {
+            self.gather(next);
+        }
+    }
+
+    fn count_ended_write(&mut self, batch: &Batch) {
+        let Some(range) = &batch.range else {
+            return;
+        };
+        if let Some(writes) = self.writes_of.get_mut(&range.start) {
+            *writes -= 1;
+            if *writes == 0 {
+                self.writes_of.remove(&range.start);
+            }
+        }
+    }
+
+    fn refuse(&mut self, entry: &Entry, error: Error) {
+        self.resume_at(entry.line);
+        if self.stop.is_none() {
+            self.stop = Some(Stop::Refused { line: entry.line, key: entry.record.key.clone(), error });
+        }
+    }
+
+    /// Does not wait for running writes, so their records count as not stored.
+    fn interrupt(&mut self) {
+        self.stop = Some(Stop::Interrupted);
+        self.writes.clear();
+        if let Some(first) = self.busy.values().min().copied() {
+            self.resume_at(first);
+        }
+    }
+
+    fn resume_at(&mut self, line: u64) {
+        self.resume = Some(self.resume.map_or(line, |first| first.min(line)));
+    }
+
+    fn finish(mut self, args: &ImportArgs, context: &Context) -> Result<(), Failure> {
+        let Some(stop) = self.stop.take() else {
+            let object = json!({
+                "records": self.progress.records(),
+                "bytes": self.progress.bytes(),
+                "seconds": self.progress.elapsed().as_secs_f64(),
+            });
+            return context.print_result(object, &self.progress.summary());
+        };
+        let batches = self.batches.iter().flat_map(|batch| &batch.entries);
+        let unsent = batches.chain(&self.next).map(|entry| entry.line).min();
+        self.resume_at(unsent.unwrap_or(self.last_line + 1));
+        let mut failure = match stop {
+            Stop::BadLine { line, failure } => {
+                self.resume_at(line);
+                failure.with_context(format!("line {line}"))
+            }
+            Stop::Unreadable(error) if error.kind() == io::ErrorKind::InvalidData => {
+                Failure::bad_input(format!("{}: {error}", args.file))
+            }
+            Stop::Unreadable(error) => Failure::error(format!("{}: {error}", args.file)),
+            Stop::Refused { line, key, error } => {
+                let within = self.within.as_ref();
+                let key = within.and_then(|it| it.user_key(&key)).unwrap_or(key);
+                let key = text::shown(&key);
+                Failure::from(error).with_context(format!("line {line}, key {key}"))
+            }
+            Stop::Unfinished(failure) => failure,
+            Stop::Interrupted => Failure::new(EXIT_ERROR, "interrupted"),
+        };
+        // The request id is not needed: storing the record again is harmless.
+        failure = failure.of_several_requests();
+        let line = self.resume.unwrap_or(1).max(args.from_line);
+        let records = match self.progress.records() {
+            1 => "1 record was".to_owned(),
+            records => format!("{records} records were"),
+        };
+        let without_etcd = args.without_etcd || failure.kind == etcd_import::IN_USE;
+        let command = continue_command(&ImportArgs { without_etcd, ..args.clone() }, line, context);
+        failure.message =
+            failure.message.map(|message| format!("{message}; {records} stored; to continue: {command}"));
+        Err(failure)
+    }
+}
+
+fn continue_command(args: &ImportArgs, line: u64, context: &Context) -> String {
+    let keyspace = args.keyspace.as_ref().map(|name| ("keyspace", name.to_string()));
+    let rate = args.rate.map(|rate| ("rate", rate.to_string()));
+    let flags: Vec<_> = keyspace.into_iter().chain(rate).chain([("from-line", line.to_string())]).collect();
+    let etcd = if args.without_etcd { " --without-etcd" } else { "" };
+    context.command(&format!("import {}{etcd}", shell_word(&args.file)), &flags)
+}

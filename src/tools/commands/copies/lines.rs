@@ -1,0 +1,213 @@
+//! Reads the numbered lines of an import, one at a time.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::io::{BufRead, BufReader, Read};
+use std::path::Path;
+
+use tokio::sync::mpsc;
+
+use crate::commands::common::records::Line;
+use crate::commands::common::{input, records};
+use crate::commands::copies::keyspace_map::KeyspaceMap;
+use crate::standby_record::etcd_keyspace_of;
+use crate::types::keyspace::{Keyspace, KeyspaceName};
+
+const BAD_LINES_SHOWN_MAX: usize = 10;
+
+/// A line that is not blank.
+#[derive(Debug)]
+pub struct Item<T> {
+    /// Line number, from 1.
+    pub line: u64,
+    /// Length, including the line end.
+    pub bytes: u64,
+    /// The parsed content.
+    pub content: T,
+}
+
+/// The result of checking a file before its import.
+#[derive(Debug, Default)]
+pub struct Found {
+    /// Length of all lines that are not blank.
+    pub bytes: u64,
+    /// The first invalid lines, each with the reason.
+    pub bad: Vec<(u64, String)>,
+    /// Lines that require a keyspace: definitions, and the first record of each hash keyspace.
+    pub about_keyspaces: Vec<(u64, Line)>,
+    /// The keyspaces of etcd clients.
+    pub etcd_keyspaces: BTreeSet<KeyspaceName>,
+}
+
+/// Checks all lines of a file. `within` is the keyspace given with `--keyspace`. Blocks while it reads.
+pub fn check_file(path: &Path, from_line: u64, within: Option<&Keyspace>) -> io::Result<Found> {
+    let mut items = Items::new(File::open(path)?, from_line)?;
+    let mut found = Found::default();
+    let mut seen = BTreeSet::new();
+    while let Some(item) = items.next()? {
+        found.bytes += item.bytes;
+        let line = item.line;
+        match item.content {
+            Ok(Line::Keyspace(keyspace)) => {
+                found.about_keyspaces.push((line, Line::Keyspace(keyspace)));
+            }
+            Ok(Line::Record(record)) => match &record.hash_keyspace {
+                Some(name) if within.is_none() => {
+                    if seen.insert(name.clone()) {
+                        found.about_keyspaces.push((line, Line::Record(record)));
+                    }
+                }
+                _ => match KeyspaceMap::default().stored(record, within) {
+                    Ok(record) => {
+                        found.etcd_keyspaces.extend(etcd_keyspace_of(&record.key).map(|(name, _)| name))
+                    }
+                    Err(reason) => found.bad.push((line, reason)),
+                },
+            },
+            Err(reason) => found.bad.push((line, reason)),
+        }
+        if items.is_other_format || found.bad.len() == BAD_LINES_SHOWN_MAX {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+/// Sends the lines of a source until its end, an invalid line, or a closed channel. Needs a thread of its
+/// own.
+pub fn read_items(
+    source: impl Read + Send + 'static,
+    from_line: u64,
+    sender: &mpsc::Sender<Item<Result<Line, String>>>,
+) -> io::Result<()> {
+    let mut items = Items::new(source, from_line)?;
+    while let Some(item) = items.next()? {
+        let is_bad = item.content.is_err();
+        if sender.blocking_send(item).is_err() || is_bad {
+            break;
+        }
+    }
+    Ok(())
+}
+
+struct Items {
+    lines: Lines<Box<dyn Read + Send>>,
+    from_line: u64,
+    is_first: bool,
+    /// The first line shows that the whole file has another format.
+    is_other_format: bool,
+}
+
+impl Items {
+    fn new(source: impl Read + Send + 'static, from_line: u64) -> io::Result<Items> {
+        Ok(Items {
+            lines: Lines::new(input::text(source)?),
+            from_line,
+            is_first: true,
+            is_other_format: false,
+        })
+    }
+
+    /// The next line that is not blank, parsed or with the reason why it is invalid.
+    fn next(&mut self) -> io::Result<Option<Item<Result<Line, String>>>> {
+        while let Some((line, bytes, text)) = self.lines.next()? {
+            if text.is_empty() {
+                continue;
+            }
+            let mut content = records::parse(text);
+            if line < self.from_line && !is_of_etcd(&content) {
+                continue;
+            }
+            if self.is_first
+                && content.is_err()
+                && let Some(reason) = records::other_format(text)
+            {
+                self.is_other_format = true;
+                content = Err(reason.to_owned());
+            }
+            self.is_first = false;
+            return Ok(Some(Item { line, bytes, content }));
+        }
+        Ok(None)
+    }
+}
+
+/// An interrupted import repeats these records: all of a keyspace are needed for its revisions.
+fn is_of_etcd(content: &Result<Line, String>) -> bool {
+    matches!(content, Ok(Line::Record(record)) if etcd_keyspace_of(&record.key).is_some())
+}
+
+/// Numbered lines. Holds one line in memory, and of that no more than a valid line can have.
+struct Lines<R> {
+    source: BufReader<R>,
+    line: u64,
+    buffer: Vec<u8>,
+}
+
+impl<R: Read> Lines<R> {
+    fn new(source: R) -> Lines<R> {
+        Lines { source: BufReader::with_capacity(256 * 1024, source), line: 0, buffer: Vec::new() }
+    }
+
+    /// Number, length including the line end, and text without surrounding white space.
+    fn next(&mut self) -> io::Result<Option<(u64, u64, &[u8])>> {
+        self.buffer.clear();
+        let longest = records::LINE_BYTES_MAX as u64 + 2;
+        let mut source = (&mut self.source).take(longest);
+        let mut length = source.read_until(b'\n', &mut self.buffer)? as u64;
+        if length == 0 {
+            return Ok(None);
+        }
+        if self.buffer.last() != Some(&b'\n') {
+            length += skip_line(&mut self.source)?;
+        }
+        self.line += 1;
+        Ok(Some((self.line, length, self.buffer.trim_ascii())))
+    }
+}
+
+fn skip_line(source: &mut impl BufRead) -> io::Result<u64> {
+    let mut skipped = 0;
+    loop {
+        let buffer = source.fill_buf()?;
+        let end = buffer.iter().position(|byte| *byte == b'\n');
+        let count = end.map_or(buffer.len(), |end| end + 1);
+        source.consume(count);
+        skipped += count as u64;
+        if end.is_some() || count == 0 {
+            return Ok(skipped);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lines(text: &[u8]) -> Vec<(u64, u64, String)> {
+        let mut lines = Lines::new(text);
+        let mut all = Vec::new();
+        while let Some((line, bytes, text)) = lines.next().unwrap() {
+            all.push((line, bytes, String::from_utf8_lossy(text).into_owned()));
+        }
+        all
+    }
+
+    #[test]
+    fn line_numbers_start_at_one_and_lengths_include_line_ends() {
+        let seen = lines(b"a\r\n\n  b \nc");
+        let expected = [(1, 3, "a"), (2, 1, ""), (3, 5, "b"), (4, 1, "c")];
+        assert_eq!(seen, expected.map(|(n, b, t)| (n, b, t.to_string())));
+    }
+
+    #[test]
+    fn overlong_lines_are_truncated_and_the_next_line_is_read() {
+        let mut text = vec![b'x'; records::LINE_BYTES_MAX + 1_000_000];
+        text.extend(b"\nnext\n");
+        let seen = lines(&text);
+        assert!(records::parse(seen[0].2.as_bytes()).unwrap_err().contains("more than"));
+        assert_eq!(seen[0].1, records::LINE_BYTES_MAX as u64 + 1_000_001);
+        assert_eq!(seen[1].2, "next");
+    }
+}

@@ -1,0 +1,12 @@
+//! Commands that copy data: import, export, backup, restore and standby.
+
+pub mod keyspace_map;
+pub mod lines;
+pub mod etcd_import;
+pub mod record_mapper;
+pub mod import;
+pub mod output;
+pub mod export;
+pub mod backup;
+pub mod restore;
+pub mod standby;

@@ -1,0 +1,240 @@
+//! `quorate standby`: keeps a second cluster a few seconds behind the first one, and promotes it.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use serde_json::{Value as Json, json};
+
+use crate::backup::catalog::time_of;
+use crate::client::endpoints::Endpoints;
+use crate::client::{Admin, Sender, sender};
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::global::parse_time;
+use crate::commands::common::token::Token;
+use crate::commands::common::{text, token};
+use crate::commands::copies::backup::write_gauges;
+use crate::error::Error;
+use crate::standby::promote;
+use crate::standby::run::{Ended, Run};
+use crate::standby::source::Source;
+use crate::standby::target::Target;
+use crate::standby_record::Progress;
+use crate::types::{ClusterId, Timestamp};
+use crate::wire::channel::GrpcChannel;
+use crate::wire::request::Channel;
+use crate::wire::tls::directory::ClientTls;
+
+/// `quorate standby`. `--endpoints` names the standby.
+#[derive(Debug, Subcommand)]
+pub enum StandbyCommand {
+    /// Copy all changes of another cluster into this one, until it is promoted
+    Run(RunArgs),
+    /// Show how far the standby is behind its source
+    #[command(after_help = "Example:\n  quorate standby status --endpoints us1:7400")]
+    Status,
+    /// End the copying, so that clients can use the standby
+    Promote(PromoteArgs),
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+--endpoints and --tls-dir are those of the standby, which must be empty at first. Run the command near
+it. It continues after errors of either cluster. If it ends, start it again, on any machine: a later
+run replaces an earlier one.
+
+After `quorate recover` on the source, the command ends, because the standby may have writes that the
+source has lost. Promote or back up the standby, or run the command once with --accept-recovery.
+
+Example:
+  quorate standby run --source eu1:7400,eu2:7400 --endpoints us1:7400,us2:7400")]
+pub struct RunArgs {
+    /// Nodes of the cluster that is copied
+    #[arg(long, value_name = "HOST:PORT", required = true)]
+    source: Vec<Endpoints>,
+    /// Like --tls-dir, for the source
+    #[arg(long, value_name = "DIR")]
+    source_tls_dir: Option<PathBuf>,
+    /// Like --access-token-file, for the source
+    #[arg(long, value_name = "FILE", value_parser = token::read, requires = "source_tls_dir")]
+    source_access_token_file: Option<Token>,
+    /// After each round, write the time up to which the standby is complete to this file, for Prometheus
+    #[arg(long, value_name = "FILE")]
+    metrics_file: Option<PathBuf>,
+    /// Follow a source that was recovered, and remove the writes that it has lost from the standby too
+    #[arg(long)]
+    accept_recovery: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Waits until the standby has all writes of the source, so stop its clients first. If the copying has
+stopped, because the source or `standby run` is lost, promotes the standby as it is and prints the time
+up to which it is complete. A promotion cannot be undone. The standby accepts writes from then on.
+
+Example:
+  quorate standby promote --endpoints us1:7400 --planned
+  quorate standby promote --endpoints us1:7400")]
+pub struct PromoteArgs {
+    /// Change nothing unless the standby has all writes of the source, and no client still writes there
+    #[arg(long)]
+    planned: bool,
+    /// With --planned: promote although clients still write to the source. Their later writes are lost
+    #[arg(long, requires = "planned")]
+    force: bool,
+    /// The copying counts as stopped after this time without progress
+    #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "10s")]
+    wait: Duration,
+}
+
+pub async fn run(command: StandbyCommand, context: &Context) -> Result<(), Failure> {
+    let cluster = context.admin()?.status(None).await?.cluster;
+    let target = Target::new(context.sender_of(cluster, context.endpoints())?);
+    match command {
+        StandbyCommand::Run(args) => copy(&args, (target, cluster), context).await,
+        StandbyCommand::Status => status(&target, context).await,
+        StandbyCommand::Promote(args) => promote(&args, target, context).await,
+    }
+}
+
+impl RunArgs {
+    /// A client that refuses other clusters, since the source could be created anew at the same address.
+    async fn source(&self, context: &Context) -> Result<(Source, ClusterId), Error> {
+        let tls = self.source_tls_dir.as_deref().map(ClientTls::new);
+        let channel: Arc<dyn Channel> = Arc::new(match (tls, &self.source_access_token_file) {
+            (None, _) => GrpcChannel::of_client(),
+            (Some(tls), None) => GrpcChannel::of_client_with_tls(tls),
+            (Some(tls), Some(token)) => GrpcChannel::of_user(tls, token.as_str()),
+        });
+        let sender = |cluster| {
+            let endpoints = self.source.iter().flat_map(|some| some.0.clone()).collect();
+            let options =
+                sender::Options { deadline: context.timeout(), cluster, ..sender::Options::default() };
+            Sender::new(Arc::clone(&channel), endpoints, Arc::new(context.environment.ids()), options)
+                .map(Arc::new)
+        };
+        let cluster = Admin::new(sender(None)?).status(None).await?.cluster;
+        Ok((Source::new(sender(Some(cluster))?), cluster))
+    }
+}
+
+async fn copy(
+    args: &RunArgs,
+    (target, standby): (Target, ClusterId),
+    context: &Context,
+) -> Result<(), Failure> {
+    let source =
+        args.source(context).await.map_err(|error| Failure::from(error).with_context("the source"))?;
+    if source.1 == standby {
+        return Err(Failure::bad_input(
+            "--source and --endpoints name the same cluster; nothing was changed",
+        ));
+    }
+    context.environment.notify(format!("copying cluster {} into cluster {standby}", source.1));
+    let mut run = Run::start(source, target).await?;
+    if args.accept_recovery {
+        run.accept_recovery().await?;
+    }
+    // Each state is reported once.
+    let mut reported = None;
+    loop {
+        let failure = match run.next().await {
+            Ok(Some(Ended::Promoted)) => {
+                return context.print_result(json!({ "promoted": true }), "the standby has been promoted");
+            }
+            Ok(Some(Ended::Replaced)) => {
+                return Err(Failure::error("another run has taken over the standby"));
+            }
+            Ok(Some(Ended::SourceRecovered)) => {
+                return Err(Failure::error(format!(
+                    "the source was recovered after the loss of a majority, and may lack writes that the standby has; the \
+                     standby stays {}. Promote it or back it up, or add --accept-recovery to make it equal to the source",
+                    complete(run.progress())
+                )));
+            }
+            Err(error @ (Error::PermissionDenied { .. } | Error::WrongCluster { .. })) => {
+                return Err(Failure::from(error).of_several_requests());
+            }
+            Err(error) => Some(format!("a round has failed and is repeated: {error}")),
+            Ok(None) => write_metrics(args, run.progress()).err(),
+        };
+        if reported.as_ref() != Some(&failure) {
+            context.environment.notify(failure.clone().unwrap_or_else(|| complete(run.progress())));
+            reported = Some(failure);
+        }
+    }
+}
+
+/// A time and not an age, so that an alert also works when this process has ended.
+fn write_metrics(args: &RunArgs, progress: &Progress) -> Result<(), String> {
+    let Some(file) = &args.metrics_file else {
+        return Ok(());
+    };
+    let time = progress.complete.wall_ms() as f64 / 1_000.0;
+    let gauge = ("standby_timestamp_seconds", "Time up to which the standby has all writes", time);
+    write_gauges(file, &[gauge]).map_err(|error| format!("write {}: {error}", file.display()))
+}
+
+async fn status(target: &Target, context: &Context) -> Result<(), Failure> {
+    let (progress, age) = promote::status(target).await?;
+    let mut object = object(&progress);
+    let line = if progress.is_promoted {
+        format!("promoted; it was {}", complete(&progress))
+    } else if progress.complete == Timestamp::ZERO {
+        "the first copy has not ended".to_owned()
+    } else {
+        object["behind_seconds"] = age.as_secs_f64().into();
+        format!("{}, {:.1} s behind", complete(&progress), age.as_secs_f64())
+    };
+    context.print_result(object, &line)
+}
+
+async fn promote(args: &PromoteArgs, mut target: Target, context: &Context) -> Result<(), Failure> {
+    let has_caught_up = promote::catch_up(&target, args.wait).await?;
+    if args.planned && !promote::status(&target).await?.0.is_promoted {
+        check_planned(args, &target, has_caught_up).await?;
+    }
+    let progress =
+        promote::promote(&mut target).await.map_err(|error| Failure::from(error).of_several_requests())?;
+    let loss = match (has_caught_up, progress.has_later) {
+        (true, _) => "it has all writes that the source acknowledged before this command",
+        (false, false) => "later writes to the source are missing",
+        (false, true) => "of later writes to the source, some are there and others are missing",
+    };
+    let mut object = object(&progress);
+    object["caught_up"] = has_caught_up.into();
+    context.print_result(object, &format!("promoted: {}; {loss}", complete(&progress)))
+}
+
+/// Refuses a promotion that could lose writes.
+async fn check_planned(args: &PromoteArgs, target: &Target, has_caught_up: bool) -> Result<(), Failure> {
+    let is_written = match (has_caught_up, args.force) {
+        (false, _) => None,
+        (true, true) => return Ok(()),
+        (true, false) => promote::is_source_written(target, args.wait).await?,
+    };
+    match is_written {
+        Some(false) => Ok(()),
+        Some(true) => Err(Failure::error(
+            "clients still write to the source, and their writes would be lost; nothing was changed; stop them, or add \
+             --force",
+        )),
+        None => Err(Failure::error(
+            "the copying has stopped, so writes could be lost; nothing was changed; check `standby run`",
+        )),
+    }
+}
+
+fn complete(progress: &Progress) -> String {
+    format!("complete up to {}", time_of(progress.complete))
+}
+
+fn object(progress: &Progress) -> Json {
+    let complete = Some(progress.complete).filter(|at| *at != Timestamp::ZERO);
+    json!({
+        "source": progress.source, "time": complete.map(time_of), "timestamp": complete.map(text::timestamp),
+        "has_later_writes": progress.has_later, "promoted": progress.is_promoted,
+    })
+}

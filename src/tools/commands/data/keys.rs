@@ -1,0 +1,674 @@
+//! Commands for single keys and for ranges: get, put, delete, cas, scan.
+//!
+//! `get` prints exactly the bytes of the value, so that files and pipes receive what was stored. It adds a
+//! newline only on a terminal.
+
+use std::io::Read;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use futures::StreamExt;
+use serde_json::{Map, Value as Json, json};
+use tokio::time::Instant;
+
+use crate::client::Kv;
+use crate::client::kv::{Expiring, Outcome, ReadOptions, ScanOptions, WriteOptions, Written};
+use crate::commands::common::consistency::ConsistencyArgs;
+use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::failure::{EXIT_UNKNOWN, Failure, Retry};
+use crate::commands::common::render::counted;
+use crate::commands::common::text;
+use crate::commands::common::text::Encoding;
+use crate::error::{Effect, Error};
+use crate::types::key::VALUE_BYTES_MAX;
+use crate::types::keyspace::{KeyspaceName, outside_etcd};
+use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, KeyValue, Operation};
+use crate::types::ttl::RESTARTED_MAX;
+use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
+use crate::wire::request::Page;
+
+/// Limits for showing a value in an error.
+const VALUE_READ_MAX: Duration = Duration::from_secs(1);
+const SHOWN_LETTERS_MAX: usize = 200;
+
+/// Encoding of keys and values in arguments.
+#[derive(Debug, Clone, Args)]
+pub struct EncodingArgs {
+    /// Keys and values in arguments are base64
+    #[arg(long, conflicts_with = "hex")]
+    base64: bool,
+    /// Keys and values in arguments are hexadecimal
+    #[arg(long)]
+    hex: bool,
+}
+
+impl EncodingArgs {
+    /// Whether an encoding other than text is selected.
+    pub fn is_given(&self) -> bool {
+        self.base64 || self.hex
+    }
+
+    /// The flag as it was given, for a suggested command.
+    pub fn flag(&self) -> &'static str {
+        match (self.base64, self.hex) {
+            (true, _) => " --base64",
+            (false, true) => " --hex",
+            (false, false) => "",
+        }
+    }
+
+    /// Decodes an argument; errors begin with its name.
+    pub fn decode(&self, name: &str, text: &str) -> Result<Bytes, Failure> {
+        let encoding = match (self.base64, self.hex) {
+            (true, _) => Encoding::Base64,
+            (false, true) => Encoding::Hex,
+            (false, false) => Encoding::Text,
+        };
+        let decoded = encoding.decode(text);
+        decoded.map_err(|error| Failure::bad_input(format!("{name}: {error}")))
+    }
+}
+
+/// A range of keys.
+#[derive(Debug, Clone, Args)]
+pub struct RangeArgs {
+    /// Keys that begin with this prefix
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["start", "end"])]
+    pub prefix: Option<String>,
+    /// First key of the range
+    #[arg(long, value_name = "KEY")]
+    pub start: Option<String>,
+    /// End of the range; this key is not included
+    #[arg(long, value_name = "KEY")]
+    pub end: Option<String>,
+}
+
+impl RangeArgs {
+    /// The range; all keys if no option is given.
+    pub fn range(&self, encoding: &EncodingArgs) -> Result<KeyRange, Failure> {
+        if let Some(prefix) = &self.prefix {
+            return Ok(KeyRange::of_prefix(&encoding.decode("--prefix", prefix)?));
+        }
+        let decode = |name, text: &Option<String>| {
+            let text = text.as_ref();
+            text.map(|text| encoding.decode(name, text)).transpose()
+        };
+        let range = KeyRange {
+            start: decode("--start", &self.start)?.unwrap_or_default(),
+            end: decode("--end", &self.end)?,
+        };
+        if range.is_empty() {
+            return Err(Failure::bad_input("--end must be after --start"));
+        }
+        Ok(range)
+    }
+
+    /// The flags as they were given, for a suggested command.
+    pub fn flags(&self) -> Vec<(&'static str, String)> {
+        let flags = [("prefix", &self.prefix), ("start", &self.start), ("end", &self.end)];
+        flags.into_iter().filter_map(|(name, value)| Some((name, value.clone()?))).collect()
+    }
+
+    fn is_given(&self) -> bool {
+        self.prefix.is_some() || self.start.is_some() || self.end.is_some()
+    }
+}
+
+/// The keyspace of the keys.
+#[derive(Debug, Clone, Args)]
+pub struct KeyspaceArgs {
+    /// Keyspace of the keys
+    #[arg(long, value_name = "NAME")]
+    keyspace: Option<KeyspaceName>,
+}
+
+impl KeyspaceArgs {
+    /// A client for these keys.
+    pub fn kv(&self, context: &Context) -> Result<Kv, Failure> {
+        let kv = context.kv()?;
+        Ok(match &self.keyspace {
+            None => kv,
+            Some(keyspace) => kv.within(keyspace.clone()),
+        })
+    }
+
+    /// The parts of a range to list: without the internal keys of etcd clients, unless the range has only these.
+    pub fn parts(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let parts = if self.keyspace.is_none() { outside_etcd(range) } else { Vec::new() };
+        if parts.is_empty() { vec![range.clone()] } else { parts }
+    }
+}
+
+/// Repeats a write.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct RetryArgs {
+    /// Request ID of an earlier attempt with an unknown outcome. The write is applied at most once. Do not use
+    /// the ID for another write
+    #[arg(long, value_name = "ID", value_parser = text::decode_request_id)]
+    request_id: Option<RequestId>,
+}
+
+impl RetryArgs {
+    /// The client's options.
+    pub fn options(self) -> WriteOptions {
+        WriteOptions { id: self.request_id, deadline: None }
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Prints exactly the bytes of the value, with a newline only on a terminal. Exits with 4 if the key
+does not exist. With -o json, a key that expires has the fields ttl_s and ttl_left_ms.
+
+Example:
+  quorate get greeting
+  quorate get greeting --follower -o json
+  quorate get greeting --max-staleness 5s
+  quorate get greeting --at 5m
+  quorate get --keyspace orders 1001")]
+pub struct GetArgs {
+    /// Key to read
+    key: String,
+    #[command(flatten)]
+    consistency: ConsistencyArgs,
+    #[command(flatten)]
+    keyspace: KeyspaceArgs,
+    #[command(flatten)]
+    encoding: EncodingArgs,
+}
+
+/// Prints the value of a key. Fails if it does not exist.
+pub async fn get(args: GetArgs, context: &Context) -> Result<(), Failure> {
+    let key = args.encoding.decode("KEY", &args.key)?;
+    let kv = args.keyspace.kv(context)?;
+    let options = args.consistency.options(&kv, KeyRange::of_key(&key)).await?;
+    let read = kv.get_with_ttl(key.clone(), options).await?;
+    let Some(versioned) = read.found else {
+        return Err(Failure::not_found(format!("key {} does not exist", text::shown(&key))));
+    };
+    if !context.is_json() {
+        context.environment.print(&versioned.value)?;
+        if context.environment.stdout_is_terminal {
+            context.environment.print("\n")?;
+        }
+        return Ok(());
+    }
+    let mut object = key_object(&key);
+    text::insert_bytes(&mut object, "value", &versioned.value);
+    object.insert("version".into(), text::timestamp(versioned.version).into());
+    text::insert_ttl(&mut object, versioned.ttl);
+    if let Some(left) = versioned.time_left(read.answered.timestamp) {
+        object.insert("ttl_left_ms".into(), (left.as_millis() as u64).into());
+    }
+    object.insert("as_of".into(), text::timestamp(read.answered.as_of).into());
+    context.print_json(object)
+}
+
+/// The source of a value.
+#[derive(Debug, Args)]
+pub struct ValueArgs {
+    /// Value to store; - reads standard input. To store text that is also an option, put it after --
+    #[arg(required_unless_present = "file", conflicts_with = "file")]
+    value: Option<String>,
+    /// Read the value from a file
+    #[arg(long)]
+    file: Option<PathBuf>,
+}
+
+impl ValueArgs {
+    /// Reads the value. The encoding applies only to the argument, not to standard input and files.
+    fn read(&self, encoding: &EncodingArgs, context: &Context) -> Result<Value, Failure> {
+        match (&self.value, &self.file) {
+            (Some(dash), _) if dash == "-" => {
+                let value = read_value(context.environment.take_stdin()?, "standard input")?;
+                // A script may have meant the text "-", with its input closed.
+                if value.is_empty() {
+                    let note = "VALUE is - and standard input is empty: the stored value is empty";
+                    context.environment.notify(note);
+                }
+                Ok(value)
+            }
+            (Some(text), _) => {
+                if text == "--help" {
+                    let note = "the value is the text --help; for help, use: quorate help";
+                    context.environment.notify(note);
+                }
+                encoding.decode("VALUE", text)
+            }
+            (None, Some(path)) => {
+                let name = path.display().to_string();
+                let file = std::fs::File::open(path);
+                let file = file.map_err(|error| Failure::bad_input(format!("{name}: {error}")))?;
+                read_value(file, &name)
+            }
+            (None, None) => Err(Failure::bad_input("VALUE or --file is required")),
+        }
+    }
+}
+
+/// Reads a value, but not more than its maximum size.
+fn read_value(source: impl Read, name: &str) -> Result<Value, Failure> {
+    let mut bytes = Vec::new();
+    let mut source = source.take(VALUE_BYTES_MAX as u64 + 1);
+    source.read_to_end(&mut bytes).map_err(|error| Failure::error(format!("{name}: {error}")))?;
+    if bytes.len() > VALUE_BYTES_MAX {
+        return Err(Failure::bad_input(format!(
+            "{name}: a value has at most {VALUE_BYTES_MAX} bytes; nothing was changed"
+        )));
+    }
+    Ok(Value::from(bytes))
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example:
+  quorate put greeting hello
+  quorate put picture --file cat.png
+  quorate put --keyspace orders 1001 shipped
+  quorate put temperature -5
+  quorate put session/7 alice --ttl 30m
+  quorate put flag -- --hex
+  echo -n hello | quorate put greeting -")]
+pub struct PutArgs {
+    /// Key to write
+    key: String,
+    #[command(flatten)]
+    value: ValueArgs,
+    /// Delete the key after this time, such as 30s or 12h, unless it is written again
+    #[arg(long, value_name = "TIME", value_parser = text::decode_ttl)]
+    ttl: Option<Ttl>,
+    #[command(flatten)]
+    keyspace: KeyspaceArgs,
+    #[command(flatten)]
+    encoding: EncodingArgs,
+    #[command(flatten)]
+    retry: RetryArgs,
+}
+
+/// Stores a value.
+pub async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
+    let key = args.encoding.decode("KEY", &args.key)?;
+    let value = args.value.read(&args.encoding, context)?;
+    let options = args.retry.options();
+    let kv = args.keyspace.kv(context)?;
+    let written = kv.write(Vec::new(), vec![Operation::put(key.clone(), value, args.ttl)], options).await?;
+    print_written(&key, written, context)
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Deleting a key that does not exist succeeds. An empty --prefix, or an empty --start without --end,
+is refused: use --all to delete every key.
+
+Example:
+  quorate delete greeting
+  quorate delete lock --expect worker-1
+  quorate delete --prefix session/
+  quorate delete --keyspace orders --all")]
+pub struct DeleteArgs {
+    /// Key to delete
+    #[arg(conflicts_with_all = ["prefix", "start", "end", "all"])]
+    key: Option<String>,
+    /// Delete KEY only if it has this value; exit codes as for cas
+    #[arg(long, value_name = "VALUE", requires = "key", conflicts_with_all = ["prefix", "start", "end", "all", "expect_version"])]
+    expect: Option<String>,
+    /// Delete KEY only if it has this version
+    #[arg(long, value_name = "VERSION", requires = "key", conflicts_with_all = ["prefix", "start", "end", "all"])]
+    expect_version: Option<u64>,
+    #[command(flatten)]
+    range: RangeArgs,
+    /// Delete every key of the cluster, or of --keyspace
+    #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
+    all: bool,
+    #[command(flatten)]
+    keyspace: KeyspaceArgs,
+    #[command(flatten)]
+    encoding: EncodingArgs,
+    #[command(flatten)]
+    retry: RetryArgs,
+}
+
+/// Deletes a key or a range of keys.
+pub async fn delete(args: DeleteArgs, context: &Context) -> Result<(), Failure> {
+    let Some(key) = &args.key else {
+        return delete_range(args, context).await;
+    };
+    let key = args.encoding.decode("KEY", key)?;
+    let options = args.retry.options();
+    let kv = args.keyspace.kv(context)?;
+    if args.expect.is_none() && args.expect_version.is_none() {
+        return print_written(&key, kv.delete(key.clone(), options).await?, context);
+    }
+    let DeleteArgs { expect, expect_version, .. } = args;
+    let expected = Expected { expect, expect_version, expect_absent: false, expect_present: false };
+    let condition = expected.condition(key.clone(), &args.encoding)?;
+    let written = kv.write(vec![condition.clone()], vec![Operation::Delete { key }], options).await;
+    print_conditional(&condition, written.map_err(failure_of_unrepeatable)?, &kv, context).await
+}
+
+async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure> {
+    if !args.all && !args.range.is_given() {
+        return Err(Failure::bad_input("nothing to delete: give KEY, --prefix, --start and --end, or --all"));
+    }
+    if args.retry.request_id.is_some() {
+        return Err(Failure::bad_input(
+            "--request-id works only with KEY: a range is deleted by several writes, and can safely be deleted again",
+        ));
+    }
+    let range = args.range.range(&args.encoding)?;
+    // An unset shell variable must not delete every key.
+    if !args.all && range == KeyRange::ALL {
+        return Err(Failure::bad_input(
+            "an empty --prefix or --start selects every key; nothing was deleted; to delete every key use --all",
+        ));
+    }
+    let kv = args.keyspace.kv(context)?;
+    let mut deleted = 0;
+    let done = until_interrupted(delete_all(&kv, &range, &mut deleted)).await;
+    done.map_err(|failure| {
+        let deleted = counted(deleted, "key");
+        failure
+            .of_several_requests()
+            .with_context(format!("after {deleted} were deleted (it is safe to repeat the command)"))
+    })?;
+    let line = format!("deleted {deleted}");
+    context.print_result(json!({ "deleted": deleted }), &line)
+}
+
+async fn delete_all(kv: &Kv, range: &KeyRange, deleted: &mut u64) -> Result<(), Failure> {
+    let mut resume = None;
+    loop {
+        let options = WriteOptions::default();
+        let page = kv.delete_range_on(range.clone(), resume, DELETE_RANGE_KEYS_MAX, options).await?;
+        *deleted += u64::from(page.deleted);
+        resume = page.resume;
+        if resume.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Exits with 1 and prints the current version if the key is not as expected. Exits with 5 if it is
+unknown whether the value was stored: then repeat the command with the --request-id that it prints.
+
+With --ttl, the time counts from the start of the command. Exits with 1 if it is over when the answer
+arrives.
+
+Example:
+  quorate cas greeting 'good evening' --expect hello
+  quorate cas lock mine --expect-absent
+  quorate cas lock mine --expect mine --ttl 10s
+  quorate cas --keyspace orders 1001 paid --expect new")]
+pub struct CasArgs {
+    /// Key to write
+    key: String,
+    #[command(flatten)]
+    value: ValueArgs,
+    #[command(flatten)]
+    expected: Expected,
+    /// Delete the key after this time, unless it is written again. Give a lock at most 10m
+    #[arg(long, value_name = "TIME", value_parser = text::decode_ttl)]
+    ttl: Option<Ttl>,
+    #[command(flatten)]
+    keyspace: KeyspaceArgs,
+    #[command(flatten)]
+    encoding: EncodingArgs,
+    #[command(flatten)]
+    retry: RetryArgs,
+}
+
+/// The expected state of the key.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+pub struct Expected {
+    /// Store only if the key has this value
+    #[arg(long, value_name = "VALUE")]
+    expect: Option<String>,
+    /// Store only if the key has this version, as printed by `get -o json`
+    #[arg(long, value_name = "VERSION")]
+    expect_version: Option<u64>,
+    /// Store only if the key does not exist
+    #[arg(long)]
+    expect_absent: bool,
+    /// Store only if the key exists
+    #[arg(long)]
+    expect_present: bool,
+}
+
+impl Expected {
+    fn condition(&self, key: Key, encoding: &EncodingArgs) -> Result<Condition, Failure> {
+        if let Some(value) = &self.expect {
+            let value = encoding.decode("--expect", value)?;
+            return Ok(Condition::Value { key, value });
+        }
+        if self.expect_present {
+            return Ok(Condition::Exists { key });
+        }
+        let version = match self.expect_version {
+            Some(version) => Timestamp(version),
+            None => Timestamp::ZERO,
+        };
+        Ok(Condition::Version { key, version })
+    }
+}
+
+/// Stores a value if the key is as expected; the check and the write are atomic.
+pub async fn cas(args: CasArgs, context: &Context) -> Result<(), Failure> {
+    let key = args.encoding.decode("KEY", &args.key)?;
+    let condition = args.expected.condition(key.clone(), &args.encoding)?;
+    let value = args.value.read(&args.encoding, context)?;
+    let options = args.retry.options();
+    let kv = args.keyspace.kv(context)?;
+    let Some(ttl) = args.ttl else {
+        let written = kv.write(vec![condition.clone()], vec![Operation::Put { key, value }], options).await;
+        return print_conditional(&condition, written.map_err(failure_of_unrepeatable)?, &kv, context).await;
+    };
+    if ttl.duration() > RESTARTED_MAX {
+        context.environment.notify(
+            "warning: a wrong clock can end a time to live above 10m early; give a lock at most 10m, and renew it",
+        );
+    }
+    let written = kv.put_with_ttl(vec![condition.clone()], (key.clone(), value), ttl, options).await;
+    let Expiring { written, until } = written.map_err(failure_of_unrepeatable)?;
+    if matches!(written.outcome, Outcome::Done { .. }) && Instant::now() >= until {
+        let key = text::shown(&key);
+        let reason =
+            format!("key {key} was stored, but its time to live is over; another client may have it by now");
+        return Err(Failure::error(reason).with_kind("EXPIRED"));
+    }
+    print_conditional(&condition, written, &kv, context).await
+}
+
+/// The failure of a write that must not be repeated with a new id, because it has conditions or adds. An unknown outcome
+/// has an exit code of its own.
+pub(crate) fn failure_of_unrepeatable(error: Error) -> Failure {
+    let mut failure = Failure::from(error);
+    if failure.effect == Some(Effect::Unknown) {
+        failure.exit_code = EXIT_UNKNOWN;
+    }
+    failure
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Prints a key, a tab and its value on each line. Control characters and binary data are escaped; use
+-o json or `export` to get exact bytes. Keys of a hash keyspace are listed bucket by bucket and are
+sorted only within each bucket. Keys of etcd clients are left out: read them with etcdctl.
+
+Example:
+  quorate scan --prefix user/ --limit 10
+  quorate scan --prefix account/ --at now
+  quorate scan --prefix session/ --count
+  quorate scan --start a --end m --reverse --keys-only -o json
+  quorate scan --keyspace orders --prefix 2024-")]
+pub struct ScanArgs {
+    #[command(flatten)]
+    range: RangeArgs,
+    /// Maximum number of keys; 0 for all
+    #[arg(long, default_value_t = 1_000)]
+    limit: u64,
+    /// List keys in descending order
+    #[arg(long)]
+    reverse: bool,
+    /// Print no values
+    #[arg(long)]
+    keys_only: bool,
+    /// Print only the number of all keys in the range
+    #[arg(long, conflicts_with_all = ["limit", "reverse", "keys_only"])]
+    count: bool,
+    #[command(flatten)]
+    consistency: ConsistencyArgs,
+    #[command(flatten)]
+    keyspace: KeyspaceArgs,
+    #[command(flatten)]
+    encoding: EncodingArgs,
+}
+
+/// Lists the keys of a range.
+pub async fn scan(args: ScanArgs, context: &Context) -> Result<(), Failure> {
+    let mut options = ScanOptions::of(args.range.range(&args.encoding)?);
+    options.limit = (args.limit > 0).then_some(args.limit);
+    options.reverse = args.reverse;
+    options.keys_only = args.keys_only;
+    let kv = args.keyspace.kv(context)?;
+    options.options = args.consistency.options(&kv, options.range.clone()).await?;
+    let mut parts = args.keyspace.parts(&options.range);
+    if args.count {
+        let count = count_keys(&kv, parts, options).await?;
+        return context.print_result(json!({ "count": count }), &count.to_string());
+    }
+    if args.reverse {
+        parts.reverse();
+    }
+    let (mut has_rest, mut is_told) = (false, false);
+    for range in parts {
+        // The rest of the keys may be in this part.
+        has_rest = options.limit == Some(0);
+        let mut pages = kv.scan(ScanOptions { range, ..options.clone() });
+        while let Some(page) = pages.next().await {
+            let page = page?;
+            if page.unordered.is_some() && !is_told {
+                let order = "this is a hash keyspace: keys are listed bucket by bucket, sorted only within each bucket";
+                context.environment.notify(order);
+                is_told = true;
+            }
+            print_page(&page, args.keys_only, context)?;
+            context.environment.flush()?;
+            options.limit = options.limit.map(|left| left.saturating_sub(page.items.len() as u64));
+            has_rest = page.rest.is_some_and(|rest| !rest.is_empty());
+        }
+    }
+    if has_rest {
+        context.environment.notify("there may be more keys: see --limit");
+    }
+    Ok(())
+}
+
+async fn count_keys(kv: &Kv, parts: Vec<KeyRange>, options: ScanOptions) -> Result<usize, Failure> {
+    let mut count = 0;
+    for range in parts {
+        let mut pages = kv.scan(ScanOptions { range, limit: None, keys_only: true, ..options.clone() });
+        while let Some(page) = pages.next().await {
+            count += page?.items.len();
+        }
+    }
+    Ok(count)
+}
+
+fn print_page(page: &Page, keys_only: bool, context: &Context) -> Result<(), Failure> {
+    for KeyValue { key, versioned } in &page.items {
+        if context.is_json() {
+            let mut object = key_object(key);
+            if !keys_only {
+                text::insert_bytes(&mut object, "value", &versioned.value);
+            }
+            text::insert_ttl(&mut object, page.ttls.get(key).copied());
+            object.insert("version".into(), text::timestamp(versioned.version).into());
+            context.print_json(object)?;
+            continue;
+        }
+        let key = text::shown(key);
+        if keys_only {
+            context.environment.print(format!("{key}\n"))?;
+        } else {
+            let value = text::shown(&versioned.value);
+            context.environment.print(format!("{key}\t{value}\n"))?;
+        }
+    }
+    Ok(())
+}
+
+async fn print_conditional(
+    condition: &Condition,
+    written: Written,
+    kv: &Kv,
+    context: &Context,
+) -> Result<(), Failure> {
+    match written.outcome {
+        Outcome::ConditionFailed { actual, .. } => Err(failure_of_condition(condition, actual, kv).await),
+        Outcome::Done { .. } => print_written(condition.key(), written, context),
+    }
+}
+
+/// Like [`not_as_expected`]. If a value was expected, it shows the actual one, unless that cannot be read or has changed again.
+pub(crate) async fn failure_of_condition(condition: &Condition, actual: Timestamp, kv: &Kv) -> Failure {
+    let mut failure = not_as_expected(condition.key(), actual);
+    if !matches!(condition, Condition::Value { .. }) || actual == Timestamp::ZERO {
+        return failure;
+    }
+    let options = ReadOptions { deadline: Some(VALUE_READ_MAX), ..ReadOptions::default() };
+    let found = kv.get(condition.key().clone(), options).await.ok().and_then(|read| read.found);
+    if let (Some(found), Some(message)) =
+        (found.filter(|found| found.version == actual), &mut failure.message)
+    {
+        let shown = text::shown(&found.value);
+        let rest = if shown.chars().count() > SHOWN_LETTERS_MAX { "..." } else { "" };
+        *message += &format!("; the value is \"{shown:.SHOWN_LETTERS_MAX$}\"{rest}");
+    }
+    failure
+}
+
+fn print_written(key: &[u8], written: Written, context: &Context) -> Result<(), Failure> {
+    let (version, deleted) = match written.outcome {
+        Outcome::Done { version, deleted } => (version, deleted),
+        Outcome::ConditionFailed { actual, .. } => return Err(not_as_expected(key, actual)),
+    };
+    let mut object = key_object(key);
+    object.insert("version".into(), text::timestamp(version).into());
+    object.insert("deleted".into(), deleted.into());
+    object.insert("request_id".into(), written.id.to_string().into());
+    let line = if version == Timestamp::ZERO {
+        "nothing changed".to_string()
+    } else if deleted > 0 {
+        format!("deleted {deleted}")
+    } else {
+        format!("version {}", text::timestamp(version))
+    };
+    context.print_result(object, &line)
+}
+
+/// The failure of a condition. `actual` is the version that the key has.
+fn not_as_expected(key: &[u8], actual: Timestamp) -> Failure {
+    let key = text::shown(key);
+    let message = if actual == Timestamp::ZERO {
+        format!("key {key} is not as expected: it does not exist; nothing was changed")
+    } else {
+        let version = text::timestamp(actual);
+        format!("key {key} is not as expected: its version is {version}; nothing was changed")
+    };
+    Failure {
+        effect: Some(Effect::None),
+        retry: Some(Retry::AfterChange),
+        ..Failure::error(message).with_kind("CONDITION_FAILED")
+    }
+}
+
+pub(crate) fn key_object(key: &[u8]) -> Map<String, Json> {
+    let mut object = Map::new();
+    text::insert_bytes(&mut object, "key", key);
+    object
+}

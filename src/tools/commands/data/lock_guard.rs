@@ -1,0 +1,213 @@
+//! Ends the command of `quorate lock`, and all processes that it has started, before the lock ends.
+//!
+//! A process that was killed or paused cannot do that. So a second one, the *guard*, is the parent of the command. It reads
+//! the end of the lock from a pipe, and kills all its descendants at that time or when the pipe is closed. Both processes
+//! adopt orphans, so a descendant cannot escape, and each does the work if the other is killed. If both are, the kernel
+//! kills the command. The command stays in the process group of `quorate lock`, so that it can read from the terminal. The
+//! guard leaves it, so that Ctrl-Z or a signal to the group does not stop both.
+
+use std::ffi::OsString;
+use std::io::Write;
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::ExitStatus;
+use std::time::Duration;
+use std::{fs, io};
+
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::process::{self, Pid, Signal, WaitOptions};
+use rustix::time::{ClockId, clock_gettime};
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe;
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep};
+
+use crate::commands::common::failure::Failure;
+use crate::types::{Timestamp, Ttl};
+
+/// The lock was lost. Commands rarely use this code themselves.
+pub(super) const EXIT_LOST: u8 = 76;
+/// This program, even if its file has been replaced by an upgrade.
+const PROGRAM: &str = "/proc/self/exe";
+/// The command gets SIGTERM and SIGKILL when these parts of the time to live are left.
+const TERMINATE_DIVISOR: u32 = 5;
+const KILL_DIVISOR: u32 = 20;
+const KILL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The guard, as `quorate lock` sees it.
+pub(super) struct Guard {
+    process: Child,
+    ends: io::PipeWriter,
+    /// The last end that was sent.
+    until: Instant,
+    ttl: Ttl,
+}
+
+impl Guard {
+    pub(super) fn start(fence: Timestamp, ttl: Ttl, command: &[OsString]) -> io::Result<Guard> {
+        process::set_child_subreaper(Some(process::getpid()))?;
+        let (reader, ends) = io::pipe()?;
+        fcntl_setfd(&reader, FdFlags::empty())?;
+        // A paused guard must not stop the renewals.
+        rustix::io::ioctl_fionbio(&ends, true)?;
+        let options = [format!("--as-guard={}", reader.as_raw_fd()), format!("--ttl={}s", ttl.seconds())];
+        let process = this_program(&options, command).env("QUORATE_FENCE", fence.0.to_string()).spawn()?;
+        Ok(Guard { process, ends, until: Instant::now(), ttl })
+    }
+
+    pub(super) fn allow_until(&mut self, until: Instant) {
+        // In this order, a pause in between makes the end earlier.
+        let end = monotonic() + until.saturating_duration_since(Instant::now());
+        // If that fails, the guard has ended or keeps the earlier end.
+        let _ = self.ends.write(&(end.as_millis() as u64).to_be_bytes());
+        self.until = until;
+    }
+
+    pub(super) fn terminate(&self) {
+        send(&self.process, Signal::TERM);
+    }
+
+    /// The exit code of the guard. Cancel-safe.
+    pub(super) async fn ended(&mut self) -> io::Result<u8> {
+        tokio::select! {
+            biased;
+            status = self.process.wait() => status.map(exit_code),
+            // The guard has been paused, or the lock was taken away.
+            () = tokio::time::sleep_until(self.until) => Ok(EXIT_LOST),
+        }
+    }
+
+    /// Ends all descendants. Returns the exit code of the command; `None` if it was ended because of the lock.
+    pub(super) async fn finish(self, ended: io::Result<u8>) -> io::Result<Option<u8>> {
+        let was_late = self.until <= Instant::now() + self.ttl.duration() / TERMINATE_DIVISOR;
+        kill_descendants().await;
+        Ok(Some(ended?).filter(|code| *code != EXIT_LOST || !was_late))
+    }
+}
+
+/// Is the guard. Returns its exit code.
+pub(super) async fn guard(descriptor: RawFd, ttl: Ttl, command: &[OsString]) -> io::Result<u8> {
+    process::set_child_subreaper(Some(process::getpid()))?;
+    let mut ends = pipe::OpenOptions::new().open_receiver(format!("/proc/self/fd/{descriptor}"))?;
+    // A terminal can send these before the guard has left the process group.
+    let _ignored = [SignalKind::interrupt(), SignalKind::hangup()].map(signal);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let warning = ttl.duration() / TERMINATE_DIVISOR;
+    let Some(mut end) = next_end(&mut ends).await.filter(|end| *end > monotonic() + warning) else {
+        return Ok(EXIT_LOST);
+    };
+    let mut child = this_program(&[format!("--as-child-of={}", std::process::id())], command).spawn()?;
+    // If that fails, this process leads a group already.
+    let _ = process::setpgid(None, None);
+    let command = child.id();
+    let code = loop {
+        tokio::select! {
+            biased;
+            next = next_end(&mut ends) => match next {
+                Some(next) => end = next,
+                None => break Some(EXIT_LOST),
+            },
+            () = sleep(end.saturating_sub(warning + monotonic())) => break None,
+            status = child.wait() => break Some(exit_code(status?)),
+            _ = terminate.recv() => send(&child, Signal::TERM),
+            () = collect_orphans(command) => {}
+        }
+    };
+    if code.is_none() {
+        descendants().into_iter().for_each(|pid| _ = process::kill_process(pid, Signal::TERM));
+        tokio::select! {
+            biased;
+            () = sleep(end.saturating_sub(ttl.duration() / KILL_DIVISOR + monotonic())) => {}
+            _ = child.wait() => {}
+        }
+    }
+    kill_descendants().await;
+    Ok(code.unwrap_or(EXIT_LOST))
+}
+
+/// Replaces this process by the command. Returns only if that fails.
+pub(super) fn become_command(guard: i32, command: &[OsString]) -> Failure {
+    let is_guarded = process::set_parent_process_death_signal(Some(Signal::KILL)).is_ok();
+    if !is_guarded || process::getppid() != Pid::from_raw(guard.max(0)) {
+        return Failure::new(EXIT_LOST, "`quorate lock` has ended; the command was not started");
+    }
+    let error = std::process::Command::new(&command[0]).args(&command[1..]).exec();
+    let code = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
+    Failure::new(code, format!("start {}: {error}", command[0].display()))
+}
+
+fn this_program(options: &[String], command: &[OsString]) -> Command {
+    let mut this_program = Command::new(PROGRAM);
+    this_program.arg0("quorate").args(["lock", "-"]).args(options).arg("--").args(command);
+    this_program
+}
+
+/// `None` when `quorate lock` has ended. Cancel-safe: a pipe never divides such short writes.
+async fn next_end(ends: &mut pipe::Receiver) -> Option<Duration> {
+    ends.read_u64().await.ok().map(Duration::from_millis)
+}
+
+/// The clock of [`Instant`], as a time that another process understands.
+fn monotonic() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::Monotonic)).expect("the monotonic clock is not negative")
+}
+
+fn send(child: &Child, signal: Signal) {
+    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32)) {
+        let _ = process::kill_process(pid, signal);
+    }
+}
+
+/// As a shell reports it.
+fn exit_code(status: ExitStatus) -> u8 {
+    status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)) as u8
+}
+
+/// Removes adopted processes that have ended, after a pause. Otherwise a long command could fill the table of processes.
+async fn collect_orphans(command: Option<u32>) {
+    sleep(Duration::from_secs(1)).await;
+    let orphans = children(process::getpid()).filter(|pid| Some(pid.as_raw_pid() as u32) != command);
+    orphans.for_each(|pid| _ = process::waitpid(Some(pid), WaitOptions::NOHANG));
+}
+
+/// Returns when none is left, except those of other users, as after `sudo`.
+async fn kill_descendants() {
+    loop {
+        let killed =
+            descendants().into_iter().filter(|pid| process::kill_process(*pid, Signal::KILL).is_ok()).count();
+        while let Ok(Some(_)) = process::wait(WaitOptions::NOHANG) {}
+        if killed == 0 {
+            return;
+        }
+        sleep(KILL_INTERVAL).await;
+    }
+}
+
+fn descendants() -> Vec<Pid> {
+    let (all, mut found, mut next) = (processes(), vec![process::getpid()], 0);
+    while let Some(parent) = found.get(next).copied() {
+        let children =
+            all.iter().filter(|(pid, of)| *of == parent && !found.contains(pid)).map(|(pid, _)| *pid);
+        found.extend(children.collect::<Vec<_>>());
+        next += 1;
+    }
+    found.split_off(1)
+}
+
+fn children(parent: Pid) -> impl Iterator<Item = Pid> {
+    processes().into_iter().filter(move |(_, of)| *of == parent).map(|(pid, _)| pid)
+}
+
+/// All processes with their parents.
+fn processes() -> Vec<(Pid, Pid)> {
+    let pid_of = |text: &str| Pid::from_raw(text.parse().ok()?);
+    let read = |entry: fs::DirEntry| {
+        let pid = pid_of(entry.file_name().to_str()?)?;
+        let stat = fs::read(entry.path().join("stat")).ok()?;
+        // The name of the program is in parentheses, and can contain any bytes.
+        let parent = pid_of(String::from_utf8_lossy(&stat).rsplit_once(") ")?.1.split(' ').nth(1)?)?;
+        Some((pid, parent))
+    };
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(read).collect()
+}

@@ -1,0 +1,9 @@
+//! Commands that read and write keys.
+
+pub mod keys;
+pub mod add;
+pub(crate) mod watch_portion;
+pub mod watch;
+pub mod txn;
+mod lock_guard;
+pub mod lock;

@@ -1,0 +1,317 @@
+//! `quorate txn`: applies several changes together, if all conditions hold.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::io::Read;
+use std::iter::{Peekable, from_fn};
+use std::str::Chars;
+
+use clap::Args;
+use serde_json::json;
+
+use crate::client::kv::Outcome;
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::{input, text};
+use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs, RetryArgs};
+use crate::commands::data::{add, keys};
+use crate::error::Error;
+use crate::types::Timestamp;
+use crate::types::request::{Condition, Mutation};
+
+/// Longest input. A write has at most 4 MiB, which are 8 MiB as hexadecimal text.
+const INPUT_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
+/// The lines that a transaction can have.
+const FORMS: [(&str, &str); 9] = [
+    ("expect", "KEY VALUE"),
+    ("expect-version", "KEY VERSION"),
+    ("expect-absent", "KEY"),
+    ("expect-present", "KEY"),
+    ("put", "KEY VALUE"),
+    ("delete", "KEY"),
+    ("add", "KEY AMOUNT"),
+    ("put-ttl", "KEY VALUE TIME"),
+    ("add-ttl", "KEY AMOUNT TIME"),
+];
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Each line is a condition or a change:
+  expect KEY VALUE            the key has this value
+  expect-version KEY VERSION  the key has this version, as printed by `get -o json`
+  expect-absent KEY           the key does not exist
+  expect-present KEY          the key exists
+  put KEY VALUE               store a value
+  put-ttl KEY VALUE TIME      store a value with a time to live, such as 30s
+  add-ttl KEY AMOUNT TIME     add to a counter, as `quorate add --ttl`
+  delete KEY                  delete a key
+  add KEY AMOUNT              add to a number, as `quorate add`
+Put keys and values with spaces in quotes: 'a b' or \"a b\". Between double quotes, write \\\" for a
+quote and \\\\ for a backslash. In a word that does not begin with a quote, quotes and backslashes are
+text. # before a word begins a comment.
+
+If all conditions hold, all changes are made at the same moment. Otherwise nothing is changed, and the
+command exits with 1. It exits with 5 if it is unknown whether the changes were made: then repeat the
+command with the --request-id that it prints.
+
+Example:
+  quorate txn transfer.txt
+  printf 'expect-absent lock\\nput lock me\\n' | quorate txn")]
+pub struct TxnArgs {
+    /// File with the conditions and changes; - reads standard input
+    #[arg(default_value = "-")]
+    file: String,
+    #[command(flatten)]
+    keyspace: KeyspaceArgs,
+    #[command(flatten)]
+    encoding: EncodingArgs,
+    #[command(flatten)]
+    retry: RetryArgs,
+}
+
+pub async fn run(args: TxnArgs, context: &Context) -> Result<(), Failure> {
+    let (name, source): (_, Box<dyn Read + Send>) = match args.file.as_str() {
+        "-" => ("standard input", context.environment.take_stdin()?),
+        name => (name, Box::new(File::open(name).map_err(|error| unreadable(name, &error))?)),
+    };
+    let content = read(source).map_err(|error| unreadable(name, &error))?;
+    let decode = |argument: &str| args.encoding.decode("argument", argument).map_err(|it| it.to_string());
+    let script = Script::parse(&content, decode)
+        .map_err(|reason| Failure::bad_input(format!("{name}: {reason}; nothing was changed")))?;
+    let Script { conditions, condition_lines, operations } = script;
+    let kv = args.keyspace.kv(context)?;
+    let added = operations.iter().filter(|operation| operation.adds());
+    let added: Vec<String> = added.map(|operation| text::shown(operation.key())).collect();
+    let written = kv.mutate(conditions.clone(), operations, args.retry.options()).await;
+    let (written, numbers) = match written {
+        Ok(written) => written,
+        Err(error) => return Err(add::failure_of_addition(error, &kv).await),
+    };
+    let numbers: Vec<String> = numbers.iter().map(i64::to_string).collect();
+    let (version, deleted) = match written.outcome {
+        Outcome::Done { version, deleted } => (version, deleted),
+        Outcome::ConditionFailed { condition, actual } => {
+            let at = condition as usize;
+            // A node of an earlier version returns the result of another write with the same id.
+            let (Some(condition), Some(line)) = (conditions.get(at), condition_lines.get(at)) else {
+                return Err(Error::reused_request_id().into());
+            };
+            let failure = keys::failure_of_condition(condition, actual, &kv).await;
+            let message = failure.message.map(|message| format!("{name}: line {line}: {message}"));
+            return Err(Failure { message, ..failure });
+        }
+    };
+    let object = json!({
+        "version": text::timestamp(version),
+        "deleted": deleted,
+        "numbers": numbers,
+        "request_id": written.id.to_string(),
+    });
+    let mut lines = match version {
+        Timestamp::ZERO => "nothing changed".to_owned(),
+        version => format!("version {}", text::timestamp(version)),
+    };
+    for (key, number) in added.iter().zip(&numbers) {
+        lines += &format!("\n{key}\t{number}");
+    }
+    context.print_result(object, &lines)
+}
+
+fn read(source: Box<dyn Read + Send>) -> io::Result<String> {
+    let mut content = Vec::new();
+    input::text(source)?.take(INPUT_BYTES_MAX + 1).read_to_end(&mut content)?;
+    if content.len() as u64 > INPUT_BYTES_MAX {
+        return Err(io::Error::other(format!("is longer than {INPUT_BYTES_MAX} bytes")));
+    }
+    String::from_utf8(content).map_err(|error| {
+        let text = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = 1 + text.iter().filter(|byte| **byte == b'\n').count();
+        io::Error::other(format!("line {line} is not UTF-8; save the file as UTF-8, or use --base64"))
+    })
+}
+
+fn unreadable(name: &str, error: &io::Error) -> Failure {
+    Failure::bad_input(format!("{name}: {error}; nothing was changed"))
+}
+
+/// The content of a file with conditions and changes.
+#[derive(Debug, Default, PartialEq)]
+pub struct Script {
+    conditions: Vec<Condition>,
+    /// The line of each condition, from 1.
+    condition_lines: Vec<usize>,
+    operations: Vec<Mutation>,
+}
+
+enum Line {
+    Condition(Condition),
+    Operation(Mutation),
+}
+
+impl Script {
+    /// Parses a file. `decode` converts keys and values. The error names the line.
+    pub fn parse(
+        content: &str,
+        decode: impl Fn(&str) -> Result<bytes::Bytes, String>,
+    ) -> Result<Script, String> {
+        let mut script = Script::default();
+        let mut changed_at = BTreeMap::new();
+        for (number, line) in (1..).zip(content.lines()) {
+            let at_line = |reason| format!("line {number}: {reason}");
+            let words = split_words(line).map_err(at_line)?;
+            let Some((first, arguments)) = words.split_first() else {
+                continue;
+            };
+            match parse_line(first, arguments, &decode).map_err(at_line)? {
+                Line::Condition(condition) => {
+                    script.conditions.push(condition);
+                    script.condition_lines.push(number);
+                }
+                Line::Operation(operation) => {
+                    if let Some(earlier) = changed_at.insert(operation.key().clone(), number) {
+                        let key = text::shown(operation.key());
+                        return Err(at_line(format!("line {earlier} already changes the key {key}")));
+                    }
+                    script.operations.push(operation);
+                }
+            }
+        }
+        match script.operations.is_empty() {
+            true => {
+                Err("there is no change; write a line with put, put-ttl, delete, add or add-ttl".to_owned())
+            }
+            false => Ok(script),
+        }
+    }
+}
+
+fn parse_line(
+    first: &str,
+    arguments: &[String],
+    decode: impl Fn(&str) -> Result<bytes::Bytes, String>,
+) -> Result<Line, String> {
+    let amount_of = |text: &str| text.parse::<i64>().map_err(|_| format!("{text:?} is not a whole number"));
+    let ttl_of =
+        |time: &str| text::decode_ttl(time).map_err(|reason| format!("time to live {time:?}: {reason}"));
+    let condition = match (first, arguments) {
+        ("put", [key, value]) => {
+            return Ok(Line::Operation(Mutation::Put { key: decode(key)?, value: decode(value)? }));
+        }
+        ("delete", [key]) => return Ok(Line::Operation(Mutation::Delete { key: decode(key)? })),
+        ("add", [key, amount]) => {
+            return Ok(Line::Operation(Mutation::Add { key: decode(key)?, amount: amount_of(amount)? }));
+        }
+        ("put-ttl", [key, value, time]) => {
+            return Ok(Line::Operation(Mutation::put(decode(key)?, decode(value)?, Some(ttl_of(time)?))));
+        }
+        ("add-ttl", [key, amount, time]) => {
+            let (key, amount, ttl) = (decode(key)?, amount_of(amount)?, ttl_of(time)?);
+            return Ok(Line::Operation(Mutation::AddWithTtl { key, amount, ttl }));
+        }
+        ("expect", [key, value]) => Condition::Value { key: decode(key)?, value: decode(value)? },
+        ("expect-version", [key, version]) => {
+            let version = version.parse().map_err(|_| format!("{version:?} is not a version"))?;
+            Condition::Version { key: decode(key)?, version: Timestamp(version) }
+        }
+        ("expect-absent", [key]) => Condition::Version { key: decode(key)?, version: Timestamp::ZERO },
+        ("expect-present", [key]) => Condition::Exists { key: decode(key)? },
+        _ => return Err(misspelt(first, arguments.len())),
+    };
+    Ok(Line::Condition(condition))
+}
+
+fn misspelt(first: &str, arguments: usize) -> String {
+    if let Some((name, form)) = FORMS.iter().find(|(name, _)| *name == first) {
+        let (expected, quote) = (form.split(' ').count(), "put words with spaces in quotes");
+        let hint = if arguments > expected { format!("; {quote}") } else { String::new() };
+        return format!("write {name} {form}{hint}");
+    }
+    let names = FORMS.map(|(name, _)| name).join(", ");
+    format!("{first:?} is none of {names}")
+}
+
+/// Splits a line into words. Quotes and backslashes have a meaning only in a word that begins with a quote, so that JSON
+/// and paths are stored as they are written.
+fn split_words(line: &str) -> Result<Vec<String>, String> {
+    let mut words = Vec::new();
+    let mut letters = line.chars().peekable();
+    loop {
+        while letters.next_if(|letter| letter.is_whitespace()).is_some() {}
+        words.push(match letters.peek() {
+            None | Some('#') => return Ok(words),
+            Some('\'' | '"') => quoted_word(&mut letters)?,
+            Some(_) => from_fn(|| letters.next_if(|letter| !letter.is_whitespace())).collect(),
+        });
+    }
+}
+
+/// Reads a word that begins with a quote. It can have several parts, as in `'it'\''s'`, which tools for shells produce.
+fn quoted_word(letters: &mut Peekable<Chars<'_>>) -> Result<String, String> {
+    let mut word = String::new();
+    while let Some(letter) = letters.next_if(|letter| !letter.is_whitespace()) {
+        match letter {
+            '\'' | '"' => word += &quoted_part(letters, letter)?,
+            '\\' if letters.next_if_eq(&'\'').is_some() => word.push('\''),
+            _ => return Err("text follows a closing quote; put the whole word in quotes".to_owned()),
+        }
+    }
+    Ok(word)
+}
+
+/// Reads up to the closing quote.
+fn quoted_part(letters: &mut Peekable<Chars<'_>>, quote: char) -> Result<String, String> {
+    let mut part = String::new();
+    while let Some(letter) = letters.next() {
+        match letter {
+            _ if letter == quote => return Ok(part),
+            '\\' if quote == '"' => {
+                part.push(letters.next_if(|next| matches!(next, '"' | '\\')).unwrap_or('\\'))
+            }
+            _ => part.push(letter),
+        }
+    }
+    Err(format!("the quote {quote} is not closed; for values with line breaks use --base64"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::common::text::Encoding;
+
+    #[test]
+    fn only_quotes_at_the_start_of_a_word_are_removed() {
+        let words = |line: &str| split_words(line).map(|words| words.join("|"));
+        for (line, expected) in [
+            ("put a b", "put|a|b"),
+            ("  put\t'a b'  \"c 'd'\" ", "put|a b|c 'd'"),
+            (r#"put 'it'\''s' "a \"b\" \n" 'a'"'"'b'"#, r#"put|it's|a "b" \n|a'b"#),
+            (r#"put j {"name":"Ann"} it's"#, r#"put|j|{"name":"Ann"}|it's"#),
+            (r"put p C:\temp\new\", r"put|p|C:\temp\new\"),
+            ("put a '' # comment", "put|a|"),
+            ("put a#b '#'", "put|a#b|#"),
+            ("# comment", ""),
+        ] {
+            assert_eq!(words(line).as_deref(), Ok(expected), "{line}");
+        }
+        assert!(words("put a 'b").unwrap_err().contains("not closed"));
+        assert!(words(r#"put a "name":"Ann""#).unwrap_err().contains("follows a closing quote"));
+    }
+
+    #[test]
+    fn errors_name_the_line() {
+        for (content, expected) in [
+            ("expect-absent a\r\n\r\nput a", "line 3: write put KEY VALUE"),
+            ("put a b c", "line 1: write put KEY VALUE; put words with spaces in quotes"),
+            ("delete a\nput a b", "line 2: line 1 already changes the key a"),
+            ("expect-version a b", "line 1: \"b\" is not a version"),
+            ("expect a b", "there is no change; write a line with put, put-ttl, delete, add or add-ttl"),
+        ] {
+            let error = Script::parse(content, |text| Encoding::Text.decode(text)).unwrap_err();
+            assert_eq!(error, expected);
+        }
+        let error = Script::parse("get a", |text| Encoding::Text.decode(text)).unwrap_err();
+        assert!(error.starts_with("line 1: \"get\" is none of expect, "), "{error}");
+    }
+}

@@ -1,0 +1,4 @@
+//! The command `bench`.
+
+pub mod load;
+pub mod bench;

@@ -1,0 +1,299 @@
+//! Commands that change the administrative state of a node: drain, decommission, remove, recommission.
+//!
+//! After a change of its leader, placement may not have received all reports yet and counts too few replicas.
+//! Therefore the nodes confirm the result before a command succeeds.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+
+use crate::client::Admin;
+use crate::commands::admin::access;
+use crate::commands::admin::cluster::NODE_DEADLINE;
+use crate::commands::admin::nodes::{NodeArgs, Nodes};
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::progress::Countdown;
+use crate::commands::common::waiting::Waiting;
+use crate::commands::members::evacuation;
+use crate::commands::members::evacuation::{Evacuation, STANDSTILL, Standstill};
+use crate::commands::shards::explain;
+use crate::error::Error;
+use crate::types::NodeId;
+use crate::types::access::Level;
+use crate::types::node::Duty;
+use crate::types::overview::{Arrangement, NodeOverview};
+use crate::wire::request::OverviewQuery;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Use it before a restart or an upgrade, and `node recommission` afterwards. The node transfers the
+leadership of its shards and gets no new replicas; its replicas stay. Waits until the node leads no
+shard. Without progress for 10 s, it prints the reason. Ctrl-C ends only the waiting.
+
+Example:
+  quorate node drain n4
+  quorate node drain n4 --no-wait")]
+pub struct DrainArgs {
+    #[command(flatten)]
+    which: Which,
+    /// Return when the request is recorded, without waiting for its end
+    #[arg(long)]
+    no_wait: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Moves all replicas of the node to others and waits until it can be stopped safely. Without progress
+for 10 s, it prints the reason. Ctrl-C ends only the waiting. Then stop the node: 30 s later it is
+removed from the cluster.
+
+It also works for a dead node. The command exits with 1 if the node does not answer and may still
+have a replica of the placement group.
+
+Example:
+  quorate node decommission n4
+  quorate node decommission n4 --no-wait")]
+pub struct DecommissionArgs {
+    #[command(flatten)]
+    which: Which,
+    /// Return when the request is recorded, without waiting for its end
+    #[arg(long)]
+    no_wait: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Use it for a node that will not return. Its replicas must have been replaced, which happens after
+`replace_after` (5 min) or at once with `node decommission`. Otherwise, or if the node still
+answers, the command changes nothing and prints what the node has.
+
+The ID of the node is never used again. If the node returns, it stops with an error: start it with
+an empty data directory and --join to add it as a new node.
+
+Example:
+  quorate node remove n4")]
+pub struct RemoveArgs {
+    #[command(flatten)]
+    which: Which,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Reverts `node drain` and `node decommission`: the node may lead and get replicas again. Placement
+moves leaders and replicas to it as needed for balance.
+
+Example:
+  quorate node recommission n4")]
+pub struct RecommissionArgs {
+    #[command(flatten)]
+    which: Which,
+}
+
+#[derive(Debug, Args)]
+struct Which {
+    /// Name or ID of the node, such as n4
+    #[arg(value_name = "NODE")]
+    node: String,
+    #[command(flatten)]
+    by: NodeArgs,
+}
+
+/// Moves all leaders off a node.
+pub async fn drain(args: DrainArgs, context: &Context) -> Result<(), Failure> {
+    let node = set_duty(&args.which, Duty::Drain, context).await?;
+    if args.no_wait {
+        return print_recorded(node, Duty::Drain, &format!("draining {node}"), context);
+    }
+    let done = wait(node, Evacuation::Drain, context).await?;
+    if done.leads_placement {
+        let transfer = context.command("shard transfer-leader placement", &[]);
+        context
+            .environment
+            .notify(format!("{node} still leads the placement group; to transfer it: {transfer}"));
+    }
+    let object = json!({ "node": node.0, "duty": Duty::Drain.as_str(), "leaders": 0 });
+    context.print_result(object, &format!("{node} is drained: it leads no shards"))
+}
+
+/// Moves all leaders and replicas off a node.
+pub async fn decommission(args: DecommissionArgs, context: &Context) -> Result<(), Failure> {
+    let node = set_duty(&args.which, Duty::Leave, context).await?;
+    if args.no_wait {
+        return print_recorded(node, Duty::Leave, &format!("decommissioning {node}"), context);
+    }
+    let done = wait(node, Evacuation::Decommission, context).await?;
+    if !done.is_known {
+        return Err(Failure::error(format!(
+            "{node} does not answer: it has no replicas of shards, but may still have one of the placement group; \
+             repeat the command when it answers, or use `node remove` if it will not return"
+        )));
+    }
+    let duty = Duty::Leave.as_str();
+    let object = json!({ "node": node.0, "duty": duty, "leaders": 0, "replicas": 0, "safe": true });
+    let line = format!("{node} is decommissioned: it is safe to stop it and delete its data");
+    context.print_result(object, &line)?;
+    advise_on_certificate(node, context);
+    Ok(())
+}
+
+fn advise_on_certificate(node: NodeId, context: &Context) {
+    if context.global.tls_dir.is_some() {
+        context.environment.notify(format!(
+            "delete the certificate of {node} too: its holder can do everything in the cluster until it expires"
+        ));
+    }
+}
+
+pub async fn recommission(args: RecommissionArgs, context: &Context) -> Result<(), Failure> {
+    let node = set_duty(&args.which, Duty::Serve, context).await?;
+    print_recorded(node, Duty::Serve, &format!("{node} is back in service"), context)
+}
+
+/// Removes a dead node from the cluster.
+pub async fn remove(args: RemoveArgs, context: &Context) -> Result<(), Failure> {
+    let admin = context.admin()?;
+    let node = find(&args.which, &admin).await?;
+    let arrangement = Arrangement::RemoveNode { node };
+    let removed = admin.arrange(arrangement, None).await;
+    removed.map_err(|error| match error {
+        // A node of an earlier version does not know this request.
+        Error::Invalid { field, .. } if field == "arrangement" => Failure::bad_input(
+            "the cluster has nodes of an earlier version, which cannot remove a node; nothing was changed; retry after \
+             upgrading all nodes",
+        ),
+        other => other.into(),
+    })?;
+    let object = json!({ "node": node.0, "removed": true });
+    context.print_result(object, &format!("{node} was removed from the cluster"))?;
+    advise_on_certificate(node, context);
+    Ok(())
+}
+
+fn print_recorded(node: NodeId, duty: Duty, line: &str, context: &Context) -> Result<(), Failure> {
+    let object = json!({ "node": node.0, "duty": duty.to_string() });
+    context.print_result(object, line)
+}
+
+/// Records the administrative state and returns the id of the node.
+async fn set_duty(which: &Which, duty: Duty, context: &Context) -> Result<NodeId, Failure> {
+    let admin = context.admin()?;
+    let node = find(which, &admin).await?;
+    let arrangement = Arrangement::SetDuty { node, duty };
+    admin.arrange(arrangement, None).await?;
+    Ok(node)
+}
+
+/// Placement answers requests for unknown nodes only after a delay, so the node is looked up first.
+async fn find(which: &Which, admin: &Admin) -> Result<NodeId, Failure> {
+    let overview = admin.overview(OverviewQuery::default(), None).await;
+    let overview = overview.map_err(access::needs(Level::Operate))?;
+    Nodes::listed(&overview).find(&which.node, which.by)
+}
+
+/// The result of waiting.
+struct Done {
+    leads_placement: bool,
+    /// Whether the placement group certainly has no replica on the node.
+    is_known: bool,
+}
+
+async fn wait(node: NodeId, evacuation: Evacuation, context: &Context) -> Result<Done, Failure> {
+    let admin = context.admin()?;
+    // The id is unambiguous, even if it is also the name of another node.
+    let cancel = context.command(&format!("node recommission --id {node}"), &[]);
+    let in_force = format!("the {} of {node} continues; to cancel it: {cancel}", evacuation.name());
+    let mut waiting = Waiting::start(context, in_force)?;
+    let mut countdown = Countdown::start(&context.environment);
+    let ended = wait_with(node, evacuation, &admin, &mut waiting, &mut countdown, context).await;
+    countdown.clear();
+    ended
+}
+
+async fn wait_with(
+    id: NodeId,
+    evacuation: Evacuation,
+    admin: &Admin,
+    waiting: &mut Waiting<'_>,
+    countdown: &mut Countdown<'_>,
+    context: &Context,
+) -> Result<Done, Failure> {
+    let each = context.timeout().min(NODE_DEADLINE);
+    let mut standstill = Standstill::default();
+    let mut done_since: Option<Duration> = None;
+    let mut last_reason = String::new();
+    loop {
+        let overview = waiting.poll().await?;
+        let mut nodes = overview.nodes.iter();
+        let Some(node) = nodes.find(|node| node.member.id == id) else {
+            return removed(id, evacuation);
+        };
+        if node.duty != evacuation.duty() {
+            return Err(canceled(node, evacuation));
+        }
+        let mut remaining = evacuation::reported_by_placement(node);
+        if evacuation.is_done(remaining)
+            && let Ok(cluster) = admin.cluster(each).await
+        {
+            remaining = evacuation::reported_by_nodes(&cluster, id);
+            let since = *done_since.get_or_insert(waiting.elapsed());
+            if evacuation.is_done(remaining) && evacuation.is_certain(waiting.elapsed() - since) {
+                return Ok(Done {
+                    leads_placement: overview.driver == id,
+                    is_known: evacuation::has_no_placement_replica(&cluster, node),
+                });
+            }
+        }
+        let (count, line) = evacuation.progress(remaining);
+        countdown.show(count, &line);
+        if evacuation.is_done(remaining) {
+            continue;
+        }
+        done_since = None;
+        if standstill.observe(remaining, waiting.elapsed()) {
+            let reason = reason(id, evacuation, admin, context).await;
+            if reason != last_reason {
+                countdown.notify(&format!("no progress for {} s: {reason}", STANDSTILL.as_secs()));
+                last_reason = reason;
+            }
+        }
+    }
+}
+
+/// Placement removes a node only when it has no replicas.
+fn removed(node: NodeId, evacuation: Evacuation) -> Result<Done, Failure> {
+    match evacuation {
+        Evacuation::Decommission => Ok(Done { leads_placement: false, is_known: true }),
+        Evacuation::Drain => {
+            Err(Failure::not_found(format!("{node} was removed from the cluster during the drain")))
+        }
+    }
+}
+
+fn canceled(node: &NodeOverview, evacuation: Evacuation) -> Failure {
+    let (id, duty, name) = (node.member.id, node.duty, evacuation.name());
+    Failure::error(format!("the {name} of {id} was canceled by another command; its duty is now {duty}"))
+}
+
+/// Explains why there is no progress, for one of the remaining shards. An error is only shown: waiting
+/// continues.
+async fn reason(node: NodeId, evacuation: Evacuation, admin: &Admin, context: &Context) -> String {
+    let each = context.timeout().min(NODE_DEADLINE);
+    let query = OverviewQuery { shards: true };
+    let overview = match admin.overview(query, Some(each)).await {
+        Ok(overview) => overview,
+        Err(error) => return error.to_string(),
+    };
+    if overview.paused {
+        let resume = context.command("placement resume", &[]);
+        return format!("placement is paused; to resume it: {resume}");
+    }
+    let Some(shard) = evacuation.remaining_shard(&overview, node) else {
+        return "placement has not received all reports yet".to_owned();
+    };
+    match explain::held_back(admin, shard, each).await {
+        Ok(held) => format!("{shard}: {held}"),
+        Err(failure) => format!("{shard}: {failure}"),
+    }
+}

@@ -1,0 +1,196 @@
+//! `quorate recover`: continues with the surviving replicas after the permanent loss of a majority.
+
+use std::time::Duration;
+
+use clap::Args;
+use futures::FutureExt;
+use futures::future::select_ok;
+use serde_json::{Value as Json, json};
+
+use crate::client::Admin;
+use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::failure::Failure;
+use crate::commands::common::text;
+use crate::error::{Advice, Effect, Error};
+use crate::types::keyspace::outside_etcd;
+use crate::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
+use crate::types::{KeyRange, Timestamp};
+
+/// Time limit of the recovery, unless `--timeout` is given.
+const RECOVERY_MAX: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Without --plan, prints what would be kept and changes nothing. With --plan, each shard without a majority
+continues with the data of one surviving replica, and the lost nodes are removed from the cluster. This
+cannot be undone, and acknowledged writes can be lost. If the lost nodes can return, wait for them instead.
+After an interruption, repeat the command. With users, it needs the level admin.
+
+Example:
+  quorate recover --lost n2,n3
+  quorate recover --lost n2,n3 --plan 48151623")]
+pub struct RecoverArgs {
+    /// The names or ids of all nodes that are lost permanently. All other nodes must be running
+    #[arg(long, value_name = "NODE", required = true, value_delimiter = ',')]
+    lost: Vec<String>,
+    /// Carry out the plan with this id
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    plan: Option<String>,
+    /// Create empty shards for keys of which no replica is left
+    #[arg(long)]
+    accept_loss: bool,
+}
+
+pub async fn run(args: RecoverArgs, context: &Context) -> Result<(), Failure> {
+    let request = RecoveryRequest { lost: args.lost, plan: args.plan, accept_loss: args.accept_loss };
+    let report = ask(&request, context).await?;
+    let mut lines = kept(&report);
+    match request.plan {
+        Some(_) => lines.extend(next_steps(&report)),
+        None => lines.extend(warnings(&report).into_iter().chain([confirmation(&request, &report, context)])),
+    }
+    context.print_result(object(&report, request.plan.is_some()), &lines.join("\n"))
+}
+
+/// The endpoint that answers first. Others can be lost nodes, and the recovery has a long time limit.
+async fn survivor(admin: &Admin, context: &Context) -> Result<String, Error> {
+    let asked = context.endpoints().into_iter().map(|address| {
+        async move { admin.status_of(&address, context.timeout()).await.map(|_| address) }.boxed_local()
+    });
+    Ok(select_ok(asked).await?.0)
+}
+
+async fn ask(request: &RecoveryRequest, context: &Context) -> Result<RecoveryReport, Failure> {
+    let admin = context.admin()?;
+    let address = survivor(&admin, context).await?;
+    let deadline = context.global.timeout.unwrap_or(RECOVERY_MAX);
+    let has_plan = request.plan.is_some();
+    let answer = async { Ok(admin.recover(&address, request.clone(), deadline).await) };
+    match until_interrupted(answer).await {
+        Ok(answer) => answer.map_err(|error| failure(error, has_plan)),
+        Err(_interrupted) if has_plan => Err(incomplete(Failure::error(""), "interrupted")),
+        Err(interrupted) => Err(interrupted),
+    }
+}
+
+fn failure(error: Error, has_plan: bool) -> Failure {
+    match &error {
+        Error::Invalid { reason, .. } => {
+            Failure { message: Some(format!("{reason}; nothing was changed")), ..error.clone().into() }
+        }
+        Error::Unknown { reason, .. } => incomplete(Failure::error(""), reason),
+        Error::Internal(reason) if reason.contains("not implemented") => Failure::error(
+            "the node has an earlier release; upgrade all surviving nodes first; nothing was changed",
+        ),
+        // The connection may have broken after the recovery had begun.
+        _ if has_plan && !matches!(error.advice(), Advice::Fix | Advice::Stop) => {
+            let reason = error.to_string().replace("; nothing was changed, retry", "");
+            incomplete(error.into(), &reason)
+        }
+        _ => error.into(),
+    }
+}
+
+fn incomplete(mut failure: Failure, reason: &str) -> Failure {
+    failure.message = Some(format!("the recovery is not complete: {reason}; repeat this command"));
+    failure.effect = Some(Effect::Unknown);
+    failure
+}
+
+/// What continues, and what does not.
+fn kept(report: &RecoveryReport) -> Vec<String> {
+    let placement = report.placement.iter().map(|node| format!("placement: {node} continues"));
+    let lost = report.lost_ranges.iter().map(|range| match outside_etcd(range) == [range.clone()] {
+        true => format!("no replica left: {range}. Restore it from a backup"),
+        false => format!("no replica left: {range}. Restore it from a backup; etcd clients with keys there get errors until then"),
+    });
+    placement.chain(report.shards.iter().map(shard_line)).chain(lost).collect()
+}
+
+fn shard_line(recovered: &RecoveredShard) -> String {
+    let RecoveredShard { shard, range, node, complete_up_to, last_contact } = recovered;
+    let complete = match *complete_up_to {
+        Timestamp::ZERO => "no write is known to be complete".to_owned(),
+        time => format!("complete up to {}", time.date()),
+    };
+    let contact = last_contact.map(|time| format!(", last contact with its group {}", time.date()));
+    format!(
+        "{shard} {range}: {node} continues, {complete}{}",
+        contact.unwrap_or_else(|| ", no contact with its group since the node started".to_owned())
+    )
+}
+
+fn warnings(report: &RecoveryReport) -> Vec<String> {
+    let mut lines = Vec::new();
+    if report.placement.is_some() {
+        lines.push("The last changes of users, roles, keyspaces, rules and settings can be missing: a deleted user can return.".to_owned());
+    }
+    if let Some(whole) = report.whole_up_to() {
+        lines.push(
+            "Later acknowledged writes can be missing, and writes reported as failed can appear.".to_owned(),
+        );
+        lines.push("An idle shard has its last write as its time. Recovered shards get new ids.".to_owned());
+        let since = if whole == Timestamp::ZERO { String::new() } else { format!(" after {}", whole.date()) };
+        lines.push(format!("Writes to several shards{since} can be half applied."));
+    }
+    if !report.lost_ranges.is_empty() {
+        lines.push("Every write to several shards that had a lost key is half applied.".to_owned());
+    }
+    if !report.undecided_keys.is_empty() {
+        let keys: Vec<String> = report.undecided_keys.iter().map(|key| text::shown(key)).collect();
+        lines.push(format!("Undecided changes are dropped if their commit is lost: {}", keys.join(", ")));
+    }
+    if has_new_shards(report) {
+        lines.push(match report.is_standby {
+            true => "This cluster is a standby, and does not copy missing writes again. If its source runs, create a new standby instead.",
+            false => "If the cluster has a standby, promoting that may lose less.",
+        }.to_owned());
+    }
+    lines
+}
+
+fn confirmation(request: &RecoveryRequest, report: &RecoveryReport, context: &Context) -> String {
+    let command =
+        context.command("recover", &[("lost", request.lost.join(",")), ("plan", report.plan.clone())]);
+    let accept_loss = if report.lost_ranges.is_empty() { "" } else { " --accept-loss" };
+    format!("Nothing was changed. Destroy the lost nodes first. Then run: {command}{accept_loss}")
+}
+
+fn next_steps(report: &RecoveryReport) -> Vec<String> {
+    let mut lines = vec!["The recovery is complete, and the lost nodes are removed. Next:"];
+    if !report.lost_ranges.is_empty() {
+        lines.push("- Run `quorate restore` with --prefix for the lost keys, before the next backup.");
+    }
+    lines.extend([
+        "- Add nodes with --join until every shard has all its replicas again, and make a backup.",
+        "- Watches of recovered keys have ended, also those of etcd clients. Read the keys, and start them again.",
+        "- If the cluster has a standby, see `quorate standby run --help`.",
+    ]);
+    lines.into_iter().map(str::to_owned).collect()
+}
+
+fn has_new_shards(report: &RecoveryReport) -> bool {
+    !report.shards.is_empty() || !report.lost_ranges.is_empty()
+}
+
+fn object(report: &RecoveryReport, is_recovered: bool) -> Json {
+    let range = |range: &KeyRange| json!({ "start": text::shown(&range.start), "end": range.end.as_deref().map(text::shown) });
+    let shards = report.shards.iter().map(|recovered| {
+        json!({
+            "shard": recovered.shard.to_string(),
+            "range": range(&recovered.range),
+            "node": recovered.node,
+            "complete_up_to": text::timestamp(recovered.complete_up_to),
+            "last_contact": recovered.last_contact.map(Timestamp::date),
+        })
+    });
+    json!({
+        "plan": report.plan,
+        "recovered": is_recovered,
+        "placement": report.placement,
+        "shards": shards.collect::<Vec<_>>(),
+        "lost_ranges": report.lost_ranges.iter().map(range).collect::<Vec<_>>(),
+        "whole_up_to": report.whole_up_to().map(text::timestamp),
+        "undecided_keys": report.undecided_keys.iter().map(|key| text::shown(key)).collect::<Vec<_>>(),
+    })
+}

@@ -1,0 +1,5 @@
+//! Commands for roles, users and certificates.
+
+pub mod role;
+pub mod user;
+pub mod cert;

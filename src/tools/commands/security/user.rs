@@ -1,0 +1,428 @@
+//! Commands for users, their tokens and passwords: create, set, token, revoke, password, list, delete.
+
+use std::fs::File;
+use std::io;
+use std::io::{BufRead as _, BufReader, Read as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use serde_json::{Map, Value as Json, json};
+
+use crate::client::Admin;
+use crate::commands::admin::access;
+use crate::commands::admin::cluster::table;
+use crate::commands::admin::limit;
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::render::NONE;
+use crate::env::clock::Clock;
+use crate::env::rng::Randomness;
+use crate::types::access::{
+    AccessChange, AccessName, AccessTable, AccessToken, AccessUser, Level, TokenHash, is_token, new_token,
+};
+use crate::types::password::StoredPassword;
+
+/// Longer than any password. The first line of another file is refused.
+const PASSWORD_BYTES_MAX: usize = 1_024;
+/// Stands for all certificates of the CA that belong to no user.
+const CERTIFIED: &str = "certified";
+
+#[derive(Debug, Subcommand)]
+pub enum UserCommand {
+    /// Create a user with a token or a certificate
+    Create(CreateArgs),
+    /// Replace the roles or the certificates of a user
+    Set(SetArgs),
+    /// Create another token for a user
+    Token(TokenArgs),
+    /// Delete one token of a user
+    Revoke(RevokeArgs),
+    /// Set the password of a user, for clients of etcd
+    Password(PasswordArgs),
+    /// Limit the operations per second of a user
+    Limit(limit::UserArgs),
+    /// List the users
+    List(ListArgs),
+    /// Delete a user
+    Delete(DeleteArgs),
+}
+
+pub async fn run(command: UserCommand, context: &Context) -> Result<(), Failure> {
+    match command {
+        UserCommand::Create(args) => create(args, context).await,
+        UserCommand::Set(args) => set(args, context).await,
+        UserCommand::Token(args) => token(args, context).await,
+        UserCommand::Revoke(args) => revoke(args, context).await,
+        UserCommand::Password(args) => password(args, context).await,
+        UserCommand::Limit(args) => limit::user(args, context).await,
+        UserCommand::List(ListArgs {}) => list(context).await,
+        UserCommand::Delete(args) => delete(args, context).await,
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Prints the token once: the cluster stores only its hash. The user `certified` stands for all certificates
+of the CA that belong to no user; create it again after you have deleted it.
+
+Example:
+  quorate role set orders-app --keyspace orders --read --write
+  umask 077
+  quorate user create orders --role orders-app --token --expires 90d > orders.token
+  quorate get --keyspace orders 1001 --access-token-file orders.token")]
+pub struct CreateArgs {
+    /// Name of the user
+    name: String,
+    /// Role of the user; can be repeated
+    #[arg(long, value_name = "NAME")]
+    role: Vec<AccessName>,
+    /// Create a token and print it
+    #[arg(long)]
+    token: bool,
+    /// Time until the token expires, such as 90d [default: never]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, requires = "token")]
+    expires: Option<Duration>,
+    /// Any name of the certificate that stands for this user, such as its common name; can be repeated
+    #[arg(long, value_name = "NAME")]
+    certificate: Vec<String>,
+    /// Read a password for clients of etcd from standard input
+    #[arg(long)]
+    password: bool,
+}
+
+async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
+    if args.name == CERTIFIED {
+        return accept_certified(true, context).await;
+    }
+    let name: AccessName = args.name.parse().map_err(Failure::bad_input)?;
+    if !args.token && !args.password && args.certificate.is_empty() {
+        let reason = "a user needs --token, --password or --certificate; nothing was changed";
+        return Err(Failure::bad_input(reason));
+    }
+    let password = args.password.then(|| read_password(context)).transpose()?;
+    let password = password.map(|password| StoredPassword::of(&password, Randomness.bytes()));
+    let created = args.token.then(|| NewToken::create(args.expires));
+    let user = AccessUser {
+        name,
+        roles: args.role,
+        tokens: created.iter().map(|created| created.stored).collect(),
+        certificates: args.certificate.clone(),
+        password,
+        change: 0,
+    };
+    let admin = context.admin()?;
+    put(user, created, &admin, context).await?;
+    warn_of_certified(&args.certificate, &admin, context).await;
+    Ok(())
+}
+
+/// Stores a user. A new token is the only line on standard output, so that it can go to a file.
+async fn put(
+    user: AccessUser,
+    created: Option<NewToken>,
+    admin: &Admin,
+    context: &Context,
+) -> Result<(), Failure> {
+    access::change(AccessChange::PutUser(user.clone()), admin, context).await?;
+    let mut object = object(&user);
+    let Some(created) = created else {
+        return context.print_result(object, &format!("user {}: {}", user.name, roles(&user)));
+    };
+    object.insert("token".into(), created.text.clone().into());
+    if !context.is_json() {
+        let id = created.stored.hash;
+        let line = format!("token {id} of user {}; it is shown only once", user.name);
+        context.environment.notify(line);
+    }
+    if is_output_readable_by_others().unwrap_or_default() {
+        context
+            .environment
+            .notify("every user of this machine can read the file with the token; run chmod 600 on it");
+    }
+    context.print_result(object, &created.text)
+}
+
+/// A misspelt name is not an error, but then the certificate has more rights than the user.
+async fn warn_of_certified(certificates: &[String], admin: &Admin, context: &Context) {
+    if !certificates.is_empty() && admin.access(None).await.is_ok_and(|found| found.table.accepts_certified) {
+        context.environment.notify(format!(
+            "a certificate that belongs to no user may read and change all keys, so check the name {}; when every \
+             client has a user, run: {}",
+            certificates.join(", "),
+            context.command("user delete certified", &[])
+        ));
+    }
+}
+
+fn is_output_readable_by_others() -> io::Result<bool> {
+    let output = File::from(io::stdout().as_fd().try_clone_to_owned()?).metadata()?;
+    Ok(output.is_file() && output.permissions().mode() & 0o004 != 0)
+}
+
+/// A token that is not stored yet.
+struct NewToken {
+    text: String,
+    stored: AccessToken,
+}
+
+impl NewToken {
+    fn create(expires: Option<Duration>) -> NewToken {
+        let text = new_token(Randomness.bytes());
+        let now_ms = Clock::system().wall_ms();
+        let until =
+            |time: Duration| now_ms.saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        let stored = AccessToken { hash: TokenHash::of(&text), expires_ms: expires.map(until) };
+        NewToken { text, stored }
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The tokens of the user do not change. A certificate that is not listed any more is refused.
+
+Example:
+  quorate user set orders --role orders-app --role reports
+  quorate user set orders --certificate orders.example.com")]
+pub struct SetArgs {
+    /// Name of the user
+    name: AccessName,
+    /// Role of the user; replaces all roles; can be repeated
+    #[arg(long, value_name = "NAME", required_unless_present = "certificate")]
+    role: Vec<AccessName>,
+    /// Name of a certificate; replaces all certificates; can be repeated
+    #[arg(long, value_name = "NAME")]
+    certificate: Vec<String>,
+}
+
+async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
+    let admin = context.admin()?;
+    let mut user = find(&args.name, &admin).await?;
+    if !args.role.is_empty() {
+        user.roles = args.role;
+    }
+    if !args.certificate.is_empty() {
+        user.certificates = args.certificate;
+    }
+    let certificates = user.certificates.clone();
+    put(user, None, &admin, context).await?;
+    warn_of_certified(&certificates, &admin, context).await;
+    Ok(())
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+A user can have 4 tokens. To replace one without an interruption, create another one, give it to the
+application, and delete the former one.
+
+Example:
+  umask 077
+  quorate user token orders --expires 90d > orders.token
+  quorate user revoke orders 5ea24b01")]
+pub struct TokenArgs {
+    /// Name of the user
+    name: AccessName,
+    /// Time until the token expires, such as 90d [default: never]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    expires: Option<Duration>,
+}
+
+async fn token(args: TokenArgs, context: &Context) -> Result<(), Failure> {
+    let admin = context.admin()?;
+    let mut user = find(&args.name, &admin).await?;
+    let created = NewToken::create(args.expires);
+    // Expired tokens make room.
+    let now_ms = Clock::system().wall_ms();
+    user.tokens.retain(|token| token.is_valid(now_ms));
+    user.tokens.push(created.stored);
+    put(user, Some(created), &admin, context).await
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example:
+  quorate user list
+  quorate user revoke orders 5ea24b01")]
+pub struct RevokeArgs {
+    /// Name of the user
+    name: AccessName,
+    /// ID of the token, as printed by `quorate user list`
+    token: String,
+}
+
+async fn revoke(args: RevokeArgs, context: &Context) -> Result<(), Failure> {
+    let admin = context.admin()?;
+    let mut user = find(&args.name, &admin).await?;
+    let before = user.tokens.len();
+    user.tokens.retain(|token| token.hash.to_string() != args.token);
+    if user.tokens.len() == before {
+        let reason = format!("user {} has no token {}; nothing was changed", args.name, args.token);
+        return Err(Failure::not_found(reason));
+    }
+    put(user, None, &admin, context).await
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Reads the password from the first line of standard input. Clients of etcd send it with the name of the
+user. All others use a token or a certificate. Clients must log in again, unless the password is the same
+as before.
+
+Example:
+  quorate user password kube < kube.password
+  ETCDCTL_USER=kube:$(cat kube.password) etcdctl get greeting")]
+pub struct PasswordArgs {
+    /// Name of the user
+    name: AccessName,
+}
+
+async fn password(args: PasswordArgs, context: &Context) -> Result<(), Failure> {
+    let admin = context.admin()?;
+    let mut user = find(&args.name, &admin).await?;
+    let password = read_password(context)?;
+    // Another salt would end the tokens of all clients.
+    if user.password.is_none_or(|stored| stored.token_for(&password).is_none()) {
+        user.password = Some(StoredPassword::of(&password, Randomness.bytes()));
+    }
+    put(user, None, &admin, context).await
+}
+
+/// Reads a password. The cluster receives only its hash.
+fn read_password(context: &Context) -> Result<String, Failure> {
+    let mut line = String::new();
+    let stdin = context.environment.take_stdin()?.take(PASSWORD_BYTES_MAX as u64 + 2);
+    BufReader::new(stdin).read_line(&mut line)?;
+    let password = line.trim_end_matches(['\r', '\n']);
+    let reason = match password.len() {
+        0 => "standard input has no password",
+        PASSWORD_BYTES_MAX.. => "the password is too long",
+        _ if is_token(password) => "a password must not begin like a token",
+        _ => return Ok(password.to_owned()),
+    };
+    Err(Failure::bad_input(format!("{reason}; nothing was changed")))
+}
+
+async fn find(name: &AccessName, admin: &Admin) -> Result<AccessUser, Failure> {
+    let table = admin.access(None).await?.table;
+    if let Some(user) = table.user(name) {
+        return Ok(user.clone());
+    }
+    // Below the level `admin`, the list has only the user and the roles of the caller.
+    let has_all = table.users.len() > 1 || table.roles.iter().any(|role| role.level == Level::Admin);
+    let reason = match has_all {
+        true => "",
+        false => ", or you lack the level admin, which this command needs",
+    };
+    Err(Failure::not_found(format!("there is no user {name}{reason}; nothing was changed")))
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Without the level admin, only your own user is listed. `certified` stands for all certificates of the CA
+that belong to no user.
+
+Example:
+  quorate user list
+  quorate user list -o json")]
+pub struct ListArgs {}
+
+async fn list(context: &Context) -> Result<(), Failure> {
+    let table = context.admin()?.access(None).await?.table;
+    if context.is_json() {
+        let users: Vec<Json> = table.users.iter().map(object).map(Json::from).collect();
+        let refused = &table.refused_certificates;
+        let accepts = table.accepts_certified;
+        return context
+            .print_json(json!({ "users": users, "certified": accepts, "refused_certificates": refused }));
+    }
+    print_table(&table, context)
+}
+
+fn print_table(users: &AccessTable, context: &Context) -> Result<(), Failure> {
+    let mut table = table(&["NAME", "ROLES", "TOKENS", "CERTIFICATES", "PASSWORD"]);
+    let now_ms = Clock::system().wall_ms();
+    for user in &users.users {
+        let tokens = user.tokens.iter().map(|token| described(token, now_ms));
+        let password = if user.password.is_some() { "set" } else { NONE };
+        let certificates = joined(user.certificates.iter());
+        table.add_row([
+            user.name.to_string(),
+            roles(user),
+            joined(tokens),
+            certificates,
+            password.to_owned(),
+        ]);
+    }
+    if users.accepts_certified {
+        table.add_row([CERTIFIED, "all keys, level operate", NONE, "all others", NONE]);
+    }
+    context.environment.print(format!("{table}\n"))
+}
+
+fn described(token: &AccessToken, now_ms: u64) -> String {
+    let days = |ms: u64| ms.div_ceil(24 * 60 * 60 * 1_000);
+    match token.expires_ms {
+        None => token.hash.to_string(),
+        Some(expires_ms) if expires_ms <= now_ms => format!("{} (expired)", token.hash),
+        Some(expires_ms) => format!("{} ({} d left)", token.hash, days(expires_ms - now_ms)),
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The user is refused on every connected node within 2 seconds. Its certificates stay refused. Delete the
+user `certified` to refuse all certificates of the CA that belong to no user. Node certificates always have
+all rights.
+
+Example:
+  quorate user delete orders
+  quorate user delete certified")]
+pub struct DeleteArgs {
+    /// Name of the user
+    name: String,
+}
+
+async fn delete(DeleteArgs { name }: DeleteArgs, context: &Context) -> Result<(), Failure> {
+    if name == CERTIFIED {
+        return accept_certified(false, context).await;
+    }
+    let name: AccessName = name.parse().map_err(Failure::bad_input)?;
+    access::change(AccessChange::DeleteUser(name.clone()), &context.admin()?, context).await?;
+    context.print_result(json!({ "name": name.as_str() }), &format!("deleted user {name}"))
+}
+
+async fn accept_certified(accepts: bool, context: &Context) -> Result<(), Failure> {
+    access::change(AccessChange::AcceptCertified(accepts), &context.admin()?, context).await?;
+    let line = match accepts {
+        true => "certificates that belong to no user are accepted",
+        false => "certificates that belong to no user are refused",
+    };
+    context.print_result(json!({ "name": CERTIFIED, "accepted": accepts }), line)
+}
+
+fn roles(user: &AccessUser) -> String {
+    joined(user.roles.iter())
+}
+
+fn joined(words: impl Iterator<Item = impl ToString>) -> String {
+    let words: Vec<String> = words.map(|word| word.to_string()).collect();
+    match words.is_empty() {
+        true => NONE.to_owned(),
+        false => words.join(", "),
+    }
+}
+
+fn object(user: &AccessUser) -> Map<String, Json> {
+    let tokens = user
+        .tokens
+        .iter()
+        .map(|token| json!({ "id": token.hash.to_string(), "expires_ms": token.expires_ms }));
+    let mut object = Map::new();
+    object.insert("name".into(), user.name.as_str().into());
+    object.insert("roles".into(), user.roles.iter().map(AccessName::as_str).collect::<Vec<_>>().into());
+    object.insert("tokens".into(), tokens.collect::<Vec<Json>>().into());
+    object.insert("certificates".into(), user.certificates.clone().into());
+    object.insert("password".into(), user.password.is_some().into());
+    object
+}

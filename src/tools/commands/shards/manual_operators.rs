@@ -1,0 +1,117 @@
+//! Operators that an administrator requests for one shard: submits them, waits for their end and reports
+//! failures.
+
+use crate::client::Admin;
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::render;
+use crate::commands::common::waiting::Waiting;
+use crate::types::ShardId;
+use crate::types::operator::Goal;
+use crate::types::overview::{Arrangement, OperatorOverview, Overview};
+use crate::wire::request::OverviewQuery;
+
+/// Number of events in the error of a failed operator.
+const EVENTS_SHOWN: usize = 3;
+
+/// Submits the request. If the answer was lost, the shard may already have the requested operator, which
+/// `is_requested` recognizes.
+pub(crate) async fn submit(
+    admin: &Admin,
+    shard: ShardId,
+    arrangement: Arrangement,
+    is_requested: impl Fn(&OperatorOverview) -> bool,
+) -> Result<(), Failure> {
+    let Err(error) = admin.arrange(arrangement, None).await else {
+        return Ok(());
+    };
+    let seen = admin.overview(OverviewQuery::default(), None).await;
+    let is_there = seen.is_ok_and(|overview| {
+        let operator = manual_operator(&overview, shard);
+        operator.is_some_and(&is_requested)
+    });
+    match is_there {
+        true => Ok(()),
+        false => Err(error.into()),
+    }
+}
+
+/// The operator of a shard that an administrator requested.
+fn manual_operator(overview: &Overview, shard: ShardId) -> Option<&OperatorOverview> {
+    let mut operators = overview.operators.iter();
+    operators.find(|it| it.shard == shard && it.aim == Goal::Order.as_str())
+}
+
+/// Waits until the operator has ended, whether it succeeded or not, and prints each step. `what` names it.
+pub(crate) async fn wait(shard: ShardId, what: &str, context: &Context) -> Result<Overview, Failure> {
+    let cancel = context.command(&format!("operator cancel {shard}"), &[]);
+    let in_force = format!("the {what} continues; to cancel it: {cancel}");
+    let mut waiting = Waiting::start(context, in_force)?;
+    let resume = format!("placement is paused; to resume it: {}", context.command("placement resume", &[]));
+    let mut last_step = String::new();
+    loop {
+        let overview = waiting.poll().await?;
+        let Some(operator) = manual_operator(&overview, shard) else {
+            return Ok(overview);
+        };
+        let step = match overview.paused {
+            true => &resume,
+            false => &operator.step,
+        };
+        if *step != last_step {
+            context.environment.notify(format!("{shard}: {step}"));
+            last_step.clone_from(step);
+        }
+    }
+}
+
+/// The error of a failed operator, with the latest events of the shard.
+pub(crate) fn failure_with_events(mut message: String, shard: ShardId, ended: &Overview) -> Failure {
+    let named = events_of(ended, shard);
+    let last = named.len().saturating_sub(EVENTS_SHOWN);
+    for event in &named[last..] {
+        message.push_str("\n  ");
+        message.push_str(event);
+    }
+    Failure::error(message)
+}
+
+/// The events that mention a shard, oldest first.
+fn events_of(overview: &Overview, shard: ShardId) -> Vec<String> {
+    let name = shard.to_string();
+    let is_named = |text: &str| {
+        let mut words = text.split(|letter: char| !letter.is_alphanumeric());
+        words.any(|word| word == name)
+    };
+    let events = overview.events.iter();
+    let named = events.filter(|event| is_named(&event.text));
+    named.map(|event| format!("{}: {}", render::ago(event.at, overview.at), event.text)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Timestamp;
+    use crate::types::overview::Event;
+
+    fn overview(texts: &[&str]) -> Overview {
+        let events =
+            texts.iter().map(|text| Event { at: Timestamp::from_wall(1_000), text: (*text).to_owned() });
+        Overview { at: Timestamp::from_wall(4_000), events: events.collect(), ..Overview::default() }
+    }
+
+    #[test]
+    fn events_belong_to_the_shard_that_they_mention() {
+        let seen = overview(&["s1: a", "done: s12: b", "given up: s1: c", "n1 is silent"]);
+        let named = events_of(&seen, ShardId(1));
+        assert_eq!(named, ["3s ago: s1: a", "3s ago: given up: s1: c"]);
+    }
+
+    #[test]
+    fn a_failure_contains_the_latest_events() {
+        let seen = overview(&["s1: one", "s1: two", "s1: three", "s1: four"]);
+        let error = failure_with_events("s1 was not moved".to_owned(), ShardId(1), &seen);
+        let expected = "s1 was not moved\n  3s ago: s1: two\n  3s ago: s1: three\n  3s ago: s1: four";
+        assert_eq!(error.to_string(), expected);
+    }
+}

@@ -1,0 +1,153 @@
+//! The command `quorate shard move`.
+
+use clap::Args;
+use serde_json::json;
+
+use crate::client::Admin;
+use crate::client::admin::ShardView;
+use crate::commands::admin::cluster::NODE_DEADLINE;
+use crate::commands::admin::nodes::{NodeArgs, Nodes};
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::text;
+use crate::commands::common::waiting::POLL_INTERVAL;
+use crate::commands::shards::manual_operators;
+use crate::types::overview::{Arrangement, OperatorOverview, Overview};
+use crate::types::{NodeId, ShardId};
+use crate::wire::request::OverviewQuery;
+
+/// How often the result is checked. Placement learns of the move from the shard's leader; the nodes that
+/// answer first may learn of it later.
+const CHECKS_MAX: u32 = 5;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Copies the data to the new node first, then removes the old replica, so the number of replicas never
+drops. Waits for the end of the move and exits with 1 if it failed. Ctrl-C ends only the waiting; to
+stop the move, use `quorate operator cancel`.
+
+Example:
+  quorate shard move s5 --from n1 --to n4
+  quorate shard move s5 --from n1 --to n4 --no-wait")]
+pub struct MoveArgs {
+    /// Shard, such as s5
+    #[arg(value_parser = text::decode_shard)]
+    shard: ShardId,
+    /// Name or ID of the node that has the replica
+    #[arg(long, value_name = "NODE")]
+    from: String,
+    /// Name or ID of the new node
+    #[arg(long, value_name = "NODE")]
+    to: String,
+    #[command(flatten)]
+    by: NodeArgs,
+    /// Return when the move is recorded, without waiting for its end
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// The requested move.
+#[derive(Debug, Clone, Copy)]
+struct Move {
+    shard: ShardId,
+    from: NodeId,
+    to: NodeId,
+}
+
+/// Moves a replica.
+pub async fn run(args: MoveArgs, context: &Context) -> Result<(), Failure> {
+    let admin = context.admin()?;
+    let nodes = Nodes::ask(&admin, context).await?;
+    let wanted = Move {
+        shard: args.shard,
+        from: nodes.find(&args.from, args.by)?,
+        to: nodes.find(&args.to, args.by)?,
+    };
+    let Move { shard, from, to } = wanted;
+    if !args.no_wait && admin.overview(OverviewQuery::default(), None).await?.paused {
+        let resume = context.command("placement resume", &[]);
+        return Err(Failure::error(format!(
+            "placement is paused; nothing was changed; to resume it: {resume}"
+        )));
+    }
+    let arrangement = Arrangement::MoveReplica { shard, from, to };
+    let is_requested =
+        |operator: &OperatorOverview| (operator.from_node, operator.to_node) == (Some(from), Some(to));
+    manual_operators::submit(&admin, shard, arrangement, is_requested).await?;
+    let mut object = json!({ "shard": shard.to_string(), "from": from.0, "to": to.0 });
+    object["moved"] = (!args.no_wait).into();
+    if args.no_wait {
+        let line = format!("moving a replica of {shard} from {from} to {to}");
+        return context.print_result(object, &line);
+    }
+    let overview = manual_operators::wait(shard, "move", context).await?;
+    check(wanted, &overview, &admin, context).await?;
+    context.print_result(object, &format!("moved a replica of {shard} from {from} to {to}"))
+}
+
+/// Checks with the nodes that the replica has moved.
+async fn check(wanted: Move, ended: &Overview, admin: &Admin, context: &Context) -> Result<(), Failure> {
+    let each = context.timeout().min(NODE_DEADLINE);
+    let mut seen = String::new();
+    for attempt in 0..CHECKS_MAX {
+        tokio::time::sleep(POLL_INTERVAL * attempt.min(1)).await;
+        let shards = admin.shards(each).await?;
+        match place(&shards, wanted) {
+            Place::There => return Ok(()),
+            Place::Elsewhere(nodes) => seen = nodes,
+        }
+    }
+    let Move { shard, from, to } = wanted;
+    let message = format!("no replica of {shard} was moved from {from} to {to}: {seen}");
+    Err(manual_operators::failure_with_events(message, shard, ended))
+}
+
+/// Where the replicas of the shard are.
+#[derive(Debug, PartialEq, Eq)]
+enum Place {
+    /// The new node has a replica and the old one has none.
+    There,
+    /// The move did not happen. Where the replicas are, for the error.
+    Elsewhere(String),
+}
+
+fn place(shards: &[ShardView], wanted: Move) -> Place {
+    let Some(view) = shards.iter().find(|view| view.shard.id == wanted.shard) else {
+        return Place::Elsewhere("no reachable node has the shard".to_owned());
+    };
+    let is_on = |node| view.shard.replica_on(node).is_some();
+    if is_on(wanted.to) && !is_on(wanted.from) {
+        return Place::There;
+    }
+    let nodes = view.shard.replicas.iter().map(|it| it.node.to_string());
+    let nodes = nodes.collect::<Vec<String>>().join(", ");
+    Place::Elsewhere(format!("its replicas are on {nodes}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::shard::{Epoch, Replica, ShardDescriptor};
+    use crate::types::{KeyRange, ReplicaId};
+
+    fn on(nodes: &[u64]) -> Vec<ShardView> {
+        let replicas = nodes.iter().map(|node| Replica { id: ReplicaId(*node), node: NodeId(*node) });
+        let shard = ShardDescriptor {
+            id: ShardId(1),
+            range: KeyRange::ALL,
+            epoch: Epoch::default(),
+            replicas: replicas.collect(),
+        };
+        vec![ShardView { shard, leader: None, replicas: Vec::new() }]
+    }
+
+    #[test]
+    fn a_move_is_complete_when_only_the_new_node_has_a_replica() {
+        let wanted = Move { shard: ShardId(1), from: NodeId(1), to: NodeId(4) };
+        let elsewhere = |text: &str| Place::Elsewhere(text.to_owned());
+        assert_eq!(place(&on(&[4, 2]), wanted), Place::There);
+        assert_eq!(place(&on(&[1, 4]), wanted), elsewhere("its replicas are on n1, n4"));
+        assert_eq!(place(&on(&[1, 2]), wanted), elsewhere("its replicas are on n1, n2"));
+        assert_eq!(place(&[], wanted), elsewhere("no reachable node has the shard"));
+    }
+}

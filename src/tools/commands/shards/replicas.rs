@@ -1,0 +1,166 @@
+//! Commands for the replicas of a shard: add-replica, remove-replica.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+
+use crate::client::Admin;
+use crate::commands::admin::cluster::NODE_DEADLINE;
+use crate::commands::admin::nodes::{NodeArgs, Nodes};
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::text;
+use crate::error::Error;
+use crate::types::shard::ShardDescriptor;
+use crate::types::{NodeId, ReplicaId, ShardId};
+
+/// Time limit of the change. A new replica first receives a snapshot of the shard.
+const CHANGE_DEADLINE: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Waits until the new replica has all data and votes. If this takes longer than --timeout (120s), the
+change continues in the background; repeat the command to wait again.
+
+Example:
+  quorate shard add-replica s1 --node n4")]
+pub struct AddReplicaArgs {
+    /// Shard, such as s1
+    #[arg(value_parser = text::decode_shard)]
+    shard: ShardId,
+    /// Name or ID of the node for the new replica
+    #[arg(long, value_name = "NODE")]
+    node: String,
+    #[command(flatten)]
+    by: NodeArgs,
+}
+
+pub async fn add(args: AddReplicaArgs, context: &Context) -> Result<(), Failure> {
+    let shard = args.shard;
+    let admin = context.admin()?;
+    let nodes = Nodes::ask(&admin, context).await?;
+    let node = nodes.find(&args.node, args.by)?;
+    let deadline = Some(deadline(context));
+    let changed = admin.add_replica(shard, node, deadline).await?;
+    print(&changed, &format!("added a replica of {shard} on {node}"), context)
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The node deletes the replica's data in the background. If the node is down, it does so after its
+restart.
+
+Example:
+  quorate shard remove-replica s1 --node n4
+  quorate shard remove-replica s1 --replica r17")]
+pub struct RemoveReplicaArgs {
+    /// Shard, such as s1
+    #[arg(value_parser = text::decode_shard)]
+    shard: ShardId,
+    #[command(flatten)]
+    which: Which,
+    #[command(flatten)]
+    by: NodeArgs,
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+struct Which {
+    /// Name or ID of the node whose replica is removed
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// ID of the replica, as shown by `quorate status`
+    #[arg(long, value_name = "REPLICA", value_parser = decode_replica)]
+    replica: Option<ReplicaId>,
+}
+
+pub async fn remove(args: RemoveReplicaArgs, context: &Context) -> Result<(), Failure> {
+    let RemoveReplicaArgs { shard, which, by } = args;
+    let admin = context.admin()?;
+    let replica = match (which.replica, which.node) {
+        (Some(replica), _) => replica,
+        (None, Some(node)) => {
+            let nodes = Nodes::ask(&admin, context).await?;
+            replica_on(&admin, shard, nodes.find(&node, by)?).await?
+        }
+        (None, None) => return Err(Error::invalid("replica", "--node or --replica is required").into()),
+    };
+    let deadline = Some(deadline(context));
+    let changed = admin.remove_replica(shard, replica, deadline).await?;
+    print(&changed, &format!("removed replica {replica} of {shard}"), context)
+}
+
+fn deadline(context: &Context) -> Duration {
+    context.global.timeout.unwrap_or(CHANGE_DEADLINE)
+}
+
+/// Finds the replica of a shard on a node in the newest reported membership.
+async fn replica_on(admin: &Admin, shard: ShardId, node: NodeId) -> Result<ReplicaId, Failure> {
+    let cluster = admin.cluster(NODE_DEADLINE).await?;
+    let groups = cluster.nodes.values().flat_map(|status| &status.groups);
+    let known = groups.filter_map(|group| group.shard.as_ref());
+    let latest = known.filter(|known| known.id == shard).max_by_key(|known| known.epoch.conf);
+    let found = latest.and_then(|shard| shard.replica_on(node));
+    let missing = || Error::NotFound { what: format!("a replica of {shard} on {node}") };
+    Ok(found.ok_or_else(missing)?.id)
+}
+
+fn print(shard: &ShardDescriptor, line: &str, context: &Context) -> Result<(), Failure> {
+    let replicas = shard.replicas.iter();
+    let replicas = replicas.map(|it| json!({ "replica": it.id.0, "node": it.node.0 }));
+    let object = json!({
+        "shard": shard.id.to_string(),
+        "conf_epoch": shard.epoch.conf,
+        "replicas": replicas.collect::<Vec<_>>(),
+    });
+    context.print_result(object, line)
+}
+
+fn decode_replica(text: &str) -> Result<ReplicaId, String> {
+    let number = text.strip_prefix('r').unwrap_or(text).parse::<u64>();
+    match number {
+        Ok(number) if number > 0 => Ok(ReplicaId(number)),
+        Ok(_) | Err(_) => Err("must be a replica ID such as r4".to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    enum Commands {
+        Add(AddReplicaArgs),
+        Remove(RemoveReplicaArgs),
+    }
+
+    #[test]
+    fn a_replica_is_selected_by_node_or_by_id() {
+        let removed = |words: &[&str]| {
+            let words = ["quorate", "remove"].iter().chain(words);
+            match Commands::try_parse_from(words) {
+                Ok(Commands::Remove(args)) => Ok((args.shard, args.which.node, args.which.replica)),
+                Ok(other) => panic!("{other:?}"),
+                Err(error) => Err(error.kind()),
+            }
+        };
+        let shard = ShardId(1);
+        let by_node = removed(&["s1", "--node", "n4"]);
+        assert_eq!(by_node, Ok((shard, Some("n4".to_owned()), None)));
+        let by_id = removed(&["1", "--replica", "r17"]);
+        assert_eq!(by_id, Ok((shard, None, Some(ReplicaId(17)))));
+        for wrong in [
+            &["s1"][..],
+            &["placement", "--node", "n4"],
+            &["s1", "--replica", "r0"],
+            &["s1", "--node", "n4", "--replica", "r17"],
+        ] {
+            assert!(removed(wrong).is_err(), "{wrong:?}");
+        }
+        let added = Commands::try_parse_from(["quorate", "add", "s2", "--node", "3"]);
+        assert!(matches!(added, Ok(Commands::Add(args)) if args.shard == ShardId(2) && args.node == "3"));
+    }
+}

@@ -1,0 +1,520 @@
+//! Commands for shards: list, split, transfer-leader. The others are in files of their own.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::{Args, Subcommand, ValueEnum};
+use futures::StreamExt;
+use serde_json::{Value as Json, json};
+use tokio::time::Instant;
+
+use crate::client::Admin;
+use crate::client::admin::ShardView;
+use crate::client::kv::ScanOptions;
+use crate::client::shards::Shards;
+use crate::commands::admin::cluster::{NODE_DEADLINE, table};
+use crate::commands::admin::nodes::{NodeArgs, Nodes};
+use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::failure::Failure;
+use crate::commands::common::progress::{Progress, Steps};
+use crate::commands::common::render::{bounds, counted, shard_object, shortened};
+use crate::commands::common::text;
+use crate::commands::data::keys::EncodingArgs;
+use crate::commands::shards::key_sample::KeySample;
+use crate::commands::shards::{explain, merges, moves, replicas};
+use crate::error::{Advice, Error};
+use crate::types::key::{Anchor, KEY_BYTES_MAX};
+use crate::types::shard::ShardDescriptor;
+use crate::types::{GroupId, Key, KeyRange, NodeId, ShardId};
+use crate::wire::request::OverviewQuery;
+
+/// Maximum number of parts into which one command splits a prefix.
+const PARTS_MAX: u64 = 10_000;
+/// Number of bytes after the prefix that vary between the split keys of even parts.
+const EVEN_BYTES: usize = 2;
+/// Attempts for one split while the cluster changes shards.
+const SPLIT_ATTEMPTS_MAX: u32 = 5;
+/// Pause between two attempts.
+const SPLIT_RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Characters of a key in the list of shards, so that it fits into a usual terminal.
+const KEY_CHARS_MAX: usize = 20;
+/// Time that a leadership transfer may take.
+const ELECTED_MAX: Duration = Duration::from_secs(5);
+/// Pause between two requests for the current leader.
+const LEADER_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example:
+  quorate shard list
+  quorate shard split s1 --at m
+  quorate shard merge s1
+  quorate shard transfer-leader s1 --to n2
+  quorate shard explain s1")]
+pub struct ShardArgs {
+    #[command(subcommand)]
+    command: ShardCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum ShardCommand {
+    /// List shards in key order
+    List(ListArgs),
+    /// Split a shard in two, or the keys of a prefix into even parts
+    Split(SplitArgs),
+    /// Transfer the leadership of a shard to another node
+    TransferLeader(TransferLeaderArgs),
+    /// Add a replica of a shard on another node
+    AddReplica(replicas::AddReplicaArgs),
+    /// Remove a replica of a shard
+    RemoveReplica(replicas::RemoveReplicaArgs),
+    /// Move a replica from one node to another
+    Move(moves::MoveArgs),
+    /// Merge a shard with its right neighbor
+    Merge(merges::MergeArgs),
+    /// Explain where a shard is, and what placement plans for it or cannot do
+    Explain(explain::ExplainArgs),
+}
+
+pub async fn run(args: ShardArgs, context: &Context) -> Result<(), Failure> {
+    match args.command {
+        ShardCommand::List(args) => list(args, context).await,
+        ShardCommand::Split(args) => split(args, context).await,
+        ShardCommand::TransferLeader(args) => transfer_leader(args, context).await,
+        ShardCommand::AddReplica(args) => replicas::add(args, context).await,
+        ShardCommand::RemoveReplica(args) => replicas::remove(args, context).await,
+        ShardCommand::Move(args) => moves::run(args, context).await,
+        ShardCommand::Merge(args) => merges::run(args, context).await,
+        ShardCommand::Explain(args) => explain::run(args, context).await,
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Each shard has the keys from START up to, but not including, END; - is the start or the end of the
+key space. The list comes from the nodes: it lacks shards of which no node answers. --wide shows
+whole keys, and the role of each replica.
+
+Example:
+  quorate shard list
+  quorate shard list --sort load
+  quorate shard list --prefix user/ -o json")]
+struct ListArgs {
+    /// Order of the list; load: the shard with the most operations per second first
+    #[arg(long, value_enum, default_value_t)]
+    sort: Order,
+    /// Only shards that may contain keys with this prefix
+    #[arg(long, value_name = "KEY")]
+    prefix: Option<String>,
+    /// Show all columns, and whole keys
+    #[arg(long)]
+    wide: bool,
+    #[command(flatten)]
+    encoding: EncodingArgs,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+enum Order {
+    #[default]
+    Key,
+    Load,
+}
+
+/// Operations per second of each shard, as its leader has reported them.
+async fn loads(context: &Context) -> Result<BTreeMap<ShardId, u64>, Failure> {
+    let overview = context.admin()?.overview(OverviewQuery { shards: true }, None).await?;
+    let reports = overview.shards.into_iter().filter_map(|shard| shard.report);
+    Ok(reports.map(|report| (report.shard, report.load.operations)).collect())
+}
+
+async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
+    let prefix = match &args.prefix {
+        Some(prefix) => args.encoding.decode("--prefix", prefix)?,
+        None => Bytes::new(),
+    };
+    let wanted = KeyRange::of_prefix(&prefix);
+    let cluster = context.admin()?.cluster(each(context)).await?;
+    let mut shards = cluster.shards();
+    shards.retain(|view| view.shard.range.overlaps(&wanted));
+    for (member, error) in cluster.silent.values() {
+        let name = &member.name;
+        context.environment.notify(format!("{name}: {error}"));
+    }
+    let loads = match args.sort {
+        Order::Key => None,
+        Order::Load => Some(loads(context).await?),
+    };
+    let load = |view: &ShardView| loads.as_ref().map(|loads| loads.get(&view.shard.id).copied().unwrap_or(0));
+    shards.sort_by_key(|view| Reverse(load(view)));
+    if context.is_json() {
+        let shards: Vec<Json> = shards.iter().map(|view| view_json(view, load(view))).collect();
+        return context.print_json(json!({ "shards": shards }));
+    }
+    let nodes = Nodes::seen(&cluster);
+    let mut columns = vec!["SHARD", "START", "END", "LEADER", "REPLICAS"];
+    columns.extend(args.wide.then_some("EPOCH"));
+    columns.extend(loads.is_some().then_some("OPERATIONS/S"));
+    let mut table = table(&columns);
+    for view in &shards {
+        let mut cells = row(view, &nodes, args.wide);
+        cells.extend(load(view).map(|operations| operations.to_string()));
+        table.add_row(cells);
+    }
+    context.environment.print(format!("{table}\n"))
+}
+
+fn row(view: &ShardView, nodes: &Nodes, is_wide: bool) -> Vec<String> {
+    let shard = &view.shard;
+    let (start, end) = bounds(&shard.range);
+    let shown = |key: String| if is_wide { key } else { shortened(&key, KEY_CHARS_MAX) };
+    let replicas = view.replicas.iter().map(|seen| match (&seen.role, seen.replica.node) {
+        (None, node) => format!("{node} silent"),
+        (Some(role), node) if is_wide => format!("{} {role}", nodes.shown(node)),
+        (Some(_), node) => node.to_string(),
+    });
+    let mut cells = vec![
+        shard.id.to_string(),
+        shown(start),
+        shown(end),
+        view.leader.map_or("none".to_string(), |node| nodes.shown(node)),
+        replicas.collect::<Vec<String>>().join(", "),
+    ];
+    if is_wide {
+        cells.push(format!("{}.{}", shard.epoch.bounds, shard.epoch.conf));
+    }
+    cells
+}
+
+fn view_json(view: &ShardView, load: Option<u64>) -> Json {
+    let mut object = shard_object(&view.shard);
+    let replicas = view.replicas.iter().map(|seen| {
+        json!({
+            "replica": seen.replica.id.0,
+            "node": seen.replica.node.0,
+            "role": seen.role,
+        })
+    });
+    let leader = view.leader.map(|leader| leader.0);
+    object.insert("leader".into(), leader.into());
+    object.insert("replicas".into(), replicas.collect::<Vec<Json>>().into());
+    if let Some(operations) = load {
+        object.insert("operations_per_second".into(), operations.into());
+    }
+    object.into()
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Splitting moves no data. Splits that already exist are skipped, so the command can be repeated.
+Small shards with little load are merged again after some time. To turn merging off, use
+`quorate placement set merge_bytes 0`.
+
+With --prefix and --count, the command reads the keys with the prefix, and gives each part the same
+number of them. Without any key yet, it divides the range of bytes: --prefix p --count 4 splits at p
+followed by the bytes 40, 80 and c0 (hex). This suits binary keys; for text, use --at instead.
+
+Example:
+  quorate shard split --at user/g --at user/p
+  quorate shard split s1 --hex --at 80
+  quorate shard split --prefix blob/ --count 16")]
+struct SplitArgs {
+    /// Shard to split, such as s1, with a single --at [default: the shard that contains the key]
+    #[arg(value_parser = text::decode_shard, requires = "at")]
+    shard: Option<ShardId>,
+    /// First key of the new right shard; can be repeated
+    #[arg(long, value_name = "KEY", required_unless_present = "prefix")]
+    at: Vec<String>,
+    /// Split the keys with this prefix into even parts, across all their shards
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["shard", "at"], requires = "count")]
+    prefix: Option<String>,
+    /// Number of parts for --prefix
+    #[arg(
+        long,
+        value_name = "N",
+        conflicts_with_all = ["shard", "at"],
+        requires = "prefix",
+        value_parser = clap::value_parser!(u64).range(2..=PARTS_MAX)
+    )]
+    count: Option<u64>,
+    #[command(flatten)]
+    encoding: EncodingArgs,
+}
+
+async fn split(args: SplitArgs, context: &Context) -> Result<(), Failure> {
+    let encoding = &args.encoding;
+    let split_keys = match &args.prefix {
+        Some(prefix) => {
+            let prefix = decode_split_key(encoding, "--prefix", prefix)?;
+            dividing_keys(&prefix, args.count.unwrap_or(2), context).await?
+        }
+        None => {
+            let keys = args.at.iter().map(|at| decode_split_key(encoding, "--at", at));
+            keys.collect::<Result<Vec<Key>, Failure>>()?
+        }
+    };
+    if args.shard.is_some() && split_keys.len() > 1 {
+        let reason = "SHARD works only with a single --at: after a split, the right half is another shard";
+        return Err(Failure::bad_input(reason));
+    }
+    let mut splitter = Splitter { admin: context.admin()?, each: each(context), shards: Shards::default() };
+    splitter.load_shards().await?;
+    let mut steps = Steps::start(&context.environment, "split", split_keys.len() as u64);
+    let mut done = Vec::new();
+    for at in &split_keys {
+        let halves = until_interrupted(splitter.split_at(at, args.shard)).await.map_err(|failure| {
+            steps.clear();
+            let splits = counted(done.len(), "split");
+            failure.with_context(format!("after {splits}, at {}", text::shown(at)))
+        })?;
+        done.extend(halves);
+        steps.advance();
+    }
+    steps.clear();
+    print_splits(&done, split_keys.len() - done.len(), context)
+}
+
+/// Refuses an empty key: it usually comes from an unset shell variable, and an empty prefix selects every key.
+fn decode_split_key(encoding: &EncodingArgs, name: &str, text: &str) -> Result<Key, Failure> {
+    let key = encoding.decode(name, text)?;
+    match key.is_empty() {
+        true => Err(Failure::bad_input(format!("{name} is empty; nothing was changed"))),
+        false => Ok(key),
+    }
+}
+
+fn print_splits(
+    done: &[(ShardDescriptor, ShardDescriptor)],
+    existed: usize,
+    context: &Context,
+) -> Result<(), Failure> {
+    if context.is_json() {
+        let splits = done.iter().map(|(left, right)| {
+            let (left, right) = (shard_object(left), shard_object(right));
+            json!({ "left": left, "right": right })
+        });
+        let splits: Vec<Json> = splits.collect();
+        return context.print_json(json!({ "cuts": splits, "existed": existed }));
+    }
+    for (left, right) in done {
+        let at = text::shown(&right.range.start);
+        let line = format!("split {} at {at}; the new shard is {}\n", left.id, right.id);
+        context.environment.print(line)?;
+    }
+    if existed > 0 {
+        let line = format!("{} already existed\n", counted(existed, "split"));
+        context.environment.print(line)?;
+    }
+    Ok(())
+}
+
+/// Splits shards, and caches the current shards.
+struct Splitter {
+    admin: Admin,
+    each: Duration,
+    shards: Shards,
+}
+
+impl Splitter {
+    /// Updates the cached shards.
+    async fn load_shards(&mut self) -> Result<(), Failure> {
+        for view in self.admin.shards(self.each).await? {
+            self.shards.learn(view.shard);
+        }
+        Ok(())
+    }
+
+    /// Makes a shard begin at `at`. Returns both halves, or `None` if a shard already begins there. With
+    /// `named`, only that shard may be split. A failed request may have split the shard, and placement
+    /// changes shards too, so the shards are loaded again before each retry.
+    async fn split_at(
+        &mut self,
+        at: &Key,
+        named: Option<ShardId>,
+    ) -> Result<Option<(ShardDescriptor, ShardDescriptor)>, Failure> {
+        let mut attempts = 0;
+        loop {
+            let shard = self.holder(at)?;
+            if shard.range.start == at {
+                return Ok(None);
+            }
+            if let Some(named) = named.filter(|named| *named != shard.id) {
+                let reason = format!("the key is in {}, not in {named}; nothing was changed", shard.id);
+                return Err(Failure::bad_input(reason));
+            }
+            let id = shard.id;
+            let error = match self.admin.split_shard(id, at.clone(), None).await {
+                Ok((left, right)) => {
+                    self.shards.learn(left.clone());
+                    self.shards.learn(right.clone());
+                    return Ok(Some((left, right)));
+                }
+                Err(error) => error,
+            };
+            attempts += 1;
+            self.load_shards().await?;
+            let holder = self.holder(at)?;
+            if holder.range.start == at {
+                return Ok(None);
+            }
+            // Another shard may have received the key since the shards were loaded.
+            let is_final = holder.id == id && matches!(error.advice(), Advice::Fix | Advice::Stop);
+            if is_final || attempts == SPLIT_ATTEMPTS_MAX {
+                return Err(error.into());
+            }
+            tokio::time::sleep(SPLIT_RETRY_PAUSE).await;
+        }
+    }
+
+    fn holder(&self, at: &Key) -> Result<&ShardDescriptor, Failure> {
+        let shard = self.shards.at(Anchor::At(at));
+        shard.ok_or_else(|| Failure::unreachable("no reachable node has the shard of this key"))
+    }
+}
+
+/// The keys that split the stored keys with a prefix into `count` even parts.
+async fn dividing_keys(prefix: &Key, count: u64, context: &Context) -> Result<Vec<Key>, Failure> {
+    let bytes = even_keys(prefix, count)?;
+    let stored = ScanOptions { keys_only: true, ..ScanOptions::of(KeyRange::of_prefix(prefix)) };
+    let mut pages = context.kv()?.scan(stored);
+    let mut sample = KeySample::default();
+    let mut progress = Progress::start(&context.environment, "read", None);
+    while let Some(page) = pages.next().await {
+        let page = match page {
+            Ok(page) => page,
+            // The right to change shards was enough before the first key was stored.
+            Err(error @ Error::PermissionDenied { .. }) => {
+                context.environment.notify(format!("the range of bytes is divided, not the keys: {error}"));
+                return Ok(bytes);
+            }
+            Err(error) => {
+                return Err(Failure::from(error).with_context("reading the keys; nothing was changed"));
+            }
+        };
+        progress.advance(page.items.len() as u64, page.items.iter().map(|item| item.key.len() as u64).sum());
+        page.items.into_iter().for_each(|item| sample.add(item.key));
+    }
+    progress.clear();
+    Ok(if progress.records() == 0 { bytes } else { sample.bounds(count) })
+}
+
+/// The keys that split the range of a prefix into `count` even parts. The help of the command explains the formula.
+fn even_keys(prefix: &[u8], count: u64) -> Result<Vec<Key>, Failure> {
+    if prefix.len() + EVEN_BYTES > KEY_BYTES_MAX {
+        let max = KEY_BYTES_MAX - EVEN_BYTES;
+        return Err(Failure::bad_input(format!(
+            "--prefix has {} bytes, but at most {max} are possible; nothing was changed",
+            prefix.len()
+        )));
+    }
+    let keys = (1..count).map(|part| {
+        let number = u16::try_from(part * 65_536 / count);
+        let [high, low] = number.expect("part < count, so the number is below 65536").to_be_bytes();
+        let behind: &[u8] = if low == 0 { &[high] } else { &[high, low] };
+        Key::from([prefix, behind].concat())
+    });
+    Ok(keys.collect())
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example:
+  quorate shard transfer-leader s1 --to n2
+  quorate shard transfer-leader placement")]
+struct TransferLeaderArgs {
+    /// The shard, such as s1, or placement
+    #[arg(value_name = "SHARD", value_parser = text::decode_group)]
+    group: GroupId,
+    /// Name or ID of the new leader [default: the current leader chooses]
+    #[arg(long, value_name = "NODE")]
+    to: Option<String>,
+    #[command(flatten)]
+    by: NodeArgs,
+}
+
+async fn transfer_leader(args: TransferLeaderArgs, context: &Context) -> Result<(), Failure> {
+    let TransferLeaderArgs { group, to, by } = args;
+    let admin = context.admin()?;
+    let to = match to {
+        Some(word) => Some(Nodes::ask(&admin, context).await?.find(&word, by)?),
+        None => None,
+    };
+    let before = admin.cluster(each(context)).await?.leader_of(group);
+    if to.is_none() || to != before {
+        admin.transfer_leader(group, to, None).await?;
+    }
+    let leader = wait_for_leader(&admin, group, (before, to), context).await?;
+    let object = json!({
+        "group": group.to_string(),
+        "to": to.map(|node| node.0),
+        "leader": leader.0,
+    });
+    context.print_result(object, &format!("{leader} leads {group}"))
+}
+
+/// Waits until `to` leads or, without `to`, until the leader changes. The old leader only starts the
+/// transfer: if the election fails, it or a third node leads.
+async fn wait_for_leader(
+    admin: &Admin,
+    group: GroupId,
+    (before, to): (Option<NodeId>, Option<NodeId>),
+    context: &Context,
+) -> Result<NodeId, Failure> {
+    let end = Instant::now() + context.timeout().min(ELECTED_MAX);
+    loop {
+        let leader = admin.cluster(each(context)).await?.leader_of(group);
+        let is_done = match to {
+            Some(_) => leader == to,
+            None => leader != before,
+        };
+        match leader {
+            Some(leader) if is_done => return Ok(leader),
+            _ if Instant::now() < end => tokio::time::sleep(LEADER_PAUSE).await,
+            Some(leader) => {
+                return Err(Failure::error(format!(
+                    "the leadership of {group} was not transferred: {leader} leads it; retry"
+                )));
+            }
+            None => {
+                let status = context.command("status", &[]);
+                return Err(Failure::unreachable(format!("{group} has no leader yet; check with: {status}")));
+            }
+        }
+    }
+}
+
+/// Time limit for the request to each node.
+fn each(context: &Context) -> Duration {
+    context.timeout().min(NODE_DEADLINE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(prefix: &str, count: u64, expected: &[&[u8]]) {
+        let keys = even_keys(prefix.as_bytes(), count).unwrap();
+        let expected = expected.iter().map(|key| Key::copy_from_slice(key));
+        assert_eq!(keys, expected.collect::<Vec<_>>(), "{prefix} {count}");
+    }
+
+    #[test]
+    fn even_parts_vary_two_bytes_after_the_prefix() {
+        check("", 2, &[&[0x80]]);
+        check("", 4, &[&[0x40], &[0x80], &[0xc0]]);
+        check("p", 3, &[b"p\x55\x55", b"p\xaa\xaa"]);
+    }
+
+    #[test]
+    fn split_keys_rise_and_keep_the_prefix_for_every_count() {
+        let inside = KeyRange::of_prefix(b"p/");
+        for count in [2, 3, 7, 255, 256, 257, 1_000, PARTS_MAX] {
+            let keys = even_keys(b"p/", count).unwrap();
+            assert_eq!(keys.len() as u64, count - 1);
+            assert!(keys.is_sorted_by(|one, other| one < other), "{count}");
+            assert!(keys.iter().all(|key| inside.contains(key) && key != "p/"));
+        }
+        assert!(even_keys(&[b'x'; KEY_BYTES_MAX - 1], 2).is_err());
+    }
+}

@@ -1,0 +1,20 @@
+//! Keeps a second cluster, the *standby*, a few seconds behind a *source*. This is a client of both. The nodes of the
+//! standby refuse the writes of other clients (`server/keys/standby.rs`).
+//!
+//! A *round* raises all shards of the source to one timestamp, reads the changes since the last round, and stores the
+//! newest version of each key with ordinary writes. Where the history of a shard is too short, it compares all keys.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | [`standby_record`](crate::standby_record) | the record in the standby that says how far it is |
+//! | [`source`] | reads the changes of a round |
+//! | [`target`] | writes to the standby, as long as no other process has taken over |
+//! | [`run`] | repeats rounds |
+//! | [`promote`] | ends the copying |
+//! | [`reading`] | selects the timestamp for backups and exports of the standby |
+
+pub mod source;
+pub mod target;
+pub mod run;
+pub mod promote;
+pub mod reading;

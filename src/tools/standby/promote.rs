@@ -1,0 +1,96 @@
+//! Makes a standby a cluster of its own.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::backup::etcd;
+use crate::error::{Error, Result};
+use crate::standby::target::Target;
+use crate::standby_record::Progress;
+use crate::types::keyspace::Keyspace;
+use crate::types::overview::Arrangement;
+use crate::types::{Key, Timestamp};
+
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// Rounds after which the standby has all earlier writes. The round in progress may have begun before them.
+const ROUNDS_TO_CATCH_UP: u64 = 2;
+/// Rounds without a write after which the source counts as unused.
+const QUIET_ROUNDS: u64 = 2;
+/// Failed rounds in a row after which their steps are no progress: they may store the same changes for ever.
+const FAILURES_MAX: u32 = 2;
+
+/// The progress of a standby, and its age by the clock of the standby.
+pub async fn status(target: &Target) -> Result<(Progress, Duration)> {
+    let progress = target.stored().await?.progress.ok_or_else(no_standby)?;
+    let now_ms = target.admin.raise_timestamp(Key::new(), Timestamp::ZERO, None).await?.clock_ms;
+    let age = Duration::from_millis(now_ms.saturating_sub(progress.complete.wall_ms()));
+    Ok((progress, age))
+}
+
+/// Waits until the standby has all writes that the source has acknowledged before this call. Returns false if the copying
+/// does not continue for the given time.
+pub async fn catch_up(target: &Target, patience: Duration) -> Result<bool> {
+    Ok(wait_for_rounds(target, ROUNDS_TO_CATCH_UP, patience).await?.is_some())
+}
+
+/// Whether clients still write to the source. Call it after [`catch_up`]. `None`: the copying does not continue.
+pub async fn is_source_written(target: &Target, patience: Duration) -> Result<Option<bool>> {
+    let waited = wait_for_rounds(target, QUIET_ROUNDS, patience).await?;
+    Ok(waited.map(|(before, after)| after.is_written_since(&before)))
+}
+
+/// The progress before and after some further rounds. `None`: the copying does not continue.
+async fn wait_for_rounds(
+    target: &Target,
+    rounds: u64,
+    patience: Duration,
+) -> Result<Option<(Progress, Progress)>> {
+    let stored = target.stored().await?;
+    let (first, mut claimed) = (stored.progress.ok_or_else(no_standby)?, stored.claimed);
+    let (mut last, mut changed, mut failures) = (first.clone(), Instant::now(), 0);
+    while last.rounds < first.rounds + rounds {
+        if last.is_promoted || changed.elapsed() >= patience {
+            return Ok(None);
+        }
+        sleep(LOOK_INTERVAL).await;
+        let stored = target.stored().await?;
+        let now = stored.progress.ok_or_else(no_standby)?;
+        failures += u32::from(std::mem::replace(&mut claimed, stored.claimed) != stored.claimed);
+        if now.rounds > last.rounds {
+            (changed, failures) = (Instant::now(), 0);
+        } else if now.steps > last.steps && failures < FAILURES_MAX {
+            changed = Instant::now();
+        }
+        last = now;
+    }
+    Ok(Some((first, last)))
+}
+
+/// Ends the copying, opens the keyspaces of etcd clients, and removes the keys of the standby. Can be repeated.
+pub async fn promote(target: &mut Target) -> Result<Progress> {
+    loop {
+        let stored = target.stored().await?;
+        let progress = stored.progress.clone().ok_or_else(no_standby)?;
+        if progress.complete == Timestamp::ZERO {
+            return Err(Error::invalid("standby", "its first copy has not ended, so keys are missing"));
+        }
+        if progress.is_promoted || target.claim(&stored, Progress { is_promoted: true, ..progress }).await? {
+            break;
+        }
+    }
+    let (progress, age) = status(target).await?;
+    for (name, newest) in &progress.etcd {
+        let keyspace = Keyspace::for_etcd(name.clone());
+        if !etcd::has_revisions(&target.kv, &keyspace).await? {
+            target.admin.arrange(Arrangement::CreateKeyspace(keyspace.clone()), None).await?;
+            etcd::finish(&target.kv, &keyspace, *newest, age).await?;
+        }
+    }
+    target.unmark(&progress).await?;
+    Ok(progress)
+}
+
+fn no_standby() -> Error {
+    Error::NotFound { what: "the record of a standby".to_owned() }
+}

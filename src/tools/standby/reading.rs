@@ -1,0 +1,83 @@
+//! Selects the timestamp at which backups and exports read a standby.
+//!
+//! A round stores the parts of one write of the source at different timestamps. Only between two rounds are all writes
+//! whole.
+
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::{Instant, sleep};
+
+use crate::client::kv::ReadOptions;
+use crate::client::snapshot::Survey;
+use crate::client::{Admin, Kv, Snapshots};
+use crate::error::Result;
+use crate::standby::target::settings;
+use crate::standby_record::Progress;
+use crate::types::request::ReadKind;
+use crate::types::standby::{PROGRESS_KEY, SOURCE_SETTING, is_marked};
+use crate::types::{KeyRange, Timestamp};
+
+/// Time limit for asking whether a cluster is a standby. A cluster without a majority must still be read.
+const QUESTION_WAIT: Duration = Duration::from_secs(2);
+/// How long a reader waits for the end of a round.
+const ROUND_WAIT: Duration = Duration::from_secs(10);
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// An older round would leave the reader less time than it expects until replaced values are removed.
+const RECENT_MS: u64 = 30_000;
+const SHARDS_AT_ONCE: usize = 64;
+
+/// Why a reader has found no end of a round.
+pub const MIXED: &str = "the standby has only a part of a round, so writes of the source to several keys can be \
+                         half there; check `standby run`";
+
+/// The id of the source, if placement says soon that the cluster is a standby. Needs the level `view`.
+pub async fn source_of(admin: &Admin) -> Option<String> {
+    let settings = settings(admin, Some(QUESTION_WAIT)).await.ok().filter(is_marked);
+    settings?.remove(SOURCE_SETTING)
+}
+
+/// Whether the cluster is a standby, as far as a caller that may read `range` can find that out soon.
+pub async fn is_standby(kv: &Kv, admin: &Admin, range: &KeyRange) -> bool {
+    if !range.contains(&PROGRESS_KEY) {
+        return source_of(admin).await.is_some();
+    }
+    // The key also exists where nodes or the run have an earlier release.
+    let options = ReadOptions { read: ReadKind::Follower, deadline: Some(QUESTION_WAIT) };
+    matches!(read(kv, options).await, Ok(Some(progress)) if !progress.is_promoted)
+}
+
+/// A timestamp at which a range of a standby has the keys that the source had at one moment. `None`: see [`MIXED`].
+pub async fn end_of_round(kv: &Kv, admin: &Admin, range: &KeyRange) -> Result<Option<Timestamp>> {
+    let (snapshots, until) = (Snapshots::new(kv.clone(), admin.clone()), Instant::now() + ROUND_WAIT);
+    loop {
+        let progress = read(kv, ReadOptions::default()).await?;
+        let survey = snapshots.survey(range).await?;
+        let Some(progress) = progress.filter(|progress| !progress.is_promoted) else {
+            return Ok(Some(survey.at));
+        };
+        if let Some(at) = progress.whole_within(survey.at, RECENT_MS) {
+            return Ok(Some(at));
+        }
+        if progress.is_whole() && stays_unchanged(kv, admin, &survey, &progress).await? {
+            return Ok(Some(survey.at));
+        }
+        if Instant::now() >= until {
+            return Ok(progress.whole_within(survey.at, survey.history_ms / 2));
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
+}
+
+/// Whether all writes of later rounds get timestamps above that of the survey. For a run that has stopped, or that does
+/// not record [`Progress::whole_at`].
+async fn stays_unchanged(kv: &Kv, admin: &Admin, survey: &Survey, before: &Progress) -> Result<bool> {
+    let starts: Vec<_> = survey.shards.iter().map(|known| known.shard.range.start.clone()).collect();
+    let raised = stream::iter(starts).map(|start| admin.raise_timestamp(start, survey.at, None));
+    raised.buffer_unordered(SHARDS_AT_ONCE).map_ok(drop).try_collect::<()>().await?;
+    Ok(read(kv, ReadOptions::default()).await?.is_some_and(|after| after.steps == before.steps))
+}
+
+async fn read(kv: &Kv, options: ReadOptions) -> Result<Option<Progress>> {
+    kv.get(PROGRESS_KEY, options).await?.found.map(|found| Progress::decode(&found.value)).transpose()
+}

@@ -1,0 +1,296 @@
+//! Copies the changes of the source into the standby, round after round.
+//!
+//! A round first reads all changes and then stores them, so that the loss of the source leaves the standby at one
+//! timestamp. Only a round with many changes stores some before.
+
+use std::time::Duration;
+
+use futures::{TryFutureExt, TryStreamExt};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio::try_join;
+
+use crate::client::kv::ScanOptions;
+use crate::error::{Error, Result};
+use crate::standby::source::{Found, Source};
+use crate::standby::target::{Stored, Target};
+use crate::standby_record::{Progress, newest_of_clients};
+use crate::types::keyspace::{Definition, in_etcd_keyspace};
+use crate::types::request::KeyVersion;
+use crate::types::{ClusterId, KeyRange, Timestamp};
+
+/// From the start of one round to the start of the next.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Bytes of changes that a round keeps in memory.
+const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A round that reads for longer saves that it continues, so that a promotion waits for it.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// Pages that were read and are not stored yet. Full: reading waits.
+const PAGES_WAITING_MAX: usize = 8;
+/// Time until all nodes know that they belong to a standby. They ask placement every second.
+const MARK_WAIT: Duration = Duration::from_secs(2);
+/// Time between two attempts to mark the standby. They fail until the leader of placement is upgraded.
+const MARK_INTERVAL: Duration = Duration::from_secs(30);
+/// Deleted keys of a round that are looked up, to tell deletions of clients from the ends of times to live.
+const DELETIONS_CHECKED_MAX: usize = 4;
+
+/// Why a run has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ended {
+    Promoted,
+    /// Another run has been started.
+    Replaced,
+    /// The source was recovered after the loss of a majority. The standby may be the only copy of the writes that it has lost.
+    SourceRecovered,
+}
+
+/// A process that copies.
+pub struct Run {
+    source: Source,
+    standby: Standby,
+    /// Whether the last round has failed. Some of its writes may still be on their way.
+    has_failed: bool,
+    due: Instant,
+}
+
+struct Standby {
+    target: Target,
+    /// The keyspaces of the source that were copied.
+    keyspaces: Vec<Definition>,
+    /// When the mark of the standby is checked next.
+    mark_due: Instant,
+    /// Whether a round has ended for [`Ended::SourceRecovered`].
+    is_source_recovered: bool,
+}
+
+impl Run {
+    /// Takes over a standby of this source, or makes an empty cluster one.
+    pub async fn start((source, cluster): (Source, ClusterId), mut target: Target) -> Result<Run> {
+        loop {
+            let stored = target.stored().await?;
+            let progress = match stored.progress.clone() {
+                Some(progress) => check(progress, cluster)?,
+                None => first_progress(&target, cluster).await?,
+            };
+            if target.claim(&stored, Progress { is_detailed: true, ..progress }).await? {
+                let standby = Standby {
+                    target,
+                    keyspaces: Vec::new(),
+                    mark_due: Instant::now(),
+                    is_source_recovered: false,
+                };
+                return Ok(Run { source, standby, has_failed: true, due: Instant::now() });
+            }
+        }
+    }
+
+    /// Follows the source after its last recovery. All keys are copied again, since any can have an older version now.
+    pub async fn accept_recovery(&mut self) -> Result<()> {
+        if self.progress().source_recovery == self.source.recovery().await? {
+            return Ok(());
+        }
+        self.standby.target.progress.complete = Timestamp::ZERO;
+        self.standby.target.save().await
+    }
+
+    /// As saved after the last round, if that has succeeded.
+    pub fn progress(&self) -> &Progress {
+        &self.standby.target.progress
+    }
+
+    /// Waits for the time of the next round, and makes it. After an error, the next call continues without a gap.
+    pub async fn next(&mut self) -> Result<Option<Ended>> {
+        sleep_until(self.due).await;
+        self.due = Instant::now() + INTERVAL;
+        if std::mem::replace(&mut self.has_failed, true)
+            && let Some(ended) = self.standby.claim_again().await?
+        {
+            return Ok(Some(ended));
+        }
+        if let Err(error) = self.round().await {
+            if self.standby.is_source_recovered {
+                return Ok(Some(Ended::SourceRecovered));
+            }
+            // A promotion and another run make the next write fail.
+            let stored = self.standby.target.stored().await.ok();
+            return stored.and_then(|stored| self.standby.own(stored).err()).map(Some).ok_or(error);
+        }
+        self.has_failed = false;
+        Ok(None)
+    }
+
+    async fn round(&mut self) -> Result<()> {
+        self.standby.mark().await?;
+        let after = self.progress().complete;
+        if after == Timestamp::ZERO {
+            self.standby.target.progress.source_recovery = self.source.recovery().await?;
+        }
+        let mut survey = self.source.survey().await?;
+        survey.at = survey.at.max(after);
+        self.source.set_pace(after)?;
+        let (sender, found) = mpsc::channel(PAGES_WAITING_MAX);
+        let mut has_reading_failed = false;
+        let reading = self.source.read(&survey, after, sender).inspect_err(|_| has_reading_failed = true);
+        let collected = try_join!(reading, self.standby.collect(&self.source, found));
+        if has_reading_failed {
+            self.source.slow_down();
+        }
+        let ((), (pending, has_compared)) = collected?;
+        self.source.speed_up();
+        self.standby.record_deletions(&pending).await?;
+        self.standby.store(&self.source, pending).await?;
+        let Standby { target, keyspaces, .. } = &mut self.standby;
+        let is_deleted =
+            |name: &_| keyspaces.iter().any(|known| known.retired && known.keyspace.name == *name);
+        target.progress.etcd.retain(|name, _| !is_deleted(name));
+        target.end_round(survey.at, has_compared || !survey.ahead.is_empty()).await
+    }
+}
+
+impl Standby {
+    /// The stored progress, if this process may continue it.
+    fn own(&self, stored: Stored) -> Result<Progress, Ended> {
+        match stored.progress {
+            Some(progress) if progress.is_promoted => Err(Ended::Promoted),
+            Some(progress) if stored.owner == self.target.id => Ok(progress),
+            Some(_) | None => Err(Ended::Replaced),
+        }
+    }
+
+    /// Returns when the nodes refuse other writes, if they can. The first copy then removes any that they had accepted.
+    async fn mark(&mut self) -> Result<()> {
+        if Instant::now() >= self.mark_due {
+            if self.target.mark().await? {
+                sleep(MARK_WAIT).await;
+            }
+            self.mark_due = Instant::now() + MARK_INTERVAL;
+        }
+        Ok(())
+    }
+
+    /// Ends all writes of this process and of earlier ones, unless the standby has another owner by now.
+    async fn claim_again(&mut self) -> Result<Option<Ended>> {
+        // A process that was paused before its first claim can have stored its keys after a promotion.
+        if let Some(last) = self.target.promotion().await? {
+            self.target.unmark(&last).await?;
+            return Ok(Some(Ended::Promoted));
+        }
+        let stored = self.target.stored().await?;
+        let progress = match self.own(stored.clone()) {
+            Ok(progress) => Progress { defining: None, ..progress },
+            Err(ended) => return Ok(Some(ended)),
+        };
+        if !self.target.claim(&stored, progress.clone()).await? {
+            return Err(Error::unavailable("the standby", "it has changed meanwhile"));
+        }
+        for name in progress.etcd.keys() {
+            self.target.claim_etcd(name).await?;
+        }
+        Ok(None)
+    }
+
+    /// Returns the changes that are not stored yet, and whether some keys were compared.
+    async fn collect(
+        &mut self,
+        source: &Source,
+        mut found: mpsc::Receiver<Found>,
+    ) -> Result<(Vec<KeyVersion>, bool)> {
+        let (mut pending, mut bytes, mut has_compared, mut saved) = (Vec::new(), 0, false, Instant::now());
+        while let Some(part) = found.recv().await {
+            let (Found::Changes(versions) | Found::All(_, versions)) = &part;
+            self.record_write(newest_of_clients(versions));
+            let changes = match part {
+                Found::Changes(mut changes) => {
+                    changes.dedup_by(|older, newer| older.key == newer.key);
+                    changes
+                }
+                Found::All(range, all) => {
+                    has_compared = true;
+                    self.target.differences(range, all).await?
+                }
+            };
+            bytes += changes.iter().map(|change| size_of::<KeyVersion>() + change.bytes()).sum::<usize>();
+            pending.extend(changes);
+            // Compared keys are not of one timestamp anyway, and the source should not wait long for their reader.
+            if bytes > PENDING_BYTES_MAX / if has_compared { 16 } else { 1 } {
+                self.store(source, std::mem::take(&mut pending)).await?;
+                bytes = 0;
+            }
+            if saved.elapsed() > SILENCE_MAX {
+                self.target.progress.steps += 1;
+                self.target.save().await?;
+                saved = Instant::now();
+            }
+        }
+        Ok((pending, has_compared))
+    }
+
+    fn record_write(&mut self, version: Timestamp) {
+        self.target.progress.written_at = self.target.progress.written_at.max(version);
+    }
+
+    /// Notices clients of the source that only delete keys. Called before the changes are stored.
+    async fn record_deletions(&mut self, changes: &[KeyVersion]) -> Result<()> {
+        let known = self.target.progress.written_at;
+        if known > self.target.progress.complete {
+            return Ok(());
+        }
+        let is_deletion =
+            |change: &&KeyVersion| change.value.is_none() && in_etcd_keyspace(&change.key).is_none();
+        let deletions: Vec<&KeyVersion> =
+            changes.iter().filter(is_deletion).take(DELETIONS_CHECKED_MAX).collect();
+        for deletion in deletions {
+            if deletion.version > known && self.target.is_permanent(&deletion.key).await? {
+                self.record_write(deletion.version);
+            }
+        }
+        Ok(())
+    }
+
+    async fn store(&mut self, source: &Source, changes: Vec<KeyVersion>) -> Result<()> {
+        // Asked after the keys were read: a hash keyspace cannot be created when its keys exist.
+        let (keyspaces, recovery) = try_join!(source.keyspaces(), source.recovery())?;
+        self.check_recovery(recovery)?;
+        if keyspaces != self.keyspaces && self.target.define(&keyspaces).await? {
+            self.keyspaces = keyspaces;
+        }
+        self.target.store(changes).await
+    }
+
+    /// The source records a recovery before a recovered shard answers. So changes that were read before this check are older.
+    fn check_recovery(&mut self, recovery: Option<String>) -> Result<()> {
+        if self.target.progress.source_recovery == recovery {
+            return Ok(());
+        }
+        // A first copy begins again.
+        self.is_source_recovered = self.target.progress.complete != Timestamp::ZERO;
+        Err(Error::unavailable("the source", "it was recovered"))
+    }
+}
+
+fn check(progress: Progress, source: ClusterId) -> Result<Progress> {
+    let reason = if progress.is_promoted {
+        "the cluster has been promoted; a new standby needs a new cluster".to_owned()
+    } else if progress.source != source.to_string() {
+        format!("the cluster copies cluster {}, but the source is cluster {source}", progress.source)
+    } else {
+        return Ok(progress);
+    };
+    Err(Error::invalid("standby", reason))
+}
+
+/// The first round would delete all keys that the source does not have.
+async fn first_progress(target: &Target, source: ClusterId) -> Result<Progress> {
+    let mut pages =
+        target.kv.scan(ScanOptions { limit: Some(1), keys_only: true, ..ScanOptions::of(KeyRange::ALL) });
+    while let Some(page) = pages.try_next().await? {
+        if let Some(item) = page.items.first() {
+            let reason = format!(
+                "a new standby must be empty, but the cluster has the key {}",
+                item.key.escape_ascii()
+            );
+            return Err(Error::invalid("standby", reason));
+        }
+    }
+    Ok(Progress { source: source.to_string(), complete: Timestamp::ZERO, ..Progress::default() })
+}

@@ -1,0 +1,179 @@
+//! Reads what has changed in the source since the last round.
+//!
+//! The pages that are on their way share one link. If they do not arrive in time, the next round requests fewer at once and
+//! waits longer for each.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::sync::{Semaphore, mpsc};
+
+use crate::client::kv::ScanOptions;
+use crate::client::snapshot::Survey;
+use crate::client::{Admin, Kv, Sender, Snapshots};
+use crate::error::{Error, Result};
+use crate::types::keyspace::Definition;
+use crate::types::recovery::RECOVERY_SETTING;
+use crate::types::request::KeyVersion;
+use crate::types::{Key, KeyRange, Timestamp};
+use crate::wire::request::{OverviewQuery, ReadChanges};
+
+/// Shards that are read at the same time. Each takes some round trips to another region.
+const SHARDS_AT_ONCE: usize = 64;
+/// Pages at once and the time for each, on ever slower links. With pages of 1 MiB, these need 17, 1.7 and 0.14 Mbit/s.
+const SLOW_PACES: [(usize, Duration); 3] =
+    [(16, Duration::from_secs(8)), (4, Duration::from_secs(20)), (1, Duration::from_secs(60))];
+
+/// A part of what a round has read. Each key is in one part only.
+#[derive(Debug)]
+pub enum Found {
+    /// Versions of keys that have changed, deletions too. The newest version of a key comes first.
+    Changes(Vec<KeyVersion>),
+    /// All keys of a range whose changes are not known. They can be newer than the round.
+    All(KeyRange, Vec<KeyVersion>),
+}
+
+/// The cluster that is copied.
+pub struct Source {
+    sender: Arc<Sender>,
+    /// The clients of this round.
+    kv: Kv,
+    admin: Admin,
+    /// Limits the pages on their way. Full: further shards wait.
+    pages: Semaphore,
+    /// How many of [`SLOW_PACES`] the link has needed.
+    slowness: usize,
+    /// The ranges of its shards in the last round.
+    known: Vec<KeyRange>,
+}
+
+impl Source {
+    pub fn new(sender: Arc<Sender>) -> Source {
+        let (kv, admin) = (Kv::new(Arc::clone(&sender)), Admin::new(Arc::clone(&sender)));
+        Source { sender, kv, admin, pages: Semaphore::new(SHARDS_AT_ONCE), slowness: 0, known: Vec::new() }
+    }
+
+    /// Selects the pace for reading the changes after a timestamp. All pages of a first copy are full.
+    pub fn set_pace(&mut self, after: Timestamp) -> Result<()> {
+        self.slowness = self.slowness.max(usize::from(after == Timestamp::ZERO));
+        let (pages, sender) = match self.slowness.checked_sub(1).map(|index| SLOW_PACES[index]) {
+            None => (SHARDS_AT_ONCE, Arc::clone(&self.sender)),
+            Some((pages, attempt)) => (pages, Arc::new(self.sender.with_attempt(attempt)?)),
+        };
+        (self.kv, self.admin) = (Kv::new(Arc::clone(&sender)), Admin::new(sender));
+        self.pages = Semaphore::new(pages);
+        Ok(())
+    }
+
+    /// After reading has failed, although all shards had answered the survey.
+    pub fn slow_down(&mut self) {
+        self.slowness = SLOW_PACES.len().min(self.slowness + 1);
+    }
+
+    /// After all changes were read.
+    pub fn speed_up(&mut self) {
+        self.slowness = self.slowness.saturating_sub(1);
+    }
+
+    pub async fn keyspaces(&self) -> Result<Vec<Definition>> {
+        self.admin.keyspaces(None).await
+    }
+
+    /// The time of the last recovery after the loss of a majority, if there was one.
+    pub async fn recovery(&self) -> Result<Option<String>> {
+        let settings = self.admin.overview(OverviewQuery::default(), None).await?.settings;
+        Ok(settings.into_iter().find(|setting| setting.name == RECOVERY_SETTING).map(|setting| setting.value))
+    }
+
+    /// Selects the timestamp of a round. Fails unless all shards answer.
+    pub async fn survey(&mut self) -> Result<Survey> {
+        let snapshots =
+            Snapshots::new(Kv::new(Arc::clone(&self.sender)), Admin::new(Arc::clone(&self.sender)));
+        let mut survey = match self.known.is_empty() {
+            true => snapshots.survey(&KeyRange::ALL).await?,
+            false => snapshots.survey_known(&KeyRange::ALL, &self.known).await?,
+        };
+        if let Some((_, error)) = survey.silent.pop() {
+            return Err(error);
+        }
+        let starts = survey.shards.iter().map(|known| known.shard.range.start.clone());
+        let starts: BTreeSet<Key> = starts.chain([Key::new()]).collect();
+        let ends = starts.iter().skip(1).cloned().map(Some).chain([None]);
+        self.known = starts.iter().cloned().zip(ends).map(|(start, end)| KeyRange { start, end }).collect();
+        Ok(survey)
+    }
+
+    /// Sends all changes after a timestamp, up to that of the last survey.
+    pub async fn read(&self, survey: &Survey, after: Timestamp, found: mpsc::Sender<Found>) -> Result<()> {
+        let parts = stream::iter(self.known.clone()).map(|part| self.read_part(part, survey, after, &found));
+        parts.buffer_unordered(SHARDS_AT_ONCE).try_collect().await
+    }
+
+    /// The part can be in several shards by now.
+    async fn read_part(
+        &self,
+        part: KeyRange,
+        survey: &Survey,
+        after: Timestamp,
+        found: &mpsc::Sender<Found>,
+    ) -> Result<()> {
+        let mut rest = Some(part);
+        while let Some(next) = rest {
+            let shard = self.admin.raise_timestamp(next.start.clone(), survey.at, None).await?;
+            let range = next.intersect(&shard.shard.range);
+            rest = range.end.clone().and_then(|end| next.split_at(end)).map(|(_, rest)| rest);
+            // After a jump of its clock, the changes of a shard would be missing until the other clocks have caught up.
+            let is_ahead = survey.ahead.iter().any(|ahead| ahead.shard.range.overlaps(&range));
+            let up_to = if is_ahead { shard.last } else { survey.at };
+            let unknown = match after {
+                Timestamp::ZERO => Some(range),
+                _ => self.read_changes(ReadChanges { range, after, up_to, below: None }, found).await?,
+            };
+            if let Some(range) = unknown {
+                self.read_all(range, found).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the rest of the range if its history is too short.
+    async fn read_changes(
+        &self,
+        mut wanted: ReadChanges,
+        found: &mpsc::Sender<Found>,
+    ) -> Result<Option<KeyRange>> {
+        while !wanted.range.is_empty() {
+            let page = match self.in_turn(self.admin.read_changes(wanted.clone(), None)).await {
+                Err(Error::Invalid { .. }) => return Ok(Some(wanted.range)),
+                page => page?,
+            };
+            let behind_last = page.versions.last().and_then(|last| KeyRange::of_key(&last.key).end);
+            send(found, Found::Changes(page.versions)).await?;
+            let Some(rest) = page.rest else { break };
+            wanted.range.start = rest.start.max(behind_last.unwrap_or_default());
+        }
+        Ok(None)
+    }
+
+    async fn read_all(&self, mut range: KeyRange, found: &mpsc::Sender<Found>) -> Result<()> {
+        let mut pages = self.kv.scan(ScanOptions::of(range.clone()));
+        while let Some(mut page) = self.in_turn(pages.try_next()).await? {
+            let end = page.rest.as_ref().map(|rest| rest.start.clone()).or(range.end.clone());
+            let read =
+                KeyRange { start: std::mem::replace(&mut range.start, end.clone().unwrap_or_default()), end };
+            send(found, Found::All(read, page.take_versions())).await?;
+        }
+        Ok(())
+    }
+
+    async fn in_turn<T>(&self, page: impl Future<Output = T>) -> T {
+        let _turn = self.pages.acquire().await.expect("the semaphore is never closed");
+        page.await
+    }
+}
+
+async fn send(found: &mpsc::Sender<Found>, part: Found) -> Result<()> {
+    found.send(part).await.map_err(|_| Error::Internal("the round has ended".to_owned()))
+}

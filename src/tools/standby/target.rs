@@ -1,0 +1,344 @@
+//! Writes to the standby.
+//!
+//! **Every write requires the version that a key had when this process claimed the standby.** The next claim changes it. So
+//! a process that was paused cannot overwrite newer values, and neither can a write whose outcome was unknown.
+//!
+//! That key is [`OWNER_KEY`]. Keys of etcd clients cannot be written together with keys of other shards. For them it is the
+//! mark that keeps their keyspace closed until the promotion, see [`crate::backup::etcd`].
+//!
+//! Nodes recognize the writes of a run by this condition. It also puts each write above the last timestamp of the shard
+//! with that key. So raising these shards keeps all writes above [`Progress::whole_at`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt, stream};
+
+use crate::backup::etcd;
+use crate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
+use crate::client::{Admin, Kv, Sender};
+use crate::error::{Error, Result};
+use crate::etcd::names;
+use crate::standby_record::{OWNER_KEY, PROGRESS_KEY, Progress, etcd_keyspace_of, is_copied, revisions_in};
+use crate::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
+use crate::types::overview::Arrangement;
+use crate::types::request::{Condition, KeyVersion, Operation};
+use crate::types::standby::{PROMOTION_SETTING, SOURCE_SETTING};
+use crate::types::{Key, KeyRange, Timestamp, Value};
+use crate::wire::request::OverviewQuery;
+
+/// Most keys in one write.
+const BATCH_KEYS_MAX: usize = 256;
+/// Most bytes of keys and values in one write, unless it has a single key.
+const BATCH_BYTES_MAX: usize = 512 * 1024;
+const WRITES_AT_ONCE: usize = 8;
+
+/// What a standby has stored about itself.
+#[derive(Debug, Clone, Default)]
+pub struct Stored {
+    /// `None`: the cluster is not a standby.
+    pub progress: Option<Progress>,
+    /// The id of the process that has claimed it last.
+    pub owner: Value,
+    /// When it has done so. A run claims the standby again after each failed round.
+    pub claimed: Timestamp,
+    version: Timestamp,
+}
+
+/// The standby, as one process sees it.
+pub struct Target {
+    pub kv: Kv,
+    pub admin: Admin,
+    /// The id of this process.
+    pub id: Value,
+    /// As saved with the next call of [`Target::save`].
+    pub progress: Progress,
+    claimed: Timestamp,
+    marks: BTreeMap<KeyspaceName, Timestamp>,
+    /// The highest version that this process has written.
+    written: Timestamp,
+}
+
+impl Target {
+    /// A process that may not write yet.
+    pub fn new(sender: Arc<Sender>) -> Target {
+        Target {
+            id: sender.ids().next().to_string().into(),
+            kv: Kv::new(Arc::clone(&sender)),
+            admin: Admin::new(sender),
+            progress: Progress::default(),
+            claimed: Timestamp::MAX,
+            marks: BTreeMap::new(),
+            written: Timestamp::ZERO,
+        }
+    }
+
+    pub async fn stored(&self) -> Result<Stored> {
+        let mut found = self.kv.batch_get(vec![OWNER_KEY, PROGRESS_KEY], ReadOptions::default()).await?.found;
+        let (progress, owner) = (found.pop().flatten(), found.pop().flatten());
+        Ok(Stored {
+            version: progress.as_ref().map_or(Timestamp::ZERO, |progress| progress.version),
+            progress: match progress {
+                Some(progress) => Some(Progress::decode(&progress.value)?),
+                None => self.promotion().await?,
+            },
+            claimed: owner.as_ref().map_or(Timestamp::ZERO, |owner| owner.version),
+            owner: owner.map(|owner| owner.value).unwrap_or_default(),
+        })
+    }
+
+    /// The last progress, if a promotion has been completed.
+    pub async fn promotion(&self) -> Result<Option<Progress>> {
+        let stored = settings(&self.admin, None).await?.remove(PROMOTION_SETTING);
+        stored.map(|stored| Progress::decode(stored.as_bytes())).transpose()
+    }
+
+    /// Tells the nodes to refuse the writes of other clients. Returns false if they were told before, or cannot be told yet.
+    pub async fn mark(&self) -> Result<bool> {
+        match settings(&self.admin, None).await?.remove(SOURCE_SETTING) {
+            Some(_) => Ok(false),
+            None => self.set(SOURCE_SETTING, self.progress.source.clone()).await,
+        }
+    }
+
+    /// Moves the progress of a promoted standby from its keys to placement, where clients do not meet it.
+    pub async fn unmark(&self, progress: &Progress) -> Result<()> {
+        // The keyspaces of etcd clients are open by now.
+        let last = Progress { etcd: BTreeMap::new(), ..progress.clone() }.encode();
+        if self.set(PROMOTION_SETTING, String::from_utf8_lossy(&last).into_owned()).await? {
+            let deletions = [PROGRESS_KEY, OWNER_KEY].map(|key| Operation::Delete { key });
+            self.kv.write(Vec::new(), deletions.into(), WriteOptions::default()).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns false if the leader of placement has an earlier release, which does not know the setting.
+    async fn set(&self, name: &str, value: String) -> Result<bool> {
+        let arrangement = Arrangement::SetSetting { name: name.to_owned(), value: Some(value) };
+        match self.admin.arrange(arrangement, None).await {
+            Err(Error::Invalid { .. }) => Ok(false),
+            set => set.map(|()| true),
+        }
+    }
+
+    /// Saves `progress`, and ends all earlier writes except those to keys of etcd clients. Returns false if the standby has
+    /// changed since it was read.
+    pub async fn claim(&mut self, read: &Stored, progress: Progress) -> Result<bool> {
+        let unchanged = Condition::Version { key: PROGRESS_KEY, version: read.version };
+        let owner = Operation::Put { key: OWNER_KEY, value: self.id.clone() };
+        let saved = Operation::Put { key: PROGRESS_KEY, value: progress.encode() };
+        let written = self.kv.write(vec![unchanged], vec![owner, saved], WriteOptions::default()).await?;
+        let Outcome::Done { version, .. } = written.outcome else {
+            return Ok(false);
+        };
+        (self.claimed, self.progress, self.marks) = (version, progress, BTreeMap::new());
+        self.written = self.written.max(version);
+        Ok(true)
+    }
+
+    /// Ends all earlier writes to a keyspace of etcd clients, and keeps it closed.
+    pub async fn claim_etcd(&mut self, name: &KeyspaceName) -> Result<()> {
+        let keyspace = Keyspace::for_etcd(name.clone());
+        let key = keyspace.with_prefix(&names::compacted());
+        let mark = self.kv.get(key.clone(), ReadOptions::default()).await?.found;
+        if etcd::has_revisions(&self.kv, &keyspace).await? {
+            let reason = format!(
+                "etcd clients have used its keyspace {name}; create the standby anew, and keep them away"
+            );
+            return Err(Error::invalid("standby", reason));
+        }
+        // Between reading and changing the mark. A process that claims the standby later changes the mark too.
+        self.progress.etcd.entry(name.clone()).or_default();
+        self.save().await?;
+        let read = (key.clone(), mark.map_or(Timestamp::ZERO, |mark| mark.version));
+        let mut operations = vec![Operation::Put { key, value: names::encode(&0_i64) }];
+        // An earlier release has recorded it in the progress only.
+        let newest = self.source_revision(name);
+        if self.kv.get(newest.key.clone(), ReadOptions::default()).await?.found.is_none() {
+            operations.push(newest.into_operation());
+        }
+        let marked = self.write(read, operations).await?;
+        self.written = self.written.max(marked);
+        self.marks.insert(name.clone(), marked);
+        Ok(())
+    }
+
+    /// The record from which a restored copy of the standby continues the revisions of a keyspace.
+    fn source_revision(&self, name: &KeyspaceName) -> KeyVersion {
+        let key = Keyspace::for_etcd(name.clone()).with_prefix(&names::source_revision());
+        let value = Some(names::encode(&self.progress.etcd[name]));
+        KeyVersion { key, value, version: Timestamp::ZERO, ttl: None }
+    }
+
+    pub async fn save(&mut self) -> Result<()> {
+        let saved = Operation::Put { key: PROGRESS_KEY, value: self.progress.encode() };
+        let version = self.write((OWNER_KEY, self.claimed), vec![saved]).await?;
+        self.written = self.written.max(version);
+        Ok(())
+    }
+
+    /// Saves that all changes up to a timestamp of the source are stored.
+    pub async fn end_round(&mut self, complete: Timestamp, has_later: bool) -> Result<()> {
+        (self.progress.complete, self.progress.has_later) = (complete, has_later);
+        self.progress.rounds += 1;
+        if !has_later {
+            self.progress.whole_at = Some(self.written);
+        }
+        self.save().await
+    }
+
+    /// Stores changes of the source, at most one for each key.
+    pub async fn store(&mut self, mut changes: Vec<KeyVersion>) -> Result<()> {
+        let revised = self.record_revisions(&changes).await?;
+        changes.retain(|change| is_copied(&change.key));
+        changes.extend(revised.iter().map(|name| self.source_revision(name)));
+        if changes.is_empty() {
+            return Ok(());
+        }
+        changes.sort_unstable_by(|one, other| one.key.cmp(&other.key));
+        let batches = self.batches(changes);
+        self.keep_above_whole(batches.iter().map(|((guard, _), _)| guard.clone()).collect()).await?;
+        self.progress.has_later = true;
+        self.progress.steps += 1;
+        self.save().await?;
+        let writes = stream::iter(batches).map(|(guard, operations)| self.write(guard, operations));
+        let versions: Vec<Timestamp> = writes.buffer_unordered(WRITES_AT_ONCE).try_collect().await?;
+        self.written = versions.into_iter().fold(self.written, Timestamp::max);
+        Ok(())
+    }
+
+    /// Claims the keyspaces of etcd clients that have changed. Returns those with revisions among the changes.
+    async fn record_revisions(&mut self, changes: &[KeyVersion]) -> Result<BTreeSet<KeyspaceName>> {
+        let mut revised = BTreeSet::new();
+        for KeyVersion { key, value, .. } in changes {
+            let Some((name, _)) = etcd_keyspace_of(key) else { continue };
+            if !self.marks.contains_key(&name) {
+                self.claim_etcd(&name).await?;
+            }
+            for (name, revision) in revisions_in(key, value.as_deref().unwrap_or_default(), Duration::ZERO) {
+                let newest = self.progress.etcd.entry(name.clone()).or_default();
+                *newest = revision.max(*newest);
+                revised.insert(name);
+            }
+        }
+        Ok(revised)
+    }
+
+    /// Makes sure that writes with conditions on these keys are above [`Progress::whole_at`].
+    async fn keep_above_whole(&mut self, guards: BTreeSet<Key>) -> Result<()> {
+        let Some(at) = self.progress.whole_at else {
+            return Ok(());
+        };
+        let raised = stream::iter(guards).map(|guard| self.admin.raise_timestamp(guard, at, None));
+        match raised.buffer_unordered(WRITES_AT_ONCE).map_ok(drop).try_collect::<()>().await {
+            // A wrong clock in the standby must not stop the copying.
+            Err(Error::Invalid { .. }) => self.progress.whole_at = None,
+            raised => raised?,
+        }
+        Ok(())
+    }
+
+    /// Whether a key exists here without a time to live. Then only a client deletes it in the source.
+    pub async fn is_permanent(&self, key: &Key) -> Result<bool> {
+        let page = self.kv.scan(ScanOptions::of(KeyRange::of_key(key))).try_next().await?;
+        Ok(page.is_some_and(|page| !page.items.is_empty() && page.ttls.is_empty()))
+    }
+
+    /// Divides changes into writes that probably concern one shard each, with the key and version that each requires.
+    fn batches(&self, changes: Vec<KeyVersion>) -> Vec<((Key, Timestamp), Vec<Operation>)> {
+        let mut batches: Vec<((Key, Timestamp), Vec<Operation>)> = Vec::new();
+        let (mut bytes, mut shard) = (0, None);
+        for change in changes {
+            let guard = match etcd_keyspace_of(&change.key) {
+                Some((name, _)) => {
+                    (Keyspace::for_etcd(name.clone()).with_prefix(&names::compacted()), self.marks[&name])
+                }
+                None => (OWNER_KEY, self.claimed),
+            };
+            bytes += change.bytes();
+            let is_inside = shard.as_ref().is_none_or(|range: &KeyRange| range.contains(&change.key));
+            let fits = is_inside && bytes <= BATCH_BYTES_MAX;
+            match batches.last_mut().filter(|last| fits && last.0 == guard && last.1.len() < BATCH_KEYS_MAX) {
+                Some((_, operations)) => operations.push(change.into_operation()),
+                None => {
+                    (bytes, shard) = (change.bytes(), self.kv.shard_range(&change.key));
+                    batches.push((guard, vec![change.into_operation()]));
+                }
+            }
+        }
+        batches
+    }
+
+    async fn write(&self, (key, version): (Key, Timestamp), operations: Vec<Operation>) -> Result<Timestamp> {
+        let written =
+            self.kv.write(vec![Condition::Version { key, version }], operations, WriteOptions::default());
+        match written.await?.outcome {
+            Outcome::Done { version, .. } => Ok(version),
+            Outcome::ConditionFailed { .. } => {
+                Err(Error::unavailable("the standby", "another process has claimed it"))
+            }
+        }
+    }
+
+    /// The changes after which a range has exactly these keys. Those that are not newer than the last round are right if
+    /// they exist.
+    pub async fn differences(&self, range: KeyRange, mut all: Vec<KeyVersion>) -> Result<Vec<KeyVersion>> {
+        let mut here = BTreeSet::new();
+        let mut pages = self.kv.scan(ScanOptions { keys_only: true, ..ScanOptions::of(range) });
+        while let Some(page) = pages.try_next().await? {
+            here.extend(page.items.into_iter().map(|item| item.key));
+        }
+        all.retain(|wanted| !here.remove(&wanted.key) || wanted.version > self.progress.complete);
+        let surplus =
+            here.into_iter().map(|key| KeyVersion { key, value: None, version: Timestamp::ZERO, ttl: None });
+        Ok(all.into_iter().chain(surplus).collect())
+    }
+
+    /// Creates and deletes keyspaces as in the source, except those of etcd clients. Returns false if one cannot be
+    /// deleted yet: a node of an earlier release refuses that while it has keys.
+    pub async fn define(&mut self, wanted: &[Definition]) -> Result<bool> {
+        let known = self.admin.keyspaces(None).await?;
+        let mut is_complete = true;
+        for Definition { keyspace, retired } in wanted.iter().filter(|it| !it.keyspace.is_for_etcd()) {
+            match (known.iter().find(|known| known.keyspace == *keyspace), retired) {
+                (None, false) => self.create(keyspace).await?,
+                (Some(Definition { retired: false, .. }), true) => {
+                    let deletion = Arrangement::DeleteKeyspace { name: keyspace.name.clone() };
+                    is_complete &= self.arrange(&keyspace.name, deletion).await.is_ok();
+                }
+                (None, true) | (Some(_), _) => {}
+            }
+        }
+        Ok(is_complete)
+    }
+
+    async fn create(&mut self, keyspace: &Keyspace) -> Result<()> {
+        let creation = || Arrangement::CreateKeyspace(keyspace.clone());
+        match self.arrange(&keyspace.name, creation()).await {
+            // A node of an earlier release requires an empty range. The source had no keys there when the keyspace was
+            // created, but their deletion is not here yet.
+            Err(Error::Invalid { .. }) if keyspace.layout != Layout::Ordered => {
+                let deletions = self.differences(keyspace.range(), Vec::new()).await?;
+                self.store(deletions).await?;
+                self.arrange(&keyspace.name, creation()).await
+            }
+            created => created,
+        }
+    }
+
+    /// Creates or deletes a keyspace. The progress names it meanwhile, so that nodes accept the change.
+    async fn arrange(&mut self, name: &KeyspaceName, arrangement: Arrangement) -> Result<()> {
+        self.progress.defining = Some(name.clone());
+        let saved = self.save().await;
+        self.progress.defining = None;
+        saved?;
+        self.admin.arrange(arrangement, None).await
+    }
+}
+
+/// The settings of placement.
+pub(super) async fn settings(admin: &Admin, deadline: Option<Duration>) -> Result<BTreeMap<String, String>> {
+    let settings = admin.overview(OverviewQuery::default(), deadline).await?.settings;
+    Ok(settings.into_iter().map(|setting| (setting.name, setting.value)).collect())
+}

@@ -1,0 +1,85 @@
+//! Nodes change their storage engine by a restart.
+
+use crate::support;
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use quorate::engine::disk::EngineKind;
+use support::{FJALL, READY, Rig, SLED};
+use tokio::time::{Instant, sleep};
+
+fn engine_of(rig: &Rig, node: usize) -> EngineKind {
+    EngineKind::of(&rig.processes.data(node).join("engine")).unwrap().unwrap()
+}
+
+/// Starts a node, and kills it this long after it has begun to copy its engine.
+async fn kill_during_copy(rig: &mut Rig, node: usize, delay: Duration) {
+    let copies = |rig: &Rig| rig.processes.log(node).matches("\"copying the engine").count();
+    let (before, deadline) = (copies(rig), Instant::now() + READY);
+    rig.processes.start(node).unwrap();
+    while copies(rig) == before {
+        assert!(Instant::now() < deadline, "no copy has begun");
+        sleep(Duration::from_millis(1)).await;
+    }
+    sleep(delay).await;
+    rig.processes.kill(node).unwrap();
+}
+
+/// The tests of `engine/rewrite.rs` stop at each step of a conversion. Here the moments are left to chance.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_changes_to_fjall_and_back_under_writers_and_kills() {
+    let mut rig = Rig::start(support::SMALL_LOG).await;
+    let writers = support::write(&rig.nodes, "engines/", 21);
+    support::wait_acknowledged(&writers, 400, "with sled").await;
+    for (flag, kind) in [(FJALL, EngineKind::Fjall), (SLED, EngineKind::Sled)] {
+        for node in 0..3 {
+            rig.processes.terminate(node, READY).await.unwrap();
+            rig.processes.set_arguments(node, &[flag]);
+            kill_during_copy(&mut rig, node, Duration::from_millis(20) * node as u32).await;
+            rig.processes.start(node).unwrap();
+            rig.ready(&[0, 1, 2]).await;
+            assert_eq!(engine_of(&rig, node), kind);
+            assert!(!rig.processes.data(node).join("engine.copy").exists());
+            support::wait_acknowledged(&writers, 100, "after a conversion").await;
+        }
+        // Without the option, a node keeps its engine.
+        rig.processes.kill(0).unwrap();
+        let verified =
+            Command::new(env!("CARGO_BIN_EXE_quorate")).arg("verify").arg(rig.processes.data(0)).output();
+        assert!(verified.as_ref().unwrap().status.success(), "{verified:?}");
+        rig.processes.set_arguments(0, &["--rewrite-engine"]);
+        rig.processes.start(0).unwrap();
+        rig.ready(&[0, 1, 2]).await;
+        assert_eq!(engine_of(&rig, 0), kind);
+    }
+    support::stop_and_verify(writers, &rig.nodes).await;
+}
+
+/// The start hangs because a file of the engine is a pipe that no process writes to.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_keeps_its_replicas_while_it_is_starting() {
+    let mut rig = Rig::start(support::SMALL_LOG).await;
+    let first = rig.processes.client_address(0);
+    support::run(&first, "placement set suspect_after 2s").await;
+    rig.processes.terminate(2, READY).await.unwrap();
+    let settings = rig.processes.data(2).join("engine/conf");
+    fs::remove_file(&settings).unwrap();
+    assert!(Command::new("mkfifo").arg(&settings).status().unwrap().success());
+    rig.processes.start(2).unwrap();
+    let health = async || {
+        let nodes = support::run(&first, "node list").await;
+        nodes.lines().find(|line| line.contains("n3")).unwrap().to_owned()
+    };
+    let deadline = Instant::now() + READY;
+    while !health().await.contains("suspect") {
+        assert!(Instant::now() < deadline, "{}", health().await);
+    }
+    // From now on, the node is dead unless placement knows that it is starting.
+    support::run(&first, "placement set replace_after 2s").await;
+    while !health().await.contains("suspect") {
+        assert!(Instant::now() < deadline, "{}", health().await);
+        sleep(Duration::from_millis(100)).await;
+    }
+}

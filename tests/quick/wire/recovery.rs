@@ -1,0 +1,48 @@
+//! The requests of a recovery.
+
+use quorate::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
+use quorate::types::{KeyRange, NodeId, ReplicaId, ShardId, Timestamp};
+use quorate::wire::request::{
+    AdminRequest, InternalRequest, NodeSurvey, RecoveryRun, RecoveryStep, ReplicaChange, Request,
+};
+
+pub(super) fn requests() -> Vec<Request> {
+    [of_administrators(), of_nodes()].concat()
+}
+
+fn of_administrators() -> Vec<Request> {
+    let request = |plan| RecoveryRequest { lost: vec!["n2".into(), "n3".into()], plan, accept_loss: true };
+    [None, Some("17".into())].map(|plan| Request::Admin(AdminRequest::Recover(request(plan)))).into()
+}
+
+fn of_nodes() -> Vec<Request> {
+    let step = RecoveryStep::Change(
+        RecoveryRun { number: 1, random: 2 },
+        ReplicaChange::Discard(vec![ReplicaId(3)]),
+    );
+    let requests =
+        [InternalRequest::SurveyNode(vec![NodeId(2)]), InternalRequest::RecoverNode(Box::new(step))];
+    requests.map(Request::Internal).into()
+}
+
+pub(super) fn report(request: RecoveryRequest) -> Box<RecoveryReport> {
+    let shard = |last_contact| RecoveredShard {
+        shard: ShardId(7),
+        range: KeyRange::of_prefix(b"a"),
+        node: "n1".into(),
+        complete_up_to: Timestamp(8),
+        last_contact,
+    };
+    Box::new(RecoveryReport {
+        plan: "17".into(),
+        placement: request.plan,
+        shards: vec![shard(None), shard(Some(Timestamp(9)))],
+        lost_ranges: vec![KeyRange::ALL],
+        undecided_keys: vec!["k".into()],
+        is_standby: true,
+    })
+}
+
+pub(super) fn survey(answering: Vec<NodeId>) -> Box<NodeSurvey> {
+    Box::new(NodeSurvey { answering, removed: vec![ReplicaId(4)], ..NodeSurvey::default() })
+}
