@@ -1,0 +1,47 @@
+"""Client for Quorate, a sharded Raft key-value store. Begin with `connect`, or with `aio.connect`."""
+
+from quorate import aio, ops
+from quorate.client import Client, Lock, Transaction, Watch, connect, transactional
+from quorate.errors import (
+    ConditionFailed,
+    Conflict,
+    Denied,
+    Full,
+    HistoryLost,
+    Invalid,
+    LockLost,
+    LockTimeout,
+    QuorateError,
+    Unavailable,
+    UnknownOutcome,
+)
+from quorate.types import Delete, Entry, Event, Put, Reset, Resolved, Written
+
+__all__ = [
+    "Client",
+    "ConditionFailed",
+    "Conflict",
+    "Delete",
+    "Denied",
+    "Entry",
+    "Event",
+    "Full",
+    "HistoryLost",
+    "Invalid",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
+    "Put",
+    "QuorateError",
+    "Reset",
+    "Resolved",
+    "Transaction",
+    "Unavailable",
+    "UnknownOutcome",
+    "Watch",
+    "Written",
+    "aio",
+    "connect",
+    "ops",
+    "transactional",
+]

@@ -1,0 +1,97 @@
+"""What rules ask of a driver.
+
+A driver sends the result of each effect into the generator. If the effect raises an exception, such as a
+cancellation, the driver throws that into the generator, which may yield further effects to clean up.
+"""
+
+from collections.abc import Callable, Generator
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeAlias, TypeVar
+
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import Message
+
+from quorate.v1 import cluster_pb2, kv_pb2
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Environment:
+    """The clocks and the random numbers of a client."""
+
+    now: Callable[[], float]
+    """Seconds of a monotonic clock. All deadlines use it."""
+    wall_ms: Callable[[], int]
+    random_bytes: Callable[[int], bytes]
+
+    def jitter(self) -> float:
+        """A random number from 0 to below 1."""
+        return int.from_bytes(self.random_bytes(4), "big") / 2**32
+
+
+@dataclass(frozen=True)
+class Method:
+    path: str
+    response: type[Message]
+    is_stream: bool = False
+
+
+GET = Method("/quorate.v1.Kv/Get", kv_pb2.GetResponse)
+BATCH_GET = Method("/quorate.v1.Kv/BatchGet", kv_pb2.BatchGetResponse)
+WRITE = Method("/quorate.v1.Kv/Write", kv_pb2.WriteResponse)
+DELETE_RANGE = Method("/quorate.v1.Kv/DeleteRange", kv_pb2.DeleteRangeResponse)
+SCAN = Method("/quorate.v1.Kv/Scan", kv_pb2.ScanResponse, is_stream=True)
+WATCH = Method("/quorate.v1.Kv/Watch", kv_pb2.WatchResponse, is_stream=True)
+FOLLOW = Method("/quorate.v1.Kv/Follow", kv_pb2.FollowResponse)
+STATUS = Method("/quorate.v1.Cluster/Status", cluster_pb2.StatusResponse)
+HEALTH = Method("/grpc.health.v1.Health/Check", Empty)
+
+
+class Stream(Protocol):
+    """An open call of `WATCH`."""
+
+    def close(self) -> None:
+        """Ends the call without waiting. A pending `Receive` gets a `Failure`."""
+
+
+@dataclass(frozen=True)
+class Call:
+    """Sends a request once. Result: the response, a list of all responses of a stream, or a `Failure`."""
+
+    address: str
+    method: Method
+    request: Message
+    timeout: float
+
+
+@dataclass(frozen=True)
+class Open:
+    """Begins a call of `WATCH`. Result: a `Stream` or a `Failure`."""
+
+    address: str
+    request: kv_pb2.WatchRequest
+
+
+@dataclass(frozen=True)
+class Receive:
+    """Result: the next response of the stream, a `Failure` at its end, or `None` after the timeout."""
+
+    stream: Stream
+    timeout: float | None
+
+
+@dataclass(frozen=True)
+class Sleep:
+    seconds: float
+
+
+@dataclass(frozen=True)
+class Invoke:
+    """Calls a function of the application. Result: what it returns, awaited if the driver can."""
+
+    function: Callable[[], Any]
+
+
+Effect: TypeAlias = Call | Open | Receive | Sleep | Invoke
+Steps: TypeAlias = Generator[Effect, Any, T]

@@ -1,0 +1,97 @@
+"""Reads the failure of one attempt, and selects the error for the caller.
+
+Only `ErrorDetail` comes from a node. The gRPC code and the text may come from the network or from a library,
+and do not say what the node did.
+"""
+
+from dataclasses import dataclass
+
+from google.protobuf.message import DecodeError
+from google.rpc.status_pb2 import Status
+
+from quorate.errors import Denied, Full, HistoryLost, Invalid, QuorateError, Unavailable
+from quorate.v1.error_pb2 import EFFECT_NONE, ErrorDetail
+
+RETRY_SOON = 0.05
+
+_CLASSES: dict[str, type[QuorateError]] = {
+    "INVALID": Invalid,
+    "SPANNING": Invalid,
+    "NO_SUM": Invalid,
+    "NO_KEYSPACE": Invalid,
+    "WRONG_CLUSTER": Invalid,
+    "CLOSED": Invalid,
+    "UNAUTHENTICATED": Denied,
+    "PERMISSION_DENIED": Denied,
+    "NO_SPACE": Full,
+    "KEYSPACE_FULL": Full,
+}
+
+
+@dataclass(frozen=True)
+class Failure:
+    """How one attempt has failed."""
+
+    reason: str
+    message: str
+    retry_after: float | None = None
+    """Seconds. `None`: a retry does not help."""
+    may_be_applied: bool = False
+    is_from_node: bool = True
+    subject: str = ""
+    """The shard or queue that has refused the request, or its invalid field."""
+    clock_error_ms: int | None = None
+    """What must be added to the time in the request id, if the node has refused that time."""
+
+    @property
+    def is_history_lost(self) -> bool:
+        return self.reason == "INVALID" and self.subject in ("after", "as_of")
+
+    def error(self) -> QuorateError:
+        """The error for a request that has had no effect."""
+        if self.is_history_lost:
+            return HistoryLost(self.message)
+        default = QuorateError if self.retry_after is None else Unavailable
+        return _CLASSES.get(self.reason, default)(self.message, self.reason)
+
+
+CLOSED = Failure("CLOSED", "the client is closed", is_from_node=False)
+
+
+def no_answer(address: str, text: str) -> Failure:
+    return Failure("UNAVAILABLE", f"{address}: {text}", RETRY_SOON, may_be_applied=True, is_from_node=False)
+
+
+def of_status(address: str, text: str, trailer: bytes) -> Failure:
+    """The failure of a call, from its text and its trailer `grpc-status-details-bin`."""
+    detail = _find_detail(trailer)
+    if detail is None:
+        return no_answer(address, text)
+    kind = detail.WhichOneof("kind") or "other"
+    is_behind = detail.too_late_to_know.HasField("behind_ms")
+    return Failure(
+        reason="UNKNOWN_OUTCOME" if kind == "unknown" else kind.upper(),
+        message=text,
+        retry_after=detail.retry_after_ms / 1000 if detail.HasField("retry_after_ms") else None,
+        # A write can be applied after a timeout. With `behind_ms`, the effect refers to earlier attempts.
+        may_be_applied=kind == "timeout" or (detail.effect != EFFECT_NONE and not is_behind),
+        subject=detail.unavailable.what or detail.overloaded.queue or detail.invalid.field,
+        clock_error_ms=_clock_error_ms(detail),
+    )
+
+
+def _find_detail(trailer: bytes) -> ErrorDetail | None:
+    detail = ErrorDetail()
+    try:
+        is_found = any(packed.Unpack(detail) for packed in Status.FromString(trailer).details)
+    except DecodeError:
+        return None
+    return detail if is_found else None
+
+
+def _clock_error_ms(detail: ErrorDetail) -> int | None:
+    if detail.HasField("clock_ahead"):
+        return -detail.retry_after_ms
+    if detail.too_late_to_know.HasField("behind_ms"):
+        return detail.too_late_to_know.behind_ms
+    return None

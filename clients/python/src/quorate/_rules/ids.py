@@ -1,0 +1,83 @@
+"""Request ids, which make the retries of a write safe.
+
+A shard recognizes late repetitions by the time in the id. So ids have the time of the cluster's clock.
+"""
+
+from uuid import UUID
+
+from quorate._rules.effects import Environment
+from quorate._rules.failures import Failure
+from quorate.errors import QuorateError, UnknownOutcome
+from quorate.v1.kv_pb2 import ROLE_LEADER, Answered
+
+# Leaders whose clocks differ by hours could refuse the ids alternately.
+ATTEMPTS_FOR_TIME_MAX = 8
+
+
+def uuid7(wall_ms: int, random: bytes) -> UUID:
+    octets = bytearray((wall_ms % 2**48).to_bytes(6, "big") + random)
+    octets[6] = octets[6] & 0x0F | 0x70
+    octets[8] = octets[8] & 0x3F | 0x80
+    return UUID(bytes=bytes(octets))
+
+
+def wall_ms_of(request_id: UUID) -> int:
+    return request_id.int >> 80
+
+
+class RequestIds:
+    """Creates the ids of one client."""
+
+    def __init__(self, environment: Environment) -> None:
+        self._environment = environment
+        self._offset_ms = 0
+
+    def new(self) -> UUID:
+        return uuid7(self._environment.wall_ms() + self._offset_ms, self._environment.random_bytes(10))
+
+    def observe(self, answered: Answered) -> None:
+        # Leaders assign timestamps. The clock of a follower may be far behind.
+        if answered.role == ROLE_LEADER and answered.timestamp:
+            self.observe_wall(answered.timestamp >> 16)
+
+    def observe_wall(self, cluster_ms: int) -> None:
+        self._offset_ms = cluster_ms - self._environment.wall_ms()
+
+
+class PendingWrite:
+    """The id of one write, and whether an attempt may have been applied. Then the id never changes."""
+
+    def __init__(self, ids: RequestIds, given: UUID | None) -> None:
+        self.id = given or ids.new()
+        self._ids = ids
+        # The caller may have sent its id before.
+        self._is_uncertain = given is not None
+        self._attempts = 0
+
+    def maybe_replace_id(self, failure: Failure) -> bool:
+        """Records an attempt that was sent. Returns whether the write has a new id with a better time."""
+        self._attempts += 1
+        self._is_uncertain |= failure.may_be_applied
+        if failure.clock_error_ms is None:
+            return False
+        self._ids.observe_wall(wall_ms_of(self.id) + failure.clock_error_ms)
+        if self._is_uncertain or self._attempts >= ATTEMPTS_FOR_TIME_MAX:
+            return False
+        self.id = self._ids.new()
+        return True
+
+    def error(self, last: Failure) -> QuorateError:
+        """The error for the caller. Most refusals say nothing about earlier attempts."""
+        if not self._is_uncertain or _covers_earlier_attempts(last):
+            return last.error()
+        message = f"write {self.id} may have been applied; "
+        if last.reason == "TOO_LATE_TO_KNOW":
+            message += f"read its keys to find out (last attempt: {last.message})"
+            return UnknownOutcome(message, self.id, last.reason)
+        return UnknownOutcome(f"{message}call resolve() to find out (last attempt: {last.message})", self.id)
+
+
+def _covers_earlier_attempts(failure: Failure) -> bool:
+    """Whether the shard has looked up the id before it refused the write."""
+    is_reused = failure.reason == "INVALID" and failure.subject == "request_id"
+    return is_reused or failure.reason in ("NO_SUM", "SPANNING")

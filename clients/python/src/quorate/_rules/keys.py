@@ -1,0 +1,244 @@
+"""Reads and writes keys."""
+
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import Any
+from uuid import UUID
+
+from quorate import ops
+from quorate._rules import arguments
+from quorate._rules.effects import BATCH_GET, DELETE_RANGE, FOLLOW, GET, SCAN, WRITE, Steps
+from quorate._rules.sender import Sender
+from quorate.errors import ConditionFailed, Invalid, QuorateError, UnknownOutcome
+from quorate.types import Data, Entry, Time, Written
+from quorate.v1 import kv_pb2
+from quorate.v1.kv_pb2 import Answered, Condition, Freshness, KeyRange, Operation
+
+WRITE_BYTES_MAX = 4_194_304
+
+
+@dataclass(frozen=True)
+class ReadMode:
+    """The consistency of a read."""
+
+    is_follower: bool = False
+    freshness: Freshness | None = None
+
+
+LINEARIZABLE = ReadMode()
+
+
+def read_mode(
+    *,
+    max_staleness: Time | None = None,
+    after: int | None = None,
+    at: int | None = None,
+    follower: bool = False,
+) -> ReadMode:
+    modes = [ReadMode(is_follower=True)] if follower else []
+    if max_staleness is not None:
+        staleness_ms = arguments.milliseconds("max_staleness", max_staleness)
+        modes.append(ReadMode(freshness=Freshness(max_staleness_ms=staleness_ms)))
+    if after is not None:
+        modes.append(ReadMode(freshness=Freshness(after=arguments.unsigned("after", after))))
+    if at is not None:
+        modes.append(ReadMode(freshness=Freshness(at=arguments.unsigned("at", at))))
+    if len(modes) > 1:
+        raise arguments.invalid("consistency", "give only one of max_staleness, after, at and follower")
+    return modes[0] if modes else LINEARIZABLE
+
+
+def conditions_of(
+    key: Data,
+    *,
+    if_version: int | None = None,
+    if_value: Data | None = None,
+    if_absent: bool = False,
+    if_present: bool = False,
+) -> list[Condition]:
+    conditions = [
+        None if if_version is None else ops.has_version(key, if_version),
+        None if if_value is None else ops.has_value(key, if_value),
+        ops.absent(key) if if_absent else None,
+        ops.present(key) if if_present else None,
+    ]
+    return [condition for condition in conditions if condition is not None]
+
+
+class Session:
+    """The highest timestamp that the answers of a session have included."""
+
+    def __init__(self) -> None:
+        self._mutex = threading.Lock()
+        self.as_of = 0
+
+    def observe(self, as_of: int) -> None:
+        with self._mutex:
+            self.as_of = max(self.as_of, as_of)
+
+
+@dataclass(frozen=True)
+class Keys:
+    """The keys of a cluster or of one keyspace."""
+
+    sender: Sender
+    run: Callable[[Steps[Any]], Any]
+    """The entry point of the driver, for `UnknownOutcome.resolve`."""
+    timeout: float
+    keyspace: str = ""
+    session: Session | None = None
+
+    def within(self, keyspace: str) -> "Keys":
+        # In the protocol, an empty name means all keys of the cluster.
+        if not keyspace:
+            raise arguments.invalid("keyspace", "the name must not be empty")
+        return replace(self, keyspace=keyspace)
+
+    def with_timeout(self, timeout: Time) -> "Keys":
+        return replace(self, timeout=arguments.positive_seconds("timeout", timeout))
+
+    def with_session(self) -> "Keys":
+        return replace(self, session=Session())
+
+    def until(self, deadline: float, least: float = 0) -> "Keys":
+        """The same keys, for one request that ends at the deadline, but has at least `least` seconds."""
+        return replace(self, timeout=max(self.sender.time_left(deadline), least))
+
+    def deadline(self) -> float:
+        return self.sender.environment.now() + self.timeout
+
+    def get(self, key: Data, mode: ReadMode = LINEARIZABLE) -> Steps[Entry | None]:
+        request = kv_pb2.GetRequest(key=arguments.key(key), **self.read_fields(mode))
+        response = yield from self.sender.read(GET, request, self.deadline())
+        self.observe(response.answered, response.answered.as_of, mode)
+        return _entry(request.key, response)
+
+    def get_many(self, keys: Iterable[Data], mode: ReadMode = LINEARIZABLE) -> Steps[list[Entry | None]]:
+        request = kv_pb2.BatchGetRequest(keys=arguments.keys(keys), **self.read_fields(mode))
+        if not request.keys:
+            return []
+        response = yield from self.sender.read(BATCH_GET, request, self.deadline())
+        for answered in response.answered:
+            self.observe(answered, answered.as_of, mode)
+        return [_entry(key, item) for key, item in zip(request.keys, response.items, strict=True)]
+
+    def now(self, keys: KeyRange) -> Steps[int]:
+        """A timestamp at which the range has every write that was acknowledged before."""
+        # The last write can be so old that the next one removes its history, so use a clock too.
+        scan = kv_pb2.ScanRequest(range=keys, limit=1, keys_only=True, one_cut=True, keyspace=self.keyspace)
+        scan.read = kv_pb2.READ_KIND_FOLLOWER
+        pages = yield from self.sender.read(SCAN, scan, self.deadline())
+        now: int = pages[0].answered.timestamp
+        start = b""
+        while True:
+            follow = kv_pb2.FollowRequest(range=keys, part=KeyRange(start=start), keyspace=self.keyspace)
+            shard = yield from self.sender.read(FOLLOW, follow, self.deadline())
+            now, start = max(now, shard.up_to), shard.end
+            if not start:
+                return now
+
+    def write(
+        self,
+        operations: Sequence[Operation],
+        conditions: Sequence[Condition] = (),
+        request_id: UUID | str | None = None,
+        result: Callable[[Written], Any] = lambda written: written,
+    ) -> Steps[Any]:
+        """Applies the operations if all conditions hold. `result` selects what the caller gets."""
+        request = kv_pb2.WriteRequest(operations=operations, conditions=conditions, keyspace=self.keyspace)
+        _check_size(request)
+        with self.resolvable(lambda known: self.write(operations, conditions, known, result)):
+            given = arguments.request_id(request_id)
+            response = yield from self.sender.write(WRITE, request, given, self.deadline())
+        self.observe(response.answered, response.answered.as_of)
+        if response.HasField("condition_failed"):
+            failed = response.condition_failed
+            raise ConditionFailed(conditions[failed.condition].key, failed.actual, failed.condition)
+        return result(Written(response.done.version, response.done.deleted, tuple(response.done.numbers)))
+
+    def put(
+        self, operation: Operation, conditions: list[Condition], request_id: UUID | str | None
+    ) -> Steps[int]:
+        return self.write([operation], conditions, request_id, lambda written: written.version)
+
+    def delete(self, key: Data, conditions: list[Condition], request_id: UUID | str | None) -> Steps[bool]:
+        return self.write([ops.delete(key)], conditions, request_id, lambda written: written.deleted > 0)
+
+    def add(
+        self, operation: Operation, conditions: list[Condition], request_id: UUID | str | None
+    ) -> Steps[int]:
+        return self.write([operation], conditions, request_id, lambda written: written.numbers[0])
+
+    def delete_range(self, keys: KeyRange, is_all: bool) -> Steps[int]:
+        is_bounded = bool(keys.start or keys.end)
+        if is_bounded and is_all:
+            raise arguments.invalid("all", "cannot be combined with prefix, start or end")
+        if not is_bounded and not is_all:
+            raise arguments.invalid("range", "it contains every key; to delete them all, pass all=True")
+        return self._delete_rest(kv_pb2.DeleteRangeRequest(range=keys, keyspace=self.keyspace), 0, None)
+
+    def read_fields(self, mode: ReadMode) -> dict[str, Any]:
+        """The fields that the requests of all reads have."""
+        if mode.is_follower and self.session is not None:
+            mode = ReadMode(freshness=Freshness(after=self.session.as_of))
+        kind = kv_pb2.READ_KIND_FOLLOWER if mode.is_follower else kv_pb2.READ_KIND_UNSPECIFIED
+        return {"keyspace": self.keyspace, "read": kind, "freshness": mode.freshness}
+
+    def observe(self, answered: Answered, as_of: int, mode: ReadMode = LINEARIZABLE) -> None:
+        """Notes the times of an answer, and checks that it is of the requested moment."""
+        self.sender.ids.observe(answered)
+        if self.session is not None:
+            self.session.observe(as_of)
+        if mode.freshness is not None and mode.freshness.HasField("at") and mode.freshness.at != as_of:
+            raise Invalid("the node has ignored `at`, because it has an earlier version; upgrade it")
+
+    @contextmanager
+    def resolvable(self, again: Callable[[UUID], Steps[Any]]) -> Iterator[None]:
+        """Makes `again` the steps of `resolve`, if the block raises `UnknownOutcome`."""
+        try:
+            yield
+        except UnknownOutcome as error:
+            request_id = error.request_id
+            error._resolve = lambda: self.run(again(request_id))
+            raise
+
+    def _delete_rest(
+        self, request: kv_pb2.DeleteRangeRequest, deleted: int, request_id: UUID | None
+    ) -> Steps[int]:
+        with self.resolvable(lambda known: self._delete_rest(request, deleted, known)):
+            while True:
+                response = yield from self._delete_step(request, deleted, request_id)
+                self.observe(response.answered, response.answered.as_of)
+                deleted, request_id = deleted + int(response.deleted), None
+                if not response.resume_key:
+                    return deleted
+                request = kv_pb2.DeleteRangeRequest(
+                    range=request.range, keyspace=self.keyspace, resume_key=response.resume_key
+                )
+
+    def _delete_step(
+        self, request: kv_pb2.DeleteRangeRequest, deleted: int, request_id: UUID | None
+    ) -> Steps[Any]:
+        try:
+            return (yield from self.sender.write(DELETE_RANGE, request, request_id, self.deadline()))
+        except QuorateError as error:
+            if not deleted or isinstance(error, UnknownOutcome):
+                raise
+            # Any other error would promise that nothing was changed.
+            message = f"only {deleted} keys of the range were deleted; call resolve() to continue ({error})"
+            raise UnknownOutcome(message, self.sender.ids.new()) from error
+
+
+def _entry(key: bytes, item: kv_pb2.GetResponse | kv_pb2.BatchGetItem) -> Entry | None:
+    if not item.HasField("found"):
+        return None
+    return Entry(key, item.found.value, item.found.version, item.found.ttl_s or None)
+
+
+def _check_size(request: kv_pb2.WriteRequest) -> None:
+    """A node does not read a message that is far too large, so its refusal would have no details."""
+    # The framing of 1,000 conditions and 1,000 operations takes less than the margin.
+    if request.ByteSize() > WRITE_BYTES_MAX + 65_536:
+        raise arguments.invalid("write", f"its keys and values must have at most {WRITE_BYTES_MAX} bytes")

@@ -1,0 +1,79 @@
+"""The addresses of the nodes. Any node serves any request, so a client uses one until it fails."""
+
+import math
+import threading
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+
+from quorate._rules.failures import RETRY_SOON, Failure
+from quorate.v1.cluster_pb2 import StatusResponse
+
+# Nodes can join and leave without a failure that the client would notice.
+LEARN_INTERVAL = 60.0
+
+
+class Routes:
+    """Shared by all threads or tasks of a client."""
+
+    def __init__(self, given: Sequence[str], cluster_id: bytes) -> None:
+        self._mutex = threading.Lock()
+        self._given = self.addresses = tuple(dict.fromkeys(given))
+        self.current = self._given[0]
+        self._required_cluster = self._learned_cluster = cluster_id
+        self._connected: set[str] = set()
+        self._outdated_at = -math.inf
+        self._next_status_at: dict[str, float] = {}
+
+    def cluster_id(self, address: str) -> bytes:
+        """The id to send. A reported address may lead to another cluster from here, as behind a tunnel."""
+        return self._required_cluster if address in self._given else self._learned_cluster
+
+    def interpret(self, address: str, failure: Failure) -> Failure:
+        """Turns the refusal of another cluster at a learned address into a reason to use the next node."""
+        if failure.reason != "WRONG_CLUSTER" or address in self._given:
+            return failure
+        message = f"{address}: a node of another cluster responds there"
+        return replace(failure, reason="UNAVAILABLE", message=message, retry_after=RETRY_SOON)
+
+    def is_connected(self, address: str) -> bool:
+        return address in self._connected
+
+    def note_answer(self, address: str) -> None:
+        self._connected.add(address)
+
+    def note_silence(self, address: str) -> None:
+        self._connected.discard(address)
+        self._outdated_at = -math.inf
+
+    def leave(self, failed: str, tried: Collection[str] = ()) -> str:
+        """The address for the next attempt. Of several requests that fail at a node, the first moves on."""
+        with self._mutex:
+            if self.current == failed:
+                self.current = self._from_current()[1 % len(self.addresses)]
+            return next((address for address in self._from_current() if address not in tried), self.current)
+
+    def take_turn_to_learn(self, address: str, now: float) -> bool:
+        """Whether the caller should ask this node for its status. Concurrent requests do not all ask."""
+        with self._mutex:
+            if now < max(self._outdated_at, self._next_status_at.get(address, -math.inf)):
+                return False
+            self._next_status_at[address] = now + 1
+            return True
+
+    def postpone_learning(self, address: str, until: float) -> None:
+        with self._mutex:
+            self._next_status_at[address] = max(self._next_status_at[address], until)
+
+    def learn(self, status: StatusResponse, now: float) -> None:
+        reported = [member.client_address for member in status.members]
+        with self._mutex:
+            self._learned_cluster = status.cluster_id
+            self.addresses = tuple(dict.fromkeys([*self._given, *filter(None, reported)]))
+            if self.current not in self.addresses:
+                self.current = self.addresses[0]
+            if reported and all(reported):
+                self._outdated_at = now + LEARN_INTERVAL
+
+    def _from_current(self) -> tuple[str, ...]:
+        index = self.addresses.index(self.current)
+        return self.addresses[index:] + self.addresses[:index]

@@ -1,0 +1,45 @@
+"""Reads a range in pages. Each page is a request of its own, so a slow reader keeps no call open."""
+
+from quorate._rules import arguments
+from quorate._rules.effects import SCAN, Steps
+from quorate._rules.keys import Keys, ReadMode
+from quorate.types import Entry
+from quorate.v1.kv_pb2 import KeyRange, ScanRequest, ScanResponse
+
+PAGE_KEYS = 1_000
+PAGE_BYTES = 262_144
+
+
+class Scan:
+    """The unread rest of a range."""
+
+    def __init__(
+        self, keys: Keys, span: KeyRange, mode: ReadMode, limit: int | None, reverse: bool, keys_only: bool
+    ) -> None:
+        self._keys = keys
+        self._mode = mode
+        self._left = 2**64 if limit is None else arguments.unsigned("limit", limit)
+        # With `one_cut`, a range of many empty shards does not have to fit into the time of one attempt.
+        self._rest = ScanRequest(
+            range=span, reverse=reverse, keys_only=keys_only, limit_bytes=PAGE_BYTES, one_cut=True
+        )
+        self.is_complete = self._left == 0
+
+    def next_page(self) -> Steps[list[Entry]]:
+        """The next keys. A page can be empty although the scan is not complete."""
+        request = ScanRequest(limit=min(self._left, PAGE_KEYS), **self._keys.read_fields(self._mode))
+        request.MergeFrom(self._rest)
+        pages = yield from self._keys.sender.read(SCAN, request, self._keys.deadline())
+        for page in pages:
+            self._keys.observe(page.answered, page.as_of, self._mode)
+            self._continue_after(page)
+        items = (item for page in pages for item in page.items)
+        return [Entry(item.key, item.value, item.version, item.ttl_s or None) for item in items]
+
+    def _continue_after(self, page: ScanResponse) -> None:
+        self._left -= len(page.items)
+        self.is_complete = self._left <= 0 or not page.HasField("resume")
+        self._rest.range.CopyFrom(page.resume)
+        self._rest.as_of = page.resume_as_of
+        self._rest.border = page.resume_border
+        self._rest.resume_key = page.resume_key

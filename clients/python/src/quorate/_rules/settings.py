@@ -1,0 +1,69 @@
+"""The settings of a client, from the arguments of `connect` and from environment variables."""
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from uuid import UUID
+
+from quorate._rules import arguments
+from quorate.types import Time
+
+_ADDRESS = re.compile(r"(?:http://)?((?:[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5}))/?")
+
+
+@dataclass(frozen=True)
+class Settings:
+    endpoints: list[str]
+    timeout: float
+    cluster_id: bytes
+    tls_dir: Path | None
+    token: str | None = field(repr=False)
+
+
+def settings_of(
+    variables: Mapping[str, str],
+    endpoints: str | Sequence[str] | None,
+    timeout: Time,
+    cluster: UUID | str | None,
+    tls_dir: str | os.PathLike[str] | None,
+    token: str | None,
+) -> Settings:
+    if endpoints is None:
+        endpoints = variables.get("QUORATE_ENDPOINTS", "127.0.0.1:7400")
+    if tls_dir is None:
+        tls_dir = variables.get("QUORATE_TLS_DIR") or None
+    if token is None:
+        token = variables.get("QUORATE_ACCESS_TOKEN") or None
+    if token is not None and tls_dir is None:
+        raise arguments.invalid("token", "is only sent with TLS; set tls_dir or QUORATE_TLS_DIR")
+    return Settings(
+        endpoints=_endpoints(endpoints if isinstance(endpoints, str) else ",".join(endpoints)),
+        timeout=arguments.positive_seconds("timeout", timeout),
+        cluster_id=b"" if cluster is None else arguments.uuid("cluster", cluster).bytes,
+        tls_dir=None if tls_dir is None else Path(tls_dir),
+        token=None if token is None else _token(token.strip()),
+    )
+
+
+def _endpoints(text: str) -> list[str]:
+    addresses = [_address(part) for part in text.replace(",", " ").split()]
+    if not addresses:
+        raise arguments.invalid("endpoints", "at least one HOST:PORT is needed")
+    return addresses
+
+
+def _address(text: str) -> str:
+    """A bad second address would otherwise fail only after the first node did."""
+    match = _ADDRESS.fullmatch(text)
+    if match is None or not 1 <= int(match[2]) <= 65_535:
+        raise arguments.invalid("endpoints", f"{text!r} is not HOST:PORT, such as n1:7400 or [::1]:7400")
+    return match[1]
+
+
+def _token(text: str) -> str:
+    """Without this check, an empty token would leave the certificate, which may have more rights."""
+    if not re.fullmatch(r"qt_[!-~]*", text):
+        raise arguments.invalid("token", "must begin with qt_; create one with `quorate user token`")
+    return text

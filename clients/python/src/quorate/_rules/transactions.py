@@ -1,0 +1,208 @@
+"""Transactions: a function reads keys and changes them, as if no other write happened in between.
+
+A transaction takes no locks. The versions that it has read become the conditions of one write. If one of them
+is no longer current, the function runs again.
+"""
+
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+from uuid import UUID
+
+from quorate import ops
+from quorate._rules import arguments
+from quorate._rules.effects import Invoke, Sleep, Steps
+from quorate._rules.keys import Keys
+from quorate._rules.locks import Lease
+from quorate._rules.retries import doubled
+from quorate.errors import ConditionFailed, Conflict, Invalid, QuorateError, UnknownOutcome
+from quorate.types import Data, Entry, Time
+
+PAUSE_FIRST = 0.005
+PAUSE_MAX = 0.05
+# A request that begins just before the deadline still gets this time, or its outcome would often be unknown.
+REQUEST_TIME_MIN = 1.0
+
+
+@dataclass(frozen=True)
+class _Replace:
+    value: bytes | None
+    """`None` deletes the key."""
+    ttl_s: int | None = None
+
+
+@dataclass(frozen=True)
+class _Add:
+    amount: int
+
+
+@dataclass(frozen=True)
+class _Outdated:
+    """Another write has changed this key since the run read it. Nothing was changed."""
+
+    key: bytes
+
+
+class Run:
+    """What the function has done in one run."""
+
+    def __init__(self, keys: Keys, deadline: float, lease: Lease | None) -> None:
+        self._keys = keys
+        self._deadline = deadline
+        self._lease = lease
+        self._read: dict[bytes, Entry | None] = {}
+        self._changes: dict[bytes, _Replace | _Add] = {}
+        self._snapshots = 0
+        self._has_failed_read = False
+        self._has_ended = False
+
+    def get_many(self, given: Iterable[Data]) -> Steps[list[bytes | None]]:
+        self._check_running()
+        keys = arguments.keys(given)
+        if unread := [key for key in dict.fromkeys(keys) if not self._is_known(key)]:
+            try:
+                found = yield from self._in_time().get_many(unread)
+            except QuorateError:
+                self._has_failed_read = True
+                raise
+            self._snapshots += 1
+            for key, entry in zip(unread, found, strict=True):
+                # A concurrent read of the same key may have been first.
+                self._read.setdefault(key, entry)
+        return [self._value(key) for key in keys]
+
+    def put(self, key: Data, value: Data, ttl: Time | None) -> None:
+        self._check_running()
+        ttl_s = None if ttl is None else arguments.ttl_s(ttl)
+        self._changes[arguments.key(key)] = _Replace(arguments.value(value), ttl_s)
+
+    def delete(self, key: Data) -> None:
+        self._check_running()
+        self._changes[arguments.key(key)] = _Replace(None)
+
+    def add(self, key: Data, amount: int) -> None:
+        self._check_running()
+        key, amount = arguments.key(key), arguments.amount(amount)
+        match self._changes.get(key, _Add(0)):
+            case _Add(earlier):
+                self._changes[key] = _Add(_checked(key, earlier + amount))
+            case _Replace(value, ttl_s):
+                self._changes[key] = _Replace(_sum(key, value, amount), ttl_s)
+
+    def execute(self, function: Callable[["Run"], Any]) -> Steps[Any]:
+        """Calls the function and applies its changes. Returns its result, or `_Outdated`."""
+        if self._lease is not None:
+            self._lease.check()
+        try:
+            returned = yield Invoke(lambda: function(self))
+        except Exception as error:
+            # An outdated value may have caused the exception.
+            is_final = self._has_failed_read or isinstance(error, UnknownOutcome)
+            if not is_final and (outdated := (yield from self._find_outdated())):
+                return outdated
+            raise
+        finally:
+            self._has_ended = True
+        if self._changes:
+            return (yield from self._commit(self._in_time(), returned, None))
+        outdated = yield from self._find_outdated()
+        if self._lease is not None:
+            yield from self._lease.verify()
+        return outdated or returned
+
+    def _commit(self, keys: Keys, returned: Any, request_id: UUID | None) -> Steps[Any]:
+        held = [] if self._lease is None else [self._lease.condition()]
+        unchanged = [ops.has_version(key, _version(self._read[key])) for key in sorted(self._read)]
+        # Sorted, so that competing transactions begin in the same shard and one of them succeeds.
+        operations = [_operation(key, self._changes[key]) for key in sorted(self._changes)]
+        try:
+            with keys.resolvable(lambda known: self._resolve(returned, known)):
+                yield from keys.write(operations, held + unchanged, request_id)
+        except ConditionFailed as failed:
+            if self._lease is not None and failed.index == 0:
+                raise self._lease.lose() from None
+            return _Outdated(failed.key)
+        return returned
+
+    def _resolve(self, returned: Any, request_id: UUID) -> Steps[Any]:
+        outcome = yield from self._commit(self._keys, returned, request_id)
+        if isinstance(outcome, _Outdated):
+            raise _conflict(outcome, "after the transaction read it")
+        return outcome
+
+    def _find_outdated(self) -> Steps[_Outdated | None]:
+        """Reads the keys again. One consistent snapshot needs no check."""
+        if self._snapshots <= 1:
+            return None
+        keys = sorted(self._read)
+        current = yield from self._in_time().get_many(keys)
+        pairs = zip(keys, current, strict=True)
+        return next(
+            (_Outdated(key) for key, now in pairs if _version(now) != _version(self._read[key])), None
+        )
+
+    def _in_time(self) -> Keys:
+        return self._keys.until(self._deadline, least=REQUEST_TIME_MIN)
+
+    def _is_known(self, key: bytes) -> bool:
+        return key in self._read or isinstance(self._changes.get(key), _Replace)
+
+    def _value(self, key: bytes) -> bytes | None:
+        change, entry = self._changes.get(key), self._read.get(key)
+        if isinstance(change, _Replace):
+            return change.value
+        stored = None if entry is None else entry.value
+        return stored if change is None else _sum(key, stored, change.amount)
+
+    def _check_running(self) -> None:
+        if self._has_ended:
+            raise arguments.invalid("transaction", "its function has already returned")
+
+
+def transact(keys: Keys, function: Callable[[Run], Any], lease: Lease | None) -> Steps[Any]:
+    """Runs the function until what it has read is current when its changes are applied."""
+    if lease is not None and lease.keyspace != keys.keyspace:
+        raise arguments.invalid("holding", "the lock must be in the keyspace of the transaction")
+    deadline, runs = keys.deadline(), 0
+    while True:
+        outcome = yield from Run(keys, deadline, lease).execute(function)
+        if not isinstance(outcome, _Outdated):
+            return outcome
+        runs += 1
+        pause = doubled(PAUSE_FIRST, PAUSE_MAX, runs, keys.sender.environment.jitter())
+        if pause >= keys.sender.time_left(deadline):
+            raise _conflict(outcome, f"during the last of {runs} runs")
+        yield Sleep(pause)
+
+
+def _conflict(outdated: _Outdated, when: str) -> Conflict:
+    return Conflict(f"another write changed key {outdated.key!r} {when}; nothing was changed, retry")
+
+
+def _version(entry: Entry | None) -> int:
+    return 0 if entry is None else entry.version
+
+
+def _operation(key: bytes, change: _Replace | _Add) -> ops.Operation:
+    if isinstance(change, _Add):
+        return ops.add(key, change.amount)
+    return ops.delete(key) if change.value is None else ops.put(key, change.value, ttl=change.ttl_s)
+
+
+def _sum(key: bytes, value: bytes | None, amount: int) -> bytes:
+    """Adds as a node does, which accepts less than `int`."""
+    digits = re.fullmatch(rb"([+-]?)0*([0-9]{1,19})", b"0" if value is None else value)
+    if digits is None or (number := int(digits[1] + digits[2])) not in arguments.NUMBERS:
+        raise _no_sum(key, "its value is not a whole number of 64 bits")
+    return b"%d" % _checked(key, number + amount)
+
+
+def _checked(key: bytes, number: int) -> int:
+    if number not in arguments.NUMBERS:
+        raise _no_sum(key, "the sum would not fit into 64 bits")
+    return number
+
+
+def _no_sum(key: bytes, reason: str) -> Invalid:
+    return Invalid(f"nothing can be added to key {key!r}: {reason}; nothing was changed", "NO_SUM")

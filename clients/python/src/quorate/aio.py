@@ -1,0 +1,330 @@
+"""The client for asyncio. It has the names of `quorate`, with `await`, `async with` and `async for`.
+
+A write whose task is cancelled may have been applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
+from uuid import UUID
+
+from quorate import ops
+from quorate._asyncio import Driver
+from quorate._rules import arguments, locks, transactions
+from quorate._rules.keys import conditions_of, read_mode
+from quorate._rules.scans import Scan
+from quorate._rules.settings import settings_of
+from quorate._rules.watches import Position, Watcher, watched_range
+from quorate._shared import BaseClient, BaseLock, BaseTransaction
+from quorate._transport import Transport, keys_of
+from quorate.errors import (
+    ConditionFailed,
+    Conflict,
+    Denied,
+    Full,
+    HistoryLost,
+    Invalid,
+    LockLost,
+    LockTimeout,
+    QuorateError,
+    Unavailable,
+    UnknownOutcome,
+)
+from quorate.types import (
+    Conditions,
+    Consistency,
+    Data,
+    Delete,
+    Entry,
+    Event,
+    Put,
+    Reset,
+    Resolved,
+    Time,
+    Written,
+)
+
+if TYPE_CHECKING:
+    from typing_extensions import Self, Unpack
+
+__all__ = [
+    "Client",
+    "ConditionFailed",
+    "Conflict",
+    "Delete",
+    "Denied",
+    "Entry",
+    "Event",
+    "Full",
+    "HistoryLost",
+    "Invalid",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
+    "Put",
+    "QuorateError",
+    "Reset",
+    "Resolved",
+    "Transaction",
+    "Unavailable",
+    "UnknownOutcome",
+    "Watch",
+    "Written",
+    "connect",
+    "ops",
+    "transactional",
+]
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+
+def connect(
+    endpoints: str | Sequence[str] | None = None,
+    *,
+    timeout: Time = 10,
+    cluster: UUID | str | None = None,
+    tls_dir: str | os.PathLike[str] | None = None,
+    token: str | None = None,
+) -> Client:
+    """Creates a client. It connects at its first request. The arguments are those of `quorate.connect`."""
+    settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token)
+    driver = Driver(Transport(settings))
+    return Client(driver, keys_of(settings, driver.run))
+
+
+class Client(BaseClient[Driver]):
+    """Reads and writes keys. Create it with `connect`, and share it among the tasks of one event loop."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes the connections, also for the clients that share them."""
+        await self._driver.close()
+
+    async def get(self, key: Data, **consistency: Unpack[Consistency]) -> Entry | None:
+        """Reads a key. Returns `None` if it is absent."""
+        return await self._driver.run(self._keys.get(key, read_mode(**consistency)))
+
+    async def get_many(self, keys: Iterable[Data], **consistency: Unpack[Consistency]) -> list[Entry | None]:
+        """Reads up to 1,000 keys at one moment, and returns them in the given order."""
+        return await self._driver.run(self._keys.get_many(keys, read_mode(**consistency)))
+
+    def scan(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        **consistency: Unpack[Consistency],
+    ) -> AsyncIterator[Entry]:
+        """Reads the keys with a prefix, or from `start` to before `end`. Each shard is read at one moment."""
+        span = arguments.key_range(prefix, start, end)
+        return self._entries(Scan(self._keys, span, read_mode(**consistency), limit, reverse, keys_only))
+
+    async def now(
+        self, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None
+    ) -> int:
+        """A timestamp for `at`, at which these keys have every write that was acknowledged before."""
+        return await self._driver.run(self._keys.now(arguments.key_range(prefix, start, end)))
+
+    async def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Time | None = None,
+        request_id: UUID | str | None = None,
+        **conditions: Unpack[Conditions],
+    ) -> int:
+        """Stores a value and returns its version. With `ttl`, the key is deleted after that time."""
+        put = ops.put(key, value, ttl=ttl)
+        return await self._driver.run(self._keys.put(put, conditions_of(key, **conditions), request_id))
+
+    async def delete(
+        self, key: Data, *, request_id: UUID | str | None = None, **conditions: Unpack[Conditions]
+    ) -> bool:
+        """Deletes a key and returns whether it existed."""
+        return await self._driver.run(self._keys.delete(key, conditions_of(key, **conditions), request_id))
+
+    async def add(
+        self,
+        key: Data,
+        amount: int,
+        *,
+        ttl: Time | None = None,
+        request_id: UUID | str | None = None,
+        **conditions: Unpack[Conditions],
+    ) -> int:
+        """Adds to a number and returns the sum. An absent key counts as 0. Only a new counter gets `ttl`."""
+        add = ops.add(key, amount, ttl=ttl)
+        return await self._driver.run(self._keys.add(add, conditions_of(key, **conditions), request_id))
+
+    async def write(
+        self,
+        operations: Iterable[ops.Operation],
+        *,
+        conditions: Iterable[ops.Condition] = (),
+        request_id: UUID | str | None = None,
+    ) -> Written:
+        """Applies operations of `quorate.ops` together, if all conditions hold."""
+        steps = self._keys.write(list(operations), list(conditions), request_id)
+        return cast(Written, await self._driver.run(steps))
+
+    async def delete_range(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        all: bool = False,
+    ) -> int:
+        """Deletes keys in several writes and returns their number. To delete every key, pass `all=True`."""
+        return await self._driver.run(self._keys.delete_range(arguments.key_range(prefix, start, end), all))
+
+    async def transact(
+        self, function: Callable[[Transaction], Awaitable[T]], *, holding: Lock | None = None
+    ) -> T:
+        """Runs a function, applies its changes together, and returns its result.
+
+        If a key that the function has read changes meanwhile, the function runs again. So it must have no
+        other effects. With `holding`, the changes are applied only while that lock is held.
+        """
+        lease = None if holding is None else holding._taken()
+        steps = transactions.transact(self._keys, lambda run: function(Transaction(self._driver, run)), lease)
+        return cast(T, await self._driver.run(steps))
+
+    def watch(
+        self,
+        *,
+        key: Data | None = None,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        current: bool = False,
+        after: int | None = None,
+    ) -> Watch:
+        """Follows the changes of keys: from now on, beginning with the current keys, or after a cursor."""
+        span = watched_range(key, prefix, start, end)
+        return Watch(self._driver, Watcher(self._keys, span, Position(current, after)))
+
+    def lock(self, key: Data, *, ttl: Time = 10, wait: Time | None = None) -> Lock:
+        """A lock for `async with`, which waits up to `wait` for it; by default without a limit."""
+        return Lock(self._driver, self._keys, locks.lock_request(key, ttl, wait))
+
+    async def _entries(self, scan: Scan) -> AsyncIterator[Entry]:
+        while not scan.is_complete:
+            for entry in await self._driver.run(scan.next_page()):
+                yield entry
+
+
+class Transaction(BaseTransaction[Driver]):
+    """Reads and changes keys in one run of a function. Reads see the changes of the transaction."""
+
+    async def get(self, key: Data) -> bytes | None:
+        """The value of a key, or `None` if it is absent."""
+        return (await self.get_many([key]))[0]
+
+    async def get_many(self, keys: Iterable[Data]) -> list[bytes | None]:
+        """The values of several keys, read with one request."""
+        return await self._driver.run(self._run.get_many(keys))
+
+
+def transactional(
+    function: Callable[Concatenate[Transaction, P], Awaitable[T]],
+) -> Callable[Concatenate[Client | Transaction, P], Coroutine[Any, Any, T]]:
+    """Lets a function take a client, which runs it as a transaction, or a transaction that it joins."""
+
+    @functools.wraps(function)
+    async def call(target: Client | Transaction, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        if isinstance(target, Transaction):
+            return await function(target, *args, **kwargs)
+        return await target.transact(lambda txn: function(txn, *args, **kwargs))
+
+    return call
+
+
+class Watch:
+    """An iterator of events. It begins in `async with`, and outlasts failures of nodes."""
+
+    def __init__(self, driver: Driver, watcher: Watcher) -> None:
+        self._driver = driver
+        self._watcher = watcher
+
+    async def __aenter__(self) -> Self:
+        await self._driver.run(self._watcher.open())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Event:
+        event = await self._driver.run(self._watcher.next_event())
+        if event is None:
+            raise StopAsyncIteration
+        return event
+
+    def close(self) -> None:
+        """Ends the iteration. Any task may call it."""
+        self._watcher.close()
+
+
+class Lock(BaseLock[Driver]):
+    """A lock that a task renews. If it is lost, its block is cancelled and raises `LockLost`."""
+
+    async def __aenter__(self) -> Self:
+        self._check_unused()
+        self._lease = await self._driver.run(locks.acquire(self._keys, self._request))
+        self._block = _Block()
+        self._renewal = asyncio.create_task(self._renew(self._lease), name="quorate-lock")
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._renewal.cancel()
+        is_own_cancellation = self._block.end() and kind is asyncio.CancelledError
+        lease = self._taken()
+        # Another exception of the block is not replaced: it may be an `UnknownOutcome`.
+        if not await self._driver.run(lease.release()) and (kind is None or is_own_cancellation):
+            raise lease.lose()
+
+    async def _renew(self, lease: locks.Lease) -> None:
+        while lease.is_held:
+            await asyncio.sleep(lease.time_to_renewal())
+            await self._driver.run(lease.renew())
+        self._block.cancel()
+
+
+class _Block:
+    """The block of an `async with` statement in the current task."""
+
+    def __init__(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None, "a coroutine of asyncio runs in a task"
+        self._task = task
+        self._is_cancelled = False
+        if sys.version_info >= (3, 11):
+            self._earlier_cancellations = task.cancelling()
+
+    def cancel(self) -> None:
+        self._is_cancelled = self._task.cancel()
+
+    def end(self) -> bool:
+        """Returns whether `cancel`, and nothing else, has cancelled the block. Python 3.10 does not count."""
+        if sys.version_info >= (3, 11) and self._is_cancelled:
+            return self._task.uncancel() <= self._earlier_cancellations
+        return self._is_cancelled

@@ -1,0 +1,252 @@
+"""The blocking client. `quorate.aio` has the same names for asyncio."""
+
+from __future__ import annotations
+
+import functools
+import os
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar, cast
+from uuid import UUID
+
+from quorate import ops
+from quorate._blocking import Driver
+from quorate._rules import arguments, locks, transactions
+from quorate._rules.keys import conditions_of, read_mode
+from quorate._rules.scans import Scan
+from quorate._rules.settings import settings_of
+from quorate._rules.watches import Position, Watcher, watched_range
+from quorate._shared import BaseClient, BaseLock, BaseTransaction
+from quorate._transport import Transport, keys_of
+from quorate.types import Conditions, Consistency, Data, Entry, Event, Time, Written
+
+if TYPE_CHECKING:
+    from typing_extensions import Self, Unpack
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+
+def connect(
+    endpoints: str | Sequence[str] | None = None,
+    *,
+    timeout: Time = 10,
+    cluster: UUID | str | None = None,
+    tls_dir: str | os.PathLike[str] | None = None,
+    token: str | None = None,
+) -> Client:
+    """Creates a client. It connects at its first request.
+
+    Args:
+        endpoints: Nodes as `HOST:PORT,HOST:PORT`. Default: `QUORATE_ENDPOINTS`, or `127.0.0.1:7400`.
+        timeout: The time limit of each request with all its retries.
+        cluster: The id that `quorate status` prints. Nodes of other clusters refuse the requests.
+        tls_dir: A directory with `ca.crt`, and maybe `tls.crt` and `tls.key`. Default: `QUORATE_TLS_DIR`.
+        token: The token of a user. Default: `QUORATE_ACCESS_TOKEN`.
+    """
+    settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token)
+    driver = Driver(Transport(settings))
+    return Client(driver, keys_of(settings, driver.run))
+
+
+class Client(BaseClient[Driver]):
+    """Reads and writes keys. Create it with `connect`, and share it among the threads of a process."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Closes the connections, also for the clients that share them."""
+        self._driver.close()
+
+    def get(self, key: Data, **consistency: Unpack[Consistency]) -> Entry | None:
+        """Reads a key. Returns `None` if it is absent."""
+        return self._driver.run(self._keys.get(key, read_mode(**consistency)))
+
+    def get_many(self, keys: Iterable[Data], **consistency: Unpack[Consistency]) -> list[Entry | None]:
+        """Reads up to 1,000 keys at one moment, and returns them in the given order."""
+        return self._driver.run(self._keys.get_many(keys, read_mode(**consistency)))
+
+    def scan(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        **consistency: Unpack[Consistency],
+    ) -> Iterator[Entry]:
+        """Reads the keys with a prefix, or from `start` to before `end`. Each shard is read at one moment."""
+        span = arguments.key_range(prefix, start, end)
+        return self._entries(Scan(self._keys, span, read_mode(**consistency), limit, reverse, keys_only))
+
+    def now(self, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None) -> int:
+        """A timestamp for `at`, at which these keys have every write that was acknowledged before."""
+        return self._driver.run(self._keys.now(arguments.key_range(prefix, start, end)))
+
+    def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Time | None = None,
+        request_id: UUID | str | None = None,
+        **conditions: Unpack[Conditions],
+    ) -> int:
+        """Stores a value and returns its version. With `ttl`, the key is deleted after that time."""
+        put = ops.put(key, value, ttl=ttl)
+        return self._driver.run(self._keys.put(put, conditions_of(key, **conditions), request_id))
+
+    def delete(
+        self, key: Data, *, request_id: UUID | str | None = None, **conditions: Unpack[Conditions]
+    ) -> bool:
+        """Deletes a key and returns whether it existed."""
+        return self._driver.run(self._keys.delete(key, conditions_of(key, **conditions), request_id))
+
+    def add(
+        self,
+        key: Data,
+        amount: int,
+        *,
+        ttl: Time | None = None,
+        request_id: UUID | str | None = None,
+        **conditions: Unpack[Conditions],
+    ) -> int:
+        """Adds to a number and returns the sum. An absent key counts as 0. Only a new counter gets `ttl`."""
+        add = ops.add(key, amount, ttl=ttl)
+        return self._driver.run(self._keys.add(add, conditions_of(key, **conditions), request_id))
+
+    def write(
+        self,
+        operations: Iterable[ops.Operation],
+        *,
+        conditions: Iterable[ops.Condition] = (),
+        request_id: UUID | str | None = None,
+    ) -> Written:
+        """Applies operations of `quorate.ops` together, if all conditions hold."""
+        steps = self._keys.write(list(operations), list(conditions), request_id)
+        return cast(Written, self._driver.run(steps))
+
+    def delete_range(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        all: bool = False,
+    ) -> int:
+        """Deletes keys in several writes and returns their number. To delete every key, pass `all=True`."""
+        return self._driver.run(self._keys.delete_range(arguments.key_range(prefix, start, end), all))
+
+    def transact(self, function: Callable[[Transaction], T], *, holding: Lock | None = None) -> T:
+        """Runs a function, applies its changes together, and returns its result.
+
+        If a key that the function has read changes meanwhile, the function runs again. So it must have no
+        other effects. With `holding`, the changes are applied only while that lock is held.
+        """
+        lease = None if holding is None else holding._taken()
+        steps = transactions.transact(self._keys, lambda run: function(Transaction(self._driver, run)), lease)
+        return cast(T, self._driver.run(steps))
+
+    def watch(
+        self,
+        *,
+        key: Data | None = None,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        current: bool = False,
+        after: int | None = None,
+    ) -> Watch:
+        """Follows the changes of keys: from now on, beginning with the current keys, or after a cursor."""
+        span = watched_range(key, prefix, start, end)
+        return Watch(self._driver, Watcher(self._keys, span, Position(current, after)))
+
+    def lock(self, key: Data, *, ttl: Time = 10, wait: Time | None = None) -> Lock:
+        """A lock for a `with` statement, which waits up to `wait` for it; by default without a limit."""
+        return Lock(self._driver, self._keys, locks.lock_request(key, ttl, wait))
+
+    def _entries(self, scan: Scan) -> Iterator[Entry]:
+        while not scan.is_complete:
+            yield from self._driver.run(scan.next_page())
+
+
+class Transaction(BaseTransaction[Driver]):
+    """Reads and changes keys in one run of a function. Reads see the changes of the transaction."""
+
+    def get(self, key: Data) -> bytes | None:
+        """The value of a key, or `None` if it is absent."""
+        return self.get_many([key])[0]
+
+    def get_many(self, keys: Iterable[Data]) -> list[bytes | None]:
+        """The values of several keys, read with one request."""
+        return self._driver.run(self._run.get_many(keys))
+
+
+def transactional(
+    function: Callable[Concatenate[Transaction, P], T],
+) -> Callable[Concatenate[Client | Transaction, P], T]:
+    """Lets a function take a client, which runs it as a transaction, or a transaction that it joins."""
+
+    @functools.wraps(function)
+    def call(target: Client | Transaction, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        if isinstance(target, Transaction):
+            return function(target, *args, **kwargs)
+        return target.transact(lambda txn: function(txn, *args, **kwargs))
+
+    return call
+
+
+class Watch:
+    """An iterator of events. It begins in `with`, and outlasts failures of nodes."""
+
+    def __init__(self, driver: Driver, watcher: Watcher) -> None:
+        self._driver = driver
+        self._watcher = watcher
+
+    def __enter__(self) -> Self:
+        self._driver.run(self._watcher.open())
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Event:
+        event = self._driver.run(self._watcher.next_event())
+        if event is None:
+            raise StopIteration
+        return event
+
+    def close(self) -> None:
+        """Ends the iteration. Any thread may call it."""
+        self._watcher.close()
+
+
+class Lock(BaseLock[Driver]):
+    """A lock that a thread renews. If it was lost, the end of its `with` statement raises `LockLost`."""
+
+    def __enter__(self) -> Self:
+        self._check_unused()
+        self._lease = self._driver.run(locks.acquire(self._keys, self._request))
+        self._released = threading.Event()
+        threading.Thread(target=self._renew, args=[self._lease], name="quorate-lock", daemon=True).start()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._released.set()
+        lease = self._taken()
+        # An exception of the block is not replaced: it may be an `UnknownOutcome`.
+        if not self._driver.run(lease.release()) and kind is None:
+            raise lease.lose()
+
+    def _renew(self, lease: locks.Lease) -> None:
+        while lease.is_held and not self._released.wait(lease.time_to_renewal()):
+            self._driver.run(lease.renew())

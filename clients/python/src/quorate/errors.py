@@ -1,0 +1,106 @@
+"""The errors of both clients. Only after `UnknownOutcome` can a write have been applied."""
+
+from collections.abc import Callable
+from typing import Any
+from uuid import UUID
+
+
+class QuorateError(Exception):
+    """A request has failed. `reason` names the cause in capitals, such as `KEYSPACE_FULL`."""
+
+    reason = "INTERNAL"
+
+    def __init__(self, message: str, reason: str | None = None) -> None:
+        super().__init__(message)
+        if reason is not None:
+            self.reason = reason
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Process pools pickle errors. The constructors of subclasses differ, and connections stay behind.
+        public = {name: value for name, value in vars(self).items() if not name.startswith("_")}
+        return Exception.__new__, (type(self), *self.args), {**public, "args": self.args}
+
+
+class ConditionFailed(QuorateError):
+    """`key` is not as a condition requires. Its version is `version`, or 0 if it is absent."""
+
+    reason = "CONDITION_FAILED"
+
+    def __init__(self, key: bytes, version: int, index: int) -> None:
+        actual = f"its version is {version}" if version else "it is absent"
+        super().__init__(f"key {key!r} is not as expected: {actual}; nothing was changed")
+        self.key = key
+        self.version = version
+        self.index = index
+        """The position of the first failed condition, from 0."""
+
+
+class Conflict(QuorateError):
+    """Other writes changed the keys that a transaction read, in each run until its deadline."""
+
+    reason = "CONFLICT"
+
+
+class Invalid(QuorateError):
+    """The request cannot succeed as it is. Change it."""
+
+    reason = "INVALID"
+
+
+class Denied(QuorateError):
+    """The certificate or token is not accepted, or its user lacks a right."""
+
+    reason = "PERMISSION_DENIED"
+
+
+class Full(QuorateError):
+    """The keyspace or the disks are full. Reads and deletes still work."""
+
+    reason = "KEYSPACE_FULL"
+
+
+class Unavailable(QuorateError):
+    """No node could serve the request before its deadline. Retry later."""
+
+    reason = "UNAVAILABLE"
+
+
+class HistoryLost(QuorateError):
+    """The cluster no longer keeps the versions that a watch or a read of the past needs."""
+
+    reason = "HISTORY_LOST"
+
+
+class LockTimeout(QuorateError):
+    """The lock did not become free in time."""
+
+    reason = "LOCK_TIMEOUT"
+
+
+class LockLost(QuorateError):
+    """The lock has ended, and another client may hold it."""
+
+    reason = "LOCK_LOST"
+
+
+class UnknownOutcome(QuorateError):
+    """The write may have been applied, or may still be. Call `resolve` instead of repeating the write."""
+
+    reason = "UNKNOWN_OUTCOME"
+    _resolve: Callable[[], Any] | None = None
+
+    def __init__(self, message: str, request_id: UUID, reason: str | None = None) -> None:
+        super().__init__(message, reason)
+        self.request_id = request_id
+
+    def resolve(self) -> Any:
+        """Sends the same request again. Returns or raises what the first call would have.
+
+        The write is applied at most once. With `quorate.aio`, await the result. Nodes keep results for five
+        minutes. After that, this raises `UnknownOutcome` with the reason `TOO_LATE_TO_KNOW`.
+        """
+        if self._resolve is None:
+            raise RuntimeError(
+                "a copy of this error cannot be resolved; repeat the write with its request_id"
+            )
+        return self._resolve()

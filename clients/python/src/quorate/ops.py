@@ -1,0 +1,48 @@
+"""Operations and conditions for `Client.write`."""
+
+from quorate._rules import arguments
+from quorate.types import Data, Time
+from quorate.v1.kv_pb2 import Condition, Operation
+
+__all__ = ["Condition", "Operation", "absent", "add", "delete", "has_value", "has_version", "present", "put"]
+
+
+def put(key: Data, value: Data, *, ttl: Time | None = None) -> Operation:
+    """Stores a value. With `ttl`, the key is deleted after that time."""
+    key, value = arguments.key(key), arguments.value(value)
+    if ttl is None:
+        return Operation(put=Operation.Put(key=key, value=value))
+    return Operation(put_with_ttl=Operation.PutWithTtl(key=key, value=value, ttl_s=arguments.ttl_s(ttl)))
+
+
+def delete(key: Data) -> Operation:
+    """Deletes a key, which may be absent."""
+    return Operation(delete=Operation.Delete(key=arguments.key(key)))
+
+
+def add(key: Data, amount: int, *, ttl: Time | None = None) -> Operation:
+    """Adds to a number in decimal text. An absent key counts as 0. Only a new counter gets `ttl`."""
+    key, amount = arguments.key(key), arguments.amount(amount)
+    if ttl is None:
+        return Operation(add=Operation.Add(key=key, amount=amount))
+    return Operation(add_with_ttl=Operation.AddWithTtl(key=key, amount=amount, ttl_s=arguments.ttl_s(ttl)))
+
+
+def has_version(key: Data, version: int) -> Condition:
+    """Requires that the key has this version. 0 means that it is absent."""
+    return Condition(key=arguments.key(key), version=arguments.unsigned("version", version))
+
+
+def has_value(key: Data, value: Data) -> Condition:
+    """Requires that the key exists and has this value."""
+    return Condition(key=arguments.key(key), value=arguments.value(value))
+
+
+def absent(key: Data) -> Condition:
+    """Requires that the key does not exist."""
+    return has_version(key, 0)
+
+
+def present(key: Data) -> Condition:
+    """Requires that the key exists."""
+    return Condition(key=arguments.key(key), exists=True)

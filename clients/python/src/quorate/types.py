@@ -1,0 +1,89 @@
+"""The arguments, results and events of both clients."""
+
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TypeAlias, TypedDict
+
+Data: TypeAlias = bytes | str
+"""A key or a value. Text is stored as UTF-8."""
+
+Time: TypeAlias = float | timedelta
+"""A span of time. A number means seconds."""
+
+
+class Consistency(TypedDict, total=False):
+    """What a read sees. Give one at most. Without any, the read is linearizable."""
+
+    max_staleness: Time | None
+    """Every write that was acknowledged this long before."""
+    after: int | None
+    """Every write up to this version."""
+    at: int | None
+    """All shards as they were at this timestamp, such as a version or the result of `now`."""
+    follower: bool
+    """What the answering node has applied, of any age."""
+
+
+class Conditions(TypedDict, total=False):
+    """What a write requires of its key. Otherwise it raises `ConditionFailed`."""
+
+    if_version: int | None
+    """The key has this version. 0 means that it is absent."""
+    if_value: Data | None
+    if_absent: bool
+    if_present: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A key with its value. `ttl` is the time to live with which it was stored, in seconds."""
+
+    key: bytes
+    value: bytes
+    version: int
+    ttl: int | None = None
+
+    @property
+    def text(self) -> str:
+        """The value, decoded as UTF-8."""
+        return self.value.decode()
+
+
+@dataclass(frozen=True, slots=True)
+class Written:
+    """The result of `write`."""
+
+    version: int
+    """The version of all changes; 0 if nothing was changed."""
+    deleted: int
+    """The number of existing keys that were deleted."""
+    numbers: tuple[int, ...]
+    """The results of all additions, in their order."""
+
+
+@dataclass(frozen=True, slots=True)
+class Put(Entry):
+    """Event of a watch: a key has this value."""
+
+
+@dataclass(frozen=True, slots=True)
+class Delete:
+    """Event of a watch: a key was deleted or has expired."""
+
+    key: bytes
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
+class Resolved:
+    """Event of a watch: all changes up to `cursor` were delivered. A later watch can continue after it."""
+
+    cursor: int
+
+
+@dataclass(frozen=True, slots=True)
+class Reset:
+    """Event of a watch with `current`: forget all keys. The current ones follow."""
+
+
+Event: TypeAlias = Put | Delete | Resolved | Reset

@@ -1,0 +1,1 @@
+"""Messages and gRPC stubs of the protocol. The script `generate` writes the other files."""

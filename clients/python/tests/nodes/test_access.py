@@ -1,0 +1,89 @@
+"""TLS, tokens and the limit of a keyspace."""
+
+import logging
+import shutil
+from uuid import uuid4
+
+import pytest
+
+import quorate
+
+from .cluster import Cluster, wait_until
+
+
+@pytest.fixture(scope="module")
+def secure(program, tmp_path_factory):
+    directory = tmp_path_factory.mktemp("secure")
+    with Cluster(program, directory, size=1, has_tls=True) as cluster:
+        cluster.run("keyspace", "create", "orders")
+        cluster.run("role", "set", "app", "--keyspace", "orders", "--read", "--write")
+        cluster.token = cluster.run("user", "create", "app", "--role", "app", "--token")
+        yield cluster
+    shutil.rmtree(directory / "n1")
+
+
+@pytest.fixture
+def refusals(caplog):
+    """The reasons of all failed attempts so far."""
+    caplog.set_level(logging.DEBUG, "quorate")
+    return lambda: [record.args[1] for record in caplog.records if record.name == "quorate"]
+
+
+def test_certificate_gives_access(secure, connect, kind, name):
+    db = connect(kind, secure.endpoints, tls_dir=secure.certificates / "client")
+    assert db.add(name, 1) == 1
+
+
+def test_token_from_the_environment_gives_its_rights_only(secure, connect, kind, name, monkeypatch):
+    monkeypatch.setenv("QUORATE_ENDPOINTS", secure.endpoints)
+    monkeypatch.setenv("QUORATE_TLS_DIR", str(secure.certificates))
+    monkeypatch.setenv("QUORATE_ACCESS_TOKEN", secure.token)
+    db = connect(kind, None)
+    orders = db.keyspace("orders")
+    with orders.watch(key=name) as watch:
+        version = orders.put(name, "v")
+        assert next(event.version for event in watch if isinstance(event, quorate.Put)) == version
+    assert orders.get(name, at=orders.now()).text == "v"
+    with pytest.raises(quorate.Denied) as raised:
+        db.get(name)
+    assert raised.value.reason == "PERMISSION_DENIED"
+
+
+def test_wrong_token_is_denied_without_a_retry(secure, connect, kind, refusals):
+    db = connect(kind, secure.endpoints, tls_dir=secure.certificates, token="qt_" + "0" * 48)
+    with pytest.raises(quorate.Denied) as raised:
+        db.put("k", "v")
+    assert raised.value.reason == "UNAUTHENTICATED"
+    # The client also asks for the status.
+    assert refusals().count("UNAUTHENTICATED") <= 2
+    with pytest.raises(quorate.Denied), db.watch(key="k"):
+        pass
+
+
+def test_node_of_another_authority_gets_no_request(secure, connect, kind, tmp_path, name):
+    secure.run("cert", "client", "--dir", tmp_path, "stranger")
+    shutil.copytree(secure.certificates / "client", tmp_path / "mixed")
+    shutil.copy(tmp_path / "ca.crt", tmp_path / "mixed")
+    with pytest.raises(quorate.Unavailable):
+        connect(kind, secure.endpoints, timeout=1, tls_dir=tmp_path / "mixed").put(name, "v")
+
+
+@pytest.fixture(scope="module")
+def full(secure):
+    secure.run("keyspace", "create", "full")
+    secure.run("put", "--keyspace", "full", "large", "x" * 50_000)
+    secure.run("keyspace", "limit", "full", "--bytes", "10KiB")
+    wait_until(lambda: "KEYSPACE_FULL" in put_into_full(secure), "the keyspace is full")
+    return "full"
+
+
+def put_into_full(secure):
+    return secure.attempt("put", "--keyspace", "full", uuid4().hex, "v", "-o", "json").stderr
+
+
+def test_full_keyspace_is_reported_without_a_retry(secure, full, connect, kind, name, refusals):
+    db = connect(kind, secure.endpoints, tls_dir=secure.certificates / "client").keyspace(full)
+    with pytest.raises(quorate.Full) as raised:
+        db.put(name, "v")
+    assert (raised.value.reason, refusals().count("KEYSPACE_FULL")) == ("KEYSPACE_FULL", 1)
+    assert db.get(name) is None

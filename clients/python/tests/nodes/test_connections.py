@@ -1,0 +1,29 @@
+"""When a client opens connections."""
+
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+from .cluster import PATIENCE
+from .relay import Relay
+
+
+def test_client_connects_at_its_first_request_and_keeps_the_connection(cluster, connect, kind, name):
+    with closing(Relay(cluster.nodes[0].address, b"no request has this text")) as relay:
+        db = connect(kind, relay.address)
+        assert relay.connections == 0
+        assert [db.session().add(name, 1) for _ in range(20)] == list(range(1, 21))
+        # A busy machine can miss a keepalive ping.
+        assert 1 <= relay.connections <= 3
+
+
+def test_client_keeps_trying_a_failed_node_at_short_intervals(connect):
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        # With the default intervals of gRPC, which grow, the last attempts would be more than a minute apart.
+        listener.settimeout(30)
+        db = connect("blocking", f"127.0.0.1:{listener.getsockname()[1]}")
+        with closing(db):
+            request = pool.submit(db.get, "k")
+            for _ in range(15):
+                listener.accept()[0].close()
+        assert request.exception(PATIENCE).reason == "CLOSED"

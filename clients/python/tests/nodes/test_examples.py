@@ -1,0 +1,87 @@
+"""The programs in `examples` and the code in the README."""
+
+import re
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from quorate import ops
+
+from .cluster import PATIENCE, wait_until
+
+ROOT = Path(__file__).parents[2]
+PER_ROUND = 8
+PRICE = 3
+
+
+def test_readme_prints_what_it_says(cluster):
+    code = "\n".join(re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL))
+    command = [sys.executable, "-c", code]
+    result = subprocess.run(
+        command, env=cluster.environment, capture_output=True, text=True, timeout=PATIENCE
+    )
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.splitlines() == re.findall(r"# prints: (.*)", code)
+
+
+def test_examples_have_fewer_than_sixty_lines():
+    lengths = {path.name: len(path.read_text().splitlines()) for path in ROOT.glob("examples/*.py")}
+    assert sorted(lengths) == ["jobs.py", "shop.py"]
+    assert max(lengths.values()) < 60
+
+
+@contextmanager
+def example(cluster, name, output):
+    command = [sys.executable, ROOT / "examples" / name]
+    with (
+        output.open("a") as file,
+        subprocess.Popen(command, env=cluster.environment, stdin=subprocess.PIPE, stdout=file) as process,
+    ):
+        try:
+            yield process
+            assert process.poll() is None, f"{name} has ended"
+        finally:
+            process.kill()
+
+
+def test_each_order_is_charged_once_and_each_job_runs_once_while_nodes_are_killed(cluster, connect, tmp_path):
+    db = connect("blocking", cluster.endpoints)
+    db.write([ops.put("balance/ann", "1000"), ops.put("price/pen", str(PRICE)), ops.put("stock/pen", "1000")])
+    charged, ran = tmp_path / "shop", tmp_path / "jobs"
+    count = 0
+    with ExitStack() as stack:
+        shops = [stack.enter_context(example(cluster, "shop.py", charged)) for _ in range(2)]
+        for _ in range(2):
+            stack.enter_context(example(cluster, "jobs.py", ran))
+        for node in cluster.nodes:
+            submit(db, shops, range(count, count + PER_ROUND))
+            # The node fails in the middle of the work, and more work arrives while it is down.
+            wait_for_lines([charged, ran], count + 1)
+            node.kill()
+            submit(db, shops, range(count + PER_ROUND, count + 2 * PER_ROUND))
+            count += 2 * PER_ROUND
+            wait_for_lines([charged, ran], count)
+            cluster.recover()
+        wait_until(lambda: not list(db.scan(prefix="job/todo/")), "all jobs are finished")
+    assert sorted(lines(charged)) == sorted(f"{number} charged {PRICE}" for number in range(count))
+    totals = [int(entry.value) for entry in db.get_many(["balance/ann", "stock/pen", "revenue"])]
+    assert totals == [1000 - PRICE * count, 1000 - count, PRICE * count]
+    assert sorted(lines(ran)) == sorted(f"running {number}" for number in range(count))
+    assert [entry.text for entry in db.scan(prefix="result/")] == ["TEXT"] * count
+
+
+def submit(db, shops, numbers):
+    db.write(ops.put(f"job/todo/{number}", "text") for number in numbers)
+    for number in numbers:
+        shop = shops[number % len(shops)]
+        shop.stdin.write(b"%d ann pen\n" % number)
+        shop.stdin.flush()
+
+
+def lines(path):
+    return path.read_text().splitlines()
+
+
+def wait_for_lines(paths, count):
+    wait_until(lambda: all(len(lines(path)) >= count for path in paths), f"the examples print {count} lines")

@@ -1,0 +1,142 @@
+"""A driver with scripted nodes and a simulated clock."""
+
+import random
+from collections import deque
+from dataclasses import dataclass
+
+from google.protobuf.empty_pb2 import Empty
+from google.rpc.status_pb2 import Status
+
+from quorate._rules import failures
+from quorate._rules.effects import HEALTH, STATUS, Call, Environment, Invoke, Open, Receive, Sleep
+from quorate._rules.keys import Keys
+from quorate._rules.routes import Routes
+from quorate._rules.sender import Sender
+from quorate.v1 import kv_pb2
+from quorate.v1.cluster_pb2 import Member, StatusResponse
+from quorate.v1.error_pb2 import EFFECT_NONE, EFFECT_UNKNOWN, ErrorDetail
+
+WALL_MS = 1_800_000_000_000
+CLUSTER = b"c" * 16
+BROKEN = failures.of_status("a", "connection reset", b"")
+
+
+def refusal(kind, retry_ms=None, effect=EFFECT_NONE, **fields):
+    """The failure for a status as a node sends it."""
+    status = Status()
+    status.details.add().Pack(ErrorDetail(effect=effect, retry_after_ms=retry_ms, **{kind: fields}))
+    return failures.of_status("a", f"the node says {kind}", status.SerializeToString())
+
+
+UNKNOWN = refusal("unknown", 50, EFFECT_UNKNOWN)
+NO_LEADER = refusal("unavailable", 50, what="s1")
+
+
+def done(version=1, numbers=(), **answered):
+    return kv_pb2.WriteResponse(done={"version": version, "numbers": numbers}, answered=answered)
+
+
+def condition_failed(index=0):
+    return kv_pb2.WriteResponse(condition_failed={"condition": index, "actual": 9})
+
+
+def found(value=b"v", version=1, **answered):
+    return kv_pb2.GetResponse(found={"value": value, "version": version}, answered=answered)
+
+
+def changes(*versions, resolved=0):
+    """A response of a watch. Each version is a tuple of key, value and version."""
+    listed = [{"key": key, "value": value, "version": version} for key, value, version in versions]
+    return kv_pb2.WatchResponse(changes=listed, resolved=resolved)
+
+
+@dataclass
+class After:
+    """An answer that takes time."""
+
+    seconds: float
+    answer: object
+
+
+SILENCE = object()
+"""No answer until the timeout."""
+
+
+@dataclass
+class ScriptedStream:
+    is_closed: bool = False
+
+    def close(self):
+        self.is_closed = True
+
+
+class Script:
+    """Gives `answers` in their order to calls and streams, then `otherwise`. Raises exceptions among them."""
+
+    def __init__(self, *answers, otherwise=None, nodes="abc", members=None, down="", cluster=b""):
+        self.answers, self.otherwise = deque(answers), otherwise
+        self.members, self.down = members or nodes, down
+        self.time = 0.0
+        self.calls, self.opens, self.streams, self.sleeps = [], [], [], []
+        environment = Environment(lambda: self.time, self.wall_ms, random.Random(1).randbytes)
+        self.keys = Keys(Sender(Routes(list(nodes), cluster), environment), self.run, timeout=10)
+
+    def wall_ms(self):
+        return WALL_MS + int(self.time * 1000)
+
+    @property
+    def requests(self):
+        return [call.request for call in self.calls]
+
+    @property
+    def addresses(self):
+        return "".join(call.address for call in self.calls)
+
+    def run(self, steps):
+        resume, result = steps.send, None
+        while True:
+            try:
+                effect = resume(result)
+            except StopIteration as end:
+                return end.value
+            try:
+                resume, result = steps.send, self.perform(effect)
+            except BaseException as error:
+                resume, result = steps.throw, error
+
+    def perform(self, effect):
+        match effect:
+            case Call(address) | Open(address) if address in self.down:
+                return failures.no_answer(address, "connection refused")
+            case Call(method=method) if method is HEALTH:
+                return Empty()
+            case Call(method=method) if method is STATUS:
+                members = [Member(client_address=address) for address in self.members]
+                return StatusResponse(cluster_id=CLUSTER, members=members)
+            case Call(timeout=timeout):
+                self.calls.append(effect)
+                return self.answer(timeout) or failures.no_answer(effect.address, "deadline exceeded")
+            case Open():
+                self.opens.append(effect)
+                self.streams.append(ScriptedStream())
+                return self.streams[-1]
+            case Receive(timeout=timeout):
+                return self.answer(timeout)
+            case Sleep(seconds):
+                self.sleeps.append(seconds)
+                self.time += seconds
+            case Invoke(function):
+                return function()
+
+    def answer(self, timeout):
+        answer = self.answers.popleft() if self.answers else self.otherwise
+        assert answer is not None, "the script has no further answer"
+        if answer is SILENCE:
+            self.time += timeout
+            return None
+        if isinstance(answer, After):
+            self.time += answer.seconds
+            answer = answer.answer
+        if isinstance(answer, BaseException):
+            raise answer
+        return answer

@@ -1,0 +1,127 @@
+"""Arguments that are refused before a request is sent, and settings."""
+
+import inspect
+from datetime import timedelta
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+
+import quorate
+from quorate import ops
+from quorate._rules.settings import settings_of
+
+REFUSED = {
+    "empty key": lambda db: db.get(""),
+    "long key": lambda db: db.get("k" * 2049),
+    "large value": lambda db: db.put("k", bytes(2**20 + 1)),
+    "large write": lambda db: db.write(ops.put(key, bytes(2**20)) for key in "abcde"),
+    "no time to live": lambda db: db.put("k", "v", ttl=0),
+    "endless time to live": lambda db: db.put("k", "v", ttl=float("inf")),
+    "large amount": lambda db: db.add("k", 2**63),
+    "negative version": lambda db: db.delete("k", if_version=-1),
+    "id of another version": lambda db: db.put("k", "v", request_id=uuid4()),
+    "two consistencies": lambda db: db.get("k", after=1, follower=True),
+    "prefix and start": lambda db: db.scan(prefix="a", start="b"),
+    "key and prefix": lambda db: db.watch(key="a", prefix="b"),
+    "watch of no keys": lambda db: db.watch(start="a", end="a"),
+    "cursor 0": lambda db: db.watch(after=0),
+    "empty keyspace": lambda db: db.keyspace(""),
+    "lock that was not taken": lambda db: db.transact(print, holding=db.lock("k")),
+}
+
+
+async def transaction_of_asyncio(txn):
+    txn.put("k", "v")
+
+
+MISTYPED = {
+    "number as value": lambda db: db.put("k", 5),
+    "fraction as amount": lambda db: db.add("k", 1.5),
+    "one key as keys": lambda db: db.get_many("key"),
+    "misspelt condition": lambda db: db.put("k", "v", if_abesnt=True),
+    "misspelt consistency": lambda db: db.get("k", folower=True),
+    "async function": lambda db: db.transact(transaction_of_asyncio),
+}
+
+
+@pytest.fixture
+def closed():
+    """A client that cannot send anything."""
+    db = quorate.connect()
+    db.close()
+    return db
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_wrong_value_is_invalid(closed, name):
+    with pytest.raises(quorate.Invalid, match=r"^invalid .*nothing was changed"):
+        REFUSED[name](closed)
+
+
+@pytest.mark.parametrize("name", MISTYPED)
+def test_wrong_type_is_a_type_error(closed, name):
+    with pytest.raises(TypeError):
+        MISTYPED[name](closed)
+
+
+def test_time_to_live_is_rounded_up():
+    assert ops.put("k", "v", ttl=timedelta(milliseconds=1001)).put_with_ttl.ttl_s == 2
+
+
+def settings(variables, endpoints=None, timeout=10, cluster=None, tls_dir=None, token=None):
+    return settings_of(variables, endpoints, timeout, cluster, tls_dir, token)
+
+
+def test_settings_come_from_arguments_then_from_variables():
+    variables = {
+        "QUORATE_ENDPOINTS": "a:1, [::1]:2",
+        "QUORATE_TLS_DIR": "d",
+        "QUORATE_ACCESS_TOKEN": "qt_x\n",
+    }
+    read = settings(variables)
+    assert (read.endpoints, read.tls_dir, read.token) == (["a:1", "[::1]:2"], Path("d"), "qt_x")
+    assert "qt_x" not in repr(read)
+    given = settings(variables, ["http://b:3/"], tls_dir="e", token="qt_y")
+    assert (given.endpoints, given.tls_dir, given.token) == (["b:3"], Path("e"), "qt_y")
+    assert settings({}).endpoints == ["127.0.0.1:7400"]
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"endpoints": ""},
+        {"endpoints": "a:1,b"},
+        {"endpoints": "a:65536"},
+        {"endpoints": "https://a:1"},
+        {"timeout": 0},
+        {"cluster": "blue"},
+        {"token": "qt_without_tls"},
+        {"token": "", "tls_dir": "d"},
+    ],
+    ids=str,
+)
+def test_wrong_setting_is_invalid(given):
+    with pytest.raises(quorate.Invalid):
+        settings({}, **given)
+
+
+def test_missing_certificate_is_named(tmp_path):
+    with pytest.raises(quorate.Invalid, match=r"ca\.crt"):
+        quorate.connect(tls_dir=tmp_path)
+
+
+def parameters(function):
+    return [(each.name, each.kind, each.default) for each in inspect.signature(function).parameters.values()]
+
+
+def public_methods(kind):
+    methods = inspect.getmembers(kind, inspect.isfunction)
+    return {name: parameters(method) for name, method in methods if not name.startswith("_")}
+
+
+def test_both_clients_have_the_same_names_and_parameters():
+    assert set(quorate.__all__) == {*quorate.aio.__all__, "aio"}
+    assert parameters(quorate.connect) == parameters(quorate.aio.connect)
+    for name in ("Client", "Transaction", "Watch", "Lock"):
+        assert public_methods(getattr(quorate, name)) == public_methods(getattr(quorate.aio, name))

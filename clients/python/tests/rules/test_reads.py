@@ -1,0 +1,69 @@
+"""Scans, sessions and reads of one moment."""
+
+import pytest
+
+import quorate
+from quorate import ops
+from quorate._rules.keys import LINEARIZABLE, read_mode
+from quorate._rules.scans import Scan
+from quorate.v1.kv_pb2 import READ_KIND_FOLLOWER, FollowResponse, KeyRange, ScanResponse
+
+from .script import BROKEN, Script, done, found, refusal
+
+
+def page(*keys, **fields):
+    return [ScanResponse(items=[{"key": key} for key in keys], **fields)]
+
+
+def scan_keys(script, limit=None, mode=LINEARIZABLE):
+    scan, keys = Scan(script.keys, KeyRange(end=b"z"), mode, limit, False, False), []
+    while not scan.is_complete:
+        keys += [entry.key for entry in script.run(scan.next_page())]
+    return keys
+
+
+def test_scan_continues_with_all_resume_fields_and_the_rest_of_its_limit():
+    rest = KeyRange(start=b"c", end=b"z")
+    first = page(b"a", b"b", resume=rest, resume_as_of=5, resume_border=b"m", resume_key=b"r")
+    script = Script(first, BROKEN, page(resume=rest), page(b"c", resume=rest))
+    assert scan_keys(script, limit=3) == [b"a", b"b", b"c"]
+    sent = [(each.range, each.as_of, each.border, each.resume_key, each.limit) for each in script.requests]
+    assert sent[1:] == [(rest, 5, b"m", b"r", 1), (rest, 5, b"m", b"r", 1), (rest, 0, b"", b"", 1)]
+
+
+def test_scan_with_the_limit_zero_reads_nothing():
+    assert scan_keys(Script(), limit=0) == []
+
+
+def test_session_sends_the_highest_time_that_it_has_seen():
+    script = Script(done(as_of=7), found(as_of=9), found(as_of=8), found(), found())
+    session, follower = script.keys.with_session(), read_mode(follower=True)
+    script.run(session.write([ops.put("k", "v")]))
+    for keys in (session, session, session.within("other"), script.keys):
+        script.run(keys.get("k", follower))
+    assert [request.freshness.after for request in script.requests[1:4]] == [7, 9, 9]
+    assert (script.requests[4].read, script.requests[4].HasField("freshness")) == (READ_KIND_FOLLOWER, False)
+
+
+def test_answer_of_another_moment_is_refused():
+    script = Script(found(as_of=5), found(as_of=6), page(b"a", as_of=6))
+    assert script.run(script.keys.get("k", read_mode(at=5))).value == b"v"
+    with pytest.raises(quorate.Invalid, match="earlier version"):
+        script.run(script.keys.get("k", read_mode(at=5)))
+    with pytest.raises(quorate.Invalid, match="earlier version"):
+        scan_keys(script, mode=read_mode(at=5))
+
+
+def test_read_of_a_removed_moment_raises_history_lost():
+    script = Script(refusal("invalid", field="as_of"))
+    with pytest.raises(quorate.HistoryLost):
+        script.run(script.keys.get("k", read_mode(at=5)))
+
+
+@pytest.mark.parametrize("times", [(9, 1, 2), (1, 9, 2), (1, 2, 9)])
+def test_now_is_the_highest_time_of_a_clock_and_all_shards(times):
+    clock, left, right = times
+    shards = [FollowResponse(up_to=left, end=b"m"), FollowResponse(up_to=right)]
+    script = Script(page(answered={"timestamp": clock}), *shards)
+    assert script.run(script.keys.now(KeyRange())) == 9
+    assert [request.part.start for request in script.requests[1:]] == [b"", b"m"]

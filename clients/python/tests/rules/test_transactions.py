@@ -1,0 +1,144 @@
+"""Conditions, repeated runs and results of transactions."""
+
+import pytest
+
+import quorate
+from quorate import ops
+from quorate._rules.transactions import transact
+from quorate.v1.kv_pb2 import BatchGetResponse
+
+from .script import UNKNOWN, After, Script, condition_failed, done, refusal
+
+
+def batch(*versions):
+    """Each key has its version as its value. 0 is an absent key."""
+    items = [
+        {"found": {"value": b"%d" % version, "version": version}} if version else {} for version in versions
+    ]
+    return BatchGetResponse(items=items)
+
+
+def run(script, function):
+    return script.run(transact(script.keys, lambda txn: function(txn, reader(script, txn)), None))
+
+
+def reader(script, txn):
+    return lambda *keys: script.run(txn.get_many(keys))
+
+
+def copy(txn, read):
+    [value] = read("a")
+    txn.put("b", value, None)
+    return value
+
+
+def test_reads_become_conditions_and_each_key_has_one_operation_in_key_order():
+    def function(txn, read):
+        read("z", "y")
+        txn.put("c", "old", None)
+        txn.put("c", "5", 60)
+        txn.add("c", 1)
+        txn.add("b", 2)
+        txn.add("b", 3)
+        txn.delete("a")
+
+    script = Script(batch(4, 0), done())
+    run(script, function)
+    write = script.requests[-1]
+    assert list(write.conditions) == [ops.absent("y"), ops.has_version("z", 4)]
+    assert list(write.operations) == [ops.delete("a"), ops.add("b", 5), ops.put("c", "6", ttl=60)]
+
+
+def test_reads_see_own_changes_and_read_each_key_once():
+    def function(txn, read):
+        txn.put("a", "new", None)
+        txn.delete("b")
+        txn.add("c", 10)
+        return read("a", "b", "c", "c") + read("c")
+
+    script = Script(batch(4), done())
+    assert run(script, function) == [b"new", None, b"14", b"14", b"14"]
+    assert script.requests[0].keys == [b"c"]
+
+
+@pytest.mark.parametrize("value", ["", " 1", "1_0", "1.0", "1\n", str(2**63 - 1), "9" * 5000])
+def test_addition_refuses_what_a_node_refuses(value):
+    with pytest.raises(quorate.Invalid) as raised:
+        run(Script(), lambda txn, _: (txn.put("a", value, None), txn.add("a", 1)))
+    assert raised.value.reason == "NO_SUM"
+
+
+def test_function_runs_again_with_a_new_id_after_a_failed_condition():
+    script = Script(batch(1), condition_failed(), batch(2), done())
+    assert run(script, copy) == b"2"
+    assert script.requests[1].request_id != script.requests[3].request_id
+
+
+def test_pauses_double_and_conflict_is_raised_at_the_deadline():
+    script = Script(*[batch(1), condition_failed()] * 1000)
+    with pytest.raises(quorate.Conflict, match="key b'a'"):
+        run(script, copy)
+    for pause, longest in zip(script.sleeps, [0.005, 0.01, 0.02, 0.04, 0.05, 0.05], strict=False):
+        assert longest / 2 <= pause <= longest
+    assert 9.95 <= script.time < 10
+
+
+def test_last_write_has_a_second():
+    script = Script(After(9.99, batch(1)), done())
+    run(script, copy)
+    assert script.calls[-1].timeout == pytest.approx(1)
+
+
+def test_function_does_not_run_again_after_an_unknown_outcome():
+    script = Script(batch(1), otherwise=UNKNOWN)
+    with pytest.raises(quorate.UnknownOutcome) as raised:
+        run(script, copy)
+    script.answers += [done(), condition_failed()]
+    assert raised.value.resolve() == b"1"
+    with pytest.raises(quorate.Conflict):
+        raised.value.resolve()
+    assert all(request == script.requests[1] for request in script.requests[1:])
+
+
+def require_equal(_, read):
+    values = read("a") + read("b")
+    if values[0] != values[1]:
+        raise ValueError("the keys differ")
+    return values
+
+
+def test_exception_from_outdated_reads_runs_the_function_again():
+    script = Script(batch(1), batch(2), batch(2, 2), batch(2), batch(2), batch(2, 2))
+    assert run(script, require_equal) == [b"2", b"2"]
+
+
+def test_exception_from_current_reads_is_raised():
+    with pytest.raises(ValueError, match="differ"):
+        run(Script(batch(1), batch(2), batch(1, 2)), require_equal)
+
+
+def test_result_of_outdated_reads_is_not_returned():
+    script = Script(batch(1), batch(1), batch(1, 3), batch(3), batch(3), batch(3, 3))
+    assert run(script, require_equal) == [b"3", b"3"]
+
+
+def test_one_snapshot_is_not_read_again():
+    assert run(Script(batch(1, 2)), lambda _, read: read("a", "b")) == [b"1", b"2"]
+
+
+def test_failed_read_is_raised_without_a_check():
+    script = Script(batch(1), batch(1), refusal("permission_denied"))
+    with pytest.raises(quorate.Denied):
+        run(script, lambda _, read: read("a") + read("b") + read("c"))
+
+
+def test_unknown_outcome_inside_the_function_is_raised_without_a_check():
+    script = Script(batch(1), batch(1), UNKNOWN, refusal("keyspace_full"))
+    with pytest.raises(quorate.UnknownOutcome):
+        run(script, lambda _, read: (read("a"), read("b"), script.run(script.keys.delete("c", [], None))))
+
+
+def test_transaction_cannot_be_used_after_its_function():
+    txn = run(Script(), lambda txn, _: txn)
+    with pytest.raises(quorate.Invalid, match="already returned"):
+        txn.put("a", "lost", None)

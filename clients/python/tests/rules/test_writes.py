@@ -1,0 +1,163 @@
+"""Request ids, unknown outcomes and range deletions."""
+
+import pickle
+from uuid import UUID
+
+import pytest
+
+import quorate
+from quorate import ops
+from quorate._rules.arguments import key_range
+from quorate._rules.ids import wall_ms_of
+from quorate.v1.error_pb2 import EFFECT_UNKNOWN
+from quorate.v1.kv_pb2 import ROLE_FOLLOWER, ROLE_LEADER, DeleteRangeResponse
+
+from .script import BROKEN, NO_LEADER, SILENCE, UNKNOWN, WALL_MS, Script, condition_failed, done, refusal
+
+HOUR_MS = 3_600_000
+AHEAD = refusal("clock_ahead", HOUR_MS)
+BEHIND = refusal("too_late_to_know", effect=EFFECT_UNKNOWN, behind_ms=HOUR_MS)
+FULL = refusal("keyspace_full")
+
+
+def put(script, request_id=None):
+    return script.run(script.keys.put(ops.put("k", "v"), [], request_id))
+
+
+def ids(script):
+    return [UUID(bytes=request.request_id) for request in script.requests]
+
+
+def test_attempts_of_a_write_are_equal_and_the_next_write_has_a_new_id():
+    script = Script(BROKEN, UNKNOWN, done(7), done(8))
+    assert (put(script), put(script)) == (7, 8)
+    first, second, third, other = script.requests
+    assert first == second == third
+    assert other.request_id != first.request_id
+    assert (ids(script)[0].version, wall_ms_of(ids(script)[0])) == (7, WALL_MS)
+
+
+@pytest.mark.parametrize(("role", "offset_ms"), [(ROLE_LEADER, HOUR_MS), (ROLE_FOLLOWER, 0)])
+def test_ids_follow_the_clock_of_leaders_only(role, offset_ms):
+    script = Script(done(role=role, timestamp=(WALL_MS + HOUR_MS) << 16), done())
+    put(script), put(script)
+    assert wall_ms_of(ids(script)[1]) == WALL_MS + offset_ms
+
+
+@pytest.mark.parametrize("first", [BROKEN, SILENCE, UNKNOWN, refusal("timeout", 50)])
+def test_refusal_after_an_uncertain_attempt_is_an_unknown_outcome(first):
+    script = Script(first, FULL)
+    with pytest.raises(quorate.UnknownOutcome) as raised:
+        put(script)
+    assert [raised.value.request_id] * 2 == ids(script)
+
+
+def test_refusal_after_attempts_without_effect_is_the_result():
+    with pytest.raises(quorate.Full):
+        put(Script(NO_LEADER, FULL))
+
+
+def test_node_that_was_never_reached_does_not_make_a_write_uncertain():
+    script = Script(down="abc")
+    with pytest.raises(quorate.Unavailable):
+        put(script)
+    assert script.calls == []
+
+
+@pytest.mark.parametrize(
+    "last", [refusal("no_sum"), refusal("spanning"), refusal("invalid", field="request_id")]
+)
+def test_refusal_that_covers_earlier_attempts_is_the_result(last):
+    with pytest.raises(quorate.Invalid):
+        put(Script(BROKEN, last))
+
+
+def test_write_with_the_id_of_the_caller_is_uncertain_and_keeps_its_id():
+    script = Script(BEHIND)
+    request_id = script.keys.sender.ids.new()
+    with pytest.raises(quorate.UnknownOutcome) as raised:
+        put(script, str(request_id))
+    assert (raised.value.reason, ids(script)) == ("TOO_LATE_TO_KNOW", [request_id])
+
+
+@pytest.mark.parametrize(("failure", "offset_ms"), [(AHEAD, -HOUR_MS), (BEHIND, HOUR_MS)])
+def test_id_with_a_wrong_time_is_replaced_without_a_wait(failure, offset_ms):
+    script = Script(failure, FULL, done())
+    with pytest.raises(quorate.Full):
+        put(script)
+    put(script)
+    assert [wall_ms_of(sent) - WALL_MS for sent in ids(script)] == [0, offset_ms, offset_ms]
+
+
+@pytest.mark.parametrize("failure", [AHEAD, BEHIND])
+def test_id_of_an_uncertain_write_is_not_replaced(failure):
+    script = Script(BROKEN, failure)
+    with pytest.raises(quorate.UnknownOutcome):
+        put(script)
+    assert len(set(ids(script))) == 1
+
+
+def test_id_is_replaced_in_eight_attempts_at_most():
+    script = Script(otherwise=AHEAD)
+    with pytest.raises(quorate.Unavailable):
+        put(script)
+    assert len(set(ids(script))) == len(script.calls) == 8
+
+
+def test_resolve_sends_the_same_request_and_returns_the_result():
+    script = Script(otherwise=UNKNOWN)
+    with pytest.raises(quorate.UnknownOutcome) as first:
+        put(script)
+    script.otherwise = NO_LEADER
+    with pytest.raises(quorate.UnknownOutcome) as second:
+        first.value.resolve()
+    script.otherwise = done(7)
+    assert second.value.resolve() == 7
+    assert all(request == script.requests[0] for request in script.requests)
+
+
+def test_failed_condition_names_its_key():
+    script = Script(condition_failed(1))
+    with pytest.raises(quorate.ConditionFailed) as raised:
+        script.run(script.keys.write([ops.delete("k")], [ops.absent("a"), ops.absent("b")]))
+    assert (raised.value.key, raised.value.version, raised.value.index) == (b"b", 9, 1)
+
+
+@pytest.mark.parametrize("answer", [UNKNOWN, FULL, condition_failed()])
+def test_errors_can_be_pickled(answer):
+    script = Script(otherwise=answer)
+    with pytest.raises(quorate.QuorateError) as raised:
+        script.run(script.keys.delete("k", [ops.present("k")], None))
+    error, copy = raised.value, pickle.loads(pickle.dumps(raised.value))
+    assert (type(copy), str(copy), copy.reason) == (type(error), str(error), error.reason)
+
+
+def delete_prefix(script):
+    return script.run(script.keys.delete_range(key_range("p", None, None), False))
+
+
+def test_each_step_of_a_range_deletion_has_a_new_id():
+    script = Script(DeleteRangeResponse(deleted=2, resume_key=b"p5"), DeleteRangeResponse(deleted=3))
+    assert delete_prefix(script) == 5
+    assert [request.resume_key for request in script.requests] == [b"", b"p5"]
+    assert len(set(ids(script))) == 2
+
+
+@pytest.mark.parametrize("failure", [UNKNOWN, NO_LEADER])
+def test_interrupted_range_deletion_is_an_unknown_outcome_that_resolve_completes(failure):
+    script = Script(DeleteRangeResponse(deleted=2, resume_key=b"p5"), otherwise=failure)
+    with pytest.raises(quorate.UnknownOutcome) as raised:
+        delete_prefix(script)
+    script.answers += [DeleteRangeResponse(deleted=3, resume_key=b"p7"), DeleteRangeResponse(deleted=1)]
+    assert raised.value.resolve() == 6
+    assert [request.resume_key for request in script.requests[-2:]] == [b"p5", b"p7"]
+    assert ids(script)[-2] == raised.value.request_id != ids(script)[-1]
+
+
+@pytest.mark.parametrize(
+    ("prefix", "start", "end", "is_all"),
+    [("", None, None, False), (None, None, None, False), (None, "a", "", False), ("p", None, None, True)],
+)
+def test_deletion_of_more_keys_than_named_is_refused(prefix, start, end, is_all):
+    with pytest.raises(quorate.Invalid):
+        Script().keys.delete_range(key_range(prefix, start, end), is_all)
