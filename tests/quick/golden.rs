@@ -393,7 +393,8 @@ impl MvccScript {
             }
         }
         let engine = self.store.engine();
-        let found = read::scan(&**engine, Slot(1), &range(words[0]), timestamp(words[1]), limits);
+        let found = read::scan(&**engine, Slot(1), &range(words[0]), timestamp(words[1]), limits)
+            .map(|(page, _)| page);
         scan_page(&found.unwrap())
     }
 }

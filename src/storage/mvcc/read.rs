@@ -75,6 +75,42 @@ pub struct ScanPage {
     pub rest: Option<KeyRange>,
 }
 
+/// A range that has only deleted keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeletedKeys {
+    pub range: KeyRange,
+    /// The number of their tombstones.
+    pub count: usize,
+}
+
+/// Finds the most tombstones in a row that a scan skips.
+struct Skipped<'a> {
+    range: &'a KeyRange,
+    reverse: bool,
+    /// The last key that was not skipped, and the tombstones after it.
+    last: Option<Key>,
+    count: usize,
+    most: Option<DeletedKeys>,
+}
+
+impl Skipped<'_> {
+    /// Fewer tombstones are skipped as fast as they are remembered.
+    const COUNT_MIN: usize = 8;
+
+    /// Ends a row of tombstones before a key, or at the end of the range.
+    fn end(&mut self, next: Option<&Key>) {
+        let count = std::mem::take(&mut self.count);
+        if count >= self.most.as_ref().map_or(Self::COUNT_MIN, |most| most.count) {
+            let (below, above) =
+                if self.reverse { (next, self.last.as_ref()) } else { (self.last.as_ref(), next) };
+            let start = below.map_or_else(|| self.range.start.clone(), |below| after(below));
+            let end = above.or(self.range.end.as_ref()).cloned();
+            self.most = Some(DeletedKeys { range: KeyRange { start, end }, count });
+        }
+        self.last = next.cloned();
+    }
+}
+
 /// The value of a key at a timestamp.
 pub fn get<V: View + ?Sized>(
     view: &V,
@@ -89,14 +125,15 @@ pub fn get<V: View + ?Sized>(
     }
 }
 
-/// The keys of a range that have a value at a timestamp.
+/// The keys of a range that have a value at a timestamp. Also returns the longest part whose keys were all deleted by then.
 pub fn scan<V: View + ?Sized>(
     view: &V,
     slot: Slot,
     range: &KeyRange,
     as_of: Timestamp,
     limits: Limits,
-) -> Result<ScanPage, MachineError> {
+) -> Result<(ScanPage, Option<DeletedKeys>), MachineError> {
+    let mut skipped = Skipped { range, reverse: limits.reverse, last: None, count: 0, most: None };
     let mut items: Vec<KeyValue> = Vec::new();
     let (mut bytes, mut ttls) = (0, BTreeMap::new());
     let (start, end) = layout::family(slot, Family::Newest, range);
@@ -106,12 +143,14 @@ pub fn scan<V: View + ?Sized>(
         // Scans skip mostly deleted keys. Their metadata is sufficient.
         let header = Header::of(&record)?;
         if !is_full && header.is_tombstone() && header.author.timestamp <= as_of {
+            skipped.count += 1;
             continue;
         }
         let key = Key::from(KeyParts::of(&location)?.key);
+        skipped.end(Some(&key));
         let rest = || Some(rest_from(range, &key, limits.reverse));
         if is_full {
-            return Ok(ScanPage { items, ttls, rest: rest() });
+            return Ok((ScanPage { items, ttls, rest: rest() }, skipped.most));
         }
         let seen = if limits.keys_only {
             resolve_key(view, slot, &key, &record, as_of)?
@@ -123,12 +162,13 @@ pub fn scan<V: View + ?Sized>(
         };
         bytes += key.len() + versioned.value.len();
         if bytes > limits.bytes_max && !items.is_empty() {
-            return Ok(ScanPage { items, ttls, rest: rest() });
+            return Ok((ScanPage { items, ttls, rest: rest() }, skipped.most));
         }
         ttls.extend(ttl.map(|ttl| (key.clone(), ttl)));
         items.push(KeyValue { key, versioned });
     }
-    Ok(ScanPage { items, ttls, rest: None })
+    skipped.end(None);
+    Ok((ScanPage { items, ttls, rest: None }, skipped.most))
 }
 
 /// The part of a range that remains if `key` is read next.
@@ -141,7 +181,7 @@ fn rest_from(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
 }
 
 /// The next possible key.
-fn after(key: &[u8]) -> Key {
+pub(crate) fn after(key: &[u8]) -> Key {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.push(0);

@@ -29,6 +29,7 @@ pub mod command;
 pub mod rolling_hash;
 pub mod undecided;
 pub mod row;
+mod gaps;
 pub mod recent;
 pub mod interests;
 pub mod slots;

@@ -474,7 +474,13 @@ impl ShardReader {
         looks_max: usize,
         as_of: Timestamp,
     ) -> Result<ScanPage, MachineError> {
-        let mut slot_ranges = row.slot_ranges_in(&scan.range);
+        let (parts, added) = {
+            let mut changes = self.recent_changes();
+            changes.gaps.forget_below(row.floors.history);
+            (changes.gaps.around(&scan.range, as_of), changes.added())
+        };
+        let mut slot_ranges: Vec<SlotRange> =
+            parts.iter().flat_map(|part| row.slot_ranges_in(part)).collect();
         if scan.reverse {
             slot_ranges.reverse();
         }
@@ -491,7 +497,14 @@ impl ShardReader {
                 let rest = Some(rest_of(scan, &slot_range.range));
                 return Ok(ScanPage { items, ttls, rest });
             }
-            let page = read::scan(&*self.engine, slot_range.slot, &slot_range.range, as_of, left)?;
+            let (page, deleted) = read::scan(&*self.engine, slot_range.slot, &slot_range.range, as_of, left)?;
+            if let Some(deleted) = deleted {
+                let mut changes = self.recent_changes();
+                // A snapshot may have replaced the slots since the row was fetched.
+                if is_still_valid(row, &self.row(), as_of) {
+                    changes.add_gap(deleted, as_of, added);
+                }
+            }
             left.keys_max = left.keys_max.saturating_sub(page.items.len());
             let sizes = page.items.iter().map(item_bytes);
             left.bytes_max = left.bytes_max.saturating_sub(sizes.sum());

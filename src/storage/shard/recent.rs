@@ -15,6 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::mvcc::changes::FirstVersions;
+use crate::mvcc::read::DeletedKeys;
+use crate::shard::gaps::Gaps;
 use crate::types::{Key, KeyRange, Timestamp, Ttl};
 
 /// Bytes of all lists on a node, approximately. They can take twice as much while shares are divided anew.
@@ -45,6 +47,8 @@ pub struct RecentChanges {
     added: u64,
     /// The list has all versions above this timestamp.
     complete_above: Timestamp,
+    /// Here, so that a gap has lost a key before any reader has the row with its change.
+    pub(super) gaps: Gaps,
 }
 
 #[derive(Debug)]
@@ -67,13 +71,15 @@ impl RecentChanges {
     /// An empty list. `last` is the last timestamp that the replica has applied.
     pub fn new(memory: Arc<ListMemory>, last: Timestamp) -> RecentChanges {
         memory.lists.fetch_add(1, Ordering::Relaxed);
-        RecentChanges { memory, changes: VecDeque::new(), bytes: 0, added: 0, complete_above: last }
+        let gaps = Gaps::default();
+        RecentChanges { memory, changes: VecDeque::new(), bytes: 0, added: 0, complete_above: last, gaps }
     }
 
     /// Adds the changes of some log entries.
     pub fn add(&mut self, changes: impl IntoIterator<Item = NewVersion>) {
         let before = self.bytes;
         for NewVersion { key, version: timestamp, ttl } in changes {
+            self.gaps.change(&key);
             let highest = self.changes.back().map_or(Timestamp::ZERO, |last| last.highest).max(timestamp);
             let change = Change { timestamp, highest, key: Box::from(&key[..]), ttl };
             self.bytes += change.bytes();
@@ -103,6 +109,15 @@ impl RecentChanges {
         // Who waits for the next change must look at everything.
         self.added += 1;
         self.complete_above = last;
+        self.gaps = Gaps::default();
+    }
+
+    /// Remembers what a scan at `since` has found, which began after the first `added` changes.
+    pub(super) fn add_gap(&mut self, deleted: DeletedKeys, since: Timestamp, added: u64) {
+        if let Some(changed) = self.keys_since(added) {
+            self.gaps.add(deleted, since);
+            changed.iter().for_each(|key| self.gaps.change(key));
+        }
     }
 
     /// The first versions of a range in a span of time. `None`: the list does not go back far enough.

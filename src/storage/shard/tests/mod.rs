@@ -2,6 +2,7 @@
 //! entries, and a writer for tests with several threads.
 
 mod watch;
+mod gaps;
 mod limits;
 mod merge;
 mod model;
