@@ -18,7 +18,7 @@ use crate::types::recovery::{RecoveryReport, RecoveryRequest};
 use crate::types::shard::{Replica, ShardDescriptor};
 use crate::types::{GroupId, Key, NodeId, ReplicaId, ShardId, Timestamp};
 use crate::wire::request::{
-    AddReplica, AdminRequest, ChangesPage, GroupStatus, KeyRequest, NodeStatus, OverviewQuery,
+    AddReplica, AdminRequest, ChangesPage, GroupStatus, HoldHistory, KeyRequest, NodeStatus, OverviewQuery,
     RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName, SplitShard, StatusQuery, TransferLeader,
 };
 
@@ -290,6 +290,17 @@ impl Admin {
     ) -> Result<ReadableShard> {
         let raise = KeyRequest::raise_timestamp(RaiseTimestamp { key, at_least });
         Ok(*self.sender.send(raise, deadline).await?)
+    }
+
+    /// Makes the shard with a key keep its history from a timestamp on, or all that is left of it. The hold ends after half
+    /// of [`ReadableShard::history_ms`], unless the call is repeated. Cancel-safe.
+    pub async fn hold_history(
+        &self,
+        key: Key,
+        from: Timestamp,
+        deadline: Option<Duration>,
+    ) -> Result<ShardDescriptor> {
+        Ok(*self.sender.send(KeyRequest::hold_history(HoldHistory { key, from }), deadline).await?)
     }
 
     /// One page of the versions that were made in a span of time. The shard's last timestamp must have reached the end of

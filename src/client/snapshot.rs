@@ -94,35 +94,13 @@ impl Snapshots {
     /// # Errors
     /// The error of the nodes if no replica answers.
     pub async fn survey(&self, range: &KeyRange) -> Result<Survey> {
-        // Only a hint, so that most shards are asked at once.
-        let known = self.admin.shards(STATUS_WAIT).await?;
-        let known: Vec<KeyRange> = known.into_iter().map(|known| known.shard.range).collect();
-        self.survey_known(range, &known).await
+        self.survey_known(range, &self.known().await?).await
     }
 
     /// Like [`Snapshots::survey`], for a caller that knows the ranges of the shards. They may be outdated.
     pub async fn survey_known(&self, range: &KeyRange, known: &[KeyRange]) -> Result<Survey> {
-        let mut keys: Vec<Key> = known.iter().map(|known| known.start.clone()).collect();
-        keys.retain(|key| range.contains(key));
-        let (mut shards, mut silent): (Vec<ReadableShard>, Vec<(KeyRange, Error)>) = Default::default();
-        loop {
-            let answers = stream::iter(keys).map(|key| async {
-                let answer = self.admin.raise_timestamp(key.clone(), Timestamp::ZERO, None).await;
-                answer.map_err(|error| (range_at(key, known), error))
-            });
-            let answers: Vec<_> = answers.buffer_unordered(SHARDS_AT_ONCE).collect().await;
-            for answer in answers {
-                match answer {
-                    Ok(shard) => shards.push(shard),
-                    Err(failed) => silent.push(failed),
-                }
-            }
-            let answered = shards.iter().map(|shard| &shard.shard.range);
-            keys = gaps(range, answered.chain(silent.iter().map(|(range, _)| range)));
-            if keys.is_empty() {
-                break;
-            }
-        }
+        let ask = |key| self.admin.raise_timestamp(key, Timestamp::ZERO, None);
+        let (shards, silent) = ask_shards(range, known, ask, |shard| &shard.shard.range).await;
         let at = match shards.is_empty() {
             false => common_timestamp(&shards),
             // No shard has a quorum. The clock of any replica gives the time.
@@ -135,6 +113,21 @@ impl Snapshots {
         // A shard without a quorum removes nothing.
         let history_ms = shards.iter().map(|shard| shard.history_ms).min().unwrap_or(u64::MAX);
         Ok(Survey { at, shards, ahead, silent, history_ms })
+    }
+
+    /// Calls [`Admin::hold_history`] for all shards of a range. Cancel-safe.
+    ///
+    /// # Errors
+    /// The error of one shard. The others have the hold.
+    pub async fn hold_history(&self, range: &KeyRange, from: Timestamp) -> Result<()> {
+        let (known, ask) = (self.known().await?, |key| self.admin.hold_history(key, from, None));
+        let (_, mut failed) = ask_shards(range, &known, ask, |shard| &shard.range).await;
+        failed.pop().map_or(Ok(()), |(_, error)| Err(error))
+    }
+
+    /// The ranges of the shards. Only a hint, so that most shards are asked at once.
+    async fn known(&self) -> Result<Vec<KeyRange>> {
+        Ok(self.admin.shards(STATUS_WAIT).await?.into_iter().map(|known| known.shard.range).collect())
     }
 
     /// Reads a range forwards at one timestamp, page by page. After an error the stream ends.
@@ -156,5 +149,31 @@ impl Snapshots {
             Ok(Some((pages, (snapshots, left))))
         });
         parts.try_flatten().boxed()
+    }
+}
+
+/// Calls `ask` with a key of each shard of a range. Returns the answers, and the ranges of the shards that have failed.
+async fn ask_shards<A, F: Future<Output = Result<A>>>(
+    range: &KeyRange,
+    known: &[KeyRange],
+    ask: impl Fn(Key) -> F,
+    range_of: fn(&A) -> &KeyRange,
+) -> (Vec<A>, Vec<(KeyRange, Error)>) {
+    let mut keys: Vec<Key> = known.iter().map(|known| known.start.clone()).collect();
+    keys.retain(|key| range.contains(key));
+    let (mut shards, mut failed): (Vec<A>, Vec<(KeyRange, Error)>) = Default::default();
+    loop {
+        let answers = stream::iter(keys)
+            .map(|key| async { ask(key.clone()).await.map_err(|error| (range_at(key, known), error)) });
+        for answer in answers.buffer_unordered(SHARDS_AT_ONCE).collect::<Vec<_>>().await {
+            match answer {
+                Ok(shard) => shards.push(shard),
+                Err(failure) => failed.push(failure),
+            }
+        }
+        keys = gaps(range, shards.iter().map(range_of).chain(failed.iter().map(|(range, _)| range)));
+        if keys.is_empty() {
+            return (shards, failed);
+        }
     }
 }

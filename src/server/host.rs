@@ -40,8 +40,8 @@ use crate::transaction_jobs::Transactions;
 use crate::types::keyspace::Definition;
 use crate::types::node::{DiskSpace, Identity, JoiningNode, Member};
 use crate::types::report::{
-    EXPIRING_COUNTER_FEATURE_LEVEL, LIMITS_FEATURE_LEVEL, TENANT_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL,
-    TTL_FEATURE_LEVEL,
+    EXPIRING_COUNTER_FEATURE_LEVEL, HOLD_FEATURE_LEVEL, LIMITS_FEATURE_LEVEL, TENANT_FEATURE_LEVEL,
+    TRANSACTION_FEATURE_LEVEL, TTL_FEATURE_LEVEL,
 };
 use crate::types::request::{Mutation, Write, WriteKind};
 use crate::types::shard::ShardDescriptor;
@@ -312,6 +312,16 @@ impl Host {
         }
         self.check_space_of(replica, DiskSpace::Low)?;
         replica.raise_to(at_least).await
+    }
+
+    /// Keeps the history of a shard that this node leads.
+    pub async fn hold_history(&self, replica: &Replica, from: Timestamp) -> Result<ShardDescriptor> {
+        replica.group().leading()?;
+        if !self.members.all_support(HOLD_FEATURE_LEVEL) {
+            return Err(not_supported("a longer history"));
+        }
+        self.check_space_of(replica, DiskSpace::Enough)?;
+        replica.hold_history(from).await
     }
 
     /// The position that a read on a follower must wait for. Fails unless this node leads the group.

@@ -26,9 +26,10 @@ fn kind_of_keys(request: &KeyRequest) -> RequestKind {
         KeyRequest::Scan(_) => RequestKind::Scan,
         KeyRequest::Write(Write { kind: WriteKind::Keys { .. }, .. }) => RequestKind::Write,
         KeyRequest::Write(Write { kind: WriteKind::Range { .. }, .. }) => RequestKind::DeleteRange,
-        KeyRequest::ReadChanges(_) | KeyRequest::WatchShard(_) | KeyRequest::RaiseTimestamp(_) => {
-            RequestKind::Control
-        }
+        KeyRequest::ReadChanges(_)
+        | KeyRequest::WatchShard(_)
+        | KeyRequest::RaiseTimestamp(_)
+        | KeyRequest::HoldHistory(_) => RequestKind::Control,
     }
 }
 

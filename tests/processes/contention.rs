@@ -30,7 +30,7 @@ const KEYS: [&str; 3] = ["a", "m", "z"];
 const SETTLED: Duration = Duration::from_secs(5);
 
 /// Splits the keys into three shards that stay as they are. Returns a clock with the true time.
-async fn three_shards(cluster: &Cluster) -> Clock {
+pub(crate) async fn three_shards(cluster: &Cluster) -> Clock {
     let clock = Clock::virtual_from(EPOCH_MS, 0);
     sleep(SETTLED).await;
     let admin = Admin::new(client(&cluster.ids(), cluster, &clock));
@@ -44,7 +44,7 @@ async fn three_shards(cluster: &Cluster) -> Clock {
 }
 
 /// A client with the default time limit.
-fn client(nodes: &[NodeId], cluster: &Cluster, clock: &Clock) -> Arc<Sender> {
+pub(crate) fn client(nodes: &[NodeId], cluster: &Cluster, clock: &Clock) -> Arc<Sender> {
     let (addresses, clock) = (nodes.iter().map(NodeId::to_string).collect(), clock.clone());
     let ids = Arc::new(RequestIds::new(move || clock.wall_ms(), || Randomness.bytes()));
     Arc::new(Sender::new(cluster.net.channel(CLIENTS), addresses, ids, sender::Options::default()).unwrap())
@@ -54,7 +54,7 @@ fn kv(cluster: &Cluster, clock: &Clock) -> Kv {
     Kv::new(client(&cluster.ids(), cluster, clock))
 }
 
-fn leader_of(cluster: &Cluster, key: &'static str) -> (NodeId, Replica) {
+pub(crate) fn leader_of(cluster: &Cluster, key: &'static str) -> (NodeId, Replica) {
     let open = cluster.open().into_iter();
     let mut replicas = open.map(|(node, opened)| (node, opened.registry.shard_of(&Key::from(key)).unwrap()));
     replicas.find(|(_, replica)| replica.leads()).unwrap()
@@ -226,10 +226,7 @@ fn a_backup_without_a_majority_copies_a_shard_as_of_before_its_undecided_write()
             store: &store,
             folder: ("cluster".to_owned(), "backup".to_owned()),
             throttle: SnapshotThrottle::default(),
-            bytes_expected: None,
             report: &|_, _| {},
-            started: Instant::now(),
-            bytes: 0.into(),
             last_file: 0.into(),
         };
         let copied = copier.copy(&KeyRange::ALL).await.unwrap();

@@ -29,6 +29,7 @@ mod keyspace;
 mod levels;
 mod limits;
 mod lock;
+mod long_backup;
 mod members;
 mod moves;
 mod numbers;

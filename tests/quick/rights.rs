@@ -22,7 +22,7 @@ use quorate::types::{
 };
 use quorate::wire::proto::DESCRIPTORS;
 use quorate::wire::request::{
-    AddReplica, AdminRequest, AdminResponse, BatchGet, Get, GroupStatus, KeyRequest, NodeStatus,
+    AddReplica, AdminRequest, AdminResponse, BatchGet, Get, GroupStatus, HoldHistory, KeyRequest, NodeStatus,
     OverviewQuery, RaiseTimestamp, ReadChanges, ReplicaName, Request, Response, RoutingRequest,
     RoutingResponse, Scan, ShardRoute, SplitShard, StatusQuery, TransferLeader, WatchShard,
 };
@@ -62,6 +62,7 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
             admin(AdminRequest::SplitShard(SplitShard { shard, at: "k".into() })),
         ),
         ("Cluster/RaiseTimestamp", Need::Keys, Request::Keys(raise_timestamp())),
+        ("Cluster/HoldHistory", Need::Keys, Request::Keys(hold_history())),
         ("Kv/Watch", Need::Keys, Request::Keys(follow(KeyRange::ALL))),
         ("Kv/Follow", Need::Keys, Request::Keys(follow(KeyRange::ALL))),
         ("Cluster/ReadChanges", Need::Keys, Request::Keys(read_changes(KeyRange::ALL))),
@@ -98,6 +99,10 @@ fn read_changes(range: KeyRange) -> KeyRequest {
 fn follow(range: KeyRange) -> KeyRequest {
     let (wait, age_max) = (Duration::ZERO, Duration::ZERO);
     KeyRequest::WatchShard(WatchShard { range, part: KeyRange::ALL, after: None, wait, age_max })
+}
+
+fn hold_history() -> KeyRequest {
+    KeyRequest::HoldHistory(HoldHistory { key: "k".into(), from: Timestamp(1) })
 }
 
 fn raise_timestamp() -> KeyRequest {
@@ -218,7 +223,9 @@ fn every_key_of_a_request_needs_a_right() {
         assert!(matches!(error, Error::PermissionDenied { .. }), "{request:?}: {error}");
     }
     let viewer = subject(Rights::on_all_keys(Level::View));
-    assert!(matches!(check_keys(&viewer, &raise_timestamp()), Err(Error::PermissionDenied { .. })));
+    for request in [raise_timestamp(), hold_history()] {
+        assert!(matches!(check_keys(&viewer, &request), Err(Error::PermissionDenied { .. })));
+    }
     let error = check_keys(&ann, &scan(KeyRange::ALL)).unwrap_err().to_string();
     assert!(error.contains("the right to read [r/, r0) only"), "{error}");
 }

@@ -45,12 +45,12 @@ use quorate::wire::proto::v1::placement_client::PlacementClient;
 use quorate::wire::request::{
     APPENDS_IN_FLIGHT_MAX, AddReplica, AdminRequest, AdminResponse, AppendRequest, AppendResponse, BatchGet,
     BecomeLeader, Call, ChangesPage, Channel, Check, CheckResult, Confirmation, ConsistentSnapshot,
-    CreateReplica, Creation, FormRequest, FormResponse, Get, GroupStatus, HashedRange, InitialNode,
-    InternalRequest, InternalResponse, JoinRequest, JoinResponse, KeyRequest, KeyResponse, MembershipStatus,
-    NodeStatus, Page, QuietAnswer, QuietHeartbeat, QuietHeartbeats, RaftRequest, RaftResponse,
-    RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName, Request, Response, Route, RoutingRequest,
-    RoutingResponse, Scan, Service, ShardRoute, SnapshotHeader, SplitShard, StatusQuery, TransferLeader,
-    Unordered, VoteRequest, VoteResponse, WatchShard, WatchedShard,
+    CreateReplica, Creation, FormRequest, FormResponse, Get, GroupStatus, HashedRange, HoldHistory,
+    InitialNode, InternalRequest, InternalResponse, JoinRequest, JoinResponse, KeyRequest, KeyResponse,
+    MembershipStatus, NodeStatus, Page, QuietAnswer, QuietHeartbeat, QuietHeartbeats, RaftRequest,
+    RaftResponse, RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName, Request, Response, Route,
+    RoutingRequest, RoutingResponse, Scan, Service, ShardRoute, SnapshotHeader, SplitShard, StatusQuery,
+    TransferLeader, Unordered, VoteRequest, VoteResponse, WatchShard, WatchedShard,
 };
 use quorate::wire::status;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -287,6 +287,9 @@ impl RecordingNode {
             }
             Request::Admin(AdminRequest::ListAccess) => {
                 Response::Admin(AdminResponse::ListAccess(Box::new(admin::access())))
+            }
+            Request::Keys(KeyRequest::HoldHistory(_)) => {
+                Response::Keys(KeyResponse::HoldHistory(Box::new(shard_descriptor())))
             }
             Request::Keys(KeyRequest::RaiseTimestamp(raise)) => {
                 Response::Keys(KeyResponse::RaiseTimestamp(Box::new(ReadableShard {
@@ -812,6 +815,7 @@ fn one_of_each_request() -> Vec<Request> {
         Request::Admin(AdminRequest::TransferLeader(TransferLeader { group: shard, to: Some(NodeId(3)) })),
         Request::Admin(AdminRequest::SplitShard(SplitShard { shard: ShardId(5), at: key() })),
         Request::Keys(KeyRequest::RaiseTimestamp(RaiseTimestamp { key: key(), at_least: Timestamp(9) })),
+        Request::Keys(KeyRequest::HoldHistory(HoldHistory { key: key(), from: Timestamp(9) })),
         read_changes(None),
         read_changes(Some(Timestamp(7))),
         follow(None, None),

@@ -22,7 +22,7 @@ use quorate::testkit::mix::copies::KeysAt;
 use quorate::types::request::{KeyVersion, ReadKind, Versioned};
 use quorate::types::{Key, KeyRange, Timestamp};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::claims::Claim;
 
@@ -90,6 +90,8 @@ async fn copy_repeatedly(target: Target, readers: Vec<Reader>, finished: Arc<Mut
             continue;
         };
         let at = survey.at;
+        // The runs are too short to need it, but replicas must stay equal with it.
+        let _ = first.snapshots.hold_history(&KeyRange::ALL, at).await;
         let mut copies: Vec<_> =
             [first.keys(at).await, second.keys(at).await].into_iter().flatten().collect();
         let mut claims = Vec::new();
@@ -152,10 +154,7 @@ impl Reader {
             store: &store,
             folder: ("cluster".to_owned(), "backup".to_owned()),
             throttle: Default::default(),
-            bytes_expected: None,
             report: &|_, _| (),
-            started: Instant::now(),
-            bytes: 0.into(),
             last_file: 0.into(),
         };
         let copied = copier.copy(&KeyRange::ALL).await.ok();

@@ -510,6 +510,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Internal(InternalRequest::Placement(_)) => "placement",
         Request::Internal(InternalRequest::Report(_)) => "report",
         Request::Keys(KeyRequest::RaiseTimestamp(_)) => "raise timestamp",
+        Request::Keys(KeyRequest::HoldHistory(_)) => "hold history",
         Request::Keys(KeyRequest::ReadChanges(_)) => "read changes",
         Request::Keys(KeyRequest::WatchShard(_)) => "follow",
         Request::Admin(_) => "administration",

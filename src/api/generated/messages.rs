@@ -1823,6 +1823,26 @@ pub struct RaiseTimestampResponse {
     #[prost(uint64, tag = "5")]
     pub clock_ms: u64,
 }
+/// Keeps the history of a shard for longer than usual.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HoldHistoryRequest {
+    /// A stored key in the shard; up to 2,048 bytes. Default: the first key of all.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The oldest timestamp that must stay readable. Default: all history that is left.
+    #[prost(fixed64, tag = "2")]
+    pub oldest_timestamp: u64,
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub cluster_id: ::prost::bytes::Bytes,
+}
+/// The response to HoldHistoryRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HoldHistoryResponse {
+    /// The shard that contains the key.
+    #[prost(message, optional, tag = "1")]
+    pub shard: ::core::option::Option<ShardDescriptor>,
+}
 /// Reads the versions that were made in a span of time.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadChangesRequest {
@@ -2161,6 +2181,33 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("quorate.v1.Cluster", "RaiseTimestamp"));
             self.inner.unary(req, path, codec).await
         }
+        /// Makes the shard with a key keep its history from a timestamp on, or all that is left of it, for half of the usual
+        /// history: 5 minutes. Repeat the call to keep it longer. A split keeps the hold in both shards, and a shard with a hold
+        /// of more than 5 minutes ago does not merge. Safe to retry. NO_SPACE if disks are low.
+        pub async fn hold_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HoldHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HoldHistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Cluster/HoldHistory",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Cluster", "HoldHistory"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns all versions of some keys that were made in a span of time, deletions too, one page after the other. Any
         /// replica of the shard answers that has reached the end of the span: see RaiseTimestamp. INVALID_ARGUMENT if the shard
         /// no longer keeps the history of that time.
@@ -2282,6 +2329,16 @@ pub mod cluster_server {
             request: tonic::Request<super::RaiseTimestampRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RaiseTimestampResponse>,
+            tonic::Status,
+        >;
+        /// Makes the shard with a key keep its history from a timestamp on, or all that is left of it, for half of the usual
+        /// history: 5 minutes. Repeat the call to keep it longer. A split keeps the hold in both shards, and a shard with a hold
+        /// of more than 5 minutes ago does not merge. Safe to retry. NO_SPACE if disks are low.
+        async fn hold_history(
+            &self,
+            request: tonic::Request<super::HoldHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HoldHistoryResponse>,
             tonic::Status,
         >;
         /// Returns all versions of some keys that were made in a span of time, deletions too, one page after the other. Any
@@ -2632,6 +2689,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RaiseTimestampSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Cluster/HoldHistory" => {
+                    #[allow(non_camel_case_types)]
+                    struct HoldHistorySvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::HoldHistoryRequest>
+                    for HoldHistorySvc<T> {
+                        type Response = super::HoldHistoryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::HoldHistoryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::hold_history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = HoldHistorySvc(inner);
                         let codec = crate::wire::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

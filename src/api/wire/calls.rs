@@ -118,7 +118,9 @@ impl Outgoing {
                 let response = self.kv().follow(self.wrap(request)).await?;
                 Ok(KeyResponse::WatchShard(kv::followed_of(response.into_inner())?))
             }
-            KeyRequest::RaiseTimestamp(_) | KeyRequest::ReadChanges(_) if !keyspace.is_empty() => {
+            KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) | KeyRequest::ReadChanges(_)
+                if !keyspace.is_empty() =>
+            {
                 Err(Error::invalid("keyspace", "the request has stored keys").into())
             }
             KeyRequest::RaiseTimestamp(raise) => {
@@ -126,6 +128,11 @@ impl Outgoing {
                 let response = self.cluster().raise_timestamp(request).await?;
                 let raised = cluster::raised_of(response.into_inner())?;
                 Ok(KeyResponse::RaiseTimestamp(Box::new(raised)))
+            }
+            KeyRequest::HoldHistory(hold) => {
+                let request = self.wrap(cluster::hold_out(hold, self.cluster));
+                let response = self.cluster().hold_history(request).await?;
+                Ok(KeyResponse::HoldHistory(Box::new(cluster::held_of(response.into_inner())?)))
             }
             KeyRequest::ReadChanges(wanted) => {
                 let request = self.wrap(cluster::changes_request_out(wanted, self.cluster));

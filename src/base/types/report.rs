@@ -72,6 +72,8 @@ pub const LIMITS_FEATURE_LEVEL: u32 = 5;
 pub const EXACT_SIZES_FEATURE_LEVEL: u32 = 6;
 /// The first feature level with reads at a given timestamp. Earlier programs read the present instead.
 pub const PAST_READ_FEATURE_LEVEL: u32 = 5;
+/// The first feature level that holds the history of a shard for a reader.
+pub const HOLD_FEATURE_LEVEL: u32 = 7;
 
 /// The state of a shard, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -131,7 +131,7 @@ pub fn check_keys(subject: &Subject, request: &KeyRequest) -> Result<()> {
         KeyRequest::Scan(scan) => check_range(subject, KeyAccess::Read, &scan.range),
         KeyRequest::ReadChanges(wanted) => check_range(subject, KeyAccess::Read, &wanted.range),
         KeyRequest::WatchShard(follow) => check_range(subject, KeyAccess::Read, &follow.keys()),
-        KeyRequest::RaiseTimestamp(_) => check_level(subject, Level::Operate),
+        KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) => check_level(subject, Level::Operate),
         KeyRequest::Write(write) => match &write.kind {
             WriteKind::Keys { conditions, operations } => {
                 conditions.iter().try_for_each(|condition| read(condition.key()))?;

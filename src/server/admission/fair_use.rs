@@ -160,7 +160,8 @@ fn operations(request: &KeyRequest) -> usize {
         | KeyRequest::Scan(_)
         | KeyRequest::ReadChanges(_)
         | KeyRequest::WatchShard(_)
-        | KeyRequest::RaiseTimestamp(_) => 1,
+        | KeyRequest::RaiseTimestamp(_)
+        | KeyRequest::HoldHistory(_) => 1,
     }
 }
 

@@ -80,6 +80,14 @@ impl Cluster for ClusterService {
         self.endpoint.serve(request, cluster::raise_of, KeyRequest::raise_timestamp, write).await
     }
 
+    async fn hold_history(
+        &self,
+        request: Request<v1::HoldHistoryRequest>,
+    ) -> Result<Response<v1::HoldHistoryResponse>, Status> {
+        let write = |shard: Box<_>| v1::HoldHistoryResponse { shard: cluster::changed_out(*shard) };
+        self.endpoint.serve(request, cluster::hold_of, KeyRequest::hold_history, write).await
+    }
+
     async fn read_changes(
         &self,
         request: Request<v1::ReadChangesRequest>,

@@ -81,7 +81,8 @@ pub(crate) async fn serve_keys(
         KeyRequest::Get(_)
         | KeyRequest::Scan(_)
         | KeyRequest::ReadChanges(_)
-        | KeyRequest::RaiseTimestamp(_) => {
+        | KeyRequest::RaiseTimestamp(_)
+        | KeyRequest::HoldHistory(_) => {
             repeat(Repeatable::Read, context, lost, || attempt(host, &request, context)).await
         }
     }
@@ -252,6 +253,11 @@ async fn answer_here(
             let raised = host.raise_timestamp(replica, raise.at_least).boxed().await?;
             scan_part::range_with(raised.shard.clone(), &raise.key)?;
             Ok(KeyResponse::RaiseTimestamp(Box::new(raised)))
+        }
+        KeyRequest::HoldHistory(hold) => {
+            let shard = host.hold_history(replica, hold.from).boxed().await?;
+            scan_part::range_with(shard.clone(), &hold.key)?;
+            Ok(KeyResponse::HoldHistory(Box::new(shard)))
         }
     }
 }

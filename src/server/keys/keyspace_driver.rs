@@ -53,7 +53,7 @@ pub(crate) async fn serve(host: &Host, within: KeyspaceRequest, context: Context
             let followed = ask_keys(host, KeyRequest::watch_shard(mapper.follow(&follow)?), context).await;
             followed.map(|followed| KeyResponse::WatchShard(mapper.followed(&follow.range, followed)))
         }
-        KeyRequest::ReadChanges(_) | KeyRequest::RaiseTimestamp(_) => {
+        KeyRequest::ReadChanges(_) | KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) => {
             return Err(Error::invalid("keyspace", "the request has stored keys"));
         }
     };
@@ -64,9 +64,10 @@ pub(crate) async fn serve(host: &Host, within: KeyspaceRequest, context: Context
 /// whole keyspace is needed from the first page on. In a keyspace for etcd, every request needs it.
 fn check_whole_ranges(keyspace: &Keyspace, request: &KeyRequest, subject: &Subject) -> Result<()> {
     let (access, is_range) = match request {
-        KeyRequest::Get(_) | KeyRequest::BatchGet(_) | KeyRequest::RaiseTimestamp(_) => {
-            (KeyAccess::Read, false)
-        }
+        KeyRequest::Get(_)
+        | KeyRequest::BatchGet(_)
+        | KeyRequest::RaiseTimestamp(_)
+        | KeyRequest::HoldHistory(_) => (KeyAccess::Read, false),
         KeyRequest::Scan(_) | KeyRequest::ReadChanges(_) | KeyRequest::WatchShard(_) => {
             (KeyAccess::Read, true)
         }

@@ -25,7 +25,7 @@ use crate::types::log::{LogEntry, Payload};
 use crate::types::request::{Write, WriteOutcome};
 use crate::types::shard::{Epoch, HashAtPosition};
 use crate::types::transaction::StepOutcome;
-use crate::types::{Position, ReplicaId};
+use crate::types::{Position, ReplicaId, Timestamp};
 
 /// The state of the other replicas on this node.
 pub trait OtherReplicas: Send + Sync {
@@ -230,6 +230,7 @@ impl<'e> Applying<'e> {
                 }
                 Ok(Answer::Writes(Vec::new()))
             }
+            Body::HoldHistory(_) => Ok(Answer::Writes(Vec::new())),
         }
     }
 
@@ -250,6 +251,11 @@ impl<'e> Applying<'e> {
         self.row.last_timestamp = header.timestamp.plus(command.body.timestamps() - 1);
         self.row.ceiling = self.row.ceiling.max(header.ceiling);
         self.row.ceiling_term = term;
+        // Before the floors rise: after a long time without commands, they would pass the hold.
+        if let Body::HoldHistory(from) = command.body {
+            let until = Timestamp::from_wall(header.timestamp.wall_ms().saturating_add(self.row.hold_ms()));
+            self.row.holds.add(from, until);
+        }
         self.row.raise_floors(header.timestamp);
     }
 

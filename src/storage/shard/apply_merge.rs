@@ -74,7 +74,7 @@ impl Applying<'_> {
                 merge::frozen(&self.row, frozen)
             }
             Body::Merge(MergeStep::Freeze(attempt)) if *attempt < frozen.attempt => MergeOutcome::Settled,
-            Body::CorrectSize(_) => return Some(Answer::Writes(Vec::new())),
+            Body::CorrectSize(_) | Body::HoldHistory(_) => return Some(Answer::Writes(Vec::new())),
             Body::Merge(MergeStep::Freeze(_) | MergeStep::Prepare(_)) => MergeOutcome::Merging,
             Body::Merge(MergeStep::Absorb(_) | MergeStep::Cancel(_) | MergeStep::Unfreeze(_)) => {
                 MergeOutcome::Settled

@@ -39,8 +39,8 @@ pub mod kind {
     pub const CANCEL: u8 = 11;
     /// Merge: ends the freeze of the right shard.
     pub const UNFREEZE: u8 = 12;
-    /// Reserved: changes how long outcomes and history are kept.
-    pub const RETENTION: u8 = 13;
+    /// Keeps the history for a reader.
+    pub const HOLD_HISTORY: u8 = 13;
     /// Client writes of which some add to numbers.
     pub const ADDING_WRITES: u8 = 14;
     /// Client writes of which some have a time to live.
@@ -86,6 +86,8 @@ pub enum Body {
     Steps(Vec<Step>),
     /// Ignored if the shard's range has changed since the epoch in the header. Answered like an entry without writes.
     CorrectSize(SizeCorrection),
+    /// Keeps the history from this timestamp on, or all that is left of it. Answered like an entry without writes.
+    HoldHistory(Timestamp),
 }
 
 /// The size of a shard at one earlier position. The difference is added to the present size.
@@ -147,6 +149,7 @@ impl Body {
             Body::Merge(MergeStep::Unfreeze(_)) => kind::UNFREEZE,
             Body::Steps(_) => kind::STEPS,
             Body::CorrectSize(_) => kind::CORRECT_SIZE,
+            Body::HoldHistory(_) => kind::HOLD_HISTORY,
         }
     }
 
@@ -156,7 +159,11 @@ impl Body {
             Body::Steps(steps) => steps.iter().map(Step::above).max().unwrap_or_default(),
             // Leaders of the right shard have assigned timestamps up to this one.
             Body::Merge(MergeStep::Absorb(absorb)) => absorb.above,
-            Body::Writes(_) | Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) => Timestamp::ZERO,
+            Body::Writes(_)
+            | Body::Split(_)
+            | Body::Merge(_)
+            | Body::CorrectSize(_)
+            | Body::HoldHistory(_) => Timestamp::ZERO,
         }
     }
 
@@ -166,7 +173,9 @@ impl Body {
         match self {
             Body::Writes(writes) => writes.iter().map(|write| BESIDE_KEYS_AND_VALUES + write.bytes()).sum(),
             Body::Steps(steps) => steps.iter().map(|step| BESIDE_KEYS_AND_VALUES + step.bytes()).sum(),
-            Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) => BESIDE_KEYS_AND_VALUES,
+            Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) | Body::HoldHistory(_) => {
+                BESIDE_KEYS_AND_VALUES
+            }
         }
     }
 
@@ -175,7 +184,7 @@ impl Body {
         match self {
             Body::Writes(writes) => (writes.len() as u64).max(1),
             Body::Steps(steps) => (steps.len() as u64).max(1),
-            Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) => 1,
+            Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) | Body::HoldHistory(_) => 1,
         }
     }
 }
@@ -195,6 +204,7 @@ impl Command {
             Body::Steps(steps) => value::append(&mut out, steps),
             Body::Split(split) => value::append(&mut out, split),
             Body::CorrectSize(correction) => value::append(&mut out, correction),
+            Body::HoldHistory(from) => value::append(&mut out, from),
             Body::Merge(MergeStep::Prepare(prepare)) => value::append(&mut out, prepare),
             Body::Merge(MergeStep::Absorb(absorb)) => value::append(&mut out, absorb),
             Body::Merge(MergeStep::Unfreeze(unfreeze)) => value::append(&mut out, unfreeze),
@@ -228,6 +238,7 @@ impl Command {
             (FORMAT, kind::CORRECT_SIZE) => {
                 Body::CorrectSize(value::decode_fields("a corrected size", body)?)
             }
+            (FORMAT, kind::HOLD_HISTORY) => Body::HoldHistory(value::decode_fields("a hold", body)?),
             (FORMAT, kind) => match decode_step(kind, body)? {
                 Some(step) => Body::Merge(step),
                 None => return Err(of_newer_program(FORMAT, kind)),
@@ -264,12 +275,10 @@ fn decode_step(kind: u8, body: &[u8]) -> Result<Option<MergeStep>, ValueError> {
 fn of_newer_program(format: u8, kind: u8) -> MachineError {
     MachineError(format!(
         "a command with format {format} and kind {kind} comes from a newer version; this one supports \
-         format {FORMAT}, kinds {} to {}, {} to {}, and {} to {}: upgrade this node",
+         format {FORMAT}, kinds {} to {} and {} to {}: upgrade this node",
         kind::WRITE,
         kind::COUNTING_STEPS,
         kind::SPLIT,
-        kind::UNFREEZE,
-        kind::ADDING_WRITES,
         kind::HISTORY_KEEPING_STEPS
     ))
 }
@@ -408,6 +417,9 @@ mod tests {
         let halves = old(7, &[1, b'm', 5, 8, 9, 1, 6, 7]);
         assert_eq!(Command::decode(&halves).unwrap(), split());
         assert_eq!(split().encode(), halves);
+        let hold = Command { body: Body::HoldHistory(Timestamp(9)), ..command() };
+        assert_eq!(Command::decode(&old(13, &[9])).unwrap(), hold);
+        assert_eq!(hold.encode(), old(13, &[9]));
     }
 
     #[test]
@@ -441,9 +453,9 @@ mod tests {
     #[test]
     fn an_unknown_kind_asks_for_an_upgrade() {
         let mut bytes = command().encode().to_vec();
-        bytes[1] = kind::RETENTION;
+        bytes[1] = kind::RAISE_CEILING;
         let error = Command::decode(&bytes).unwrap_err().to_string();
-        assert!(error.contains("kind 13") && error.contains("upgrade"), "{error}");
+        assert!(error.contains("kind 6") && error.contains("upgrade"), "{error}");
         assert!(Command::decode(&bytes[..20]).is_err());
     }
 

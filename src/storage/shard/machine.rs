@@ -16,6 +16,7 @@ use crate::mvcc::gc::Cursor;
 use crate::mvcc::{Floors, gc};
 use crate::shard::apply::{Applying, Changes, OtherReplicas};
 use crate::shard::apply_write::decode_outcome;
+use crate::shard::holds::Holds;
 use crate::shard::quarantine::Quarantined;
 use crate::shard::read::ShardReader;
 use crate::shard::row::{Merge, Row, SlotRange};
@@ -110,6 +111,7 @@ pub(super) fn first_row(slot: Slot, seed: Seed) -> Row {
         rolling_hash: RollingHash::default(),
         merge: Merge::default(),
         undecided: Undecided::default(),
+        holds: Holds::default(),
     }
 }
 

@@ -236,6 +236,7 @@ pub(crate) fn merged(left: &Row, right: &Row, frozen: &Frozen) -> Row {
         floors: higher_floors(left.floors, right.floors),
         history_retention_ms: retention_ms.max(retry_window_ms),
         retry_window_ms,
+        holds: left.holds.with(&right.holds),
         size: left.size.with(right.size),
         rolling_hash: rolling_hash::of_merged(left.rolling_hash, frozen.rolling_hash),
         merge: Merge {

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`apply`], [`apply_write`], [`apply_transaction`], [`apply_merge`] | turns committed entries into batches |
 //! | [`undecided`] | lists the writes to several shards that are not finished |
+//! | [`holds`] | keeps the history longer for backups |
 //! | [`split`], [`merge`] | compute the rows after a split or a merge |
 //! | [`transaction`] | decisions about writes to several shards |
 //! | [`read`], [`measure`] | read and measure a replica while entries are applied |
@@ -28,6 +29,7 @@ pub mod merge_command;
 pub mod command;
 pub mod rolling_hash;
 pub mod undecided;
+pub mod holds;
 pub mod row;
 mod gaps;
 pub mod recent;

@@ -7,11 +7,14 @@ use crate::codec::layout::Slot;
 use crate::codec::value;
 use crate::machine::{Applied, MachineError};
 use crate::mvcc::Floors;
+use crate::shard::holds::Holds;
 use crate::shard::undecided::Undecided;
 use crate::types::shard::{Epoch, MergeAttempt, RollingHash, ShardDescriptor, Size, SplitOrigin};
 use crate::types::{KeyRange, Position, ReplicaId, ShardId, Timestamp};
 
 const FORMAT: u8 = 3;
+/// The same fields, followed by the holds. Earlier releases share a cluster with this one only while no row has holds.
+const FORMAT_WITH_HOLDS: u8 = 4;
 
 /// The row of a replica. Changes in the same batch as the keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +55,9 @@ pub struct Row {
     /// The intents and commit records among the keys. Not stored: see [`Undecided::load`].
     #[serde(skip)]
     pub undecided: Undecided,
+    /// The history that is kept beyond `history_retention_ms`. See [`Row::encode`].
+    #[serde(skip)]
+    pub holds: Holds,
 }
 
 /// The state of a shard's merges.
@@ -122,13 +128,22 @@ struct AppliedFields {
 }
 
 impl Row {
-    /// Encodes the row.
+    /// Encodes the row. Only a row with holds has a format with room for them.
     pub fn encode(&self) -> Vec<u8> {
-        value::encode(FORMAT, self)
+        match self.holds.is_empty() {
+            true => value::encode(FORMAT, self),
+            false => value::encode(FORMAT_WITH_HOLDS, &(self, &self.holds)),
+        }
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Row, MachineError> {
-        let mut row: Row = value::decode("the row of a replica", FORMAT, bytes)?;
+        const WHAT: &str = "the row of a replica";
+        let mut row: Row = match bytes.first() {
+            Some(&FORMAT_WITH_HOLDS) => {
+                value::decode(WHAT, FORMAT_WITH_HOLDS, bytes).map(|(row, holds)| Row { holds, ..row })?
+            }
+            _ => value::decode(WHAT, FORMAT, bytes)?,
+        };
         if let Some(first) = row.slot_ranges.first_mut() {
             first.range.start = row.descriptor.range.start.clone();
         }
@@ -177,12 +192,20 @@ impl Row {
         self.floors.outcomes.max(self.floors.history)
     }
 
-    /// Raises the floors to the retention limits of a command with this timestamp, but not to an undecided change.
+    /// Raises the floors to the retention limits of a command with this timestamp, but not to an undecided change, and not
+    /// above a hold.
     pub fn raise_floors(&mut self, timestamp: Timestamp) {
+        self.holds.remove_ended(timestamp);
         let needed = self.undecided.history_needed();
         let before = |ms: u64| Timestamp::from_wall(timestamp.wall_ms().saturating_sub(ms)).min(needed);
-        self.floors.history = self.floors.history.max(before(self.history_retention_ms));
+        let history = before(self.history_retention_ms).min(self.holds.oldest(timestamp));
+        self.floors.history = self.floors.history.max(history);
         self.floors.outcomes = self.floors.outcomes.max(before(self.retry_window_ms));
+    }
+
+    /// How long a hold lasts after its command, in milliseconds.
+    pub fn hold_ms(&self) -> u64 {
+        self.history_retention_ms / 2
     }
 
     /// The row without the fields that differ between equal replicas: where the keys are stored, and which
@@ -297,6 +320,7 @@ mod tests {
             rolling_hash: RollingHash(7),
             merge: Merge::default(),
             undecided: Undecided::default(),
+            holds: Holds::default(),
         }
     }
 

@@ -8,20 +8,20 @@
 //! that time, it reads all keys.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::stream;
 use futures::stream::{StreamExt, TryStreamExt};
-use tokio::time::Instant;
 
 use crate::backup::catalog;
 use crate::backup::file::FileWriter;
+use crate::backup::hold::Hold;
 use crate::backup::manifest::{FileEntry, Missing, Outside};
 use crate::backup::store::Store;
 use crate::client::kv::{ReadOptions, ScanOptions};
 use crate::client::snapshot::{Survey, range_at, reason_ahead};
-use crate::client::{Admin, Kv};
+use crate::client::{Admin, Kv, Snapshots};
 use crate::env::throttle::SnapshotThrottle;
 use crate::error::{Error, Result};
 use crate::types::keyspace::in_etcd_keyspace;
@@ -39,10 +39,6 @@ const REPLICA_WAIT: Duration = Duration::from_secs(2);
 const GROUPS_MAX: usize = 64;
 /// Ranges that are copied at the same time from each node.
 const GROUPS_OF_A_NODE: usize = 2;
-/// The speed is measured for this time before a copy that cannot finish is stopped.
-const MEASURED: Duration = Duration::from_secs(30);
-/// The copy must end this long before the oldest value that it reads is removed.
-const SPARE: Duration = Duration::from_secs(60);
 
 /// Connections that begin at one node.
 pub struct Node {
@@ -68,14 +64,8 @@ pub struct Copier<'a> {
     pub folder: (String, String),
     /// Limits the rate of all reads together.
     pub throttle: SnapshotThrottle,
-    /// Bytes of keys and values in the cluster; `None` if unknown.
-    pub bytes_expected: Option<u64>,
     /// Called with the numbers of records and bytes that were read.
     pub report: &'a (dyn Fn(u64, u64) + Sync),
-    /// When the copy began.
-    pub started: Instant,
-    /// Bytes read so far.
-    pub bytes: AtomicU64,
     pub last_file: AtomicU32,
 }
 
@@ -106,6 +96,12 @@ struct Source {
 
 impl Copier<'_> {
     pub async fn copy(&self, range: &KeyRange) -> Result<Copied> {
+        let snapshots = Snapshots::new(self.nodes[0].kv.clone(), self.nodes[0].admin.clone());
+        let from = if self.after == Timestamp::ZERO { self.survey.at } else { self.after };
+        Hold::new(snapshots, &self.survey, range.clone(), from).during(self.copy_groups(range)).await
+    }
+
+    async fn copy_groups(&self, range: &KeyRange) -> Result<Copied> {
         let starts = self.survey.shards.iter().map(|shard| &shard.shard.range.start);
         let starts = starts.chain(self.survey.silent.iter().map(|(silent, _)| &silent.start));
         let groups = groups(range, starts.cloned().collect());
@@ -127,44 +123,11 @@ impl Copier<'_> {
             .await
     }
 
-    /// Waits as long as the rate requires. Fails if the copy cannot end in time.
-    async fn count(&self, records: u64, bytes: usize) -> Result<()> {
+    /// Waits as long as the rate requires.
+    async fn count(&self, records: u64, bytes: usize) {
         self.throttle.wait_for(bytes).await;
         (self.report)(records, bytes as u64);
-        let done = self.bytes.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
-        let (elapsed, limit) = (self.started.elapsed(), time_limit(self.survey.history_ms));
-        match self.bytes_expected {
-            Some(expected) if elapsed > MEASURED && !is_fast_enough(done, expected, elapsed, limit) => {
-                let needed = rate_needed(expected, limit) >> 20;
-                Err(Error::invalid(
-                    "backup",
-                    format!(
-                        "is too slow: shards keep replaced values for {} s only, so it must read {needed} MiB/s, but it \
-                         reads {} MiB/s; raise --rate, or back up one --prefix at a time",
-                        self.survey.history_ms / 1_000,
-                        (done / elapsed.as_secs().max(1)) >> 20
-                    ),
-                ))
-            }
-            Some(_) | None => Ok(()),
-        }
     }
-}
-
-/// How long a copy may take if shards keep replaced values for `history_ms`.
-pub fn time_limit(history_ms: u64) -> Duration {
-    let history = Duration::from_millis(history_ms);
-    history.checked_sub(SPARE).unwrap_or(history / 2)
-}
-
-/// Bytes per second with which a copy ends in time.
-pub fn rate_needed(bytes: u64, limit: Duration) -> u64 {
-    bytes / limit.as_secs().max(1)
-}
-
-fn is_fast_enough(done: u64, expected: u64, elapsed: Duration, limit: Duration) -> bool {
-    let left = expected.saturating_sub(done) as f64 / done.max(1) as f64;
-    elapsed.mul_f64(1.0 + left) < limit
 }
 
 /// Divides a range at some of the shards' bounds.
@@ -344,7 +307,7 @@ impl Group<'_> {
         items.retain(|item| !standby::is_internal_key(&item.key));
         let sizes = items.iter().map(KeyVersion::bytes);
         self.copied.has_ttls |= items.iter().any(|item| item.ttl.is_some());
-        self.copier.count(items.len() as u64, sizes.sum()).await?;
+        self.copier.count(items.len() as u64, sizes.sum()).await;
         let mut of_etcd: Vec<&[u8]> =
             items.iter().filter_map(|item| Some(in_etcd_keyspace(&item.key)?.0)).collect();
         of_etcd.dedup();

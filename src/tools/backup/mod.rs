@@ -17,6 +17,7 @@ mod directory;
 pub mod s3;
 pub mod store;
 pub mod definitions;
+pub mod hold;
 pub mod copier;
 pub mod chain;
 pub mod reader;

@@ -8,7 +8,6 @@ use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 
 use crate::backup::catalog::{Candidate, Content, Folder};
 use crate::backup::chain::{Backup, Chain};
-use crate::backup::copier::time_limit;
 use crate::backup::file::{FileReader, sha256};
 use crate::backup::manifest::{FileEntry, MANIFEST, Manifest};
 use crate::backup::store::{Store, StoreError};
@@ -275,10 +274,11 @@ pub async fn to_continue(
     range: &KeyRange,
     survey: &Survey,
 ) -> Result<Option<Backup>, ReadError> {
-    let history_ms = u64::try_from(time_limit(survey.history_ms).as_millis()).unwrap_or(u64::MAX);
-    let since = Timestamp::from_wall(survey.at.wall_ms().saturating_sub(history_ms));
-    // Older changes would have to be replaced by a copy of all keys.
-    let known_since = survey.shards.iter().map(|shard| shard.oldest).fold(since, Timestamp::max);
+    // A tenth of the history is left as time for the hold.
+    let usual = Timestamp::from_wall(survey.at.wall_ms().saturating_sub(survey.history_ms / 10 * 9));
+    let oldest = survey.shards.iter().map(|shard| shard.oldest).max().unwrap_or(usual);
+    // Older changes would have to be replaced by a copy of all keys. The hold of a long backup keeps more than usual.
+    let (since, known_since) = (usual.min(oldest), usual.max(oldest));
     let folders = catalog::folders(store.list().await?);
     let recent = folders.iter().rev().filter(|folder| {
         let is_recent = catalog::time_in(&folder.name) >= Some(since.wall_ms());

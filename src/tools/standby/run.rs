@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio::try_join;
 
 use crate::client::kv::ScanOptions;
+use crate::client::snapshot::Survey;
 use crate::error::{Error, Result};
 use crate::standby::source::{Found, Source};
 use crate::standby::target::{Stored, Target};
@@ -50,6 +51,8 @@ pub struct Run {
     standby: Standby,
     /// Whether the last round has failed. Some of its writes may still be on their way.
     has_failed: bool,
+    /// When the last successful round of this process has ended.
+    succeeded: Option<Instant>,
     due: Instant,
 }
 
@@ -79,7 +82,7 @@ impl Run {
                     mark_due: Instant::now(),
                     is_source_recovered: false,
                 };
-                return Ok(Run { source, standby, has_failed: true, due: Instant::now() });
+                return Ok(Run { source, standby, has_failed: true, succeeded: None, due: Instant::now() });
             }
         }
     }
@@ -115,7 +118,7 @@ impl Run {
             let stored = self.standby.target.stored().await.ok();
             return stored.and_then(|stored| self.standby.own(stored).err()).map(Some).ok_or(error);
         }
-        self.has_failed = false;
+        (self.has_failed, self.succeeded) = (false, Some(Instant::now()));
         Ok(None)
     }
 
@@ -128,9 +131,17 @@ impl Run {
         let mut survey = self.source.survey().await?;
         survey.at = survey.at.max(after);
         self.source.set_pace(after)?;
+        // A standby that fails again and again must not fill the disks of its source.
+        let history = Duration::from_millis(survey.history_ms);
+        let progresses = after != Timestamp::ZERO && self.succeeded.is_some_and(|at| at.elapsed() < history);
+        let hold = self.source.hold(&survey, if progresses { after } else { survey.at });
+        hold.during(self.copy(&survey, after)).await
+    }
+
+    async fn copy(&mut self, survey: &Survey, after: Timestamp) -> Result<()> {
         let (sender, found) = mpsc::channel(PAGES_WAITING_MAX);
         let mut has_reading_failed = false;
-        let reading = self.source.read(&survey, after, sender).inspect_err(|_| has_reading_failed = true);
+        let reading = self.source.read(survey, after, sender).inspect_err(|_| has_reading_failed = true);
         let collected = try_join!(reading, self.standby.collect(&self.source, found));
         if has_reading_failed {
             self.source.slow_down();

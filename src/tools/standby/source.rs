@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{Semaphore, mpsc};
 
+use crate::backup::hold::Hold;
 use crate::client::kv::ScanOptions;
 use crate::client::snapshot::Survey;
 use crate::client::{Admin, Kv, Sender, Snapshots};
@@ -89,8 +90,7 @@ impl Source {
 
     /// Selects the timestamp of a round. Fails unless all shards answer.
     pub async fn survey(&mut self) -> Result<Survey> {
-        let snapshots =
-            Snapshots::new(Kv::new(Arc::clone(&self.sender)), Admin::new(Arc::clone(&self.sender)));
+        let snapshots = self.snapshots();
         let mut survey = match self.known.is_empty() {
             true => snapshots.survey(&KeyRange::ALL).await?,
             false => snapshots.survey_known(&KeyRange::ALL, &self.known).await?,
@@ -103,6 +103,15 @@ impl Source {
         let ends = starts.iter().skip(1).cloned().map(Some).chain([None]);
         self.known = starts.iter().cloned().zip(ends).map(|(start, end)| KeyRange { start, end }).collect();
         Ok(survey)
+    }
+
+    /// The history that a round needs.
+    pub fn hold(&self, survey: &Survey, from: Timestamp) -> Hold {
+        Hold::new(self.snapshots(), survey, KeyRange::ALL, from)
+    }
+
+    fn snapshots(&self) -> Snapshots {
+        Snapshots::new(Kv::new(Arc::clone(&self.sender)), Admin::new(Arc::clone(&self.sender)))
     }
 
     /// Sends all changes after a timestamp, up to that of the last survey.

@@ -75,6 +75,7 @@ impl State {
             KeyRequest::BatchGet(_)
             | KeyRequest::ReadChanges(_)
             | KeyRequest::WatchShard(_)
+            | KeyRequest::HoldHistory(_)
             | KeyRequest::RaiseTimestamp(_) => {
                 return Err(Error::invalid("keys", "not in this cluster"));
             }

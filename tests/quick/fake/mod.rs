@@ -280,6 +280,7 @@ impl State {
             Request::Admin(AdminRequest::ListKeyspaceUsage) => "usage",
             Request::Admin(AdminRequest::ListAccess) => "access",
             Request::Keys(KeyRequest::RaiseTimestamp(_)) => "raise",
+            Request::Keys(KeyRequest::HoldHistory(_)) => "hold",
             Request::Keys(KeyRequest::ReadChanges(_)) => "changes",
             Request::Keys(KeyRequest::WatchShard(_)) => "follow",
             Request::Keyspace(_) => "within",
@@ -391,6 +392,10 @@ impl State {
                 }
                 let (left, right) = self.split(split.at)?;
                 Ok(Response::Admin(AdminResponse::SplitShard(left, right)))
+            }
+            Request::Keys(KeyRequest::HoldHistory(hold)) => {
+                let shard = self.shards[self.shard_at(Anchor::At(&hold.key))].clone();
+                Ok(Response::Keys(KeyResponse::HoldHistory(Box::new(shard))))
             }
             Request::Keys(KeyRequest::RaiseTimestamp(raise)) => {
                 let last = self.timestamp.max(raise.at_least);

@@ -3,7 +3,7 @@
 use crate::error::{Error, Result};
 use crate::types::node::Member;
 use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-use crate::types::{ClusterId, Incarnation, NodeId, ReplicaId, ShardId, Timestamp};
+use crate::types::{ClusterId, Incarnation, Key, NodeId, ReplicaId, ShardId, Timestamp};
 use crate::wire::convert::kv;
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{
@@ -12,8 +12,8 @@ use crate::wire::convert::{
 };
 use crate::wire::proto::v1;
 use crate::wire::request::{
-    AddReplica, ChangesPage, GroupStatus, NodeStatus, RaiseTimestamp, ReadChanges, ReadableShard,
-    ReplicaName, SplitShard, StatusQuery, TransferLeader,
+    AddReplica, ChangesPage, GroupStatus, HoldHistory, NodeStatus, RaiseTimestamp, ReadChanges,
+    ReadableShard, ReplicaName, SplitShard, StatusQuery, TransferLeader,
 };
 
 pub fn status_request_of(request: v1::StatusRequest) -> Result<ForCluster<StatusQuery>> {
@@ -60,12 +60,30 @@ pub fn split_done_of(response: v1::SplitShardResponse) -> Result<(ShardDescripto
     Ok((left, shard_of(required("right", response.right)?)?))
 }
 
+/// A key that selects a shard. The empty key selects the first one.
+fn key_in_shard(key: Key) -> Result<Key> {
+    if key.is_empty() { Ok(key) } else { Size::default().key("key", key) }
+}
+
+pub fn hold_of(request: v1::HoldHistoryRequest) -> Result<ForCluster<HoldHistory>> {
+    let (cluster, key) = (cluster_of(&request.cluster_id)?, key_in_shard(request.key)?);
+    Ok((HoldHistory { key, from: Timestamp(request.oldest_timestamp) }, cluster))
+}
+
+pub fn hold_out(hold: HoldHistory, cluster: Option<ClusterId>) -> v1::HoldHistoryRequest {
+    v1::HoldHistoryRequest {
+        key: hold.key,
+        oldest_timestamp: hold.from.0,
+        cluster_id: cluster_bytes(cluster),
+    }
+}
+
+pub fn held_of(response: v1::HoldHistoryResponse) -> Result<ShardDescriptor> {
+    shard_of(required("shard", response.shard)?)
+}
+
 pub fn raise_of(request: v1::RaiseTimestampRequest) -> Result<ForCluster<RaiseTimestamp>> {
-    let cluster = cluster_of(&request.cluster_id)?;
-    let key = match request.key.is_empty() {
-        true => request.key,
-        false => Size::default().key("key", request.key)?,
-    };
+    let (cluster, key) = (cluster_of(&request.cluster_id)?, key_in_shard(request.key)?);
     Ok((RaiseTimestamp { key, at_least: Timestamp(request.at_least) }, cluster))
 }
 

@@ -76,6 +76,15 @@ pub struct RaiseTimestamp {
     pub at_least: Timestamp,
 }
 
+/// Makes the shard with a key keep its history.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HoldHistory {
+    /// A stored key in the shard.
+    pub key: Key,
+    /// The oldest timestamp that must stay readable.
+    pub from: Timestamp,
+}
+
 /// A shard, and the timestamps at which it can be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadableShard {
@@ -119,6 +128,8 @@ requests! {
     watch_shard: WatchShard(watch: WatchShard) -> followed: WatchedShard;
     /// Returns the last timestamp of a shard, and raises it if necessary. Has a stored key.
     raise_timestamp: RaiseTimestamp(raise: RaiseTimestamp) -> raised: Box<ReadableShard>;
+    /// Keeps the history of a shard for some minutes. Has a stored key.
+    hold_history: HoldHistory(hold: HoldHistory) -> shard: Box<ShardDescriptor>;
 }
 
 /// Where the keys of a request are.
@@ -168,7 +179,7 @@ impl KeyRequest {
             KeyRequest::BatchGet(get) => Some(get.read),
             KeyRequest::Scan(scan) => Some(scan.read),
             KeyRequest::ReadChanges(_) | KeyRequest::WatchShard(_) => Some(ReadKind::Follower),
-            KeyRequest::Write(_) | KeyRequest::RaiseTimestamp(_) => None,
+            KeyRequest::Write(_) | KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) => None,
         }
     }
 
@@ -195,6 +206,7 @@ impl KeyRequest {
             KeyRequest::ReadChanges(wanted) => Some(Anchor::At(&wanted.range.start)),
             KeyRequest::WatchShard(follow) => Some(Anchor::At((&follow.range.start).max(&follow.part.start))),
             KeyRequest::RaiseTimestamp(raise) => Some(Anchor::At(&raise.key)),
+            KeyRequest::HoldHistory(hold) => Some(Anchor::At(&hold.key)),
         }
     }
 }
@@ -206,7 +218,10 @@ impl KeyResponse {
             KeyResponse::Get(_, answered) | KeyResponse::Write(_, answered) => slice::from_ref(answered),
             KeyResponse::BatchGet(_, answered) => answered,
             KeyResponse::Scan(page) => slice::from_ref(&page.answered),
-            KeyResponse::ReadChanges(_) | KeyResponse::WatchShard(_) | KeyResponse::RaiseTimestamp(_) => &[],
+            KeyResponse::ReadChanges(_)
+            | KeyResponse::WatchShard(_)
+            | KeyResponse::RaiseTimestamp(_)
+            | KeyResponse::HoldHistory(_) => &[],
         }
     }
 }

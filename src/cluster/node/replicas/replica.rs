@@ -28,7 +28,7 @@ use crate::shard::merge_command::{MergeOutcome, MergeStep};
 use crate::shard::read::Scope;
 use crate::shard::{ReadAt, ReadError, ShardReader};
 use crate::types::request::{Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer, WriteOutcome};
-use crate::types::shard::Epoch;
+use crate::types::shard::{Epoch, ShardDescriptor};
 use crate::types::transaction::{Step, StepOutcome};
 use crate::types::{Key, Position, RequestId, Timestamp};
 use crate::wire::request::{
@@ -232,6 +232,13 @@ impl Replica {
         let old = self.time_ago(Duration::from_millis(row.retry_window_ms / 2));
         if begins && row.undecided.history_needed() < old {
             return Err(undecided(self.group()));
+        }
+        let held = row.holds.oldest(self.time_ago(Duration::ZERO));
+        if begins && held < self.time_ago(Duration::from_millis(row.hold_ms())) {
+            return Err(Error::unavailable(
+                self.group().id(),
+                "it keeps its history for a backup; retry afterwards",
+            ));
         }
         let outcome = |answer| if let Answer::Merge(outcome) = answer { Some(outcome) } else { None };
         self.change(planned, Body::Merge(step), outcome).await
@@ -472,6 +479,21 @@ impl Replica {
         match self.readable().await? {
             readable if readable.last >= at_least => Ok(readable),
             _ => Err(Error::unavailable(self.group().id(), "its range or its leader has changed")),
+        }
+    }
+
+    /// Keeps the history from a timestamp on for [`hold_ms`](crate::shard::Row::hold_ms), if this replica is the leader.
+    /// Cancel-safe.
+    pub async fn hold_history(&self, from: Timestamp) -> Result<ShardDescriptor> {
+        let before = self.reader().row();
+        self.change(before.descriptor.epoch, Body::HoldHistory(from), |_no_writes| Some(())).await?;
+        let row = self.reader().row();
+        // A frozen shard ignores the command.
+        let is_applied =
+            row.holds.oldest(row.last_timestamp) <= from && row.last_timestamp > before.last_timestamp;
+        match is_applied && row.frozen().is_none() {
+            true => Ok(row.descriptor.clone()),
+            false => Err(Error::unavailable(self.group().id(), "its range or its leader has changed")),
         }
     }
 

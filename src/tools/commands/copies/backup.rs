@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::backup::catalog::Folder;
 use crate::backup::chain::{Backup, Chain};
-use crate::backup::copier::{Copied, Copier, Node, rate_needed, time_limit};
+use crate::backup::copier::{Copied, Copier, Node};
 use crate::backup::manifest::{
     FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL, Outside,
 };
@@ -109,12 +109,11 @@ end of its last round.
 For s3://BUCKET/PATH, the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN and
 AWS_REGION have their usual meaning. AWS_ENDPOINT_URL is the address of a storage other than AWS.
 
-Shards keep replaced values for 10 minutes, so the backup must end in that time. The command refuses
-to start if --rate is too low for that.
+Shards keep the values that are replaced during the backup, which needs disk space.
 
 With --incremental, the backup continues the last ones of the same keys. It has all versions that
-were made since then, so that every moment in between can be restored. Where that is more than 9
-minutes ago, it is a full copy again.
+were made since then, so that every moment in between can be restored. If the last one began more
+than 9 minutes ago and ended more than 4 minutes ago, it can be a full copy again.
 
 Exits with 0 if the backup is complete. Exits with 6 if it was written, but lacks something: for
 example, a shard without a majority is copied as far as a replica has it, and is listed.
@@ -255,7 +254,6 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     };
     let rate = args.rate.0.saturating_mul(nodes.len() as u64);
     let bytes_expected = defined.as_ref().ok().map(|defined| defined.bytes).filter(|_| previous.is_none());
-    check_rate(&survey, bytes_expected.unwrap_or_default(), rate, nodes.len())?;
 
     let random = context.environment.ids().next().0;
     let random = u32::from_be_bytes(random[12..].try_into().expect("four bytes were sliced"));
@@ -277,10 +275,7 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
         store: &store,
         folder: (cluster.to_string(), name.clone()),
         throttle,
-        bytes_expected,
         report: &report,
-        started,
-        bytes: 0.into(),
         last_file: 0.into(),
     };
     let copied = copier.copy(&range).await;
@@ -462,21 +457,6 @@ async fn definitions_of(admin: &Admin, range: &KeyRange) -> crate::error::Result
     let shards = overview.shards.iter().filter(|shard| shard.shard.range.overlaps(range));
     let bytes = shards.filter_map(|shard| Some(shard.report.as_ref()?.size.bytes)).sum();
     Ok(Defined { calls: definitions::encode(keyspaces, overview), bytes })
-}
-
-/// Refuses a backup that cannot end before the values that it reads are removed.
-fn check_rate(survey: &Survey, bytes: u64, rate: u64, nodes: usize) -> Result<(), Failure> {
-    let needed = rate_needed(bytes, time_limit(survey.history_ms));
-    if needed <= rate {
-        return Ok(());
-    }
-    let each = (needed / nodes as u64).div_ceil(1 << 20);
-    Err(Failure::bad_input(format!(
-        "the shards have {}, which must be read in {} s; nothing was written; use --rate {each}MiB, or back up one \
-         --prefix at a time",
-        HumanBytes(bytes),
-        time_limit(survey.history_ms).as_secs()
-    )))
 }
 
 fn print_created(name: &str, manifest: &Manifest, took: Duration, context: &Context) -> Result<(), Failure> {

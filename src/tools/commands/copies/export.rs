@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use futures::stream;
 use futures::stream::StreamExt;
+use futures::{FutureExt, stream};
 
+use crate::backup::hold::Hold;
 use crate::client::kv::{ReadOptions, ScanOptions};
+use crate::client::snapshot::first_key;
 use crate::commands::common::consistency::Moment;
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::{Failure, Retry};
@@ -53,9 +55,9 @@ After an error, the command exits with 1 or 2 and prints the command that contin
 
 Each shard is read as of one moment, but different shards at different moments. With --at now, all
 shards are read at one timestamp, which is printed. It includes every write that was acknowledged
-before. With --at TIMESTAMP, the same data is exported again. Shards keep replaced values for 10
-minutes, so the export must end in that time. A standby is read at the end of its last round, unless
---follower is given or --at names another time.
+before. With --at TIMESTAMP, the same data is exported again. The timestamp must be within the last
+10 minutes when the export begins. A standby is read at the end of its last round, unless --follower
+is given or --at names another time.
 
 Example:
   quorate export all.jsonl --keyspaces
@@ -138,7 +140,14 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
         None => {}
     }
     let mut progress = Progress::start(&context.environment, "exported", None);
+    let hold = maybe_hold(&args, &range, context).await?;
     let copying = copy(&args, &scope, range.clone(), &mut target, &mut progress, context);
+    let copying = async {
+        match hold {
+            Some(hold) => hold.during(copying.map(Ok)).await?,
+            None => copying.await,
+        }
+    };
     let result = until_interrupted(copying).await;
     progress.clear();
     match result {
@@ -161,6 +170,17 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
             Err(Failure { message: failure.message.map(|message| format!("{message}; {next}")), ..failure })
         }
     }
+}
+
+/// The history that an export at one timestamp needs.
+async fn maybe_hold(args: &ExportArgs, range: &KeyRange, context: &Context) -> Result<Option<Hold>, Failure> {
+    let Some(at) = args.timestamp().filter(|_| !range.is_empty()) else {
+        return Ok(None);
+    };
+    let snapshots = context.snapshots()?;
+    // One shard tells the time and the length of the history. If it does not answer, the export reports that.
+    let survey = snapshots.survey_known(&KeyRange::of_key(&first_key(range)), &[]).await.ok();
+    Ok(survey.map(|survey| Hold::new(snapshots, &survey, range.clone(), at)))
 }
 
 /// The timestamp for an export of a standby, at which all writes of its source are whole.

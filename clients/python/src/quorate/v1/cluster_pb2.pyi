@@ -219,6 +219,22 @@ class RaiseTimestampResponse(_message.Message):
     clock_ms: int
     def __init__(self, shard: _Optional[_Union[ShardDescriptor, _Mapping]] = ..., last_timestamp: _Optional[int] = ..., oldest_timestamp: _Optional[int] = ..., history_ms: _Optional[int] = ..., clock_ms: _Optional[int] = ...) -> None: ...
 
+class HoldHistoryRequest(_message.Message):
+    __slots__ = ("key", "oldest_timestamp", "cluster_id")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    oldest_timestamp: int
+    cluster_id: bytes
+    def __init__(self, key: _Optional[bytes] = ..., oldest_timestamp: _Optional[int] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
+
+class HoldHistoryResponse(_message.Message):
+    __slots__ = ("shard",)
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    shard: ShardDescriptor
+    def __init__(self, shard: _Optional[_Union[ShardDescriptor, _Mapping]] = ...) -> None: ...
+
 class ReadChangesRequest(_message.Message):
     __slots__ = ("range", "after", "up_to", "below", "cluster_id")
     RANGE_FIELD_NUMBER: _ClassVar[int]

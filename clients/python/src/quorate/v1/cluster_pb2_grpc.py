@@ -45,6 +45,11 @@ class ClusterStub(object):
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.RaiseTimestampRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_cluster__pb2.RaiseTimestampResponse.FromString,
                 )
+        self.HoldHistory = channel.unary_unary(
+                '/quorate.v1.Cluster/HoldHistory',
+                request_serializer=quorate_dot_v1_dot_cluster__pb2.HoldHistoryRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_cluster__pb2.HoldHistoryResponse.FromString,
+                )
         self.ReadChanges = channel.unary_unary(
                 '/quorate.v1.Cluster/ReadChanges',
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.ReadChangesRequest.SerializeToString,
@@ -111,6 +116,15 @@ class ClusterServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def HoldHistory(self, request, context):
+        """Makes the shard with a key keep its history from a timestamp on, or all that is left of it, for half of the usual
+        history: 5 minutes. Repeat the call to keep it longer. A split keeps the hold in both shards, and a shard with a hold
+        of more than 5 minutes ago does not merge. Safe to retry. NO_SPACE if disks are low.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReadChanges(self, request, context):
         """Returns all versions of some keys that were made in a span of time, deletions too, one page after the other. Any
         replica of the shard answers that has reached the end of the span: see RaiseTimestamp. INVALID_ARGUMENT if the shard
@@ -161,6 +175,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.RaiseTimestamp,
                     request_deserializer=quorate_dot_v1_dot_cluster__pb2.RaiseTimestampRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_cluster__pb2.RaiseTimestampResponse.SerializeToString,
+            ),
+            'HoldHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.HoldHistory,
+                    request_deserializer=quorate_dot_v1_dot_cluster__pb2.HoldHistoryRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_cluster__pb2.HoldHistoryResponse.SerializeToString,
             ),
             'ReadChanges': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadChanges,
@@ -282,6 +301,23 @@ class Cluster(object):
         return grpc.experimental.unary_unary(request, target, '/quorate.v1.Cluster/RaiseTimestamp',
             quorate_dot_v1_dot_cluster__pb2.RaiseTimestampRequest.SerializeToString,
             quorate_dot_v1_dot_cluster__pb2.RaiseTimestampResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def HoldHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorate.v1.Cluster/HoldHistory',
+            quorate_dot_v1_dot_cluster__pb2.HoldHistoryRequest.SerializeToString,
+            quorate_dot_v1_dot_cluster__pb2.HoldHistoryResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -1,0 +1,71 @@
+//! Makes shards keep their history while a backup, an export or a round of a standby reads it.
+//!
+//! Most readers end long before their timestamp leaves the usual history. They send no request for a hold.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::client::Snapshots;
+use crate::client::snapshot::Survey;
+use crate::error::{Error, Result};
+use crate::types::{KeyRange, Timestamp};
+
+/// The first hold begins when the timestamp has this part (1/n) of the age of the usual history.
+const FIRST_PART: u64 = 4;
+/// A hold lasts for half of the usual history, and is renewed after this part (1/n) of it.
+const RENEWAL_PART: u64 = 10;
+
+/// The history that a reader needs.
+pub struct Hold {
+    snapshots: Snapshots,
+    range: KeyRange,
+    from: Timestamp,
+    /// The time until the first request.
+    wait: Duration,
+    interval: Duration,
+}
+
+impl Hold {
+    /// For the history of a range from a timestamp on. The survey must be recent.
+    pub fn new(snapshots: Snapshots, survey: &Survey, range: KeyRange, from: Timestamp) -> Hold {
+        let now_ms = survey.shards.iter().map(|shard| shard.clock_ms.max(shard.last.wall_ms())).max();
+        let age_ms = now_ms.unwrap_or_default().saturating_sub(from.wall_ms());
+        let wait = Duration::from_millis((survey.history_ms / FIRST_PART).saturating_sub(age_ms));
+        let interval = Duration::from_millis(survey.history_ms / RENEWAL_PART);
+        Hold { snapshots, range, from, wait, interval }
+    }
+
+    /// Holds the history until `reader` ends. The reader continues if shards refuse that: it may end in time, and shards
+    /// refuse reads of a history that they have lost. Cancel-safe if `reader` is.
+    pub async fn during<T>(mut self, reader: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut refusal = None;
+        // Before the reader: its first request can raise the floor of a shard without recent writes.
+        if self.wait.is_zero() {
+            refusal = self.renew().await;
+        }
+        let renewals = async {
+            loop {
+                sleep(self.wait).await;
+                refusal = self.renew().await.or(refusal.take());
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = reader => result,
+            never = renewals => never,
+        };
+        match (result, refusal) {
+            (Err(Error::Invalid { field, reason }), Some(refusal)) => Err(Error::Invalid {
+                field,
+                reason: format!("{reason}; shards did not keep them longer: {refusal}"),
+            }),
+            (result, _) => result,
+        }
+    }
+
+    async fn renew(&mut self) -> Option<Error> {
+        self.wait = self.interval;
+        self.snapshots.hold_history(&self.range, self.from).await.err()
+    }
+}
