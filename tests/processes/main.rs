@@ -19,6 +19,7 @@ mod docs;
 mod engines;
 mod etcd;
 mod etcd_json;
+mod etcd_kubernetes;
 mod etcd_locks;
 #[allow(unreachable_pub)]
 mod example;

@@ -174,6 +174,7 @@ fn an_invalid_value_is_rejected_with_its_key() {
     assert_rejected("--join nowhere", &["join: ", "is not host:port"]);
     assert_rejected("--log-format xml", &["log_format: "]);
     assert_rejected("--etcd-domain etcd.test:2379", &["etcd_domain", "must be a domain name"]);
+    assert_rejected("--etcd-version v3.6", &["etcd_version", "such as 3.6.5"]);
     let error = load("--cache-bytes many").unwrap_err().to_string();
     assert!(!error.contains("src/"), "{error}");
 }

@@ -82,19 +82,33 @@ impl FairUse {
         if id == Origin::NODE || !request.wait().is_zero() {
             return Ok(None);
         }
-        let (operations, wait_max) = (operations(request), WAIT_MAX.min(call.deadline / 2));
-        let mut wait = self.take_place(id, operations, wait_max)?;
-        let admitted = Admitted(self, id);
         // The node that has forwarded a request has applied the limit of its user.
-        if let Some(user) = subject.user.as_ref().filter(|_| !call.forwarded) {
+        let limited = Some(subject).filter(|_| !call.forwarded);
+        let (admitted, waited) =
+            self.wait_for_turn((id, limited), operations(request), call.deadline).await?;
+        call.deadline -= waited;
+        Ok(Some(admitted))
+    }
+
+    /// Waits for the turn of a caller, and for that of its user if there is a subject. Returns the time waited too.
+    /// Cancel-safe.
+    pub(crate) async fn wait_for_turn(
+        &self,
+        (caller, subject): (Origin, Option<&Subject>),
+        operations: usize,
+        deadline: Duration,
+    ) -> Result<(Admitted<'_>, Duration)> {
+        let wait_max = WAIT_MAX.min(deadline / 2);
+        let mut wait = self.take_place(caller, operations, wait_max)?;
+        let admitted = Admitted(self, caller);
+        if let Some(user) = subject.and_then(|subject| subject.user.as_ref()) {
             metrics::user_request(user.as_str());
             wait = wait.max(self.turn(user.as_str(), operations, wait_max)?);
         }
         if !wait.is_zero() {
-            call.deadline -= wait;
             sleep(wait).await;
         }
-        Ok(Some(admitted))
+        Ok((admitted, wait))
     }
 
     /// Returns how long the request must wait in its place.
@@ -141,7 +155,7 @@ impl FairUse {
 }
 
 /// A caller is a user, or otherwise an address.
-fn origin_of(caller: &Caller, subject: &Subject) -> Origin {
+pub(crate) fn origin_of(caller: &Caller, subject: &Subject) -> Origin {
     let number = match (&subject.user, caller.address.map(|address| address.ip().to_canonical())) {
         (Some(user), _) => hash(user.as_str().as_bytes()),
         (None, Some(IpAddr::V4(address))) => !hash(&address.octets()),
@@ -149,6 +163,11 @@ fn origin_of(caller: &Caller, subject: &Subject) -> Origin {
         (None, None) => 0,
     };
     Origin(number.max(1))
+}
+
+/// The caller for all clients of a tenant. The prefix of its keyspace is no name of a user.
+pub(crate) fn origin_of_tenant(prefix: &[u8]) -> Origin {
+    Origin(hash(prefix).max(1))
 }
 
 /// Each key that a request names is one operation, and so is a range.

@@ -45,6 +45,8 @@ struct Inner {
     clock: Clock,
     /// The URL at which clients reach the keyspace `etcd`.
     url: String,
+    /// The release of etcd that the node reports.
+    version: String,
     /// The domain below which the name of a host chooses a keyspace.
     domain: Option<String>,
     passwords: Arc<Passwords>,
@@ -52,9 +54,15 @@ struct Inner {
 
 impl EtcdApis {
     /// Creates the APIs of a node, which clients reach at `url` and below `domain`.
-    pub fn new(host: HostCell, clock: Clock, url: String, domain: Option<String>) -> EtcdApis {
+    pub fn new(
+        host: HostCell,
+        clock: Clock,
+        url: String,
+        domain: Option<String>,
+        version: String,
+    ) -> EtcdApis {
         let domain = domain.map(|domain| domain.to_ascii_lowercase());
-        EtcdApis(Arc::new(Inner { host, clock, url, domain, passwords: Arc::default() }))
+        EtcdApis(Arc::new(Inner { host, clock, url, version, domain, passwords: Arc::default() }))
     }
 
     /// A new API for a keyspace. It knows nothing of what another one has told clients.
@@ -65,7 +73,7 @@ impl EtcdApis {
             Some(_) | None => inner.url.clone(),
         };
         let keys = StoredKeys::new(inner.host.clone(), inner.clock.clone(), keyspace);
-        EtcdApi::new(keys, url, Arc::clone(&inner.passwords))
+        EtcdApi::new(keys, url, inner.version.clone(), Arc::clone(&inner.passwords))
     }
 
     /// Whether the node is ready.

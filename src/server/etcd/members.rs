@@ -15,8 +15,6 @@ use crate::types::{NodeId, Value};
 use crate::wire::proto::etcd::{Member, ResponseHeader, StatusResponse};
 use quorate_api::etcd::names;
 
-/// The release of etcd whose API this is. Clients choose features by it.
-pub(crate) const ETCD_VERSION: &str = "3.5.13";
 /// How long a health check waits for a leader.
 const HEALTH_MAX: Duration = Duration::from_secs(2);
 const PUBLISH_MAX: Duration = Duration::from_secs(5);
@@ -101,6 +99,11 @@ impl EtcdApi {
         self.host().is_ok_and(|host| host.fair_use.full_keyspaces().iter().any(is_own))
     }
 
+    /// The release of etcd that the node reports. Clients choose features by it.
+    pub(crate) fn version(&self) -> &str {
+        &self.0.version
+    }
+
     /// Whether this node is ready.
     pub(crate) fn is_ready(&self) -> bool {
         self.host().is_ok_and(|host| host.readiness.is_ready())
@@ -147,7 +150,7 @@ impl EtcdApi {
         let header = ResponseHeader { revision: head.revision, ..Default::default() };
         Ok(StatusResponse {
             header: self.header(Some(header)),
-            version: ETCD_VERSION.to_owned(),
+            version: self.version().to_owned(),
             db_size: bytes,
             leader: leader.map_or(0, |leader| leader.node.0),
             raft_index: last,

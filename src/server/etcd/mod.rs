@@ -29,6 +29,7 @@
 mod counting;
 mod keys;
 mod feed;
+mod leader_checks;
 mod long_requests;
 mod members;
 mod range;
@@ -47,12 +48,14 @@ use tokio::time::Instant;
 
 use crate::access::passwords::{Passwords, refused};
 use crate::access::{audit, rights};
+use crate::admission::fair_use::{Admitted, origin_of, origin_of_tenant};
 use crate::context::Context;
 use crate::env::rng::Randomness;
 use crate::error::{Error, Result};
 use crate::etcd::counting::CountedRequest;
 use crate::etcd::feed::Feed;
 use crate::etcd::keys::StoredKeys;
+use crate::etcd::leader_checks::LeaderChecks;
 use crate::host::Host;
 use crate::keys::keyspace_driver;
 use crate::node::replicas::replica::Replica;
@@ -67,7 +70,6 @@ use crate::types::rights::KeyAccess;
 use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, InternalRequest, TypedRequest};
 
 pub use apis::EtcdApis;
-pub(crate) use members::ETCD_VERSION;
 pub(crate) use watch::{StreamEnd, WatchStream};
 pub use writers::Writers;
 
@@ -82,17 +84,19 @@ struct Inner {
     keys: StoredKeys,
     /// The URL at which clients reach this API.
     url: String,
+    version: String,
     /// The newest revision in any answer of this node. An answer that may be outdated is not older.
     told: AtomicI64,
     feed: Arc<Feed>,
+    leader: LeaderChecks,
     /// For all keyspaces of the node.
     passwords: Arc<Passwords>,
 }
 
 impl EtcdApi {
-    fn new(keys: StoredKeys, url: String, passwords: Arc<Passwords>) -> EtcdApi {
-        let (told, feed) = (AtomicI64::new(0), Arc::default());
-        EtcdApi(Arc::new(Inner { keys, url, told, feed, passwords }))
+    fn new(keys: StoredKeys, url: String, version: String, passwords: Arc<Passwords>) -> EtcdApi {
+        let (told, feed, leader) = (AtomicI64::new(0), Arc::default(), LeaderChecks::default());
+        EtcdApi(Arc::new(Inner { keys, url, version, told, feed, leader, passwords }))
     }
 
     fn feed(&self) -> Arc<Feed> {
@@ -146,6 +150,23 @@ impl EtcdApi {
         let checked = checked.await;
         audit::refusal(caller, RequestKind::Control, &checked);
         checked
+    }
+
+    /// Waits for the turn of a request. All clients of a tenant are one caller. Cancel-safe.
+    pub(super) async fn admit(
+        &self,
+        caller: &Caller,
+        operations: usize,
+        until: Instant,
+    ) -> Result<Admitted<'_>> {
+        let host = self.host()?;
+        let subject = host.access.subject(&caller.credentials)?;
+        let origin = match self.is_of_tenant() {
+            true => origin_of_tenant(&self.0.keys.keyspace().prefix),
+            false => origin_of(caller, &subject),
+        };
+        let left = until.saturating_duration_since(Instant::now());
+        Ok(host.fair_use.wait_for_turn((origin, Some(&subject)), operations, left).await?.0)
     }
 
     /// When a request with this deadline ends.

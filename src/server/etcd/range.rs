@@ -9,7 +9,8 @@ use crate::etcd::EtcdApi;
 use crate::etcd::counting::CountedRequest;
 use crate::telemetry::metrics::RequestKind;
 use crate::types::request::{KeyValue as StoredValue, ReadKind};
-use crate::types::{KeyRange, Timestamp};
+use crate::types::{KeyRange, Timestamp, Value};
+use crate::wire::proto::etcd::range_request::SortTarget;
 use crate::wire::proto::etcd::{
     HashKvResponse, KeyValue, LeaseStatus, RangeRequest, RangeResponse, ResponseHeader,
 };
@@ -24,6 +25,8 @@ const PAGE_BYTES_MAX: u32 = 2 * 1024 * 1024;
 const COUNTED_PER_PAGE: u32 = 10_000;
 /// Longest answer. A longer one is refused before it takes the memory of the node.
 const ANSWER_BYTES_MAX: usize = 512 * 1024 * 1024;
+/// An answer to a request with a limit ends after this many bytes. The client continues as after the limit.
+const LIMITED_ANSWER_BYTES: usize = 32 * 1024 * 1024;
 /// How long one page may take. As in etcd, a long list may take longer than any other request.
 const PAGE_MAX: Duration = super::REQUEST_MAX;
 /// Attempts to read a snapshot before its history is collected.
@@ -146,36 +149,43 @@ impl EtcdApi {
 
     async fn read(&self, request: &RangeRequest, revision: i64, as_of: Timestamp) -> Result<RangeResponse> {
         let range = names::records(&names::requested_range(&request.key, &request.range_end));
-        let keys_max = match needed(request) {
-            Needed::Nothing => 0,
-            Needed::First(keys) => keys,
-            Needed::Everything => usize::MAX,
-        };
-        let (kvs, rest) = self.records(range, as_of, keys_max).await?;
-        let more = match rest {
+        let (kvs, rest) = self.records(request, range, as_of).await?;
+        let unread = match rest {
             Some(rest) => self.count(rest, as_of).await?,
             None => 0,
         };
-        let count = kvs.len() as i64 + more;
-        Ok(respond(request, kvs, count, revision))
+        let count = kvs.len() as i64 + unread;
+        let response = respond(request, kvs, count, revision);
+        Ok(RangeResponse { more: response.more || (unread > 0 && !request.count_only), ..response })
     }
 
-    /// The first records of a stored range, and the rest of it.
+    /// The records that a request needs from a stored range, and the rest of that.
     async fn records(
         &self,
+        request: &RangeRequest,
         range: KeyRange,
         as_of: Timestamp,
-        keys_max: usize,
     ) -> Result<(Vec<KeyValue>, Option<KeyRange>)> {
+        let (keys_max, bytes_enough) = match needed(request) {
+            Needed::Nothing => (0, 0),
+            Needed::First(keys) if request.sort_target() == SortTarget::Key => (keys, LIMITED_ANSWER_BYTES),
+            Needed::First(keys) => (keys, usize::MAX),
+            Needed::Everything => (usize::MAX, usize::MAX),
+        };
+        let needs_values = !request.keys_only || request.sort_target() == SortTarget::Value;
         let (mut kvs, mut bytes) = (Vec::new(), 0);
         let mut left = Some(range).filter(|range| !range.is_empty());
-        while let Some(range) = left.take_if(|_| kvs.len() < keys_max) {
+        while let Some(range) = left.take_if(|_| kvs.len() < keys_max && bytes < bytes_enough) {
             let keys = (keys_max - kvs.len()).min(PAGE_KEYS_MAX) as u32;
             let scan = scan(range, keys, PAGE_BYTES_MAX, Some(as_of));
             let page = self.page(scan, Instant::now() + PAGE_MAX).await?;
             for item in page.items {
-                bytes += item.key.len() + item.versioned.value.len();
-                let record: Record = decoded("a record", &item.versioned.value)?;
+                // The revisions of a key are stored with its value.
+                let mut record: Record = decoded("a record", &item.versioned.value)?;
+                if !needs_values {
+                    record.value = Value::new();
+                }
+                bytes += size_of::<KeyValue>() + item.key.len() + record.value.len();
                 kvs.extend(names::user_key(&item.key).map(|key| record.into_message(key)));
             }
             if bytes > ANSWER_BYTES_MAX {

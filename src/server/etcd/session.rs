@@ -22,7 +22,7 @@ use crate::etcd::long_requests::LongRequests;
 use crate::etcd::state::AppliedState;
 use crate::etcd_jobs::Job;
 use crate::raft::Leadership;
-use crate::types::request::{Write, WriteAnswer};
+use crate::types::request::{Versioned, Write, WriteAnswer};
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::proto::etcd::{CompactionRequest, LeaseRevokeRequest};
 use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, EtcdResponse};
@@ -41,6 +41,9 @@ const HISTORY_MAX: i64 = 300_000;
 const HISTORY_KEPT: i64 = 250_000;
 /// Revisions after which this is checked.
 const HISTORY_CHECK_INTERVAL: i64 = 1_000;
+/// After a compaction by a client, the next one is left to that client for so long. Kubernetes compacts every 5 minutes, and
+/// fails if the revision is compacted already.
+const CLIENT_COMPACTS_MS: u64 = 30 * 60 * 1_000;
 
 /// The state of a session.
 pub(super) struct Session {
@@ -58,6 +61,8 @@ pub(super) struct Session {
     writes: u64,
     leases: LeaseTimes,
     is_ticking: bool,
+    /// The revision of the last compaction that this session has begun by itself.
+    own_compaction: Option<i64>,
     waiting: VecDeque<Job>,
     long_requests: LongRequests,
     in_flight: FuturesOrdered<BoxFuture<'static, (Pending, Outcome)>>,
@@ -108,6 +113,7 @@ impl Session {
             writes: 0,
             leases,
             is_ticking: false,
+            own_compaction: None,
             waiting: VecDeque::new(),
             long_requests: LongRequests::default(),
             in_flight: FuturesOrdered::new(),
@@ -390,11 +396,22 @@ impl Session {
     fn limit_history(&mut self) {
         let oldest = self.revision - HISTORY_MAX;
         let is_due = oldest > 0 && self.revision % HISTORY_CHECK_INTERVAL == 0;
-        if is_due && matches!(self.state.versioned(&names::revision(oldest)), Ok(Some(_))) {
-            let revision = self.revision - HISTORY_KEPT;
+        if is_due
+            && matches!(self.state.versioned(&names::revision(oldest)), Ok(Some(_)))
+            && !self.may_client_compact()
+        {
+            let revision = *self.own_compaction.insert(self.revision - HISTORY_KEPT);
             let compact = EtcdCommand::Compact(CompactionRequest { revision, physical: false });
             self.waiting.push_back(Job::own(self.keys.new_id(), compact, later()));
         }
+    }
+
+    /// Whether a client has compacted recently, or has had no time for its first compaction. A compaction of an earlier
+    /// session counts as one of a client.
+    fn may_client_compact(&self) -> bool {
+        let stored = |key| self.state.versioned(&key).ok().flatten();
+        let last = stored(names::compacted()).or_else(|| stored(names::revision(1)));
+        last.is_some_and(|last| is_recent_and_of_client(&last, self.own_compaction, self.keys.now_ms()))
     }
 
     /// Evaluates a request again in the next session, unless it can never succeed.
@@ -435,6 +452,11 @@ impl Session {
         let jobs = self.waiting.into_iter().chain(self.long_requests.into_jobs()).chain(later);
         jobs.filter(Job::is_of_client).collect()
     }
+}
+
+fn is_recent_and_of_client(compaction: &Versioned, own: Option<i64>, now_ms: u64) -> bool {
+    let is_own = own.is_some_and(|own| compaction.value == names::encode(&own));
+    !is_own && now_ms.saturating_sub(compaction.version.wall_ms()) < CLIENT_COMPACTS_MS
 }
 
 /// Returns when the replica does not lead in this term any more. Cancel-safe.
@@ -525,6 +547,15 @@ mod tests {
             let response = EtcdResponse::LeaseRevoke(LeaseRevokeResponse::default());
             session.carry_out(job, Evaluated { response, changes, rest: None }).await;
         }
+    }
+
+    #[test]
+    fn the_history_is_left_to_a_client_while_it_compacts() {
+        let compaction = Versioned { value: names::encode(&7_i64), version: Timestamp::from_wall(1_000) };
+        assert!(is_recent_and_of_client(&compaction, None, CLIENT_COMPACTS_MS));
+        assert!(is_recent_and_of_client(&compaction, Some(6), CLIENT_COMPACTS_MS));
+        assert!(!is_recent_and_of_client(&compaction, Some(7), 1_000));
+        assert!(!is_recent_and_of_client(&compaction, None, 1_000 + CLIENT_COMPACTS_MS));
     }
 
     /// A split of the shard closes the queue.

@@ -10,9 +10,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::error::{Error, Result};
-use crate::etcd::EtcdApi;
 use crate::etcd::feed::{Deleted, Feed, Revision, Subscription};
 use crate::etcd::range::{Head, scan};
+use crate::etcd::{EtcdApi, leader_checks};
 use crate::telemetry::traffic::OpenWatches;
 use crate::types::request::ReadKind;
 use crate::types::{KeyRange, Timestamp};
@@ -28,8 +28,7 @@ const WATCHES_MAX: usize = 10_000;
 const RECORDS_AT_ONCE: usize = 16;
 const READ_MAX: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a stream that requires a leader checks that there is one, and how long it does without.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a stream that requires a leader does without one.
 const NO_LEADER_MAX: Duration = Duration::from_secs(3);
 /// Pause before events are read again after an error.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -102,7 +101,7 @@ impl WatchStream {
     pub(crate) async fn run(mut self, mut requests: impl Stream<Item = WatchRequest> + Unpin) -> StreamEnd {
         let responses = self.responses.clone();
         let mut progress_ticks = ticks(PROGRESS_INTERVAL).await;
-        let mut leader_ticks = ticks(LEADER_CHECK_INTERVAL).await;
+        let mut leader_ticks = ticks(leader_checks::INTERVAL).await;
         let mut counted = OpenWatches::new(0);
         loop {
             counted.set(self.watches.len());
@@ -302,8 +301,10 @@ impl WatchStream {
             Change::Put(_) => Some(self.put_record(change, revision).await?),
             Change::Delete(_) => None,
         };
-        let previous = match previous {
-            true => self.record_before(key, revision.timestamp).await?,
+        let is_new = current.as_ref().is_some_and(|current| current.version == 1);
+        // If the record before is gone, the watch ends: the client would take the key for a new one.
+        let previous = match previous && !is_new {
+            true => self.record(key, Some(Timestamp(revision.timestamp.0 - 1))).await?.0,
             false => None,
         };
         Ok(event(revision.number, change, current, previous))
@@ -323,15 +324,6 @@ impl WatchStream {
         }
         let (found, _) = self.record(change.key(), Some(oldest.min(as_of))).await?;
         found.filter(is_it).ok_or(Missing::Compacted)
-    }
-
-    /// The record before a change; `None` if it is gone.
-    async fn record_before(&self, key: &[u8], change: Timestamp) -> Result<Option<KeyValue>, Missing> {
-        match self.record(key, Some(Timestamp(change.0 - 1))).await {
-            Ok((found, _)) => Ok(found),
-            Err(Missing::Compacted) => Ok(None),
-            Err(error) => Err(error),
-        }
     }
 
     /// A record, and the timestamp at which it was read.
@@ -402,9 +394,8 @@ impl WatchStream {
         if !self.needs_leader {
             return Ok(());
         }
-        if let Ok(Ok(_)) = timeout(LEADER_CHECK_INTERVAL, self.api.head(false)).await {
-            self.leader_seen = Instant::now();
-        }
+        let checked = self.api.0.leader.last_seen(self.api.head(false)).await;
+        self.leader_seen = self.leader_seen.max(checked.unwrap_or(self.leader_seen));
         match self.leader_seen.elapsed() > NO_LEADER_MAX {
             true => Err(StreamEnd::NoLeader),
             false => Ok(()),
@@ -430,7 +421,7 @@ mod tests {
     #[tokio::test]
     async fn a_watch_from_now_waits_until_the_node_knows_a_revision() {
         // The node is not open yet, so that it cannot read.
-        let apis = EtcdApis::new(HostCell::default(), Clock::system(), String::new(), None);
+        let apis = EtcdApis::new(HostCell::default(), Clock::system(), String::new(), None, String::new());
         let api = apis.api(names::keyspace());
         let (responses, _client) = mpsc::channel(1);
         let mut stream = WatchStream::new(api.clone(), responses, false);

@@ -238,7 +238,8 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     tasks.spawn("history", |stop| history_driver::run(node.clone(), kind.name(), stop));
     if let (Some(listener), Some(url)) = (etcd, options.etcd_url()) {
         let domain = options.etcd_domain.clone();
-        let apis = EtcdApis::new(node.clone(), machine.clock.clone(), url, domain);
+        let apis =
+            EtcdApis::new(node.clone(), machine.clock.clone(), url, domain, options.etcd_version.clone());
         serve_etcd(listener, &grpc, (apis, grace), (&mut listeners, &mut tasks));
     }
     info!(cluster = %me.cluster, node = %me.node, name = options.name, clients = %addresses.0, "node started");

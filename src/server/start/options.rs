@@ -152,6 +152,10 @@ options! {
         /// acme.etcd.example.com use the keyspace acme [default: all use the keyspace etcd]
         etcd_domain: Option<String> = None, "DOMAIN";
 
+        /// Release of etcd that the etcd API reports, for clients such as kubeadm that require a newer one. It changes
+        /// nothing else
+        etcd_version: String = "3.5.24".into(), "VERSION";
+
         /// Use TLS on all ports, with tls.crt, tls.key and ca.crt in this directory; see `quorate cert`. The files are
         /// read again when they change
         tls_dir: Option<PathBuf> = None, "DIR";
@@ -357,6 +361,13 @@ impl Options {
         if let Some(domain) = self.etcd_domain.as_ref().filter(|domain| !is_domain(domain)) {
             return rejected("etcd_domain", domain, "must be a domain name such as etcd.example.com");
         }
+        if !is_etcd_version(&self.etcd_version) {
+            return rejected(
+                "etcd_version",
+                &self.etcd_version,
+                "must be a release of etcd 3, such as 3.6.5",
+            );
+        }
         let advertised = [
             ("advertise_client", "listen_client", &self.advertise_client, Some(self.client_address())),
             ("advertise_node", "listen_node", &self.advertise_node, Some(self.node_address())),
@@ -455,6 +466,12 @@ fn check_name(key: &'static str, name: &str) -> Result<(), OptionError> {
 fn is_domain(text: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
     text.len() <= 253 && text.split('.').all(|part| !part.is_empty() && part.chars().all(is_allowed))
+}
+
+fn is_etcd_version(text: &str) -> bool {
+    let is_number = |part: &str| part.parse::<u16>().is_ok_and(|number| number.to_string() == part);
+    let numbers = text.strip_prefix("3.").and_then(|rest| rest.split_once('.'));
+    numbers.is_some_and(|(minor, patch)| is_number(minor) && is_number(patch))
 }
 
 /// Checks the form `host:port`. Port 0 means that the operating system chooses a port.

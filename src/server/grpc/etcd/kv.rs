@@ -2,7 +2,6 @@
 
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::grpc::endpoint::deadline_of;
 use crate::grpc::etcd::{EtcdService, refused};
 use crate::wire::convert::etcd::{error_status, refusal_status};
 use crate::wire::proto::etcd::kv_server::Kv;
@@ -17,7 +16,7 @@ use quorate_api::etcd::check;
 impl Kv for EtcdService {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         self.may_read(&request)?;
-        let until = self.api.until(deadline_of(request.metadata()));
+        let (_place, until) = self.admit(&request, 1).await?;
         let read = self.api.range(request.get_ref(), until).await;
         let response = read.map_err(|error| error_status(&error))?.map_err(refusal_status)?;
         let header = self.api.header(response.header);

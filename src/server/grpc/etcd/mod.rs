@@ -21,21 +21,22 @@ use std::sync::Arc;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
+use crate::admission::fair_use::Admitted;
 use crate::error::Result;
 use crate::etcd::{EtcdApi, EtcdApis};
 use crate::grpc::accept::Limit;
-use crate::grpc::endpoint::{OVERLOADED_RETRY, caller_of, deadline_of, overloaded};
+use crate::grpc::endpoint::{caller_of, deadline_of};
 use crate::grpc::etcd::pages::add_pages;
 use crate::grpc::etcd::pages::json::add_json;
 use crate::grpc::request_budget::RequestBudget;
-use crate::grpc::{GrpcServer, HEALTH_NAMES, REQUESTS_IN_WORK_MAX, Stop, follow_readiness, serve, server};
+use crate::grpc::{GrpcServer, HEALTH_NAMES, Stop, follow_readiness, serve, server};
 use crate::telemetry::metrics::Port;
 use crate::types::caller::Caller;
 use crate::types::rights::KeyAccess;
@@ -68,7 +69,6 @@ impl GrpcServer {
     pub async fn serve_etcd(&self, listener: TcpListener, apis: EtcdApis, stop: Stop) -> Result<()> {
         let services = Services {
             node: self.service.clone(),
-            in_work: Arc::new(Semaphore::new(REQUESTS_IN_WORK_MAX)),
             budget: RequestBudget::of_clients(self.request_bytes),
             public_budget: RequestBudget::of_health(),
             health: HealthReporter::new(),
@@ -93,7 +93,6 @@ impl GrpcServer {
 struct Services {
     /// Checks callers.
     node: Arc<dyn Service>,
-    in_work: Arc<Semaphore>,
     budget: RequestBudget,
     /// For calls that need no credentials.
     public_budget: RequestBudget,
@@ -114,7 +113,7 @@ async fn forget_health(mut health: HealthReporter, closing: CancellationToken) -
 impl Services {
     /// The services and pages of one keyspace.
     fn of_keyspace(&self, api: EtcdApi) -> Routes {
-        let service = EtcdService { api, in_work: self.in_work.clone(), closing: self.closing.clone() };
+        let service = EtcdService { api, closing: self.closing.clone() };
         let (calls, budget) = (Calls::default(), &self.budget);
         let kv = KvServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let health = HealthServer::new(HealthService::from_health_reporter(self.health.clone()));
@@ -138,7 +137,6 @@ impl Services {
 #[derive(Clone)]
 pub(super) struct EtcdService {
     api: EtcdApi,
-    in_work: Arc<Semaphore>,
     /// Ends the watches when the node stops.
     closing: CancellationToken,
 }
@@ -184,11 +182,27 @@ impl EtcdService {
         if may_write(&command.request) {
             self.check(&caller_of(request), KeyAccess::Write)?;
         }
-        let Ok(_in_work) = self.in_work.try_acquire() else {
-            return Err(error_status(&overloaded("requests in progress", OVERLOADED_RETRY)));
-        };
-        let until = self.api.until(deadline_of(request.metadata()));
+        let (_place, until) = self.admit(request, operations(&command.request)).await?;
         answered(self.api.command(command, until).await)
+    }
+
+    /// Waits for the turn of a request. Returns its place among the requests in progress, and when it ends.
+    async fn admit<T>(
+        &self,
+        request: &Request<T>,
+        operations: usize,
+    ) -> Result<(Admitted<'_>, Instant), Status> {
+        let (caller, until) = (caller_of(request), self.api.until(deadline_of(request.metadata())));
+        let place = self.api.admit(&caller, operations, until).await;
+        Ok((place.map_err(|error| error_status(&error))?, until))
+    }
+}
+
+/// What a command counts for fair use. A transaction counts its longer branch.
+fn operations(command: &EtcdCommand) -> usize {
+    match command {
+        EtcdCommand::Txn(txn) => txn.success.len().max(txn.failure.len()).max(1),
+        _other => 1,
     }
 }
 

@@ -21,7 +21,7 @@ use futures::StreamExt;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::etcd::{ETCD_VERSION, EtcdApi};
+use crate::etcd::EtcdApi;
 use crate::grpc::accept::Peer;
 use crate::grpc::etcd::Calls;
 use crate::http::{Check, METRICS_FORMAT, admit, livez, refusal, report};
@@ -29,9 +29,6 @@ use crate::telemetry::metrics;
 use crate::types::caller::Caller;
 use crate::types::rights::KeyAccess;
 use crate::wire::request::Service;
-
-/// The first release of the same minor version, which is what clusters report.
-const CLUSTER_VERSION: &str = "3.5.0";
 
 /// The content type of a gRPC call begins with this.
 const GRPC: &str = "application/grpc";
@@ -155,7 +152,9 @@ async fn render_metrics(
     ([(CONTENT_TYPE, METRICS_FORMAT)], text.concat()).into_response()
 }
 
-async fn version() -> Response {
-    let version = json!({ "etcdserver": ETCD_VERSION, "etcdcluster": CLUSTER_VERSION });
+async fn version(State((api, _)): State<(EtcdApi, Calls)>) -> Response {
+    // Clusters report the first release of their minor version.
+    let minor = api.version().trim_end_matches(|c: char| c.is_ascii_digit());
+    let version = json!({ "etcdserver": api.version(), "etcdcluster": format!("{minor}0") });
     ([(CONTENT_TYPE, "application/json")], version.to_string()).into_response()
 }
