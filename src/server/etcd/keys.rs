@@ -19,7 +19,7 @@ use crate::types::keyspace::Keyspace;
 use crate::types::request::{
     DELETE_RANGE_KEYS_MAX, KeyValue, ReadKind, StoredValue, Write, WriteAnswer, WriteKind,
 };
-use crate::types::{Key, KeyRange, RequestId};
+use crate::types::{Key, KeyRange, RequestId, Timestamp};
 use crate::wire::request::TypedRequest;
 use crate::wire::request::{Get, KeyRequest, Page, Scan};
 use quorate_api::etcd::names;
@@ -128,10 +128,19 @@ impl StoredKeys {
 
     /// Reads the newest version of a key from the leader.
     pub(super) async fn get(&self, key: &Key, until: Instant) -> Result<Option<StoredValue>> {
+        Ok(self.get_as_of(key, until).await?.0)
+    }
+
+    /// The same, with the timestamp of the state that was read.
+    pub(super) async fn get_as_of(
+        &self,
+        key: &Key,
+        until: Instant,
+    ) -> Result<(Option<StoredValue>, Timestamp)> {
         let key = self.0.keyspace.with_prefix(key);
         let get = KeyRequest::get(Get { key, read: ReadKind::Linearizable });
-        let (found, _) = ask(self.host()?, get, until).await?;
-        Ok(found)
+        let (found, answered) = ask(self.host()?, get, until).await?;
+        Ok((found, answered.as_of))
     }
 
     /// A write with a new id, for the stored keys of this one.

@@ -40,8 +40,8 @@ mod writer;
 mod writers;
 mod apis;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -56,6 +56,7 @@ use crate::etcd::counting::CountedRequest;
 use crate::etcd::feed::Feed;
 use crate::etcd::keys::StoredKeys;
 use crate::etcd::leader_checks::LeaderChecks;
+use crate::etcd::range::Head;
 use crate::host::Host;
 use crate::keys::keyspace_driver;
 use crate::node::replicas::replica::Replica;
@@ -89,6 +90,8 @@ struct Inner {
     told: AtomicI64,
     feed: Arc<Feed>,
     leader: LeaderChecks,
+    /// The newest revision at the timestamp of the last read of one key.
+    last_head: Mutex<Option<Head>>,
     /// For all keyspaces of the node.
     passwords: Arc<Passwords>,
 }
@@ -96,7 +99,16 @@ struct Inner {
 impl EtcdApi {
     fn new(keys: StoredKeys, url: String, version: String, passwords: Arc<Passwords>) -> EtcdApi {
         let (told, feed, leader) = (AtomicI64::new(0), Arc::default(), LeaderChecks::default());
-        EtcdApi(Arc::new(Inner { keys, url, version, told, feed, leader, passwords }))
+        EtcdApi(Arc::new(Inner {
+            keys,
+            url,
+            version,
+            told,
+            feed,
+            leader,
+            last_head: Mutex::default(),
+            passwords,
+        }))
     }
 
     fn feed(&self) -> Arc<Feed> {

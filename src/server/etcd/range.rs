@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::env::sync::Locked;
 use crate::error::{Error, Result};
 use crate::etcd::EtcdApi;
 use crate::etcd::counting::CountedRequest;
@@ -59,6 +60,11 @@ impl EtcdApi {
             return Ok(Err(refusal));
         }
         self.ensure_keyspace(until).await?;
+        if is_of_current_key(request)
+            && let Some(response) = self.read_key(request, until).await?
+        {
+            return Ok(Ok(response));
+        }
         let mut attempts = SNAPSHOTS_MAX;
         loop {
             let head = self.head(request.serializable).await?;
@@ -75,6 +81,29 @@ impl EtcdApi {
                 read => return read.map(Ok),
             }
         }
+    }
+
+    /// Reads one key without a scan. `None`: the keyspace has no revision yet, or its history has just changed.
+    async fn read_key(&self, request: &RangeRequest, until: Instant) -> Result<Option<RangeResponse>> {
+        let (found, as_of) = self.0.keys.get_as_of(&names::record(&request.key), until).await?;
+        let Some(revision) = self.revision_at(as_of, until).await else {
+            return Ok(None);
+        };
+        let record: Option<Record> = found.map(|found| decoded("a record", &found.value)).transpose()?;
+        let kvs = Vec::from_iter(record.map(|record| record.into_message(request.key.clone())));
+        let count = kvs.len() as i64;
+        Ok(Some(respond(request, kvs, count, revision)))
+    }
+
+    /// The newest revision at a timestamp. Reads between two writes share one search.
+    async fn revision_at(&self, as_of: Timestamp, until: Instant) -> Option<i64> {
+        if let Some(head) = self.0.last_head.locked().filter(|head| head.as_of == as_of) {
+            return Some(head.revision);
+        }
+        let page = self.page(scan_of_head(Some(as_of)), until).await.ok()?;
+        let revision = names::revision_of(&page.items.first()?.key)?;
+        *self.0.last_head.locked() = Some(Head { revision, as_of });
+        Some(revision)
     }
 
     /// The newest revision. With `may_be_old`, reads the local replica. Never returns an older revision than this
@@ -94,9 +123,7 @@ impl EtcdApi {
     }
 
     async fn read_head(&self, read: ReadKind, within: Duration) -> Result<Head> {
-        let range = names::revisions_from(0);
-        let scan = Scan { reverse: true, keys_only: true, read, ..scan(range, 1, PAGE_BYTES_MAX, None) };
-        let page = self.page(scan, Instant::now() + within).await?;
+        let page = self.page(Scan { read, ..scan_of_head(None) }, Instant::now() + within).await?;
         let revision = match page.items.first().and_then(|item| names::revision_of(&item.key)) {
             Some(revision) => revision,
             None => self.first_revision(read, within).await?,
@@ -282,6 +309,20 @@ pub(crate) fn scan(range: KeyRange, keys_max: u32, bytes_max: u32, as_of: Option
         read: ReadKind::Linearizable,
         snapshot: as_of.map(ConsistentSnapshot::at),
     }
+}
+
+fn scan_of_head(as_of: Option<Timestamp>) -> Scan {
+    Scan { reverse: true, keys_only: true, ..scan(names::revisions_from(0), 1, PAGE_BYTES_MAX, as_of) }
+}
+
+/// Whether a request is a linearizable read of the newest record of one key.
+fn is_of_current_key(request: &RangeRequest) -> bool {
+    let is_stored = request.key.len() <= names::KEY_BYTES_MAX;
+    is_stored
+        && request.range_end.is_empty()
+        && request.revision <= 0
+        && !request.serializable
+        && !request.count_only
 }
 
 fn is_too_old(error: &Error) -> bool {
