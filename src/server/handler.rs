@@ -5,6 +5,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,7 +39,7 @@ use crate::types::access::Level;
 use crate::types::caller::{Caller, Credentials};
 use crate::types::log::Vote;
 use crate::types::node::DiskSpace;
-use crate::types::shard::ShardDescriptor;
+use crate::types::shard::{self, ShardDescriptor};
 use crate::types::{ClusterId, GroupId, ShardId};
 use crate::wire::origin::Origin;
 use crate::wire::request::{
@@ -328,11 +329,24 @@ async fn change_replicas(
     request: TypedRequest<ShardDescriptor, AdminRequest>,
     context: Context<'_>,
 ) -> Result<ShardDescriptor> {
+    // The shard as the local replica knows it, if it has the replica that is to be added.
+    let with_added = || {
+        let is_added = |replica: &shard::Replica| change == MembershipChange::Add { node: replica.node };
+        host.registry.descriptor(shard.group()).ok().filter(|known| known.replicas.iter().any(is_added))
+    };
+    let (was_missing, attempts) = (with_added().is_none(), AtomicUsize::new(0));
     let attempt = async || {
+        attempts.fetch_add(1, Ordering::Relaxed);
         let outcome = host.changes.change(shard.group(), change).await;
         host.or_forward(outcome, shard.group(), request.clone(), context).await
     };
-    repeat(Repeatable::Change, context, pending(), attempt).await
+    match repeat(Repeatable::Change, context, pending(), attempt).await {
+        // The next leader refuses to add the replica that an earlier attempt has added.
+        Err(error @ Error::Invalid { .. }) if was_missing && attempts.into_inner() > 1 => {
+            with_added().ok_or(error)
+        }
+        outcome => outcome,
+    }
 }
 
 impl Service for HostCell {
