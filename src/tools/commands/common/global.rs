@@ -46,8 +46,8 @@ pub struct Global {
         global = true
     )]
     pub format: Format,
-    /// Time limit of each request including retries, such as 500ms or 10s [default: 10s; import: 60s; replica
-    /// changes: 120s]
+    /// Time limit of each request including retries, such as 500ms or 10s [default: 10s; import and deletion
+    /// of ranges: 60s; replica changes: 120s]
     #[arg(long, value_name = "TIME", value_parser = parse_time, global = true)]
     pub timeout: Option<Duration>,
     /// Expected cluster ID, as printed by `status`. Nodes of another cluster refuse the request

@@ -32,6 +32,8 @@ use crate::wire::request::Page;
 /// Limits for showing a value in an error.
 const VALUE_READ_MAX: Duration = Duration::from_secs(1);
 const SHOWN_LETTERS_MAX: usize = 200;
+/// Time limit of each step of a range deletion. A large node with sled pauses for many seconds when its buffer is full.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Encoding of keys and values in arguments.
 #[derive(Debug, Clone, Args)]
@@ -365,8 +367,8 @@ async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure
         ));
     }
     let kv = args.keyspace.kv(context)?;
-    let mut deleted = 0;
-    let done = until_interrupted(delete_all(&kv, &range, &mut deleted)).await;
+    let (deadline, mut deleted) = (context.global.timeout.unwrap_or(DELETION_TIMEOUT), 0);
+    let done = until_interrupted(delete_all(&kv, &range, deadline, &mut deleted)).await;
     done.map_err(|failure| {
         let deleted = counted(deleted, "key");
         failure
@@ -377,10 +379,10 @@ async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure
     context.print_result(json!({ "deleted": deleted }), &line)
 }
 
-async fn delete_all(kv: &Kv, range: &KeyRange, deleted: &mut u64) -> Result<(), Failure> {
+async fn delete_all(kv: &Kv, range: &KeyRange, deadline: Duration, deleted: &mut u64) -> Result<(), Failure> {
     let mut resume = None;
     loop {
-        let options = WriteOptions::default();
+        let options = WriteOptions { deadline: Some(deadline), ..WriteOptions::default() };
         let page = kv.delete_range_on(range.clone(), resume, DELETE_RANGE_KEYS_MAX, options).await?;
         *deleted += u64::from(page.deleted);
         resume = page.resume;
