@@ -18,6 +18,9 @@ const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const START_MAX: Duration = Duration::from_secs(30);
 /// The default of 2 GiB is too little for some benchmarks.
 const QUOTA_BYTES: &str = "17179869184";
+/// The default of etcd 3.6. etcd 3.5 keeps ten times as many log entries in memory, and three nodes cannot load ten million
+/// keys within 24 GiB.
+const SNAPSHOT_COUNT: &str = "10000";
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Header {
@@ -153,6 +156,7 @@ impl Etcd {
             let mut command = Command::new(program);
             command
                 .args(["--quota-backend-bytes", QUOTA_BYTES])
+                .env("ETCD_SNAPSHOT_COUNT", SNAPSHOT_COUNT)
                 .args(["--log-level", "error", "--initial-cluster", &members])
                 .args(["--name", &format!("n{node}")])
                 .arg("--data-dir")
