@@ -54,6 +54,12 @@ impl Space {
         self.reserve_bytes / RESERVED_FILE_SHARE
     }
 
+    /// How much of the reserved file counts as free. The log cannot use that file. So in its last segment, the disk must
+    /// count as full, or the node would end when that segment is full.
+    pub fn usable(&self, set_aside_bytes: u64, can_log_grow: bool) -> u64 {
+        if can_log_grow { set_aside_bytes } else { set_aside_bytes.min(self.reserve_bytes / FULL_SHARE / 2) }
+    }
+
     /// Records the free space in the file system and in the reserved file.
     pub fn update(&self, free_bytes: u64, set_aside_bytes: u64) {
         let available_bytes = free_bytes.saturating_add(set_aside_bytes);
@@ -141,6 +147,7 @@ mod tests {
         assert_eq!(disk_space(0, space.reserved_file_bytes()), DiskSpace::Low);
         assert_eq!(disk_space(0, 250), DiskSpace::Low);
         assert_eq!(disk_space(0, 249), DiskSpace::Full);
+        assert_eq!(disk_space(100, space.usable(500, false)), DiskSpace::Full);
         assert_eq!(Space::new(0).disk_space(), DiskSpace::Enough);
     }
 

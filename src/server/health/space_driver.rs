@@ -40,7 +40,7 @@ pub(crate) fn watch(
     this_node: NodeId,
     tasks: &mut TaskSet,
 ) {
-    let engine = stores.engine();
+    let (engine, wal) = (stores.engine(), stores.wal());
     let registry = Arc::clone(&stores.registry);
     let (members, channel) = (Arc::clone(members), Arc::clone(channel));
     tasks.spawn("space", move |stop: CancellationToken| async move {
@@ -57,7 +57,7 @@ pub(crate) fn watch(
                 std::io::Result::Ok((free, set_aside, files.capacity_bytes(&checked_path)?))
             };
             let (free, set_aside, capacity) = offload(read_disk).await?;
-            space.update(free, set_aside);
+            space.update(free, space.usable(set_aside, wal.can_grow(free)));
             space.set_capacity(capacity);
             metrics::free_space(space.free_bytes());
             let other_nodes = members.list().into_iter().map(|member| member.id);

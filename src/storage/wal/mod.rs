@@ -60,7 +60,7 @@ use crate::types::ReplicaId;
 use crate::types::log::LogEntry;
 use crate::wal::record::{ENTRIES_BYTES, ENTRY_BYTES, Record, WRITE_START_BYTES};
 use crate::wal::replica::Replica;
-use crate::wal::segment::{END_BYTES, HEADER_BYTES};
+use crate::wal::segment::{END_BYTES, HEADER_BYTES, SpareCount};
 
 pub use replica::{LogState, ReplicaLog};
 pub use writer::{Writer, WriterHandle};
@@ -238,6 +238,7 @@ struct Shared {
     payload_permits: Arc<Semaphore>,
     replicas: RwLock<BTreeMap<ReplicaId, Arc<Replica>>>,
     segments: RwLock<BTreeMap<u64, Arc<dyn File>>>,
+    spares: SpareCount,
     syncs: Mutex<Syncs>,
     /// Why the log has ended. Set after all waiting writes have completed.
     end: watch::Sender<Option<Arc<str>>>,
@@ -442,6 +443,7 @@ impl Wal {
             options,
             replicas: RwLock::new(replicas.collect()),
             segments: RwLock::new(opened.segments),
+            spares: opened.spares.count(),
             syncs: Mutex::default(),
             end: watch::Sender::new(None),
         });
@@ -458,6 +460,12 @@ impl Wal {
     /// Begins to read the log in `dir` into memory, if there is one, so that [`Wal::open`] takes less time. Blocks.
     pub fn read_ahead(files: &dyn Files, dir: &Path) {
         open::read_ahead(files, dir);
+    }
+
+    /// Whether the log could begin another segment, if the disk has this much free space.
+    pub fn can_grow(&self, free_bytes: u64) -> bool {
+        let shared = &self.queue.shared;
+        free_bytes >= shared.options.segment_bytes || !shared.spares.is_zero()
     }
 
     /// All replicas that were ever created or removed on this node, by id.

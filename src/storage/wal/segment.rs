@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Weak, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -112,6 +112,17 @@ fn numbered(name: &str, prefix: &str) -> Option<u64> {
 pub(super) struct Spare {
     path: PathBuf,
     file: Arc<dyn File>,
+    _counted: Arc<()>,
+}
+
+/// Tells other threads whether there are spare files, including those that the writer has not taken from the maker yet.
+pub(super) struct SpareCount(Weak<()>);
+
+impl SpareCount {
+    pub(super) fn is_zero(&self) -> bool {
+        // One reference is that of `Spares`.
+        self.0.strong_count() <= 1
+    }
 }
 
 /// Spare files for new segments. The writer neither has to fill 32 MiB with zeros nor needs free disk space
@@ -125,6 +136,8 @@ pub(super) struct Spares {
     ready: Vec<Spare>,
     next_number: u64,
     maker: Option<Maker>,
+    /// Each spare file has a reference.
+    counted: Arc<()>,
 }
 
 /// A thread that creates spare files while the writer continues.
@@ -137,7 +150,12 @@ struct Maker {
 
 impl Spares {
     pub(super) fn new(files: Arc<dyn Files>, dir: PathBuf, segment_bytes: u64, keep: usize) -> Spares {
-        Spares { files, dir, segment_bytes, keep, ready: Vec::new(), next_number: 0, maker: None }
+        let counted = Arc::default();
+        Spares { files, dir, segment_bytes, keep, ready: Vec::new(), next_number: 0, maker: None, counted }
+    }
+
+    pub(super) fn count(&self) -> SpareCount {
+        SpareCount(Arc::downgrade(&self.counted))
     }
 
     /// Adds a spare file from an earlier run. A file of another length is deleted.
@@ -151,7 +169,7 @@ impl Spares {
         if length != self.segment_bytes || self.ready.len() >= self.keep {
             return self.remove(&path);
         }
-        self.ready.push(Spare { path, file });
+        self.ready.push(Spare { path, file, _counted: Arc::clone(&self.counted) });
         Ok(())
     }
 
@@ -198,11 +216,11 @@ impl Spares {
         let (orders, ordered) = mpsc::sync_channel::<PathBuf>(self.keep.max(1));
         let (give, made) = mpsc::sync_channel(self.keep.max(1));
         let files = self.files.clone();
-        let bytes = self.segment_bytes;
+        let (bytes, counted) = (self.segment_bytes, Arc::downgrade(&self.counted));
         let work = move || {
             while let Ok(path) = ordered.recv() {
                 let spare = match files.create_zeroed(&path, bytes) {
-                    Ok(file) => Ok(Spare { path, file }),
+                    Ok(file) => Ok(Spare { path, file, _counted: counted.upgrade().unwrap_or_default() }),
                     Err(error) => Err((path, error)),
                 };
                 if give.send(spare).is_err() {
@@ -246,7 +264,7 @@ impl Spares {
         self.next_number += 1;
         let made = self.files.create_zeroed(&path, self.segment_bytes);
         let file = made.map_err(|error| WalError::io("make", &path, error))?;
-        Ok(Spare { path, file })
+        Ok(Spare { path, file, _counted: Arc::clone(&self.counted) })
     }
 
     fn take_ordered(&mut self) -> Option<Spare> {
