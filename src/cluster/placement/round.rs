@@ -381,17 +381,18 @@ mod tests {
     fn an_operator_times_out() {
         let mut setup = Setup::new(600 << 20);
         assert_eq!(setup.round(0), [SPLIT]);
+        let end_s = setup.policy.split_time(600 << 20).as_secs() + 1;
         (1..=3).for_each(|node| {
             setup.observed.record_report(
                 &Report {
                     node: NodeReport { node: NodeId(node), ..NodeReport::default() },
                     ..Report::default()
                 },
-                Duration::from_secs(30),
+                Duration::from_secs(end_s),
             );
         });
         let failure = format!("timed out: {SPLIT}");
-        assert_eq!(setup.round(30), [failure]);
+        assert_eq!(setup.round(end_s), [failure]);
     }
 
     #[test]

@@ -114,11 +114,11 @@ fn truncated_and_damaged_files_are_detected() {
 fn a_newer_format_is_refused_and_the_error_names_the_version_to_use() {
     let dir = tempfile::tempdir().unwrap();
     drop(opened(dir.path(), "n1", 1).unwrap());
-    let mut text = format!("{}\nunknown content\n", header(8, "3.2.1"));
+    let mut text = format!("{}\nunknown content\n", header(99, "3.2.1"));
     text.push_str(&format!("crc32c {:08x}\n", crc32c::crc32c(text.as_bytes())));
     fs::write(dir.path().join(IDENTITY), text).unwrap();
     let error = opened_again(dir.path(), "n1").unwrap_err();
-    assert!(matches!(error, IdentityError::Format { found: 8, .. }), "{error}");
+    assert!(matches!(error, IdentityError::Format { found: 99, .. }), "{error}");
     assert!(error.to_string().contains("use quorate 3.2.1"), "{error}");
 }
 
