@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod standby;
+pub mod etcd_copy;
 pub mod commands;
 
 use quorate_api::{error, etcd, standby_record, wire};

@@ -174,6 +174,11 @@ pub(crate) struct Etcd {
 
 impl Etcd {
     pub(crate) fn start() -> Option<Etcd> {
+        Etcd::start_with("http", &[])
+    }
+
+    /// With this scheme for clients, and further arguments.
+    pub(crate) fn start_with(scheme: &str, arguments: &[String]) -> Option<Etcd> {
         let Ok(program) = std::env::var("QUORATE_ETCD") else {
             support::skip(
                 "QUORATE_REQUIRE_ETCD",
@@ -188,8 +193,9 @@ impl Etcd {
         let child = Command::new(program)
             .arg("--data-dir")
             .arg(data.path())
-            .args(["--listen-client-urls", &format!("http://{clients}")])
-            .args(["--advertise-client-urls", &format!("http://{clients}")])
+            .args(["--listen-client-urls", &format!("{scheme}://{clients}")])
+            .args(["--advertise-client-urls", &format!("{scheme}://{clients}")])
+            .args(arguments)
             .args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers])
             .args(["--initial-cluster", &format!("default={peers}")])
             .stdout(Stdio::null())

@@ -18,6 +18,7 @@ mod decoders;
 mod docs;
 mod engines;
 mod etcd;
+mod etcd_copy;
 mod etcd_json;
 mod etcd_kubernetes;
 mod etcd_locks;

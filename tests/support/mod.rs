@@ -185,7 +185,7 @@ pub fn command(endpoints: &str, words: &str) -> tokio::process::Command {
 
 /// Runs a command. Returns its output, or its exit code and its errors.
 pub async fn try_run(endpoints: &str, words: &str) -> Result<String, (i32, String)> {
-    let output = command(endpoints, words).output().await.unwrap();
+    let output = command(endpoints, words).stdin(std::process::Stdio::null()).output().await.unwrap();
     match output.status.code().unwrap() {
         0 => Ok(String::from_utf8(output.stdout).unwrap()),
         code => Err((code, String::from_utf8(output.stderr).unwrap())),

@@ -12,10 +12,11 @@
 //! | `a` lease, key | nothing | while the key is attached to the lease |
 //! | `c` | the compacted revision | by a compaction |
 //! | `s` | the newest revision of the source | by a standby, which has no revisions of its own |
+//! | `o` | nothing | while `quorate etcd copy` fills the keyspace |
 //! | `m` node | address of the node's etcd API | at each start of a node with another address |
 //!
 //! Revisions and lease ids have 8 bytes, big-endian. `k` and `a` change only together with an `r` key. The exception is
-//! a backup that is being restored: it writes one `r` key at the end, and the API answers nothing until then.
+//! a restore or the copy of an etcd: it writes one `r` key at the end, and the API answers nothing until then.
 
 use std::time::Duration;
 
@@ -43,6 +44,7 @@ const ATTACHMENT: u8 = b'a';
 const COMPACTED: u8 = b'c';
 const MEMBER: u8 = b'm';
 const SOURCE_REVISION: u8 = b's';
+const COPYING: u8 = b'o';
 const NUMBER_BYTES: usize = 8;
 
 /// The definition of the keyspace [`ETCD_KEYSPACE`].
@@ -139,6 +141,11 @@ pub fn source_revision() -> Key {
     stored(&[&[SOURCE_REVISION]])
 }
 
+/// The key that exists while the keyspace has an unfinished copy of an etcd.
+pub fn copying() -> Key {
+    stored(&[&[COPYING]])
+}
+
 /// The key with the changes of a revision.
 pub fn revision(revision: i64) -> Key {
     stored(&[&[REVISION], &revision.to_be_bytes()])
@@ -192,6 +199,11 @@ pub fn attachments(lease: i64) -> KeyRange {
     KeyRange::of_prefix(&attachment(lease, &[]))
 }
 
+/// The keys that attach anything to any lease.
+pub fn all_attachments() -> KeyRange {
+    KeyRange::of_prefix(&stored(&[&[ATTACHMENT]]))
+}
+
 /// The user's key that a stored key attaches to a lease.
 pub fn attached_key(stored: &Key) -> Option<Key> {
     let rest = after_letter(stored, ATTACHMENT)?;
@@ -226,7 +238,7 @@ pub fn is_always_written(with_prefix: &Key) -> bool {
 pub fn is_restored(stored: &[u8]) -> bool {
     stored
         .first()
-        .is_none_or(|letter| ![TOKEN, REVISION, COMPACTED, MEMBER, SOURCE_REVISION].contains(letter))
+        .is_none_or(|letter| ![TOKEN, REVISION, COMPACTED, MEMBER, SOURCE_REVISION, COPYING].contains(letter))
 }
 
 /// The range that a request of the etcd API names.

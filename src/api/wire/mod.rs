@@ -36,5 +36,6 @@ pub mod forwards;
 mod calls;
 mod snapshots;
 pub mod channel;
+pub mod etcd_source;
 #[doc(hidden)]
 pub mod decode_any;

@@ -174,6 +174,8 @@ impl Writer {
 
 /// The newest revision, `None` in an unused keyspace, and the leases.
 fn load(state: &AppliedState) -> Result<(Option<i64>, LeaseTimes)> {
+    // Before the leases: a copy of an etcd writes them just before its revision.
+    let revision = state.revision()?;
     let mut leases = LeaseTimes::default();
     let mut range = names::leases();
     loop {
@@ -185,7 +187,7 @@ fn load(state: &AppliedState) -> Result<(Option<i64>, LeaseTimes)> {
         }
         match found.items.last().filter(|_| !found.is_complete) {
             Some((last, _)) => range.start = [last, &[0][..]].concat().into(),
-            None => return Ok((state.revision()?, leases)),
+            None => return Ok((revision, leases)),
         }
     }
 }

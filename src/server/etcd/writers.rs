@@ -13,11 +13,14 @@ use crate::env::clock::Clock;
 use crate::env::tasks::{TaskResult, TaskSet};
 use crate::error::Error;
 use crate::etcd::keys::StoredKeys;
+use crate::etcd::state::AppliedState;
 use crate::etcd::writer::Writer;
 use crate::etcd_jobs::{Job, WriterJobs, jobs_of_writer};
 use crate::host_cell::HostCell;
 use crate::types::keyspace::{Definition, Keyspace, KeyspaceName};
-use crate::types::{GroupId, KeyRange};
+use crate::types::{GroupId, KeyRange, Timestamp};
+use quorate_api::etcd::names;
+use quorate_api::etcd::overlay::View;
 
 /// How often the node looks for keyspaces that it leads since then.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,6 +38,8 @@ pub struct Writers {
     tasks: TaskSet,
     /// How this node has led each keyspace when it last started a task for it, and whether that was deleted.
     started: BTreeMap<KeyspaceName, (Led, bool)>,
+    /// For keyspaces without a writer: the last change of the shard at the last search for leases.
+    searched: BTreeMap<KeyspaceName, Timestamp>,
 }
 
 /// The leadership of a shard: its group, and the term.
@@ -43,7 +48,7 @@ type Led = (GroupId, u64);
 impl Writers {
     /// Creates the writers of a node, which run in `tasks`.
     pub fn new(host: HostCell, clock: Clock, jobs: WriterJobs, tasks: TaskSet) -> Writers {
-        Writers { host, clock, jobs, tasks, started: BTreeMap::new() }
+        Writers { host, clock, jobs, tasks, started: BTreeMap::new(), searched: BTreeMap::new() }
     }
 
     /// Runs until it is stopped.
@@ -121,8 +126,7 @@ impl Writers {
                 continue;
             }
             drop(running);
-            // In one term, only a writer on this node creates leases.
-            if started == Some((led, retired)) {
+            if started == Some((led, retired)) && (retired || !self.has_new_leases(&keys)) {
                 continue;
             }
             if retired {
@@ -132,6 +136,17 @@ impl Writers {
                 self.start(keys);
             }
         }
+    }
+
+    /// Whether a restore or a copy has stored leases. In one term, only a writer on this node creates others.
+    fn has_new_leases(&mut self, keys: &StoredKeys) -> bool {
+        let Ok(replica) = keys.replica() else { return false };
+        let changed = replica.reader().last_timestamp();
+        if self.searched.insert(keys.keyspace().name.clone(), changed) == Some(changed) {
+            return false;
+        }
+        let state = AppliedState::new(keys.keyspace(), replica.reader().clone());
+        state.scan(&names::leases(), 1).is_ok_and(|found| !found.items.is_empty())
     }
 }
 

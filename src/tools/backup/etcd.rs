@@ -17,8 +17,8 @@ use crate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
 use crate::error::Result;
 use crate::etcd::{command, names};
 use crate::types::keyspace::Keyspace;
-use crate::types::request::{Condition, Operation};
-use crate::types::{Key, Timestamp};
+use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Operation};
+use crate::types::{Key, KeyRange, Timestamp};
 
 /// Whether the cluster has revisions, which a restore would set back.
 pub async fn has_revisions(kv: &Kv, keyspace: &Keyspace) -> Result<bool> {
@@ -40,26 +40,56 @@ pub async fn begin(kv: &Kv, keyspace: &Keyspace) -> Result<bool> {
     let mark = Operation::Put { key: compacted, value: names::encode(&0_i64) };
     let written = kv.write(conditions, vec![mark], WriteOptions::default()).await?;
     // If only the second condition has failed, an interrupted restore has left the mark.
-    Ok(!matches!(written.outcome, Outcome::ConditionFailed { condition: 0, .. }))
+    if matches!(written.outcome, Outcome::ConditionFailed { condition: 0, .. }) {
+        return Ok(false);
+    }
+    remove_unfinished_copy(kv, keyspace).await?;
+    Ok(true)
+}
+
+/// Removes what `quorate etcd copy` has left, since a restore keeps the keys that exist.
+async fn remove_unfinished_copy(kv: &Kv, keyspace: &Keyspace) -> Result<()> {
+    let copying = keyspace.with_prefix(&names::copying());
+    if kv.get(copying.clone(), ReadOptions::default()).await?.found.is_none() {
+        return Ok(());
+    }
+    // A new version of the mark ends a copy that still runs.
+    kv.put(keyspace.with_prefix(&names::compacted()), names::encode(&0_i64), WriteOptions::default()).await?;
+    for copied in [names::records(&KeyRange::ALL), names::leases(), names::all_attachments()] {
+        let mut range = keyspace.stored_range(&copied);
+        while let Some(resume) =
+            kv.delete_range(range.clone(), DELETE_RANGE_KEYS_MAX, WriteOptions::default()).await?.resume
+        {
+            range.start = resume;
+        }
+    }
+    kv.delete(copying, WriteOptions::default()).await.map(drop)
 }
 
 /// Creates the current revision. `newest` is the highest revision in the backup, and `age` is the age of the
 /// backup.
 pub async fn finish(kv: &Kv, keyspace: &Keyspace, newest: i64, age: Duration) -> Result<()> {
-    let revision = names::revision_after_loss(newest, age);
+    open(kv, keyspace, names::revision_after_loss(newest, age), None).await.map(drop)
+}
+
+/// Creates this revision and compacts all earlier ones. Returns false if it exists, or if the condition does not hold.
+pub async fn open(kv: &Kv, keyspace: &Keyspace, revision: i64, only_if: Option<Condition>) -> Result<bool> {
     let (key, changes) = command::list(revision, &[]);
     let key = keyspace.with_prefix(&key);
     let operations = vec![
         Operation::Put { key: key.clone(), value: changes.unwrap_or_default() },
         Operation::Put { key: keyspace.with_prefix(&names::compacted()), value: names::encode(&revision) },
         Operation::Delete { key: keyspace.with_prefix(&names::source_revision()) },
+        Operation::Delete { key: keyspace.with_prefix(&names::copying()) },
     ];
-    let Err(error) = kv.write(vec![absent(key.clone())], operations, WriteOptions::default()).await else {
-        return Ok(());
+    let conditions = [absent(key.clone())].into_iter().chain(only_if).collect();
+    let error = match kv.write(conditions, operations, WriteOptions::default()).await {
+        Ok(written) => return Ok(matches!(written.outcome, Outcome::Done { .. })),
+        Err(error) => error,
     };
     // Nodes refuse a repeated attempt after the first one has created the revision.
     match kv.get(key, ReadOptions::default()).await?.found {
-        Some(_) => Ok(()),
+        Some(_) => Ok(true),
         None => Err(error),
     }
 }

@@ -18,7 +18,7 @@ use futures::future::LocalBoxFuture;
 use crate::commands::admin::{cluster, keyspace, operator, placement, rule};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::commands::copies::{backup, export, import, restore, standby};
+use crate::commands::copies::{backup, etcd, export, import, restore, standby};
 use crate::commands::data::{add, keys, lock, txn, watch};
 use crate::commands::measure::bench;
 use crate::commands::members::{node, recover};
@@ -64,6 +64,9 @@ pub enum Command {
         after_help = "Example:\n  quorate standby run --source eu1:7400 --endpoints us1:7400\n  quorate standby promote --endpoints us1:7400"
     )]
     Standby(standby::StandbyCommand),
+    /// Move from etcd to Quorate
+    #[command(subcommand, after_help = "Example:\n  quorate etcd copy --from http://old:2379")]
+    Etcd(etcd::EtcdCommand),
     /// Show nodes, groups and leaders
     Status(cluster::StatusArgs),
     /// List, drain, decommission and remove nodes
@@ -124,6 +127,7 @@ async fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Backup(command) => backup::run(command, context).await,
         Command::Restore(args) => restore::run(args, context).await,
         Command::Standby(command) => standby::run(command, context).await,
+        Command::Etcd(command) => etcd::run(command, context).await,
         Command::Status(args) => cluster::status(args, context).await,
         Command::Node(command) => node::run(command, context).await,
         Command::Recover(args) => recover::run(args, context).await,

@@ -18,3 +18,4 @@ pub mod stream;
 pub mod accept;
 pub mod connect;
 pub mod outside;
+pub mod other_server;

@@ -1,4 +1,4 @@
-//! Commands that copy data: import, export, backup, restore and standby.
+//! Commands that copy data: import, export, backup, restore, standby, and the copy of an etcd.
 
 pub mod keyspace_map;
 pub mod lines;
@@ -10,3 +10,4 @@ pub mod export;
 pub mod backup;
 pub mod restore;
 pub mod standby;
+pub mod etcd;

@@ -1,0 +1,126 @@
+//! The keys of an etcd below a prefix, in pages.
+
+use futures::stream::BoxStream;
+
+use crate::types::{Key, KeyRange};
+use crate::wire::etcd_source::{EtcdSource, SourceError};
+use crate::wire::proto::etcd::{Event, KeyValue, RangeRequest, WatchCreateRequest};
+
+/// Most keys in a page. etcd limits pages by keys only, so pages of large values get fewer.
+const PAGE_KEYS_MAX: i64 = 1_000;
+/// Keys in the first page, and after a page that was too long. So many of etcd's largest values fit into a response.
+const PAGE_KEYS_SAFE: i64 = 32;
+/// The size at which pages stop growing.
+const PAGE_BYTES: usize = 8 * 1024 * 1024;
+/// In the etcd API, the first key, and as the end of a range: no end.
+const ZERO: Key = Key::from_static(b"\0");
+
+/// The keys that are copied.
+pub struct Source {
+    client: EtcdSource,
+    prefix: Key,
+}
+
+pub(super) struct Page {
+    pub(super) kvs: Vec<KeyValue>,
+    /// Where the next page begins; `None` in the last one.
+    pub(super) next: Option<Key>,
+}
+
+/// Reads page after page. There is at least one.
+pub(super) struct Pages<'a> {
+    client: &'a EtcdSource,
+    /// For the next page; `None` after the last one.
+    request: Option<RangeRequest>,
+}
+
+impl Source {
+    /// An empty prefix selects all keys.
+    pub fn new(client: EtcdSource, prefix: Key) -> Source {
+        Source { client, prefix }
+    }
+
+    fn request(&self) -> RangeRequest {
+        let key = if self.prefix.is_empty() { ZERO } else { self.prefix.clone() };
+        let range_end = KeyRange::of_prefix(&self.prefix).end.unwrap_or(ZERO);
+        RangeRequest { key, range_end, ..Default::default() }
+    }
+
+    /// The newest revision, and the number of keys in it.
+    pub(super) async fn head(&self) -> Result<(i64, u64), SourceError> {
+        let counted = self.client.range(&RangeRequest { count_only: true, ..self.request() }).await?;
+        Ok((counted.header.unwrap_or_default().revision, counted.count.unsigned_abs()))
+    }
+
+    pub(super) fn pages_at(&self, revision: i64) -> Pages<'_> {
+        self.pages(RangeRequest { revision, ..self.request() })
+    }
+
+    /// Each page is of the newest revision at its time, so that no compaction interferes.
+    pub(super) fn newest_pages(&self, keys_only: bool) -> Pages<'_> {
+        self.pages(RangeRequest { keys_only, ..self.request() })
+    }
+
+    fn pages(&self, request: RangeRequest) -> Pages<'_> {
+        Pages { client: &self.client, request: Some(RangeRequest { limit: PAGE_KEYS_SAFE, ..request }) }
+    }
+
+    /// The newest revision, and whether the keys have changed since a revision in which there were so many.
+    pub(super) async fn changed_since(&self, revision: i64, keys: u64) -> Result<(i64, bool), SourceError> {
+        let (newest, count) = self.head().await?;
+        if newest == revision || count != keys {
+            return Ok((newest, count != keys));
+        }
+        let mut pages = self.newest_pages(true);
+        while let Some(page) = pages.next().await? {
+            if page.kvs.iter().any(|kv| kv.mod_revision > revision) {
+                return Ok((newest, true));
+            }
+        }
+        Ok((newest, false))
+    }
+
+    pub(super) async fn events_after(
+        &self,
+        revision: i64,
+    ) -> Result<BoxStream<'static, Result<Vec<Event>, SourceError>>, SourceError> {
+        let RangeRequest { key, range_end, .. } = self.request();
+        let start_revision = revision + 1;
+        self.client.watch(WatchCreateRequest { key, range_end, start_revision, ..Default::default() }).await
+    }
+
+    /// The leases that are copied even without keys. With a prefix there are none: they may belong to other clients.
+    pub(super) async fn own_leases(&self) -> Result<Vec<i64>, SourceError> {
+        if self.prefix.is_empty() { self.client.leases().await } else { Ok(Vec::new()) }
+    }
+
+    pub(super) async fn granted_ttl_s(&self, lease: i64) -> Result<Option<i64>, SourceError> {
+        self.client.granted_ttl_s(lease).await
+    }
+}
+
+impl Pages<'_> {
+    pub(super) async fn next(&mut self) -> Result<Option<Page>, SourceError> {
+        let Some(mut request) = self.request.take() else { return Ok(None) };
+        let response = loop {
+            match self.client.range(&request).await {
+                Err(SourceError::TooLong) if request.limit > 1 => {
+                    request.limit = PAGE_KEYS_SAFE.min(request.limit / 2);
+                }
+                response => break response?,
+            }
+        };
+        let last = response.kvs.last().filter(|_| response.more);
+        let next = last.and_then(|last| KeyRange::of_key(&last.key).end);
+        let bytes = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        let limit = next_limit(request.limit, bytes);
+        self.request = next.clone().map(|key| RangeRequest { key, limit, ..request });
+        Ok(Some(Page { kvs: response.kvs, next }))
+    }
+}
+
+/// The limit of the page after one with this limit and size.
+fn next_limit(limit: i64, bytes: usize) -> i64 {
+    let next = if bytes < PAGE_BYTES { limit * 2 } else { limit / 2 };
+    next.clamp(1, PAGE_KEYS_MAX)
+}
