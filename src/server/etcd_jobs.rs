@@ -10,10 +10,13 @@ use tokio::time::Instant;
 
 use crate::env::sync::Locked;
 use crate::error::{Error, Result};
-use crate::types::RequestId;
 use crate::types::keyspace::KeyspaceName;
+use crate::types::{KeyRange, RequestId};
 use crate::wire::proto::etcd::DeleteRangeResponse;
 use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, EtcdResponse};
+use quorate_api::etcd::command::{Evaluated, evaluate};
+use quorate_api::etcd::rights::check_leases;
+use quorate_api::etcd::txn::{Failure, History};
 
 /// Requests that wait for a writer. Full: rejected as Overloaded; nothing was changed.
 const JOBS_WAITING_MAX: usize = 4_096;
@@ -24,6 +27,8 @@ pub(super) struct Job {
     pub(super) command: EtcdCommand,
     /// After this moment the caller does not wait any more.
     pub(super) until: Instant,
+    /// See [`EtcdRequest::foreign`].
+    foreign: Vec<KeyRange>,
     /// `None`: the writer asks itself.
     reply: Option<oneshot::Sender<Result<EtcdAnswer>>>,
     /// What earlier revisions of the same request have deleted.
@@ -33,7 +38,7 @@ pub(super) struct Job {
 impl Job {
     /// A request of the writer itself.
     pub(super) fn own(id: RequestId, command: EtcdCommand, until: Instant) -> Job {
-        Job { id, command, until, reply: None, deleted: DeleteRangeResponse::default() }
+        Job { id, command, until, foreign: Vec::new(), reply: None, deleted: DeleteRangeResponse::default() }
     }
 
     /// A request of a client, and the end that receives its answer.
@@ -44,6 +49,12 @@ impl Job {
     ) -> (Job, oneshot::Receiver<Result<EtcdAnswer>>) {
         let (reply, answer) = oneshot::channel();
         (Job { reply: Some(reply), ..Job::own(id, command, until) }, answer)
+    }
+
+    /// Evaluates the command on a state and its newest revision, if the caller may use its leases.
+    pub(super) fn evaluate(&self, state: &impl History, revision: i64) -> Result<Evaluated, Failure> {
+        check_leases(state, &self.command, &self.foreign)?;
+        evaluate(state, revision, &self.command)
     }
 
     /// Whether a client has made the request, and not the writer itself.
@@ -134,9 +145,9 @@ impl WriterQueue {
 
     /// Asks the writer of a keyspace. Fails without effect unless this node leads the shard.
     pub async fn ask(&self, request: EtcdRequest, until: Instant) -> Result<EtcdAnswer> {
-        let EtcdRequest { id, keyspace, command } = request;
+        let EtcdRequest { id, keyspace, command, foreign } = request;
         let (job, answer) = Job::of_client(id, command, until);
-        self.send(keyspace, job)?;
+        self.send(keyspace, Job { foreign, ..job })?;
         let stopping = |_| Error::Unknown { request: id, reason: "the node is stopping".to_owned() };
         answer.await.map_err(stopping)?
     }

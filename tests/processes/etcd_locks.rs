@@ -241,7 +241,7 @@ async fn locks_never_overlap_and_watches_miss_nothing_when_leaders_are_suspended
 /// Asks the writer of the keyspace `etcd` on a simulated node.
 async fn ask(net: &Arc<Net>, node: NodeId, command: EtcdCommand) -> Answer<Response> {
     let id = new_ids().next();
-    let request = EtcdRequest { id, keyspace: names::keyspace().name, command };
+    let request = EtcdRequest { id, keyspace: names::keyspace().name, command, foreign: Vec::new() };
     let request = Request::Internal(InternalRequest::Etcd(Box::new(request)));
     let call = Call { request, deadline: LOCK_MAX, forwarded: true, cluster: None };
     net.channel(net::CLIENTS).node(node).call(call).await

@@ -22,6 +22,7 @@ mod etcd_copy;
 mod etcd_json;
 mod etcd_kubernetes;
 mod etcd_locks;
+mod etcd_users;
 #[allow(unreachable_pub)]
 mod example;
 mod expiry;

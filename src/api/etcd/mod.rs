@@ -16,6 +16,7 @@
 //! | [`range`] | filters, order and limit of a read |
 //! | [`leases`] | grants and revokes, and when a lease ends |
 //! | [`command`] | evaluates any request that is ordered by the writer |
+//! | [`rights`] | the rights that a request needs |
 //! | [`watch`] | one watch and its responses |
 //! | [`election`] | locks and elections |
 //! | [`native`] | keeps native writes out of the keyspaces |
@@ -31,6 +32,7 @@ pub mod range;
 pub mod txn;
 pub mod leases;
 pub mod command;
+pub mod rights;
 pub mod watch;
 pub mod election;
 pub mod native;

@@ -6243,7 +6243,7 @@ pub mod merge_response {
     }
 }
 /// A request of the etcd API. Each field contains an encoded message of proto/etcd/rpc.proto.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EtcdRequest {
     /// Identifies the request in errors; 16 bytes.
     #[prost(bytes = "bytes", tag = "9")]
@@ -6251,6 +6251,9 @@ pub struct EtcdRequest {
     /// The keyspace; empty for "etcd".
     #[prost(string, tag = "11")]
     pub keyspace: ::prost::alloc::string::String,
+    /// The request is refused if one of its leases has a key in one of these ranges. Needs feature level 7.
+    #[prost(message, repeated, tag = "14")]
+    pub foreign: ::prost::alloc::vec::Vec<KeyRange>,
     /// The request. Exactly one field is set.
     #[prost(oneof = "etcd_request::Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 10")]
     pub request: ::core::option::Option<etcd_request::Request>,

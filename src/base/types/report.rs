@@ -74,6 +74,8 @@ pub const EXACT_SIZES_FEATURE_LEVEL: u32 = 6;
 pub const PAST_READ_FEATURE_LEVEL: u32 = 5;
 /// The first feature level that holds the history of a shard for a reader.
 pub const HOLD_FEATURE_LEVEL: u32 = 7;
+/// The first feature level that enforces rights on a part of the keys of etcd clients.
+pub const ETCD_RANGES_FEATURE_LEVEL: u32 = 7;
 
 /// The state of a shard, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! Logs refused calls and the changes of administrators under the target `audit`, without values and secrets.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::mem;
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -94,16 +95,18 @@ impl Change {
         let is_known = !matches!(caller.credentials, Credentials::Node | Credentials::Plaintext);
         let is_of_administrator = matches!(need(request), Need::Level(level) if level >= Level::Operate);
         let is_read = matches!(request, Request::Admin(AdminRequest::Status(_)));
-        (is_known && is_of_administrator && !is_read).then(|| Change {
-            user: subject.name.clone(),
-            caller: caller.clone(),
-            request: format!("{request:?}"),
-            result: "unknown: the caller has not waited for it".to_owned(),
-        })
+        (is_known && is_of_administrator && !is_read)
+            .then(|| Change::of(caller, subject, format!("{request:?}")))
+    }
+
+    /// A change with this description, which has no secrets.
+    pub fn of(caller: &Caller, subject: &Subject, request: String) -> Change {
+        let result = "unknown: the caller has not waited for it".to_owned();
+        Change { user: subject.name.clone(), caller: caller.clone(), request, result }
     }
 
     /// Logs the result.
-    pub fn end<T>(mut self, result: &Result<T>) {
+    pub fn end<T>(mut self, result: &Result<T, impl Display>) {
         self.result = match result {
             Ok(_) => "done".to_owned(),
             Err(error) => error.to_string(),

@@ -15,7 +15,7 @@ const PUBLIC: [&str; 7] = [
     "/favicon.ico",
     "/health",
     "/version",
-    // A client of the etcd API exchanges its password for a token.
+    // A client of the etcd API exchanges its password for a token. The other calls of this service check their callers.
     "/etcdserverpb.Auth/",
 ];
 

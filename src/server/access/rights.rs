@@ -12,6 +12,7 @@ use crate::node::cluster::access::Subject;
 use crate::types::KeyRange;
 use crate::types::access::Level;
 use crate::types::caller::Credentials;
+use crate::types::keyspace::in_etcd_keyspace;
 use crate::types::overview::Arrangement;
 use crate::types::request::WriteKind;
 use crate::types::rights::{KeyAccess, Rights};
@@ -50,9 +51,7 @@ pub fn check(subject: &Subject, credentials: &Credentials, request: &Request) ->
         Request::Admin(AdminRequest::ListAccess | AdminRequest::Arrange(Arrangement::ChangeAccess(_)))
     );
     if is_about_users && *credentials == Credentials::Plaintext {
-        let reason =
-            "users need TLS, without which every caller may do everything; start the nodes with --tls-dir";
-        return Err(Error::invalid("access", reason));
+        return Err(users_need_tls());
     }
     if let Request::Routing(RoutingRequest::Locate(key)) = request
         && subject.rights.level() < Level::View
@@ -70,6 +69,13 @@ pub fn check(subject: &Subject, credentials: &Credentials, request: &Request) ->
             }
         },
     }
+}
+
+/// The refusal of a request about users without TLS.
+pub fn users_need_tls() -> Error {
+    let reason =
+        "users need TLS, without which every caller may do everything; start the nodes with --tls-dir";
+    Error::invalid("access", reason)
 }
 
 /// Checks the level of a caller.
@@ -138,11 +144,24 @@ pub fn check_keys(subject: &Subject, request: &KeyRequest) -> Result<()> {
                 // The answer has the new numbers.
                 write.added_keys().try_for_each(|key| read(key))?;
                 let mut operations = operations.iter();
-                operations.try_for_each(|operation| check_key(subject, KeyAccess::Write, operation.key()))
+                operations.try_for_each(|operation| {
+                    check_key(subject, KeyAccess::Write, operation.key())?;
+                    check_etcd_keyspace(subject, operation.key())
+                })
             }
-            WriteKind::Range { range, .. } => check_range(subject, KeyAccess::Write, range),
+            WriteKind::Range { range, .. } => {
+                check_range(subject, KeyAccess::Write, range)?;
+                check_etcd_keyspace(subject, &range.start)
+            }
         },
     }
+}
+
+/// Native writes are accepted in a keyspace for etcd clients until its first revision, and close it for all of them. So a
+/// right on some of its keys is not enough.
+fn check_etcd_keyspace(subject: &Subject, key: &[u8]) -> Result<()> {
+    let Some((_, inside)) = in_etcd_keyspace(key) else { return Ok(()) };
+    check_range(subject, KeyAccess::Write, &KeyRange::of_prefix(&key[..key.len() - inside.len()]))
 }
 
 /// Checks the right on all keys of a range.
@@ -175,4 +194,30 @@ fn no_right(rights: &Rights, access: KeyAccess, range: &KeyRange) -> String {
 
 fn denied(subject: &Subject, reason: String) -> Error {
     Error::PermissionDenied { user: subject.name.clone(), reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::RequestId;
+    use crate::types::access::{AccessRole, KeyGrant};
+    use crate::types::request::{Mutation, Write};
+    use quorate_api::etcd::names;
+
+    #[test]
+    fn a_right_on_some_keys_of_etcd_clients_allows_no_native_write() {
+        let own = names::keyspace().stored_range(&names::records(&KeyRange::of_prefix(b"/a/")));
+        let operations = vec![Mutation::Delete { key: own.start.clone() }];
+        let keys = WriteKind::Keys { conditions: Vec::new(), operations };
+        for kind in [keys, WriteKind::Range { range: own.clone(), limit: 1 }] {
+            let write = KeyRequest::Write(Write { id: RequestId([1; 16]), kind });
+            let is_allowed = |range: KeyRange| {
+                let keys = vec![KeyGrant { range, read: true, write: true }];
+                let rights =
+                    Rights::of([AccessRole { name: "r".parse().unwrap(), keys, level: Level::None }].iter());
+                check_keys(&Subject { name: "ann".to_owned(), user: None, rights }, &write).is_ok()
+            };
+            assert!(is_allowed(names::keyspace().range()) && !is_allowed(own.clone()));
+        }
+    }
 }

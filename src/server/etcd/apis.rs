@@ -24,7 +24,7 @@ use crate::etcd::keys::StoredKeys;
 use crate::host_cell::HostCell;
 use crate::types::caller::Caller;
 use crate::types::keyspace::{ETCD_KEYSPACE, Keyspace, KeyspaceName};
-use crate::types::rights::KeyAccess;
+use quorate_api::etcd::rights::has_any;
 
 /// How long a request waits for the definition of its keyspace.
 const FIND_MAX: Duration = Duration::from_secs(2);
@@ -107,10 +107,10 @@ impl EtcdApis {
         if found.is_for_etcd() { Ok(found) } else { Err(Error::NoKeyspace { name: name.to_string() }) }
     }
 
-    /// Whether a caller may read all keys of a keyspace, which need not exist.
-    pub(crate) fn may_read(&self, caller: &Caller, keyspace: &Keyspace) -> bool {
+    /// Whether a caller has any right in a keyspace, which need not exist.
+    pub(crate) fn may_use(&self, caller: &Caller, keyspace: &Keyspace) -> bool {
         let subject = self.0.host.get().and_then(|host| host.access.subject(&caller.credentials));
-        subject.is_ok_and(|subject| subject.rights.has_range(KeyAccess::Read, &keyspace.range()))
+        subject.is_ok_and(|subject| has_any(&subject.rights, keyspace))
     }
 
     /// Whether a keyspace that was found has not been deleted since then.

@@ -25,6 +25,7 @@
 //! | `writers.rs`, `writer.rs`, `session.rs` | start the writers, take the token, and order the changes |
 //! | `range.rs` | answers reads on any node, from one consistent snapshot |
 //! | `feed.rs`, `watch.rs` | read new revisions, and send their events to watchers |
+//! | `rights.rs`, `users.rs`, `users_driver.rs` | check callers, and manage users and roles |
 
 mod counting;
 mod keys;
@@ -33,8 +34,11 @@ mod leader_checks;
 mod long_requests;
 mod members;
 mod range;
+mod rights;
 mod session;
 mod state;
+mod users;
+mod users_driver;
 mod watch;
 mod writer;
 mod writers;
@@ -46,8 +50,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::access::audit;
 use crate::access::passwords::{Passwords, refused};
-use crate::access::{audit, rights};
 use crate::admission::fair_use::{Admitted, origin_of, origin_of_tenant};
 use crate::context::Context;
 use crate::env::rng::Randomness;
@@ -63,14 +67,15 @@ use crate::node::replicas::replica::Replica;
 use crate::raft::Group;
 use crate::repeat::{Repeatable, repeat};
 use crate::telemetry::metrics::RequestKind;
+use crate::types::KeyRange;
 use crate::types::access::{TokenHash, is_token};
 use crate::types::caller::{Caller, Credentials};
 use crate::types::keyspace::Keyspace;
 use crate::types::overview::Arrangement;
-use crate::types::rights::KeyAccess;
 use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, InternalRequest, TypedRequest};
 
 pub use apis::EtcdApis;
+pub(crate) use users::{Users, UsersChange, UsersError};
 pub(crate) use watch::{StreamEnd, WatchStream};
 pub use writers::Writers;
 
@@ -133,15 +138,6 @@ impl EtcdApi {
         self.0.keys.keyspace().is_of_tenant()
     }
 
-    /// Checks the right of a caller on the whole keyspace. Revisions, leases and transactions concern all of it.
-    pub(super) fn check_caller(&self, caller: &Caller, access: KeyAccess) -> Result<()> {
-        let subject = self.host()?.access.subject(&caller.credentials);
-        let range = self.0.keys.keyspace().range();
-        let checked = subject.and_then(|subject| rights::check_range(&subject, access, &range));
-        audit::refusal(caller, RequestKind::Control, &checked);
-        checked
-    }
-
     /// The token of a user with this password. A token may be given in place of a password.
     ///
     /// # Errors
@@ -202,24 +198,27 @@ impl EtcdApi {
     }
 
     /// Has the writer execute a command. Retries until the deadline, unless the command may have taken effect.
+    /// `foreign` is from [`EtcdApi::check_command`].
     pub(super) async fn command<A>(
         &self,
         command: TypedRequest<A, EtcdCommand>,
+        foreign: Vec<KeyRange>,
         until: Instant,
     ) -> Result<EtcdAnswer<A>> {
         let counted = CountedRequest::begin(counting::kind_of(&command.request), until);
-        counted.end(self.execute(command, until).await)
+        counted.end(self.execute(command, foreign, until).await)
     }
 
     async fn execute<A>(
         &self,
         command: TypedRequest<A, EtcdCommand>,
+        foreign: Vec<KeyRange>,
         until: Instant,
     ) -> Result<EtcdAnswer<A>> {
         self.ensure_keyspace(until).await?;
         let (command, answer_of) = command.split();
         let keyspace = self.0.keys.keyspace().name.clone();
-        let request = EtcdRequest { id: self.0.keys.new_id(), keyspace, command };
+        let request = EtcdRequest { id: self.0.keys.new_id(), keyspace, command, foreign };
         let (host, anchor) = (self.host()?, self.0.keys.anchor());
         // Otherwise requests for one keyspace would take the places of those for all others.
         let check = || host.readiness.check_majority(anchor);

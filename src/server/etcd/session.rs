@@ -26,7 +26,7 @@ use crate::types::request::{Versioned, Write, WriteAnswer};
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::proto::etcd::{CompactionRequest, LeaseRevokeRequest};
 use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, EtcdResponse};
-use quorate_api::etcd::command::{Evaluated, evaluate, may_take_long, native_write};
+use quorate_api::etcd::command::{Evaluated, may_take_long, native_write};
 use quorate_api::etcd::leases::{LeaseTimes, TICKS_PER_S};
 use quorate_api::etcd::overlay::{Layered, Overlay};
 use quorate_api::etcd::txn::Failure;
@@ -232,12 +232,12 @@ impl Session {
         let revision = self.revision;
         if !may_take_long(&job.command) {
             let state = Layered { below: &self.state, above: &self.overlay };
-            let evaluated = evaluate(&state, revision, &job.command);
+            let evaluated = job.evaluate(&state, revision);
             return (job, evaluated);
         }
         let (state, overlay) = (self.state.clone(), std::mem::take(&mut self.overlay));
         let work = move || {
-            let evaluated = evaluate(&Layered { below: &state, above: &overlay }, revision, &job.command);
+            let evaluated = job.evaluate(&Layered { below: &state, above: &overlay }, revision);
             (job, overlay, evaluated)
         };
         let (job, overlay, evaluated) = offload(work).await;

@@ -1,6 +1,6 @@
 //! Requests of the etcd API between nodes, and the answers of a node without keys.
 
-use quorate::types::RequestId;
+use quorate::types::{KeyRange, RequestId};
 use quorate::wire::proto::etcd;
 use quorate::wire::request::{
     EtcdAnswer, EtcdCommand, EtcdRefusal, EtcdRequest, EtcdResponse, InternalRequest, Request,
@@ -23,7 +23,13 @@ pub(super) fn requests() -> Vec<Request> {
         EtcdCommand::LeaseTimeToLive(etcd::LeaseTimeToLiveRequest { id: 6, keys: true }),
     ];
     let id = RequestId::new(1, [2; 10]);
-    let in_keyspace = |name: &str, command| EtcdRequest { id, keyspace: name.parse().unwrap(), command };
+    let foreign = vec![KeyRange::of_prefix(b"a"), KeyRange { start: "c".into(), end: None }];
+    let in_keyspace = |name: &str, command| EtcdRequest {
+        id,
+        keyspace: name.parse().unwrap(),
+        command,
+        foreign: foreign.clone(),
+    };
     let of_tenant = in_keyspace("acme", put("k"));
     let requests = commands.into_iter().map(|command| in_keyspace("etcd", command)).chain([of_tenant]);
     requests.map(Box::new).map(InternalRequest::Etcd).map(Request::Internal).collect()

@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 use crate::error::{Effect, Error, Result};
 use crate::types::RequestId;
 use crate::types::keyspace::ETCD_KEYSPACE;
-use crate::wire::convert::required;
+use crate::wire::convert::{range_of, range_out, required};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::etcd_request::Request;
 use crate::wire::proto::v1::etcd_response::Result as Outcome;
@@ -22,14 +22,17 @@ const NO_LEADER: &str = "etcdserver: no leader";
 const STOPPED: &str = "etcdserver: server stopped";
 /// The text of etcd for an unknown token.
 const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
-/// The text of etcd for a caller without the right.
-const PERMISSION_DENIED: &str = "etcdserver: permission denied";
 
 pub fn request_out(request: EtcdRequest) -> v1::EtcdRequest {
-    let EtcdRequest { id, keyspace, command } = request;
+    let EtcdRequest { id, keyspace, command, foreign } = request;
+    let foreign = foreign.into_iter().map(range_out).collect();
     let id = Bytes::copy_from_slice(&id.0);
-    let command =
-        v1::EtcdRequest { id: id.clone(), request: Some(command_out(command)), ..Default::default() };
+    let command = v1::EtcdRequest {
+        id: id.clone(),
+        request: Some(command_out(command)),
+        foreign,
+        ..Default::default()
+    };
     if keyspace.as_str() == ETCD_KEYSPACE {
         return command;
     }
@@ -51,7 +54,7 @@ fn command_out(command: EtcdCommand) -> Request {
 }
 
 pub fn request_of(request: v1::EtcdRequest) -> Result<EtcdRequest> {
-    let v1::EtcdRequest { id, request, keyspace } = match request.request {
+    let v1::EtcdRequest { id, request, keyspace, foreign } = match request.request {
         Some(Request::InKeyspace(named)) => decoded("in_keyspace", named)?,
         _ if request.keyspace.is_empty() => v1::EtcdRequest { keyspace: ETCD_KEYSPACE.to_owned(), ..request },
         _ => return Err(Error::invalid("keyspace", "needs in_keyspace")),
@@ -60,6 +63,7 @@ pub fn request_of(request: v1::EtcdRequest) -> Result<EtcdRequest> {
         id: RequestId(super::sixteen("id", &id)?),
         keyspace: keyspace.parse().map_err(|reason: String| Error::invalid("keyspace", reason))?,
         command: command_of(required("request", request)?)?,
+        foreign: foreign.into_iter().map(|range| range_of("foreign", range)).collect::<Result<_>>()?,
     })
 }
 
@@ -173,10 +177,21 @@ pub fn refusal_status(refusal: EtcdRefusal) -> Status {
         | EtcdRefusal::TooManyOperations
         | EtcdRefusal::DuplicateKey
         | EtcdRefusal::TooLarge
+        | EtcdRefusal::UserEmpty
+        | EtcdRefusal::RoleEmpty
+        | EtcdRefusal::PermissionNotGiven
         | EtcdRefusal::WrongPassword => Code::InvalidArgument,
         EtcdRefusal::Compacted | EtcdRefusal::FutureRevision | EtcdRefusal::LeaseTooLong => Code::OutOfRange,
         EtcdRefusal::LeaseNotFound => Code::NotFound,
-        EtcdRefusal::LeaseExists | EtcdRefusal::AuthenticationDisabled => Code::FailedPrecondition,
+        EtcdRefusal::LeaseExists
+        | EtcdRefusal::AuthenticationDisabled
+        | EtcdRefusal::UserExists
+        | EtcdRefusal::UserNotFound
+        | EtcdRefusal::RoleExists
+        | EtcdRefusal::RoleNotFound
+        | EtcdRefusal::RoleNotGranted
+        | EtcdRefusal::PermissionNotGranted => Code::FailedPrecondition,
+        EtcdRefusal::PermissionDenied => Code::PermissionDenied,
         EtcdRefusal::NoSpace | EtcdRefusal::TooManyRequests => Code::ResourceExhausted,
     };
     Status::new(code, refusal.to_string())
@@ -204,7 +219,7 @@ pub fn error_status(error: &Error) -> Status {
         Error::NoSpace { .. } | Error::KeyspaceFull { .. } => refusal_status(EtcdRefusal::NoSpace),
         Error::Overloaded { .. } => refusal_status(EtcdRefusal::TooManyRequests),
         Error::Invalid { .. } => Status::new(Code::InvalidArgument, error.to_string()),
-        Error::PermissionDenied { .. } => Status::new(Code::PermissionDenied, PERMISSION_DENIED),
+        Error::PermissionDenied { .. } => refusal_status(EtcdRefusal::PermissionDenied),
         Error::Unauthenticated { .. } => Status::new(Code::Unauthenticated, error.to_string()),
         Error::NoKeyspace { name } => {
             let remedy = format!("correct the host name, or run `quorate keyspace create {name} --etcd`");

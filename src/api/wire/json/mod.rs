@@ -22,7 +22,7 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::of(ETCD_DESCRIPTORS))
 const VALUES_MAX: usize = 64 * 1024;
 
 /// The paths of etcd 3.5 without their prefix, and the paths of the gRPC calls.
-const METHODS: [(&str, &str); 37] = [
+const METHODS: [(&str, &str); 51] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -53,6 +53,20 @@ const METHODS: [(&str, &str); 37] = [
     ("auth/enable", "/etcdserverpb.Auth/AuthEnable"),
     ("auth/status", "/etcdserverpb.Auth/AuthStatus"),
     ("auth/authenticate", "/etcdserverpb.Auth/Authenticate"),
+    ("auth/disable", "/etcdserverpb.Auth/AuthDisable"),
+    ("auth/user/add", "/etcdserverpb.Auth/UserAdd"),
+    ("auth/user/get", "/etcdserverpb.Auth/UserGet"),
+    ("auth/user/list", "/etcdserverpb.Auth/UserList"),
+    ("auth/user/delete", "/etcdserverpb.Auth/UserDelete"),
+    ("auth/user/changepw", "/etcdserverpb.Auth/UserChangePassword"),
+    ("auth/user/grant", "/etcdserverpb.Auth/UserGrantRole"),
+    ("auth/user/revoke", "/etcdserverpb.Auth/UserRevokeRole"),
+    ("auth/role/add", "/etcdserverpb.Auth/RoleAdd"),
+    ("auth/role/get", "/etcdserverpb.Auth/RoleGet"),
+    ("auth/role/list", "/etcdserverpb.Auth/RoleList"),
+    ("auth/role/delete", "/etcdserverpb.Auth/RoleDelete"),
+    ("auth/role/grant", "/etcdserverpb.Auth/RoleGrantPermission"),
+    ("auth/role/revoke", "/etcdserverpb.Auth/RoleRevokePermission"),
     ("lock/lock", "/v3lockpb.Lock/Lock"),
     ("lock/unlock", "/v3lockpb.Lock/Unlock"),
     ("election/campaign", "/v3electionpb.Election/Campaign"),

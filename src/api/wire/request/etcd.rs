@@ -2,8 +2,8 @@
 //!
 //! The messages of `proto/etcd` are the data model of the API, so they are used without conversion.
 
-use crate::types::RequestId;
 use crate::types::keyspace::KeyspaceName;
+use crate::types::{KeyRange, RequestId};
 use crate::wire::proto::etcd;
 use crate::wire::request::requests;
 
@@ -15,6 +15,8 @@ pub struct EtcdRequest {
     pub keyspace: KeyspaceName,
     /// What to do.
     pub command: EtcdCommand,
+    /// The keys on which the caller lacks the right. The leases of the command must have none of them.
+    pub foreign: Vec<KeyRange>,
 }
 
 requests! {
@@ -93,4 +95,16 @@ refusals! {
     WrongPassword = "etcdserver: authentication failed, invalid user ID or password",
     /// Without TLS, there are no users.
     AuthenticationDisabled = "etcdserver: authentication is not enabled",
+    /// The caller lacks a right.
+    PermissionDenied = "etcdserver: permission denied",
+    UserEmpty = "etcdserver: user name is empty",
+    UserExists = "etcdserver: user name already exists",
+    UserNotFound = "etcdserver: user name not found",
+    RoleEmpty = "etcdserver: role name is empty",
+    RoleExists = "etcdserver: role name already exists",
+    RoleNotFound = "etcdserver: role name not found",
+    RoleNotGranted = "etcdserver: role is not granted to the user",
+    PermissionNotGiven = "etcdserver: permission not given",
+    /// The role has no permission with exactly this range.
+    PermissionNotGranted = "etcdserver: permission is not granted to the role",
 }

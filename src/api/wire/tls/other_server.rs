@@ -30,11 +30,11 @@ pub struct TlsPaths {
 
 /// Connects and completes the handshake.
 #[derive(Clone)]
-pub(crate) struct OtherServerTls(Arc<ClientConfig>);
+pub struct OtherServerTls(Arc<ClientConfig>);
 
 impl OtherServerTls {
     /// Reads the files. The error is a reason for messages.
-    pub(crate) fn read(paths: &TlsPaths) -> Result<OtherServerTls, String> {
+    pub fn read(paths: &TlsPaths) -> Result<OtherServerTls, String> {
         let own = match &paths.own {
             Some((certificate, key)) => Some(OwnFiles { certificate: read(certificate)?, key: read(key)? }),
             None => None,

@@ -134,6 +134,11 @@ impl PlacementClient {
         self.ask(AdminRequest::list_keyspaces(), until).await
     }
 
+    /// The users and roles, from placement's leader.
+    pub async fn access(&self, until: Instant) -> Result<Box<AccessOverview>> {
+        self.ask(AdminRequest::list_access(), until).await
+    }
+
     /// Proposes a change if this node leads the placement group. Otherwise returns `NotLeader`, with the
     /// leader if it is known. A dropped call may have proposed the change.
     pub async fn propose_here(&self, command: PlacementCommand) -> Result<PlacementAnswer> {

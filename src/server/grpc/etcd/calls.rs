@@ -171,12 +171,7 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
 /// The answer to a method of etcd that this API does not have. That of tonic has no text.
 fn unknown(path: &str) -> Status {
     let name = path.rsplit('/').next().unwrap_or_default();
-    let instead = match name {
-        user if user.starts_with("User") => "use `quorate user`",
-        role if role.starts_with("Role") => "use `quorate role`",
-        _unknown => "this release does not know it",
-    };
-    not_offered(name, instead)
+    not_offered(name, "this release does not know it")
 }
 
 /// The name of a result in the metrics of etcd.
@@ -237,8 +232,8 @@ mod tests {
         let range = "/etcdserverpb.KV/Range";
         assert_eq!(ask(range, Code::Unauthenticated).await, "etcdserver: invalid auth token");
         assert_eq!(ask(range, Code::Unavailable).await, "");
-        let users = ask("/etcdserverpb.Auth/UserList", Code::Unimplemented).await;
-        assert_eq!(users, "UserList is not offered by Quorate; use `quorate user`");
+        let unknown = ask("/etcdserverpb.KV/Invented", Code::Unimplemented).await;
+        assert_eq!(unknown, "Invented is not offered by Quorate; this release does not know it");
         let numbers = calls.render();
         let labels = r#"grpc_method="Range",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
         assert!(numbers.contains(&format!("grpc_server_started_total{{{labels}}} 2\n")), "{numbers}");
@@ -246,6 +241,6 @@ mod tests {
             let line = format!("grpc_server_handled_total{{grpc_code=\"{code}\",{labels}}} 1\n");
             assert!(numbers.contains(&line), "{numbers}");
         }
-        assert!(!numbers.contains("UserList"), "clients could invent any number of paths");
+        assert!(!numbers.contains("Invented"), "clients could invent any number of paths");
     }
 }

@@ -32,7 +32,7 @@ impl Cluster for EtcdService {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
-        self.may_read(&request)?;
+        self.may_use(&request)?;
         let until = self.api.until(deadline_of(request.metadata()));
         let members = self.api.members(until).await.map_err(|error| error_status(&error))?;
         Ok(Response::new(MemberListResponse { header: self.api.header(None), members }))

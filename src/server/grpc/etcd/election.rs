@@ -70,7 +70,7 @@ impl Election for EtcdService {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        self.may_read(&request)?;
+        self.may_use(&request)?;
         let session = Session::of(self, &request);
         let observer = Observer { session, name: request.into_inner().name, events: None };
         let leaders =

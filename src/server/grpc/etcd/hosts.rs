@@ -64,7 +64,7 @@ impl Inner {
             return Ok(routes);
         }
         let keyspace = Keyspace::for_etcd(name.clone());
-        if !caller.is_some_and(|caller| self.apis.may_read(&caller, &keyspace)) {
+        if !caller.is_some_and(|caller| self.apis.may_use(&caller, &keyspace)) {
             // These services refuse the caller, whether the keyspace exists or not.
             return Ok(self.services.of_keyspace(self.apis.api(keyspace)));
         }

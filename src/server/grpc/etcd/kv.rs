@@ -2,6 +2,7 @@
 
 use tonic::{Request, Response, Status, async_trait};
 
+use crate::grpc::endpoint::caller_of;
 use crate::grpc::etcd::{EtcdService, refused};
 use crate::wire::convert::etcd::{error_status, refusal_status};
 use crate::wire::proto::etcd::kv_server::Kv;
@@ -11,11 +12,13 @@ use crate::wire::proto::etcd::{
 };
 use crate::wire::request::EtcdCommand;
 use quorate_api::etcd::check;
+use quorate_api::etcd::rights::Need;
 
 #[async_trait]
 impl Kv for EtcdService {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        self.may_read(&request)?;
+        let RangeRequest { key, range_end, .. } = request.get_ref();
+        self.check(&caller_of(&request), || [Need::read(key, range_end)])?;
         let (_place, until) = self.admit(&request, 1).await?;
         let read = self.api.range(request.get_ref(), until).await;
         let response = read.map_err(|error| error_status(&error))?.map_err(refusal_status)?;

@@ -5,7 +5,8 @@ use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use crate::grpc::endpoint::{caller_of, deadline_of};
-use crate::grpc::etcd::{EtcdService, answered};
+use crate::grpc::etcd::{EtcdService, in_open_stream};
+use crate::types::caller::Caller;
 use crate::types::rights::KeyAccess;
 use crate::wire::convert::etcd::error_status;
 use crate::wire::proto::etcd::lease_server::Lease;
@@ -15,6 +16,7 @@ use crate::wire::proto::etcd::{
     LeaseTimeToLiveResponse,
 };
 use crate::wire::request::EtcdCommand;
+use quorate_api::etcd::rights::Need;
 
 #[async_trait]
 impl Lease for EtcdService {
@@ -46,14 +48,10 @@ impl Lease for EtcdService {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let (service, caller) = (self.clone(), caller_of(&request));
-        self.check(&caller, KeyAccess::Write)?;
+        self.check(&caller, || [Need::AnyKey(KeyAccess::Write)])?;
         let renewals = request.into_inner().then(move |renewal| {
             let (service, caller) = (service.clone(), caller.clone());
-            async move {
-                // For each renewal: the user may have been deleted meanwhile.
-                service.check_again(&caller, KeyAccess::Write)?;
-                service.renew(renewal?).await
-            }
+            async move { service.renew(&caller, renewal?).await }
         });
         Ok(Response::new(self.until_stopped(renewals)))
     }
@@ -71,7 +69,7 @@ impl Lease for EtcdService {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        self.may_read(&request)?;
+        self.may_read_all(&request)?;
         let until = self.api.until(deadline_of(request.metadata()));
         let (header, leases) = self.api.leases(until).await.map_err(|error| error_status(&error))?;
         Ok(Response::new(LeaseLeasesResponse { header: self.api.header(Some(header)), leases }))
@@ -79,9 +77,17 @@ impl Lease for EtcdService {
 }
 
 impl EtcdService {
-    async fn renew(&self, renewal: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse, Status> {
+    async fn renew(
+        &self,
+        caller: &Caller,
+        renewal: LeaseKeepAliveRequest,
+    ) -> Result<LeaseKeepAliveResponse, Status> {
         let command = EtcdCommand::lease_keep_alive(renewal);
-        let response = answered(self.api.command(command, self.api.until(None)).await)?;
+        // For each renewal: the user may have been deleted meanwhile.
+        let foreign = self.api.check_command(caller, &command.request);
+        let foreign = foreign.map_err(|error| in_open_stream(error_status(&error)))?;
+        let response =
+            self.answered(caller, self.api.command(command, foreign, self.api.until(None)).await)?;
         let header = self.api.header(response.header);
         Ok(LeaseKeepAliveResponse { header, ..response })
     }

@@ -18,7 +18,7 @@ impl Maintenance for EtcdService {
     type SnapshotStream = BoxStream<'static, Result<EmptyResponse, Status>>;
 
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
-        self.may_read(&request)?;
+        self.may_use(&request)?;
         if request.get_ref().action() == AlarmAction::Activate {
             return Err(not_offered("activating an alarm", "alarms begin and end with their reason"));
         }
@@ -31,7 +31,7 @@ impl Maintenance for EtcdService {
     }
 
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        self.may_read(&request)?;
+        self.may_use(&request)?;
         let until = self.api.until(deadline_of(request.metadata()));
         self.api.status(until).await.map(Response::new).map_err(|error| error_status(&error))
     }
@@ -45,13 +45,13 @@ impl Maintenance for EtcdService {
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        self.may_read(&request)?;
+        self.may_read_all(&request)?;
         let HashKvResponse { header, hash, .. } = self.hash_at(0).await?;
         Ok(Response::new(HashResponse { header, hash }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        self.may_read(&request)?;
+        self.may_read_all(&request)?;
         self.hash_at(request.get_ref().revision).await.map(Response::new)
     }
 

@@ -41,17 +41,16 @@ use crate::telemetry::metrics::Port;
 use crate::types::caller::Caller;
 use crate::types::rights::KeyAccess;
 use crate::wire::convert::etcd::{error_status, invalid_token, refusal_status, stopped};
-use crate::wire::proto::etcd::TxnRequest;
 use crate::wire::proto::etcd::auth_server::AuthServer;
 use crate::wire::proto::etcd::cluster_server::ClusterServer;
 use crate::wire::proto::etcd::kv_server::KvServer;
 use crate::wire::proto::etcd::lease_server::LeaseServer;
 use crate::wire::proto::etcd::maintenance_server::MaintenanceServer;
-use crate::wire::proto::etcd::request_op::Request as Operation;
 use crate::wire::proto::etcd::watch_server::WatchServer;
 use crate::wire::proto::etcd_election::election_server::ElectionServer;
 use crate::wire::proto::etcd_lock::lock_server::LockServer;
 use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, Service, TypedRequest};
+use quorate_api::etcd::rights::Need;
 
 use calls::Calls;
 use json::JsonApi;
@@ -142,22 +141,22 @@ pub(super) struct EtcdService {
 }
 
 impl EtcdService {
-    /// Checks the caller of a read.
-    fn may_read<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        self.check(&caller_of(request), KeyAccess::Read)
+    /// Checks that the caller has some right in the keyspace.
+    fn may_use<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        self.check(&caller_of(request), || None)
     }
 
-    fn check(&self, caller: &Caller, access: KeyAccess) -> Result<(), Status> {
-        self.api.check_caller(caller, access).map_err(|error| error_status(&error))
+    /// Checks that the caller may read all keys.
+    fn may_read_all<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        self.check(&caller_of(request), || Some(Need::Whole(KeyAccess::Read)))
     }
 
-    /// Checks the caller of an open stream, whose token may have been replaced meanwhile. Clients then open another
-    /// stream with a new token, while any other code would be final for them.
-    fn check_again(&self, caller: &Caller, access: KeyAccess) -> Result<(), Status> {
-        self.check(caller, access).map_err(|status| match status.code() {
-            Code::Unauthenticated => Status::unavailable(invalid_token().message()),
-            _ => status,
-        })
+    fn check<N: IntoIterator<Item = Need>>(
+        &self,
+        caller: &Caller,
+        needs: impl FnOnce() -> N,
+    ) -> Result<(), Status> {
+        self.api.check_needs(caller, needs).map(drop).map_err(|error| error_status(&error))
     }
 
     /// The messages of a stream, until the node stops. Clients of etcd then continue at another node. An end without an
@@ -178,12 +177,18 @@ impl EtcdService {
         request: &Request<T>,
         command: TypedRequest<A, EtcdCommand>,
     ) -> Result<A, Status> {
-        self.may_read(request)?;
-        if may_write(&command.request) {
-            self.check(&caller_of(request), KeyAccess::Write)?;
-        }
+        let caller = caller_of(request);
+        let foreign =
+            self.api.check_command(&caller, &command.request).map_err(|error| error_status(&error))?;
         let (_place, until) = self.admit(request, operations(&command.request)).await?;
-        answered(self.api.command(command, until).await)
+        self.answered(&caller, self.api.command(command, foreign, until).await)
+    }
+
+    fn answered<A>(&self, caller: &Caller, answer: Result<EtcdAnswer<A>>) -> Result<A, Status> {
+        if let Ok(Err(EtcdRefusal::PermissionDenied)) = answer {
+            self.api.log_foreign_lease(caller);
+        }
+        answer.map_err(|error| error_status(&error))?.map_err(refusal_status)
     }
 
     /// Waits for the turn of a request. Returns its place among the requests in progress, and when it ends.
@@ -206,31 +211,13 @@ fn operations(command: &EtcdCommand) -> usize {
     }
 }
 
-/// Whether a command needs the right to write.
-fn may_write(command: &EtcdCommand) -> bool {
-    match command {
-        EtcdCommand::Txn(txn) => has_write(txn),
-        EtcdCommand::LeaseTimeToLive(_) => false,
-        EtcdCommand::Put(_)
-        | EtcdCommand::DeleteRange(_)
-        | EtcdCommand::Compact(_)
-        | EtcdCommand::LeaseGrant(_)
-        | EtcdCommand::LeaseRevoke(_)
-        | EtcdCommand::LeaseKeepAlive(_) => true,
+/// The refusal of a caller whose stream is open. Its token may have been replaced meanwhile. Clients then open another
+/// stream with a new token, while any other code would be final for them.
+fn in_open_stream(refusal: Status) -> Status {
+    match refusal.code() {
+        Code::Unauthenticated => Status::unavailable(invalid_token().message()),
+        _ => refusal,
     }
-}
-
-/// Whether a transaction has an operation that writes, in either branch.
-fn has_write(txn: &TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
-        Some(Operation::RequestPut(_) | Operation::RequestDeleteRange(_)) => true,
-        Some(Operation::RequestTxn(nested)) => has_write(nested),
-        Some(Operation::RequestRange(_)) | None => false,
-    })
-}
-
-fn answered<A>(answer: Result<EtcdAnswer<A>>) -> Result<A, Status> {
-    answer.map_err(|error| error_status(&error))?.map_err(refusal_status)
 }
 
 fn refused<T>(refusal: EtcdRefusal) -> Result<Response<T>, Status> {
@@ -240,27 +227,4 @@ fn refused<T>(refusal: EtcdRefusal) -> Result<Response<T>, Status> {
 /// The answer to a call that is not offered.
 fn not_offered(call: &str, instead: &str) -> Status {
     Status::unimplemented(format!("{call} is not offered by Quorate; {instead}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::wire::proto::etcd::{LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp};
-
-    use super::*;
-
-    #[test]
-    fn only_commands_that_write_need_the_right_to_write() {
-        let of = |request| TxnRequest {
-            failure: vec![RequestOp { request: Some(request) }],
-            ..Default::default()
-        };
-        let read = of(Operation::RequestRange(RangeRequest::default()));
-        let write = of(Operation::RequestPut(PutRequest::default()));
-        let nested = |txn: &TxnRequest| EtcdCommand::Txn(of(Operation::RequestTxn(txn.clone())));
-        assert!(!may_write(&EtcdCommand::Txn(read.clone())));
-        assert!(!may_write(&nested(&read)));
-        assert!(!may_write(&EtcdCommand::LeaseTimeToLive(LeaseTimeToLiveRequest::default())));
-        assert!(may_write(&EtcdCommand::Txn(write.clone())));
-        assert!(may_write(&nested(&write)));
-    }
 }

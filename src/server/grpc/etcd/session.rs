@@ -48,7 +48,7 @@ impl Drop for Waiting {
             // lease.
             spawn(async move {
                 let api = &session.service.api;
-                api.command(EtcdCommand::txn(election::resign(&candidate)), api.until(None)).await
+                api.command(EtcdCommand::txn(election::resign(&candidate)), Vec::new(), api.until(None)).await
             });
         }
     }

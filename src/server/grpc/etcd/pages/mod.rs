@@ -29,6 +29,7 @@ use crate::telemetry::metrics;
 use crate::types::caller::Caller;
 use crate::types::rights::KeyAccess;
 use crate::wire::request::Service;
+use quorate_api::etcd::rights::Need;
 
 /// The content type of a gRPC call begins with this.
 const GRPC: &str = "application/grpc";
@@ -115,8 +116,8 @@ async fn render_metrics(
     Extension(caller): Extension<Caller>,
 ) -> Response {
     let of_node = match api.is_of_tenant() {
-        true => match api.check_caller(&caller, KeyAccess::Read) {
-            Ok(()) => String::new(),
+        true => match api.check_needs(&caller, || [Need::Whole(KeyAccess::Read)]) {
+            Ok(_) => String::new(),
             Err(error) => return refusal(&error),
         },
         false => metrics::render(),

@@ -1,0 +1,117 @@
+//! Reads and changes the users and roles for etcd's `Auth` calls, by the rules of `users.rs`.
+//!
+//! A call becomes the changes that the commands would send, so placement's leader checks them in the same way. It refuses
+//! a change of a user that has changed since it was read. Roles have no such condition: of two concurrent changes of one
+//! role, the later one can replace the earlier one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::access::{audit, rights};
+use crate::error::{Error, Result};
+use crate::etcd::EtcdApi;
+use crate::etcd::users::{Users, UsersChange, UsersError, concerns_callers};
+use crate::node::cluster::access::Subject;
+use crate::telemetry::metrics::RequestKind;
+use crate::types::access::{AccessChange, Level};
+use crate::types::caller::{Caller, Credentials};
+use crate::types::keyspace::Keyspace;
+use crate::types::overview::Arrangement;
+
+/// How long a call waits until all nodes use its change. Connected ones do within 2 s.
+const CONFIRMED_MAX: Duration = Duration::from_millis(2_500);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The part of a call's time that is left for its answer.
+const ANSWER_MARGIN: Duration = Duration::from_millis(500);
+
+impl EtcdApi {
+    /// Checks that the caller may manage users.
+    pub(crate) fn administrator(&self, caller: &Caller) -> Result<Arc<Subject>> {
+        if caller.credentials == Credentials::Plaintext {
+            return Err(rights::users_need_tls());
+        }
+        let subject = self.host()?.access.subject(&caller.credentials);
+        let checked =
+            subject.and_then(|subject| rights::check_level(&subject, Level::Admin).map(|()| subject));
+        audit::refusal(caller, RequestKind::Control, &checked);
+        checked
+    }
+
+    /// The newest users and roles.
+    pub(crate) async fn users(&self, caller: &Caller, until: Instant) -> Result<Users> {
+        self.administrator(caller)?;
+        Ok(self.read_users(until).await?.0)
+    }
+
+    /// Makes a change. Waits until all nodes use it, since clients of etcd rely on it at once.
+    pub(crate) async fn change_users(
+        &self,
+        caller: &Caller,
+        change: UsersChange,
+        until: Instant,
+    ) -> Result<(), UsersError> {
+        let subject = self.administrator(caller)?;
+        let request = format!("{change:?} in keyspace {}", self.0.keys.keyspace().name);
+        let logged = audit::Change::of(caller, &subject, request);
+        let stored = self.store(&change, until).await;
+        logged.end(&stored);
+        if stored? {
+            self.wait_for_nodes(until).await;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the change concerns callers.
+    async fn store(&self, change: &UsersChange, until: Instant) -> Result<bool, UsersError> {
+        // Earlier releases would let a user with a right on a range write stored keys before the first revision.
+        self.check_ranges_are_supported()?;
+        let (mut users, mut number) = self.read_users(until).await?;
+        loop {
+            // First, so that a refused call sends none of its steps.
+            let next = users.after(change, number + 1)?;
+            let refusal = match self.send_steps(users.steps(change)?, until).await {
+                Ok(()) => return Ok(concerns_callers(&users.table, &next)),
+                Err(refusal @ Error::Invalid { .. }) => refusal,
+                Err(_) => return Err(unknown_outcome().into()),
+            };
+            let former = number;
+            (users, number) = self.read_users(until).await.map_err(|_| unknown_outcome())?;
+            // Otherwise another change may have been the reason.
+            if number == former {
+                return Err(refusal.into());
+            }
+        }
+    }
+
+    async fn send_steps(&self, steps: Vec<AccessChange>, until: Instant) -> Result<()> {
+        for step in steps {
+            self.host()?.placement.arrange(Arrangement::ChangeAccess(step), until).await?;
+        }
+        Ok(())
+    }
+
+    /// Also returns the number of their last change.
+    async fn read_users(&self, until: Instant) -> Result<(Users, u64)> {
+        let overview = self.host()?.placement.access(until).await?;
+        Ok((
+            Users { table: overview.table, keyspace: Keyspace::clone(self.0.keys.keyspace()) },
+            overview.number,
+        ))
+    }
+
+    async fn wait_for_nodes(&self, until: Instant) {
+        let Ok(host) = self.host() else { return };
+        let end = (Instant::now() + CONFIRMED_MAX).min(until - ANSWER_MARGIN);
+        while Instant::now() < end && !host.placement.access(end).await.is_ok_and(|it| it.pending.is_empty())
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Clients of etcd take a timeout for a request that may have taken effect.
+fn unknown_outcome() -> Error {
+    Error::Timeout { what: "the change of users and roles".to_owned(), after: super::REQUEST_MAX }
+}
