@@ -62,6 +62,24 @@ async fn a_decommission_ends_when_it_is_safe() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn several_nodes_and_all_nodes_with_a_name_are_selected_and_missing_ones_can_be_skipped() {
+    let cluster = four_nodes(true);
+    cluster.state().names = ["a", "b", "twin", "twin"].map(str::to_owned).to_vec();
+    let result = run_command(&cluster, &["node", "decommission", "twin", "gone"]).await;
+    check(&result, 4, "", &["node gone does not exist; nothing was changed"]);
+    assert_eq!(duty(&cluster, 3), None);
+
+    let words = ["node", "decommission", "twin", "gone", "n4", "--if-exists", "--no-wait"];
+    let out = "decommissioning n3\ndecommissioning n4\n";
+    check(&run_command(&cluster, &words).await, 0, out, &["node gone does not exist; skipped"]);
+    assert_eq!([3, 4].map(|node| duty(&cluster, node)), [Some(Duty::Leave); 2]);
+    let result = run_command(&cluster, &["node", "recommission", "gone", "twin", "--if-exists"]).await;
+    check(&result, 0, "n3 is back in service\nn4 is back in service\n", &[]);
+    let result = run_command(&cluster, &["node", "decommission", "gone", "--if-exists"]).await;
+    check(&result, 0, "", &["skipped"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_decommission_waits_for_placements_replica_too() {
     let cluster = four_nodes(false);
     let result = run_command(&cluster, &["node", "decommission", "n1"]).await;

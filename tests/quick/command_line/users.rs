@@ -54,6 +54,19 @@ async fn a_new_user_has_a_token_that_is_printed_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn set_creates_a_user_on_request_and_keeps_its_tokens_when_it_is_repeated() {
+    let cluster = Cluster::new();
+    let missing = run_command(&cluster, &["user", "set", "app", "--certificate", "app"]).await;
+    assert_eq!(missing.code, 4, "{}", missing.err);
+    let set = "user set app --create --role viewer --certificate app";
+    run_all(&cluster, &["role set viewer --level view", set, "user token app", set]).await;
+    let table = cluster.state().access.1.clone();
+    let user = table.user(&name("app")).unwrap();
+    assert_eq!((user.tokens.len(), &user.roles[..]), (1, &[name("viewer")][..]));
+    assert_eq!(user.certificates, ["app"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn roles_and_users_are_changed_and_deleted() {
     let cluster = Cluster::new();
     let commands = [

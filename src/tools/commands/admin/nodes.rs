@@ -76,6 +76,31 @@ impl Nodes {
         }
     }
 
+    /// Like [`Nodes::find`], but a name selects all nodes that have it: one with a new disk, and its former member.
+    pub(crate) fn find_all(&self, word: &str, args: NodeArgs) -> Result<Vec<NodeId>, Failure> {
+        let named = self.0.iter().filter(|member| !args.id && member.name == word);
+        let named: Vec<NodeId> = named.map(|member| member.id).collect();
+        let is_id_of_other = self.with_id(word).is_some_and(|member| member.name != word);
+        match named.is_empty() || is_id_of_other {
+            true => Ok(vec![self.find(word, args)?]),
+            false => Ok(named),
+        }
+    }
+
+    /// Whether `word` is valid and selects no node.
+    pub(crate) fn lacks(&self, word: &str, args: NodeArgs) -> bool {
+        let selects_no_name = match args.id {
+            true => text::decode_node(word).is_ok(),
+            false => self.0.iter().all(|member| member.name != word),
+        };
+        selects_no_name && self.with_id(word).is_none()
+    }
+
+    fn with_id(&self, word: &str) -> Option<&Member> {
+        let id = text::decode_node(word).ok()?;
+        self.0.iter().find(|member| member.id == id)
+    }
+
     /// The id of a node, followed by its name if that is different.
     pub(crate) fn shown(&self, id: NodeId) -> String {
         let member = self.0.iter().find(|member| member.id == id);

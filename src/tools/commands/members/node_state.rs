@@ -52,12 +52,15 @@ removed from the cluster.
 It also works for a dead node. The command exits with 1 if the node does not answer and may still
 have a replica of the placement group.
 
+Several nodes are emptied together, so that no replica moves from one of them to another. The
+command prints one line or JSON object for each node.
+
 Example:
   quorate node decommission n4
-  quorate node decommission n4 --no-wait")]
+  quorate node decommission n4 n5 --if-exists --no-wait")]
 pub struct DecommissionArgs {
     #[command(flatten)]
-    which: Which,
+    which: Several,
     /// Return when the request is recorded, without waiting for its end
     #[arg(long)]
     no_wait: bool,
@@ -88,7 +91,7 @@ Example:
   quorate node recommission n4")]
 pub struct RecommissionArgs {
     #[command(flatten)]
-    which: Which,
+    which: Several,
 }
 
 #[derive(Debug, Args)]
@@ -100,13 +103,25 @@ struct Which {
     by: NodeArgs,
 }
 
+#[derive(Debug, Args)]
+struct Several {
+    /// Names or IDs of the nodes, such as n4. A name selects all nodes that have it
+    #[arg(value_name = "NODE", required = true)]
+    nodes: Vec<String>,
+    #[command(flatten)]
+    by: NodeArgs,
+    /// Skip nodes that do not exist
+    #[arg(long)]
+    if_exists: bool,
+}
+
 /// Moves all leaders off a node.
 pub async fn drain(args: DrainArgs, context: &Context) -> Result<(), Failure> {
     let node = set_duty(&args.which, Duty::Drain, context).await?;
     if args.no_wait {
         return print_recorded(node, Duty::Drain, &format!("draining {node}"), context);
     }
-    let done = wait(node, Evacuation::Drain, context).await?;
+    let done = wait(node, &[node], Evacuation::Drain, context).await?;
     if done.leads_placement {
         let transfer = context.command("shard transfer-leader placement", &[]);
         context
@@ -117,13 +132,20 @@ pub async fn drain(args: DrainArgs, context: &Context) -> Result<(), Failure> {
     context.print_result(object, &format!("{node} is drained: it leads no shards"))
 }
 
-/// Moves all leaders and replicas off a node.
+/// Moves all leaders and replicas off nodes.
 pub async fn decommission(args: DecommissionArgs, context: &Context) -> Result<(), Failure> {
-    let node = set_duty(&args.which, Duty::Leave, context).await?;
-    if args.no_wait {
-        return print_recorded(node, Duty::Leave, &format!("decommissioning {node}"), context);
+    let nodes = set_duties(&args.which, Duty::Leave, context).await?;
+    for &node in &nodes {
+        match args.no_wait {
+            true => print_recorded(node, Duty::Leave, &format!("decommissioning {node}"), context)?,
+            false => await_decommission(node, &nodes, context).await?,
+        }
     }
-    let done = wait(node, Evacuation::Decommission, context).await?;
+    Ok(())
+}
+
+async fn await_decommission(node: NodeId, all: &[NodeId], context: &Context) -> Result<(), Failure> {
+    let done = wait(node, all, Evacuation::Decommission, context).await?;
     if !done.is_known {
         return Err(Failure::error(format!(
             "{node} does not answer: it has no replicas of shards, but may still have one of the placement group; \
@@ -147,8 +169,10 @@ fn advise_on_certificate(node: NodeId, context: &Context) {
 }
 
 pub async fn recommission(args: RecommissionArgs, context: &Context) -> Result<(), Failure> {
-    let node = set_duty(&args.which, Duty::Serve, context).await?;
-    print_recorded(node, Duty::Serve, &format!("{node} is back in service"), context)
+    for node in set_duties(&args.which, Duty::Serve, context).await? {
+        print_recorded(node, Duty::Serve, &format!("{node} is back in service"), context)?;
+    }
+    Ok(())
 }
 
 /// Removes a dead node from the cluster.
@@ -185,11 +209,42 @@ async fn set_duty(which: &Which, duty: Duty, context: &Context) -> Result<NodeId
     Ok(node)
 }
 
-/// Placement answers requests for unknown nodes only after a delay, so the node is looked up first.
+/// Like [`set_duty`]. Changes nothing unless all nodes are found.
+async fn set_duties(which: &Several, duty: Duty, context: &Context) -> Result<Vec<NodeId>, Failure> {
+    let admin = context.admin()?;
+    let members = members(&admin).await?;
+    let mut nodes = Vec::new();
+    for word in &which.nodes {
+        match which.if_exists && members.lacks(word, which.by) {
+            true => context.environment.notify(format!("node {word} does not exist; skipped")),
+            false => nodes.extend(members.find_all(word, which.by)?),
+        }
+    }
+    nodes.sort();
+    nodes.dedup();
+    for (done, &node) in nodes.iter().enumerate() {
+        let set = admin.arrange(Arrangement::SetDuty { node, duty }, None).await;
+        set.map_err(|error| match done {
+            0 => Failure::from(error),
+            _ => Failure::from(error)
+                .with_context(format!("the duty of {} is now {duty}; {node}", listed(&nodes[..done], ", "))),
+        })?;
+    }
+    Ok(nodes)
+}
+
 async fn find(which: &Which, admin: &Admin) -> Result<NodeId, Failure> {
+    members(admin).await?.find(&which.node, which.by)
+}
+
+/// Placement answers requests for unknown nodes only after a delay, so nodes are looked up first.
+async fn members(admin: &Admin) -> Result<Nodes, Failure> {
     let overview = admin.overview(OverviewQuery::default(), None).await;
-    let overview = overview.map_err(access::needs(Level::Operate))?;
-    Nodes::listed(&overview).find(&which.node, which.by)
+    Ok(Nodes::listed(&overview.map_err(access::needs(Level::Operate))?))
+}
+
+fn listed(nodes: &[NodeId], separator: &str) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(separator)
 }
 
 /// The result of waiting.
@@ -199,11 +254,18 @@ struct Done {
     is_known: bool,
 }
 
-async fn wait(node: NodeId, evacuation: Evacuation, context: &Context) -> Result<Done, Failure> {
+/// Waits for one of `all` nodes that the command evacuates.
+async fn wait(
+    node: NodeId,
+    all: &[NodeId],
+    evacuation: Evacuation,
+    context: &Context,
+) -> Result<Done, Failure> {
     let admin = context.admin()?;
     // The id is unambiguous, even if it is also the name of another node.
-    let cancel = context.command(&format!("node recommission --id {node}"), &[]);
-    let in_force = format!("the {} of {node} continues; to cancel it: {cancel}", evacuation.name());
+    let cancel = context.command(&format!("node recommission --id {}", listed(all, " ")), &[]);
+    let in_force =
+        format!("the {} of {} continues; to cancel it: {cancel}", evacuation.name(), listed(all, ", "));
     let mut waiting = Waiting::start(context, in_force)?;
     let mut countdown = Countdown::start(&context.environment);
     let ended = wait_with(node, evacuation, &admin, &mut waiting, &mut countdown, context).await;

@@ -184,7 +184,7 @@ The tokens of the user do not change. A certificate that is not listed any more 
 
 Example:
   quorate user set orders --role orders-app --role reports
-  quorate user set orders --certificate orders.example.com")]
+  quorate user set orders --certificate orders.example.com --create")]
 pub struct SetArgs {
     /// Name of the user
     name: AccessName,
@@ -194,11 +194,17 @@ pub struct SetArgs {
     /// Name of a certificate; replaces all certificates; can be repeated
     #[arg(long, value_name = "NAME")]
     certificate: Vec<String>,
+    /// Create the user if it does not exist
+    #[arg(long)]
+    create: bool,
 }
 
 async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
     let admin = context.admin()?;
-    let mut user = find(&args.name, &admin).await?;
+    let mut user = match args.create {
+        true => find_or_new(args.name, &admin).await?,
+        false => find(&args.name, &admin).await?,
+    };
     if !args.role.is_empty() {
         user.roles = args.role;
     }
@@ -301,6 +307,18 @@ fn read_password(context: &Context) -> Result<String, Failure> {
         _ => return Ok(password.to_owned()),
     };
     Err(Failure::bad_input(format!("{reason}; nothing was changed")))
+}
+
+async fn find_or_new(name: AccessName, admin: &Admin) -> Result<AccessUser, Failure> {
+    let found = admin.access(None).await?.table.user(&name).cloned();
+    Ok(found.unwrap_or(AccessUser {
+        name,
+        roles: Vec::new(),
+        tokens: Vec::new(),
+        certificates: Vec::new(),
+        password: None,
+        change: 0,
+    }))
 }
 
 async fn find(name: &AccessName, admin: &Admin) -> Result<AccessUser, Failure> {
