@@ -8,7 +8,9 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::{fs, io};
 
@@ -109,7 +111,10 @@ pub async fn run(args: Args) -> Result<(), Failure> {
             info!(why, "stopped before the node was up");
             return Ok(());
         }
-        started = server::start(options, machine) => started.map_err(not_started)?,
+        started = server::start(options, machine) => match started {
+            Err(StartError::SetAside(folder)) => return Err(start_as_new_node(&folder)),
+            started => started.map_err(not_started)?,
+        },
     };
     info!(client = %running.client_address, node = %running.node_address, http = %running.http_address, "running");
     let ready = running.ready();
@@ -122,6 +127,18 @@ pub async fn run(args: Args) -> Result<(), Failure> {
         why = stops.next() => stop(running, stops, why).await,
         never = announce_readiness(ready) => match never {},
     }
+}
+
+/// Replaces the process by a new one with the same arguments, since a process has only one identity. Returns only if that
+/// fails.
+fn start_as_new_node(folder: &Path) -> Failure {
+    warn!(former_data = %folder.display(), "node was removed from the cluster; joining as a new node");
+    log::flush();
+    let error = match std::env::current_exe() {
+        Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).exec(),
+        Err(error) => error,
+    };
+    Failure::error(format!("restart as a new node: {error}; start the node again"))
 }
 
 /// The environment variables that any command reads.

@@ -9,6 +9,7 @@ mod support;
 mod simulation;
 
 mod a_hundred_seeds;
+mod auto_join;
 mod backup;
 mod chaos;
 mod cluster;

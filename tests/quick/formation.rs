@@ -677,6 +677,7 @@ impl NodeDisks {
             initial_cluster: listed(count),
             token: "t".into(),
             join: Vec::new(),
+            auto_join: false,
             node_address: entry(place).address,
             client_address: "c:1".into(),
             command: "quorate serve".into(),

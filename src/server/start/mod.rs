@@ -40,13 +40,13 @@ use crate::health::readiness_state::Readiness;
 use crate::health::space::Space;
 use crate::health::unused_space;
 use crate::host_cell::HostCell;
-use crate::node::cluster::formation_driver::Setup;
+use crate::node::cluster::formation_driver::{FormationHandle, Setup};
 use crate::node::cluster::identity::{DataDirectory, IdentityError};
 use crate::node::cluster::initial_nodes::Formed;
-use crate::node::cluster::introductions::Introductions;
+use crate::node::cluster::introductions::{CopiedDirectory, Introductions};
 use crate::node::cluster::layout::{InitialLayout, layout};
 use crate::node::cluster::members::Members;
-use crate::node::cluster::{formation_driver, joining};
+use crate::node::cluster::{auto_join, formation_driver, joining};
 use crate::node::replicas::boot::{Boot, Stores};
 use crate::node::replicas::registry::Registry;
 use crate::node::routing::round_trips::RoundTrips;
@@ -121,8 +121,10 @@ impl Default for Machine {
 pub async fn check(options: &Options) -> Result<(), StartError> {
     options.validate()?;
     certificates::open(options.tls_dir.clone(), Clock::system()).await?;
-    if options.join.0.is_empty() {
-        formation_driver::check(formation_setup(options))?;
+    let setup = formation_setup(options);
+    let may_form = if setup.auto_join { setup.is_listed() } else { setup.join.is_empty() };
+    if may_form {
+        formation_driver::check(setup)?;
     }
     // The exporter is dropped before it has anything to send.
     export_traces(options, &mut TaskSet::new())
@@ -176,10 +178,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
 
     let setup = formation_setup(&options);
     let hints = setup.hints();
-    let (setup, directory, joined) = maybe_join(setup, directory, &channel).await?;
-    let (forming, driver) = formation_driver::prepare(setup, directory, Arc::clone(&channel))?;
-    node.form(forming.clone());
-    let (formed, mut directory) = driver.run().await?;
+    let (forming, formed, mut directory, joined) = find_cluster(setup, directory, &node, &channel).await?;
     let layout = layout(&formed);
     let member = set_identity(&options, &formed, &directory, &identity)?;
     let members = open_members(files, &directory, &channel, &layout, &member).await?;
@@ -188,9 +187,14 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     let introductions =
         Introductions::begin(&mut directory, &member, hints, Arc::clone(&members), connection)?;
     forming.introduce(introductions.clone());
-    if let Err(copied) = introductions.ask().await {
+    if let Err(refusal) = introductions.ask().await {
         directory.remove_last_start()?;
-        return Err(copied.into());
+        return Err(match refusal {
+            CopiedDirectory::Removed(id) if options.auto_join => {
+                StartError::SetAside(directory.set_aside(id)?)
+            }
+            refusal => refusal.into(),
+        });
     }
     let me = Identity { cluster: formed.cluster, node: member.id, incarnation: member.incarnation };
 
@@ -313,6 +317,7 @@ fn formation_setup(options: &Options) -> Setup {
         initial_cluster: options.initial_cluster.0.clone(),
         token: options.initial_cluster_token.clone(),
         join: options.join.0.clone(),
+        auto_join: options.auto_join,
         node_address: options.node_address(),
         client_address: options.client_address(),
         command: options.command(),
@@ -348,14 +353,32 @@ async fn open_directory(options: &Options, files: &Arc<dyn Files>) -> Result<Dat
     Ok(offload(open).await?)
 }
 
-/// Joins an existing cluster if the node has none yet and `--join` is set. Returns the members that the
-/// cluster reported.
+/// Returns to the cluster of the data directory, or forms or joins one. Returns the members that a joined cluster reported.
+async fn find_cluster(
+    setup: Setup,
+    directory: DataDirectory,
+    node: &HostCell,
+    channel: &Arc<dyn Channel>,
+) -> Result<(FormationHandle, Formed, DataDirectory, Vec<Member>), StartError> {
+    let (setup, directory, joined) = maybe_join(setup, directory, channel).await?;
+    let (forming, driver) = formation_driver::prepare(setup.clone(), directory, Arc::clone(channel))?;
+    node.form(forming.clone());
+    if setup.auto_join {
+        let (formed, directory, joined) = auto_join::run(&setup, driver, channel).await?;
+        return Ok((forming, formed, directory, joined));
+    }
+    let (formed, directory) = driver.run().await?;
+    Ok((forming, formed, directory, joined))
+}
+
+/// Joins an existing cluster if the node has none yet and `--join` is set without `--auto-join`. Returns the members
+/// that the cluster reported.
 async fn maybe_join(
     mut setup: Setup,
     directory: DataDirectory,
     channel: &Arc<dyn Channel>,
 ) -> Result<(Setup, DataDirectory, Vec<Member>), StartError> {
-    if setup.join.is_empty() || directory.formed().is_some() {
+    if setup.auto_join || setup.join.is_empty() || directory.formed().is_some() {
         return Ok((setup, directory, Vec::new()));
     }
     let (directory, members) = joining::join(&setup, directory, channel).await?;

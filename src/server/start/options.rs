@@ -108,11 +108,17 @@ options! {
         /// Distinguishes clusters with the same --initial-cluster; the same on each node
         initial_cluster_token: String = "quorate".into(), "TOKEN";
 
-        /// Join an existing cluster through these node addresses: host:7401,host:7401. With it, --initial-cluster is
-        /// only used to find nodes
+        /// Join an existing cluster through these node addresses: host:7401,host:7401. Without --auto-join,
+        /// --initial-cluster is then only used to find nodes
         join: Addresses = Addresses::default(), "ADDRESSES";
 
-        /// Labels of the node for placement rules, such as its zone: zone=a,disk=ssd. May change at each start
+        /// Let a node without data join the cluster with its token, if a node of --initial-cluster or --join has one.
+        /// Otherwise the listed nodes form it, once every address of --join answers. A removed node moves its data to a
+        /// subdirectory and joins as a new node
+        auto_join: bool = false, "BOOL";
+
+        /// Labels of the node for placement rules, such as its zone: zone=a,disk=ssd. A label without a value is ignored.
+        /// May change at each start
         labels: LabelList = LabelList::default(), "NAME=VALUE,..";
 
         /// Role of the node: data (holds shards), placement (only decides where shards are) or both. May change at
@@ -306,7 +312,8 @@ impl Options {
         let defaults = tree(&Options::default());
         let given = tree(self).into_iter().filter(|(key, value)| {
             let is_default = defaults.get(key) == Some(value);
-            !is_default && !["initial_cluster", "initial_cluster_token", "join"].contains(&key.as_str())
+            !is_default
+                && !["initial_cluster", "initial_cluster_token", "join", "auto_join"].contains(&key.as_str())
         });
         given.fold("quorate serve".to_owned(), |command, (key, value)| {
             let flag = key.replace('_', "-");
@@ -323,6 +330,9 @@ impl Options {
         let token = &self.initial_cluster_token;
         if token.is_empty() || token.len() > 255 {
             return rejected("initial_cluster_token", token, "must have 1 to 255 characters");
+        }
+        if self.auto_join && self.initial_cluster.0.is_empty() {
+            return rejected("auto_join", true, "needs --initial-cluster, the nodes that form the cluster");
         }
         Ok(())
     }
@@ -562,7 +572,9 @@ impl FromStr for LabelList {
 
     fn from_str(text: &str) -> Result<LabelList, String> {
         let mut labels = Labels::new();
-        for part in non_empty_parts(text) {
+        // A value can come from a variable that is empty on some machines.
+        let has_no_value = |part: &str| part.split_once('=').is_some_and(|(_, value)| value.is_empty());
+        for part in non_empty_parts(text).filter(|part| !has_no_value(part)) {
             let label: Label = part.parse()?;
             if labels.insert(label.name.clone(), label.value).is_some() {
                 return Err(format!("{} is given twice", label.name));

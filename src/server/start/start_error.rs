@@ -1,8 +1,10 @@
 //! Why a node did not start.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use crate::engine::disk::OpenError;
+use crate::node::cluster::auto_join::AutoJoinError;
 use crate::node::cluster::formation_driver::FormationError;
 use crate::node::cluster::identity::IdentityError;
 use crate::node::cluster::introductions::CopiedDirectory;
@@ -32,6 +34,9 @@ pub enum StartError {
     /// The data directory is a copy of another node's.
     #[error(transparent)]
     CopiedDirectory(#[from] CopiedDirectory),
+    /// The node was removed, and has moved its data to this folder. The next start joins as a new node.
+    #[error("this node was removed from the cluster; its data is now in {}", .0.display())]
+    SetAside(PathBuf),
     /// The log or the replicas could not be opened.
     #[error(transparent)]
     Boot(#[from] BootError),
@@ -70,7 +75,16 @@ impl StartError {
             }
             StartError::Identity(error) => !matches!(error, IdentityError::Io { .. }),
             StartError::Engine(error) => matches!(error, OpenError::NoSpaceForCopy { .. }),
-            StartError::Boot(_) | StartError::Internal(_) => false,
+            StartError::SetAside(_) | StartError::Boot(_) | StartError::Internal(_) => false,
+        }
+    }
+}
+
+impl From<AutoJoinError> for StartError {
+    fn from(error: AutoJoinError) -> StartError {
+        match error {
+            AutoJoinError::Formation(error) => error.into(),
+            AutoJoinError::Join(error) => error.into(),
         }
     }
 }

@@ -137,7 +137,12 @@ impl Reporter {
             };
             match round {
                 Ok(Standing::Member) => {}
-                Ok(Standing::Removed) => return Err(removal_notice(self.reported.own.id).into()),
+                Ok(Standing::Removed) => {
+                    if let Err(error) = self.members.save_own_removal().await {
+                        warn!(%error, "removal not saved; delete the data directory");
+                    }
+                    return Err(removal_notice(self.reported.own.id).into());
+                }
                 Err(error) => debug!(%error, "report to placement failed"),
             }
         }

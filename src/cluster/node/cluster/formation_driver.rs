@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::node::cluster::formation::{Formation, NextAction};
 use crate::node::cluster::formation_refusal::{FormationRefusal, WaitReason};
 use crate::node::cluster::identity::{DataDirectory, IdentityError};
-use crate::node::cluster::initial_nodes::{FormationRecord, Formed, ListedNode};
+use crate::node::cluster::initial_nodes::{FormationRecord, Formed, ListedNode, hash_of_listed};
 use crate::node::cluster::introductions::Introductions;
 use crate::types::Incarnation;
 use crate::wire::request::{Call, Channel, FormRequest, FormResponse, InitialNode, InternalRequest};
@@ -41,6 +41,8 @@ pub struct Setup {
     pub token: String,
     /// `--join`. Empty if not set.
     pub join: Vec<String>,
+    /// `--auto-join`.
+    pub auto_join: bool,
     /// `host:port` where other nodes reach this one.
     pub node_address: String,
     /// `host:port` where clients reach this one.
@@ -56,6 +58,31 @@ impl Setup {
         let listed = listed.filter(|entry| entry.name != self.name);
         let listed = listed.map(|entry| entry.address.clone());
         listed.chain(self.join.iter().cloned()).collect()
+    }
+
+    /// Whether `--initial-cluster` contains this node.
+    pub fn is_listed(&self) -> bool {
+        self.initial_cluster.iter().any(|entry| entry.name == self.name)
+    }
+
+    /// A request that confirms nothing, and so only asks for the state of another node.
+    pub(super) fn question(&self, incarnation: Incarnation) -> FormRequest {
+        FormRequest {
+            token: self.token.clone(),
+            list: hash_of_listed(&self.initial_cluster),
+            from: self.own(incarnation),
+            confirmed: None,
+            introduction: None,
+        }
+    }
+
+    fn own(&self, incarnation: Incarnation) -> InitialNode {
+        InitialNode {
+            name: self.name.clone(),
+            incarnation,
+            node_address: self.node_address.clone(),
+            client_address: self.client_address.clone(),
+        }
     }
 }
 
@@ -88,6 +115,8 @@ struct Shared {
 #[derive(Debug)]
 enum FormationState {
     Forming(Box<Formation>),
+    /// The node is not listed, and waits for a cluster to join. It answers with this request.
+    Unlisted(FormRequest),
     Formed(FormResponse),
 }
 
@@ -96,6 +125,7 @@ impl FormationHandle {
     pub async fn answer(&self, request: &FormRequest) -> FormResponse {
         let mut response = match &mut *self.shared.state.locked() {
             FormationState::Forming(formation) => formation.answer(request),
+            FormationState::Unlisted(own) => FormResponse::Forming(own.clone()),
             FormationState::Formed(response) => response.clone(),
         };
         self.shared.changed.notify_one();
@@ -120,6 +150,11 @@ impl FormationHandle {
         starting()
     }
 
+    /// From now on answers as a member of this cluster, which the data directory has recorded.
+    pub(super) fn set_formed(&self, formed: &Formed) {
+        *self.shared.state.locked() = FormationState::Formed(formed.response());
+    }
+
     /// From now on also answers the introductions of other nodes.
     pub fn introduce(&self, introductions: Introductions) {
         let set = self.shared.introductions.set(introductions);
@@ -132,12 +167,13 @@ pub struct FormationDriver {
     shared: Arc<Shared>,
     directory: DataDirectory,
     channel: Arc<dyn Channel>,
+    report: WaitLog,
 }
 
 /// Prepares formation without sending anything. The handle can answer at once: open the node port with it,
 /// then call [`FormationDriver::run`]. A data directory that belongs to a cluster returns to it and uses the
 /// options only to find the other nodes. A node that joins an existing cluster has called `joining.rs`
-/// before.
+/// before, or calls `auto_join.rs` in place of [`FormationDriver::run`].
 pub fn prepare(
     setup: Setup,
     directory: DataDirectory,
@@ -148,6 +184,9 @@ pub fn prepare(
             warn_about_other_token(&setup, &formed);
             FormationState::Formed(formed.response())
         }
+        None if setup.auto_join && !setup.is_listed() => {
+            FormationState::Unlisted(setup.question(directory.incarnation()))
+        }
         None => FormationState::Forming(Box::new(formation(
             setup,
             directory.incarnation(),
@@ -157,7 +196,7 @@ pub fn prepare(
     let shared =
         Arc::new(Shared { state: Mutex::new(state), changed: Notify::new(), introductions: OnceLock::new() });
     let handle = FormationHandle { shared: Arc::clone(&shared) };
-    let driver = FormationDriver { shared, directory, channel };
+    let driver = FormationDriver { shared, directory, channel, report: WaitLog::default() };
     Ok((handle, driver))
 }
 
@@ -172,12 +211,7 @@ fn formation(
     incarnation: Incarnation,
     record: FormationRecord,
 ) -> Result<Formation, Box<FormationRefusal>> {
-    let own = InitialNode {
-        name: setup.name.clone(),
-        incarnation,
-        node_address: setup.node_address.clone(),
-        client_address: setup.client_address,
-    };
+    let own = setup.own(incarnation);
     let alone = ListedNode { name: setup.name, address: setup.node_address };
     let listed = if setup.initial_cluster.is_empty() { vec![alone] } else { setup.initial_cluster };
     let mut formation = Formation::new(own, setup.token, &listed, record)?;
@@ -203,15 +237,32 @@ impl FormationDriver {
     /// form. Returns the data directory and with it the lock. Dropping the call is safe, like a crash: the
     /// next start continues from the synced record.
     pub async fn run(mut self) -> Result<(Formed, DataDirectory), FormationError> {
-        let mut report = WaitLog::default();
+        let formed = self.form().await?;
+        Ok((formed, self.directory))
+    }
+
+    pub(super) fn handle(&self) -> FormationHandle {
+        FormationHandle { shared: Arc::clone(&self.shared) }
+    }
+
+    pub(super) fn directory(&self) -> &DataDirectory {
+        &self.directory
+    }
+
+    pub(super) fn into_directory(self) -> DataDirectory {
+        self.directory
+    }
+
+    /// Cancel-safe: records are written without an await, and the next call repeats the calls to other nodes.
+    pub(super) async fn form(&mut self) -> Result<Formed, FormationError> {
         let mut dials: FuturesUnordered<Dial> = FuturesUnordered::new();
         let mut dialled: BTreeSet<String> = BTreeSet::new();
         let mut ticks = tokio::time::interval(DIAL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             match self.act()? {
-                Progress::Formed(formed) => return Ok((formed, self.directory)),
-                Progress::WaitReason(waiting) => report.log(&waiting),
+                Progress::Formed(formed) => return Ok(formed),
+                Progress::WaitReason(waiting) => self.report.log(&waiting),
             }
             tokio::select! {
                 biased;
@@ -236,6 +287,7 @@ impl FormationDriver {
         loop {
             let next = match &*self.shared.state.locked() {
                 FormationState::Formed(_) => None,
+                FormationState::Unlisted(_) => Some(NextAction::Wait(Vec::new())),
                 FormationState::Forming(formation) => Some(formation.decide()),
             };
             match next {
@@ -244,7 +296,7 @@ impl FormationDriver {
                 Some(NextAction::Refused(refusal)) => return Err(Box::new(refusal).into()),
                 Some(NextAction::Formed(formed)) => {
                     info!(cluster = %formed.cluster, nodes = formed.initial_nodes.len(), "cluster formed");
-                    *self.shared.state.locked() = FormationState::Formed(formed.response());
+                    self.handle().set_formed(&formed);
                 }
                 Some(NextAction::Sync(record)) => {
                     // Blocks for a few milliseconds. This happens twice in a node's life, and nothing else
@@ -264,7 +316,7 @@ impl FormationDriver {
 
     fn targets(&self) -> Vec<(ListedNode, FormRequest)> {
         match &*self.shared.state.locked() {
-            FormationState::Formed(_) => Vec::new(),
+            FormationState::Formed(_) | FormationState::Unlisted(_) => Vec::new(),
             FormationState::Forming(formation) => {
                 let targets = formation.targets().into_iter();
                 targets.map(|listed| (listed, formation.request())).collect()
@@ -287,7 +339,7 @@ impl FormationDriver {
     fn receive(&self, name: &str, asked: &FormRequest, result: Result<FormResponse, Error>) {
         match (result, &mut *self.shared.state.locked()) {
             (Ok(response), FormationState::Forming(formation)) => formation.receive(name, asked, response),
-            (Ok(_), FormationState::Formed(_)) => {}
+            (Ok(_), FormationState::Formed(_) | FormationState::Unlisted(_)) => {}
             (Err(error), _) => debug!(node = name, %error, "listed node does not answer"),
         }
     }

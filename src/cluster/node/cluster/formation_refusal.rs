@@ -105,6 +105,21 @@ pub enum FormationRefusal {
     },
 }
 
+impl FormationRefusal {
+    /// Whether a cluster with this node's token has formed without this data directory.
+    pub fn has_found_own_cluster(&self) -> bool {
+        match self {
+            FormationRefusal::Wiped { .. } => true,
+            FormationRefusal::OtherCluster { token, own_token, .. } => token == own_token,
+            FormationRefusal::List(_)
+            | FormationRefusal::ListChanged { .. }
+            | FormationRefusal::NeverConfirmed { .. }
+            | FormationRefusal::Replaced { .. }
+            | FormationRefusal::Disagree { .. } => false,
+        }
+    }
+}
+
 /// One reason why the cluster has not formed yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitReason {

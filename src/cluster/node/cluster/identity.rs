@@ -6,6 +6,7 @@
 //! wal/        the log
 //! engine/     the applied state
 //! engine.buffer/  changes that are not in the engine yet
+//! removed-n4/  all of this as it was when the node n4 was removed, with `--auto-join`
 //! ```
 //!
 //! `identity` is replaced atomically. It exists, with a new incarnation, before the node sends its first
@@ -14,7 +15,7 @@
 use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, io};
+use std::{fmt, fs, io};
 
 use crate::env::files::Files;
 use crate::node::cluster::identity_file::{DecodeError, FORMAT, FORMAT_READ_MIN, Identity};
@@ -24,6 +25,10 @@ use crate::types::{Incarnation, NodeId};
 
 const LOCK: &str = "lock";
 const IDENTITY: &str = "identity";
+/// Says that the node was removed; see `members.rs`.
+pub(super) const REMOVED: &str = "removed";
+/// How the folder with the data of a removed node begins.
+const SET_ASIDE: &str = "removed-";
 pub const WAL: &str = "wal";
 pub const ENGINE: &str = "engine";
 
@@ -229,6 +234,38 @@ impl DataDirectory {
         let mut identity = self.identity.clone();
         identity.starts.pop();
         self.replace(identity)
+    }
+
+    /// Moves the content into a folder of its own, so that the next start finds no identity. Returns that folder. The
+    /// identity and the record of the removal move last, so that a start after a crash continues here. Blocks on the disk.
+    pub fn set_aside(self, removed: NodeId) -> Result<PathBuf, IdentityError> {
+        let folder = self.path.join(format!("{SET_ASIDE}{removed}"));
+        self.files.create_dir_all(&folder).map_err(io_error("create", &folder))?;
+        let mut data = Vec::new();
+        // `Files` does not list folders.
+        for entry in fs::read_dir(&self.path).map_err(io_error("list", &self.path))? {
+            let name = entry.map_err(io_error("list", &self.path))?.file_name();
+            data.extend(name.into_string().ok());
+        }
+        data.retain(|name| {
+            ![LOCK, IDENTITY, REMOVED, "lost+found"].contains(&name.as_str()) && !name.starts_with(SET_ASIDE)
+        });
+        self.move_into(&folder, &data)?;
+        self.move_into(&folder, &[IDENTITY.to_owned(), REMOVED.to_owned()])?;
+        Ok(folder)
+    }
+
+    fn move_into(&self, folder: &Path, names: &[String]) -> Result<(), IdentityError> {
+        for name in names {
+            let path = self.path.join(name);
+            match self.files.rename(&path, &folder.join(name)) {
+                // It may have been the temporary file of a saved list.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                moved => moved.map_err(io_error("move", &path))?,
+            }
+        }
+        self.files.sync_dir(folder).map_err(io_error("sync", folder))?;
+        self.files.sync_dir(&self.path).map_err(io_error("sync", &self.path))
     }
 
     fn replace(&mut self, identity: Identity) -> Result<(), IdentityError> {

@@ -72,6 +72,16 @@ pub async fn join(
     if !directory.record().confirmed.is_empty() {
         return Err(JoinError::Forming);
     }
+    join_through(&setup.join, setup, directory, channel).await
+}
+
+/// Like [`join`], through other addresses, and also with a data directory that has confirmed a list.
+pub(super) async fn join_through(
+    addresses: &[String],
+    setup: &Setup,
+    directory: DataDirectory,
+    channel: &Arc<dyn Channel>,
+) -> Result<(DataDirectory, Vec<Member>), JoinError> {
     let request = JoinRequest {
         token: setup.token.clone(),
         joining_node: JoiningNode {
@@ -82,7 +92,7 @@ pub async fn join(
         },
         feature_level: FEATURE_LEVEL,
     };
-    let (address, joined) = request_to_join(&setup.join, &request, channel).await?;
+    let (address, joined) = request_to_join(addresses, &request, channel).await?;
     let list = check(&joined, &setup.token)
         .map_err(|reason| JoinError::Refused { address: address.clone(), reason })?;
     info!(cluster = %joined.cluster, node = %joined.node, by = address, "joined");
@@ -244,6 +254,7 @@ mod tests {
             initial_cluster: Vec::new(),
             token: "t".into(),
             join: vec!["a:7401".into(), "b:7401".into()],
+            auto_join: false,
             node_address: "n4:7401".into(),
             client_address: "n4:7400".into(),
             command: String::new(),

@@ -18,6 +18,7 @@ use std::sync::{Arc, RwLock, RwLockReadGuard};
 use tracing::info;
 
 use crate::env::files::Files;
+use crate::node::cluster::identity::REMOVED;
 use crate::node::cluster::saved_list;
 use crate::node::cluster::saved_list::SavedList;
 use crate::node::cluster::starts::Introduced;
@@ -27,7 +28,6 @@ use crate::wire::request::Channel;
 
 const FILE: &str = "members";
 const INTRODUCED: &str = "introduced";
-const REMOVED: &str = "removed";
 const FEATURE_LEVEL: &str = "feature-level";
 
 /// Returns the ids of all known nodes.
@@ -87,7 +87,7 @@ impl Members {
             introductions,
             feature_level: AtomicU32::new(feature_level),
             saved_feature_level,
-            was_removed: !saved_removal.read::<NodeId>()?.is_empty(),
+            was_removed: saved_removal.read::<NodeId>()?.contains(&own.id),
             saved_removal,
         };
         members.update_all(initial);

@@ -13,6 +13,7 @@
 //! | `introductions.rs` | announces this node's address and start to the other nodes |
 //! | `formation_driver.rs` | forms the cluster at the first start |
 //! | `joining.rs` | joins an existing cluster |
+//! | `auto_join.rs` | searches for the cluster, and then joins or forms it |
 
 pub mod initial_nodes;
 pub mod layout;
@@ -28,3 +29,4 @@ pub mod standby;
 pub mod introductions;
 pub mod formation_driver;
 pub mod joining;
+pub mod auto_join;
