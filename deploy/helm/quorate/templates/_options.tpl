@@ -1,0 +1,49 @@
+{{/* The options of `quorate serve`, by the keys of its configuration file. All pods have the same ones. */}}
+{{- define "quorate.options" -}}
+{{- $domain := include "quorate.domain" . }}
+{{- $any := ternary "[::]" "0.0.0.0" .Values.ipv6 }}
+{{- $listed := list }}
+{{- range include "quorate.initialPods" . | fromJsonArray }}
+{{- $listed = append $listed (printf "%s=%s.%s:7401" . . $domain) }}
+{{- end }}
+{{- $options := dict
+    "name" "$(POD)"
+    "data_dir" "/data"
+    "auto_join" true
+    "join" (print $domain ":7401")
+    "initial_cluster" (join "," $listed)
+    "initial_cluster_token" (print .Release.Namespace "." .Release.Name)
+    "listen_node" (print $any ":7401")
+    "listen_http" (print $any ":7402")
+    "advertise_node" (print "$(POD)." $domain ":7401") }}
+{{- range $name, $port := include "quorate.clientPorts" . | fromYaml }}
+{{- $_ := set $options (print "listen_" $name) (printf "%s:%d" $any (int $port)) }}
+{{- if ne $name "api" }}
+{{- $_ := set $options (print "advertise_" $name) (printf "$(POD).%s:%d" $domain (int $port)) }}
+{{- end }}
+{{- end }}
+{{- if eq .Values.tls.mode "none" }}
+{{- $_ := set $options "insecure" true }}
+{{- end }}
+{{- with .Values.engine }}
+{{- $_ := set $options "engine" . }}
+{{- end }}
+{{- range $key, $_ := .Values.config }}
+{{- if or (hasKey $options $key) (has $key (list "tls_dir" "insecure" "engine" "listen_api" "listen_etcd")) }}
+{{- fail (printf "config.%s: the chart sets this option from other values; remove it" $key) }}
+{{- end }}
+{{- end }}
+
+{{- /* The following options can be changed in `config`. */}}
+{{- $_ := set $options "shutdown_delay" "5s" }}
+{{- $limit := dig "limits" "memory" "" (.Values.resources | default dict) }}
+{{- $mebibytes := mul (regexFind "^[0-9]+" $limit | atoi) (ternary 1024 1 (hasSuffix "Gi" $limit)) }}
+{{- if gt $mebibytes 1024 }}
+{{- $_ := set $options "cache_bytes" (printf "%dMiB" (add 64 (div (sub $mebibytes 1024) 5))) }}
+{{- end }}
+{{- range $key, $value := .Values.config }}
+{{- $_ := set $options $key $value }}
+{{- end }}
+{{- $_ := set $options "labels" (list "zone=$(ZONE)" .Values.config.labels | compact | join ",") }}
+{{- toJson $options }}
+{{- end }}

@@ -1,0 +1,20 @@
+{{- if .Values.networkPolicy.enabled -}}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+{{ include "quorate.metadata" (list . "") }}
+spec:
+  podSelector:
+    matchLabels: {{- include "quorate.selector" . | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {{- include "quorate.selector" . | nindent 14 }}
+      ports:
+        - port: 7401
+    - ports:
+        - port: 7402
+        {{- range include "quorate.clientPorts" . | fromYaml }}
+        - port: {{ . }}
+        {{- end }}
+{{- end }}

@@ -1,0 +1,103 @@
+{{- if gt (len .Release.Name) 40 }}
+{{- fail "the name of the release must have at most 40 characters, since longer names are derived from it" }}
+{{- end }}
+{{- $hasTls := ne .Values.tls.mode "none" }}
+{{- $scheme := ternary "HTTPS" "HTTP" $hasTls }}
+{{- $selector := dict "matchLabels" (include "quorate.selector" . | fromYaml) }}
+{{- $affinity := deepCopy .Values.affinity }}
+{{- if .Values.onePodPerMachine }}
+{{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $apart := $affinity.podAntiAffinity | default dict }}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector }}
+{{- $_ := set $affinity "podAntiAffinity" (set $apart $required (append (get $apart $required | default list) $term)) }}
+{{- end }}
+{{- $overZones := dict
+    "topologyKey" "topology.kubernetes.io/zone" "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" "labelSelector" $selector -}}
+apiVersion: apps/v1
+kind: StatefulSet
+{{ include "quorate.metadata" (list . "") }}
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ .Release.Name }}-nodes
+  {{- /* The first pods wait for each other. */}}
+  podManagementPolicy: Parallel
+  minReadySeconds: {{ .Values.minReadySeconds }}
+  {{- /* Deleting claims on scaling would erase all data at 0 replicas. */}}
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
+  selector: {{- toYaml $selector | nindent 4 }}
+  template:
+    metadata:
+      labels:
+        {{- include "quorate.selector" . | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      {{- include "quorate.pod" . | nindent 6 }}
+      terminationGracePeriodSeconds: 60
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
+      {{- with $affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      topologySpreadConstraints:
+        {{- .Values.topologySpreadConstraints | default (list $overZones) | toYaml | nindent 8 }}
+      containers:
+        - name: quorate
+          {{- include "quorate.container" . | nindent 10 }}
+          args:
+            - serve
+            {{- range $key, $value := include "quorate.options" . | fromJson }}
+            {{- /* Go would print large numbers with an exponent. */}}
+            - {{ printf "--%s=%s" (replace "_" "-" $key) (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
+            {{- end }}
+          env:
+            - name: POD
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            - name: ZONE
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+            {{- if $hasTls }}
+            {{- /* As a variable, it also applies to commands in `kubectl exec`. */}}
+            - {name: QUORATE_TLS_DIR, value: /tls}
+            {{- end }}
+          ports:
+            - {name: node, containerPort: 7401}
+            - {name: http, containerPort: 7402}
+            {{- range $name, $port := include "quorate.clientPorts" . | fromYaml }}
+            - {name: {{ $name }}, containerPort: {{ $port }}}
+            {{- end }}
+          readinessProbe:
+            httpGet: {path: /readyz, port: http, scheme: {{ $scheme }}}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          {{- /* It answers during the start, so no startup probe is needed. */}}
+          livenessProbe:
+            httpGet: {path: /livez, port: http, scheme: {{ $scheme }}}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            {{- if $hasTls }}
+            - {name: tls, mountPath: /tls, readOnly: true}
+            {{- end }}
+      {{- if $hasTls }}
+      volumes:
+        - name: tls
+          {{- /* 288 is the mode 0440. */}}
+          secret: {secretName: {{ .Release.Name }}-node, defaultMode: 288}
+      {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ quote .Values.storage.size }}}

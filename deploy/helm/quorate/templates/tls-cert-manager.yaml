@@ -1,0 +1,49 @@
+{{- if eq .Values.tls.mode "certManager" -}}
+{{- /* The release has a CA of its own, because a certificate of that CA can give access to all keys. */ -}}
+apiVersion: cert-manager.io/v1
+kind: Issuer
+{{ include "quorate.metadata" (list . "self-signed") }}
+spec:
+  selfSigned: {}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+{{ include "quorate.metadata" (list . "ca") }}
+spec:
+  secretName: {{ .Release.Name }}-ca
+  commonName: Quorate CA {{ .Release.Name }}
+  isCA: true
+  {{- /* cert-manager does not renew the certificates that an earlier key has signed. */}}
+  duration: 87600h
+  privateKey: {algorithm: ECDSA, rotationPolicy: Never}
+  issuerRef: {name: {{ .Release.Name }}-self-signed}
+---
+apiVersion: cert-manager.io/v1
+kind: Issuer
+{{ include "quorate.metadata" (list . "ca") }}
+spec:
+  ca: {secretName: {{ .Release.Name }}-ca}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+{{ include "quorate.metadata" (list . "node") }}
+spec:
+  secretName: {{ .Release.Name }}-node
+  commonName: node.quorate
+  dnsNames: {{- include "quorate.nodeNames" . | fromJsonArray | toYaml | nindent 4 }}
+  usages: [digital signature, server auth, client auth]
+  privateKey: {algorithm: ECDSA}
+  issuerRef: {name: {{ .Release.Name }}-ca}
+{{- range $user, $_ := include "quorate.users" . | fromJson }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+{{ include "quorate.metadata" (list $ (print "user-" $user)) }}
+spec:
+  secretName: {{ $.Release.Name }}-user-{{ $user }}
+  commonName: {{ quote $user }}
+  usages: [digital signature, client auth]
+  privateKey: {algorithm: ECDSA}
+  issuerRef: {name: {{ $.Release.Name }}-ca}
+{{- end }}
+{{- end }}

@@ -1,0 +1,98 @@
+# The number of pods. Change it with `helm upgrade`, which first moves the data off surplus pods.
+replicas: 3
+# The former number of pods, for tools that render the chart without access to the cluster, such as Argo CD. Set it for
+# the one upgrade that lowers `replicas`.
+scaleDownFrom: 0
+
+image:
+  repository: quorate
+  # Empty: the version of the chart's application.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+# The volume of each pod.
+storage:
+  size: 20Gi
+  # Empty: the default class.
+  className: ""
+
+# sled or fjall. Empty: a volume keeps its engine, and a new one gets sled.
+engine: ""
+
+# A limit on processors delays heartbeats, so there is none. Write the memory limit in Mi or Gi: the cache grows with it.
+resources:
+  requests:
+    cpu: 1
+    memory: 1Gi
+  limits:
+    memory: 1Gi
+
+# The etcd API on port 2379.
+etcd:
+  enabled: false
+# Keys over HTTP on port 7404.
+api:
+  enabled: false
+
+tls:
+  # generated: Helm creates a CA and certificates for ten years. certManager: cert-manager creates and renews them.
+  # existing: you create the Secrets RELEASE-node and RELEASE-user-NAME. none: every client may do everything.
+  mode: generated
+
+# Each user gets a role with its name, and a client certificate in the Secret RELEASE-user-NAME. The fields are the options
+# of `quorate role set`: one of prefix, keyspace and allKeys; read; write; level.
+#   orders: {prefix: orders/, read: true, write: true}
+users: {}
+
+backup:
+  enabled: false
+  # Where the backups are: the name of an existing PersistentVolumeClaim, or s3://BUCKET/PATH.
+  claim: ""
+  bucket: ""
+  # A Secret with variables for the bucket, such as AWS_ACCESS_KEY_ID.
+  envSecret: ""
+  schedule: "0 2 * * *"
+  # Empty: no incremental backups. They must be less than 9 minutes apart.
+  incrementalSchedule: ""
+  # The number of full backups to keep.
+  keep: 14
+  # With monitoring.rules: the age of the last full backup that raises an alert.
+  alertAfterHours: 26
+  # Options of `quorate restore` in the suspended CronJob RELEASE-restore, such as --from-cluster=ID.
+  restoreOptions: []
+
+monitoring:
+  # For the Prometheus Operator.
+  serviceMonitor: false
+  rules: false
+  # A ConfigMap with the label grafana_dashboard.
+  dashboard: false
+  # Labels by which your Prometheus selects these objects.
+  labels: {}
+
+# Accept connections to the node port only from the pods of this release.
+networkPolicy:
+  enabled: false
+
+clusterDomain: cluster.local
+# Listen on IPv6 addresses.
+ipv6: false
+
+# How long a pod is ready before an upgrade stops the next one. Clients need this time to learn its new address.
+minReadySeconds: 30
+# Turn it off only for experiments: the loss of one machine can then lose data.
+onePodPerMachine: true
+# These also apply to the pods of Jobs.
+nodeSelector: {}
+tolerations: []
+# These apply only to the pods of nodes. Without constraints, the pods are spread over zones where possible.
+affinity: {}
+topologySpreadConstraints: []
+priorityClassName: ""
+podAnnotations: {}
+
+# Further options of `quorate serve`, with the keys of its configuration file.
+#   log_slow_requests: 100ms
+config: {}
