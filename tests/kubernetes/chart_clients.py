@@ -1,0 +1,128 @@
+"""The two clients of the life cycle: an administrator who follows the manual, and an application."""
+
+import base64
+import http.client
+import os
+import random
+import re
+import shlex
+import socket
+import ssl
+import subprocess
+import threading
+import time
+from pathlib import Path
+
+from chart_control_plane import Api
+from chart_rendering import ROOT
+from kubelet_network import DOMAIN, SLICES, addresses_of
+
+# The manual's own time limits are hours.
+COMMANDS_MAX_S = 300
+
+# A real `kubectl exec` needs a real kubelet.
+KUBECTL = """#!/bin/sh
+if [ "$1" = exec ]; then pod=$2; shift 3; exec sh {work}/"$pod".sh "$@"; fi
+exec {kubectl} "$@"
+"""
+
+
+class Administrator:
+    def __init__(self, tools: Path, work: Path, kubeconfig: Path) -> None:
+        self.home = work / "home"
+        self.home.mkdir()
+        (self.home / "deploy").symlink_to(ROOT / "deploy")
+        kubectl = KUBECTL.format(work=shlex.quote(str(work)), kubectl=shlex.quote(str(tools / "kubectl")))
+        (self.home / "kubectl").touch(0o755)
+        (self.home / "kubectl").write_text(kubectl)
+        path = f"{self.home}:{tools}:{os.environ['PATH']}"
+        self.variables = {"PATH": path, "HOME": str(self.home), "KUBECONFIG": str(kubeconfig)}
+        page = (ROOT / "docs/kubernetes.md").read_text()
+        self.manual = page.split("## Run Quorate on Kubernetes\n")[1].split("\n## ")[0]
+        self.not_run = set(blocks(self.manual, "sh"))
+
+    def follow(self, heading: str, number: int = 0) -> None:
+        """Runs a block of commands of the manual."""
+        block = blocks(self.manual.split(f"\n### {heading}\n")[1].split("\n### ")[0], "sh")[number]
+        self.not_run.discard(block)
+        self.run(block)
+
+    def run(self, commands: str) -> str:
+        result = subprocess.run(
+            ["sh", "-e", "-c", commands],
+            cwd=self.home,
+            env=self.variables,
+            capture_output=True,
+            text=True,
+            timeout=COMMANDS_MAX_S,
+        )
+        assert result.returncode == 0, f"{commands}\nfailed:\n{result.stdout}{result.stderr}"
+        return result.stdout
+
+    def quorate(self, arguments: str) -> str:
+        return self.run(f"kubectl exec db-0 -- /quorate {arguments}")
+
+
+def blocks(text: str, language: str) -> list[str]:
+    return re.findall(rf"(?s)```{language}\n(.*?)```", text)
+
+
+class Application:
+    """Puts new keys as the user `orders`, through the ready pods of the Service. The value is the key."""
+
+    def __init__(self, api: Api, work: Path) -> None:
+        self.api = api
+        for name, content in api.call("GET", "secrets/db-user-orders")["data"].items():
+            (work / name).write_bytes(base64.b64decode(content))
+        self.tls = ssl.create_default_context(cafile=work / "ca.crt")
+        self.tls.load_cert_chain(work / "tls.crt", work / "tls.key")
+        self.acknowledged: list[str] = []
+        self.acknowledged_at = time.monotonic()
+        self.longest_pause_s = 0.0
+        self.last_error = ""
+        threading.Thread(target=self.write, daemon=True).start()
+
+    def take_longest_pause_s(self) -> float:
+        """The longest time without an acknowledged write since the last call."""
+        longest, self.longest_pause_s = self.longest_pause_s, 0.0
+        return max(longest, time.monotonic() - self.acknowledged_at)
+
+    def write(self) -> None:
+        while True:
+            try:
+                self.write_some()
+            except (OSError, http.client.HTTPException) as error:
+                self.last_error = repr(error)
+                time.sleep(0.2)
+
+    def write_some(self) -> None:
+        connection = self.connect()
+        try:
+            for _ in range(20):
+                number = len(self.acknowledged)
+                key = f"orders/{'abc'[number % 3]}/{number}"
+                status, answer = put(connection, key)
+                if status != 200:
+                    raise http.client.HTTPException(answer)
+                self.acknowledged.append(key)
+                self.longest_pause_s = max(self.longest_pause_s, time.monotonic() - self.acknowledged_at)
+                self.acknowledged_at = time.monotonic()
+                time.sleep(0.05)
+        finally:
+            connection.close()
+
+    def connect(self) -> http.client.HTTPConnection:
+        service = f"db.{DOMAIN}"
+        addresses = addresses_of(service, self.api.items(SLICES))
+        if not addresses:
+            raise ConnectionError("no pod is ready")
+        connection = http.client.HTTPConnection(service)
+        plain = socket.create_connection((random.choice(addresses), 7404), timeout=3)
+        connection.sock = self.tls.wrap_socket(plain, server_hostname=service)
+        return connection
+
+
+def put(connection: http.client.HTTPConnection, key: str) -> tuple[int, str]:
+    connection.request("PUT", f"/v1/keys/{key}?timeout_ms=2000", key)
+    response = connection.getresponse()
+    return response.status, response.read().decode()

@@ -1,0 +1,297 @@
+---
+# Source: quorate/templates/services.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  name: "db"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  selector:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/component: node
+  ports:
+    - {name: client, port: 7400, targetPort: client}
+---
+# Source: quorate/templates/services.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  name: "db-nodes"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/component: node
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/component: node
+  ports:
+    - {name: node, port: 7401, targetPort: node}
+    - {name: http, port: 7402, targetPort: http}
+    - {name: client, port: 7400, targetPort: client}
+---
+# Source: quorate/templates/statefulset.yaml
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: "db"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  replicas: 1
+  serviceName: db-nodes
+  podManagementPolicy: Parallel
+  minReadySeconds: 30
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
+  selector:
+    matchLabels:
+      app.kubernetes.io/component: node
+      app.kubernetes.io/instance: db
+      app.kubernetes.io/name: quorate
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: quorate
+        app.kubernetes.io/instance: "db"
+        app.kubernetes.io/component: node
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      terminationGracePeriodSeconds: 60
+      topologySpreadConstraints:
+        - labelSelector:
+            matchLabels:
+              app.kubernetes.io/component: node
+              app.kubernetes.io/instance: db
+              app.kubernetes.io/name: quorate
+          maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+      containers:
+        - name: quorate
+          image: "quorate:0.1.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          args:
+            - serve
+            - "--advertise-client=$(POD).db-nodes.shop.svc.cluster.local:7400"
+            - "--advertise-node=$(POD).db-nodes.shop.svc.cluster.local:7401"
+            - "--auto-join=true"
+            - "--data-dir=/data"
+            - "--initial-cluster=db-0=db-0.db-nodes.shop.svc.cluster.local:7401"
+            - "--initial-cluster-token=shop.db"
+            - "--insecure=true"
+            - "--join=db-nodes.shop.svc.cluster.local:7401"
+            - "--labels=zone=$(ZONE)"
+            - "--listen-client=0.0.0.0:7400"
+            - "--listen-http=0.0.0.0:7402"
+            - "--listen-node=0.0.0.0:7401"
+            - "--name=$(POD)"
+            - "--shutdown-delay=5s"
+          env:
+            - name: POD
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            - name: ZONE
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+          ports:
+            - {name: node, containerPort: 7401}
+            - {name: http, containerPort: 7402}
+            - {name: client, containerPort: 7400}
+          readinessProbe:
+            httpGet: {path: /readyz, port: http, scheme: HTTP}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          livenessProbe:
+            httpGet: {path: /livez, port: http, scheme: HTTP}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          resources:
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 1
+              memory: 1Gi
+          volumeMounts:
+            - {name: data, mountPath: /data}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: "20Gi"}
+---
+# Source: quorate/templates/backup.yaml
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: "db-backup"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  schedule: "0 2 * * *"
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 4
+      template:
+        metadata:
+          labels:
+            app.kubernetes.io/name: quorate
+            app.kubernetes.io/instance: "db"
+            app.kubernetes.io/managed-by: Helm
+            app.kubernetes.io/component: job
+        spec:
+          restartPolicy: Never
+          automountServiceAccountToken: false
+          enableServiceLinks: false
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            fsGroup: 65532
+            fsGroupChangePolicy: OnRootMismatch
+            seccompProfile: {type: RuntimeDefault}
+          initContainers:
+            - name: create
+              args: ["backup","create","/backups"]
+              image: "quorate:0.1.0"
+              imagePullPolicy: IfNotPresent
+              terminationMessagePolicy: FallbackToLogsOnError
+              securityContext:
+                allowPrivilegeEscalation: false
+                readOnlyRootFilesystem: true
+                capabilities: {drop: [ALL]}
+              resources:
+                requests: {cpu: 100m, memory: 128Mi}
+              env:
+                - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.cluster.local:7400"}
+              volumeMounts:
+                - {name: backups, mountPath: /backups}
+          containers:
+            - name: prune
+              args: ["backup","prune","/backups","--keep=14"]
+              image: "quorate:0.1.0"
+              imagePullPolicy: IfNotPresent
+              terminationMessagePolicy: FallbackToLogsOnError
+              securityContext:
+                allowPrivilegeEscalation: false
+                readOnlyRootFilesystem: true
+                capabilities: {drop: [ALL]}
+              resources:
+                requests: {cpu: 100m, memory: 128Mi}
+              env:
+                - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.cluster.local:7400"}
+              volumeMounts:
+                - {name: backups, mountPath: /backups}
+          volumes:
+            - name: backups
+              persistentVolumeClaim: {claimName: "backups"}
+---
+# Source: quorate/templates/backup.yaml
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: "db-restore"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  schedule: "0 0 31 2 *"
+  suspend: true
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 4
+      template:
+        metadata:
+          labels:
+            app.kubernetes.io/name: quorate
+            app.kubernetes.io/instance: "db"
+            app.kubernetes.io/managed-by: Helm
+            app.kubernetes.io/component: job
+        spec:
+          restartPolicy: Never
+          automountServiceAccountToken: false
+          enableServiceLinks: false
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            fsGroup: 65532
+            fsGroupChangePolicy: OnRootMismatch
+            seccompProfile: {type: RuntimeDefault}
+          containers:
+            - name: restore
+              args: ["restore","/backups"]
+              image: "quorate:0.1.0"
+              imagePullPolicy: IfNotPresent
+              terminationMessagePolicy: FallbackToLogsOnError
+              securityContext:
+                allowPrivilegeEscalation: false
+                readOnlyRootFilesystem: true
+                capabilities: {drop: [ALL]}
+              resources:
+                requests: {cpu: 100m, memory: 128Mi}
+              env:
+                - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.cluster.local:7400"}
+              volumeMounts:
+                - {name: backups, mountPath: /backups}
+          volumes:
+            - name: backups
+              persistentVolumeClaim: {claimName: "backups"}
+---
+# Source: quorate/templates/service-monitor.yaml
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: "db"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: quorate
+      app.kubernetes.io/instance: "db"
+      app.kubernetes.io/component: node
+  endpoints:
+    - port: http
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: quorate}
+        - {action: replace, targetLabel: cluster, replacement: "db"}
+        - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}

@@ -1,0 +1,195 @@
+"""The life cycle of a release. After each step, the cluster has every write that it has acknowledged."""
+
+import json
+import os
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+
+from chart_clients import Administrator, Application, blocks, put
+from chart_control_plane import ApiError, ControlPlane, Json, until
+from kubelet import Kubelet
+from kubelet_network import DNS_CACHE_S, Dns, Network
+from kubelet_pod import Machine
+
+# Added to the values of the manual: the API for the application, a shorter upgrade, smaller files, and
+# timeouts for a busy machine.
+TEST_VALUES = """
+api: {enabled: true}
+minReadySeconds: 2
+config:
+  shutdown_delay: 2s
+  log_segment_bytes: 8MiB
+  free_space_reserve_bytes: 16MiB
+  heartbeat_interval: 300ms
+  election_timeout_min: 1500ms
+  election_timeout_max: 2250ms
+"""
+# The longest time without an acknowledged write: far more than an election, and less than a repair.
+PAUSE_MAX_S = 20
+UPGRADE = "helm upgrade db deploy/helm/quorate --reuse-values --wait"
+
+
+def check(binary: Path, tools: Path, work: Path) -> None:
+    """Must run as the first process of new namespaces."""
+    os.umask(0o022)
+    os.environ["PATH"] += ":/usr/sbin:/sbin"
+    threading.excepthook = lambda failure: fail(failure.exc_value, work)
+    try:
+        LifeCycle(binary, tools, work).run()
+    except Exception as error:
+        fail(error, work)
+
+
+def fail(error: BaseException | None, work: Path) -> None:
+    """Ends the test, from any thread."""
+    for log in sorted(work.glob("*.log")):
+        print(f"--- end of {log.name}", *log.read_text().splitlines()[-25:], sep="\n")
+    print(*traceback.format_exception(error), sep="", flush=True)
+    os._exit(1)
+
+
+class LifeCycle:
+    def __init__(self, binary: Path, tools: Path, work: Path) -> None:
+        self.began = time.monotonic()
+        self.work = work
+        network = Network()
+        control_plane = ControlPlane(binary, tools, work)
+        self.api = control_plane.api
+        Dns(self.api)
+        Kubelet(Machine(self.api, network, binary, work))
+        self.admin = Administrator(tools, work, control_plane.kubeconfig)
+        self.report("the control plane runs")
+        self.install()
+        self.application = Application(self.api, work)
+
+    def run(self) -> None:
+        self.step(self.check_installation)
+        self.step(self.grow_to_five_pods)
+        self.step(self.shrink_to_three_pods)
+        self.step(self.replace_all_volumes)
+        self.step(self.upgrade)
+        self.step(self.enlarge_volumes)
+        self.step(self.back_up_and_restore)
+        self.step(self.evict_one_pod_and_restart_all, pause_max_s=DNS_CACHE_S + 60)
+        self.step(self.grow_with_the_volumes_of_removed_nodes)
+        self.step(self.shrink_and_grow_at_once)
+        assert not self.admin.not_run, f"not run: {self.admin.not_run}"
+
+    def step(self, action: Callable[[], None], pause_max_s: float = PAUSE_MAX_S) -> None:
+        action()
+        before = len(self.application.acknowledged)
+        until("further writes are acknowledged", lambda: len(self.application.acknowledged) > before + 3)
+        acknowledged = list(self.application.acknowledged)
+        records = map(json.loads, self.admin.quorate("export --prefix orders/").splitlines())
+        stored = {record["key"]: record["value"] for record in records}
+        lost = [key for key in acknowledged if stored.get(key) != key]
+        assert not lost, f"{len(lost)} acknowledged writes are lost, first {lost[0]}"
+        pause_s = self.application.take_longest_pause_s()
+        assert pause_s < pause_max_s, f"no write for {pause_s:.1f} s: {self.application.last_error}"
+        name = action.__name__.replace("_", " ")
+        self.report(f"{name}: {len(acknowledged)} writes are kept; longest pause {pause_s:.1f} s")
+
+    def report(self, text: str) -> None:
+        print(f"{time.monotonic() - self.began:4.0f} s  {text}", flush=True)
+
+    def install(self) -> None:
+        [values] = blocks(self.admin.manual, "yaml")
+        (self.admin.home / "values.yaml").write_text(values + TEST_VALUES)
+        self.admin.follow("Install")
+        self.admin.quorate("shard split --at orders/b --at orders/c")
+
+    def check_installation(self) -> None:
+        until("the nodes report their zones", lambda: all(node["labels"] for node in self.nodes().values()))
+        assert sorted(node["labels"]["zone"] for node in self.nodes().values()) == ["a", "b", "c"]
+        assert not json.loads(self.admin.quorate("user list -o json"))["certified"]
+        status, answer = put(self.application.connect(), "greeting")
+        assert status == 403, answer
+
+    def grow_to_five_pods(self) -> None:
+        """The new pods get the majority of a shard, so that the next step has to move it back."""
+        before = self.pods()
+        self.admin.quorate("placement pause")
+        self.admin.follow("Add and remove pods", 0)
+        assert before.items() < self.pods().items(), "a pod was restarted"
+        for old, new in [("db-0", "db-3"), ("db-1", "db-4")]:
+            self.admin.quorate(f"shard add-replica s1 --node {new}")
+            self.admin.quorate(f"shard remove-replica s1 --node {old}")
+        self.admin.quorate("placement resume")
+
+    def shrink_to_three_pods(self) -> None:
+        self.admin.follow("Add and remove pods", 1)
+        until("the pods are gone", lambda: len(self.pods()) == 3)
+        for name, node in self.nodes().items():
+            assert name in self.pods() or (node["duty"], node["replicas"]) == ("leave", 0), node
+
+    def replace_all_volumes(self) -> None:
+        newest = max(node["id"] for node in self.nodes().values())
+        self.admin.follow("Replace volumes")
+        nodes = self.nodes()
+        assert all(nodes[name]["id"] > newest and nodes[name]["ready"] for name in self.pods()), nodes
+
+    def upgrade(self) -> None:
+        pods, nodes, secret = self.pods(), self.nodes(), self.api.call("GET", "secrets/db-node")
+        self.admin.follow("Upgrade")
+        assert not pods.items() & self.pods().items(), "a pod was not restarted"
+        assert all(self.nodes()[name]["id"] == nodes[name]["id"] for name in pods)
+        assert self.api.call("GET", "secrets/db-node")["data"] == secret["data"]
+
+    def enlarge_volumes(self) -> None:
+        before = self.pods()
+        self.admin.follow("Enlarge volumes")
+        assert self.pods() == before, "a pod was restarted"
+
+    def back_up_and_restore(self) -> None:
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        self.api.call("POST", "persistentvolumeclaims", {"metadata": {"name": "backups"}, "spec": spec})
+        self.admin.follow("Back up and restore", 0)
+        self.admin.quorate("delete greeting")
+        self.admin.follow("Back up and restore", 1)
+        assert self.admin.quorate("get greeting").strip() == "hello"
+
+    def evict_one_pod_and_restart_all(self) -> None:
+        """The pods return with each other's addresses, and their names follow later."""
+        assert (self.evict("db-0"), self.evict("db-1")) == (True, False)
+        self.admin.run("kubectl delete pod db-1 db-2")
+        until("all pods are ready", lambda: self.ready_pods() == 3)
+
+    def grow_with_the_volumes_of_removed_nodes(self) -> None:
+        assert self.nodes().keys() == self.pods().keys(), "the decommissioned nodes are still members"
+        self.admin.follow("Add and remove pods", 0)
+        assert len(list(self.work.glob("volumes/*/removed-*/identity"))) == 2
+        assert self.nodes().keys() == self.pods().keys()
+
+    def shrink_and_grow_at_once(self) -> None:
+        """The pod returns before its node is removed."""
+        self.admin.run(f"{UPGRADE} --set replicas=4 && {UPGRADE} --set replicas=5")
+        until("all pods are ready", lambda: self.ready_pods() == 5)
+        assert self.nodes()["db-4"]["duty"] == "serve"
+
+    def evict(self, pod: str) -> bool:
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+        try:
+            self.api.call_once("POST", f"pods/{pod}/eviction", eviction)
+        except ApiError as error:
+            assert error.status == 429, error
+            return False
+        return True
+
+    def node_pods(self) -> list[Json]:
+        return self.api.items("pods?labelSelector=app.kubernetes.io/component=node")
+
+    def pods(self) -> dict[str, str]:
+        """The uids of the pods by their names."""
+        return {pod["metadata"]["name"]: pod["metadata"]["uid"] for pod in self.node_pods()}
+
+    def ready_pods(self) -> int:
+        pods = [pod for pod in self.node_pods() if "deletionTimestamp" not in pod["metadata"]]
+        conditions = [condition for pod in pods for condition in pod["status"].get("conditions", [])]
+        return sum((condition["type"], condition["status"]) == ("Ready", "True") for condition in conditions)
+
+    def nodes(self) -> dict[str, Json]:
+        """The newest member with each name."""
+        return {node["name"]: node for node in json.loads(self.admin.quorate("node list -o json"))}

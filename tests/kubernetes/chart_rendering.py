@@ -1,0 +1,79 @@
+"""Checks the chart without a cluster: `helm lint`, golden files, and the messages for invalid values."""
+
+import difflib
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+CHART = ROOT / "deploy/helm/quorate"
+GOLDEN = Path(__file__).resolve().parent / "chart_golden"
+
+# Arguments of `--set`, and a part of the error.
+INVALID = {
+    "replica=5": "replica",
+    "replicas=0": "replicas",
+    "resources.limits.memory=2G": "memory",
+    "users.backup.level=view": "backup",
+    "users.orders.prefix=orders/": "users.orders: set read or write",
+    "users.orders.level=view,tls.mode=none": "users need TLS",
+    "backup.enabled=true": "exactly one of backup.claim and backup.bucket",
+    "config.data_dir=/other": "config.data_dir: the chart sets this option",
+}
+
+
+def check(helm: Path) -> None:
+    for values in sorted(GOLDEN.glob("*.values.yaml")):
+        succeed(run(helm, "lint", "--strict", CHART, "--values", values))
+        rendered = succeed(run(helm, "template", "db", CHART, "--values", values))
+        compare(values.with_name(values.name.replace(".values", "")), without_variable_parts(rendered))
+    for setting, message in INVALID.items():
+        result = run(helm, "template", "db", CHART, "--set", setting)
+        assert result.returncode != 0 and message in result.stderr, f"{setting}: {result.stderr}"
+    check_monitoring(helm)
+    print("the renderings are as expected", flush=True)
+
+
+def run(helm: Path, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    command = [helm, *arguments, "--namespace", "shop"]
+    return subprocess.run(command, capture_output=True, text=True, env={"KUBECONFIG": os.devnull})
+
+
+def succeed(result: subprocess.CompletedProcess[str]) -> str:
+    assert result.returncode == 0, f"{result.args}:\n{result.stdout}{result.stderr}"
+    return result.stdout
+
+
+def without_variable_parts(rendered: str) -> str:
+    """Removes random keys, the content of deploy/monitoring, and the empty lines that Helm may add."""
+    rendered = re.sub(r"(?m)^(  (ca\.crt|tls\.crt|tls\.key|quorate\.json)): \S.*$", r"\1: ...", rendered)
+    rendered = re.sub(r"(?m)^(    - name: quorate\n      rules:)(\n      .*)+", r"\1 ...", rendered)
+    return "".join(line + "\n" for line in rendered.splitlines() if line.strip())
+
+
+def compare(golden: Path, rendered: str) -> None:
+    if os.environ.get("UPDATE_GOLDEN"):
+        golden.write_text(rendered)
+    difference = "\n".join(
+        difflib.unified_diff(golden.read_text().split("\n"), rendered.split("\n"), lineterm="")
+    )
+    assert not difference, f"{golden} differs; UPDATE_GOLDEN=1 accepts this:\n{difference}"
+
+
+def check_monitoring(helm: Path) -> None:
+    settings = "monitoring.rules=true,monitoring.dashboard=true,tls.mode=none"
+    rendered = succeed(run(helm, "template", "db", CHART, "--set", settings))
+    alerts = (ROOT / "deploy/monitoring/alerts.yaml").read_text()
+    assert re.findall(r"alert: \w+", rendered) == re.findall(r"alert: \w+", alerts)
+    for expression in re.findall(r"expr: (.*(?:\n {10}.*)*)", rendered):
+        # Apart from limited metrics and lists of labels, only functions may have an underscore.
+        outside = re.sub(
+            r'\w+\{namespace="shop",cluster="db"[^}]*\}|(by|without)\s+\([^)]*\)', "", expression
+        )
+        assert not re.search(r"\bup\b|\w+_\w+\b(?!\()", outside), f"not limited to the release: {expression}"
+    [dashboard] = re.findall(r"quorate\.json: (.*)", rendered)
+    assert json.loads(json.loads(dashboard)) == json.loads(
+        (ROOT / "deploy/monitoring/dashboard.json").read_text()
+    )
