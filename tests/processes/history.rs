@@ -1,4 +1,4 @@
-//! A backup that takes longer than shards usually keep their history, in simulated time.
+//! How long shards keep their history: for a long backup, and without requests. In simulated time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -99,5 +99,21 @@ fn a_backup_of_20_minutes_has_the_state_at_its_timestamp_despite_puts_a_split_an
         put_all(&kv, "last".into()).await;
         let oldest = admin.raise_timestamp("z11".into(), Timestamp::ZERO, None).await.unwrap().oldest;
         assert!(oldest > at, "the hold has not ended");
+    });
+}
+
+#[test]
+fn an_idle_shard_forgets_the_keys_of_a_range_deletion() {
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        let kv = Kv::new(client(&cluster.ids(), cluster, &clock));
+        put_all(&kv, "first".into()).await;
+        kv.delete_range(KeyRange::of_prefix(b"z"), 100, WriteOptions::default()).await.unwrap();
+        let deleted = leader_of(cluster, "z").1.reader().last_timestamp();
+        for node in cluster.ids() {
+            cluster.clock(node).set_offset_ms(11 * 60_000);
+        }
+        sleep(MINUTE).await;
+        assert!(leader_of(cluster, "z").1.reader().row().floors.history > deleted);
     });
 }

@@ -27,13 +27,13 @@ mod etcd_users;
 #[allow(unreachable_pub)]
 mod example;
 mod expiry;
+mod history;
 mod hostile;
 mod http_api;
 mod keyspace;
 mod levels;
 mod limits;
 mod lock;
-mod long_backup;
 mod members;
 mod moves;
 mod numbers;

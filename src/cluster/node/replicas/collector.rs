@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use futures::future::join_all;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::env::tasks::{TaskResult, background};
@@ -21,11 +22,17 @@ const ROUND: Duration = Duration::from_secs(1);
 const STEPS_MAX: usize = 512;
 /// Batches that one step of collection writes.
 const BATCHES: usize = 16;
+/// How often idle shards with deleted keys are searched for.
+const ROUNDS_PER_IDLE_SEARCH: u64 = 30;
 
 /// Runs until `stop`. A failure ends the node, since the engine is poisoned then.
 pub async fn run(registry: Arc<Registry>, slots: Arc<Slots>, stop: CancellationToken) -> TaskResult {
-    let mut sweep = Sweep::default();
+    let (mut sweep, mut rounds) = (Sweep::default(), 0_u64);
     while stop.run_until_cancelled(sleep(ROUND)).await.is_some() {
+        rounds += 1;
+        if rounds.is_multiple_of(ROUNDS_PER_IDLE_SEARCH) {
+            stop.run_until_cancelled(raise_idle(&registry)).await;
+        }
         // Only applied entries raise the floors of a shard.
         let mut replicas = VecDeque::from(sweep.next(&registry));
         for _ in 0..STEPS_MAX {
@@ -38,6 +45,20 @@ pub async fn run(registry: Arc<Registry>, slots: Arc<Slots>, stop: CancellationT
         clear(&slots, &stop).await?;
     }
     Ok(())
+}
+
+/// Proposes an empty entry in the shards that would otherwise keep the values of a range deletion until their next write.
+/// A failure is repeated at the next search.
+async fn raise_idle(registry: &Registry) {
+    let idle = registry.shards_where(|replica| replica.leads() && keeps_old_deletion(replica));
+    let _ = timeout(ROUND, join_all(idle.iter().map(Replica::raise_timestamp))).await;
+}
+
+/// Each range deletion stores an outcome. The empty entry stores none, so one is enough.
+fn keeps_old_deletion(replica: &Replica) -> bool {
+    let row = replica.reader().row();
+    let is_idle = row.last_timestamp < replica.time_ago(Duration::from_millis(row.history_retention_ms));
+    is_idle && row.floors.history < row.last_outcome
 }
 
 /// Collects some batches, one from each replica in turn, and returns the replicas that may have more. Blocks. A replica can
