@@ -275,11 +275,15 @@ impl ObservedState {
     }
 
     /// Whether another member with the name and address of this one reports. It may be the older of the two: a node whose
-    /// volume was not mounted joins as a new one, and later returns with its data.
+    /// volume was not mounted joins as a new one, and later returns with its data. But a newer one that has never reported
+    /// may have just joined, while the last report of the older one is still recent.
     fn is_replaced(&self, state: &PlacementState, policy: &Policy, id: NodeId, now: Duration) -> bool {
         let is_recent = |history: &NodeHistory| now < history.received_at + policy.suspect_after;
         let mut reporting = state.members().filter(|other| self.nodes.get(&other.id).is_some_and(is_recent));
-        state.member(id).is_some_and(|member| reporting.any(|other| other.can_replace(member)))
+        let may_count = |other: NodeId| other > id || self.nodes.contains_key(&id);
+        state
+            .member(id)
+            .is_some_and(|member| reporting.any(|other| may_count(other.id) && other.can_replace(member)))
     }
 
     /// How long a node without a report has not reported, according to the record of earlier leaders. At
@@ -443,6 +447,19 @@ mod tests {
         setup.record_report(7, &report(3, 0, 0));
         assert_eq!([3, 100].map(|node| setup.health(7, node)), [Health::Up, Health::Up]);
         assert_eq!([3, 100].map(|node| setup.health(11, node)), [Health::Up, Health::Dead]);
+    }
+
+    #[test]
+    fn a_node_that_has_just_joined_is_not_replaced_by_its_predecessor() {
+        let mut setup = Setup::new(0);
+        setup.record_report(100, &report(3, 0, 0));
+        setup.state.apply(PlacementCommand::AddMember(JoiningNode {
+            incarnation: Incarnation([4; 16]),
+            name: "n3".to_owned(),
+            node_address: String::new(),
+            client_address: String::new(),
+        }));
+        assert!(!setup.current_view(102).nodes[&NodeId(100)].is_replaced);
     }
 
     #[test]
