@@ -241,6 +241,9 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
         InternalRequest::Placement(command) => {
             InternalResponse::Placement(host.placement.propose_here(command).await?)
         }
+        InternalRequest::ChangeAccess(expected, changes) => {
+            InternalResponse::ChangeAccess(host.placement.change_access_here(expected, changes).await?)
+        }
         InternalRequest::Report(report) => {
             InternalResponse::Report(host.placement.report_here(&report).await?)
         }

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 use quorate::types::{Key, KeyRange};
 use quorate::wire::proto::etcd::auth_client::AuthClient;
@@ -477,6 +478,19 @@ async fn the_calls_of_kamaji_have_the_answers_of_etcd() {
     let is_logged =
         |line: &str| ["AddUser", "default_cp", r#""user":"kamaji""#].iter().all(|it| line.contains(it));
     until("the change is logged", async || cluster.rig.processes.log(0).lines().any(is_logged)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_changes_of_one_role_all_take_effect() {
+    let cluster = Cluster::start(&[]).await;
+    let nodes = [0, 1, 2].map(|node| cluster.connect("n1", node));
+    replay(&nodes[0], &[("role add r", "done"), ("role grant-permission r read old", "done")]).await;
+    let grants = (0..8).map(|key| format!("role grant-permission r read {key}"));
+    let commands: Vec<String> = grants.chain(["role revoke-permission r old".to_owned()]).collect();
+    let calls = commands.iter().zip(nodes.iter().cycle()).map(|(command, node)| call(node, command));
+    assert_eq!(join_all(calls).await, ["done"; 9]);
+    let expected: Vec<String> = (0..8).map(|key| format!("Read b\"{key}\" b\"\"")).collect();
+    assert_eq!(call(&nodes[0], "role get r").await, expected.join(","));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -23,6 +23,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, stream};
 use quorate::error::{Effect, Error, Result};
 use quorate::server::grpc::{GrpcServer, Stop};
+use quorate::types::access::AccessChange;
 use quorate::types::access::StoredAccess;
 use quorate::types::limits::KeyspaceUsage;
 use quorate::types::log::{LogEntry, Payload, Vote};
@@ -394,6 +395,9 @@ impl RecordingNode {
             }
             Request::Internal(InternalRequest::SurveyNode(probed)) => {
                 Response::Internal(InternalResponse::SurveyNode(recovery::survey(probed)))
+            }
+            Request::Internal(InternalRequest::ChangeAccess(..)) => {
+                Response::Internal(InternalResponse::ChangeAccess(PlacementAnswer::Outdated))
             }
             Request::Internal(InternalRequest::RecoverNode(_)) => {
                 Response::Internal(InternalResponse::RecoverNode)
@@ -846,6 +850,7 @@ fn one_of_each_request() -> Vec<Request> {
         ))),
         Request::Internal(InternalRequest::Placement(PlacementCommand::RecordShard(shard_descriptor()))),
         Request::Internal(InternalRequest::Placement(PlacementCommand::AllocateIds { count: 9 })),
+        Request::Internal(InternalRequest::ChangeAccess(3, vec![AccessChange::AcceptCertified(false)])),
         Request::Internal(InternalRequest::Placement(PlacementCommand::AddMember(joining_node()))),
         Request::Routing(RoutingRequest::Locate(key())),
         create(1),

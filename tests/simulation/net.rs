@@ -507,7 +507,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Raft(_, RaftRequest::BecomeLeader(_)) => "take lead",
         Request::Internal(InternalRequest::Form(_)) => "form",
         Request::Internal(InternalRequest::Join(_)) => "join",
-        Request::Internal(InternalRequest::Placement(_)) => "placement",
+        Request::Internal(InternalRequest::Placement(_) | InternalRequest::ChangeAccess(..)) => "placement",
         Request::Internal(InternalRequest::Report(_)) => "report",
         Request::Keys(KeyRequest::RaiseTimestamp(_)) => "raise timestamp",
         Request::Keys(KeyRequest::HoldHistory(_)) => "hold history",

@@ -641,6 +641,31 @@ pub mod transport_client {
                 .insert(GrpcMethod::new("quorate.v1.Transport", "RecoverNode"));
             self.inner.unary(req, path, codec).await
         }
+        /// Changes users and roles in one step, unless they have changed since they were read. For placement's leader.
+        pub async fn change_access(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangePlacementResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::checked::CheckedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Transport/ChangeAccess",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Transport", "ChangeAccess"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Executes one step of a merge of two neighbouring shards. Safe to retry.
         pub async fn merge(
             &mut self,
@@ -883,6 +908,14 @@ pub mod transport_server {
             request: tonic::Request<super::RecoverNodeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RecoverNodeResponse>,
+            tonic::Status,
+        >;
+        /// Changes users and roles in one step, unless they have changed since they were read. For placement's leader.
+        async fn change_access(
+            &self,
+            request: tonic::Request<super::ChangeAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangePlacementResponse>,
             tonic::Status,
         >;
         /// Executes one step of a merge of two neighbouring shards. Safe to retry.
@@ -1949,6 +1982,51 @@ pub mod transport_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RecoverNodeSvc(inner);
+                        let codec = crate::wire::checked::CheckedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Transport/ChangeAccess" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeAccessSvc<T: Transport>(pub Arc<T>);
+                    impl<
+                        T: Transport,
+                    > tonic::server::UnaryService<super::ChangeAccessRequest>
+                    for ChangeAccessSvc<T> {
+                        type Response = super::ChangePlacementResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeAccessRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Transport>::change_access(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeAccessSvc(inner);
                         let codec = crate::wire::checked::CheckedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

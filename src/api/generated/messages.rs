@@ -5727,7 +5727,17 @@ pub mod change_placement_request {
         Logged(::prost::bytes::Bytes),
     }
 }
-/// The response to ChangePlacementRequest.
+/// Changes users and roles.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeAccessRequest {
+    /// The number of the table from which the changes were computed. With another one, the answer is Outdated.
+    #[prost(uint64, tag = "1")]
+    pub expected: u64,
+    /// The changes in order, each as an encoded ArrangeRequest.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// The response to ChangePlacementRequest and ChangeAccessRequest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangePlacementResponse {
     /// Exactly one field is set.

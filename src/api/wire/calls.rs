@@ -294,6 +294,11 @@ impl Outgoing {
                 let answer = placement::answer_of(response.into_inner())?;
                 Ok(InternalResponse::Placement(answer))
             }
+            InternalRequest::ChangeAccess(expected, changes) => {
+                let request = self.wrap(placement::access_changes_out(expected, changes));
+                let response = self.transport().change_access(request).await?;
+                Ok(InternalResponse::ChangeAccess(placement::answer_of(response.into_inner())?))
+            }
             InternalRequest::Report(report) => {
                 let request = placement::report_out(*report);
                 let response = self.transport().report(self.wrap(request)).await?;

@@ -203,6 +203,22 @@ pub(super) fn concerns_callers(before: &AccessTable, after: &AccessTable) -> boo
         || after.roles.iter().any(|role| !before.roles.contains(role) && is_held(role))
 }
 
+/// Whether a table has the records that a change from `before` to `after` makes, and none that it removes.
+pub(super) fn has_change(table: &AccessTable, before: &AccessTable, after: &AccessTable) -> bool {
+    fn agrees<T: PartialEq>(now: &[T], before: &[T], after: &[T]) -> bool {
+        let mut changed = before.iter().chain(after).filter(|it| before.contains(it) != after.contains(it));
+        changed.all(|it| now.contains(it) == after.contains(it))
+    }
+    // Placement stores passwords without their secrets.
+    let users = |table: &AccessTable| {
+        let stored = |user: &AccessUser| user.password.map(StoredPassword::without_secret);
+        Vec::from_iter(table.users.iter().map(|user| AccessUser { password: stored(user), ..user.clone() }))
+    };
+    before != after
+        && agrees(&users(table), &users(before), &users(after))
+        && agrees(&table.roles, &before.roles, &after.roles)
+}
+
 fn without_role(user: &AccessUser, role: &AccessName) -> AccessChange {
     let roles = user.roles.iter().filter(|kept| *kept != role).cloned().collect();
     AccessChange::PutUser(AccessUser { roles, ..user.clone() })
@@ -301,6 +317,18 @@ mod tests {
             assert!(cluster.call("acme", change).contains("admin has rights outside"));
         }
         assert!(cluster.call("acme", grant("ann", "root")).contains("root is not needed"));
+    }
+
+    #[test]
+    fn a_change_whose_answer_was_lost_is_recognized_after_other_changes() {
+        let mut cluster = Cluster::default();
+        let add = |role: &str| UsersChange::AddRole { role: role.into() };
+        let before = cluster.0.clone();
+        let after = cluster.seen_from("acme").after(&add("own"), 1).unwrap();
+        cluster.call("acme", add("other"));
+        assert!(!has_change(&cluster.0, &before, &after));
+        cluster.call("acme", add("own"));
+        assert!(has_change(&cluster.0, &before, &after));
     }
 
     #[test]

@@ -1,8 +1,7 @@
 //! Reads and changes the users and roles for etcd's `Auth` calls, by the rules of `users.rs`.
 //!
-//! A call becomes the changes that the commands would send, so placement's leader checks them in the same way. It refuses
-//! a change of a user that has changed since it was read. Roles have no such condition: of two concurrent changes of one
-//! role, the later one can replace the earlier one.
+//! A call becomes the changes that the commands would send, so placement's leader checks them in the same way. It makes
+//! them in one step, and only if the table is still the one from which they were computed. Otherwise they are computed again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +11,13 @@ use tokio::time::{Instant, sleep};
 use crate::access::{audit, rights};
 use crate::error::{Error, Result};
 use crate::etcd::EtcdApi;
-use crate::etcd::users::{Users, UsersChange, UsersError, concerns_callers};
+use crate::etcd::users::{Users, UsersChange, UsersError, concerns_callers, has_change};
 use crate::node::cluster::access::Subject;
 use crate::telemetry::metrics::RequestKind;
-use crate::types::access::{AccessChange, Level};
+use crate::types::access::Level;
 use crate::types::caller::{Caller, Credentials};
 use crate::types::keyspace::Keyspace;
-use crate::types::overview::Arrangement;
+use crate::types::placement::PlacementAnswer;
 
 /// How long a call waits until all nodes use its change. Connected ones do within 2 s.
 const CONFIRMED_MAX: Duration = Duration::from_millis(2_500);
@@ -69,27 +68,20 @@ impl EtcdApi {
         self.check_ranges_are_supported()?;
         let (mut users, mut number) = self.read_users(until).await?;
         loop {
-            // First, so that a refused call sends none of its steps.
-            let next = users.after(change, number + 1)?;
-            let refusal = match self.send_steps(users.steps(change)?, until).await {
-                Ok(()) => return Ok(concerns_callers(&users.table, &next)),
-                Err(refusal @ Error::Invalid { .. }) => refusal,
+            let (steps, next) = (users.steps(change)?, users.after(change, number + 1)?);
+            let before = users.table;
+            match self.host()?.placement.change_access(number, steps, until).await {
+                Ok(PlacementAnswer::Recorded) => return Ok(concerns_callers(&before, &next)),
+                Ok(_outdated) => {}
+                Err(refusal @ Error::Invalid { .. }) => return Err(refusal.into()),
                 Err(_) => return Err(unknown_outcome().into()),
-            };
-            let former = number;
+            }
             (users, number) = self.read_users(until).await.map_err(|_| unknown_outcome())?;
-            // Otherwise another change may have been the reason.
-            if number == former {
-                return Err(refusal.into());
+            // The answer to the first attempt may have been lost.
+            if has_change(&users.table, &before, &next) {
+                return Ok(concerns_callers(&before, &next));
             }
         }
-    }
-
-    async fn send_steps(&self, steps: Vec<AccessChange>, until: Instant) -> Result<()> {
-        for step in steps {
-            self.host()?.placement.arrange(Arrangement::ChangeAccess(step), until).await?;
-        }
-        Ok(())
     }
 
     /// Also returns the number of their last change.

@@ -165,6 +165,14 @@ impl Transport for TransportService {
         self.serve(request, placement::command_of, InternalRequest::placement, placement::answer_out).await
     }
 
+    async fn change_access(
+        &self,
+        request: Request<v1::ChangeAccessRequest>,
+    ) -> Result<Response<v1::ChangePlacementResponse>, Status> {
+        let ask = |(expected, changes)| InternalRequest::change_access(expected, changes);
+        self.serve(request, placement::access_changes_of, ask, placement::answer_out).await
+    }
+
     async fn report(
         &self,
         request: Request<v1::ReportRequest>,

@@ -2,18 +2,20 @@
 
 use crate::codec::value;
 use crate::error::{Error, Result};
+use crate::types::access::AccessChange;
 use crate::types::keyspace::Definition;
 use crate::types::limits::{FullKeyspace, Limits};
 use crate::types::node::{JoiningNode, Member};
 use crate::types::operator::{SplitPoint, Step};
+use crate::types::overview::Arrangement;
 use crate::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
 use crate::types::report::{Report, ShardStep};
 use crate::types::shard::{Epoch, ShardDescriptor};
 use crate::types::{ClusterId, Incarnation, Key, NodeId, ShardId};
 use crate::wire::convert::access::{stored_of, stored_out};
 use crate::wire::convert::admin::{
-    definition_of, definition_out, node_report_of, node_report_out, rule_of, rule_out, shard_report_of,
-    shard_report_out, usage_of, usage_out,
+    arrangement_bytes, arrangement_in, definition_of, definition_out, node_report_of, node_report_out,
+    rule_of, rule_out, shard_report_of, shard_report_out, usage_of, usage_out,
 };
 use crate::wire::convert::cluster::{
     member_of, member_out, numbered, replica_of, replica_out, shard_of, shard_out,
@@ -102,6 +104,19 @@ pub fn command_of(request: v1::ChangePlacementRequest) -> Result<PlacementComman
         Command::AddMember(joining_node) => PlacementCommand::AddMember(joining_node_of(joining_node)?),
         Command::Logged(logged) => logged_of(&logged)?,
     })
+}
+
+pub fn access_changes_out(expected: u64, changes: Vec<AccessChange>) -> v1::ChangeAccessRequest {
+    let encoded = |change| arrangement_bytes(Arrangement::ChangeAccess(change)).into();
+    v1::ChangeAccessRequest { expected, changes: changes.into_iter().map(encoded).collect() }
+}
+
+pub fn access_changes_of(request: v1::ChangeAccessRequest) -> Result<(u64, Vec<AccessChange>)> {
+    let changes = request.changes.iter().map(|encoded| match arrangement_in(encoded)? {
+        Arrangement::ChangeAccess(change) => Ok(change),
+        _other => Err(Error::invalid("changes", "must be changes of users and roles")),
+    });
+    Ok((request.expected, changes.collect::<Result<_>>()?))
 }
 
 pub fn answer_out(answer: PlacementAnswer) -> v1::ChangePlacementResponse {

@@ -1,5 +1,6 @@
 //! Requests between nodes, except Raft messages, and their responses. Pure.
 
+use crate::types::access::AccessChange;
 use crate::types::history::{HistoryPart, HistoryQuery};
 use crate::types::placement::{PlacementAnswer, PlacementCommand, ReportReply};
 use crate::types::report::Report;
@@ -27,6 +28,8 @@ requests! {
     read_position: ReadPosition(group: GroupId, confirmation: Option<Confirmation>) -> position: Position;
     /// Changes placement's state. For the leader of placement's group.
     placement: Placement(command: PlacementCommand) -> answer: PlacementAnswer;
+    /// Changes users and roles in one step, if their table still has this number. For the leader of placement's group.
+    change_access: ChangeAccess(expected: u64, changes: Vec<AccessChange>) -> answer: PlacementAnswer;
     /// Reports the state of the sending node and its shards. For the leader of placement's group.
     report: Report(report: Box<Report>) -> reply: ReportReply;
     /// Creates a replica on the receiving node.

@@ -139,6 +139,30 @@ impl PlacementClient {
         self.ask(AdminRequest::list_access(), until).await
     }
 
+    /// Changes users and roles in one step, if their table still has the number `expected`. After a lost answer, the
+    /// result can be `Outdated` because of this change itself.
+    pub async fn change_access(
+        &self,
+        expected: u64,
+        changes: Vec<AccessChange>,
+        until: Instant,
+    ) -> Result<PlacementAnswer> {
+        self.ask(InternalRequest::change_access(expected, changes), until).await
+    }
+
+    /// As [`PlacementClient::change_access`], if this node leads the placement group.
+    pub async fn change_access_here(
+        &self,
+        expected: u64,
+        changes: Vec<AccessChange>,
+    ) -> Result<PlacementAnswer> {
+        let (term, state) = self.led().await?;
+        if state.access().number != expected {
+            return Ok(PlacementAnswer::Outdated);
+        }
+        self.propose_here(self.access_command(changes, term, &state)?).await
+    }
+
     /// Proposes a change if this node leads the placement group. Otherwise returns `NotLeader`, with the
     /// leader if it is known. A dropped call may have proposed the change.
     pub async fn propose_here(&self, command: PlacementCommand) -> Result<PlacementAnswer> {
@@ -261,19 +285,22 @@ impl PlacementClient {
         Ok(Box::new(AccessOverview { number, table, pending }))
     }
 
-    /// The command for a change of users and roles. It fails if there is another change meanwhile.
+    /// The command for changes of users and roles. It fails if there is another change meanwhile.
     fn access_command(
         &self,
-        change: AccessChange,
+        changes: Vec<AccessChange>,
         term: u64,
         state: &PlacementState,
     ) -> Result<PlacementCommand> {
         let expected = state.access().number;
         let observed = &self.shared.observed;
-        if let Some(feature) = access::needed_feature(&change, state) {
-            self.check_supported(feature, "access", term, state)?;
+        let mut table = decode_table(state.access())?;
+        for change in changes {
+            if let Some(feature) = access::needed_feature(&change, state) {
+                self.check_supported(feature, "access", term, state)?;
+            }
+            table = access::changed(table, change, expected + 1)?;
         }
-        let table = access::changed(decode_table(state.access())?, change, expected + 1)?;
         let table =
             observed.show(term, state, |shown, _| access::without_secrets(table, state, shown.observed));
         Ok(PlacementCommand::SetAccess { expected, table: encode_table(table)? })
@@ -386,7 +413,7 @@ impl PlacementClient {
                 (PlacementCommand::RetireKeyspace { name }, what)
             }
             Arrangement::ChangeAccess(change) => {
-                (self.access_command(change, term, state)?, "the list of users and roles".to_owned())
+                (self.access_command(vec![change], term, state)?, "the list of users and roles".to_owned())
             }
         })
     }
@@ -465,6 +492,10 @@ impl PlacementClient {
         match request {
             Request::Internal(InternalRequest::Placement(command)) => {
                 self.propose_here(command).await.map(InternalResponse::Placement).map(Response::Internal)
+            }
+            Request::Internal(InternalRequest::ChangeAccess(expected, changes)) => {
+                let answer = self.change_access_here(expected, changes).await?;
+                Ok(Response::Internal(InternalResponse::ChangeAccess(answer)))
             }
             Request::Internal(InternalRequest::Report(report)) => {
                 self.report_here(&report).await.map(InternalResponse::Report).map(Response::Internal)
