@@ -18,8 +18,11 @@ use crate::wire::convert::access::{decode_table, encode_table};
 const RECORDS_MAX: usize = 1_000;
 /// Tokens of one user: two for a replacement without interruption, and two more for other clients.
 const TOKENS_MAX: usize = 4;
-/// Names of certificates that are refused. Full: no user with certificates can be deleted.
+/// Names of certificates that are refused. Full: users with certificates can be deleted only if all certificates without a
+/// user are refused, and that cannot be undone.
 const REFUSED_MAX: usize = 1_000;
+/// Among the refused names, says that others were removed from them. No user can have a certificate with this name.
+const FORGOTTEN: &str = "";
 
 /// The table after a change with this number. The same table if it contains the change already.
 pub fn changed(mut table: AccessTable, change: AccessChange, number: u64) -> Result<AccessTable> {
@@ -31,7 +34,7 @@ pub fn changed(mut table: AccessTable, change: AccessChange, number: u64) -> Res
         AccessChange::DeleteUser(name) => delete_user(&mut table, &name)?,
         AccessChange::PutRole(role) => put_role(&mut table, role)?,
         AccessChange::DeleteRole(name) => delete_role(&mut table, &name)?,
-        AccessChange::AcceptCertified(accepts) => table.accepts_certified = accepts,
+        AccessChange::AcceptCertified(accepts) => accept_certified(&mut table, accepts)?,
     }
     Ok(table)
 }
@@ -103,7 +106,30 @@ fn refuse_certificates(table: &mut AccessTable, names: impl Iterator<Item = Stri
     table.refused_certificates.extend(names);
     table.refused_certificates.sort_unstable();
     table.refused_certificates.dedup();
-    at_most("refused certificates", table.refused_certificates.len(), REFUSED_MAX)
+    if table.refused_certificates.len() <= REFUSED_MAX {
+        return Ok(());
+    }
+    if table.accepts_certified {
+        let reason = format!(
+            "the cluster already refuses {REFUSED_MAX} certificates of deleted users, which is the limit; refuse all \
+             certificates without a user with `quorate user delete certified`"
+        );
+        return Err(refused("access", reason));
+    }
+    table.refused_certificates = vec![FORGOTTEN.to_owned()];
+    Ok(())
+}
+
+fn accept_certified(table: &mut AccessTable, accepts: bool) -> Result<()> {
+    if accepts && table.refused_certificates.iter().any(|name| name == FORGOTTEN) {
+        let reason = format!(
+            "more than {REFUSED_MAX} certificates have lost their users, and would be accepted again; create a user for each \
+             certificate instead"
+        );
+        return Err(refused("access", reason));
+    }
+    table.accepts_certified = accepts;
+    Ok(())
 }
 
 fn put_role(table: &mut AccessTable, role: AccessRole) -> Result<()> {
@@ -304,6 +330,17 @@ mod tests {
         assert_eq!(refused(&changes), ["c"]);
         changes.push(create("e", &["d"]));
         assert!(after(&changes).1.contains("certificate d belongs to user b"));
+    }
+
+    #[test]
+    fn any_number_of_users_can_be_deleted_once_certificates_need_a_user() {
+        let (mut table, _) = after(&[role("r"), AccessChange::PutUser(user("a", &["c"], 0))]);
+        table.refused_certificates = (0..REFUSED_MAX).map(|number| number.to_string()).collect();
+        let delete = |table| changed(table, AccessChange::DeleteUser(name("a")), 4);
+        assert!(delete(table.clone()).unwrap_err().to_string().contains("`quorate user delete certified`"));
+        let table = delete(changed(table, AccessChange::AcceptCertified(false), 3).unwrap()).unwrap();
+        let refusal = changed(table, AccessChange::AcceptCertified(true), 5).unwrap_err().to_string();
+        assert!(refusal.contains("would be accepted again"), "{refusal}");
     }
 
     #[test]

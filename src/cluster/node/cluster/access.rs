@@ -255,7 +255,9 @@ impl Known {
         let found = names.iter().find_map(|name| Some((name, self.certificates.get(name)?)));
         match (found, &self.certified) {
             (Some((_, Some(user))), _) => Ok(self.users[*user].clone()),
-            (Some((name, None)), _) => Err(format!("the user of certificate {name} was deleted")),
+            (Some((name, None)), _) => {
+                Err(format!("certificate {name} was removed from its user, or the user was deleted"))
+            }
             (None, Some(certified)) => Ok(certified.clone()),
             (None, None) => {
                 let name = names.first().map(String::as_str).unwrap_or_default();
