@@ -44,6 +44,36 @@ async fn files_survive_refused_requests_and_cut_connections() {
 }
 
 #[tokio::test]
+async fn the_credentials_of_a_role_are_fetched_and_renewed_before_their_end() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("token");
+    for (file_variable, url_variable, kind) in [
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ENDPOINT_URL_STS", "web"),
+        ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_FULL_URI", "container"),
+    ] {
+        let storage = Storage::start().await;
+        let mut variables = storage.variables();
+        variables.retain(|name, _| ["AWS_ENDPOINT_URL", "AWS_REGION"].contains(name));
+        let service = format!("{}/roles/{kind}", variables["AWS_ENDPOINT_URL"]);
+        variables.insert("AWS_ROLE_ARN", "arn:r".to_owned());
+        variables.extend([(file_variable, file.display().to_string()), (url_variable, service.clone())]);
+        let store = open("s3://backups", &variables).unwrap();
+        std::fs::write(&file, "expired").unwrap();
+        assert_eq!(
+            store.list().await.unwrap_err().to_string(),
+            format!(
+                "bucket backups: get credentials from {service}: it answers 403 (AccessDenied: for the test)"
+            )
+        );
+        std::fs::write(&file, "proof\r\n").unwrap();
+        for name in ["a", "b", "c"] {
+            store.write(name, Bytes::new()).await.unwrap();
+        }
+        assert_eq!((storage.keys().len(), storage.issued()), (3, 2));
+    }
+}
+
+#[tokio::test]
 async fn line_breaks_after_variables_are_ignored() {
     let storage = Storage::start().await;
     let mut variables = storage.variables();

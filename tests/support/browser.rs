@@ -22,7 +22,7 @@ const FLAGS: &[&str] = &[
     "--disable-component-update",
     "--disable-sync",
     "--window-size=1440,1400",
-    // This time stands still while the page waits for a response, so a slow machine shows the same.
+    // Virtual time does not advance while the page waits for a response, so the result is the same on a slow machine.
     "--virtual-time-budget=1500",
     "--enable-logging=stderr",
     "--dump-dom",

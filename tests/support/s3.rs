@@ -7,12 +7,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{DefaultBodyLimit, Query, State};
 use axum::http::{HeaderMap, Method, Uri};
 use axum::response::Response;
+use axum::routing::any;
 use axum::serve::Listener;
 use bytes::Bytes;
 use futures::stream;
@@ -50,6 +52,7 @@ pub struct Storage {
 struct Content {
     objects: BTreeMap<String, Bytes>,
     requests: u64,
+    issued: u64,
 }
 
 impl Storage {
@@ -71,7 +74,8 @@ impl Storage {
         let listener = Sockets { listener: TcpListener::bind("127.0.0.1:0").await.unwrap(), tls };
         let endpoint = format!("{scheme}://{}", listener.local_addr().unwrap());
         let content = Arc::<Mutex<Content>>::default();
-        let router = Router::new().fallback(answer).with_state(content.clone());
+        let router =
+            Router::new().route("/roles/{kind}", any(issue)).fallback(answer).with_state(content.clone());
         let router = router.layer(DefaultBodyLimit::disable());
         let task = tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
         Storage { endpoint, authority: None, content, task }
@@ -89,6 +93,11 @@ impl Storage {
         let authority = self.authority.as_ref();
         variables.extend(authority.map(|file| ("SSL_CERT_FILE", file.to_str().unwrap().to_owned())));
         variables
+    }
+
+    /// How often temporary credentials were given out.
+    pub fn issued(&self) -> u64 {
+        self.content.lock().unwrap().issued
     }
 
     /// Adds an empty object.
@@ -131,6 +140,37 @@ impl Drop for Storage {
     fn drop(&mut self) {
         self.task.abort();
     }
+}
+
+/// Gives out credentials for the token `proof`: at `/roles/web` as STS does, otherwise as the agent of a container. The
+/// first ones end in a minute.
+async fn issue(
+    State(content): State<Arc<Mutex<Content>>>,
+    uri: Uri,
+    headers: HeaderMap,
+    form: String,
+) -> Response {
+    let is_web = uri.path() == "/roles/web";
+    let expected = "Action=AssumeRoleWithWebIdentity&RoleArn=arn%3Ar&RoleSessionName=quorate&Version=2011-06-15&\
+                    WebIdentityToken=proof";
+    let is_proven =
+        if is_web { form == expected } else { headers.get("authorization").is_some_and(|it| it == "proof") };
+    if !is_proven {
+        return Response::builder().status(403).body(Body::from(error(403, "AccessDenied").1)).unwrap();
+    }
+    let mut content = content.lock().unwrap();
+    content.issued += 1;
+    let end_ms = Clock::system().wall_ms() + if content.issued == 1 { 60_000 } else { 3_600_000 };
+    let end = humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + Duration::from_millis(end_ms));
+    Response::new(Body::from(match is_web {
+        true => format!(
+            "<Credentials><AccessKeyId>tester</AccessKeyId><SecretAccessKey>{SECRET}</SecretAccessKey>\
+             <SessionToken>token</SessionToken><Expiration>{end}</Expiration></Credentials>"
+        ),
+        false => format!(
+            r#"{{"AccessKeyId":"tester","SecretAccessKey":"{SECRET}","Token":"token","Expiration":"{end}"}}"#
+        ),
+    }))
 }
 
 async fn answer(

@@ -78,8 +78,21 @@ impl HttpClient {
     /// For the server with this scheme and host. Reads the CAs if it has TLS. The error is a message for the
     /// user.
     pub fn new(server: &str) -> Result<HttpClient, String> {
-        let server: Uri = server.parse().map_err(|error| format!("{server} is not an address: {error}"))?;
-        let proxy = proxy_of(&server, &Matcher::from_env(), &|name| std::env::var(name).ok())?;
+        let server = parse(server)?;
+        HttpClient::with(&server, proxy_of(&server, &Matcher::from_env(), &|name| std::env::var(name).ok())?)
+    }
+
+    /// The same for a server that no proxy can reach.
+    pub fn without_proxy(server: &str) -> Result<HttpClient, String> {
+        HttpClient::with(&parse(server)?, None)
+    }
+
+    /// The host to which a request for this URL is sent.
+    pub fn host(url: &str) -> Result<String, String> {
+        Ok(host_of(&parse(url)?).to_owned())
+    }
+
+    fn with(server: &Uri, proxy: Option<Intercept>) -> Result<HttpClient, String> {
         let with_tls = server.scheme() == Some(&Scheme::HTTPS);
         let tls = with_tls.then(configs::of_outside).transpose()?;
         let mut sockets = HttpConnector::new();
@@ -113,6 +126,10 @@ impl HttpClient {
         let late = |_| format!("the request took longer than {} s", REQUEST_MAX.as_secs());
         timeout(REQUEST_MAX, exchange).await.map_err(late)?
     }
+}
+
+fn parse(url: &str) -> Result<Uri, String> {
+    url.parse().map_err(|error| format!("{url} is not an address: {error}"))
 }
 
 /// The error that the others only pass on.

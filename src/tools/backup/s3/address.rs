@@ -20,7 +20,7 @@ pub(super) struct Address {
 impl Address {
     /// The address at the storage that the variables name, or at AWS. The error is a message for the user.
     pub(super) fn new(bucket: &str, variable: Variable<'_>) -> Result<Address, String> {
-        let Some((name, endpoint)) = configured_endpoint(variable) else {
+        let Some((name, endpoint)) = configured_endpoint("AWS_ENDPOINT_URL_S3", variable) else {
             let host = aws_host(variable);
             // The certificate of AWS is not valid for names with another dot.
             return Ok(match bucket.contains('.') {
@@ -49,22 +49,31 @@ pub(super) fn region(variable: Variable<'_>) -> String {
     region.unwrap_or_else(|| DEFAULT_REGION.to_owned())
 }
 
-/// The address of a storage, and the variable that has it.
-fn configured_endpoint(variable: Variable<'_>) -> Option<(&'static str, String)> {
+/// The address of the service that exchanges a web identity for credentials (STS).
+pub(super) fn token_service(variable: Variable<'_>) -> String {
+    let region = region(variable);
+    let at_aws = || format!("https://sts.{region}.{}", domain(&region));
+    configured_endpoint("AWS_ENDPOINT_URL_STS", variable).map_or_else(at_aws, |(_, endpoint)| endpoint)
+}
+
+/// The address of a service, and the variable that has it. `own` is the variable for this service only.
+fn configured_endpoint(own: &'static str, variable: Variable<'_>) -> Option<(&'static str, String)> {
     if is_true(variable, "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS") {
         return None;
     }
-    let names = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"];
-    names.into_iter().find_map(|name| Some((name, variable(name)?)))
+    [own, "AWS_ENDPOINT_URL"].into_iter().find_map(|name| Some((name, variable(name)?)))
 }
 
 fn aws_host(variable: Variable<'_>) -> String {
     let region = region(variable);
     let fips = if is_true(variable, "AWS_USE_FIPS_ENDPOINT") { "-fips" } else { "" };
     let dual_stack = if is_true(variable, "AWS_USE_DUALSTACK_ENDPOINT") { ".dualstack" } else { "" };
+    format!("s3{fips}{dual_stack}.{region}.{}", domain(&region))
+}
+
+fn domain(region: &str) -> &'static str {
     let domain = DOMAINS.iter().find(|(regions, _)| region.starts_with(regions));
-    let domain = domain.map_or("amazonaws.com", |(_, domain)| domain);
-    format!("s3{fips}{dual_stack}.{region}.{domain}")
+    domain.map_or("amazonaws.com", |(_, domain)| domain)
 }
 
 fn is_true(variable: Variable<'_>, name: &str) -> bool {

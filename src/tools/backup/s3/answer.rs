@@ -31,7 +31,7 @@ pub(super) fn reason(xml: &str) -> String {
 }
 
 /// The texts of all elements with this name.
-fn texts(xml: &str, element: &str) -> impl Iterator<Item = String> {
+pub(super) fn texts(xml: &str, element: &str) -> impl Iterator<Item = String> {
     let (begin, end) = (format!("<{element}>"), format!("</{element}>"));
     let parts = xml.split(&begin).skip(1);
     let texts = parts.filter_map(|part| part.split_once(&end)).map(|(text, _)| unescaped(text));

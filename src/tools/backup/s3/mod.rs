@@ -1,12 +1,11 @@
 //! Backups in a bucket of an S3 storage, of AWS or any other one.
 //!
-//! The settings are the environment variables of other tools: those in `address.rs`, and `AWS_ACCESS_KEY_ID`,
-//! `AWS_SECRET_ACCESS_KEY` and `AWS_SESSION_TOKEN`. Credentials come from nowhere else. In particular, no metadata service
-//! is asked for them, since the credentials of a machine are not meant for everything that runs on it.
+//! The settings are the environment variables of other tools: those in `address.rs` and `credentials.rs`.
 
 pub mod signature;
 mod address;
 mod answer;
+mod credentials;
 
 use std::time::Duration;
 
@@ -15,7 +14,8 @@ use tokio::time::sleep;
 
 use crate::backup::s3::address::Address;
 use crate::backup::s3::answer::Listing;
-use crate::backup::s3::signature::{Credentials, Request, encode, headers, query};
+use crate::backup::s3::credentials::Source;
+use crate::backup::s3::signature::{Request, encode, headers, query};
 use crate::env::clock::Clock;
 use crate::env::rng::Randomness;
 use crate::wire::tls::outside::{HttpClient, HttpRequest, HttpResponse};
@@ -57,6 +57,16 @@ pub enum Cause {
         /// The code and the message of the storage.
         reason: String,
     },
+    /// The service for temporary credentials has given none.
+    #[error("get credentials from {service}: {reason}")]
+    NoCredentials {
+        /// Its address.
+        service: String,
+        /// What happened.
+        reason: String,
+        /// Whether a later request may succeed.
+        is_temporary: bool,
+    },
     /// The answer does not come from an S3 storage.
     #[error("{endpoint} does not answer with a list of objects; check AWS_ENDPOINT_URL")]
     NoListing {
@@ -71,6 +81,7 @@ impl BucketError {
         match &self.cause {
             Cause::Unreachable { .. } => true,
             Cause::Refused { status, reason } => is_temporary(*status, reason),
+            Cause::NoCredentials { is_temporary, .. } => *is_temporary,
             Cause::NoListing { .. } => false,
         }
     }
@@ -93,7 +104,7 @@ pub(super) struct Bucket {
     folder: String,
     address: Address,
     region: String,
-    credentials: Credentials,
+    credentials: Source,
     http: HttpClient,
     clock: Clock,
 }
@@ -110,19 +121,7 @@ impl Bucket {
         let set = |name: &str| {
             variable(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
         };
-        let credential = |name: &str| match set(name) {
-            Some(value) if value.contains(char::is_control) => {
-                Err(format!("the variable {name} contains a line break or another control character"))
-            }
-            value => Ok(value),
-        };
-        let required =
-            |name: &str| credential(name)?.ok_or_else(|| format!("the variable {name} is not set"));
-        let credentials = Credentials {
-            id: required("AWS_ACCESS_KEY_ID")?,
-            secret: required("AWS_SECRET_ACCESS_KEY")?,
-            token: credential("AWS_SESSION_TOKEN")?,
-        };
+        let credentials = Source::new(&set)?;
         let address = Address::new(name, &set)?;
         let folder = folder.trim_matches('/');
         Ok(Bucket {
@@ -187,9 +186,10 @@ impl Bucket {
         loop {
             let answer = self.attempt(method, &path, query, body.clone()).await;
             attempts_left -= 1;
-            let is_final = answer
-                .as_ref()
-                .is_ok_and(|answer| answer.status < 400 || !is_temporary(answer.status, &reason(answer)));
+            let is_final = match &answer {
+                Ok(answer) => answer.status < 400 || !is_temporary(answer.status, &reason(answer)),
+                Err(error) => !error.is_temporary(),
+            };
             if is_final || attempts_left == 0 {
                 return answer;
             }
@@ -208,7 +208,9 @@ impl Bucket {
     ) -> Result<HttpResponse, BucketError> {
         let Address { endpoint, host, .. } = &self.address;
         let request = Request { method, host, path, query, body: &body };
-        let headers = headers(request, &self.region, &self.credentials, self.clock.wall_ms());
+        let credentials =
+            self.credentials.get(self.clock.wall_ms()).await.map_err(|cause| self.error(cause))?;
+        let headers = headers(request, &self.region, &credentials, self.clock.wall_ms());
         let headers = headers.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         let query = if query.is_empty() { String::new() } else { format!("?{query}") };
         let url = format!("{endpoint}{path}{query}");

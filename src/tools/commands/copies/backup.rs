@@ -107,7 +107,8 @@ folder below PLACE/CLUSTER-ID. In a directory, only the owner can read it. A sta
 end of its last round.
 
 For s3://BUCKET/PATH, the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN and
-AWS_REGION have their usual meaning. AWS_ENDPOINT_URL is the address of a storage other than AWS.
+AWS_REGION have their usual meaning, and so do those for roles on EKS and ECS. AWS_ENDPOINT_URL is
+the address of a storage other than AWS.
 
 Shards keep the values that are replaced during the backup, which needs disk space.
 
