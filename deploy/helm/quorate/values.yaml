@@ -40,6 +40,9 @@ tls:
   # generated: Helm creates a CA and certificates for ten years. certManager: cert-manager creates and renews them.
   # existing: you create the Secrets RELEASE-node and RELEASE-user-NAME. none: every client may do everything.
   mode: generated
+  # Further DNS names of the nodes, such as that of a load balancer, or *.DOMAIN for tenants of the etcd API. With
+  # generated, delete the Secret RELEASE-node before an upgrade that changes them.
+  extraNames: []
 
 # Each user gets a role with its name, and a client certificate in the Secret RELEASE-user-NAME. The fields are the options
 # of `quorate role set`: one of prefix, keyspace and allKeys; read; write; level.
@@ -53,6 +56,8 @@ backup:
   bucket: ""
   # A Secret with variables for the bucket, such as AWS_ACCESS_KEY_ID.
   envSecret: ""
+  # An existing ServiceAccount for the Jobs, to use its role at AWS in place of keys.
+  serviceAccount: ""
   schedule: "0 2 * * *"
   # Empty: no incremental backups. They must be less than 9 minutes apart.
   incrementalSchedule: ""

@@ -7,13 +7,14 @@ engine: fjall
 resources: {requests: {memory: 6Gi}, limits: {memory: 6Gi}}
 etcd: {enabled: true}
 api: {enabled: true}
-tls: {mode: certManager}
+tls: {mode: certManager, extraNames: ["*.etcd.example.org"]}
 users:
   orders: {prefix: "orders/$(ID)", read: true, write: true}
 backup:
   enabled: true
   bucket: s3://backups/quorate
   envSecret: bucket
+  serviceAccount: backup-role
   incrementalSchedule: "* * * * *"
   restoreOptions: [--prefix=orders/]
 monitoring: {serviceMonitor: true, rules: true, dashboard: true, labels: {release: prometheus}}

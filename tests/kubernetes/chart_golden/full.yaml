@@ -279,6 +279,7 @@ spec:
             app.kubernetes.io/component: job
         spec:
           restartPolicy: Never
+          serviceAccountName: "backup-role"
           automountServiceAccountToken: false
           enableServiceLinks: false
           securityContext:
@@ -362,6 +363,7 @@ spec:
             app.kubernetes.io/component: job
         spec:
           restartPolicy: Never
+          serviceAccountName: "backup-role"
           automountServiceAccountToken: false
           enableServiceLinks: false
           securityContext:
@@ -427,6 +429,7 @@ spec:
             app.kubernetes.io/component: job
         spec:
           restartPolicy: Never
+          serviceAccountName: "backup-role"
           automountServiceAccountToken: false
           enableServiceLinks: false
           securityContext:
@@ -506,6 +509,7 @@ spec:
     - db.shop.svc.example.org
     - db-nodes.shop.svc.example.org
     - '*.db-nodes.shop.svc.example.org'
+    - '*.etcd.example.org'
   usages: [digital signature, server auth, client auth]
   privateKey: {algorithm: ECDSA}
   issuerRef: {name: db-ca}

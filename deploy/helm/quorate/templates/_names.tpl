@@ -68,6 +68,7 @@ etcd: 2379
 {{- define "quorate.nodeNames" -}}
 {{- $service := printf "%s.%s" .Release.Name .Release.Namespace }}
 {{- $domain := include "quorate.domain" . }}
-{{- list "node.quorate" "localhost" .Release.Name $service (print $service ".svc")
-    (print $service ".svc." .Values.clusterDomain) $domain (print "*." $domain) | toJson }}
+{{- $names := list "node.quorate" "localhost" .Release.Name $service (print $service ".svc")
+    (print $service ".svc." .Values.clusterDomain) $domain (print "*." $domain) }}
+{{- concat $names (.Values.tls.extraNames | default list) | toJson }}
 {{- end }}

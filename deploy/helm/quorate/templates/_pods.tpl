@@ -52,6 +52,9 @@ template:
       app.kubernetes.io/component: job
   spec:
     restartPolicy: Never
+    {{- with and .hasBackups $root.Values.backup.serviceAccount }}
+    serviceAccountName: {{ quote . }}
+    {{- end }}
     {{- include "quorate.pod" $root | nindent 4 }}
     {{- with initial .commands }}
     initContainers:
