@@ -202,6 +202,7 @@ async fn a_refused_copy_changes_nothing_and_a_repeated_one_leaves_no_mixture() {
     run(&both.rig.endpoints(), "keyspace create plain").await;
     for (options, expected, reason) in [
         ("--finish", 3, "has 1921 bytes, but the limit is 1920; nothing was changed"),
+        ("--prefix ghost/", 3, "no key begins with this prefix; nothing was changed"),
         ("--keyspace ghost", 4, "there is no keyspace ghost; nothing was changed"),
         ("--keyspace plain", 3, "not for etcd clients; nothing was changed"),
         ("--cacert ca.crt", 3, "need a URL with https://; nothing was changed"),
@@ -252,6 +253,21 @@ async fn a_restore_replaces_an_unfinished_copy() {
     let kv = Kv::new(both.rig.client(&[0]));
     assert!(quorate::backup::etcd::begin(&kv, &names::keyspace()).await.unwrap());
     assert_eq!(both.stored(names::records(&KeyRange::ALL)).await, Vec::<Key>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_backup_of_an_unfinished_copy_is_restored_as_a_closed_keyspace() {
+    let Some(both) = Both::start().await else { return };
+    grant(&both.old, 7, 600).await;
+    put(&both.old, "leased", "", 7).await;
+    both.copy("").await.unwrap_err();
+    let (place, rig) = (tempfile::tempdir().unwrap(), start(1).await);
+    run(&both.rig.endpoints(), &format!("backup create {}", place.path().display())).await;
+    run(&rig.endpoints(), &format!("restore {}", place.path().display())).await;
+    let restored = connect(&rig.processes.etcd_address(0)).await;
+    assert_eq!(all(&restored).await.unwrap_err().code(), Code::Unavailable);
+    run(&rig.endpoints(), &both.words("--finish")).await;
+    assert_eq!(leases(&restored).await, leases(&both.old).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,9 +22,13 @@ use crate::types::{Key, KeyRange, Timestamp};
 
 /// Whether the cluster has revisions, which a restore would set back.
 pub async fn has_revisions(kv: &Kv, keyspace: &Keyspace) -> Result<bool> {
-    let revisions = ScanOptions::of(keyspace.stored_range(&names::revisions_from(0)));
+    has_keys(kv, keyspace.stored_range(&names::revisions_from(0))).await
+}
+
+async fn has_keys(kv: &Kv, range: KeyRange) -> Result<bool> {
     // From the end: the newest revision is always there, while millions of older ones may have been removed.
-    let mut pages = kv.scan(ScanOptions { limit: Some(1), keys_only: true, reverse: true, ..revisions });
+    let mut pages =
+        kv.scan(ScanOptions { limit: Some(1), keys_only: true, reverse: true, ..ScanOptions::of(range) });
     while let Some(page) = pages.try_next().await? {
         if !page.items.is_empty() {
             return Ok(true);
@@ -64,6 +68,16 @@ async fn remove_unfinished_copy(kv: &Kv, keyspace: &Keyspace) -> Result<()> {
         }
     }
     kv.delete(copying, WriteOptions::default()).await.map(drop)
+}
+
+/// For a backup without a revision. If it had keys, it was made during a copy or a restore, and keys or leases can be missing.
+/// Then marks them as an unfinished copy and returns true.
+pub async fn mark_if_unfinished(kv: &Kv, keyspace: &Keyspace) -> Result<bool> {
+    let is_unfinished = has_keys(kv, keyspace.stored_range(&names::records(&KeyRange::ALL))).await?;
+    if is_unfinished {
+        kv.put(keyspace.with_prefix(&names::copying()), Key::new(), WriteOptions::default()).await?;
+    }
+    Ok(is_unfinished)
 }
 
 /// Creates the current revision. `newest` is the highest revision in the backup, and `age` is the age of the

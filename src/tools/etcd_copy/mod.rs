@@ -51,9 +51,13 @@ pub enum CopyError {
     /// A key or a value of the source is above the limits of Quorate.
     #[error("{0}")]
     TooLarge(String),
-    #[error("etcd clients have used the keyspace already, so that it has revisions of its own")]
+    #[error(
+        "clients have used it, or a copy or a restore into it is complete, so it has revisions of its own"
+    )]
     InUse,
-    #[error("another copy or a restore has taken over the keyspace")]
+    #[error("no key begins with this prefix")]
+    NoKeys,
+    #[error("another copy or a restore has taken over the keyspace; this copy has stopped")]
     Replaced,
     #[error("the copy differs from the source: {0}")]
     Different(String),
@@ -92,6 +96,10 @@ impl EtcdCopy {
     /// Checks that all keys of the source fit, and then closes the keyspace for clients.
     pub async fn begin(source: Source, kv: Kv, keyspace: Keyspace) -> Result<EtcdCopy, CopyError> {
         let unused = Target::unused(kv, keyspace).await?;
+        // A mistyped prefix would open an empty keyspace, which takes no further copy.
+        if source.has_prefix() && source.head().await?.1 == 0 {
+            return Err(CopyError::NoKeys);
+        }
         let mut pages = source.newest_pages(false);
         while let Some(page) = pages.next().await? {
             page.kvs.iter().try_for_each(check_size)?;

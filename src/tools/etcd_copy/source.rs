@@ -40,6 +40,10 @@ impl Source {
         Source { client, prefix }
     }
 
+    pub(super) fn has_prefix(&self) -> bool {
+        !self.prefix.is_empty()
+    }
+
     fn request(&self) -> RangeRequest {
         let key = if self.prefix.is_empty() { ZERO } else { self.prefix.clone() };
         let range_end = KeyRange::of_prefix(&self.prefix).end.unwrap_or(ZERO);

@@ -173,7 +173,7 @@ impl CopyArgs {
         let (of_source, of_target) =
             (format!("{}: {error}", self.from), format!("keyspace {}: {error}", self.keyspace));
         match error {
-            CopyError::Source(SourceError::Invalid(_)) | CopyError::TooLarge(_) => {
+            CopyError::Source(SourceError::Invalid(_)) | CopyError::TooLarge(_) | CopyError::NoKeys => {
                 Failure::bad_input(of_source)
             }
             CopyError::Source(SourceError::Unavailable(_)) => Failure::unreachable(of_source),

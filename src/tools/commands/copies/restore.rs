@@ -140,7 +140,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
         define(limits, &selection, &admin, context).await?;
         // Last and without a pause, since a keyspace with a revision is not restored again.
         for keyspace in selection.etcd_keyspaces() {
-            etcd::finish(&kv, &keyspace, selection.newest_revision(&keyspace), age).await?;
+            open_etcd(&kv, &keyspace, selection.newest_revision(&keyspace), age, context).await?;
         }
         Ok::<Stored, Failure>(stored)
     };
@@ -163,6 +163,25 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
         "seconds": seconds,
     });
     context.print_result(object, &line)
+}
+
+/// Lets etcd clients in, unless the keyspace was closed at the time of the backup. `newest` is its revision there.
+async fn open_etcd(
+    kv: &Kv,
+    keyspace: &Keyspace,
+    newest: i64,
+    age: Duration,
+    context: &Context,
+) -> Result<(), Failure> {
+    if newest == 0 && etcd::mark_if_unfinished(kv, keyspace).await? {
+        context.environment.notify(format!(
+            "warning: keyspace {} stays closed, because the backup was made during a copy or a restore into it; \
+             complete it with `quorate etcd copy`, or restore it from another backup",
+            keyspace.name
+        ));
+        return Ok(());
+    }
+    Ok(etcd::finish(kv, keyspace, newest, age).await?)
 }
 
 fn etcd_is_in_use(keyspace: &Keyspace, effect: &str) -> Failure {
