@@ -42,6 +42,11 @@ pub fn contradictions(
     if founded && log.replicas.is_empty() {
         found.push("the log has no replica, but this node had created some: the log was lost".to_owned());
     }
+    // A parent without a row is checked by itself.
+    let is_present = |parent: ReplicaId| {
+        engine.contains_key(&parent)
+            || log.replicas.iter().any(|(known, _)| known.id == parent && !known.removed)
+    };
     for (known, state) in &log.replicas {
         match engine.get(&known.id) {
             Some(stored) if known.removed => found.push(format!(
@@ -51,7 +56,7 @@ pub fn contradictions(
             )),
             Some(stored) => found.extend(check_positions(known.id, state, stored)),
             None if ended.contains(&known.id) => {}
-            None => found.extend(without_row(known, state, engine)),
+            None => found.extend(without_row(known, state, is_present)),
         }
     }
     for (replica, stored) in engine {
@@ -82,11 +87,11 @@ fn check_positions(replica: ReplicaId, log: &LogState, stored: &EngineReplica) -
 }
 
 /// A replica with a creation record and without a row. Its first row is written again if the log still has
-/// all entries after it.
+/// all entries after it. After a split, its parent writes that row, and may have lost its own row too.
 fn without_row(
     known: &LoggedReplica,
     log: &LogState,
-    engine: &BTreeMap<ReplicaId, EngineReplica>,
+    is_present: impl Fn(ReplicaId) -> bool,
 ) -> Option<String> {
     if known.removed {
         return None;
@@ -100,7 +105,7 @@ fn without_row(
         Origin::Placement { .. } | Origin::Shard { .. } | Origin::Empty { .. } | Origin::EmptyPlacement => {
             log.purged.is_some_and(|purged| purged.index > 1)
         }
-        Origin::Split(split_origin) => !engine.contains_key(&split_origin.replica),
+        Origin::Split(split_origin) => !is_present(split_origin.replica),
     };
     is_lost
         .then(|| format!("the engine does not have {replica}, which was created here: the engine was lost"))
@@ -136,6 +141,20 @@ mod tests {
     fn engine(applied: u64) -> BTreeMap<ReplicaId, EngineReplica> {
         let stored = EngineReplica { applied: at(applied), is_split_off: false };
         [(ReplicaId(7), stored)].into()
+    }
+
+    #[test]
+    fn two_splits_after_the_last_checkpoint_are_no_damage() {
+        let mut log = log(0, 0, false);
+        let (child, state) = log.replicas[0].clone();
+        let origin =
+            SplitOrigin { parent: ShardId(2), replica: child.id, position: Position { term: 1, index: 2 } };
+        let grandchild =
+            LoggedReplica { id: ReplicaId(8), description: Origin::Split(origin).encode(), ..child };
+        log.replicas.push((grandchild, state));
+        let first = [(ReplicaId(1), EngineReplica { applied: at(2), is_split_off: true })].into();
+        assert_eq!(contradictions(&log, &first, &[], true), [""; 0]);
+        assert!(contradictions(&log, &BTreeMap::new(), &[], true).concat().contains("does not have r7"));
     }
 
     #[test]
