@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use crate::engine::buffer::ended::{KeptFile, spans_of};
 use crate::engine::buffer::file::{ReadError, Written};
-use crate::engine::buffer::insertion::{Emptied, Insertion, excess, has_many_ended};
+use crate::engine::buffer::insertion::{Emptied, INSERTED_AT_ONCE, Insertion, excess, has_many_ended};
 use crate::engine::buffer::layer::{Changes, Layer, Range};
 use crate::engine::buffer::opening::record;
 use crate::engine::buffer::{BufferedEngine, Layers, file};
@@ -21,6 +21,8 @@ const LAYERS_GATHERED: usize = 4;
 const KEPT_FILES_MAX: usize = 1_000;
 /// How many ended versions go into the engine below at once. Other calls may have to wait that long.
 const ENDED_AT_ONCE: usize = 256;
+/// Changes that a long batch inserts for each of its own, while the buffer is half full.
+const PACE: usize = 2;
 
 /// How much of the merged layer is inserted into the engine below.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -224,6 +226,17 @@ impl BufferedEngine {
             || self.excess_of(&layers, extent).is_some()
             || durable().count() >= LAYERS_GATHERED
             || bytes >= self.layer_bytes()
+    }
+
+    /// While the buffer is half full, a long batch inserts more changes than it adds. Memory is freed only at the end of an
+    /// insertion, so a full buffer would stop all writes for many seconds.
+    pub(super) fn keep_pace(&self, changes: usize) -> Result<(), EngineError> {
+        for _ in 0..changes * PACE / INSERTED_AT_ONCE {
+            if self.layers().bytes() < self.options.bytes / 2 || !self.insert_some(self.extent())? {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Inserts layers until the buffer is below its limit.

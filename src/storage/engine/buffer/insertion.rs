@@ -11,7 +11,7 @@ use crate::engine::{Batch, Change};
 const MERGED_FILES_MAX: usize = 128;
 const MERGED_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// How many changes are inserted at once. Other calls may have to wait that long.
-const INSERTED_AT_ONCE: usize = 256;
+pub(super) const INSERTED_AT_ONCE: usize = 256;
 /// How many changes are looked at at once. Those that are not inserted take much less time.
 const EMPTIED_AT_ONCE: usize = 4_096;
 /// Files are kept for ended versions if these are at least this part of them. Otherwise an import would need the disk space

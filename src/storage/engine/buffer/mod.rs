@@ -366,6 +366,7 @@ impl Engine for BufferedEngine {
 
     fn write(&self, batch: Batch) -> Result<(), EngineError> {
         self.check()?;
+        self.keep_pace(batch.changes.len())?;
         self.wait_for_memory()?;
         // The layer cannot be frozen while `layers` is locked.
         let layers = self.layers();

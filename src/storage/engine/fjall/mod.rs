@@ -4,7 +4,7 @@
 //! the list of tables atomically. A thread merges tables (`compaction.rs`).
 //!
 //! fjall's journal and its workers are deliberately not used. The files of the buffer already are a journal. fjall would
-//! take damage in its own for the end of it, and would stop for good when a compaction finds the disk full.
+//! treat a damaged record as the end of its journal, and would stop permanently when a compaction finds the disk full.
 //!
 //! This module adds what the library lacks:
 //!
