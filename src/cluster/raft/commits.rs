@@ -50,9 +50,8 @@ impl FollowerReaders {
 }
 
 impl Group {
-    /// For the leader: tells the followers at once what is committed from now on, for a second. For an entry that is
-    /// awaited at followers.
-    pub fn expect_follower_readers(&self) {
+    /// For the leader: tells the followers at once what is committed from now on, for a second.
+    pub(super) fn expect_follower_readers(&self) {
         self.inner.network.follower_readers.record();
     }
 }

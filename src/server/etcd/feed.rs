@@ -130,13 +130,20 @@ impl Feed {
         self.publish(head, Vec::new());
         let group = api.local_group();
         let mut applied = group.as_ref().map(Group::applied);
+        let mut reminded = None;
         while self.is_used() {
             api.0.keys.check_not_deleted()?;
             if let Some(applied) = &mut applied {
                 // Marks the position as seen before reading, so that no later one is missed.
                 applied.borrow_and_update();
             }
+            let before = self.head();
             self.read_new(api).await?;
+            if self.head() != before
+                && let Ok(replica) = api.0.keys.replica()
+            {
+                replica.maybe_remind_leader(&mut reminded);
+            }
             match &mut applied {
                 Some(applied) => match timeout(SIGNAL_MAX, applied.changed()).await {
                     Ok(Ok(())) | Err(_) => {}

@@ -298,8 +298,6 @@ impl Session {
         if let Some(growth) = host.growth(&leader, &write).pop() {
             return Err(growth.into_refusal());
         }
-        // The watches on its node send an event when the follower has applied it.
-        leader.group().expect_follower_readers();
         Ok(write)
     }
 

@@ -70,6 +70,16 @@ impl Replica {
         }
     }
 
+    /// For a follower whose watchers have just got changes: has the leader send the next commits at once. `last` is the time
+    /// of the caller's last reminder.
+    pub fn maybe_remind_leader(&self, last: &mut Option<Instant>) {
+        if last.is_none_or(|last| last.elapsed() >= REMINDER_INTERVAL) && !self.leads() {
+            *last = Some(Instant::now());
+            let replica = self.clone();
+            spawn(async move { timeout(REMINDER_INTERVAL, replica.wait_current()).await });
+        }
+    }
+
     async fn next_versions(&self, range: &KeyRange, after: Timestamp) -> Result<NextVersions> {
         let found = self.reader().next_versions(range, after, Search::Refused);
         let found = match found.map_err(|error| self.watch_error(error))? {
@@ -114,11 +124,8 @@ impl Replica {
                 Ok(Ok(())) => {
                     let (changed, added) = self.reader().changed_since(seen);
                     seen = added;
-                    let is_due = reminded.is_none_or(|last| last.elapsed() >= REMINDER_INTERVAL);
-                    if self.watchers().wake(changed) && is_due && !self.leads() {
-                        reminded = Some(Instant::now());
-                        let replica = self.clone();
-                        spawn(async move { timeout(REMINDER_INTERVAL, replica.wait_current()).await });
+                    if self.watchers().wake(changed) {
+                        self.maybe_remind_leader(&mut reminded);
                     }
                 }
                 Err(_elapsed) if self.group().is_served(SILENCE_MAX) => {}
