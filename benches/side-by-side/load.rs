@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::cluster::{Failed, cpu_seconds};
 use crate::report::Run;
 use crate::store::{Kind, Store};
+use crate::watches::PrefixWatch;
 
 /// Clients that share a connection.
 const CLIENTS_PER_CONNECTION: usize = 32;
@@ -24,6 +25,8 @@ const FILL_BYTES: usize = 256 * 1024;
 pub(crate) const SECOND_SHARD: &str = "second/";
 /// Keys that one scan reads.
 const SCAN_KEYS: u64 = 100;
+/// The size of a typical object of Kubernetes.
+const OBJECT_BYTES: usize = 2 * 1024;
 /// The warm-up takes this part of the measured time.
 const WARM_UP_DIVISOR: u32 = 5;
 
@@ -40,6 +43,8 @@ pub(crate) enum Operation {
     Half,
     /// Compares a version and stores a value
     CompareAndSet,
+    /// The same with 2 KiB and a watch that receives the previous values, as in Kubernetes; needs --etcd-api
+    WatchedUpdate,
     /// Compares the versions of two keys and stores both
     Transfer,
     /// The same with keys in two shards
@@ -144,6 +149,10 @@ pub(crate) async fn measure(store: &Store, case: Case, data: Data, turn: Turn) -
         Target::Any => store.addresses(),
     };
     let clients = connect(store, &addresses, case.clients).await?;
+    let watch = match case.operation {
+        Operation::WatchedUpdate => Some(PrefixWatch::open(&leader, "own/").await?),
+        _ => None,
+    };
     let cpu_before = (store.cpu_seconds()?, cpu_seconds(std::process::id())?);
     let begin = Instant::now() + turn.warm_up;
     let measured = Measured { begin, end: begin + turn.measured };
@@ -157,6 +166,12 @@ pub(crate) async fn measure(store: &Store, case: Case, data: Data, turn: Turn) -
         let done = done??;
         requests += done.requests;
         per_second += done.per_second;
+    }
+    if let Some(watch) = watch {
+        // A store must not gain time by sending events later.
+        let (written, began) = (begin.elapsed(), Instant::now());
+        watch.wait_for(requests + case.clients as u64).await?;
+        per_second *= written.as_secs_f64() / (written + began.elapsed()).as_secs_f64();
     }
     Ok(Run {
         requests,
@@ -176,9 +191,10 @@ async fn drive(
     data: Data,
     measured: Measured,
 ) -> Result<Done, Failed> {
-    let value = random.value(data.value_size);
+    let value =
+        random.value(if operation == Operation::WatchedUpdate { OBJECT_BYTES } else { data.value_size });
     let own_keys = match operation {
-        Operation::CompareAndSet => 1,
+        Operation::CompareAndSet | Operation::WatchedUpdate => 1,
         Operation::Transfer | Operation::TransferAcross => 2,
         _ => 0,
     };
@@ -200,7 +216,10 @@ async fn drive(
             Operation::FollowerGet => node.get(any, true).await?,
             Operation::Half if request % 2 == 0 => _ = node.put(any, value.clone()).await?,
             Operation::Half => node.get(any, false).await?,
-            Operation::CompareAndSet | Operation::Transfer | Operation::TransferAcross => {
+            Operation::CompareAndSet
+            | Operation::WatchedUpdate
+            | Operation::Transfer
+            | Operation::TransferAcross => {
                 let version = node.compare_and_set(&own, &value).await?;
                 own.iter_mut().for_each(|(_, current)| *current = version);
             }

@@ -171,6 +171,10 @@ impl Store {
     }
 
     pub(crate) fn supports(&self, case: Case) -> bool {
-        self.kind != Kind::Echo || (case.operation, case.target) == (Operation::Put, Target::Leader)
+        match self.api {
+            Api::Etcd => true,
+            Api::Quorate => case.operation != Operation::WatchedUpdate,
+            Api::Echo => (case.operation, case.target) == (Operation::Put, Target::Leader),
+        }
     }
 }

@@ -11,12 +11,15 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, stream};
 use quorate::commands::measure::load::key;
+use quorate::types::KeyRange;
 use quorate::wire::proto::etcd::watch_client::WatchClient;
 use quorate::wire::proto::etcd::watch_request::RequestUnion;
 use quorate::wire::proto::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
 use quorate::wire::proto::v1;
+use tokio::sync::watch::{Receiver, channel};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
@@ -98,7 +101,8 @@ impl<'a> Watched<'a> {
         for first in 0..CONNECTIONS {
             let keys = (first..count).step_by(CONNECTIONS).map(|number| key("watched/", number as u64));
             if store.api == Api::Etcd {
-                let responses = watch(&addresses[node], keys.collect()).await?;
+                let creates = keys.map(|key| WatchCreateRequest { key, ..Default::default() });
+                let responses = watch(&addresses[node], creates.collect()).await?;
                 receivers.spawn(receive(responses, began, Arc::clone(&delays)));
                 continue;
             }
@@ -174,19 +178,54 @@ impl<'a> Watched<'a> {
     }
 }
 
+/// A watch of the etcd API on a prefix, with the previous values. It counts its events.
+pub(crate) struct PrefixWatch {
+    events: Receiver<u64>,
+    _receiver: AbortOnDropHandle<()>,
+}
+
+impl PrefixWatch {
+    pub(crate) async fn open(address: &str, prefix: &str) -> Result<PrefixWatch, Failed> {
+        let KeyRange { start: key, end } = KeyRange::of_prefix(prefix.as_bytes());
+        let create = WatchCreateRequest {
+            key,
+            range_end: end.unwrap_or_default(),
+            prev_kv: true,
+            ..Default::default()
+        };
+        let mut responses = watch(address, vec![create]).await?;
+        let (counter, events) = channel(0);
+        let receiver = tokio::spawn(async move {
+            while let Ok(Some(response)) = responses.message().await {
+                counter.send_modify(|events| *events += response.events.len() as u64);
+            }
+        });
+        Ok(PrefixWatch { events, _receiver: AbortOnDropHandle::new(receiver) })
+    }
+
+    pub(crate) async fn wait_for(mut self, count: u64) -> Result<(), Failed> {
+        let arrived = timeout(ANSWER_MAX, self.events.wait_for(|events| *events >= count)).await;
+        arrived.map_err(|_| "an event has not arrived")??;
+        Ok(())
+    }
+}
+
 fn connect(address: &str) -> Result<Channel, Failed> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true).connect_lazy())
 }
 
-/// Opens a watch for each key on one connection, and waits until all exist.
-async fn watch(address: &str, keys: Vec<Bytes>) -> Result<Streaming<WatchResponse>, Failed> {
-    let count = keys.len();
-    let creates = keys.into_iter().map(|key| {
-        let create = WatchCreateRequest { key, ..Default::default() };
-        WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
-    });
+/// Opens watches on one connection, and waits until all exist.
+async fn watch(address: &str, creates: Vec<WatchCreateRequest>) -> Result<Streaming<WatchResponse>, Failed> {
+    let count = creates.len();
+    let creates = creates
+        .into_iter()
+        .map(|create| WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
     let requests = stream::iter(creates).chain(stream::pending());
-    let mut responses = WatchClient::new(connect(address)?).watch(requests).await?.into_inner();
+    let mut responses = WatchClient::new(connect(address)?)
+        .max_decoding_message_size(usize::MAX)
+        .watch(requests)
+        .await?
+        .into_inner();
     let created = async {
         for _ in 0..count {
             let response = responses.message().await?.ok_or("the stream has ended")?;
