@@ -56,10 +56,12 @@ impl Hold {
             never = renewals => never,
         };
         match (result, refusal) {
-            (Err(Error::Invalid { field, reason }), Some(refusal)) => Err(Error::Invalid {
-                field,
-                reason: format!("{reason}; shards did not keep them longer: {refusal}"),
-            }),
+            (Err(Error::Invalid { field, reason }), Some(refusal)) if field == "as_of" => {
+                Err(Error::Invalid {
+                    field,
+                    reason: format!("{reason}; shards did not keep them longer: {refusal}"),
+                })
+            }
             (result, _) => result,
         }
     }

@@ -237,7 +237,7 @@ impl Replica {
         if begins && held < self.time_ago(Duration::from_millis(row.hold_ms())) {
             return Err(Error::unavailable(
                 self.group().id(),
-                "it keeps its history for a backup; retry afterwards",
+                "it keeps its history for a backup, an export or a standby; retry afterwards",
             ));
         }
         let outcome = |answer| if let Answer::Merge(outcome) = answer { Some(outcome) } else { None };
