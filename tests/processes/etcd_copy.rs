@@ -261,12 +261,15 @@ async fn the_backup_of_an_unfinished_copy_is_restored_as_a_closed_keyspace() {
     grant(&both.old, 7, 600).await;
     put(&both.old, "leased", "", 7).await;
     both.copy("").await.unwrap_err();
-    let (place, rig) = (tempfile::tempdir().unwrap(), start(1).await);
+    let (place, copy) = (tempfile::tempdir().unwrap(), both.words("--finish"));
     run(&both.rig.endpoints(), &format!("backup create {}", place.path().display())).await;
+    // A test may have only one cluster at a time.
+    drop(both.rig);
+    let rig = start(1).await;
     run(&rig.endpoints(), &format!("restore {}", place.path().display())).await;
     let restored = connect(&rig.processes.etcd_address(0)).await;
     assert_eq!(all(&restored).await.unwrap_err().code(), Code::Unavailable);
-    run(&rig.endpoints(), &both.words("--finish")).await;
+    run(&rig.endpoints(), &copy).await;
     assert_eq!(leases(&restored).await, leases(&both.old).await);
 }
 
