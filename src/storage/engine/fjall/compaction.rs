@@ -16,7 +16,7 @@ use tracing::warn;
 use crate::engine::EngineError;
 use crate::engine::fjall::open::{TABLES, current_list};
 use crate::engine::fjall::plan::{
-    Compaction, RUNS_LIMIT, RUNS_WAITED_FOR, SECOND_LEVEL_TABLES, Shape, TABLE_BYTES,
+    Compaction, DELETED_MIN, RUNS_LIMIT, RUNS_WAITED_FOR, SECOND_LEVEL_TABLES, Shape, TABLE_BYTES,
 };
 use crate::engine::fjall::{NEWEST, Shared, is_disk_full, plan};
 use crate::env::sync::Locked as _;
@@ -81,15 +81,30 @@ impl Shared {
 
     fn compact(&self, compaction: Compaction) -> lsm_tree::Result<()> {
         let levels = Leveled::default().with_table_target_size(TABLE_BYTES);
-        let levels = match compaction {
-            Compaction::Runs => return self.merge_runs(),
+        match compaction {
+            Compaction::Runs => self.merge_runs(),
             Compaction::Levels { ratio } => {
-                levels.with_l0_threshold(SECOND_LEVEL_TABLES).with_level_ratio_policy(vec![ratio])
+                let levels =
+                    levels.with_l0_threshold(SECOND_LEVEL_TABLES).with_level_ratio_policy(vec![ratio]);
+                self.tree.compact(Arc::new(levels), NEWEST)
             }
-            // The sizes of all levels are multiples of this number.
-            Compaction::Drain => levels.with_l0_threshold(0),
-        };
-        self.tree.compact(Arc::new(levels), NEWEST)
+            Compaction::Drain => self.drain(levels),
+        }
+    }
+
+    /// The library moves a table down only if the next level has keys on both sides of it, or none in between. While another
+    /// table blocks deletions, whole levels are merged.
+    fn drain(&self, levels: Leveled) -> lsm_tree::Result<()> {
+        let before = self.tables();
+        // The sizes of all levels are multiples of this number.
+        self.tree.compact(Arc::new(levels.with_l0_threshold(0)), NEWEST)?;
+        let is_blocked = before.is_subset(&self.tables()) && self.shape().deletions >= DELETED_MIN;
+        let level_bytes: Vec<u64> =
+            self.tree.current_version().iter_levels().map(|level| level.size()).collect();
+        match plan::levels_to_merge(&level_bytes).filter(|_| is_blocked) {
+            Some((upper, lower)) => self.tree.compact(Arc::new(PullDown(upper, lower)), NEWEST),
+            None => Ok(()),
+        }
     }
 
     /// No flush may happen meanwhile, because the library makes the merged run the newest one.

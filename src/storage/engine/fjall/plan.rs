@@ -20,7 +20,7 @@ pub(super) const RUNS_LIMIT: usize = 250;
 const COMPACTION_BYTES_MAX: u64 = 100 * TABLE_BYTES;
 /// Deleted keys are worth a compaction when they are this part of all records, and at least `DELETED_MIN`.
 const DELETED_PART: u64 = 5;
-const DELETED_MIN: u64 = 50_000;
+pub(super) const DELETED_MIN: u64 = 50_000;
 
 /// What the tree looks like.
 #[derive(Debug, Clone, Copy, Default)]
@@ -65,6 +65,14 @@ pub(super) fn next(shape: Shape, unfinished: Unfinished, free_bytes: u64) -> Opt
     } else {
         (has_many_deletions || unfinished.drain).then_some(Compaction::Drain)
     }
+}
+
+/// The first two neighbors among the levels with data that one compaction can merge as a whole.
+pub(super) fn levels_to_merge(level_bytes: &[u64]) -> Option<(u8, u8)> {
+    let used: Vec<(u8, u64)> =
+        (0..).zip(level_bytes.iter().copied()).filter(|(_, bytes)| *bytes > 0).collect();
+    let pair = used.windows(2).find(|pair| pair[0].1 + pair[1].1 <= COMPACTION_BYTES_MAX)?;
+    Some((pair[0].0, pair[1].0))
 }
 
 /// Lets the fourth level hold all data, up to 32 GiB. Then the levels above, whose records replace others, are small.

@@ -63,6 +63,8 @@ fn the_space_of_deleted_keys_is_returned() {
     let mut sizes = Vec::new();
     let puts = (0..120_000).map(|number| (key(number), Some(value(number))));
     let deletions = (0..120_000).step_by(2).map(|number| (key(number), None));
+    // With a key behind all others, the library finds no compaction for the table.
+    let deletions = deletions.chain([(key(200_000), Some(value(0)))]);
     for changes in [puts.collect(), deletions.collect()] {
         engine.write(Batch { changes }).unwrap();
         engine.flush().unwrap();
@@ -71,7 +73,7 @@ fn the_space_of_deleted_keys_is_returned() {
         sizes.push(tables.map(|table| table.unwrap().metadata().unwrap().len()).sum::<u64>());
     }
     assert!(sizes[1] * 10 < sizes[0] * 6, "{sizes:?}");
-    assert_eq!(all(&engine).unwrap().len(), 60_000);
+    assert_eq!(all(&engine).unwrap().len(), 60_001);
 }
 
 /// Flips bits all over each file, and removes each file.
