@@ -1,5 +1,6 @@
 //! `quorate serve`: runs one node.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs::Permissions;
@@ -105,6 +106,7 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     let mut stops = Stops::listen(args.stop_on_stdin_close)?;
     info!(name = %options.name, data_dir = %options.data_dir.display(), version = env!("CARGO_PKG_VERSION"), "starting");
     let (machine, _failing) = machine(args.faults_file);
+    let auto_join = options.auto_join;
     let mut running = tokio::select! {
         biased;
         why = stops.next() => {
@@ -112,27 +114,33 @@ pub async fn run(args: Args) -> Result<(), Failure> {
             return Ok(());
         }
         started = server::start(options, machine) => match started {
-            Err(StartError::SetAside(folder)) => return Err(start_as_new_node(&folder)),
+            Err(StartError::SetAside(folder)) => {
+                warn!(former_data = %folder.display(), "node was removed from the cluster; joining as a new node");
+                return Err(start_again());
+            }
             started => started.map_err(not_started)?,
         },
     };
     info!(client = %running.client_address, node = %running.node_address, http = %running.http_address, "running");
-    let ready = running.ready();
+    let (ready, was_ready) = (running.ready(), Cell::new(false));
     tokio::select! {
         biased;
         reason = running.failed() => {
+            // Placement has removed the node during its start. The next start sets its data aside.
+            if auto_join && running.was_removed() && !was_ready.get() {
+                return Err(start_again());
+            }
             error!(reason, "node failed");
             Err(Failure::new(EXIT_FATAL, reason))
         }
         why = stops.next() => stop(running, stops, why).await,
-        never = announce_readiness(ready) => match never {},
+        never = announce_readiness(ready, &was_ready) => match never {},
     }
 }
 
 /// Replaces the process by a new one with the same arguments, since a process has only one identity. Returns only if that
 /// fails.
-fn start_as_new_node(folder: &Path) -> Failure {
-    warn!(former_data = %folder.display(), "node was removed from the cluster; joining as a new node");
+fn start_again() -> Failure {
     log::flush();
     let error = match std::env::current_exe() {
         Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).exec(),
@@ -155,8 +163,9 @@ fn known_variables() -> BTreeSet<String> {
 }
 
 /// Tells the service manager once that the node is ready.
-async fn announce_readiness(mut ready: watch::Receiver<bool>) -> Infallible {
-    if ready.wait_for(|ready| *ready).await.is_ok()
+async fn announce_readiness(mut ready: watch::Receiver<bool>, was_ready: &Cell<bool>) -> Infallible {
+    was_ready.set(ready.wait_for(|ready| *ready).await.is_ok());
+    if was_ready.get()
         && let Err(error) = notify_service_manager()
     {
         warn!(%error, "cannot tell the service manager that the node is ready");

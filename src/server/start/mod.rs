@@ -92,6 +92,7 @@ pub struct Running {
     drain_timeout: Duration,
     shutdown_delay: Duration,
     readiness: Readiness,
+    members: Arc<Members>,
     listeners: TaskSet,
     tasks: TaskSet,
     stores: Stores,
@@ -220,7 +221,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
         identity: me,
         member,
         formed,
-        members,
+        members: Arc::clone(&members),
         round_trips,
         boot,
         space: Space::new(options.free_space_reserve_bytes.0),
@@ -254,6 +255,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
         drain_timeout: options.drain_timeout,
         shutdown_delay: options.shutdown_delay,
         readiness,
+        members,
         listeners,
         tasks,
         stores,
@@ -266,6 +268,11 @@ impl Running {
     /// Reports whether the node is ready.
     pub fn ready(&self) -> watch::Receiver<bool> {
         self.readiness.watch()
+    }
+
+    /// Whether the node has saved that it was removed from the cluster.
+    pub fn was_removed(&self) -> bool {
+        self.members.was_removed()
     }
 
     /// Returns the reason when the node cannot continue. Cancel-safe.

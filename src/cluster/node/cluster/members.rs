@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use tracing::info;
@@ -45,7 +45,7 @@ pub struct Members {
     feature_level: AtomicU32,
     saved_feature_level: SavedList,
     /// Whether this node had learned of its own removal before it started.
-    was_removed: bool,
+    was_removed: AtomicBool,
     saved_removal: SavedList,
 }
 
@@ -87,7 +87,7 @@ impl Members {
             introductions,
             feature_level: AtomicU32::new(feature_level),
             saved_feature_level,
-            was_removed: saved_removal.read::<NodeId>()?.contains(&own.id),
+            was_removed: saved_removal.read::<NodeId>()?.contains(&own.id).into(),
             saved_removal,
         };
         members.update_all(initial);
@@ -114,12 +114,14 @@ impl Members {
 
     /// Records that this node was removed, so that it does not start again while no other node can tell it.
     pub async fn save_own_removal(&self) -> io::Result<()> {
-        self.saved_removal.write(|| vec![self.own]).await
+        self.saved_removal.write(|| vec![self.own]).await?;
+        self.was_removed.store(true, Ordering::Release);
+        Ok(())
     }
 
-    /// Whether an earlier start has called [`Members::save_own_removal`].
+    /// Whether this or an earlier start has completed [`Members::save_own_removal`].
     pub fn was_removed(&self) -> bool {
-        self.was_removed
+        self.was_removed.load(Ordering::Acquire)
     }
 
     /// The record of a node that was removed from the cluster.
