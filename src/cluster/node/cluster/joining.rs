@@ -34,7 +34,7 @@ pub enum JoinError {
     #[error(
         "--join {addresses}: no node accepted this one within {} s. Last error: {last}. Check that these are \
          node addresses (port 7401 by default) and that most of the cluster's initial nodes are running; \
-         then start this node again. If the cluster has lost its majority for good, see `quorate recover --help`",
+         then start this node again. If a majority of the nodes is permanently lost, see `quorate recover --help`",
         after.as_secs()
     )]
     NoAnswer {
