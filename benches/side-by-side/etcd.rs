@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::net::TcpListener;
+use quorate::testkit::processes::free_ports;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Failed;
@@ -144,10 +144,8 @@ pub(crate) struct Etcd(Vec<Node>);
 
 impl Etcd {
     pub(crate) async fn start(program: &Path, directory: &Path, nodes: usize) -> Result<Etcd, Failed> {
-        let mut ports = Vec::new();
-        for _ in 0..nodes {
-            ports.push((free_port().await?, free_port().await?));
-        }
+        let ports: Vec<(u16, u16)> =
+            free_ports(2 * nodes)?.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
         let members =
             ports.iter().enumerate().map(|(node, (_, peers))| format!("n{node}=http://127.0.0.1:{peers}"));
         let members = members.collect::<Vec<_>>().join(",");
@@ -225,8 +223,4 @@ impl Drop for Etcd {
             let _ = node.process.wait();
         }
     }
-}
-
-async fn free_port() -> Result<u16, Failed> {
-    Ok(TcpListener::bind("127.0.0.1:0").await?.local_addr()?.port())
 }

@@ -591,7 +591,7 @@ fn errors(log: &str) -> String {
 /// Finds free ports. They are below the range for outgoing connections, so that a port stays free while its
 /// node is down. Each process starts its search in a different block, so that concurrent tests do not
 /// conflict.
-fn free_ports(count: usize) -> io::Result<Vec<u16>> {
+pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
     static BLOCK: AtomicU32 = AtomicU32::new(0);
     const BLOCK_PORTS: u32 = 40;
     const BLOCKS: u32 = 525;
