@@ -168,6 +168,7 @@ fn an_unreadable_file_is_rejected_by_name() {
 fn an_invalid_value_is_rejected_with_its_key() {
     assert_rejected("--heartbeat-interval soon", &["heartbeat_interval: ", "\"soon\" is not a duration"]);
     assert_rejected("--cache-bytes many", &["cache_bytes: ", "\"many\" is not a size"]);
+    assert_rejected("--engine rocks", &["engine: \"rocks\" is unknown; use sled or fjall"]);
     assert_rejected("--listen-client here", &["listen_client: "]);
     assert_rejected("--initial-cluster n1", &["initial_cluster: ", "\"n1\" is not name=host:port"]);
     assert_rejected("--initial-cluster n1=a:1,n2=a:1", &["n2=a:1 repeats a name or address of n1=a:1"]);

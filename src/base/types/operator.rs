@@ -255,7 +255,11 @@ pub struct Operator {
 
 impl fmt::Display for Operator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {} ({}: {})", self.shard.group(), self.action, self.goal, self.reason)
+        let Operator { shard, action, goal, reason, .. } = self;
+        match *goal == Goal::Order {
+            true => write!(f, "{}: {action} ({reason})", shard.group()),
+            false => write!(f, "{}: {action} ({goal}: {reason})", shard.group()),
+        }
     }
 }
 

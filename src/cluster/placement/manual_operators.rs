@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn neighbours_on_the_same_nodes_can_be_merged() {
         let operator = request_merge(&three_shards(), 1).unwrap();
-        assert_eq!(operator.to_string(), "s1: merge with s2 (requested: requested by an administrator)");
+        assert_eq!(operator.to_string(), "s1: merge with s2 (requested by an administrator)");
         let right = Epoch { conf: 1, bounds: 2 };
         assert!(matches!(operator.action, Action::Merge { epoch, .. } if epoch == right));
         assert_eq!(operator.expires, Timestamp::from_wall(31_000));
@@ -228,7 +228,7 @@ mod tests {
         let mut view = three_shards();
         let other = request_merge(&view, 1).unwrap();
         view.operators.insert(ShardId(1), other);
-        let in_progress = "another operator is in progress: s1: merge with s2 (requested: requested by an \
+        let in_progress = "another operator is in progress: s1: merge with s2 (requested by an \
                      administrator); to cancel it, run `quorate operator cancel s1`";
         assert_eq!(request_merge(&view, 1).unwrap_err(), in_progress);
         assert_eq!(request_merge(&view, 2).unwrap_err(), in_progress);

@@ -554,7 +554,7 @@ mod tests {
         let orders = vec![order];
         setup.state.apply(PlacementCommand::RecordOperators(orders));
         setup.state.apply(PlacementCommand::RecordShard(shard(8)));
-        let ended = "cancelled, the shard no longer exists: s10: add a replica on n2 (requested: why)";
+        let ended = "cancelled, the shard no longer exists: s10: add a replica on n2 (why)";
         assert_eq!(setup.round(0), [ended]);
     }
 

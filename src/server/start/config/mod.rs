@@ -165,6 +165,7 @@ fn sentence(error: &figment::Error) -> String {
     let key = error.path.join(".");
     let what = match &error.kind {
         Kind::Message(message) => message.clone(),
+        Kind::UnknownVariant(found, known) => format!("{found:?} is unknown; use {}", known.join(" or ")),
         kind => kind.to_string(),
     };
     let source = error.metadata.as_ref().and_then(|data| data.source.as_ref());

@@ -259,7 +259,10 @@ fn group_table(groups: &BTreeMap<GroupId, GroupView>) -> Table {
                 seen.role.clone(),
                 seen.applied_index.to_string(),
                 view.last_index.saturating_sub(seen.applied_index).to_string(),
-                format!("{}..{}", seen.purged_index + 1, seen.last_index),
+                match seen.purged_index < seen.last_index {
+                    true => format!("{}..{}", seen.purged_index + 1, seen.last_index),
+                    false => "empty".to_owned(),
+                },
             ]);
         }
     }
