@@ -120,7 +120,7 @@ fn all(engine: &dyn Engine, reverse: bool) -> Map {
     let pairs: Vec<_> = engine.scan(&key(0), &key(255), reverse).map(Result::unwrap).collect();
     let is_in_order = |pair: &[(Vec<u8>, Vec<u8>)]| (pair[0].0 < pair[1].0) != reverse;
     assert!(pairs.windows(2).all(is_in_order));
-    pairs.into_iter().collect()
+    pairs.into_iter().filter(|(key, _)| layout::end_of(key).is_none()).collect()
 }
 
 fn check(engine: &dyn Engine, model: &Model) {
@@ -138,9 +138,14 @@ fn act(engine: &BufferedEngine, model: &mut Model, randomness: &mut Seeded) -> R
         0 => engine.flush().map(|()| model.flushed = model.states.len()),
         1..=4 => engine.work_off().map(drop),
         _ => {
-            let batch = random_batch(randomness);
+            let mut batch = random_batch(randomness);
             // Before an error the batch may have been taken or not.
             model.write(&batch);
+            // Layers without ended versions are a load, which leaves out the merged layer.
+            if randomness.below(3) == 0 {
+                let end = Timestamp(model.states.len() as u64 + 1);
+                batch.put(layout::ended(SLOT, b"key", Timestamp(1), end), vec![0; 200]);
+            }
             engine.write(batch)
         }
     };
@@ -252,6 +257,26 @@ fn a_key_that_changes_all_the_time_stays_in_memory() {
     assert!(files.len() < 10, "{files:?}");
     drop(engine);
     assert_eq!(disks.open(&Arc::default()).unwrap().get(&key(2)).unwrap(), Some(vec![199]));
+}
+
+#[test]
+fn a_load_leaves_no_files_and_replaces_the_values_in_memory() {
+    let disks = Disks::new();
+    let engine = disks.open(&Arc::default()).unwrap();
+    let write_four_layers = |value: &[u8]| {
+        for _ in 0..4 {
+            engine.write(Batch { changes: vec![(key(2), Some(value.to_vec()))] }).unwrap();
+            engine.flush().unwrap();
+        }
+        insert_all(&engine);
+    };
+    write_four_layers(&[1]);
+    assert_eq!(disks.engine.get(&key(2)).unwrap(), None);
+    write_four_layers(&[2; 600]);
+    assert_eq!(engine.get(&key(2)).unwrap(), Some(vec![2; 600]));
+    assert_eq!(disks.engine.get(&key(2)).unwrap(), Some(vec![2; 600]));
+    let files = disks.files.list(Path::new(DIRECTORY)).unwrap();
+    assert!(!files.iter().any(|name| name.ends_with(".changes")), "{files:?}");
 }
 
 const SLOT: Slot = Slot(3);

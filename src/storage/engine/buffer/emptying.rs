@@ -46,10 +46,16 @@ impl BufferedEngine {
         let last = durable.next()?.number;
         let first = layers.emptied.up_to + 1;
         let emptied = files.iter().filter(|file| (first..=last).contains(&file.number));
+        let has_many_ended = has_many_ended(emptied);
+        let is_load = !has_many_ended && self.durable_bytes(&layers) >= self.layer_bytes();
+        // The merged layer would hide the newer values of a load.
+        if is_load && let Some(last) = self.excess_of(&layers, Extent::Everything) {
+            return Some(Insertion::Merged { after: None, last });
+        }
         // The next flush needs the reserve, and would overwrite the file while a scan can still read it.
-        let keeps_ended = extent == Extent::Excess && !self.reserve.is_used() && has_many_ended(emptied);
+        let keeps_ended = extent == Extent::Excess && !self.reserve.is_used() && has_many_ended;
         let changes = Changes::of(self.durable_of(&layers), Range::all(keeps_ended));
-        Some(Insertion::Frozen { changes, first, last, keeps_ended })
+        Some(Insertion::Frozen { changes, first, last, keeps_ended, is_load })
     }
 
     /// The last file whose changes must leave the merged layer; `None` if all can stay.
@@ -72,6 +78,10 @@ impl BufferedEngine {
     fn durable_of<'a>(&self, layers: &'a Layers) -> impl Iterator<Item = &'a Arc<Layer>> {
         let last = self.durable.load(Ordering::Acquire);
         layers.frozen.iter().filter(move |layer| layer.number <= last)
+    }
+
+    fn durable_bytes(&self, layers: &Layers) -> usize {
+        self.durable_of(layers).map(|layer| layer.bytes()).sum()
     }
 
     /// Moves some changes towards the engine below. Returns false if there is nothing to do.
@@ -215,17 +225,24 @@ impl BufferedEngine {
         self.remove_from_manifest(|file| file.number == number && number <= completely, completely)
     }
 
+    /// A start keeps all emptied files with ended versions. The next flush on a full disk needs the one in the reserve.
+    pub(super) fn release_reserve(&self) -> Result<(), EngineError> {
+        let kept = Arc::clone(&self.layers().kept);
+        let path = |kept: &KeptFile| self.directory.join(file::name(kept.written.number));
+        let in_reserve = kept.iter().find(|kept| self.reserve.is_used_by(&path(kept)));
+        in_reserve.map_or(Ok(()), |kept| self.forget_file(kept, &|_| true))
+    }
+
     pub(super) fn is_insertion_due(&self) -> bool {
         let extent = self.extent();
         let layers = self.layers();
         let durable = || self.durable_of(&layers);
-        let bytes: usize = durable().map(|layer| layer.bytes()).sum();
         // Insertion makes the reserve available again.
         let is_needed = extent == Extent::Everything && durable().next().is_some();
         is_needed
             || self.excess_of(&layers, extent).is_some()
             || durable().count() >= LAYERS_GATHERED
-            || bytes >= self.layer_bytes()
+            || self.durable_bytes(&layers) >= self.layer_bytes()
     }
 
     /// While the buffer is half full, a long batch inserts more changes than it adds. Memory is freed only at the end of an

@@ -43,8 +43,8 @@ impl Emptied {
 /// Moves changes towards the engine below, in several steps.
 pub(super) enum Insertion {
     /// Empties the frozen layers `first` to `last`. If `keeps_ended`, their files stay for the ended versions, and
-    /// `changes` does not have these.
-    Frozen { changes: Changes, first: u64, last: u64, keeps_ended: bool },
+    /// `changes` does not have these. If `is_load`, the merged layer is empty and stays so.
+    Frozen { changes: Changes, first: u64, last: u64, keeps_ended: bool, is_load: bool },
     /// Inserts the changes of the merged layer that are in files up to `last`. `after` is the last inserted key.
     Merged { after: Option<Vec<u8>>, last: u64 },
 }
@@ -60,7 +60,7 @@ pub(super) struct Portion {
 impl Insertion {
     pub(super) fn next(&mut self, merged: &Layer) -> Portion {
         match self {
-            Insertion::Frozen { changes, .. } => next_portion(changes),
+            Insertion::Frozen { changes, is_load, .. } => next_portion(changes, *is_load),
             Insertion::Merged { after, last } => {
                 let changes = merged.changes_after(after.as_deref(), *last, INSERTED_AT_ONCE);
                 *after = changes.last().map(|(key, _)| key.clone());
@@ -71,14 +71,14 @@ impl Insertion {
     }
 }
 
-fn next_portion(changes: &mut Changes) -> Portion {
+fn next_portion(changes: &mut Changes, is_load: bool) -> Portion {
     let mut portion = Portion::default();
     for _ in 0..EMPTIED_AT_ONCE {
         if portion.inserted.changes.len() == INSERTED_AT_ONCE {
             return portion;
         }
         match changes.next() {
-            Some(change) if layout::is_changing(&change.0) => portion.merged.push(change),
+            Some(change) if !is_load && layout::is_changing(&change.0) => portion.merged.push(change),
             Some(change) => portion.inserted.changes.push(change),
             None => {
                 portion.is_last = true;

@@ -17,7 +17,8 @@
 //!
 //! **Changing keys** have one value that is replaced again and again, such as the newest version of a user's key
 //! (`layout::is_changing`). In the merged layer, a new value only replaces the one before. So a key that changes
-//! all the time is never inserted into the engine below.
+//! all the time is never inserted into the engine below. A **load** is the exception: full layers that replace few values, as
+//! from an import or a new replica. The merged layer would only copy its keys twice more, so it is emptied and left out.
 //!
 //! A read checks the layers from the newest to the oldest, and then the engine below. Only a scan of ended versions
 //! also reads the files. These rules keep it correct:
@@ -195,7 +196,7 @@ impl BufferedEngine {
             emptied,
             kept: Arc::new(kept),
         };
-        Ok(BufferedEngine {
+        let buffer = BufferedEngine {
             below,
             files,
             directory: directory.to_owned(),
@@ -210,7 +211,9 @@ impl BufferedEngine {
             is_disk_full: AtomicBool::new(false),
             failure: OnceLock::new(),
             calls: Arc::default(),
-        })
+        };
+        buffer.release_reserve().map_err(|error| io_error(directory, io::Error::other(error)))?;
+        Ok(buffer)
     }
 
     /// Opens the engine of a node: the engine in `directory`, and its buffer next to it. A new one is sled.

@@ -104,6 +104,11 @@ impl Reserve {
         Ok(())
     }
 
+    /// Whether the file at `path` has the reserved space.
+    pub(super) fn is_used_by(&self, path: &Path) -> bool {
+        matches!(&*self.state(), ReserveState::Used(used) if used == path)
+    }
+
     /// Whether the file has changes.
     pub(super) fn is_used(&self) -> bool {
         matches!(*self.state(), ReserveState::Used(_))

@@ -9,7 +9,7 @@ pub(super) const TABLE_BYTES: u64 = 32 * MIB;
 /// The second level has this many tables.
 pub(super) const SECOND_LEVEL_TABLES: u8 = 4;
 /// The first level is merged into the second when it has this size. Doing so earlier would rewrite the second too often.
-const FIRST_LEVEL_BYTES: u64 = 64 * MIB;
+const FIRST_LEVEL_BYTES: u64 = 96 * MIB;
 /// With this many runs, a smaller first level is merged into one run.
 const RUNS_MAX: usize = 12;
 /// With this many runs, flushes wait for compactions.
@@ -55,12 +55,14 @@ pub(super) struct Unfinished {
 pub(super) fn next(shape: Shape, unfinished: Unfinished, free_bytes: u64) -> Option<Compaction> {
     let has_space = free_bytes > shape.bytes.min(COMPACTION_BYTES_MAX) + TABLE_BYTES;
     let is_first_full = shape.first_level_bytes >= FIRST_LEVEL_BYTES;
+    // With more runs, the library would merge the first level before it is full.
+    let can_continue = unfinished.levels && shape.runs < usize::from(SECOND_LEVEL_TABLES);
     let has_many_deletions = shape.deletions >= DELETED_MIN.max(shape.records / DELETED_PART);
     if shape.runs >= RUNS_MAX && !(is_first_full && has_space) {
         Some(Compaction::Runs)
     } else if !has_space {
         None
-    } else if is_first_full || unfinished.levels {
+    } else if is_first_full || can_continue {
         Some(Compaction::Levels { ratio: ratio(shape.bytes) })
     } else {
         (has_many_deletions || unfinished.drain).then_some(Compaction::Drain)
@@ -91,11 +93,20 @@ mod tests {
         let next = |shape, free_mib| next(shape, Unfinished::default(), free_mib * MIB);
         assert_eq!(next(Shape { runs: 11, first_level_bytes: MIB, ..large }, 4_000), None);
         assert_eq!(next(Shape { runs: 12, first_level_bytes: MIB, ..large }, 4_000), Some(Compaction::Runs));
-        let full = Shape { runs: 12, first_level_bytes: 64 * MIB, ..large };
+        let full = Shape { runs: 12, first_level_bytes: 96 * MIB, ..large };
         assert_eq!(next(full, 4_000), Some(Compaction::Levels { ratio: 8.0 }));
         assert_eq!(next(full, 3_000), Some(Compaction::Runs));
         assert_eq!(next(Shape { deletions: 199_999, ..large }, 4_000), None);
         assert_eq!(next(Shape { deletions: 200_000, ..large }, 4_000), Some(Compaction::Drain));
         assert_eq!(next(Shape { deletions: 200_000, ..large }, 3_000), None);
+    }
+
+    #[test]
+    fn unfinished_levels_do_not_merge_a_small_first_level() {
+        let unfinished = Unfinished { levels: true, drain: false };
+        let next =
+            |runs| next(Shape { runs, first_level_bytes: MIB, ..Shape::default() }, unfinished, u64::MAX);
+        assert_eq!(next(3), Some(Compaction::Levels { ratio: 4.0 }));
+        assert_eq!(next(4), None);
     }
 }
