@@ -293,18 +293,18 @@ impl State {
             return Some(Err(Error::unavailable(format!("n{node}:7400"), "connection refused")));
         }
         let mut fault = self.faults.get_mut(&node).and_then(VecDeque::pop_front);
+        let mut puts = 0;
         if let Request::Keys(KeyRequest::Write(write)) = &call.request {
             fault = fault.or(self.every_write.clone());
             if self.hang_value.as_ref().is_some_and(|value| stores(write, value)) {
                 self.hang_value = None;
                 fault = Some(Fault::Hang);
             }
-            let puts = puts_in(write);
+            puts = puts_in(write);
             if fault.is_none() && self.puts_left.is_some_and(|left| left < puts) {
                 let reason = "refused for the test";
                 return Some(Err(Error::invalid("value", reason)));
             }
-            self.puts_left = self.puts_left.map(|left| left - puts);
             if write.id == RequestId([0; 16]) {
                 return Some(Err(Error::invalid("request_id", "is missing")));
             }
@@ -325,7 +325,9 @@ impl State {
                 let _ = self.handle(node, call);
                 None
             }
-            Some(Fault::Pass) | None => Some(self.handle(node, call)),
+            Some(Fault::Pass) | None => Some(self.handle(node, call).inspect(|_| {
+                self.puts_left = self.puts_left.map(|left| left.saturating_sub(puts));
+            })),
         }
     }
 
@@ -370,7 +372,7 @@ impl State {
                 let answered = self.answered(Anchor::At(write.first_key()))?;
                 if let WriteKind::Keys { operations, .. } = &write.kind {
                     operations.iter().try_for_each(|operation| check_key(operation.key()))?;
-                    self.check_one_shard(operations)?;
+                    self.check_one_shard(write.id, operations)?;
                 }
                 Ok(Response::Keys(KeyResponse::Write(self.apply(&write), answered)))
             }
@@ -479,11 +481,11 @@ impl State {
         Answered { leader: replica == by_leader.replica, replica, ..by_leader }
     }
 
-    fn check_one_shard(&self, operations: &[Mutation]) -> Result<()> {
+    fn check_one_shard(&self, request: RequestId, operations: &[Mutation]) -> Result<()> {
         let at = self.shard_at(Anchor::At(operations[0].key()));
         let range = &self.shards[at].range;
-        let all = operations.iter().all(|one| range.contains(one.key()));
-        all.then_some(()).ok_or_else(|| Error::invalid("operations", "are for several shards"))
+        let outside = operations.iter().map(Mutation::key).find(|key| !range.contains(key));
+        outside.map_or(Ok(()), |key| Err(Error::Spanning { request, key: key.clone() }))
     }
 
     fn split(&mut self, key: Key) -> Result<(ShardDescriptor, ShardDescriptor)> {

@@ -6,20 +6,22 @@
 //! [`crate::backup::etcd`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use clap::Args;
+use futures::future::try_join_all;
 use futures::stream;
 use futures::stream::{StreamExt, TryStreamExt};
 use serde_json::json;
 use tokio::time::sleep;
 
 use crate::backup::chain::{Backup, Chain, Part, Section};
-use crate::backup::reader::WantedKeys;
+use crate::backup::reader::{ReadError, WantedKeys};
 use crate::backup::restorer::{Stored, store_absent};
-use crate::backup::state::{Changes, PartReader};
+use crate::backup::state::PartReader;
 use crate::backup::store::Store;
 use crate::backup::{catalog, definitions, etcd, state};
 use crate::client::{Admin, Kv};
@@ -39,8 +41,10 @@ use crate::types::standby::is_internal_key;
 use crate::types::{KeyRange, Timestamp};
 use crate::wire::request::OverviewQuery;
 
-/// Parts of the keys that are restored at the same time. Each is in a file of its own.
+/// Parts of the keys that are read at the same time. Each is in a file of its own.
 const PARTS_AT_ONCE: usize = 8;
+/// Batches of about 1 MiB that are stored at the same time. They are neighbors, because engines store ascending keys faster.
+const BATCHES_AT_ONCE: usize = 8;
 /// A clock that is behind the backup is waited for, but not longer than this.
 const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(10);
 
@@ -380,28 +384,35 @@ impl Restoring<'_, '_> {
         let mut all = Stored::default();
         for section in sections {
             let changes = state::changes(self.store, chain, section).await?;
-            let parts = section.parts.iter().map(|part| self.restore_part(part, &changes));
-            let mut parts = stream::iter(parts).buffer_unordered(PARTS_AT_ONCE);
-            while let Some(stored) = parts.try_next().await? {
-                all += stored;
+            for parts in section.parts.chunks(PARTS_AT_ONCE) {
+                let readers = parts.iter().map(|part| PartReader::open(self.store, part, &changes));
+                let batches =
+                    try_join_all(readers).await?.into_iter().zip(parts).flat_map(|(mut reader, part)| {
+                        iter::from_fn(move || reader.batch().transpose()).map(move |batch| (part, batch))
+                    });
+                let storing = batches.map(|(part, batch)| self.restore_batch(part, batch));
+                let mut storing = stream::iter(storing).buffer_unordered(BATCHES_AT_ONCE);
+                while let Some(stored) = storing.try_next().await? {
+                    all += stored;
+                }
             }
         }
         Ok(all)
     }
 
-    async fn restore_part(&self, part: &Part<'_>, changes: &Changes) -> Result<Stored, Failure> {
-        let file = part.full.1;
-        let mut reader = PartReader::open(self.store, part, changes).await?;
-        let mut stored = Stored::default();
-        while let Some(mut batch) = reader.batch()? {
-            batch.retain(|record: &KeyVersion| self.selection.takes(record));
-            let records = batch.len() as u64;
-            if let Some(kv) = self.kv {
-                stored += store_absent(kv, batch).await?;
-            }
-            let mut progress = self.progress.locked();
-            progress.advance(records, file.bytes * records / file.records.max(1));
-        }
+    async fn restore_batch(
+        &self,
+        part: &Part<'_>,
+        batch: Result<Vec<KeyVersion>, ReadError>,
+    ) -> Result<Stored, Failure> {
+        let mut batch = batch?;
+        batch.retain(|record| self.selection.takes(record));
+        let (file, records) = (part.full.1, batch.len() as u64);
+        let stored = match self.kv {
+            Some(kv) => store_absent(kv, batch).await?,
+            None => Stored::default(),
+        };
+        self.progress.locked().advance(records, file.bytes * records / file.records.max(1));
         Ok(stored)
     }
 }
