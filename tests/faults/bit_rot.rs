@@ -133,7 +133,8 @@ async fn refuses_damaged_files(engine: &str, of_engine: [(&'static str, &str, us
         let ended = rig.processes.wait_exit(damaged, READY).await.unwrap();
         assert!(!ended.success(), "{what}: {ended}");
         let output = rig.processes.log(damaged);
-        let output = output.lines().last().unwrap_or_default().to_owned();
+        // A listener that starts at the same time can log after the error.
+        let output = output.lines().rfind(|line| !line.contains(r#""level":"INFO""#)).unwrap_or_default();
         assert!(output.contains("move") && output.contains("new"), "{what}: {output}");
         assert!(output.contains(&*data.to_string_lossy()), "{what}: {output}");
         // The other nodes continue to serve, with all data.
