@@ -129,10 +129,12 @@ async fn refuses_damaged_files(engine: &str, of_engine: [(&'static str, &str, us
     let of_engine = of_engine.map(|(what, file, at)| (what, data.join(file), at));
     for (what, file, at) in places.into_iter().chain(of_engine) {
         flip(&file, at);
+        let earlier = rig.processes.log(damaged);
         rig.processes.start(damaged).unwrap();
         let ended = rig.processes.wait_exit(damaged, READY).await.unwrap();
         assert!(!ended.success(), "{what}: {ended}");
         let output = rig.processes.log(damaged);
+        let output = output.strip_prefix(&earlier).unwrap();
         // A listener that starts at the same time can log after the error.
         let output = output.lines().rfind(|line| !line.contains(r#""level":"INFO""#)).unwrap_or_default();
         assert!(output.contains("move") && output.contains("new"), "{what}: {output}");
