@@ -1,0 +1,282 @@
+//! Starts, restarts and stops the processes of the nodes.
+
+use std::fs::File;
+use std::path::Path;
+use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::process::{Child, ChildStdin, Command};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::Instant;
+
+use super::plan::{Plan, Port};
+use super::readiness::{all_ready, probe};
+use crate::commands::common::failure::Failure;
+use crate::commands::common::render::counted;
+
+/// Time limit until all nodes are ready.
+const READY_WITHIN: Duration = Duration::from_secs(60);
+
+/// Delay before a node that ended is restarted. Long enough to see that the others continue.
+const RESTART_AFTER: Duration = Duration::from_secs(3);
+
+/// Time limit for stopping all nodes. Longer than their drain timeout.
+const STOP_WITHIN: Duration = Duration::from_secs(20);
+
+/// Number of log lines in the error of a failed node.
+const LOG_LINES_SHOWN: usize = 15;
+
+/// A child process. It runs as long as its standard input is open.
+struct Process {
+    child: Child,
+    _stdin: Option<ChildStdin>,
+}
+
+struct Node {
+    place: u16,
+    state: State,
+}
+
+enum State {
+    Running(Box<Process>),
+    Restarting { restart_at: Instant },
+}
+
+pub(super) struct Cluster {
+    plan: Arc<Plan>,
+    nodes: Vec<Node>,
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+/// An event of the running cluster.
+enum Event {
+    Stop,
+    Exited(usize, ExitStatus),
+    RestartDue(usize),
+}
+
+impl Cluster {
+    pub(super) fn start(plan: Arc<Plan>) -> Result<Cluster, Failure> {
+        let mut cluster = Cluster {
+            nodes: Vec::new(),
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            plan,
+        };
+        for place in cluster.plan.places() {
+            let state = State::Running(Box::new(spawn(&cluster.plan, place)?));
+            cluster.nodes.push(Node { place, state });
+        }
+        Ok(cluster)
+    }
+
+    /// Runs until the cluster is stopped or fails to start.
+    pub(super) async fn run_until_stopped(&mut self, found: bool) -> Result<(), Failure> {
+        let starting = if found { "starting the existing cluster:" } else { "starting" };
+        let (nodes, dir) = (counted(self.plan.nodes, "node"), self.plan.dir.display());
+        println!("{starting} {nodes} in {dir}");
+        let mut ready = Box::pin(all_ready(Arc::clone(&self.plan)));
+        let by = Instant::now() + READY_WITHIN;
+        loop {
+            tokio::select! {
+                biased;
+                event = self.next() => match event {
+                    Event::Stop => return Ok(()),
+                    Event::Exited(index, status) => return Err(self.exited_early(index, status)),
+                    Event::RestartDue(_) => {}
+                },
+                () = &mut ready => break,
+                () = tokio::time::sleep_until(by) => return Err(self.never_ready().await),
+            }
+        }
+        self.print_ready();
+        loop {
+            match self.next().await {
+                Event::Stop => return Ok(()),
+                Event::Exited(index, status) => self.schedule_restart(index, status),
+                Event::RestartDue(index) => self.restart(index)?,
+            }
+        }
+    }
+
+    /// The next event. Cancel-safe: it changes nothing.
+    async fn next(&mut self) -> Event {
+        let events = self.nodes.iter_mut().enumerate().map(|(index, node)| {
+            Box::pin(async move {
+                match &mut node.state {
+                    State::Running(process) => {
+                        let status = process.child.wait().await;
+                        Event::Exited(index, status.unwrap_or_default())
+                    }
+                    State::Restarting { restart_at } => {
+                        tokio::time::sleep_until(*restart_at).await;
+                        Event::RestartDue(index)
+                    }
+                }
+            })
+        });
+        let first = futures::future::select_all(events);
+        tokio::select! {
+            biased;
+            _ = self.interrupt.recv() => Event::Stop,
+            _ = self.terminate.recv() => Event::Stop,
+            (event, ..) = first => event,
+        }
+    }
+
+    fn exited_early(&self, index: usize, status: ExitStatus) -> Failure {
+        let place = self.nodes[index].place;
+        Failure::error(format!(
+            "{} ended before the cluster was ready ({status}); {}",
+            self.plan.name(place),
+            last_lines(&self.plan.log(place))
+        ))
+    }
+
+    async fn never_ready(&self) -> Failure {
+        let seconds = READY_WITHIN.as_secs();
+        for place in self.plan.places() {
+            if let Err(reason) = probe(&self.plan, place).await {
+                return Failure::unreachable(format!(
+                    "{} is not ready after {seconds} s: {reason}; {}",
+                    self.plan.name(place),
+                    last_lines(&self.plan.log(place))
+                ));
+            }
+        }
+        Failure::unreachable(format!("the cluster was not ready within {seconds} s"))
+    }
+
+    fn print_ready(&self) {
+        let plan = &self.plan;
+        match plan.nodes {
+            1 => println!("\n1 node is ready:\n"),
+            nodes => println!("\n{nodes} nodes are ready:\n"),
+        }
+        for node in &self.nodes {
+            let place = node.place;
+            println!(
+                "  {}  clients {}  {}  pid {}  log {}",
+                plan.name(place),
+                plan.address(place, Port::Client),
+                plan.console(place),
+                pid(node),
+                plan.log(place).display()
+            );
+        }
+        let last = plan.nodes - 1;
+        println!("\nTry:\n  {} put hello world", plan.program(0));
+        println!("  {} get hello", plan.program(last));
+        let scheme = if plan.tls { "https" } else { "http" };
+        match plan.api.first().map(|place| plan.address(*place, Port::Api)) {
+            Some(address) => {
+                println!("  curl{} {scheme}://{address}/v1/keys/hello", plan.certificate_options())
+            }
+            None => println!("  (the HTTP API is off: {} is in use)", plan.address(0, Port::Api)),
+        }
+        match plan.etcd.first() {
+            Some(place) => {
+                let address = plan.address(*place, Port::Etcd);
+                println!("  etcdctl --endpoints {address}{} put hello world", plan.certificate_options());
+            }
+            None => println!("\nThe etcd API is off: {} is in use.", plan.address(0, Port::Etcd)),
+        }
+        if let Some(victim) = self.nodes.get(1) {
+            println!("\nStop a node and see that put and get continue:");
+            println!("  kill -9 {}", pid(victim));
+            println!("{} is restarted after {} s.", plan.name(victim.place), RESTART_AFTER.as_secs());
+        }
+        println!("\nCtrl-C stops the nodes and keeps their data.");
+    }
+
+    fn schedule_restart(&mut self, index: usize, status: ExitStatus) {
+        let node = &mut self.nodes[index];
+        println!(
+            "{} ended ({status}); it is restarted in {} s; its log: {}",
+            self.plan.name(node.place),
+            RESTART_AFTER.as_secs(),
+            self.plan.log(node.place).display()
+        );
+        node.state = State::Restarting { restart_at: Instant::now() + RESTART_AFTER };
+    }
+
+    fn restart(&mut self, index: usize) -> Result<(), Failure> {
+        let node = &mut self.nodes[index];
+        node.state = State::Running(Box::new(spawn(&self.plan, node.place)?));
+        println!("{} is running again, pid {}", self.plan.name(node.place), pid(node));
+        Ok(())
+    }
+
+    /// Closes the standard input of all children and waits for their end. After a time limit or a second
+    /// Ctrl-C, kills those that still run, which is safe: acknowledged writes are on disk.
+    pub(super) async fn stop(mut self) -> Result<(), Failure> {
+        let nodes = std::mem::take(&mut self.nodes);
+        let children = nodes.into_iter().filter_map(|node| match node.state {
+            // This drops the standard input.
+            State::Running(process) => Some((node.place, process.child)),
+            State::Restarting { .. } => None,
+        });
+        let mut children: Vec<(u16, Child)> = children.collect();
+        let waits = children.iter_mut().map(|(_, child)| child.wait());
+        let all = futures::future::join_all(waits);
+        let late = tokio::select! {
+            biased;
+            _ = all => None,
+            _ = self.interrupt.recv() => Some("killed after the second Ctrl-C"),
+            _ = tokio::time::sleep(STOP_WITHIN) => Some("did not stop in time; killed"),
+        };
+        let Some(how) = late else {
+            return Ok(());
+        };
+        for (place, child) in &mut children {
+            if child.try_wait()?.is_none() {
+                println!("{}: {how}", self.plan.name(*place));
+                child.kill().await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn pid(node: &Node) -> String {
+    match &node.state {
+        State::Running(process) => process.child.id().map_or_else(|| "?".to_owned(), |pid| pid.to_string()),
+        State::Restarting { .. } => "-".to_owned(),
+    }
+}
+
+fn spawn(plan: &Plan, place: u16) -> Result<Process, Failure> {
+    let program = std::env::current_exe()?;
+    let log = File::options().create(true).append(true).open(plan.log(place))?;
+    let mut command = Command::new(&program);
+    command
+        .args(plan.arguments(place))
+        .stdin(Stdio::piped())
+        .stdout(log.try_clone()?)
+        .stderr(log)
+        .process_group(0)
+        .kill_on_drop(true);
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        // Variables for a single node must not apply to all of them.
+        if text.starts_with("QUORATE_") && text != "QUORATE_LOG" {
+            command.env_remove(&name);
+        }
+    }
+    let mut child = command
+        .spawn()
+        .map_err(|error| Failure::from(error).with_context(format!("start {}", program.display())))?;
+    // `Child::wait` closes the standard input unless it was taken.
+    let stdin = child.stdin.take();
+    Ok(Process { child, _stdin: stdin })
+}
+
+fn last_lines(log: &Path) -> String {
+    let text = std::fs::read_to_string(log).unwrap_or_default();
+    let lines: Vec<&str> = text.lines().collect();
+    let first = lines.len().saturating_sub(LOG_LINES_SHOWN);
+    let shown = lines[first..].join("\n  ");
+    format!("last lines of {}:\n  {shown}", log.display())
+}

@@ -1,0 +1,86 @@
+//! `quorate dev`: runs a local cluster, each node as a child process.
+//!
+//! A child stops when its standard input is closed, so it never outlives this process. Each child has its own
+//! process group: Ctrl-C reaches only this process, which then stops the children.
+
+mod cluster;
+mod plan;
+mod readiness;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use self::cluster::Cluster;
+use self::plan::Plan;
+use crate::commands::common::failure::Failure;
+use crate::env::files::{DiskFiles, Files, keep_new_files_private};
+
+/// The end of the help text.
+const HELP: &str = "\
+Examples:
+  Three nodes with their data in ./.quorate-dev:
+    quorate dev
+
+  Three nodes with TLS:
+    quorate dev --tls
+
+  Five nodes with another directory, on ports 9000, 9001, 9002, 9010, ...:
+    quorate dev --dir /tmp/play --nodes 5 --base-port 9000
+
+To start with an empty cluster, stop it and remove the directory.
+
+Exit codes: 0 stopped by Ctrl-C, 1 or 2 the cluster could not start, 3 invalid input";
+
+/// Options of `quorate dev`.
+#[derive(Debug, Clone, clap::Args)]
+#[command(after_help = HELP)]
+pub struct Args {
+    /// Directory for data and logs; an existing cluster in it is started again
+    #[arg(long, value_name = "DIR", default_value = ".quorate-dev")]
+    dir: PathBuf,
+
+    /// Number of nodes [default: 3, or as in the existing cluster]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=9))]
+    nodes: Option<u16>,
+
+    /// Client port of the first node. Its node port is 1 higher and its HTTP port 2 higher. The ports of each
+    /// further node are 10 higher [default: 7400, or as in the existing cluster]. The etcd API is on port 2379
+    /// with the default ports, otherwise 3 higher than the client port, and the HTTP API is 4 higher. Each of the two is left out if its
+    /// port is in use
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65_000))]
+    base_port: Option<u16>,
+
+    /// Use TLS, with certificates that are created in the directory `certs`. Also moves an existing cluster to
+    /// TLS, which then keeps it
+    #[arg(long)]
+    tls: bool,
+
+    /// Domain below which clients of etcd choose a keyspace by the name of the host, such as acme.etcd.localhost
+    #[arg(long, value_name = "DOMAIN", default_value = "etcd.localhost")]
+    etcd_domain: String,
+}
+
+/// Runs the cluster until it is stopped.
+pub async fn run(args: Args) -> Result<(), Failure> {
+    keep_new_files_private();
+    DiskFiles.create_dir_all(&args.dir)?;
+    let _lock = DiskFiles.lock(&args.dir.join("lock")).map_err(|error| match error.kind() {
+        std::io::ErrorKind::WouldBlock => Failure::bad_input(format!(
+            "another `quorate dev` uses {}; stop it, or choose another --dir",
+            args.dir.display()
+        )),
+        _ => Failure::from(error).with_context(format!("lock {}", args.dir.display())),
+    })?;
+    let (mut plan, found) = Plan::resolve(&args)?;
+    plan.check_ports()?;
+    plan.create_certificates()?;
+    plan.find_optional_ports();
+    plan.save()?;
+    let mut cluster = Cluster::start(Arc::new(plan))?;
+    let outcome = cluster.run_until_stopped(found).await;
+    println!("stopping");
+    cluster.stop().await?;
+    outcome?;
+    println!("stopped; the data is in {}", args.dir.display());
+    Ok(())
+}
