@@ -1,4 +1,4 @@
-//! One replica's membership in one group: open, supervise, reopen, query, stop.
+//! One replica's membership in one group: open, propose, query, stop.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,14 +11,13 @@ use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, ForwardToLeader, RaftError};
 use openraft::impls::ProgressResponder;
-use openraft::metrics::RaftServerMetrics;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::{error, info, warn};
+use tracing::warn;
 
 use crate::env::sync::Locked;
 use crate::env::tasks;
@@ -41,15 +40,10 @@ use crate::raft::reads::LastRound;
 use crate::raft::replica_creation::DescriptorSource;
 use crate::raft::replica_creation::ReplicaCreations;
 use crate::raft::state_machine::{Fail, Flush, HostedMachine};
-use crate::telemetry::metrics;
 use crate::types::shard::Replica;
 use crate::types::{GroupId, NodeId, Position, ReplicaId, RequestId};
 use crate::wal::ReplicaLog;
 use crate::wire::request::Channel;
-
-/// How often a group is reopened within [`REOPEN_WINDOW`] before it is marked as failed.
-const REOPENS_MAX: usize = 3;
-const REOPEN_WINDOW: Duration = Duration::from_secs(600);
 
 /// Everything that is needed to open a group.
 pub struct Opening {
@@ -132,8 +126,8 @@ pub struct Group {
 }
 
 pub(super) struct Inner {
-    group: GroupId,
-    replica: ReplicaId,
+    pub(super) group: GroupId,
+    pub(super) replica: ReplicaId,
     pub(super) store: LogStore,
     pub(super) hosted: Arc<HostedMachine>,
     pub(super) network: Network,
@@ -146,7 +140,7 @@ pub(super) struct Inner {
     /// Where openraft runs.
     pub(super) runtime: Handle,
     /// Replaced when the group is reopened.
-    instance: RwLock<Instance>,
+    pub(super) instance: RwLock<Instance>,
     pub(super) leadership: watch::Sender<Leadership>,
     /// Whether the replica refuses leadership. It still votes and accepts entries.
     refuses_leadership: AtomicBool,
@@ -175,7 +169,7 @@ pub(super) struct Instance {
 }
 
 impl Instance {
-    fn new(raft: Raft) -> Instance {
+    pub(super) fn new(raft: Raft) -> Instance {
         Instance { raft, timer_runs: AtomicBool::new(true) }
     }
 }
@@ -541,7 +535,7 @@ impl Group {
     }
 }
 
-async fn start(
+pub(super) async fn start(
     replica: ReplicaId,
     config: &Arc<openraft::Config>,
     elects: bool,
@@ -643,109 +637,9 @@ impl Inner {
     pub(super) fn listed(&self) -> MutexGuard<'_, Listed> {
         self.listed.locked()
     }
-
-    /// The term and its leader.
-    fn leadership_in(&self, now: &Metrics) -> Result<(u64, Leadership), Fatal<TypeConfig>> {
-        now.running_state.clone()?;
-        let term = now.current_term;
-        let leads = now.state == openraft::ServerState::Leader && now.current_leader == Some(self.replica);
-        let leadership = match leads {
-            true => Leadership::Leading { term },
-            false => Leadership::Following { leader: now.current_leader.and_then(|id| locate_in(now, id)) },
-        };
-        Ok((term, leadership))
-    }
-
-    /// Follows openraft's state and reopens the group when openraft fails.
-    async fn supervise(self: Arc<Self>) {
-        let mut reopened: Vec<Instant> = Vec::new();
-        loop {
-            let why = self.follow().await;
-            self.leadership.send_replace(Leadership::Following { leader: None });
-            self.leave_lists();
-            reopened.retain(|at| at.elapsed() < REOPEN_WINDOW);
-            if reopened.len() >= REOPENS_MAX {
-                error!(group = %self.group, replica = %self.replica, %why, "group failed too often; closed");
-                self.leadership.send_replace(Leadership::Failed);
-                return;
-            }
-            reopened.push(Instant::now());
-            warn!(group = %self.group, replica = %self.replica, %why, "group failed; reopening");
-            if let Err(error) = self.reopen().await {
-                error!(group = %self.group, replica = %self.replica, %error, "reopening failed; closed");
-                self.leadership.send_replace(Leadership::Failed);
-                return;
-            }
-        }
-    }
-
-    /// Publishes the leader until openraft fails; returns the reason.
-    async fn follow(&self) -> String {
-        let (mut role, mut metrics) = (self.raft().server_metrics(), self.raft().metrics());
-        loop {
-            let announced = role.borrow_and_update().clone();
-            let (seen, has_role) = {
-                let now = metrics.borrow_and_update();
-                (self.leadership_in(&now), has_role(&now, &announced))
-            };
-            let (term, leadership) = match seen {
-                Ok(seen) => seen,
-                Err(fatal) => return fatal.to_string(),
-            };
-            let has_changed = self.leadership.send_if_modified(|known| {
-                let changed = *known != leadership;
-                *known = leadership;
-                changed
-            });
-            if has_changed {
-                self.leave_lists();
-                self.hosted.last_change.record();
-                metrics::leader_changed();
-                info!(group = %self.group, replica = %self.replica, term, %leadership, "leadership changed");
-            }
-            if has_changed && matches!(leadership, Leadership::Leading { .. }) {
-                // A new leader may serve reads once a majority has answered. This fails only when the core
-                // ends, which the loop detects below.
-                let _ = self.raft().trigger().heartbeat().await;
-            }
-            // The metrics change at each step of the core. The role changes rarely, and is published just before them.
-            let changed = if has_role { role.changed().await } else { metrics.changed().await };
-            if changed.is_err() {
-                let fatal = metrics.borrow_watched().running_state.clone().err();
-                return fatal.map_or("openraft's core ended".to_string(), |fatal| fatal.to_string());
-            }
-        }
-    }
-
-    async fn reopen(&self) -> Result<()> {
-        let old = self.raft();
-        // This ends the apply task, which holds the state machine until its last work is done.
-        let _ = old.shutdown().await;
-        self.store.log().drained().await;
-        let raft = start(
-            self.replica,
-            &self.config,
-            !self.refuses_leadership(),
-            &self.network,
-            &self.store,
-            &self.hosted,
-        )
-        .await?;
-        *self.instance.write().expect("nothing panics under this lock") = Instance::new(raft);
-        // The replica may have been told to refuse leadership while the new instance was starting.
-        if self.refuses_leadership() {
-            self.raft().runtime_config().elect(false);
-        }
-        Ok(())
-    }
 }
 
-fn has_role(now: &Metrics, role: &RaftServerMetrics<TypeConfig>) -> bool {
-    (now.vote, now.state, now.current_leader) == (role.vote, role.state, role.current_leader)
-        && now.membership_config == role.membership_config
-}
-
-fn locate_in(now: &Metrics, id: ReplicaId) -> Option<Replica> {
+pub(super) fn locate_in(now: &Metrics, id: ReplicaId) -> Option<Replica> {
     let membership = now.membership_config.membership();
     let node = membership.get_node(&id).copied()?;
     Some(Replica { id, node })

@@ -31,7 +31,7 @@
 //!   until another replica leads (`transfer.rs`).
 //! - **A panic or an error in the state machine ends the process. After a failure of openraft the group is
 //!   reopened** on the same store, a limited number of times, and only after its queued log writes and its
-//!   previous apply task have ended (`group.rs`).
+//!   previous apply task have ended (`supervisor.rs`).
 //!
 //! Elections use pre-vote (Ongaro's thesis, section 9.6), so a node that returns from a partition does not
 //! disturb a healthy leader. All replicas agree in advance which follower stands for election first
@@ -62,6 +62,7 @@ mod reads;
 mod runtime;
 mod state_machine;
 mod stopped_replica;
+mod supervisor;
 mod transfer;
 #[cfg(test)]
 mod suite;
