@@ -72,6 +72,7 @@ async fn an_interrupted_restore_continues_and_keeps_newer_data() {
             break;
         }
         assert!(result.err.contains("to continue, repeat the command"), "{}", result.err);
+        assert!(!result.err.contains("nothing was changed"), "{}", result.err);
         interrupted += 1;
     }
     assert!(interrupted >= 3, "{interrupted}");
@@ -114,6 +115,20 @@ async fn a_part_of_a_backup_can_be_restored() {
     }
     let missing = run_command(&cluster, &["restore", path, "--keyspace", "nothing"]).await;
     assert_code(&missing, 4);
+}
+
+#[tokio::test]
+async fn a_prefix_inside_a_hash_keyspace_gets_a_warning() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_str().unwrap();
+    let cluster = with_keyspaces().await;
+    for (prefix, is_warned) in [("orders/1", true), ("orders/", false), ("users/1", false), ("", false)] {
+        for command in [&["backup", "create"][..], &["restore"]] {
+            let result = run_command(&cluster, &[command, &[path, "--prefix", prefix]].concat()).await;
+            assert_code(&result, 0);
+            assert_eq!(result.err.contains("use --prefix orders/"), is_warned, "{prefix}: {}", result.err);
+        }
+    }
 }
 
 #[tokio::test]

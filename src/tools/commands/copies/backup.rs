@@ -40,7 +40,7 @@ use crate::env::throttle::SnapshotThrottle;
 use crate::error::Error;
 use crate::standby::reading;
 use crate::types::history::LAST_BACKUP_SETTING;
-use crate::types::keyspace::ETCD_KEYSPACE;
+use crate::types::keyspace::{Definition, ETCD_KEYSPACE, Layout};
 use crate::types::overview::Arrangement;
 use crate::types::size::Bytes;
 use crate::types::{ClusterId, KeyRange, Timestamp};
@@ -237,9 +237,11 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     }
     let mixed = move_to_end_of_round(&mut survey, first, &range).await;
     let defined = definitions_of(&first.admin, &range).await;
-    if let Err(error) = &defined {
-        let note = format!("the backup will lack keyspaces, rules and settings: {error}");
-        context.environment.notify(note);
+    match &defined {
+        Ok(defined) => warn_of_hash_keyspace(&range, &defined.keyspaces, context),
+        Err(error) => {
+            context.environment.notify(format!("the backup will lack keyspaces, rules and settings: {error}"))
+        }
     }
     let admin_of_all_keys = (range == KeyRange::ALL).then(|| first.admin.clone());
     let previous = match args.incremental {
@@ -446,6 +448,7 @@ async fn nodes(context: &Context) -> Result<(ClusterId, Vec<Node>), Failure> {
 
 /// What placement knows about the cluster.
 struct Defined {
+    keyspaces: Vec<Definition>,
     /// The calls that create the keyspaces, rules and settings.
     calls: Vec<String>,
     /// Bytes of keys and values in the shards of the range.
@@ -457,7 +460,22 @@ async fn definitions_of(admin: &Admin, range: &KeyRange) -> crate::error::Result
     let overview = admin.overview(OverviewQuery { shards: true }, None).await?;
     let shards = overview.shards.iter().filter(|shard| shard.shard.range.overlaps(range));
     let bytes = shards.filter_map(|shard| Some(shard.report.as_ref()?.size.bytes)).sum();
-    Ok(Defined { calls: definitions::encode(keyspaces, overview), bytes })
+    Ok(Defined { calls: definitions::encode(keyspaces.clone(), overview), keyspaces, bytes })
+}
+
+/// In a hash keyspace, the bucket comes before the key. So a `--prefix` with the beginning of a key does not find it.
+pub fn warn_of_hash_keyspace(range: &KeyRange, keyspaces: &[Definition], context: &Context) {
+    for Definition { keyspace, retired } in keyspaces {
+        let is_part = keyspace.reaches_into(range) && !range.covers(&keyspace.range());
+        if is_part && !retired && matches!(keyspace.layout, Layout::Hash(_)) {
+            context.environment.notify(format!(
+                "warning: this prefix selects buckets of the hash keyspace {}, not keys that begin with it; for all its \
+                 keys, use --prefix {}",
+                keyspace.name,
+                keyspace.prefix.escape_ascii()
+            ));
+        }
+    }
 }
 
 fn print_created(name: &str, manifest: &Manifest, took: Duration, context: &Context) -> Result<(), Failure> {

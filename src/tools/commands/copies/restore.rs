@@ -30,7 +30,7 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
-use crate::commands::copies::backup::{BackupArgs, open_store, problems};
+use crate::commands::copies::backup::{BackupArgs, open_store, problems, warn_of_hash_keyspace};
 use crate::env::sync::Locked;
 use crate::etcd::names;
 use crate::standby_record::revisions_in;
@@ -111,6 +111,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     let damaged = |reason| Failure::error(format!("backup {name}: {reason}; nothing was changed"));
     let definitions = chain.definitions().map_err(damaged)?;
     let selection = Selection::new(&args, &chain, &definitions)?;
+    warn_of_hash_keyspace(&selection.range, &definitions::keyspaces(&definitions), context);
     let sections = chain.sections(&selection.range);
     if args.dry_run {
         return print_plan(&store, &chain, &selection, &problems, context).await;
@@ -125,7 +126,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     let (limits, first): (Vec<_>, Vec<_>) = definitions.into_iter().partition(definitions::is_limit);
     define(first, &selection, &admin, context).await?;
     for keyspace in selection.etcd_keyspaces() {
-        if !etcd::begin(&kv, &keyspace).await? {
+        if !etcd::begin(&kv, &keyspace).await.map_err(|error| interrupted(error.into()))? {
             return Err(etcd_is_in_use(&keyspace, "no key was restored"));
         }
     }
@@ -151,11 +152,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     let restored = restored.await;
     let progress = progress.into_inner().expect("nothing panics under this lock");
     progress.clear();
-    let Stored { stored, skipped } = restored.map_err(|failure| {
-        let failure = failure.of_several_requests();
-        let message = failure.message.map(|message| format!("{message}; to continue, repeat the command"));
-        Failure { message, ..failure }
-    })?;
+    let Stored { stored, skipped } = restored.map_err(interrupted)?;
     let seconds = progress.elapsed().as_secs_f64();
     let (records, time) = (counted(stored, "record"), catalog::time_of(chain.at));
     let line = format!(
@@ -167,6 +164,16 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
         "seconds": seconds,
     });
     context.print_result(object, &line)
+}
+
+/// The failure of a restore that has begun. Even if the last request changed nothing, earlier ones may have.
+fn interrupted(failure: Failure) -> Failure {
+    let failure = failure.of_several_requests();
+    let message = failure.message.map(|message| {
+        let cause = message.replace("; nothing was changed", "");
+        format!("{cause}; the restore is unfinished; to continue, repeat the command when the cause is gone")
+    });
+    Failure { message, ..failure }
 }
 
 /// Lets etcd clients in, unless the keyspace was closed at the time of the backup. `newest` is its revision there.
