@@ -4,6 +4,7 @@ use crate::placement::observed::ObservedState;
 use crate::placement::state::PlacementState;
 use crate::types::keyspace::Keyspace;
 use crate::types::limits::{FullKeyspace, KeyspaceUsage, Limited, Limits};
+use crate::types::shard::ShardDescriptor;
 
 /// The limits that nodes must enforce.
 pub fn limits(state: &PlacementState, observed: &ObservedState) -> Limits {
@@ -42,8 +43,54 @@ fn usage_of(keyspace: &Keyspace, state: &PlacementState, observed: &ObservedStat
     let shards = state.shards().filter(|shard| keyspace.reaches_into(&shard.range));
     let sizes = shards.filter_map(|shard| match keyspace.is_for_etcd() {
         true => observed.counted_bytes(shard.id),
-        false => observed.last_report(shard.id).map(|report| report.size.bytes),
+        false => own_bytes(keyspace, shard, observed),
     });
     let limit = state.settings().get(&Limited::Keyspace(keyspace.name.clone()).setting());
     KeyspaceUsage::new(keyspace.name.to_string(), sizes.sum(), limit.and_then(|limit| limit.parse().ok()))
+}
+
+/// The size of a shard, unless it can include keys outside of the keyspace. They must not fill a new keyspace before its
+/// shard is split.
+fn own_bytes(keyspace: &Keyspace, shard: &ShardDescriptor, observed: &ObservedState) -> Option<u64> {
+    let report = observed.last_report(shard.id)?;
+    let is_own = keyspace.range().covers(&shard.range) && report.epoch.bounds >= shard.epoch.bounds;
+    is_own.then_some(report.size.bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::types::keyspace::Layout;
+    use crate::types::report::{Load, Report, ShardReport};
+    use crate::types::shard::{Epoch, Size};
+    use crate::types::{KeyRange, ReplicaId, ShardId};
+
+    #[test]
+    fn other_keys_in_the_shard_of_a_new_keyspace_do_not_count() {
+        let keyspace = Keyspace::new("orders".parse().unwrap(), None, Layout::Ordered).unwrap();
+        let (id, epoch) = (ShardId(9), |bounds| Epoch { conf: 0, bounds });
+        let mut observed = ObservedState::new(Duration::ZERO);
+        let led = ShardReport {
+            shard: id,
+            epoch: epoch(1),
+            leader: ReplicaId(1),
+            term: 1,
+            led_for: Duration::ZERO,
+            learners: Vec::new(),
+            lags: Vec::new(),
+            size: Size { keys: 1, bytes: 700 },
+            load: Load::default(),
+            sample: Vec::new(),
+        };
+        observed.record_report(&Report { led: vec![led], ..Report::default() }, Duration::ZERO);
+        let bytes = |range, bounds| {
+            let shard = ShardDescriptor { id, range, epoch: epoch(bounds), replicas: Vec::new() };
+            usage_of(&keyspace, &PlacementState::formed(Vec::new(), vec![shard], 100), &observed).bytes
+        };
+        assert_eq!(bytes(keyspace.range(), 1), 700);
+        assert_eq!(bytes(KeyRange::ALL, 1), 0, "the shard is not split yet");
+        assert_eq!(bytes(keyspace.range(), 2), 0, "the report is older than the split");
+    }
 }
