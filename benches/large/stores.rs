@@ -159,8 +159,9 @@ async fn new_replica(figures: &Figures<'_>, cluster: &mut Cluster) -> Result<(),
 async fn deletion(figures: &Figures<'_>, cluster: &Cluster) -> Result<(), Failed> {
     let keys = figures.args.keys / 10;
     figures.seconds(&format!("deletion of {keys} keys"), delete_below(cluster, keys).await?);
+    let scan = ["scan", "--prefix", "bench/", "--limit", "1", "--keys-only", "--timeout", "60s"];
     for which in ["first", "second"] {
-        let time = run(cluster, &["scan", "--prefix", "bench/", "--limit", "1", "--keys-only"]).await?;
+        let time = run(cluster, &scan).await?;
         figures.print(&format!("{which} `scan --limit 1` behind them"), format!("{} ms", time.as_millis()));
     }
     Ok(())
