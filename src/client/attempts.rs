@@ -10,12 +10,14 @@ pub struct Attempts {
     addresses: Vec<String>,
     /// Whether the last attempt could have succeeded with more time.
     is_late: bool,
+    /// The last refusal by a node that runs. It says more than a later attempt at a node that is down.
+    refusal: Option<String>,
 }
 
 impl Attempts {
     /// No attempts yet.
     pub fn new(deadline: Duration) -> Attempts {
-        Attempts { deadline, addresses: Vec::new(), is_late: false }
+        Attempts { deadline, addresses: Vec::new(), is_late: false, refusal: None }
     }
 
     /// Records a failed attempt.
@@ -23,6 +25,9 @@ impl Attempts {
         self.is_late = !matches!(error.advice(), Advice::Fix | Advice::Stop);
         if !self.addresses.iter().any(|nodes| nodes == address) {
             self.addresses.push(address.to_owned());
+        }
+        if matches!(error, Error::Unavailable { what, .. } if what != address) {
+            self.refusal = Some(error.to_string());
         }
     }
 
@@ -33,9 +38,11 @@ impl Attempts {
             return error;
         }
         let nodes = self.addresses.join(", ");
+        let refusal = self.refusal.as_ref().filter(|refusal| !error.to_string().contains(*refusal));
+        let earlier = refusal.map(|refusal| format!("; before that, {refusal}")).unwrap_or_default();
         let explained = |reason| {
             let deadline_ms = self.deadline.as_millis();
-            format!("{reason}; gave up after {deadline_ms} ms, tried {nodes}")
+            format!("{reason}{earlier}; gave up after {deadline_ms} ms, tried {nodes}")
         };
         match error {
             Error::Timeout { .. } => {
@@ -80,5 +87,17 @@ mod tests {
             &[("n1:1", timeout), ("n1:1", Error::invalid("key", "is empty"))],
             "key: is empty; nothing was changed",
         );
+    }
+
+    #[test]
+    fn a_node_that_is_down_does_not_hide_the_refusal_of_another_one() {
+        let lost = ("n1:1", Error::unavailable("s1", "no majority"));
+        let down = ("n2:1", Error::unavailable("n2:1", "connection refused"));
+        check(
+            &[lost.clone(), down.clone()],
+            "n2:1 is unavailable: connection refused; before that, s1 is unavailable: no majority; \
+             gave up after 3000 ms, tried n1:1, n2:1",
+        );
+        check(&[down, lost], "s1 is unavailable: no majority; gave up after 3000 ms, tried n2:1, n1:1");
     }
 }
