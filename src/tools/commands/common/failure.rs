@@ -150,6 +150,10 @@ impl From<Error> for Failure {
             Error::TooLateToKnow { request, .. } => (Some(*request), error.to_string()),
             // The client has already asked all nodes for the leader.
             Error::NotLeader { group, .. } => (None, format!("{group} has no reachable leader; retry")),
+            // The commands have no options with the names of these fields.
+            Error::Invalid { field, reason } if field == "as_of" || field == "at_least" => {
+                (None, Error::invalid("timestamp", reason).to_string())
+            }
             _ => (None, error.to_string()),
         };
         Failure {
@@ -188,6 +192,7 @@ mod tests {
     #[test]
     fn each_error_has_an_exit_code_and_a_message() {
         check(Error::invalid("key", "is empty"), 3, "key: is empty; nothing was changed");
+        check(Error::invalid("at_least", "is ahead"), 3, "timestamp: is ahead; nothing was changed");
         check(
             Error::unavailable("127.0.0.1:7400", "connection refused"),
             2,

@@ -133,7 +133,7 @@ pub struct CreateArgs {
     /// Copy only what has changed since the newest backup
     #[arg(long)]
     incremental: bool,
-    /// Maximum rate of reading from each node, per second
+    /// Maximum rate of reading from each node, per second; 0 for no limit
     #[arg(long, value_name = "SIZE", default_value = "64MiB")]
     rate: Bytes,
     /// Print only warnings and errors, for cron
@@ -417,11 +417,17 @@ pub(crate) fn write_gauges(file: &Path, gauges: &[(&str, &str, f64)]) -> io::Res
 }
 
 fn unfinished(error: Error) -> Failure {
+    const REPEAT: &str = "the backup is unfinished and cannot be restored; repeat the command";
     let remedy = match &error {
         Error::PermissionDenied { .. } => {
             "a backup needs the level operate and the right to read all of its keys"
         }
-        _ => "the backup is unfinished and cannot be restored; repeat the command",
+        // The user has not chosen the timestamp, so the input is not invalid.
+        Error::Invalid { field, reason } if field == "as_of" => {
+            let lost = "a shard has lost the history that the backup needs, for example in a recovery";
+            return Failure::error(format!("{lost}: {reason}; {REPEAT}"));
+        }
+        _ => REPEAT,
     };
     let failure = Failure::from(error);
     Failure { message: failure.message.map(|message| format!("{message}; {remedy}")), ..failure }
@@ -673,6 +679,13 @@ async fn prune(args: PruneArgs, context: &Context) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lost_history_is_no_invalid_input() {
+        let failure = unfinished(Error::invalid("as_of", "versions may have been deleted"));
+        assert_eq!(failure.exit_code, 1);
+        assert!(failure.to_string().starts_with("a shard has lost the history"), "{failure}");
+    }
 
     #[test]
     fn a_moment_has_a_time_zone() {
