@@ -354,7 +354,7 @@ async fn a_merge_can_run_without_waiting_and_reports_a_failure() {
     cluster.state().placement.gives_up = true;
     let result = run_command(&cluster, &["shard", "merge", "s1"]).await;
     let event = "  0s ago: timed out: s1: merge with s2\n";
-    check(&result, 1, "", &["error: s2 was not merged into s1\n", event]);
+    check(&result, 1, "", &["error: s2 was not merged into s1\n", event, "during a long backup"]);
     let words = ["shard", "merge", "s1", "--no-wait"];
     let result = run_command(&cluster, &words).await;
     check(&result, 0, "merging s2 into s1\n", &[]);

@@ -26,9 +26,9 @@ const TABLE_COLUMNS: u16 = 80;
 pub enum PlacementCommand {
     /// Show the node that runs placement, its work and recent events
     Status(StatusArgs),
-    /// Pause automatic rebalancing
+    /// Pause all moves, splits and merges by placement, repairs included
     Pause(PauseArgs),
-    /// Resume automatic rebalancing
+    /// Resume after a pause
     Resume(ResumeArgs),
     /// List all settings with their values and meaning
     Settings(SettingsArgs),

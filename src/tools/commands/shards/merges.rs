@@ -91,7 +91,11 @@ async fn check(pair: &Pair, ended: &Overview, admin: &Admin, context: &Context) 
     }
     let (left, right) = (pair.left, pair.right.id);
     let message = format!("{right} was not merged into {left}");
-    Err(manual_operators::failure_with_events(message, left, ended))
+    let failure = manual_operators::failure_with_events(message, left, ended);
+    Err(Failure::error(format!(
+        "{failure}\nShards do not merge during a long backup or export, and for 5 minutes after it. \
+         For other reasons, see the log of the leader of {left}."
+    )))
 }
 
 fn is_one(shards: &[ShardView], pair: &Pair) -> bool {
