@@ -1,0 +1,169 @@
+//! One client for all stores: a gRPC call with the messages of the store.
+
+mod connection;
+pub(crate) mod etcd;
+pub(crate) mod watch;
+
+use bytes::Bytes;
+use quorate::wire::proto::v1;
+use quorate::wire::tls::directory::ClientTls;
+
+use self::connection::Connection;
+use crate::Failed;
+
+/// The only call of the echo.
+const ECHO: &str = "/quorate.bench.Echo/Echo";
+
+/// The API of a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Api {
+    Quorate,
+    Etcd,
+    Echo,
+}
+
+/// A connection to one node. Cloning shares it.
+#[derive(Clone)]
+pub(crate) struct Client {
+    api: Api,
+    connection: Connection,
+}
+
+impl Client {
+    /// Connects to a node, without TLS if `tls` is `None`.
+    pub(crate) async fn open(api: Api, address: &str, tls: Option<ClientTls>) -> Result<Client, Failed> {
+        Ok(Client { api, connection: Connection::open(address, tls).await? })
+    }
+
+    /// Stores a value. Returns its version.
+    pub(crate) async fn put(&mut self, key: Bytes, value: Bytes) -> Result<u64, Failed> {
+        let connection = &mut self.connection;
+        match self.api {
+            Api::Quorate => {
+                let request = v1::PutRequest { key, value, ..Default::default() };
+                let answer: v1::PutResponse = connection.call("/quorate.v1.Kv/Put", &request).await?;
+                Ok(answer.version)
+            }
+            Api::Etcd => {
+                let request = etcd::PutRequest { key, value };
+                let answer: etcd::PutResponse = connection.call(etcd::PUT, &request).await?;
+                Ok(answer.header.unwrap_or_default().revision)
+            }
+            Api::Echo => {
+                let answer: Bytes = connection.call(ECHO, &value).await?;
+                assert_eq!(answer, value, "the echo returns the value");
+                Ok(0)
+            }
+        }
+    }
+
+    /// Reads a key that exists.
+    pub(crate) async fn get(&mut self, key: Bytes, from_follower: bool) -> Result<(), Failed> {
+        let connection = &mut self.connection;
+        let is_found = match self.api {
+            Api::Quorate => {
+                let read = if from_follower { v1::ReadKind::Follower } else { v1::ReadKind::Linearizable };
+                let request = v1::GetRequest { key, read: read.into(), ..Default::default() };
+                let answer: v1::GetResponse = connection.call("/quorate.v1.Kv/Get", &request).await?;
+                answer.found.is_some()
+            }
+            Api::Etcd => {
+                let request = etcd::RangeRequest { key, serializable: from_follower, ..Default::default() };
+                let answer: etcd::RangeResponse = connection.call(etcd::RANGE, &request).await?;
+                answer.pairs.len() == 1
+            }
+            Api::Echo => return Err("the echo stores nothing".into()),
+        };
+        // A follower may not have the key yet.
+        if is_found || from_follower { Ok(()) } else { Err("a stored key was not found".into()) }
+    }
+
+    /// Stores a value in all of these keys if each has the given version. Returns the new version.
+    pub(crate) async fn compare_and_set(
+        &mut self,
+        keys: &[(Bytes, u64)],
+        value: &Bytes,
+    ) -> Result<u64, Failed> {
+        let connection = &mut self.connection;
+        match self.api {
+            Api::Quorate => {
+                let condition = |(key, version): &(Bytes, u64)| {
+                    let must = Some(v1::condition::Must::Version(*version));
+                    v1::Condition { key: key.clone(), must }
+                };
+                let put = |(key, _): &(Bytes, u64)| {
+                    let put = v1::operation::Put { key: key.clone(), value: value.clone() };
+                    v1::Operation { kind: Some(v1::operation::Kind::Put(put)) }
+                };
+                let request = v1::WriteRequest {
+                    conditions: keys.iter().map(condition).collect(),
+                    operations: keys.iter().map(put).collect(),
+                    ..Default::default()
+                };
+                let answer: v1::WriteResponse = connection.call("/quorate.v1.Kv/Write", &request).await?;
+                match answer.outcome {
+                    Some(v1::write_response::Outcome::Done(done)) => Ok(done.version),
+                    other => Err(format!("compare-and-set: {other:?}").into()),
+                }
+            }
+            Api::Etcd => {
+                let request = etcd::TxnRequest::compare_and_set(keys, value);
+                let answer: etcd::TxnResponse = connection.call(etcd::TXN, &request).await?;
+                match answer.succeeded {
+                    true => Ok(answer.header.unwrap_or_default().revision),
+                    false => Err("compare-and-set: the version was another one".into()),
+                }
+            }
+            Api::Echo => Err("the echo stores nothing".into()),
+        }
+    }
+
+    /// Stores several values in one request.
+    pub(crate) async fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), Failed> {
+        match self.api {
+            Api::Quorate => {
+                let put = |(key, value)| v1::Operation {
+                    kind: Some(v1::operation::Kind::Put(v1::operation::Put { key, value })),
+                };
+                let request = v1::WriteRequest {
+                    operations: pairs.into_iter().map(put).collect(),
+                    ..Default::default()
+                };
+                let _: v1::WriteResponse = self.connection.call("/quorate.v1.Kv/Write", &request).await?;
+            }
+            Api::Etcd => {
+                let _: etcd::TxnResponse =
+                    self.connection.call(etcd::TXN, &etcd::TxnRequest::puts(pairs)).await?;
+            }
+            Api::Echo => return Err("the echo stores nothing".into()),
+        }
+        Ok(())
+    }
+
+    /// Reads this many keys from `start`.
+    pub(crate) async fn scan(&mut self, start: Bytes, limit: u64) -> Result<(), Failed> {
+        let connection = &mut self.connection;
+        let end = Bytes::from_static(b"bench0");
+        let found = match self.api {
+            Api::Quorate => {
+                let range = Some(v1::KeyRange { start, end });
+                let request = v1::ScanRequest { range, limit, ..Default::default() };
+                let pages: Vec<v1::ScanResponse> =
+                    connection.call_streaming("/quorate.v1.Kv/Scan", &request).await?;
+                pages.iter().map(|page| page.items.len()).sum()
+            }
+            Api::Etcd => {
+                let limit = i64::try_from(limit)?;
+                let request = etcd::RangeRequest { key: start, range_end: end, limit, serializable: false };
+                let answer: etcd::RangeResponse = connection.call(etcd::RANGE, &request).await?;
+                answer.pairs.len()
+            }
+            Api::Echo => return Err("the echo stores nothing".into()),
+        };
+        if found as u64 == limit {
+            Ok(())
+        } else {
+            Err(format!("a scan found {found} of {limit} keys").into())
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! The load of clients, the turns of a comparison, and charts.
+
+pub(crate) mod load;
+pub(crate) mod requests;
+pub(crate) mod turns;
+pub(crate) mod speed;
+pub(crate) mod chart;

@@ -1,0 +1,289 @@
+//! The requests that all stores get, and the clients that send them.
+
+use std::future::pending;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::ValueEnum;
+use futures::future::try_join_all;
+use quorate::commands::measure::load::{Sequence, key};
+use quorate::types::Key;
+use tokio::time::{Instant, sleep};
+
+use super::load::{self, Done, Worker};
+use crate::Failed;
+use crate::client::Client;
+use crate::client::watch::PrefixWatch;
+use crate::stores::Routes;
+
+/// Clients that share a connection.
+const CLIENTS_PER_CONNECTION: usize = 32;
+/// Clients that store the keys before a measurement.
+const FILL_CLIENTS: usize = 16;
+/// Keys and bytes that one of their requests stores. etcd accepts 128 keys and 1.5 MiB.
+const FILL_KEYS: usize = 128;
+const FILL_BYTES: usize = 256 * 1024;
+/// Such a request is repeated so often, since shards are split meanwhile.
+const FILL_ATTEMPTS: u32 = 100;
+const FILL_PAUSE: Duration = Duration::from_millis(100);
+/// Keys that one scan reads.
+const SCAN_KEYS: u64 = 100;
+/// The size of a typical object of Kubernetes.
+const OBJECT_BYTES: usize = 2 * 1024;
+/// The prefix of keys that only one client changes.
+const OWN: &str = "own/";
+
+/// One kind of request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Operation {
+    /// Stores a value
+    Put,
+    /// Reads a key, linearizable
+    Get,
+    /// Reads a key from the answering node, possibly out of date
+    FollowerGet,
+    /// Stores and reads in turn
+    Half,
+    /// Compares a version and stores a value
+    CompareAndSet,
+    /// The same with 2 KiB and a watch that receives the previous values, as in Kubernetes; needs --etcd-api
+    WatchedUpdate,
+    /// Compares the versions of two keys that are half of all keys apart, and stores both
+    Transfer,
+    /// Reads 100 keys
+    Scan,
+}
+
+/// The nodes that receive the requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Target {
+    /// The leader of the key
+    Leader,
+    /// All nodes in turn
+    Any,
+}
+
+/// The stored data. Values hardly compress.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Data {
+    pub(crate) keys: u64,
+    pub(crate) value_bytes: usize,
+}
+
+impl Data {
+    pub(crate) const SMALL: Data = Data { keys: 10_000, value_bytes: 256 };
+
+    pub(crate) fn key(number: u64) -> Key {
+        key("bench/", number)
+    }
+
+    /// The first keys of this many shards of the same size.
+    pub(crate) fn first_keys(self, shards: u64) -> impl Iterator<Item = Key> {
+        (0..shards).map(move |shard| Data::key((shard * self.keys).div_ceil(shards)))
+    }
+
+    /// Stores the keys with these numbers in ascending order. The result counts keys as requests.
+    pub(crate) async fn fill(self, routes: &Routes, numbers: Range<u64>) -> Result<Done, Failed> {
+        let (connections, next) = (Connections::open(routes).await?, Arc::new(AtomicU64::new(numbers.start)));
+        let fillers = connections.clients.iter().cycle().take(FILL_CLIENTS).map(|client| Filler {
+            client: client.clone(),
+            next: Arc::clone(&next),
+            end: numbers.end,
+            value_bytes: self.value_bytes,
+        });
+        let began = Instant::now();
+        let done = load::run(&mut fillers.collect(), Duration::ZERO, pending()).await?.without_errors()?;
+        let keys = numbers.end - numbers.start;
+        Ok(Done { requests: keys, per_second: keys as f64 / began.elapsed().as_secs_f64(), ..done })
+    }
+}
+
+/// Some clients with one kind of request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Load {
+    pub(crate) operation: Operation,
+    pub(crate) target: Target,
+    pub(crate) clients: usize,
+    pub(crate) data: Data,
+}
+
+impl Load {
+    /// Sends requests as [`load::run`] describes. The turn selects the keys, which are the same for all stores.
+    pub(crate) async fn run(
+        self,
+        routes: &Routes,
+        turn: u64,
+        warm_up: Duration,
+        end: impl Future<Output = Result<(), Failed>>,
+    ) -> Result<Done, Failed> {
+        let mut senders = self.connect(routes, turn).await?;
+        if self.operation != Operation::WatchedUpdate {
+            return load::run(&mut senders, warm_up, end).await;
+        }
+        let watch = PrefixWatch::open(&routes.addresses[routes.leader_of(OWN.as_bytes())], OWN).await?;
+        let began = Instant::now();
+        let mut done = load::run(&mut senders, warm_up, end).await?;
+        // A store must not gain time by sending events later.
+        let written = began.elapsed();
+        watch.wait_for(done.requests).await?;
+        done.per_second *= written.div_duration_f64(began.elapsed());
+        Ok(done)
+    }
+
+    async fn connect(self, routes: &Routes, turn: u64) -> Result<Vec<Sender>, Failed> {
+        let used_nodes = match self.target {
+            Target::Leader => routes.leaders.len().min(routes.addresses.len()),
+            Target::Any => routes.addresses.len(),
+        };
+        let sets = self.clients.div_ceil(CLIENTS_PER_CONNECTION * used_nodes);
+        let shared = try_join_all((0..sets).map(|_| Connections::open(routes))).await?;
+        let senders = (0..self.clients as u64).zip(shared.iter().cycle()).map(|(number, connections)| {
+            let random = Sequence::new(turn << 40 | (self.operation as u64) << 32 | number);
+            Sender::new(self, connections.clone(), number, random)
+        });
+        try_join_all(senders).await
+    }
+
+    /// The keys whose versions a client compares.
+    fn own_keys(self, client: u64) -> Vec<Key> {
+        let half = self.data.keys / 2;
+        match self.operation {
+            Operation::CompareAndSet | Operation::WatchedUpdate => vec![key(OWN, client)],
+            Operation::Transfer => {
+                let first = client * half / self.clients as u64;
+                vec![Data::key(first), Data::key(first + half)]
+            }
+            Operation::Put | Operation::Get | Operation::FollowerGet | Operation::Half | Operation::Scan => {
+                Vec::new()
+            }
+        }
+    }
+}
+
+/// A connection to each node. Clones share them.
+#[derive(Clone)]
+pub(crate) struct Connections {
+    clients: Vec<Client>,
+    routes: Arc<Routes>,
+}
+
+impl Connections {
+    pub(crate) async fn open(routes: &Routes) -> Result<Connections, Failed> {
+        let open = |address: &String| {
+            let address = address.clone();
+            async move { Client::open(routes.api, &address, routes.tls.clone()).await }
+        };
+        let clients = try_join_all(routes.addresses.iter().map(open)).await?;
+        Ok(Connections { clients, routes: Arc::new(routes.clone()) })
+    }
+
+    pub(crate) fn leader_of(&mut self, key: &[u8]) -> &mut Client {
+        &mut self.clients[self.routes.leader_of(key)]
+    }
+}
+
+/// One client of a [`Load`].
+struct Sender {
+    load: Load,
+    connections: Connections,
+    random: Sequence,
+    /// Begins with the number of the client, and rises with each request.
+    count: u64,
+    /// The keys whose versions it compares, with these versions.
+    own: Vec<(Key, u64)>,
+}
+
+impl Sender {
+    async fn new(
+        load: Load,
+        connections: Connections,
+        number: u64,
+        random: Sequence,
+    ) -> Result<Sender, Failed> {
+        let mut sender = Sender { load, connections, random, count: number, own: Vec::new() };
+        for key in load.own_keys(number) {
+            let value = sender.value();
+            let version = sender.connections.leader_of(&key).put(key.clone(), value).await?;
+            sender.own.push((key, version));
+        }
+        Ok(sender)
+    }
+
+    fn value(&mut self) -> Bytes {
+        let is_object = self.load.operation == Operation::WatchedUpdate;
+        self.random.value(if is_object { OBJECT_BYTES } else { self.load.data.value_bytes })
+    }
+
+    /// The first key of the next request.
+    fn key(&mut self) -> Key {
+        let following = if self.load.operation == Operation::Scan { SCAN_KEYS } else { 0 };
+        match self.own.first() {
+            Some((key, _)) => key.clone(),
+            None => Data::key(self.random.below(self.load.data.keys.saturating_sub(following).max(1))),
+        }
+    }
+}
+
+impl Worker for Sender {
+    async fn request(&mut self) -> Result<(), Failed> {
+        let key = self.key();
+        self.count += 1;
+        let node = match self.load.target {
+            Target::Leader => self.connections.routes.leader_of(&key),
+            Target::Any => self.count as usize % self.connections.clients.len(),
+        };
+        match self.load.operation {
+            Operation::Half if self.count.is_multiple_of(2) => {
+                self.connections.clients[node].get(key, false).await
+            }
+            Operation::Get => self.connections.clients[node].get(key, false).await,
+            Operation::FollowerGet => self.connections.clients[node].get(key, true).await,
+            Operation::Scan => self.connections.clients[node].scan(key, SCAN_KEYS).await,
+            Operation::Put | Operation::Half => {
+                let value = self.value();
+                self.connections.clients[node].put(key, value).await.map(drop)
+            }
+            Operation::CompareAndSet | Operation::WatchedUpdate | Operation::Transfer => {
+                let value = self.value();
+                let version = self.connections.clients[node].compare_and_set(&self.own, &value).await?;
+                self.own.iter_mut().for_each(|(_, current)| *current = version);
+                Ok(())
+            }
+        }
+    }
+}
+
+/// One of the clients that store all keys.
+struct Filler {
+    client: Client,
+    /// The first key that no client has taken yet.
+    next: Arc<AtomicU64>,
+    end: u64,
+    value_bytes: usize,
+}
+
+impl Worker for Filler {
+    fn has_ended(&self) -> bool {
+        self.next.load(Ordering::Relaxed) >= self.end
+    }
+
+    async fn request(&mut self) -> Result<(), Failed> {
+        let count = (FILL_BYTES / self.value_bytes.max(1)).clamp(1, FILL_KEYS);
+        let first = self.next.fetch_add(count as u64, Ordering::Relaxed);
+        let mut random = Sequence::new(first);
+        let numbers = (first..self.end).take(count);
+        let pairs: Vec<_> =
+            numbers.map(|number| (Data::key(number), random.value(self.value_bytes))).collect();
+        for _ in 1..FILL_ATTEMPTS {
+            if self.client.put_all(pairs.clone()).await.is_ok() {
+                return Ok(());
+            }
+            sleep(FILL_PAUSE).await;
+        }
+        // The other clients stop too.
+        self.client.put_all(pairs).await.inspect_err(|_| self.next.store(self.end, Ordering::Relaxed))
+    }
+}

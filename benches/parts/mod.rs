@@ -1,0 +1,13 @@
+//! One module for each subcommand.
+
+pub(crate) mod requests;
+pub(crate) mod sustained;
+pub(crate) mod watches;
+pub(crate) mod large;
+pub(crate) mod nodes;
+pub(crate) mod idle;
+pub(crate) mod backup;
+pub(crate) mod neighbors;
+pub(crate) mod growth;
+pub(crate) mod plan;
+pub(crate) mod linear;

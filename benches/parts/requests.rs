@@ -1,0 +1,168 @@
+//! Requests per second of Quorate, etcd and a bare gRPC echo, with the same client code.
+//!
+//! Quorate has one cluster for each build and number of shards. Short turns leave out most of the work that a store puts
+//! off; `sustained` includes it.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::future::try_join_all;
+
+use crate::Failed;
+use crate::client::Api;
+use crate::measure::chart::{Chart, Series};
+use crate::measure::requests::{Data, Load, Operation, Target};
+use crate::measure::speed::Comparison;
+use crate::measure::turns::Turns;
+use crate::stores::Store;
+use crate::stores::cluster::Setup;
+
+/// The number of clients that the chart shows.
+const CHART_CLIENTS: usize = 64;
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The etcd program; without it, etcd is left out
+    #[arg(long, value_name = "PATH")]
+    etcd: Option<PathBuf>,
+    /// Numbers of shards
+    #[arg(long, value_delimiter = ',', default_value = "1", value_parser = clap::value_parser!(u64).range(1..))]
+    shards: Vec<u64>,
+    /// Also measure another build of Quorate
+    #[arg(long, value_name = "PATH")]
+    other_build: Option<PathBuf>,
+    /// Also measure clusters that use TLS on all ports
+    #[arg(long)]
+    tls: bool,
+    /// Send the requests to Quorate through its etcd API
+    #[arg(long, conflicts_with_all = ["tls", "shards"])]
+    etcd_api: bool,
+    /// Numbers of clients, each with one request at a time
+    #[arg(long, value_delimiter = ',', default_value = "1,64,256", value_parser = clap::value_parser!(u16).range(1..))]
+    clients: Vec<u16>,
+    /// Kinds of requests
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "put,get,follower-get,half,compare-and-set,transfer,scan"
+    )]
+    operations: Vec<Operation>,
+    /// The nodes that receive the requests
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "leader,any")]
+    targets: Vec<Target>,
+    /// Number of keys
+    #[arg(long, default_value_t = Data::SMALL.keys, value_parser = clap::value_parser!(u64).range(1..))]
+    keys: u64,
+    /// Size of each value in bytes
+    #[arg(long, default_value_t = Data::SMALL.value_bytes)]
+    value_bytes: usize,
+    /// Measured time of one turn
+    #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
+    turn: Duration,
+    #[command(flatten)]
+    turns: Turns,
+    /// Write the chart of puts and gets over the number of shards to this directory
+    #[arg(long, value_name = "DIR", requires = "etcd")]
+    charts: Option<PathBuf>,
+}
+
+impl Args {
+    fn data(&self) -> Data {
+        Data { keys: self.keys, value_bytes: self.value_bytes }
+    }
+
+    fn loads(&self) -> Vec<Load> {
+        let mut loads = Vec::new();
+        for (&operation, &target) in
+            self.operations.iter().flat_map(|it| [it].into_iter().cycle().zip(&self.targets))
+        {
+            let load =
+                |clients: &u16| Load { operation, target, clients: (*clients).into(), data: self.data() };
+            loads.extend(self.clients.iter().map(load));
+        }
+        loads
+    }
+
+    fn check(&self) -> Result<(), Failed> {
+        if self.operations.contains(&Operation::WatchedUpdate) && !self.etcd_api {
+            return Err("watched-update needs --etcd-api".into());
+        }
+        let most =
+            self.clients.iter().map(|clients| 2 * u64::from(*clients)).chain(self.shards.clone()).max();
+        match most.filter(|most| *most > self.keys) {
+            Some(most) => Err(format!("--keys must be at least {most} for these clients and shards").into()),
+            None => Ok(()),
+        }
+    }
+
+    /// The kinds of Quorate's clusters, with their names.
+    fn setups(&self) -> Vec<(&'static str, Setup)> {
+        let plain = || Setup { has_etcd_api: self.etcd_api, ..Setup::default() };
+        let other = self.other_build.clone().map(|program| ("the other build", Setup { program, ..plain() }));
+        let tls = self.tls.then(|| ("Quorate with TLS", Setup { has_tls: true, ..plain() }));
+        [Some(("Quorate", plain())), other, tls].into_iter().flatten().collect()
+    }
+}
+
+pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
+    args.check()?;
+    let (stores, echo) = (start(args, directory).await?, Store::start_echo().await?);
+    Comparison::print_header(&["request", "sent to", "clients"]);
+    let mut series = Vec::new();
+    for load in args.loads() {
+        let is_plain = (load.operation, load.target) == (Operation::Put, Target::Leader);
+        let stores: Vec<&Store> = stores.iter().chain(is_plain.then_some(&echo)).collect();
+        let comparison = Comparison::of_load(&stores, load, args.turns, args.turn).await?;
+        comparison
+            .print(&format!("{:?} | {:?} | {}", load.operation, load.target, load.clients).to_lowercase());
+        comparison.check()?;
+        series.extend(maybe_series(load, &comparison, args.shards.len()));
+    }
+    println!();
+    for store in &stores {
+        let memory = store.memory_bytes()?;
+        println!(
+            "{}: {} MiB of memory per node",
+            store.name,
+            (memory.iter().sum::<u64>() >> 20) / memory.len() as u64
+        );
+    }
+    let title = format!("Speed with {CHART_CLIENTS} clients, as a multiple of etcd's");
+    let chart = Chart { title, unit: "shards", steps: args.shards.clone(), series };
+    args.charts.as_ref().map_or(Ok(()), |directory| chart.write(&directory.join("shards.svg")))
+}
+
+/// Starts and fills all stores. The first ones are those of this build, in the order of `--shards`.
+async fn start(args: &Args, directory: &Path) -> Result<Vec<Store>, Failed> {
+    let (mut stores, data) = (Vec::new(), args.data());
+    for (kind, setup) in args.setups() {
+        for shards in &args.shards {
+            let name = if *shards == 1 { kind.to_owned() } else { format!("{kind}, {shards} shards") };
+            let store = Store::start_quorate(&name, directory, &setup).await?;
+            // The keyspace of etcd clients stays in one shard.
+            if store.api() == Api::Quorate {
+                store.cluster()?.split(data.first_keys(*shards)).await?;
+            }
+            stores.push(store);
+        }
+    }
+    try_join_all(stores.iter().map(async |store| store.cluster()?.balance_quickly().await)).await?;
+    stores.extend(Store::maybe_start_etcd(args.etcd.as_deref(), directory, Setup::default().nodes).await?);
+    for store in &stores {
+        data.fill(&store.routes().await?, 0..data.keys).await?;
+    }
+    try_join_all(stores.iter().map(Store::wait_at_rest)).await?;
+    Ok(stores)
+}
+
+/// The ratios of the first stores, if the chart shows this load.
+fn maybe_series(load: Load, comparison: &Comparison, stores: usize) -> Option<Series> {
+    let name = match (load.operation, load.target, load.clients) {
+        (Operation::Put, Target::Leader, CHART_CLIENTS) => "puts",
+        (Operation::Get, Target::Leader, CHART_CLIENTS) => "gets",
+        _ => return None,
+    };
+    let values = (0..stores).map(|place| Some(comparison.ratio_to_etcd(place)?.median));
+    Some(Series { name, values: values.collect::<Option<_>>()? })
+}

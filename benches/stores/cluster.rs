@@ -1,0 +1,160 @@
+//! A cluster of Quorate processes.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::client::{RequestIds, Sender, sender};
+use quorate::env::clock::Clock;
+use quorate::env::rng::Randomness;
+use quorate::testkit::processes::{Nodes, Options, Processes, TOKEN, ready_status};
+use quorate::wire::channel::GrpcChannel;
+use quorate::wire::request::{Channel as _, NodeStatus};
+use quorate::wire::tls::directory::ClientTls;
+use tokio::time::Instant;
+
+use crate::Failed;
+
+/// Time limit for starting a cluster and for all changes by placement.
+pub(crate) const CHANGE_MAX: Duration = Duration::from_secs(3_600);
+
+pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
+
+/// How a cluster is started. The default is three nodes of this build.
+pub(crate) struct Setup {
+    pub(crate) program: PathBuf,
+    pub(crate) nodes: usize,
+    /// Further arguments for each node.
+    pub(crate) arguments: Vec<String>,
+    /// TLS on all ports, with the certificates in `certs` beside the data of the nodes.
+    pub(crate) has_tls: bool,
+    /// The clients use the etcd API.
+    pub(crate) has_etcd_api: bool,
+}
+
+impl Default for Setup {
+    fn default() -> Setup {
+        Setup {
+            program: PROGRAM.into(),
+            nodes: 3,
+            arguments: Vec::new(),
+            has_tls: false,
+            has_etcd_api: false,
+        }
+    }
+}
+
+/// Running nodes. Dropping the value stops them.
+pub(crate) struct Cluster {
+    pub(crate) processes: Processes,
+    /// The certificate for clients; `None` without TLS.
+    pub(super) tls: Option<ClientTls>,
+    pub(super) has_etcd_api: bool,
+    nodes: Nodes,
+}
+
+impl Cluster {
+    /// Starts nodes and waits until they are ready. Each initial node has its name as the label `node`.
+    pub(crate) async fn start(directory: &Path, setup: &Setup) -> Result<Cluster, Failed> {
+        let (binary, arguments) = (setup.program.clone(), setup.arguments.clone());
+        let mut processes =
+            Processes::new(Options { binary, nodes: setup.nodes, dir: directory.to_owned(), arguments })?;
+        let certs = directory.join("certs");
+        for node in 0..setup.nodes {
+            let name = format!("n{}", node + 1);
+            let mut arguments = vec![format!("--labels=node={name}")];
+            if setup.has_tls {
+                arguments.push(format!("--tls-dir={}", create_certificate(&certs, "node", &name)?.display()));
+            }
+            if setup.has_etcd_api {
+                arguments.push(format!("--listen-etcd={}", processes.etcd_address(node)));
+            }
+            processes.set_arguments(node, &arguments.iter().map(String::as_str).collect::<Vec<_>>());
+        }
+        let certificate = setup.has_tls.then(|| create_certificate(&certs, "client", "bench")).transpose()?;
+        let tls = certificate.as_deref().map(ClientTls::new);
+        processes.start_all()?;
+        let mut cluster = Cluster { processes, tls, has_etcd_api: setup.has_etcd_api, nodes: Nodes::new() };
+        cluster.ready().await?;
+        Ok(cluster)
+    }
+
+    /// Starts `count` further nodes, which join the cluster.
+    pub(crate) async fn join(&mut self, count: usize) -> Result<(), Failed> {
+        for _ in 0..count {
+            let node = self.processes.add(TOKEN)?;
+            self.processes.start(node)?;
+        }
+        self.ready().await
+    }
+
+    /// The processes of the running nodes.
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        (0..self.processes.count()).filter_map(|node| self.processes.pid(node)).collect()
+    }
+
+    /// The addresses of Quorate's own API.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        (0..self.processes.count()).map(|node| self.processes.client_address(node)).collect()
+    }
+
+    /// A client of the cluster.
+    pub(crate) fn sender(&self) -> Arc<Sender> {
+        let ids = Arc::new(RequestIds::new(|| Clock::system().wall_ms(), || Randomness.bytes()));
+        let sender = Sender::new(Arc::new(self.channel()), self.addresses(), ids, sender::Options::default());
+        Arc::new(sender.expect("the addresses are those of nodes"))
+    }
+
+    /// The program with these arguments, as a client of this cluster.
+    pub(crate) fn command(&self, arguments: &[&str]) -> tokio::process::Command {
+        let mut command = tokio::process::Command::new(PROGRAM);
+        command.args(arguments).args(["--endpoints", &self.addresses().join(",")]);
+        command
+    }
+
+    /// The status of a node, if it is ready and has a leader for every group.
+    pub(crate) async fn ready_status(&self, node: usize) -> Result<NodeStatus, Failed> {
+        Ok(ready_status(&self.nodes[node]).await?)
+    }
+
+    /// Kills all nodes at once and starts them again. Returns the time until all are ready.
+    pub(crate) async fn restart(&mut self) -> Result<Duration, Failed> {
+        self.processes.kill_all()?;
+        let began = Instant::now();
+        self.processes.start_all()?;
+        self.ready().await?;
+        Ok(began.elapsed())
+    }
+
+    async fn ready(&mut self) -> Result<(), Failed> {
+        let channel = self.channel();
+        self.nodes = self.addresses().iter().map(|address| channel.address(address)).collect();
+        let all: Vec<usize> = (0..self.processes.count()).collect();
+        self.processes.wait_ready(&all, &self.nodes, CHANGE_MAX).await?;
+        Ok(())
+    }
+
+    fn channel(&self) -> GrpcChannel {
+        self.tls.clone().map_or_else(GrpcChannel::of_client, GrpcChannel::of_client_with_tls)
+    }
+}
+
+/// Creates a certificate as an administrator does. Returns its directory.
+pub(crate) fn create_certificate(certs: &Path, holder: &str, name: &str) -> Result<PathBuf, Failed> {
+    let created = Command::new(PROGRAM).args(["cert", holder, name, "--dir"]).arg(certs).output()?;
+    match created.status.success() {
+        true => Ok(certs.join(name)),
+        false => Err(String::from_utf8_lossy(&created.stderr).into()),
+    }
+}
+
+/// Runs a command that must succeed, and returns its duration.
+pub(crate) async fn timed(mut command: tokio::process::Command) -> Result<Duration, Failed> {
+    let began = Instant::now();
+    let output = command.output().await?;
+    match output.status.success() {
+        true => Ok(began.elapsed()),
+        false => Err(format!("{:?}: {}", command.as_std(), String::from_utf8_lossy(&output.stderr)).into()),
+    }
+}

@@ -1,0 +1,214 @@
+//! The stores that are measured: Quorate, etcd and a bare gRPC echo.
+
+pub(crate) mod usage;
+pub(crate) mod limit;
+pub(crate) mod cluster;
+mod shards;
+mod etcd;
+mod echo;
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate::types::Key;
+use quorate::wire::tls::directory::ClientTls;
+use tokio::time::{Instant, sleep};
+
+use self::cluster::{CHANGE_MAX, Cluster, Setup};
+use self::etcd::Etcd;
+use self::usage::{cpu_seconds, memory_bytes};
+use crate::Failed;
+use crate::client::etcd::leader_among;
+use crate::client::{Api, Client};
+
+/// A node that uses less than this share of a core does no background work.
+const IDLE_SHARE: f64 = 0.06;
+/// How long the nodes must be idle after a turn, and after they were filled.
+const IDLE_AFTER_TURN: Duration = Duration::from_millis(200);
+const IDLE_AT_REST: Duration = Duration::from_secs(2);
+/// Time limit for background work. Afterwards the benchmark warns and continues.
+const BACKGROUND_MAX: Duration = Duration::from_secs(600);
+const POLL: Duration = Duration::from_millis(100);
+
+/// A running store with nodes on this machine. Dropping it ends them.
+pub(crate) struct Store {
+    pub(crate) name: String,
+    /// Contains the data of the nodes as `n1`, `n2` and so on.
+    pub(crate) directory: PathBuf,
+    nodes: Nodes,
+}
+
+enum Nodes {
+    Quorate(Box<Cluster>),
+    Etcd(Etcd),
+    /// The address of threads in this process.
+    Echo(String),
+}
+
+impl Store {
+    /// Starts Quorate in a new directory below `parent`.
+    pub(crate) async fn start_quorate(name: &str, parent: &Path, setup: &Setup) -> Result<Store, Failed> {
+        let directory = tempfile::tempdir_in(parent)?.keep();
+        let nodes = Nodes::Quorate(Box::new(Cluster::start(&directory, setup).await?));
+        Ok(Store { name: name.to_owned(), directory, nodes })
+    }
+
+    /// Starts etcd in a new directory below `parent`, if there is a program.
+    pub(crate) async fn maybe_start_etcd(
+        program: Option<&Path>,
+        parent: &Path,
+        nodes: usize,
+    ) -> Result<Option<Store>, Failed> {
+        let Some(program) = program else { return Ok(None) };
+        let directory = tempfile::tempdir_in(parent)?.keep();
+        let nodes = Nodes::Etcd(Etcd::start(program, &directory, nodes).await?);
+        Ok(Some(Store { name: "etcd".to_owned(), directory, nodes }))
+    }
+
+    pub(crate) async fn start_echo() -> Result<Store, Failed> {
+        let nodes = Nodes::Echo(echo::serve().await?);
+        Ok(Store { name: "gRPC echo".to_owned(), directory: PathBuf::new(), nodes })
+    }
+
+    pub(crate) fn api(&self) -> Api {
+        match &self.nodes {
+            Nodes::Quorate(cluster) if !cluster.has_etcd_api => Api::Quorate,
+            Nodes::Quorate(_) | Nodes::Etcd(_) => Api::Etcd,
+            Nodes::Echo(_) => Api::Echo,
+        }
+    }
+
+    pub(crate) fn is_etcd(&self) -> bool {
+        matches!(self.nodes, Nodes::Etcd(_))
+    }
+
+    /// The nodes, if the store is Quorate.
+    pub(crate) fn cluster(&self) -> Result<&Cluster, Failed> {
+        match &self.nodes {
+            Nodes::Quorate(cluster) => Ok(cluster),
+            Nodes::Etcd(_) | Nodes::Echo(_) => Err(format!("{} is not Quorate", self.name).into()),
+        }
+    }
+
+    pub(crate) fn cluster_mut(&mut self) -> Result<&mut Cluster, Failed> {
+        match &mut self.nodes {
+            Nodes::Quorate(cluster) => Ok(cluster),
+            Nodes::Etcd(_) | Nodes::Echo(_) => Err(format!("{} is not Quorate", self.name).into()),
+        }
+    }
+
+    pub(crate) async fn routes(&self) -> Result<Routes, Failed> {
+        match &self.nodes {
+            Nodes::Quorate(cluster) => cluster.routes().await,
+            Nodes::Etcd(etcd) => Routes::of_etcd_api(etcd.addresses()).await,
+            Nodes::Echo(address) => Ok(Routes::with_one_leader(Api::Echo, vec![address.clone()], 0)),
+        }
+    }
+
+    /// The processes of the nodes, in the order of their addresses. The echo has none.
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        match &self.nodes {
+            Nodes::Quorate(cluster) => cluster.pids(),
+            Nodes::Etcd(etcd) => etcd.pids(),
+            Nodes::Echo(_) => Vec::new(),
+        }
+    }
+
+    /// Processor time that all nodes have used.
+    pub(crate) fn cpu_seconds(&self) -> Result<f64, Failed> {
+        self.pids().into_iter().try_fold(0.0, |sum, pid| Ok(sum + cpu_seconds(pid)?))
+    }
+
+    /// The share of a core that all nodes use from now on for this time.
+    pub(crate) async fn cpu_share(&self, time: Duration) -> Result<f64, Failed> {
+        let (before, began) = (self.cpu_seconds()?, Instant::now());
+        sleep(time).await;
+        Ok((self.cpu_seconds()? - before) / began.elapsed().as_secs_f64())
+    }
+
+    /// The memory that each node uses now.
+    pub(crate) fn memory_bytes(&self) -> Result<Vec<u64>, Failed> {
+        self.pids().into_iter().map(memory_bytes).collect()
+    }
+
+    /// Waits until the leaders are spread, and compactions and other background work have ended.
+    pub(crate) async fn wait_at_rest(&self) -> Result<(), Failed> {
+        if let Nodes::Quorate(cluster) = &self.nodes {
+            cluster.wait_balanced().await?;
+        }
+        self.wait_idle_for(IDLE_AT_REST).await
+    }
+
+    /// Waits until the nodes have done the work that their last requests have left.
+    pub(crate) async fn wait_idle(&self) -> Result<(), Failed> {
+        self.wait_idle_for(IDLE_AFTER_TURN).await
+    }
+
+    async fn wait_idle_for(&self, time: Duration) -> Result<(), Failed> {
+        let began = Instant::now();
+        while self.cpu_share(time).await? > IDLE_SHARE * self.pids().len() as f64 {
+            if began.elapsed() > BACKGROUND_MAX {
+                eprintln!("warning: {} is still busy after {BACKGROUND_MAX:?} without requests", self.name);
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Kills all nodes at once and starts them again. Returns the time until all can read `stored`.
+    pub(crate) async fn restart(&mut self, stored: &Key) -> Result<Duration, Failed> {
+        let etcd = match &mut self.nodes {
+            Nodes::Quorate(cluster) => return cluster.restart().await,
+            Nodes::Etcd(etcd) => etcd,
+            Nodes::Echo(_) => return Err("the echo cannot be restarted".into()),
+        };
+        etcd.kill_and_start()?;
+        let began = Instant::now();
+        for address in etcd.addresses() {
+            let read =
+                async || Client::open(Api::Etcd, &address, None).await?.get(stored.clone(), false).await;
+            while let Err(error) = read().await {
+                if began.elapsed() > CHANGE_MAX {
+                    return Err(error);
+                }
+                sleep(POLL).await;
+            }
+        }
+        Ok(began.elapsed())
+    }
+
+    /// Ends the nodes and deletes their data.
+    pub(crate) fn remove(self) -> Result<(), Failed> {
+        drop(self.nodes);
+        Ok(std::fs::remove_dir_all(self.directory)?)
+    }
+}
+
+/// Where the requests for a store go.
+#[derive(Clone)]
+pub(crate) struct Routes {
+    pub(crate) api: Api,
+    pub(crate) tls: Option<ClientTls>,
+    pub(crate) addresses: Vec<String>,
+    /// For the first key of each shard, the place of its leader among the addresses.
+    pub(crate) leaders: BTreeMap<Key, usize>,
+}
+
+impl Routes {
+    async fn of_etcd_api(addresses: Vec<String>) -> Result<Routes, Failed> {
+        let leader = leader_among(&addresses).await?;
+        Ok(Routes::with_one_leader(Api::Etcd, addresses, leader))
+    }
+
+    fn with_one_leader(api: Api, addresses: Vec<String>, leader: usize) -> Routes {
+        Routes { api, tls: None, addresses, leaders: [(Key::new(), leader)].into() }
+    }
+
+    /// The place of the key's leader among the addresses.
+    pub(crate) fn leader_of(&self, key: &[u8]) -> usize {
+        let mut before = self.leaders.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
+        before.next_back().map_or(0, |(_, leader)| *leader)
+    }
+}
