@@ -27,6 +27,8 @@ use support::READY;
 
 const SHARDS: usize = 16;
 const KILLS: usize = 10;
+/// With few rounds, the test imports a quarter of the index.
+const FEW_KILLS: usize = 3;
 /// Fewer, because only the connections differ. Each takes some seconds.
 const KILLS_WITH_TLS: usize = 3;
 /// Slow enough for the kills to happen during the import, also on a busy machine. The whole index then takes a bit over
@@ -42,7 +44,7 @@ async fn an_import_during_kills_of_the_leader_is_exported_unchanged() {
         support::skip("QUORATE_REQUIRE_DOCKER", "compose", &why);
         return;
     }
-    let records = package_index();
+    let records: Records = package_index().into_iter().step_by(support::rounds(1, 4)).collect();
     let directory = tempfile::tempdir().unwrap();
     let input = directory.path().join("input.jsonl");
     write_lines(&input, &records);
@@ -68,7 +70,7 @@ async fn an_import_during_kills_of_the_leader_is_exported_unchanged() {
     };
     println!("{kills} kills of the leader in {:?}", began.elapsed());
     assert!(ended.success(), "the import ended with {ended}");
-    assert!(kills >= KILLS, "{kills} kills are too few: lower the rate");
+    assert!(kills >= support::rounds(KILLS, FEW_KILLS), "{kills} kills are too few: lower the rate");
 
     let output = directory.path().join("output.jsonl");
     let exported = quorate(&["export"]).arg(&output).status().unwrap();
@@ -380,7 +382,8 @@ struct Containers {
     nodes: Nodes,
     /// The file that overrides parts of deploy/compose.yaml.
     extra: PathBuf,
-    _alone: File,
+    /// All tests use the same project name and ports.
+    _alone: support::machine::Places,
 }
 
 impl Containers {
@@ -390,7 +393,7 @@ impl Containers {
         let containers = Containers {
             nodes: support::connect::connect(&addresses()),
             extra: extra.to_owned(),
-            _alone: support::lock_machine(),
+            _alone: support::machine::take_all_places(),
         };
         containers.down();
         let up = containers.command("deploy/up").output().unwrap();

@@ -274,7 +274,8 @@ async fn a_node_with_a_full_disk_reports_it_and_starts_once_there_is_space(mut s
     let writers = support::write(&small_disks.rig.nodes, "start/", 4);
     support::wait_acknowledged(&writers, 200, "before the disk is full").await;
     let mut started = 0;
-    for node in [0, 1, 2, 0, 1, 2] {
+    let starts = support::rounds(6, 3);
+    for node in ALL.into_iter().cycle().take(starts) {
         small_disks.rig.processes.kill(node).unwrap();
         support::wait_acknowledged(&writers, 50, "without the node").await;
         let said_before = small_disks.rig.processes.log(node).len();
@@ -298,7 +299,7 @@ async fn a_node_with_a_full_disk_reports_it_and_starts_once_there_is_space(mut s
         small_disks.rig.ready(&ALL).await;
         support::wait_acknowledged(&writers, 50, "after space was freed").await;
     }
-    println!("{started} of 6 starts on a full disk went well");
+    println!("{started} of {starts} starts on a full disk went well");
     support::stop_and_verify(writers, &small_disks.rig.nodes).await;
     wait_caught_up(&mut small_disks.rig).await;
 }

@@ -1,8 +1,8 @@
 //! Tests with real processes and faults of networks and disks, and tests of automatic placement that take
 //! minutes.
 //!
-//! They need root, loop devices and network namespaces, so `cargo test` leaves them out: run `cargo test
-//! --test faults`.
+//! They need root, loop devices and network namespaces, so `cargo test` leaves them out. `tests/all` runs each
+//! module as one group.
 
 #![allow(clippy::unwrap_used)]
 

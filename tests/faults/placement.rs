@@ -532,9 +532,7 @@ fn leader_of(shard: &ShardOverview) -> Option<NodeId> {
     Some(replicas.find(|replica| replica.id == leader)?.node)
 }
 
-/// The documented time limit for a drain.
-const DRAINED_WITHIN: Duration = Duration::from_secs(5);
-
+/// `tests/processes/time_limits.rs` checks the time that a drain takes.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_node_in_turn_is_drained_and_recommissioned_under_load() {
     let placement_test = PlacementTest::start(4, &[("leader_rest", "1s")]).await;
@@ -569,7 +567,6 @@ async fn each_node_in_turn_is_drained_and_recommissioned_under_load() {
     let nodes = placement_test.rig.nodes.clone();
     let history = support::stop_and_verify(writers, &nodes).await;
     println!("leaders moved off within {slowest:?}; {puts} puts of clients, none failed; {history}");
-    assert!(slowest < DRAINED_WITHIN, "a drain took {slowest:?}");
 }
 
 /// Scans all keys repeatedly. Each scan must return every key of `staying` once, in order. Returns the number
@@ -658,18 +655,19 @@ async fn emptied_shards_are_merged_during_writes_and_scans() {
 
 /// Logged by a node at each step of a merge.
 const STEPS: [&str; 3] = ["merge prepared", "frozen for a merge", "to be absorbed"];
-/// The longest time that a key of the right shard may be unavailable, even if a node fails.
-const FROZEN_MAX: Duration = Duration::from_secs(1);
+/// How long the killed node stays away.
+const ABSENCE: Duration = Duration::from_secs(2);
 
+/// `tests/processes/time_limits.rs` checks how long the shard is blocked.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_failure_during_a_merge_blocks_the_right_shard_only_briefly() {
+async fn a_node_failure_during_a_merge_fails_no_write_to_the_right_shard() {
     // Automatic merges and leadership transfers are off, so that only the test causes them.
     let settings = [("merge_bytes", "0"), ("leader_rest", "1h")];
     let mut placement_test = PlacementTest::start(3, &settings).await;
     let writers = support::write(&placement_test.rig.nodes, "writers/", 25);
     let mut longest = Duration::ZERO;
-    for step in STEPS {
-        for killed_node in 0..3 {
+    for (first, step) in STEPS.into_iter().enumerate() {
+        for killed_node in (0..3).cycle().skip(first).take(support::rounds(3, 1)) {
             let held_up = placement_test.kill_during_merge(step, killed_node).await;
             println!("n{} lost when {step:?}: {held_up:?}", killed_node + 1);
             longest = longest.max(held_up);
@@ -678,7 +676,6 @@ async fn a_node_failure_during_a_merge_blocks_the_right_shard_only_briefly() {
     let nodes = placement_test.rig.nodes.clone();
     let history = support::stop_and_verify(writers, &nodes).await;
     println!("the right shard was held up for {longest:?} at most; {history}");
-    assert!(longest < FROZEN_MAX, "held up for {longest:?}");
 }
 
 impl PlacementTest {
@@ -718,8 +715,8 @@ impl PlacementTest {
             sleep(Duration::from_millis(1)).await;
         }
         self.rig.processes.kill(killed_node).unwrap();
-        // Longer than the shard may be frozen.
-        sleep(2 * FROZEN_MAX).await;
+        sleep(ABSENCE).await;
+        // Each client waits for its last write, so the shard must accept writes without the node.
         load.end().await;
         self.rig.processes.start(killed_node).unwrap();
         self.rig.ready(&[killed_node]).await;

@@ -22,6 +22,7 @@ use support::workload::{Answers, Workload};
 use support::{FJALL, READY, Rig, SLED};
 
 const ROUNDS: u64 = 20;
+const FEW_ROUNDS: u64 = 3;
 /// Trials of a program without a barrier. Each begins with empty disks.
 const TRIALS: u64 = 8;
 
@@ -104,7 +105,7 @@ async fn fjall_loses_no_acknowledged_write_either() {
 async fn cut_repeatedly(directory: &Path, engine: &str) {
     let mut site = NodesWithDisks::new(Path::new(env!("CARGO_BIN_EXE_quorate")), directory, engine);
     let mut rounds = Vec::new();
-    for round in 0..ROUNDS {
+    for round in 0..support::rounds(ROUNDS, FEW_ROUNDS) {
         // Before every other power cut, a checkpoint allows the log to be compacted.
         let answers = site.round(round, round % 2 == 1).await;
         rounds.push(answers.unwrap_or_else(|lost| panic!("round {round}: {lost}")));

@@ -12,7 +12,7 @@ const RUN: &[&str] = &["--duration=15s", "--seed=11", "--faults=kill,pause,isola
 
 #[test]
 fn a_short_run_succeeds_and_leaves_only_its_report() {
-    let _alone = support::lock_machine();
+    let _alone = support::machine::take_all_places();
     let dir = tempfile::tempdir().unwrap();
     let output = chaos(dir.path(), &[RUN, &["--output=json", "--report=r.html"]].concat());
     let output_text = output_text(&output);

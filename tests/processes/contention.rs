@@ -61,7 +61,7 @@ pub(crate) fn leader_of(cluster: &Cluster, key: &'static str) -> (NodeId, Replic
 }
 
 /// Delays each message between nodes by up to this time.
-fn slow_down(cluster: &Cluster, delay_ms: u64) {
+pub(crate) fn slow_down(cluster: &Cluster, delay_ms: u64) {
     let slow = cluster.ids().into_iter().map(|node| (node, Slow { delay_ms, clients: false })).collect();
     cluster.net.change(|links| links.slow = slow);
 }

@@ -1,28 +1,21 @@
-//! Runs the examples of README.md and docs/ against one cluster and compares what they print.
-//!
-//! In `console` blocks, a command follows `$ ` and its output comes next. README runs first, then the other
-//! pages by name. Numbers and the width of columns may differ. Standard error is compared only for commands
-//! that fail, since progress messages depend on timing. `UPDATE_DOCS=1` writes the actual output into the
-//! pages.
+//! Runs the examples of README.md and docs/ against one cluster: README first, then the other pages by name.
 
 #![allow(clippy::unwrap_used)]
 
 use crate::{example, support};
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
 use quorate::client::Kv;
-use quorate::testkit::processes::{Options, Processes};
+use quorate::testkit::processes::free_ports;
 use support::Rig;
-use tempfile::TempDir;
+use support::manual::{RECOVERY, Shell, blocks, read, root, without_numbers};
 
 const CLIENTS: &str = "docs/clients.md";
 /// Its examples need a cluster with the certificates that they create.
 const SECURITY: &str = "docs/security.md";
-/// The beginning of the example that needs a cluster without a majority, and the id of its plan.
-const RECOVERY: &str = "$ quorate recover";
+/// The id of the plan in the example of a recovery.
 const PLAN: &str = "48151623";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -37,7 +30,7 @@ async fn examples_print_the_documented_output() {
     assert_eq!(example::transfer(&kv, "account/alice", "account/bob", 30).await.unwrap(), 70);
     let refused = example::transfer(&kv, "account/alice", "account/bob", 71).await.unwrap_err();
     assert_eq!(refused.to_string(), "the balance is too low");
-    let shell = Shell::of(&rig);
+    let shell = shell_of(&rig);
     let differences = tokio::task::spawn_blocking(move || {
         run_python(&shell);
         shell.documented_output("quorate delete --prefix account/");
@@ -52,7 +45,7 @@ async fn examples_print_the_documented_output() {
 async fn examples_with_tls_print_the_documented_output() {
     let dir = tempfile::tempdir().unwrap();
     let mut rig = Rig::new(Path::new(env!("CARGO_BIN_EXE_quorate")), dir.path(), &[]);
-    let shell = Shell::of(&rig);
+    let shell = shell_of(&rig);
     let certs = shell.directory.path().join("certs");
     let mut differences = shell.run_blocks(SECURITY, 0, 1);
     support::tls::use_certificates(&mut rig, &certs, "orders");
@@ -66,7 +59,7 @@ async fn examples_with_tls_print_the_documented_output() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_documented_steps_recover_a_cluster() {
     let mut rig = Rig::start(&[]).await;
-    let mut shell = Shell::of(&rig);
+    let mut shell = shell_of(&rig);
     shell.documented_output("quorate put greeting hello && quorate get greeting");
     rig.processes.kill_these(&[1, 2]).unwrap();
     let plan: serde_json::Value =
@@ -129,126 +122,23 @@ fn pages() -> Vec<String> {
     pages
 }
 
-fn read(page: &str) -> String {
-    fs::read_to_string(root().join(page)).unwrap()
-}
-
-/// The fenced blocks in one language.
-fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
-    let fence = format!("```{language}\n");
-    let parts = page.split(&fence).skip(1);
-    parts.map(|part| part.split("```").next().unwrap()).collect()
-}
-
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
-
-/// Runs commands in an empty directory. The addresses of the examples stand for those of the test's cluster.
-struct Shell {
-    directory: TempDir,
-    /// Pairs of the address in the examples and the address in the test.
-    addresses: Vec<(String, String)>,
-}
-
-impl Shell {
-    fn of(rig: &Rig) -> Shell {
-        let nodes = &rig.processes;
-        let addresses = (0..nodes.count()).flat_map(|node| {
-            let ports = [nodes.client_address(node), nodes.node_address(node), nodes.http_address(node)];
-            let ports = ports.into_iter().enumerate().chain([(4, support::api_address(nodes, node))]);
-            ports.map(move |(port, real)| (format!("127.0.0.1:74{node}{port}"), real))
-        });
-        let directory = tempfile::tempdir().unwrap();
-        let mut addresses: Vec<(String, String)> = addresses.collect();
-        addresses.extend([7500, 7600].into_iter().flat_map(|port| drill_addresses(directory.path(), port)));
-        Shell { addresses, directory }
-    }
-
-    /// Runs the examples of a page, and returns those with a different output.
-    fn run(&self, page: &str) -> Vec<String> {
-        self.run_blocks(page, 0, usize::MAX)
-    }
-
-    /// Like [`Shell::run`], without the first `skipped` blocks and with at most `count`.
-    fn run_blocks(&self, page: &str, skipped: usize, count: usize) -> Vec<String> {
-        let text = read(page);
-        let mut updated = text.clone();
-        let mut differences = Vec::new();
-        let examples = blocks(&text, "console").into_iter().filter(|block| !block.starts_with(RECOVERY));
-        for expected in examples.skip(skipped).take(count) {
-            let printed = self.session(expected);
-            if without_numbers(&printed) != without_numbers(expected) {
-                updated = updated.replacen(expected, &printed, 1);
-                differences.push(format!("{page} says:\n{expected}but it is:\n{printed}"));
-            }
-        }
-        if std::env::var_os("UPDATE_DOCS").is_some() {
-            fs::write(root().join(page), updated).unwrap();
-            differences.clear();
-        }
-        differences
-    }
-
-    /// Runs the commands of a block, and returns them with their output.
-    fn session(&self, block: &str) -> String {
-        let mut shown = String::new();
-        let mut lines = block.lines();
-        while let Some(line) = lines.next() {
-            let Some(command) = line.strip_prefix("$ ") else {
-                continue;
-            };
-            let mut command = command.to_owned();
-            if command.ends_with("<<'END'") {
-                let input = lines.by_ref().take_while(|line| *line != "END");
-                input.for_each(|line| command += &format!("\n{line}"));
-                command += "\nEND";
-            }
-            let session = format!("$ {command}\n{}", self.documented_output(&command));
-            shown += &(session.trim_end().to_owned() + "\n");
-        }
-        shown
-    }
-
-    /// Runs a command, and returns its output with the addresses of the examples.
-    fn documented_output(&self, command: &str) -> String {
-        let binary = PathBuf::from(env!("CARGO_BIN_EXE_quorate"));
-        let mut path = vec![binary.parent().unwrap().to_owned()];
-        path.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap()));
-        let command = self.with_real_addresses(command);
-        let output = Command::new("sh")
-            .args(["-c", &command])
-            .current_dir(self.directory.path())
-            .env("PATH", std::env::join_paths(path).unwrap())
-            .env("PYTHONPATH", root().join("clients/python/src"))
-            .env("PYTHONDONTWRITEBYTECODE", "1")
-            .env("no_proxy", "*")
-            .env("QUORATE_ENDPOINTS", &self.addresses[0].1)
-            .output()
-            .unwrap();
-        let mut shown = String::from_utf8(output.stdout).unwrap();
-        if !output.status.success() {
-            shown += &String::from_utf8_lossy(&output.stderr);
-        }
-        let documented = |text: String, (documented, real): &(String, String)| text.replace(real, documented);
-        self.addresses.iter().fold(shown, documented)
-    }
-
-    fn with_real_addresses(&self, text: &str) -> String {
-        let real = |text: String, (documented, real): &(String, String)| text.replace(documented, real);
-        self.addresses.iter().fold(text.to_owned(), real)
-    }
+/// A shell in which the addresses of the examples stand for those of this cluster.
+fn shell_of(rig: &Rig) -> Shell {
+    let nodes = &rig.processes;
+    let addresses = (0..nodes.count()).flat_map(|node| {
+        let ports = [nodes.client_address(node), nodes.node_address(node), nodes.http_address(node)];
+        let ports = ports.into_iter().enumerate().chain([(4, support::api_address(nodes, node))]);
+        ports.map(move |(port, real)| (format!("127.0.0.1:74{node}{port}"), real))
+    });
+    Shell::new(addresses.chain([7500, 7600].into_iter().flat_map(drill_addresses)).collect())
 }
 
 /// The free ports for a cluster that an example starts at this port.
-fn drill_addresses(directory: &Path, documented: u16) -> [(String, String); 2] {
-    let binary = PathBuf::from(env!("CARGO_BIN_EXE_quorate"));
-    let options = Options { binary, nodes: 1, dir: directory.join("unused"), arguments: Vec::new() };
-    let address = Processes::new(options).unwrap().client_address(0);
-    let (_, port) = address.split_once(':').unwrap();
+fn drill_addresses(documented: u16) -> [(String, String); 2] {
+    let port = free_ports(5).unwrap()[0];
     [
         (format!("--base-port {documented}"), format!("--base-port {port}")),
-        (format!("127.0.0.1:{documented}"), address.clone()),
+        (format!("127.0.0.1:{documented}"), format!("127.0.0.1:{port}")),
     ]
 }
 
@@ -264,25 +154,6 @@ fn run_python(shell: &Shell) {
         fs::write(shell.directory.path().join("example.py"), example).unwrap();
         assert_eq!(shell.documented_output(&format!("{python} example.py")), expected);
     }
-}
-
-/// Replaces numbers by `#` and white space within a line by one blank: ids, versions and columns differ
-/// between runs.
-fn without_numbers(text: &str) -> String {
-    let is_id = |word: &str| word.len() == 32 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let text =
-        text.split('"').map(|word| if is_id(word) { "#" } else { word }).collect::<Vec<_>>().join("\"");
-    let mut shown = String::new();
-    for letter in text.chars() {
-        let letter = match letter {
-            '0'..='9' => '#',
-            other => other,
-        };
-        if !matches!(letter, '#' | ' ') || !shown.ends_with(letter) {
-            shown.push(letter);
-        }
-    }
-    shown.replace(" \n", "\n")
 }
 
 #[test]

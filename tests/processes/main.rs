@@ -1,4 +1,4 @@
-//! Clusters of real processes, one at a time, and beside them the simulation.
+//! Clusters of real processes, and single scenarios in simulated time. `tests/all` runs them; `cargo test` does not.
 
 #![allow(clippy::unwrap_used)]
 
@@ -8,7 +8,6 @@ mod support;
 #[allow(dead_code, unreachable_pub)]
 mod simulation;
 
-mod a_hundred_seeds;
 mod auto_join;
 mod backup;
 mod chaos;
@@ -47,6 +46,7 @@ mod service;
 mod split;
 mod standby;
 mod tenants;
+mod time_limits;
 mod tls;
 mod traces;
 mod transactions;

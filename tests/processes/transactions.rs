@@ -20,8 +20,6 @@ use crate::support::{READY, Rig, run, try_run, until};
 const ACCOUNTS: u64 = 10;
 const BALANCE: u64 = 1_000;
 const CLIENTS: usize = 8;
-/// A key is blocked for at most 2 s after the death of a coordinator. A busy machine needs more time to elect a leader.
-const BLOCKED_MAX: Duration = Duration::from_secs(6);
 
 fn account(number: u64) -> Key {
     format!("account/{number}").into()
@@ -124,15 +122,13 @@ async fn transfers_between_shards_keep_the_sum_while_nodes_are_killed() {
     for victim in [0, 1, 2] {
         rig.processes.kill(victim).unwrap();
         let killed = Instant::now();
-        // Every account can be changed again.
+        // Every account can be changed again. `time_limits` checks how soon.
         for number in 0..ACCOUNTS {
             let same = vec![Condition::Exists { key: account(number) }];
             let note = Operation::Put { key: format!("account/{number}/note").into(), value: "1".into() };
             kv.write(same, vec![note], WriteOptions::default()).await.unwrap();
         }
-        let blocked = killed.elapsed();
-        println!("{victim} killed: all keys free after {blocked:?}");
-        assert!(blocked < BLOCKED_MAX, "{blocked:?}");
+        println!("{victim} killed: all keys free after {:?}", killed.elapsed());
         rig.processes.start(victim).unwrap();
         rig.ready(&[0, 1, 2]).await;
         println!("after the restart: {:?}, slowest {:?}", seen.transfers, seen.take_slowest());

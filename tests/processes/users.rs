@@ -17,9 +17,6 @@ use quorate::wire::proto::etcd::{AuthenticateRequest, AuthenticateResponse, PutR
 use support::Rig;
 use tokio::time::{Instant, sleep};
 
-/// The promise for deleted users.
-const DELETED_WITHIN: Duration = Duration::from_secs(2);
-
 /// Runs a command at one node, with a node certificate or with the token in `token`.
 fn run(dir: &Path, rig: &Rig, node: usize, arguments: &[&str], token: Option<&str>) -> (bool, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
@@ -340,7 +337,8 @@ async fn rights_are_enforced_by_every_node_and_without_placement() {
     as_root(dir, &rig, &["user", "delete", "orders"]);
     for node in 0..3 {
         let is_refused = || !run(dir, &rig, node, &["get", "log/1"], Some("orders.token")).0;
-        wait_until(is_refused, DELETED_WITHIN).await;
+        // `time_limits` checks how soon.
+        wait_until(is_refused, support::READY).await;
         check(dir, &rig, node, &["get", "log/1"], Expected::Unknown);
     }
 }

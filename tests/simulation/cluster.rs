@@ -10,6 +10,7 @@ use quorate::env::clock::Clock;
 use quorate::env::lifetime::Lifetime;
 use quorate::env::tasks::TaskSet;
 use quorate::node::changes::merge::Merges;
+use quorate::node::cluster::access::Access;
 use quorate::node::cluster::initial_nodes::Formed;
 use quorate::node::cluster::introductions::Introductions;
 use quorate::node::cluster::layout;
@@ -93,6 +94,8 @@ pub struct Opened {
     pub registry: Arc<Registry>,
     #[allow(dead_code, reason = "the program `processes` also contains this file, and reads the field")]
     pub members: Arc<Members>,
+    #[allow(dead_code, reason = "the program `processes` also contains this file, and reads the field")]
+    pub access: Arc<Access>,
     pub checkpoints: Checkpoints,
     pub merges: Merges,
     pub life: Lifetime,
@@ -174,6 +177,7 @@ impl Cluster {
                     *lock(&opened) = Some(Opened {
                         registry: Arc::clone(&stores.registry),
                         members: Arc::clone(&host.members),
+                        access: Arc::clone(&host.access),
                         checkpoints: stores.checkpoints.clone(),
                         merges: host.merges.clone(),
                         life: Lifetime::current().expect("a node has a life"),

@@ -28,7 +28,7 @@
 #![allow(clippy::unwrap_used)]
 #![allow(unreachable_pub)]
 
-// The program `processes` runs the unit tests of these modules. Here they are left out, but not their imports.
+// The program `smoke` runs the unit tests of these modules. Here they are left out, but not their imports.
 #[allow(unused_imports, dead_code)]
 #[path = "mod.rs"]
 mod simulation;

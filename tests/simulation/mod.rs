@@ -1,4 +1,4 @@
-//! A simulated cluster, for the program `simulation` and for `cargo test`.
+//! A simulated cluster, for the programs `simulation`, `smoke` and `processes`.
 
 pub mod invariants;
 pub mod bank;

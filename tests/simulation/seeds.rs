@@ -212,21 +212,20 @@ pub fn run(first: u64, count: u64, limit: Option<Duration>) -> Total {
     total
 }
 
-/// Runs seeds one after the other until one fails, and returns that seed with its first violation. Returns
-/// the number of successful seeds if none fails.
+/// Runs seeds until one fails, and returns that seed with its first violation. Returns the number of successful seeds if
+/// none fails.
 pub fn first_failure(first: u64, count: u64, limit: Option<Duration>) -> Result<u64, (u64, String)> {
     let clock = Clock::system();
     let began_ms = clock.wall_ms();
     let is_late = || limit.is_some_and(|limit| clock.wall_ms() - began_ms > limit.as_millis() as u64);
-    let (done, found) = mpsc::channel();
-    std::thread::spawn(move || {
-        for seed in first..first + count {
-            if done.send(violation(seed)).is_err() {
-                return;
-            }
-        }
+    let threads = (first..).take(THREADS).map(|own_first| {
+        let (done, found) = mpsc::channel();
+        let mut seeds = (own_first..first + count).step_by(THREADS);
+        std::thread::spawn(move || seeds.try_for_each(|seed| done.send(violation(seed))));
+        found
     });
-    for seed in first..first + count {
+    let threads: Vec<_> = threads.collect();
+    for (seed, found) in (first..first + count).zip(threads.iter().cycle()) {
         match found.recv_timeout(RUN_MAX) {
             Ok(None) if is_late() => return Ok(seed + 1 - first),
             Ok(None) => {}

@@ -7,13 +7,14 @@
 pub mod browser;
 pub mod connect;
 pub mod disk;
+pub mod machine;
+pub mod manual;
 pub mod s3;
 pub mod tls;
 pub mod workload;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -59,7 +60,7 @@ pub struct Rig {
     pub nodes: Nodes,
     // Dropped in this order: the processes must end before their directory is deleted.
     _dir: Option<tempfile::TempDir>,
-    _machine_lock: File,
+    _place: machine::Places,
 }
 
 impl Rig {
@@ -109,7 +110,7 @@ impl Rig {
         arguments: &[&str],
         make: impl FnOnce(Options) -> Processes,
     ) -> Rig {
-        let machine_lock = lock_machine();
+        let place = machine::take_place();
         let processes = make(Options {
             binary: binary.to_owned(),
             nodes: count,
@@ -117,7 +118,7 @@ impl Rig {
             arguments: [QUIET, arguments].concat().iter().map(ToString::to_string).collect(),
         });
         let addresses: Vec<String> = (0..count).map(|node| processes.client_address(node)).collect();
-        Rig { processes, nodes: connect::connect(&addresses), _dir: None, _machine_lock: machine_lock }
+        Rig { processes, nodes: connect::connect(&addresses), _dir: None, _place: place }
     }
 
     /// Waits until these nodes are ready.
@@ -323,12 +324,9 @@ pub async fn scan(nodes: &Nodes, range: KeyRange, read: ReadKind) -> BTreeMap<Ke
     items.map(|item| (item.key, item.versioned)).collect()
 }
 
-/// Waits until no other test on this machine runs a cluster, because concurrent clusters would be too slow.
-pub fn lock_machine() -> File {
-    let lock = Path::new(env!("CARGO_TARGET_TMPDIR")).join("one-cluster-at-a-time");
-    let lock = File::create(lock).unwrap();
-    lock.lock().unwrap();
-    lock
+/// How often a test repeats a fault: `few` if `QUORATE_FEW_ROUNDS` is 1, as `tests/all` sets it for most groups.
+pub fn rounds<T>(all: T, few: T) -> T {
+    if std::env::var("QUORATE_FEW_ROUNDS").is_ok_and(|value| value == "1") { few } else { all }
 }
 
 /// Reports that a test is skipped. Panics instead if the environment variable `required` is 1.

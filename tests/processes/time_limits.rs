@@ -1,0 +1,197 @@
+//! The times that the manual promises, in simulated time, so that they do not depend on a quiet machine.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate::client::kv::{Outcome, WriteOptions};
+use quorate::client::{Admin, Kv};
+use quorate::env::clock::Clock;
+use quorate::node::replicas::replica::Replica;
+use quorate::shard::row::MergeRole;
+use quorate::types::access::{AccessChange, AccessToken, AccessUser, TokenHash};
+use quorate::types::caller::Credentials;
+use quorate::types::node::Duty;
+use quorate::types::overview::Arrangement;
+use quorate::types::request::Operation;
+use quorate::types::{GroupId, NodeId};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::contention::{client, leader_of, slow_down, three_shards};
+use crate::levels::simulated;
+use crate::simulation::cluster::Cluster;
+use crate::simulation::fault::Crash;
+
+/// The longest time that a key may be unavailable after the loss of one node.
+const FAILOVER_MAX: Duration = Duration::from_secs(2);
+/// The same for a key of the right shard of a merge.
+const FROZEN_MAX: Duration = Duration::from_secs(1);
+const DRAIN_MAX: Duration = Duration::from_secs(5);
+/// Until all nodes refuse a deleted user.
+const DELETION_MAX: Duration = Duration::from_secs(2);
+/// For conditions without a promised time.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// One key in each of the three shards.
+const KEYS: [&str; 3] = ["a", "m", "z"];
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+/// Whether a merge has reached a step.
+type IsReached = fn(&Cluster) -> bool;
+
+#[test]
+fn the_keys_of_a_killed_coordinator_are_soon_free() {
+    for killed in NODES {
+        simulated(async |cluster| {
+            let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+            // The leader of the first key is the coordinator.
+            for (key, node) in KEYS.into_iter().zip(NODES) {
+                let shard = GroupId::Shard(leader_of(cluster, key).1.reader().descriptor().id);
+                admin.transfer_leader(shard, Some(node), None).await.unwrap();
+            }
+            slow_down(cluster, 4);
+            let _writing = write_constantly(&kv, &KEYS);
+            let has_intent = |replica: &Replica| !replica.reader().row().undecided.is_empty();
+            wait(PATIENCE, || replicas_of(cluster, "z").iter().all(has_intent)).await;
+            kill(cluster, killed);
+            let began = Instant::now();
+            for key in KEYS {
+                put(&kv, &[key]).await;
+            }
+            assert!(began.elapsed() < FAILOVER_MAX, "without {killed}: {:?}", began.elapsed());
+        });
+    }
+}
+
+#[test]
+fn a_node_failure_during_a_merge_blocks_the_right_shard_only_briefly() {
+    let steps: [(&str, IsReached); 3] = [
+        ("prepared", |cluster| has_role(cluster, "a", |role| matches!(role, MergeRole::Left(_)))),
+        ("frozen", |cluster| has_role(cluster, "m", |role| matches!(role, MergeRole::Right(_)))),
+        ("absorbed", |cluster| replicas_of(cluster, "a").iter().any(has_absorbed)),
+    ];
+    for (step, is_reached) in steps {
+        for killed in NODES {
+            simulated(async |cluster| {
+                let blocked = kill_during_merge(cluster, is_reached, killed).await;
+                assert!(blocked < FROZEN_MAX, "{killed} killed when {step}: {blocked:?}");
+            });
+        }
+    }
+}
+
+/// Merges a shard that n2 leads into one that n1 leads. Returns the longest time without a write to the right one.
+async fn kill_during_merge(cluster: &mut Cluster, is_reached: IsReached, killed: NodeId) -> Duration {
+    let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+    let [left, right] = ["a", "m"].map(|key| leader_of(cluster, key).1.reader().descriptor().id);
+    for (shard, node) in [left, right].into_iter().zip(NODES) {
+        admin.transfer_leader(GroupId::Shard(shard), Some(node), None).await.unwrap();
+    }
+    for (name, value) in [("merge_bytes", "0"), ("leader_rest", "1h")] {
+        let setting = Arrangement::SetSetting { name: name.to_owned(), value: Some(value.to_owned()) };
+        admin.arrange(setting, None).await.unwrap();
+    }
+    sleep(DRAIN_MAX).await;
+    let (_writing, answered) = write_constantly(&kv, &["m"]);
+    admin.arrange(Arrangement::MergeShard { shard: left }, None).await.unwrap();
+    admin.arrange(Arrangement::SetPaused(false), None).await.unwrap();
+    wait(PATIENCE, || is_reached(cluster)).await;
+    kill(cluster, killed);
+    sleep(2 * FROZEN_MAX).await;
+    let answered = [&answered.lock().unwrap()[..], &[Instant::now()]].concat();
+    answered.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap()
+}
+
+#[test]
+fn a_drained_node_soon_leads_no_shard() {
+    simulated(async |cluster| {
+        let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+        let _writing = write_constantly(&kv, &KEYS);
+        admin.arrange(Arrangement::SetPaused(false), None).await.unwrap();
+        for _ in NODES {
+            let (node, began) = (leader_of(cluster, "a").0, Instant::now());
+            let set_duty = |duty| admin.arrange(Arrangement::SetDuty { node, duty }, None);
+            set_duty(Duty::Drain).await.unwrap();
+            let led_elsewhere = || {
+                let others = cluster.open().into_iter().filter(|(other, _)| *other != node);
+                others.flat_map(|(_, opened)| opened.registry.shards()).filter(Replica::leads).count()
+            };
+            wait(DRAIN_MAX.saturating_sub(began.elapsed()), || led_elsewhere() >= KEYS.len()).await;
+            set_duty(Duty::Serve).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn all_nodes_soon_refuse_a_deleted_user() {
+    simulated(async |cluster| {
+        let (_, admin) = clients(cluster, &three_shards(cluster).await);
+        let hash = TokenHash::of("secret");
+        let user = AccessUser {
+            name: "orders".parse().unwrap(),
+            roles: Vec::new(),
+            tokens: vec![AccessToken { hash, expires_ms: None }],
+            certificates: Vec::new(),
+            password: None,
+            change: 0,
+        };
+        let accepting = || {
+            let nodes = cluster.open().into_iter();
+            nodes.filter(|(_, node)| node.access.subject(&Credentials::Token(hash)).is_ok()).count()
+        };
+        let change = |change| admin.arrange(Arrangement::ChangeAccess(change), None);
+        change(AccessChange::PutUser(user.clone())).await.unwrap();
+        wait(PATIENCE, || accepting() == NODES.len()).await;
+        change(AccessChange::DeleteUser(user.name)).await.unwrap();
+        wait(DELETION_MAX, || accepting() == 0).await;
+    });
+}
+
+fn clients(cluster: &Cluster, clock: &Clock) -> (Kv, Admin) {
+    let sender = || client(&NODES, cluster, clock);
+    (Kv::new(sender()), Admin::new(sender()))
+}
+
+/// Writes these keys together, again and again. Returns the task and the times of its responses.
+fn write_constantly(kv: &Kv, keys: &'static [&'static str]) -> (JoinSet<()>, Arc<Mutex<Vec<Instant>>>) {
+    let (mut task, answered) = (JoinSet::new(), Arc::new(Mutex::new(vec![Instant::now()])));
+    let (kv, times) = (kv.clone(), Arc::clone(&answered));
+    task.spawn(async move {
+        loop {
+            put(&kv, keys).await;
+            times.lock().unwrap().push(Instant::now());
+            sleep(Duration::from_millis(10)).await;
+        }
+    });
+    (task, answered)
+}
+
+async fn put(kv: &Kv, keys: &[&'static str]) {
+    let puts = keys.iter().map(|key| Operation::Put { key: (*key).into(), value: "1".into() });
+    let written = kv.write(Vec::new(), puts.collect(), WriteOptions::default()).await.unwrap();
+    assert!(matches!(written.outcome, Outcome::Done { .. }), "{written:?}");
+}
+
+async fn wait(limit: Duration, holds: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < limit, "the condition does not hold after {limit:?}");
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+fn kill(cluster: &mut Cluster, node: NodeId) {
+    cluster.crash(&[node], Crash::Kill { kept: u64::MAX }, None, PATIENCE);
+    assert_eq!(cluster.collect_ended().nodes, [node]);
+}
+
+fn replicas_of(cluster: &Cluster, key: &'static str) -> Vec<Replica> {
+    cluster.open().into_iter().filter_map(|(_, node)| node.registry.shard_of(key.as_bytes()).ok()).collect()
+}
+
+fn has_role(cluster: &Cluster, key: &'static str, is_wanted: fn(MergeRole) -> bool) -> bool {
+    replicas_of(cluster, key).iter().any(|replica| is_wanted(replica.reader().row().merge.role))
+}
+
+fn has_absorbed(replica: &Replica) -> bool {
+    !replica.reader().row().merge.absorbed.is_empty()
+}

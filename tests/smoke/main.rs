@@ -1,0 +1,21 @@
+//! One short test of each main feature with real processes, and six seeds of the simulation.
+//!
+//! These tests need no root, and their time limits only detect a hang. The program `processes` has the thorough ones.
+
+#![allow(clippy::unwrap_used)]
+
+#[path = "../support/mod.rs"]
+mod support;
+#[path = "../simulation/mod.rs"]
+#[allow(dead_code, unreachable_pub)]
+mod simulation;
+
+mod commands;
+mod failures;
+mod interfaces;
+mod seeds;
+
+/// Runs a command that must succeed, with a time limit for a busy machine. Returns its output.
+async fn run(endpoints: &str, words: &str) -> String {
+    support::run(endpoints, &format!("{words} --timeout {}s", support::READY.as_secs())).await
+}
