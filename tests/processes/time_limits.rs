@@ -8,12 +8,12 @@ use quorate::client::{Admin, Kv};
 use quorate::env::clock::Clock;
 use quorate::node::replicas::replica::Replica;
 use quorate::shard::row::MergeRole;
+use quorate::types::NodeId;
 use quorate::types::access::{AccessChange, AccessToken, AccessUser, TokenHash};
 use quorate::types::caller::Credentials;
 use quorate::types::node::Duty;
 use quorate::types::overview::Arrangement;
 use quorate::types::request::Operation;
-use quorate::types::{GroupId, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -45,8 +45,7 @@ fn the_keys_of_a_killed_coordinator_are_soon_free() {
             let (kv, admin) = clients(cluster, &three_shards(cluster).await);
             // The leader of the first key is the coordinator.
             for (key, node) in KEYS.into_iter().zip(NODES) {
-                let shard = GroupId::Shard(leader_of(cluster, key).1.reader().descriptor().id);
-                admin.transfer_leader(shard, Some(node), None).await.unwrap();
+                let_lead(cluster, &admin, key, node).await;
             }
             slow_down(cluster, 4);
             let _writing = write_constantly(&kv, &KEYS);
@@ -82,9 +81,9 @@ fn a_node_failure_during_a_merge_blocks_the_right_shard_only_briefly() {
 /// Merges a shard that n2 leads into one that n1 leads. Returns the longest time without a write to the right one.
 async fn kill_during_merge(cluster: &mut Cluster, is_reached: IsReached, killed: NodeId) -> Duration {
     let (kv, admin) = clients(cluster, &three_shards(cluster).await);
-    let [left, right] = ["a", "m"].map(|key| leader_of(cluster, key).1.reader().descriptor().id);
-    for (shard, node) in [left, right].into_iter().zip(NODES) {
-        admin.transfer_leader(GroupId::Shard(shard), Some(node), None).await.unwrap();
+    let left = leader_of(cluster, "a").1.reader().descriptor().id;
+    for (key, node) in ["a", "m"].into_iter().zip(NODES) {
+        let_lead(cluster, &admin, key, node).await;
     }
     for (name, value) in [("merge_bytes", "0"), ("leader_rest", "1h")] {
         let setting = Arrangement::SetSetting { name: name.to_owned(), value: Some(value.to_owned()) };
@@ -149,6 +148,16 @@ fn all_nodes_soon_refuse_a_deleted_user() {
 fn clients(cluster: &Cluster, clock: &Clock) -> (Kv, Admin) {
     let sender = || client(&NODES, cluster, clock);
     (Kv::new(sender()), Admin::new(sender()))
+}
+
+/// Makes a node the leader of the shard of a key.
+async fn let_lead(cluster: &Cluster, admin: &Admin, key: &'static str, node: NodeId) {
+    let (leader, replica) = leader_of(cluster, key);
+    if leader != node {
+        admin.transfer_leader(replica.group().id(), Some(node), None).await.unwrap();
+        sleep(FAILOVER_MAX).await;
+    }
+    assert_eq!(leader_of(cluster, key).0, node);
 }
 
 /// Writes these keys together, again and again. Returns the task and the times of its responses.
