@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use crate::env::clock::Clock;
 use crate::env::tasks::TaskResult;
-use crate::hlc::OBSERVE_AHEAD_MS_MAX;
+use crate::hlc::{Now, OBSERVE_AHEAD_MS_MAX};
 use crate::node::cluster::members::Nodes;
 use crate::types::NodeId;
 use crate::wire::request::{Call, Channel, InternalRequest};
@@ -61,6 +61,11 @@ impl ClusterClock {
     pub fn wall_ms(&self) -> u64 {
         let own_ms = self.unchecked_ms();
         self.correction(own_ms).unwrap_or(own_ms)
+    }
+
+    /// The time for a hybrid logical clock.
+    pub fn now(&self) -> Now {
+        Now { wall_ms: self.wall_ms(), uptime_ms: self.uptime_ms() }
     }
 
     /// The time on the clock of this machine, which may be wrong.

@@ -246,8 +246,8 @@ impl Proposer {
         }
     }
 
-    fn now_ms(&mut self) -> u64 {
-        self.hlc.now_ms(self.clock.wall_ms())
+    fn now_ms(&self) -> u64 {
+        self.hlc.now_ms(self.clock.now())
     }
 
     fn has_capacity(&self) -> bool {
@@ -301,9 +301,9 @@ impl Proposer {
     }
 
     fn start_leading(&mut self, term: u64) {
-        let (row, wall) = (self.reader.row(), self.clock.wall_ms());
-        self.hlc.adopt(row.last_timestamp, wall);
-        self.hlc.adopt(row.ceiling, wall);
+        let (row, now) = (self.reader.row(), self.clock.now());
+        self.hlc.adopt(row.last_timestamp, now);
+        self.hlc.adopt(row.ceiling, now);
         self.role = Role::Leading { term };
     }
 
@@ -500,9 +500,9 @@ impl Proposer {
         let Role::Leading { term } = self.role else {
             return ready(Err(self.not_leader())).boxed();
         };
-        self.hlc.adopt(body.above(), self.clock.wall_ms());
+        self.hlc.adopt(body.above(), self.clock.now());
         let header = Header {
-            timestamp: self.hlc.reserve(body.timestamps(), self.clock.wall_ms()),
+            timestamp: self.hlc.reserve(body.timestamps(), self.clock.now()),
             ceiling: Timestamp::ZERO,
             epoch: planned,
         };
@@ -534,14 +534,14 @@ impl Proposer {
     }
 
     fn encode(&mut self, batch: Vec<PendingWrite>, epoch: Epoch) -> (Vec<Caller>, Bytes) {
-        let wall = self.clock.wall_ms();
+        let now = self.clock.now();
         let newest = batch.iter().map(|pending| pending.write.id.wall_ms()).max().unwrap_or(0);
         // No id is ahead of the clock, see `receive`. So the timestamp is above the time in all ids.
-        if newest >= self.hlc.now_ms(wall) {
-            self.hlc.adopt(Timestamp::from_wall(newest), wall);
+        if newest >= self.hlc.now_ms(now) {
+            self.hlc.adopt(Timestamp::from_wall(newest), now);
         }
         let header = Header {
-            timestamp: self.hlc.reserve(batch.len() as u64, wall),
+            timestamp: self.hlc.reserve(batch.len() as u64, now),
             // No timestamps are closed yet, so a new leader need not run ahead of its clock.
             ceiling: Timestamp::ZERO,
             epoch,
