@@ -34,6 +34,8 @@ const INTERVAL: Duration = Duration::from_secs(3);
 const IDENTIFY_MAX: Duration = Duration::from_millis(1_500);
 /// How long a node may take to answer an introduction. It may have to call the old address first.
 const INTRODUCTION_MAX: Duration = Duration::from_secs(4);
+/// After this time, every running node that knows an address has introduced itself there, even if it waits for silent nodes.
+pub(in crate::node) const ALL_INTRODUCED: Duration = Duration::from_secs(5);
 
 /// Why this process must not run as the node: its data directory is a copy, or the node was removed. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -4,6 +4,9 @@
 //! that joined later. A node's own introduction takes precedence over the member list from placement, which
 //! may still have the node's old address.
 //!
+//! **An introduction makes its sender a known member.** All nodes that this one knew may have been replaced while it was
+//! down. And a recovery must ask every node that runs, or it would revive a group that has a majority elsewhere.
+//!
 //! **What all nodes support** is saved too ([`Members::all_support`]). A node of an earlier release stops a replica that
 //! meets a command which it does not know. So a leader proposes a new kind of command only if every node has reported the
 //! feature level of the command. Afterwards, nodes with a lower level cannot join. The level never falls, because a command
@@ -92,6 +95,7 @@ impl Members {
         };
         members.update_all(initial);
         members.update_all(earlier);
+        members.update_all(members.introduced().into_iter().map(|known| known.member).collect());
         Ok(members)
     }
 
@@ -184,8 +188,7 @@ impl Members {
                 return Ok(false);
             }
             known.introduced.insert(id, now);
-            let is_member = known.members.get(&id).is_some_and(|it| !it.is_removed());
-            is_member && self.update(&mut known, member)
+            self.update(&mut known, member)
         };
         if has_changed {
             self.saved_list.write(|| self.with_removed()).await?;
@@ -335,6 +338,18 @@ mod tests {
         let (again, _) = open(dir.path(), vec![member(1, "old:1")]);
         assert_eq!(again.list()[0], member(1, "new:1"));
         assert_eq!(again.introduction_of(NodeId(1)), Some(introduced("new:1", 5)));
+    }
+
+    #[tokio::test]
+    async fn an_introduction_adds_an_unknown_node_but_not_a_removed_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let (members, _) = open(dir.path(), vec![Member::removed(NodeId(1), Incarnation([1; 16]))]);
+        for id in [1, 4] {
+            let introduced = Introduced { member: member(id, "there:1"), start: StartId(5) };
+            assert!(members.introduce(None, introduced).await.unwrap());
+        }
+        assert_eq!(members.list(), [member(4, "there:1"), member(9, "own:1")]);
+        assert_eq!(open(dir.path(), Vec::new()).0.list(), members.list());
     }
 
     #[test]

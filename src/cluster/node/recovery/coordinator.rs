@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::info;
 
 use crate::env::rng::Randomness;
 use crate::error::{Error, Result};
+use crate::node::cluster::introductions::ALL_INTRODUCED;
 use crate::node::placement::client::PlacementClient;
 use crate::node::recovery::plan::Plan;
 use crate::node::recovery::surveys::Surveys;
@@ -86,6 +87,8 @@ impl Coordinator<'_> {
 
     /// Surveys all members that any survivor knows. Those that do not answer are left out.
     async fn survey_members(&self) -> Result<Surveys> {
+        // Nodes that have joined while this one was down are known only from their introductions.
+        sleep_until(self.here.started + ALL_INTRODUCED).await;
         let parts = &self.here.parts;
         let mut surveys = Surveys(BTreeMap::from([(parts.own.id, self.here.survey(Vec::new()).await?)]));
         let mut asked = BTreeSet::from([parts.own.id]);

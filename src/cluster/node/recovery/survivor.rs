@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -69,6 +70,7 @@ enum Job {
 pub struct SurvivorHandle {
     jobs: mpsc::Sender<Job>,
     pub(super) parts: Arc<SurvivorParts>,
+    pub(super) started: Instant,
 }
 
 impl SurvivorHandle {
@@ -120,7 +122,8 @@ impl Survivor {
     pub fn new(parts: SurvivorParts, files: Arc<dyn Files>, directory: &Path) -> (SurvivorHandle, Survivor) {
         let (sender, jobs) = mpsc::channel(WAITING_MAX);
         let (parts, saved_fence) = (Arc::new(parts), Arc::new(SavedList::new(files, directory, FILE)));
-        (SurvivorHandle { jobs: sender, parts: Arc::clone(&parts) }, Survivor { parts, saved_fence, jobs })
+        let handle = SurvivorHandle { jobs: sender, parts: Arc::clone(&parts), started: Instant::now() };
+        (handle, Survivor { parts, saved_fence, jobs })
     }
 
     /// Runs until `stop`, which interrupts a step as a crash does.
