@@ -89,3 +89,23 @@ async fn emptied_listed_nodes_form_no_cluster_beside_a_node_that_may_have_one() 
         assert_eq!(rig.processes.log(node).matches("cluster formed").count(), 1);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_listed_node_joins_the_cluster_that_calls_it_after_it_was_emptied() {
+    let mut rig = Rig::start_nodes(1, &["--auto-join"]).await;
+    let list = format!("n1={}", rig.processes.node_address(0));
+    for _ in 0..2 {
+        let added = rig.add(TOKEN);
+        rig.processes.set_arguments(added, &["--initial-cluster", &list]);
+    }
+    rig.processes.start_all().unwrap();
+    // The new nodes are ready only when the first one may stop.
+    let cluster = rig.ready(&[0, 1, 2]).await[0].cluster;
+    run(&rig.endpoints(), "put greeting hello").await;
+
+    rig.processes.kill(0).unwrap();
+    rig.processes.wipe(0).unwrap();
+    rig.processes.start(0).unwrap();
+    assert_eq!(rig.ready(&[0]).await[0].cluster, cluster);
+    assert_eq!(run(&rig.processes.client_address(0), "get greeting").await.trim_end(), "hello");
+}

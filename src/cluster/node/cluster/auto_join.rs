@@ -2,6 +2,7 @@
 //!
 //! A listed node takes part in forming a cluster only after every address of `--join` has answered without one. A silent
 //! address may belong to a node that has the data, and an empty cluster beside it would report that keys do not exist.
+//! Without `--join`, it first listens for a while: the members of a cluster call the address of a node that has lost its disk.
 //!
 //! A node may join although it has confirmed a list, unless that list has formed the cluster: it has never voted under an id
 //! of that list.
@@ -12,11 +13,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::info;
+use tracing::{info, warn};
 
-use crate::node::cluster::formation_driver::{FormationDriver, FormationError, Setup};
+use crate::node::cluster::formation_driver::{FormationDriver, FormationError, FormationHandle, Setup};
 use crate::node::cluster::identity::DataDirectory;
 use crate::node::cluster::initial_nodes::{Formed, InitialNodeList};
+use crate::node::cluster::introductions::ALL_INTRODUCED;
 use crate::node::cluster::joining;
 use crate::node::cluster::joining::JoinError;
 use crate::types::ClusterId;
@@ -57,7 +59,7 @@ enum Found {
 /// The results of one search, by address.
 #[derive(Debug)]
 struct Search {
-    /// Of the other nodes in `--initial-cluster`.
+    /// Of the other nodes in `--initial-cluster`, and of a member that has called this node.
     listed: Vec<(String, Found)>,
     /// Of all addresses of the names in `--join`.
     others: Vec<(String, Found)>,
@@ -81,11 +83,15 @@ pub async fn run(
     channel: &Arc<dyn Channel>,
 ) -> Result<(Formed, DataDirectory, Vec<Member>), AutoJoinError> {
     let mut next_report = Instant::now();
+    if setup.join.is_empty() && setup.is_listed() && driver.directory().formed().is_none() {
+        listen(&driver.handle()).await;
+    }
     loop {
         if let Some(formed) = driver.directory().formed() {
             return Ok((formed, driver.into_directory(), Vec::new()));
         }
-        let search = search(setup, &setup.question(driver.directory().incarnation()), channel).await;
+        let question = setup.question(driver.directory().incarnation());
+        let search = search(setup, driver.handle().caller(), &question, channel).await;
         let confirmed: Vec<ClusterId> =
             driver.directory().record().confirmed.iter().map(InitialNodeList::id).collect();
         match decide(&search, setup.is_listed(), &confirmed) {
@@ -102,6 +108,18 @@ pub async fn run(
             }
             Decision::Wait(_) => {}
         }
+        sleep(SEARCH_PAUSE).await;
+    }
+}
+
+/// Returns when a member of a cluster has called, or every running one would have.
+async fn listen(handle: &FormationHandle) {
+    warn!(
+        "--auto-join without --join: with an empty disk, this node forms a second cluster if no node of the first one \
+         is running; add --join with the addresses of all nodes"
+    );
+    let until = Instant::now() + ALL_INTRODUCED;
+    while handle.caller().is_none() && Instant::now() < until {
         sleep(SEARCH_PAUSE).await;
     }
 }
@@ -145,9 +163,15 @@ async fn join(
     Ok((formed, directory, members))
 }
 
-async fn search(setup: &Setup, question: &FormRequest, channel: &Arc<dyn Channel>) -> Search {
+async fn search(
+    setup: &Setup,
+    caller: Option<String>,
+    question: &FormRequest,
+    channel: &Arc<dyn Channel>,
+) -> Search {
     let listed = setup.initial_cluster.iter().filter(|entry| entry.name != setup.name);
-    let listed = listed.map(|entry| ask(entry.address.clone(), question, channel));
+    let listed = listed.map(|entry| entry.address.clone()).chain(caller);
+    let listed = listed.map(|address| ask(address, question, channel));
     let others = setup.join.iter().map(|name| ask_all_addresses(name, question, channel));
     let (listed, others) = tokio::join!(join_all(listed), join_all(others));
     Search { listed, others: others.concat() }

@@ -110,6 +110,10 @@ struct Shared {
     /// Notified when a request may have changed the state.
     changed: Notify,
     introductions: OnceLock<Introductions>,
+    /// The token in this node's options.
+    token: String,
+    /// The address of the last member of a cluster with that token that has introduced itself.
+    caller: Mutex<Option<String>>,
 }
 
 #[derive(Debug)]
@@ -128,6 +132,9 @@ impl FormationHandle {
             FormationState::Unlisted(own) => FormResponse::Forming(own.clone()),
             FormationState::Formed(response) => response.clone(),
         };
+        if request.introduction.is_some() && request.token == self.shared.token {
+            *self.shared.caller.locked() = Some(request.from.node_address.clone());
+        }
         self.shared.changed.notify_one();
         if let (FormResponse::Formed { welcome, .. }, Some(introductions)) =
             (&mut response, self.shared.introductions.get())
@@ -148,6 +155,11 @@ impl FormationHandle {
             return Error::unavailable(formation.name(), reason);
         }
         starting()
+    }
+
+    /// The address of a node that has a cluster with this node's token, and takes this address for that of a member.
+    pub(super) fn caller(&self) -> Option<String> {
+        self.shared.caller.locked().clone()
     }
 
     /// From now on answers as a member of this cluster, which the data directory has recorded.
@@ -179,6 +191,7 @@ pub fn prepare(
     directory: DataDirectory,
     channel: Arc<dyn Channel>,
 ) -> Result<(FormationHandle, FormationDriver), FormationError> {
+    let token = setup.token.clone();
     let state = match directory.formed() {
         Some(formed) => {
             warn_about_other_token(&setup, &formed);
@@ -193,8 +206,13 @@ pub fn prepare(
             directory.record().clone(),
         )?)),
     };
-    let shared =
-        Arc::new(Shared { state: Mutex::new(state), changed: Notify::new(), introductions: OnceLock::new() });
+    let shared = Arc::new(Shared {
+        state: Mutex::new(state),
+        changed: Notify::new(),
+        introductions: OnceLock::new(),
+        token,
+        caller: Mutex::default(),
+    });
     let handle = FormationHandle { shared: Arc::clone(&shared) };
     let driver = FormationDriver { shared, directory, channel, report: WaitLog::default() };
     Ok((handle, driver))
