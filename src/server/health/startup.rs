@@ -8,6 +8,8 @@
 //!   have yet, because it has missed a split.
 //! - **No group has a replica on a member that this node replaces.** It is not enough that the new replica is a voter: with
 //!   the lost one, the group has four voters and needs all three others.
+//! - **No group lacks a voter here that it needs to survive the loss of a node**, as after a recovery. This applies only while
+//!   placement is adding voters: it may be paused, or a rule may exclude this node.
 //!
 //! Groups without a majority are not waited for: they cannot change, and the node serves the other shards. Learners are not
 //! waited for, since no majority needs them. The rules apply only until the node is first ready, so a replica that falls
@@ -19,10 +21,13 @@ use std::fmt;
 use crate::health::readiness::has_majority;
 use crate::machine::Membership;
 use crate::types::overview::ShardOverview;
+use crate::types::rule::Rule;
 use crate::types::{GroupId, NodeId, ReplicaId};
 
 /// Number of groups that a message names.
 const NAMED_MAX: usize = 5;
+/// Voters with which a group survives the loss of one.
+const SAFE_VOTERS: usize = 3;
 
 /// A reason why a node is not ready for the first time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,6 +38,8 @@ pub enum Wait {
     Replacement { groups: BTreeSet<GroupId>, is_paused: bool },
     /// This node replaces a member, and placement does not say which replicas that member has.
     Placement { reason: String },
+    /// These groups do not survive the loss of a node, and placement is adding voters to them.
+    Growth(BTreeSet<GroupId>),
 }
 
 impl fmt::Display for Wait {
@@ -50,6 +57,12 @@ impl fmt::Display for Wait {
                 write!(f, "{REPLACES}; waiting for the repair of {}; {advice}", named(groups))
             }
             Wait::Placement { reason } => write!(f, "{REPLACES}; waiting for placement: {reason}"),
+            Wait::Growth(groups) => write!(
+                f,
+                "waiting for further replicas of {}, without which no node may stop; `quorate operator list` shows the \
+                 progress",
+                named(groups)
+            ),
         }
     }
 }
@@ -98,6 +111,14 @@ impl Startup {
         KnownGroup { id: group.shard.id.group(), membership, may_be_outdated }
     }
 
+    /// Whether a group has a majority, too few voters to survive the loss of one, and none on this node.
+    pub fn is_needed_by(&self, group: &KnownGroup, rule: &Rule) -> bool {
+        let Membership { voters, nodes } = &group.membership;
+        let is_here = voters.iter().flatten().any(|voter| nodes.get(voter) == Some(&self.node));
+        let is_small = voters.iter().any(|voters| voters.len() < rule.replicas.min(SAFE_VOTERS));
+        is_small && !is_here && has_majority(&group.membership, &self.answering)
+    }
+
     /// What the node waits for. A group may be listed twice: as its replica here knows it, and as placement does.
     pub fn waits(&self, groups: &[KnownGroup], is_paused: bool) -> Vec<Wait> {
         let those = |is_meant: fn(&Startup, &KnownGroup) -> bool| {
@@ -127,7 +148,12 @@ mod tests {
     use crate::types::ShardId;
 
     /// Replica `r` is on node `r`. Node 4 has started, and replaces node 3.
-    fn waits(voters: &[u64], learners: &[u64], answering: &[u64], caught_up: &[u64]) -> &'static str {
+    fn started(
+        voters: &[u64],
+        learners: &[u64],
+        answering: &[u64],
+        caught_up: &[u64],
+    ) -> (Startup, KnownGroup) {
         let membership = Membership {
             voters: vec![voters.iter().copied().map(ReplicaId).collect()],
             nodes: voters.iter().chain(learners).map(|id| (ReplicaId(*id), NodeId(*id))).collect(),
@@ -138,7 +164,11 @@ mod tests {
             answering: answering.iter().copied().map(NodeId).collect(),
             caught_up: caught_up.iter().copied().map(ReplicaId).collect(),
         };
-        let group = KnownGroup { id: ShardId(1).group(), membership, may_be_outdated: false };
+        (startup, KnownGroup { id: ShardId(1).group(), membership, may_be_outdated: false })
+    }
+
+    fn waits(voters: &[u64], learners: &[u64], answering: &[u64], caught_up: &[u64]) -> &'static str {
+        let (startup, group) = started(voters, learners, answering, caught_up);
         match startup.waits(&[group], false)[..] {
             [] => "nothing",
             [Wait::CatchUp(_)] => "catch up",
@@ -162,6 +192,20 @@ mod tests {
         assert_eq!(waits(&[1, 2, 3, 4], &[], &[1, 2, 4], &[4]), "repair");
         assert_eq!(waits(&[1, 2, 4], &[], &[1, 2, 4], &[4]), "nothing");
         assert_eq!(waits(&[1, 2, 3], &[], &[1, 4], &[]), "nothing", "there is no majority");
+    }
+
+    #[test]
+    fn a_group_needs_the_node_until_it_survives_the_loss_of_a_voter() {
+        let is_needed = |voters: &[u64], learners: &[u64], replicas| {
+            let (startup, group) = started(voters, learners, &[1, 2, 4, 5], &[]);
+            startup.is_needed_by(&group, &Rule { replicas, ..Rule::default() })
+        };
+        assert!(is_needed(&[1], &[], 3));
+        assert!(is_needed(&[1, 2], &[4], 3));
+        assert!(!is_needed(&[1, 4], &[], 3), "it has a voter here");
+        assert!(!is_needed(&[1, 2, 5], &[], 5));
+        assert!(!is_needed(&[1], &[], 1), "the rule wants no more");
+        assert!(!is_needed(&[3], &[], 3), "there is no majority");
     }
 
     #[test]
