@@ -6531,6 +6531,12 @@ pub struct SurveyNodeResponse {
     /// The node's replicas and what it knows about the cluster, encoded like a stored value.
     #[prost(bytes = "bytes", tag = "1")]
     pub survey: ::prost::bytes::Bytes,
+    /// The highest bounds epoch in the node's routes and in its replica of placement; 0 from earlier releases.
+    #[prost(uint64, tag = "2")]
+    pub highest_bounds: u64,
+    /// The highest timestamp of the node's replicas; 0 from earlier releases.
+    #[prost(uint64, tag = "3")]
+    pub highest_timestamp: u64,
 }
 /// A step of a recovery.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6538,6 +6544,9 @@ pub struct RecoverNodeRequest {
     /// The step, encoded like a stored value.
     #[prost(bytes = "bytes", tag = "1")]
     pub step: ::prost::bytes::Bytes,
+    /// The shards that the step creates begin above this timestamp.
+    #[prost(uint64, tag = "2")]
+    pub above: u64,
 }
 /// The response to RecoverNodeRequest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6551,6 +6560,9 @@ pub struct ReadClockResponse {
     /// Milliseconds since 1970.
     #[prost(uint64, tag = "1")]
     pub wall_ms: u64,
+    /// The time of most clocks as the node has measured it, in milliseconds since 1970; 0 if it has not.
+    #[prost(uint64, tag = "2")]
+    pub median_ms: u64,
 }
 /// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

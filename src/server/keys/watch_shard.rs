@@ -11,9 +11,10 @@ use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::host::Host;
 use crate::keys::scan_part;
+use crate::node::recovery::recoveries;
 use crate::node::replicas::replica::Replica;
 use crate::types::read::{WatchShard, WatchedShard};
-use crate::types::{Key, Timestamp};
+use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::{KeyRequest, RaiseTimestamp};
 
 /// Reads the versions from the replica here, which may follow another leader.
@@ -32,6 +33,7 @@ pub(crate) async fn watch(
     let next = match wanted.after {
         None => replica.begin_watch(&range).await?,
         Some(after) => {
+            check_not_lost(replica, &range, after).await?;
             let next = replica.watch(&range, after, wait).await?;
             let is_recent = !next.versions.is_empty() || next.up_to >= replica.time_ago(wanted.age_max);
             // Others that ask for the same soon do not need another entry.
@@ -48,6 +50,23 @@ pub(crate) async fn watch(
         }
     };
     Ok(WatchedShard { versions: next.versions, up_to: next.up_to, end })
+}
+
+/// A watch continues at a timestamp that a shard with these keys has reached. If the shard is not there, a recovery has lost
+/// the versions up to it, and the survivor's clock is behind.
+async fn check_not_lost(replica: &Replica, range: &KeyRange, after: Timestamp) -> Result<()> {
+    let is_ahead = || {
+        let row = replica.reader().row();
+        recoveries(row.descriptor.epoch) > 0 && after > row.last_timestamp.max(row.ceiling)
+    };
+    // The highest timestamp only asks where the shard ends.
+    if after == Timestamp::MAX || !is_ahead() {
+        return Ok(());
+    }
+    // This replica may be behind its leader.
+    replica.begin_watch(range).await?;
+    let reason = format!("a recovery has lost changes up to {}; begin with the current keys", after.0);
+    if is_ahead() { Err(Error::invalid("after", reason)) } else { Ok(()) }
 }
 
 /// Makes sure that the shard will have no further version at or below a timestamp.

@@ -219,6 +219,7 @@ impl Assembly {
             replica_manager: stores.replica_manager.clone(),
             members: Arc::clone(&members),
             keyspaces: Arc::clone(&keyspaces),
+            router: Arc::clone(&router),
             access: Arc::clone(&access),
             standby: Arc::clone(&standby),
             clock: stores.clock.clone(),

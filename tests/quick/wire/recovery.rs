@@ -18,7 +18,7 @@ fn of_administrators() -> Vec<Request> {
 fn of_nodes() -> Vec<Request> {
     let step = RecoveryStep::Change(
         RecoveryRun { number: 1, random: 2 },
-        ReplicaChange::Discard(vec![ReplicaId(3)]),
+        ReplicaChange::Shards(Vec::new(), Vec::new(), Timestamp(3)),
     );
     let requests =
         [InternalRequest::SurveyNode(vec![NodeId(2)]), InternalRequest::RecoverNode(Box::new(step))];
@@ -44,5 +44,11 @@ pub(super) fn report(request: RecoveryRequest) -> Box<RecoveryReport> {
 }
 
 pub(super) fn survey(answering: Vec<NodeId>) -> Box<NodeSurvey> {
-    Box::new(NodeSurvey { answering, removed: vec![ReplicaId(4)], ..NodeSurvey::default() })
+    Box::new(NodeSurvey {
+        answering,
+        removed: vec![ReplicaId(4)],
+        highest_bounds: 5,
+        highest_timestamp: Timestamp(6),
+        ..NodeSurvey::default()
+    })
 }

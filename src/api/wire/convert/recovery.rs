@@ -11,7 +11,7 @@ use crate::types::{ClusterId, NodeId, ShardId, Timestamp};
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{at_most, cluster_bytes, cluster_of, range_of, range_out, required};
 use crate::wire::proto::v1;
-use crate::wire::request::{NodeSurvey, RecoveryStep};
+use crate::wire::request::{NodeSurvey, RecoveryStep, ReplicaChange};
 
 const FORMAT: u8 = 1;
 /// Nodes that one request can name.
@@ -82,19 +82,31 @@ pub fn probed_of(request: v1::SurveyNodeRequest) -> Result<Vec<NodeId>> {
 }
 
 pub fn survey_out(survey: &NodeSurvey) -> v1::SurveyNodeResponse {
-    v1::SurveyNodeResponse { survey: encoded(survey) }
+    v1::SurveyNodeResponse {
+        survey: encoded(survey),
+        highest_bounds: survey.highest_bounds,
+        highest_timestamp: survey.highest_timestamp.0,
+    }
 }
 
 pub fn survey_of(response: v1::SurveyNodeResponse) -> Result<NodeSurvey> {
-    decoded("survey", &response.survey)
+    let (highest_bounds, highest_timestamp) =
+        (response.highest_bounds, Timestamp(response.highest_timestamp));
+    Ok(NodeSurvey { highest_bounds, highest_timestamp, ..decoded("survey", &response.survey)? })
 }
 
 pub fn step_out(step: &RecoveryStep) -> v1::RecoverNodeRequest {
-    v1::RecoverNodeRequest { step: encoded(step) }
+    let above =
+        if let RecoveryStep::Change(_, ReplicaChange::Shards(_, _, above)) = step { above.0 } else { 0 };
+    v1::RecoverNodeRequest { step: encoded(step), above }
 }
 
 pub fn step_of(request: v1::RecoverNodeRequest) -> Result<RecoveryStep> {
-    decoded("step", &request.step)
+    let mut step = decoded("step", &request.step)?;
+    if let RecoveryStep::Change(_, ReplicaChange::Shards(_, _, above)) = &mut step {
+        *above = Timestamp(request.above);
+    }
+    Ok(step)
 }
 
 fn encoded(value: &impl Serialize) -> Bytes {

@@ -1,6 +1,7 @@
 //! Requests between the surviving nodes during a recovery, and their responses. Pure.
 //!
 //! They are sent in the encoding of stored values, so a change of these types needs a new format in `convert/recovery.rs`.
+//! Fields that this encoding skips are sent beside it, where nodes of earlier releases ignore them.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,12 @@ pub struct NodeSurvey {
     pub is_standby: bool,
     /// The last recovery that has begun on the node.
     pub fence: Option<Fence>,
+    /// The highest bounds epoch in the node's routes and in its replica of placement.
+    #[serde(skip)]
+    pub highest_bounds: u64,
+    /// The highest timestamp of its replicas.
+    #[serde(skip)]
+    pub highest_timestamp: Timestamp,
 }
 
 /// One replica on a surviving node.
@@ -85,8 +92,8 @@ pub enum RecoveryStep {
 pub enum ReplicaChange {
     /// Replaces the replica of placement by the only voter of a new group.
     Placement(Box<PlacementTakeover>),
-    /// Replaces replicas by new shards. The keyspaces are those for clients of etcd.
-    Shards(Vec<Takeover>, Vec<Keyspace>),
+    /// Replaces replicas by new shards. The keyspaces are those for clients of etcd. The shards begin above the timestamp.
+    Shards(Vec<Takeover>, Vec<Keyspace>, #[serde(skip)] Timestamp),
     /// Destroys replicas.
     Discard(Vec<ReplicaId>),
 }

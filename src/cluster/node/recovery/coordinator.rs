@@ -217,8 +217,9 @@ impl Coordinator<'_> {
         all: &[Takeover],
     ) -> Result<()> {
         for some in all.chunks(TAKEOVERS_MAX) {
-            self.change(confirmed, node, ReplicaChange::Shards(some.to_vec(), surveys.etcd_keyspaces()))
-                .await?;
+            let shards =
+                ReplicaChange::Shards(some.to_vec(), surveys.etcd_keyspaces(), surveys.highest_timestamp());
+            self.change(confirmed, node, shards).await?;
         }
         Ok(())
     }

@@ -35,4 +35,5 @@ mod coordinator;
 mod tests;
 
 pub use coordinator::Coordinator;
+pub use plan::recoveries;
 pub use survivor::{Survivor, SurvivorHandle, SurvivorParts};

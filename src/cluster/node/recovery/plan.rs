@@ -24,6 +24,11 @@ const BOUNDS_SKIPPED: u64 = 1_000_000;
 /// Keys of undecided writes that a report lists.
 const UNDECIDED_KEYS_MAX: usize = 100;
 
+/// The number of recoveries that a shard with this epoch has behind it, or that came before those. It never falls.
+pub fn recoveries(epoch: Epoch) -> u64 {
+    epoch.bounds / BOUNDS_SKIPPED
+}
+
 /// What is left to do for a recovery.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Plan {
@@ -56,12 +61,11 @@ impl Plan {
         stranded.sort_by_key(|it| {
             Reverse((it.is_usable, it.shard.epoch.bounds, it.last, Reverse(it.replica.node)))
         });
-        let highest_bounds = surveys.replicas().map(|found| found.shard.epoch.bounds).max().unwrap_or(0);
         let shards = intact.values().map(|found| found.shard.clone());
         let mut plan = Plan {
             intact: shards.filter(|shard| shard.id != ShardId::PLACEMENT).collect(),
             lost_ranges: vec![KeyRange::ALL],
-            bounds: highest_bounds.saturating_add(BOUNDS_SKIPPED),
+            bounds: surveys.highest_bounds().saturating_add(BOUNDS_SKIPPED),
             ..Plan::default()
         };
         for range in plan.intact.iter().map(|shard| shard.range.clone()).collect::<Vec<_>>() {

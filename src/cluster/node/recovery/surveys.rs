@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::error::{Error, Result};
-use crate::types::NodeId;
 use crate::types::keyspace::{Definition, Keyspace};
 use crate::types::node::Member;
 use crate::types::shard::{Replica, ShardDescriptor};
+use crate::types::{NodeId, Timestamp};
 use crate::wire::request::{Fence, NodeSurvey, PlacementTakeover, SurveyedReplica};
 
 /// The surveys by node. They were not made at one moment.
@@ -130,6 +130,18 @@ impl Surveys {
             access: access.cloned().unwrap_or_default(),
             highest_id: self.highest_id(),
         }
+    }
+
+    /// The highest bounds epoch that any survivor has seen.
+    pub(super) fn highest_bounds(&self) -> u64 {
+        let of_replicas = self.replicas().map(|found| found.shard.epoch.bounds);
+        of_replicas.chain(self.0.values().map(|survey| survey.highest_bounds)).max().unwrap_or(0)
+    }
+
+    /// The highest timestamp that any survivor has.
+    pub(super) fn highest_timestamp(&self) -> Timestamp {
+        let of_replicas = self.replicas().map(|found| found.complete_up_to);
+        of_replicas.chain(self.0.values().map(|survey| survey.highest_timestamp)).max().unwrap_or_default()
     }
 
     fn highest_id(&self) -> u64 {

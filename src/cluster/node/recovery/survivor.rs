@@ -26,6 +26,7 @@ use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::manager::ReplicaManagerHandle;
 use crate::node::replicas::registry::Registry;
 use crate::node::routing::keyspaces::Keyspaces;
+use crate::node::routing::router::Router;
 use crate::raft::Group;
 use crate::shard::ShardReader;
 use crate::types::node::Member;
@@ -54,6 +55,7 @@ pub struct SurvivorParts {
     pub replica_manager: ReplicaManagerHandle,
     pub members: Arc<Members>,
     pub keyspaces: Arc<Keyspaces>,
+    pub router: Arc<Router>,
     pub access: Arc<Access>,
     pub standby: Arc<StandbyMark>,
     pub clock: ClusterClock,
@@ -188,6 +190,7 @@ impl Survivor {
         // Before the replicas: if one was absorbed, the survey must show the shard that has its keys.
         let removed =
             wal.replicas().into_iter().filter(|known| known.removed).map(|known| known.id).collect();
+        let timestamps = registry.shards().into_iter().map(|replica| replica.reader().last_timestamp());
         Ok(NodeSurvey {
             removed,
             replicas: registry.groups().iter().filter_map(|group| self.replica(group)).collect(),
@@ -197,7 +200,19 @@ impl Survivor {
             access,
             is_standby: standby.is_set(),
             fence,
+            highest_bounds: self.highest_bounds(),
+            highest_timestamp: timestamps.max().unwrap_or_default(),
         })
+    }
+
+    /// Shards of which no replica is left may be known only from routes and from placement.
+    fn highest_bounds(&self) -> u64 {
+        let SurvivorParts { registry, router, .. } = &*self.parts;
+        let mut known = router.known();
+        if let Some(placement) = registry.placement() {
+            known.extend(placement.state().shards().cloned());
+        }
+        known.iter().map(|shard| shard.epoch.bounds).max().unwrap_or(0)
     }
 
     /// `None` if the replica has just ended.

@@ -163,3 +163,11 @@ fn exactly_the_silent_members_must_be_named() {
     let reached = surveys.check_silent(&[member(3), member(4)]).unwrap_err();
     assert!(reached.to_string().contains("n4 answers n2"), "{reached}");
 }
+
+#[test]
+fn new_shards_have_a_higher_epoch_than_lost_ones_that_only_a_route_names() {
+    let mut surveys = surveys(Vec::new());
+    surveys.0.get_mut(&NodeId(2)).unwrap().highest_bounds = 1_000_003;
+    let created = Plan::of(&surveys).unwrap().empty_shards(NodeId(1), &mut || 7);
+    assert_eq!(created[0].shards[0].epoch.bounds, 2_000_003);
+}

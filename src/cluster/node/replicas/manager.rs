@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::node::replicas::opener::{OpenError, Opener, ReadyReplica};
 use crate::raft::Group;
 use crate::types::keyspace::Keyspace;
-use crate::types::{GroupId, Position, ReplicaId, ShardId};
+use crate::types::{GroupId, Position, ReplicaId, ShardId, Timestamp};
 use crate::wire::request::{CreateReplica, Creation, PlacementTakeover, ReplicaChange, Takeover};
 
 /// Events of splits and merges that wait for the manager. Full: the replica that applies the split or merge
@@ -282,7 +282,7 @@ impl ReplicaManager {
     async fn recover(&mut self, change: ReplicaChange) -> Result<(), OpenError> {
         match change {
             ReplicaChange::Placement(planned) => self.take_over_placement(*planned).await,
-            ReplicaChange::Shards(planned, etcd) => self.take_over(planned, etcd).await,
+            ReplicaChange::Shards(planned, etcd, above) => self.take_over(planned, etcd, above).await,
             ReplicaChange::Discard(replicas) => {
                 for replica in replicas {
                     self.destroy(replica).await?;
@@ -306,7 +306,12 @@ impl ReplicaManager {
     }
 
     /// All takeovers share one flush of the engine.
-    async fn take_over(&mut self, all: Vec<Takeover>, etcd: Vec<Keyspace>) -> Result<(), OpenError> {
+    async fn take_over(
+        &mut self,
+        all: Vec<Takeover>,
+        etcd: Vec<Keyspace>,
+        above: Timestamp,
+    ) -> Result<(), OpenError> {
         let (mut sources, mut shards) = (Vec::new(), Vec::new());
         for planned in all {
             let (stores, checked) = (self.opener.stores.clone(), planned.clone());
@@ -319,9 +324,9 @@ impl ReplicaManager {
             }
             sources.extend(source);
             shards.extend(planned.shards.iter().map(|shard| (source, shard.clone())));
-            let (stores, etcd, wall_ms) =
-                (self.opener.stores.clone(), etcd.clone(), self.opener.clock.wall_ms());
-            offload(move || stores.take_over(planned, &etcd, wall_ms)).await?;
+            let (stores, etcd) = (self.opener.stores.clone(), etcd.clone());
+            let now = Timestamp::from_wall(self.opener.clock.wall_ms()).max(above.plus(1));
+            offload(move || stores.take_over(planned, &etcd, now)).await?;
         }
         self.opener.record_removals(&sources).await?;
         for (source, shard) in shards {

@@ -43,14 +43,13 @@ impl ReplicaStores {
         Ok(found.epoch.bounds == bounds && planned.shards.iter().all(|new| found.range.covers(&new.range)))
     }
 
-    /// Writes the rows of the new shards. `etcd` are the keyspaces for clients of etcd. Blocks.
+    /// Writes the rows of the new shards. `etcd` are the keyspaces for clients of etcd. The shards begin at `now` or later. Blocks.
     pub(super) fn take_over(
         &self,
         planned: Takeover,
         etcd: &[Keyspace],
-        wall_ms: u64,
+        now: Timestamp,
     ) -> Result<(), MachineError> {
-        let now = Timestamp::from_wall(wall_ms);
         let Some((source, bounds)) = planned.source else {
             return planned.shards.into_iter().try_for_each(|shard| self.create_empty(shard, etcd, now));
         };
