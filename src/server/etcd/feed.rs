@@ -184,14 +184,22 @@ impl Feed {
         loop {
             let next = self.head().unwrap_or(0) + 1;
             let lists = api.lists(next, i64::MAX, ReadKind::Follower).await?;
-            let Some(last) = lists.last().map(|revision| revision.number) else {
+            if lists.is_empty() {
                 return Ok(());
-            };
-            if lists[0].number == next {
-                self.publish(last, lists);
-            } else {
-                self.skip_to(lists[0].number - 1);
             }
+            self.receive(next, lists);
+        }
+    }
+
+    /// Takes stored lists from revision `next` on, up to the first gap. A recovery leaves a gap between any two of them.
+    fn receive(&self, next: i64, mut lists: Vec<Revision>) {
+        let first = lists[0].number;
+        let consecutive =
+            lists.iter().zip(next..).take_while(|(list, number)| list.number == *number).count();
+        lists.truncate(consecutive);
+        match lists.last() {
+            Some(last) => self.publish(last.number, lists),
+            None => self.skip_to(first - 1),
         }
     }
 
@@ -329,5 +337,22 @@ impl EtcdApi {
             })
         });
         revisions.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_streams_are_woken_at_a_gap_within_one_page() {
+        let (feed, (stream, news)) = (Feed::default(), watch::channel(None));
+        feed.publish(4, Vec::new());
+        feed.state.locked().streams.insert(1, stream);
+        let list = |number| Revision { number, timestamp: Timestamp::ZERO, changes: Vec::new() };
+        feed.receive(5, vec![list(5), list(1_000)]);
+        assert_eq!((feed.head(), *news.borrow()), (Some(5), None));
+        feed.receive(6, vec![list(1_000)]);
+        assert_eq!((feed.head(), *news.borrow()), (Some(999), Some(6)));
     }
 }

@@ -131,7 +131,7 @@ impl EtcdApi {
         Ok(Head { revision, as_of: page.as_of })
     }
 
-    /// Before the first writer, the keyspace is as in etcd: revision 1, without keys.
+    /// Before the first writer, the keyspace is as in etcd: a first revision, without keys.
     async fn first_revision(&self, read: ReadKind, within: Duration) -> Result<i64> {
         // A restore has begun with its first record, or with its mark.
         for restored in [names::records(&KeyRange::ALL), KeyRange::of_key(&names::compacted())] {
@@ -140,7 +140,7 @@ impl EtcdApi {
                 return Err(self.0.keys.being_restored());
             }
         }
-        Ok(1)
+        self.0.keys.first_revision()
     }
 
     /// The timestamp at which a revision was the newest one.

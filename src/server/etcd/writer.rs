@@ -133,26 +133,32 @@ impl Writer {
         let revision = match revision {
             Some(revision) => revision,
             None if !has_no_records(&state)? => return Err(self.keys.being_restored()),
-            None => {
-                // As in etcd, the first change of a client gets revision 2.
-                let (key, value) = command::list(1, &[]);
-                let first = Mutation::Put { key, value: value.unwrap_or_default() };
-                let held = Condition::Version { key: names::token(), version: token };
-                // A backup that is being restored writes this key first.
-                let unused = Condition::Version { key: names::compacted(), version: Timestamp::ZERO };
-                self.write(&replica, vec![held, unused], first).await?;
-                1
-            }
+            None => self.write_first_revision(&replica, token).await?,
         };
         info!(keyspace = %self.keys.keyspace().name, revision, "leading a keyspace for clients of etcd");
         Ok(Session::new(self.keys.clone(), (leadership, term), state, (token, revision), leases))
+    }
+
+    /// As in etcd, the first change of a client gets the revision after this one.
+    async fn write_first_revision(&self, replica: &Replica, token: Timestamp) -> Result<i64> {
+        let revision = self.keys.first_revision()?;
+        let (key, value) = command::list(revision, &[]);
+        let mut operations = vec![Mutation::Put { key, value: value.unwrap_or_default() }];
+        if revision > 1 {
+            operations.push(Mutation::Put { key: names::compacted(), value: names::encode(&revision) });
+        }
+        let held = Condition::Version { key: names::token(), version: token };
+        // A backup that is being restored writes this key first.
+        let unused = Condition::Version { key: names::compacted(), version: Timestamp::ZERO };
+        self.write(replica, vec![held, unused], operations).await?;
+        Ok(revision)
     }
 
     /// From now on, no write of an earlier session has an effect.
     async fn take_token(&self, replica: &Replica) -> Result<Timestamp> {
         let node = self.keys.host()?.identity.node;
         let take = Mutation::Put { key: names::token(), value: names::encode(&node.0) };
-        self.write(replica, Vec::new(), take).await
+        self.write(replica, Vec::new(), vec![take]).await
     }
 
     /// Writes at this replica, and not at any other.
@@ -160,9 +166,9 @@ impl Writer {
         &self,
         replica: &Replica,
         conditions: Vec<Condition>,
-        operation: Mutation,
+        operations: Vec<Mutation>,
     ) -> Result<Timestamp> {
-        let kind = WriteKind::Keys { conditions, operations: vec![operation] };
+        let kind = WriteKind::Keys { conditions, operations };
         match replica.write(&self.keys.stored_write(kind)?, None).await?.0 {
             WriteAnswer::Done { version, .. } => Ok(version),
             failed @ WriteAnswer::ConditionFailed { .. } => {

@@ -13,7 +13,8 @@ use crate::shard::{Row, takeover};
 use crate::types::keyspace::Keyspace;
 use crate::types::{Key, Timestamp, Value};
 
-/// The values that continue a keyspace with the keys of a replica. None if the keyspace has no revisions.
+/// The values that continue a keyspace with the keys of a replica. None if it has no revision of the keyspace: the
+/// writer then chooses a high first one.
 pub(super) fn after_takeover(
     engine: &dyn Engine,
     source: &Row,
