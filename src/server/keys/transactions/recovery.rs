@@ -15,14 +15,16 @@ use tracing::debug;
 use crate::context::Context;
 use crate::env::tasks::TaskResult;
 use crate::error::Result;
+use crate::hlc::OBSERVE_AHEAD_MS_MAX;
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::transactions::calls::attempt_state;
 use crate::keys::transactions::coordinator::finish;
 use crate::node::replicas::replica::Replica;
 use crate::node::replicas::sweep::Sweep;
+use crate::types::Timestamp;
 use crate::types::transaction::{Attempt, AttemptState, Finish, Step};
-use crate::wire::request::AttemptQuestion;
+use crate::wire::request::{AttemptQuestion, KeyRequest, RaiseTimestamp};
 
 /// Time between two searches while there are undecided writes. An intent is asked about when two searches have met it.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
@@ -98,8 +100,39 @@ async fn resolve(host: &Host, replica: Replica, question: AttemptQuestion, until
     let committed = match attempt_state(host, &question, Context::of_node(&host.access, until)).await? {
         AttemptState::Running => return Ok(()),
         AttemptState::Committed(timestamp) => Some(timestamp),
-        AttemptState::Ended => None,
+        AttemptState::Ended => {
+            pass_possible_commit(host, &replica, &question, until).await?;
+            None
+        }
     };
     let range = replica.reader().descriptor().range;
     replica.step(Step::Finish(Finish { attempt: question.attempt, range, committed })).await.map(drop)
+}
+
+/// No commit record waits for a shard whose keys were only checked, so an attempt that has ended may have committed. Later
+/// writes of these keys need timestamps above that commit, or a backup could have them without it.
+async fn pass_possible_commit(
+    host: &Host,
+    replica: &Replica,
+    AttemptQuestion { attempt, first_key }: &AttemptQuestion,
+    until: Instant,
+) -> Result<()> {
+    let row = replica.reader().row();
+    let range = row.descriptor.range.clone();
+    if row.undecided.intents(&range).any(|(_, intent)| intent.attempt == *attempt && intent.is_change) {
+        return Ok(());
+    }
+    let at_least = Timestamp::ZERO;
+    let forwarded = || KeyRequest::raise_timestamp(RaiseTimestamp { key: first_key.clone(), at_least });
+    let here = |first: Replica| async move {
+        first.group().leading()?;
+        first.readable().await.map(Box::new)
+    };
+    let first = host.answer(first_key, forwarded, Context::of_node(&host.access, until), here).await?;
+    // A commit is refused if the clocks differ by more, and a wrong clock must not spread.
+    let now = replica.answered(Timestamp::ZERO).timestamp;
+    let committed = Some(first.last.min(Timestamp::from_wall(now.wall_ms() + OBSERVE_AHEAD_MS_MAX)));
+    // No attempt has the number 0, so this step only raises the shard's timestamp.
+    let attempt = Attempt { number: 0, ..*attempt };
+    replica.step(Step::Finish(Finish { attempt, range, committed })).await.map(drop)
 }
