@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::client::retry;
 use crate::context::Context;
 use crate::env::clock::Clock;
 use crate::env::rng::Randomness;
@@ -61,8 +62,12 @@ impl StoredKeys {
         &self.0.token
     }
 
+    /// The time of the keyspace's shard, which stays ahead after a wrong clock. Without a replica, the time of this node.
     pub(super) fn now_ms(&self) -> u64 {
-        self.host().map_or_else(|_| self.0.clock.wall_ms(), |host| host.clock.wall_ms())
+        match self.replica() {
+            Ok(replica) => replica.answered(Timestamp::ZERO).timestamp.wall_ms(),
+            Err(_) => self.host().map_or_else(|_| self.0.clock.wall_ms(), |host| host.clock.wall_ms()),
+        }
     }
 
     pub(super) fn new_id(&self) -> RequestId {
@@ -171,8 +176,14 @@ impl StoredKeys {
 
     /// Writes, and repeats the write until its outcome is known.
     pub(super) async fn send(&self, write: Write, until: Instant) -> Result<WriteAnswer> {
-        let (outcome, _) = ask(self.host()?, KeyRequest::write(write), until).await?;
-        Ok(outcome)
+        let host = self.host()?;
+        let answer = ask(host, KeyRequest::write(write.clone()), until).await;
+        let answer = match answer.as_ref().err().and_then(|error| retry::replacement(error, write.id)) {
+            // Nothing was written, because the time of the shard differs from that in the id.
+            Some(id) => ask(host, KeyRequest::write(Write { id, ..write }), until).await,
+            None => answer,
+        };
+        Ok(answer?.0)
     }
 
     /// Deletes a range, some keys at a time.
