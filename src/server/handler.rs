@@ -286,7 +286,7 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
             host.survivor.step(*step).await?;
             InternalResponse::RecoverNode
         }
-        InternalRequest::Clock => InternalResponse::Clock(host.clock.unchecked_ms()),
+        InternalRequest::Clock => InternalResponse::Clock(host.clock.unchecked_ms(), host.clock.median_ms()),
         InternalRequest::QuietHeartbeats(quiet) => {
             let receiver = |route| host.registry.receiver(route).ok();
             InternalResponse::QuietHeartbeats(host.heard_lists.answer(&quiet, receiver))

@@ -402,7 +402,9 @@ impl RecordingNode {
             Request::Internal(InternalRequest::RecoverNode(_)) => {
                 Response::Internal(InternalResponse::RecoverNode)
             }
-            Request::Internal(InternalRequest::Clock) => Response::Internal(InternalResponse::Clock(7)),
+            Request::Internal(InternalRequest::Clock) => {
+                Response::Internal(InternalResponse::Clock(7, Some(8)))
+            }
             Request::Internal(InternalRequest::QuietHeartbeats(heartbeats)) => {
                 let rejected = heartbeats.heartbeats.iter().skip(1).map(|heartbeat| heartbeat.route.to);
                 let answer = QuietAnswer { rejected: rejected.collect(), keeps_list: heartbeats.list == 7 };

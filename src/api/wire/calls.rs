@@ -374,7 +374,8 @@ impl Outgoing {
             }
             InternalRequest::Clock => {
                 let response = self.transport().read_clock(self.wrap(v1::ReadClockRequest {})).await?;
-                Ok(InternalResponse::Clock(response.into_inner().wall_ms))
+                let v1::ReadClockResponse { wall_ms, median_ms } = response.into_inner();
+                Ok(InternalResponse::Clock(wall_ms, (median_ms != 0).then_some(median_ms)))
             }
             InternalRequest::QuietHeartbeats(_)
             | InternalRequest::Terms(_)

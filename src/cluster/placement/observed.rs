@@ -639,6 +639,19 @@ mod tests {
     }
 
     #[test]
+    fn the_first_reports_of_two_paused_nodes_do_not_make_the_third_clock_wrong() {
+        let mut setup = Setup::new(0);
+        for (at_s, delay_ms) in [(20, 13_000), (21, 0), (22, 0), (23, 0)] {
+            for (node, delay_ms) in [(1, delay_ms), (2, delay_ms), (3, 0)] {
+                let mut sent_report = report(node, 0, 0);
+                sent_report.node.clock_ms = WALL.wall_ms() + at_s * 1_000 - delay_ms;
+                setup.record_report(at_s, &sent_report);
+            }
+            assert_eq!(setup.health(at_s, 3), Health::Up, "{at_s}");
+        }
+    }
+
+    #[test]
     fn a_slow_node_is_remembered() {
         let mut setup = Setup::new(0);
         let slow = |at_ms| {

@@ -17,6 +17,8 @@ pub(super) const LEADER_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 /// Number of reports by which a node's clock is judged. At least one of them should have arrived without
 /// delay.
 const CLOCKS_KEPT: usize = 7;
+/// Fewer reports say nothing: a node that was paused first sends those that it had prepared before.
+const CLOCKS_MIN: usize = 3;
 
 /// The reports of one node.
 #[derive(Debug)]
@@ -48,7 +50,7 @@ impl NodeHistory {
 
     /// The largest difference, which belongs to the report with the shortest delay.
     pub(super) fn clock_ms(&self) -> Option<i64> {
-        self.clocks_ms.iter().max().copied()
+        self.clocks_ms.iter().max().copied().filter(|_| self.clocks_ms.len() >= CLOCKS_MIN)
     }
 }
 

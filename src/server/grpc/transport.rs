@@ -271,7 +271,10 @@ impl Transport for TransportService {
         &self,
         request: Request<v1::ReadClockRequest>,
     ) -> Result<Response<v1::ReadClockResponse>, Status> {
-        let write = |wall_ms| v1::ReadClockResponse { wall_ms };
+        let write = |(wall_ms, median_ms): (u64, Option<u64>)| v1::ReadClockResponse {
+            wall_ms,
+            median_ms: median_ms.unwrap_or(0),
+        };
         self.serve(request, |_| Ok(()), |()| InternalRequest::clock(), write).await
     }
 

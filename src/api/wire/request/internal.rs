@@ -60,8 +60,9 @@ requests! {
     survey_node: SurveyNode(probed: Vec<NodeId>) -> survey: Box<NodeSurvey>;
     /// Performs a step of a recovery on the receiving node.
     recover_node: RecoverNode(step: Box<RecoveryStep>);
-    /// Returns the time on the wall clock of the receiving node, in milliseconds since 1970.
-    clock: Clock -> wall_ms: u64;
+    /// Returns the time on the wall clock of the receiving node, and the median of all clocks if that node has measured it.
+    /// Both are in milliseconds since 1970.
+    clock: Clock -> wall_ms: u64, median_ms: Option<u64>;
     /// The heartbeats of the quiet groups that the sender leads, to their replicas on the receiving node.
     quiet_heartbeats: QuietHeartbeats(quiet: QuietHeartbeats) -> answer: QuietAnswer;
     /// Returns the last term in which each of these replicas on the receiving node voted or followed a leader; `None` if it

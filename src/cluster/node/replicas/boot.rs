@@ -163,7 +163,14 @@ impl Boot {
             (checkpoints.as_flush(), Arc::clone(&self.fail)),
             event_sender,
         );
-        let clock = ClusterClock::new(self.node, self.clock.clone(), Arc::clone(&self.channel));
+        let clock = ClusterClock::new(
+            self.node,
+            self.clock.clone(),
+            Arc::clone(&self.channel),
+            Arc::clone(&self.files),
+            &self.directory,
+        );
+        clock.restore().await;
         let (questions, asking) = raft::ReadQuestions::new(Arc::clone(&self.channel));
         tasks.spawn("questions of readers", |stop| async move {
             stop.run_until_cancelled(asking).await;

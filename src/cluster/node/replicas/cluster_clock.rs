@@ -4,8 +4,10 @@
 //! others for hours, and writes to several shards would fail. Therefore each node measures the median of all clocks from
 //! time to time, and continues it with its monotonic clock. While its wall clock is far from that time, it uses that time.
 //!
-//! The nodes cannot tell a jump of most clocks from a pause of all machines, so they follow it.
+//! The nodes cannot tell a jump of most clocks from a pause of all machines, so they follow it. A node that is left
+//! alone keeps the error that it has measured until its clock jumps, also across a short restart.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -17,12 +19,16 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::env::clock::Clock;
-use crate::env::tasks::TaskResult;
+use crate::env::files::Files;
+use crate::env::tasks::{TaskResult, offload};
 use crate::hlc::{Now, OBSERVE_AHEAD_MS_MAX};
 use crate::node::cluster::members::Nodes;
+use crate::node::cluster::saved_list::SavedList;
+use crate::node::replicas::clock_error::ClockError;
 use crate::types::NodeId;
 use crate::wire::request::{Call, Channel, InternalRequest};
 
+const FILE: &str = "clock-error";
 /// How far the wall clock may be from the median. Any two nodes then accept each other's timestamps.
 const TOLERANCE_MS: u64 = OBSERVE_AHEAD_MS_MAX / 2;
 /// Time between two measurements while the wall clock is right.
@@ -48,13 +54,39 @@ struct Inner {
     started: Instant,
     /// The median of the last measurement, or [`UNKNOWN`].
     median: AtomicI64,
+    /// The own clock at that measurement.
+    measured_own: AtomicI64,
+    saved_error: SavedList,
+}
+
+/// The answer of another node.
+#[derive(Debug, Clone, Copy)]
+struct Reading {
+    clock: Origin,
+    /// The median that it has measured.
+    median: Option<Origin>,
 }
 
 impl ClusterClock {
-    /// A clock that shows the time of `own` until it has been measured.
-    pub fn new(me: NodeId, own: Clock, channel: Arc<dyn Channel>) -> ClusterClock {
-        let (started, median) = (Instant::now(), AtomicI64::new(UNKNOWN));
-        ClusterClock(Arc::new(Inner { me, own, channel, started, median }))
+    /// A clock that shows the time of `own` until it has been measured. Its error is saved in `directory`.
+    pub fn new(
+        me: NodeId,
+        own: Clock,
+        channel: Arc<dyn Channel>,
+        files: Arc<dyn Files>,
+        directory: &Path,
+    ) -> ClusterClock {
+        let (median, measured_own) = (AtomicI64::new(UNKNOWN), AtomicI64::new(UNKNOWN));
+        let (started, saved_error) = (Instant::now(), SavedList::new(files, directory, FILE));
+        ClusterClock(Arc::new(Inner { me, own, channel, started, median, measured_own, saved_error }))
+    }
+
+    /// Continues with the error that an earlier start has measured, if the clock still has it.
+    pub async fn restore(&self) {
+        let corrected_ms = self.saved_error().await.and_then(|error| error.corrected_ms(self.unchecked_ms()));
+        if let Some(corrected_ms) = corrected_ms {
+            self.set_median(self.origin(corrected_ms));
+        }
     }
 
     /// Milliseconds since the Unix epoch.
@@ -73,6 +105,11 @@ impl ClusterClock {
         self.0.own.wall_ms()
     }
 
+    /// The time of most clocks, if it is known.
+    pub fn median_ms(&self) -> Option<u64> {
+        Some(self.uptime_ms().saturating_add_signed(self.median()?))
+    }
+
     /// Asks these nodes, unless the clock has been measured. A node can start with a wrong clock, so it calls this before
     /// it assigns timestamps. Cancel-safe.
     pub async fn maybe_measure(&self, nodes: Vec<NodeId>) {
@@ -84,9 +121,11 @@ impl ClusterClock {
     /// Measures until `stop`.
     pub async fn run(self, nodes: Nodes, stop: CancellationToken) -> TaskResult {
         let measuring = async {
-            let mut was_wrong = false;
+            let (mut was_wrong, mut saved) = (false, self.saved_error().await);
             loop {
-                self.measure(nodes()).await;
+                if self.measure(nodes()).await || !self.is_wrong() {
+                    self.maybe_save_error(&mut saved).await;
+                }
                 was_wrong = self.log_change(was_wrong);
                 let due = Instant::now() + INTERVAL;
                 sleep(DOUBT_INTERVAL).await;
@@ -113,10 +152,35 @@ impl ClusterClock {
         is_wrong
     }
 
-    async fn measure(&self, mut nodes: Vec<NodeId>) {
+    async fn saved_error(&self) -> Option<ClockError> {
+        let inner = Arc::clone(&self.0);
+        let saved = offload(move || inner.saved_error.read()).await;
+        saved.inspect_err(|error| warn!(%error, "saved error of the clock not read")).ok()?.pop()
+    }
+
+    /// Writes only when the clock has become right, and at intervals while it is wrong.
+    async fn maybe_save_error(&self, saved: &mut Option<ClockError>) {
+        let own_ms = self.unchecked_ms();
+        let now = self.correction(own_ms).map(|median_ms| ClockError { own_ms, median_ms });
+        let is_current = match (*saved, now) {
+            (Some(saved), Some(_)) => saved.own_ms.abs_diff(own_ms) < INTERVAL.as_millis() as u64,
+            (saved, now) => saved == now,
+        };
+        if is_current {
+            return;
+        }
+        *saved = now;
+        if let Err(error) = self.0.saved_error.write(|| Vec::from_iter(now)).await {
+            warn!(%error, "error of the clock not saved");
+        }
+    }
+
+    /// Returns whether another node has answered.
+    async fn measure(&self, mut nodes: Vec<NodeId>) -> bool {
         nodes.retain(|node| *node != self.0.me);
-        if nodes.is_empty() {
-            return self.0.median.store(UNKNOWN, Ordering::Relaxed);
+        let jump_ms = self.origin(self.unchecked_ms()).abs_diff(self.0.measured_own.load(Ordering::Relaxed));
+        if nodes.is_empty() && (jump_ms > TOLERANCE_MS || !self.is_wrong()) {
+            self.0.median.store(UNKNOWN, Ordering::Relaxed);
         }
         let mut answers: FuturesUnordered<_> = nodes.iter().map(|node| self.ask(*node)).collect();
         let mut others = Vec::new();
@@ -126,18 +190,24 @@ impl ClusterClock {
         {
             others.extend(answer);
         }
-        if let Some(median) = median(self.origin(self.unchecked_ms()), others, self.median()) {
-            self.0.median.store(median, Ordering::Relaxed);
-        }
+        let measured = median(self.origin(self.unchecked_ms()), &others, self.median());
+        measured.inspect(|median| self.set_median(*median)).is_some()
+    }
+
+    fn set_median(&self, median: Origin) {
+        self.0.measured_own.store(self.origin(self.unchecked_ms()), Ordering::Relaxed);
+        self.0.median.store(median, Ordering::Relaxed);
     }
 
     /// `None` also for a node of an earlier release, which does not know the request.
-    async fn ask(&self, node: NodeId) -> Option<Origin> {
+    async fn ask(&self, node: NodeId) -> Option<Reading> {
         let (asked, request) = (Instant::now(), InternalRequest::clock());
         let call = Call { request, deadline: ANSWER_MAX, forwarded: true, cluster: None };
-        let wall_ms = timeout(ANSWER_MAX, self.0.channel.node(node).ask(call)).await.ok()?.ok()?;
+        let (wall_ms, median_ms) =
+            timeout(ANSWER_MAX, self.0.channel.node(node).ask(call)).await.ok()?.ok()?;
         // This process may have been paused after the answer had arrived.
-        (asked.elapsed() <= ANSWER_MAX).then(|| self.origin(wall_ms))
+        (asked.elapsed() <= ANSWER_MAX)
+            .then(|| Reading { clock: self.origin(wall_ms), median: median_ms.map(|ms| self.origin(ms)) })
     }
 
     fn is_wrong(&self) -> bool {
@@ -146,7 +216,7 @@ impl ClusterClock {
 
     /// The time of most nodes, if the wall clock is too far from it.
     fn correction(&self, own_ms: u64) -> Option<u64> {
-        let cluster_ms = self.uptime_ms().saturating_add_signed(self.median()?);
+        let cluster_ms = self.median_ms()?;
         (cluster_ms.abs_diff(own_ms) > TOLERANCE_MS).then_some(cluster_ms)
     }
 
@@ -164,17 +234,19 @@ impl ClusterClock {
 }
 
 /// How many other clocks are close to the own one.
-fn agreeing(own: Origin, others: &[Origin]) -> usize {
-    others.iter().filter(|other| other.abs_diff(own) <= TOLERANCE_MS).count()
+fn agreeing(own: Origin, others: &[Reading]) -> usize {
+    others.iter().filter(|other| other.clock.abs_diff(own) <= TOLERANCE_MS).count()
 }
 
 /// The median of all clocks; `None` if no other one is known. Between two middle ones, the median `before` decides, so the
-/// clock that has not jumped wins. Without one, the lower clock wins: a timestamp that is too low does no lasting harm.
-fn median(own: Origin, mut clocks: Vec<Origin>, before: Option<Origin>) -> Option<Origin> {
-    if clocks.is_empty() {
+/// clock that has not jumped wins. After a start, the median of another node does. Without any, the lower clock wins: a
+/// timestamp that is too low does no lasting harm.
+fn median(own: Origin, others: &[Reading], before: Option<Origin>) -> Option<Origin> {
+    if others.is_empty() {
         return None;
     }
-    clocks.push(own);
+    let before = before.or_else(|| others.iter().find_map(|other| other.median));
+    let mut clocks: Vec<Origin> = others.iter().map(|other| other.clock).chain([own]).collect();
     clocks.sort_unstable();
     let (lower, upper) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
     let is_upper_closer = before.is_some_and(|before| before.abs_diff(upper) < before.abs_diff(lower));
@@ -186,6 +258,19 @@ mod tests {
     use super::*;
 
     const HOUR: Origin = 3_600_000;
+
+    fn median(own: Origin, clocks: Vec<Origin>, before: Option<Origin>) -> Option<Origin> {
+        let others: Vec<Reading> = clocks.into_iter().map(|clock| Reading { clock, median: None }).collect();
+        super::median(own, &others, before)
+    }
+
+    #[test]
+    fn a_node_that_starts_beside_one_other_takes_the_clock_that_the_other_knows_to_be_right() {
+        for wrong in [HOUR, -HOUR] {
+            assert_eq!(super::median(0, &[Reading { clock: wrong, median: Some(1) }], None), Some(0));
+            assert_eq!(super::median(wrong, &[Reading { clock: 0, median: Some(1) }], None), Some(0));
+        }
+    }
 
     #[test]
     fn one_wrong_clock_does_not_move_the_median_but_most_clocks_do() {

@@ -2,7 +2,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `cluster_clock.rs` | the time for timestamps, checked against the clocks of other nodes |
+//! | `clock_error.rs`, `cluster_clock.rs` | the time for timestamps, checked against the clocks of other nodes |
 //! | `proposer.rs`, `barrier.rs` | batches writes into log entries; shares quorum round trips among reads |
 //! | `load_counter.rs` | counts a replica's operations and samples their keys |
 //! | `decided.rs`, `watch.rs`, `watchers.rs` | waits for writes to several shards; waits for the next versions of keys |
@@ -18,6 +18,7 @@
 //! | `removal_checks.rs`, `orphans.rs` | finds and destroys replicas that were removed from their group |
 
 pub mod read_error;
+mod clock_error;
 pub mod cluster_clock;
 pub mod barrier;
 pub mod proposer;

@@ -49,7 +49,13 @@ pub(in crate::node) fn opener(directory: &std::path::Path, engine: &Arc<dyn Engi
             registry: Arc::default(),
         },
         channel: Arc::new(NoNetwork),
-        clock: ClusterClock::new(NodeId(1), Clock::system(), Arc::new(NoNetwork)),
+        clock: ClusterClock::new(
+            NodeId(1),
+            Clock::system(),
+            Arc::new(NoNetwork),
+            Arc::new(DiskFiles),
+            directory,
+        ),
         flush: Arc::new(move || {
             flushed.flush().unwrap();
             async {}.boxed()
