@@ -15,6 +15,7 @@ use quorate::node::cluster::initial_nodes::Formed;
 use quorate::node::cluster::introductions::Introductions;
 use quorate::node::cluster::layout;
 use quorate::node::cluster::members::Members;
+use quorate::node::placement::client::PlacementClient;
 use quorate::node::replicas::boot::Boot;
 use quorate::node::replicas::checkpoint::Checkpoints;
 use quorate::node::replicas::registry::Registry;
@@ -24,7 +25,7 @@ use quorate::server::health::space::Space;
 use quorate::server::host_cell::HostCell;
 use quorate::server::start::assembly::Assembly;
 use quorate::testkit::disk::CrashDisk;
-use quorate::types::node::{Identity, Role, StartId};
+use quorate::types::node::{Identity, Member, Role, StartId};
 use quorate::types::rule::Labels;
 use quorate::types::{ClusterId, Incarnation, NodeId};
 use quorate::wire::identity::IdentityCell;
@@ -52,7 +53,7 @@ const EXPECTED_ERRORS: [&str; 2] = ["injected sync failure", "no storage space"]
 /// The error of a lost node that returns.
 const REMOVED: &str = "was removed from the cluster";
 /// Longer than any run.
-const FOREVER: Duration = Duration::from_secs(1_000_000);
+pub const FOREVER: Duration = Duration::from_secs(1_000_000);
 
 pub struct Cluster {
     pub net: Arc<Net>,
@@ -61,6 +62,7 @@ pub struct Cluster {
     trace: Trace,
     /// Whether nodes introduce themselves, as processes do before they open their stores.
     has_introductions: bool,
+    began: Instant,
 }
 
 /// The disk, engine and clock of a node, and the node itself while it runs.
@@ -77,6 +79,8 @@ struct Machine {
     may_fail: bool,
     is_lost: bool,
     starts: Vec<StartId>,
+    /// The members at the time when it joined. Empty for an initial node.
+    joined_with: Vec<Member>,
 }
 
 /// A running node.
@@ -92,8 +96,8 @@ struct Node {
 #[derive(Clone)]
 pub struct Opened {
     pub registry: Arc<Registry>,
-    #[allow(dead_code, reason = "the program `processes` also contains this file, and reads the field")]
     pub members: Arc<Members>,
+    pub placement: PlacementClient,
     #[allow(dead_code, reason = "the program `processes` also contains this file, and reads the field")]
     pub access: Arc<Access>,
     pub checkpoints: Checkpoints,
@@ -112,19 +116,24 @@ pub struct EndedNodes {
 impl Cluster {
     /// Creates nodes that were never started.
     pub fn new(net: Arc<Net>, plan: &Plan, trace: Trace) -> Cluster {
-        let machines = plan.drifts_ppm.iter().zip(1..).map(|(drift_ppm, id)| Machine {
-            id: NodeId(id),
-            disk: CrashDisk::new(),
-            engine: Arc::new(MemoryEngine::new()),
-            clock: Clock::virtual_from(EPOCH_MS, *drift_ppm),
-            planned_crash: None,
-            node: None,
-            back_at: None,
-            may_fail: false,
-            is_lost: false,
-            starts: Vec::new(),
+        let machines = plan.drifts_ppm.iter().zip(1..).map(|(drift_ppm, id)| {
+            Machine::new(NodeId(id), Clock::virtual_from(EPOCH_MS, *drift_ppm), Vec::new())
         });
-        Cluster { net, machines: machines.collect(), sizes: plan.sizes, trace, has_introductions: false }
+        Cluster {
+            net,
+            machines: machines.collect(),
+            sizes: plan.sizes,
+            trace,
+            has_introductions: false,
+            began: Instant::now(),
+        }
+    }
+
+    /// Starts a node that placement has recorded as a member, and that knows these members.
+    pub fn add(&mut self, id: NodeId, known: Vec<Member>) {
+        let clock = Clock::virtual_from(EPOCH_MS + self.began.elapsed().as_millis() as u64, 0);
+        self.machines.push(Machine::new(id, clock, known));
+        self.start(id);
     }
 
     /// Lets nodes introduce themselves from their next start on.
@@ -139,8 +148,8 @@ impl Cluster {
 
     /// Starts a stopped node.
     pub fn start(&mut self, id: NodeId) {
-        let initial_nodes: Vec<InitialNode> =
-            self.machines.iter().map(|machine| initial_node(machine.id)).collect();
+        let initial = self.machines.iter().filter(|machine| machine.joined_with.is_empty());
+        let initial_nodes: Vec<InitialNode> = initial.map(|machine| initial_node(machine.id)).collect();
         if self.runs(id) {
             return;
         }
@@ -177,6 +186,7 @@ impl Cluster {
                     *lock(&opened) = Some(Opened {
                         registry: Arc::clone(&stores.registry),
                         members: Arc::clone(&host.members),
+                        placement: host.placement.clone(),
                         access: Arc::clone(&host.access),
                         checkpoints: stores.checkpoints.clone(),
                         merges: host.merges.clone(),
@@ -377,6 +387,22 @@ impl Node {
 }
 
 impl Machine {
+    fn new(id: NodeId, clock: Clock, joined_with: Vec<Member>) -> Machine {
+        Machine {
+            id,
+            disk: CrashDisk::new(),
+            engine: Arc::new(MemoryEngine::new()),
+            clock,
+            planned_crash: None,
+            node: None,
+            back_at: None,
+            may_fail: false,
+            is_lost: false,
+            starts: Vec::new(),
+            joined_with,
+        }
+    }
+
     fn opened(&self) -> Option<Opened> {
         let node = self.node.as_ref()?;
         match node.steps.ended().is_cancelled() {
@@ -427,15 +453,13 @@ impl Machine {
         let engine: Arc<dyn Engine> = Arc::new(engine.map_err(std::io::Error::other)?);
         let formed = Formed { cluster: CLUSTER, token: "simulated".to_owned(), initial_nodes };
         let layout = layout::layout(&formed);
-        let mut members = layout.members.iter();
-        let member = members.find(|member| member.id == self.id).cloned();
-        let member = member.expect("every node is an initial node");
+        let member = member(self.id);
         let members = Members::open(
             files.clone(),
             &directory,
             Arc::clone(&channel),
             member.clone(),
-            layout.members.clone(),
+            [&layout.members[..], &self.joined_with].concat(),
         )?;
         let failing = fails(node);
         Ok(Assembly {
@@ -496,7 +520,14 @@ fn fails(node: &Node) -> impl Fn(String) + Send + Sync + use<> {
 }
 
 fn initial_node(id: NodeId) -> InitialNode {
-    InitialNode {
+    let Member { name, incarnation, node_address, client_address, .. } = member(id);
+    InitialNode { name, incarnation, node_address, client_address }
+}
+
+/// The name and the addresses of a node are its id.
+pub fn member(id: NodeId) -> Member {
+    Member {
+        id,
         name: id.to_string(),
         incarnation: Incarnation([id.0 as u8; 16]),
         node_address: id.to_string(),

@@ -35,6 +35,30 @@ pub enum Scenario {
     Bank,
     /// A majority is lost after the last fault, and the cluster is recovered.
     Recovery,
+    /// The survivor of a recovery was down while the cluster changed.
+    Absence(Absence),
+}
+
+/// What the survivor of a recovery has missed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Absence {
+    /// Two nodes join, and get the majority of a shard.
+    pub has_joins: bool,
+    /// Whether the keyspace of etcd clients is used before the survivor stops.
+    pub knows_keyspace: bool,
+    pub clock: WrongClock,
+}
+
+/// When the clock of a survivor is set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WrongClock {
+    /// While the other nodes run, so that the survivor notices it.
+    Noticed {
+        by_ms: i64,
+    },
+    WhileDown {
+        by_ms: i64,
+    },
 }
 
 /// Small limits, so that rare events happen within a run.
@@ -119,6 +143,8 @@ const MERGE_MS: u64 = 4_000;
 pub const FIRST_OF_BANK: u64 = 1_000_000;
 /// Seeds from this one on lose a majority. These runs are short too.
 pub const FIRST_OF_RECOVERY: u64 = 2_000_000;
+/// Seeds from this one on recover through a node that was down. Twelve seeds in a row have all cases.
+pub const FIRST_OF_ABSENCE: u64 = 3_000_000;
 /// The time in which each node of the bank ends once.
 const BANK_MS: u64 = 2_400;
 const HOUR_MS: i64 = 3_600_000;
@@ -130,6 +156,7 @@ impl Plan {
     pub fn of(seed: u64) -> Plan {
         let mut randomness = Seeded::new(seed);
         match seed % MERGES {
+            _ if seed >= FIRST_OF_ABSENCE => Plan::absence(seed, &mut randomness),
             _ if seed >= FIRST_OF_RECOVERY => Plan::recovery(&mut randomness),
             _ if seed >= FIRST_OF_BANK => Plan::bank(&mut randomness).with_faults_of_time(&mut randomness),
             0 => Plan::merges(&mut randomness),
@@ -241,6 +268,28 @@ impl Plan {
         }
     }
 
+    fn absence(seed: u64, randomness: &mut Seeded) -> Plan {
+        let clocks = [
+            WrongClock::Noticed { by_ms: -HOUR_MS / 6 },
+            WrongClock::Noticed { by_ms: HOUR_MS },
+            WrongClock::WhileDown { by_ms: -HOUR_MS / 30 },
+        ];
+        let absence = Absence {
+            has_joins: seed % 2 == 1,
+            knows_keyspace: seed % 4 >= 2,
+            clock: clocks[(seed % 3) as usize],
+        };
+        Plan {
+            nodes: 3,
+            drifts_ppm: vec![0; 3],
+            sizes: sizes(randomness),
+            settings: Vec::new(),
+            faults: Vec::new(),
+            has_only_crashes: false,
+            scenario: Scenario::Absence(absence),
+        }
+    }
+
     /// Merges one pair of shards after the other. During each merge, one node ends at a random step.
     fn merges(randomness: &mut Seeded) -> Plan {
         let mut faults = Vec::new();
@@ -327,8 +376,10 @@ impl Plan {
     /// The minimum number of voters of each group, if only placement removes voters. 0 if the run removes
     /// some itself.
     pub fn least_voters(&self) -> usize {
+        if matches!(self.scenario, Scenario::Recovery | Scenario::Absence(_)) {
+            return 0;
+        }
         let wanted = self.faults.iter().map(|fault| match fault.what {
-            _ if self.scenario == Scenario::Recovery => 0,
             What::Move { .. } => 0,
             What::Rule { replicas, .. } => replicas,
             _ => 3,

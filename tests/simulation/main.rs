@@ -6,6 +6,7 @@
 //! cargo test --test simulation -- --seeds 500           more seeds
 //! cargo test --test simulation -- --first 1000000       short runs with only the bank
 //! cargo test --test simulation -- --first 2000000       short runs that lose a majority and recover
+//! cargo test --test simulation -- --first 3000000       short runs that recover through a node that was down
 //! cargo test --test simulation -- --seed 17             one seed, with the events before a failure
 //! cargo test --test simulation -- --seed 17 --shrink    the fewest faults that still cause the failure
 //! cargo test --test simulation -- --seed 17 --trace     all events

@@ -3,6 +3,7 @@
 
 mod only_bank;
 mod recovery;
+mod absence;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -107,6 +108,7 @@ pub fn run(seed: u64, plan: &Plan, trace_all: bool) -> Outcome {
             Scenario::Mixed => run.play(plan).await,
             Scenario::Bank => run.play_bank(plan).await,
             Scenario::Recovery => run.play_recovery(plan).await,
+            Scenario::Absence(absence) => run.play_absence(absence).await.unwrap_or_default(),
         }
         run.outcome()
     });

@@ -45,7 +45,7 @@ impl Run {
         self.inject_until_loss(plan).await;
         let mut randomness = Seeded::new(self.seed);
         let lost = self.lose_majority(&mut randomness).await;
-        let Some((report, confirmed_at)) = self.recover(&lost, &mut randomness).await else {
+        let Some((report, confirmed_at)) = self.recover(&lost, None, &mut randomness).await else {
             return;
         };
         self.create_late_replica(&report);
@@ -135,17 +135,18 @@ impl Run {
     }
 
     /// Acts as an administrator, who repeats the command after errors. Returns the confirmed plan, and the time of the
-    /// confirmation.
-    async fn recover(
+    /// confirmation. Without `through`, each request goes to any survivor.
+    pub(super) async fn recover(
         &mut self,
         lost: &[NodeId],
+        through: Option<NodeId>,
         randomness: &mut Seeded,
     ) -> Option<(RecoveryReport, Timestamp)> {
         let lost_names = lost.iter().map(NodeId::to_string).collect();
         let mut request = RecoveryRequest { lost: lost_names, plan: None, accept_loss: true };
         let (mut confirmed, mut interruptions) = (None, randomness.below(3));
         for _ in 0..ATTEMPTS_MAX {
-            let answer = self.request(&request, randomness);
+            let answer = self.request(&request, through, randomness);
             let is_interrupted = request.plan.is_some() && interruptions > 0;
             if is_interrupted {
                 interruptions -= 1;
@@ -180,10 +181,12 @@ impl Run {
     fn request(
         &self,
         request: &RecoveryRequest,
+        through: Option<NodeId>,
         randomness: &mut Seeded,
     ) -> JoinHandle<Result<RecoveryReport>> {
         let (admin, request, survivors) = (self.admin(), request.clone(), self.cluster.ids());
-        let address = survivors[randomness.below(survivors.len() as u64) as usize].to_string();
+        let address =
+            through.unwrap_or(survivors[randomness.below(survivors.len() as u64) as usize]).to_string();
         tokio::spawn(async move { admin.recover(&address, request, 2 * PATIENCE).await })
     }
 
@@ -197,7 +200,7 @@ impl Run {
         self.watch.count(Event::InterruptedRecovery);
         if randomness.below(4) == 0 {
             sleep(Duration::from_millis(Randomness.below(500))).await;
-            return drop(self.request(request, randomness));
+            return drop(self.request(request, None, randomness));
         }
         if randomness.below(4) != 0 {
             let is_fenced =
@@ -233,7 +236,7 @@ impl Run {
     }
 
     /// Also checks that no key is served by a recovered shard and by another one.
-    async fn observe_until(&mut self, holds: impl Fn(&Run) -> bool) {
+    pub(super) async fn observe_until(&mut self, holds: impl Fn(&Run) -> bool) {
         while !holds(self) {
             self.observe();
             let serving = self.serving();
@@ -249,7 +252,7 @@ impl Run {
     }
 
     /// The shards that have a leader with a majority, and are not frozen.
-    fn serving(&self) -> Vec<ShardDescriptor> {
+    pub(super) fn serving(&self) -> Vec<ShardDescriptor> {
         let replicas = self.cluster.open().into_iter().flat_map(|(_, opened)| opened.registry.shards());
         let leading = replicas.filter(|it| it.leads() && it.group().is_served(Duration::from_millis(400)));
         let rows = leading.map(|replica| replica.reader().row()).filter(|row| row.frozen().is_none());
@@ -270,7 +273,7 @@ impl Run {
 
     /// Checks that the shards cover all keys, that each has as many equal replicas as the survivors allow, and that no other
     /// replicas are left.
-    fn replicated(&self) -> Result<(), String> {
+    pub(super) fn replicated(&self) -> Result<(), String> {
         let (state, open) = (self.placement()?, self.cluster.open());
         let (shards, default) = (self.serving(), Rule::default());
         ranges::cover(&shards)?;
