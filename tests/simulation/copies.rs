@@ -11,6 +11,7 @@ use quorate::backup::catalog;
 use quorate::backup::copier::{Copier, Node};
 use quorate::backup::file::FileReader;
 use quorate::backup::manifest::FileEntry;
+use quorate::backup::recovery::Recovery;
 use quorate::backup::store::Store;
 use quorate::client::kv::{ReadOptions, ScanOptions};
 use quorate::client::snapshot::Survey;
@@ -31,6 +32,9 @@ const PAUSE: Duration = Duration::from_millis(400);
 
 /// Time limit of a request. Faults usually end earlier.
 const READ_MAX: Duration = Duration::from_secs(6);
+
+/// Time limit for asking placement. Copies that are no backups continue without it.
+const RECOVERY_WAIT: Duration = Duration::from_millis(500);
 
 /// The copies, and what the incremental backups claim to contain.
 type Finished = (Vec<KeysAt>, Vec<Claim>);
@@ -58,8 +62,8 @@ impl Copies {
 }
 
 /// Reads the replicas of one node as long as it answers.
-struct Reader {
-    snapshots: Snapshots,
+pub struct Reader {
+    pub snapshots: Snapshots,
     address: String,
     sender: Arc<Sender>,
 }
@@ -73,16 +77,18 @@ pub fn sender(target: &Target, first: usize) -> Arc<Sender> {
     Arc::new(sender.expect("there are addresses"))
 }
 
-fn reader(target: &Target, first: usize) -> Reader {
+/// Begins at the node with this index.
+pub fn reader(target: &Target, first: usize) -> Reader {
     let sender = sender(target, first);
     let snapshots = Snapshots::new(Kv::new(Arc::clone(&sender)), Admin::new(Arc::clone(&sender)));
     Reader { snapshots, address: target.addresses[first].clone(), sender }
 }
 
 async fn copy_repeatedly(target: Target, readers: Vec<Reader>, finished: Arc<Mutex<Finished>>) {
-    let mut before: Option<KeysAt> = None;
+    let mut before: Option<(Recovery, KeysAt)> = None;
     for (first, second) in readers.iter().zip(readers.iter().cycle().skip(1)).cycle() {
         sleep(PAUSE).await;
+        let recovery = first.recovery().await;
         let requested = target.moment();
         // A shard without a leader or with a wrong clock has no common timestamp with the others.
         let survey = first.snapshots.survey(&KeyRange::ALL).await.ok();
@@ -95,14 +101,16 @@ async fn copy_repeatedly(target: Target, readers: Vec<Reader>, finished: Arc<Mut
         let mut copies: Vec<_> =
             [first.keys(at).await, second.keys(at).await].into_iter().flatten().collect();
         let mut claims = Vec::new();
-        if let Some(before) = before.take().filter(|before| !copies.is_empty() && before.at < at)
-            && let Some(files) = first.back_up(survey, before.at).await
+        if let Some((recorded, before)) =
+            before.take().filter(|(_, before)| !copies.is_empty() && before.at < at)
+            && let Some(recovery) = &recovery
+            && let Some(files) = first.back_up(recovery, survey, Some((&recorded, before.at))).await
         {
             claims.extend(claim_of(&files, (before.at, at)));
             copies.push(restored(before.keys, files));
         }
         let copies: Vec<KeysAt> = copies.into_iter().map(|keys| KeysAt { requested, at, keys }).collect();
-        before = copies.first().cloned();
+        before = recovery.zip(copies.first().cloned());
         let mut finished = finished.lock().expect("nothing panics under this lock");
         finished.0.extend(copies);
         finished.1.extend(claims);
@@ -110,7 +118,7 @@ async fn copy_repeatedly(target: Target, readers: Vec<Reader>, finished: Arc<Mut
 }
 
 /// The files of a backup with their records.
-type Files = Vec<(FileEntry, Vec<KeyVersion>)>;
+pub type Files = Vec<(FileEntry, Vec<KeyVersion>)>;
 
 /// `None` if some keys were copied in full, because their history was gone.
 fn claim_of(files: &Files, span: (Timestamp, Timestamp)) -> Option<Claim> {
@@ -119,7 +127,8 @@ fn claim_of(files: &Files, span: (Timestamp, Timestamp)) -> Option<Claim> {
     has_only_changes.then(|| Claim::new("an incremental backup", KeyRange::ALL, span, &versions))
 }
 
-fn restored(mut keys: BTreeMap<Key, Versioned>, files: Files) -> BTreeMap<Key, Versioned> {
+/// The keys of a backup, with the files of the next one.
+pub fn restored(mut keys: BTreeMap<Key, Versioned>, files: Files) -> BTreeMap<Key, Versioned> {
     for (file, mut versions) in files {
         keys.retain(|key, _| !file.is_full() || !file.range().contains(key));
         versions.sort_by_key(|one| one.version);
@@ -142,8 +151,22 @@ impl Reader {
         Ok(items.map(|item| (item.key, item.versioned)).collect())
     }
 
-    /// Makes an incremental backup and reads its files. `None` if it has failed, or says that it is not complete.
-    async fn back_up(&self, survey: Survey, after: Timestamp) -> Option<Files> {
+    /// The last recovery of the cluster, if placement answers.
+    pub async fn recovery(&self) -> Option<Recovery> {
+        Recovery::last(&Admin::new(Arc::clone(&self.sender)), Some(RECOVERY_WAIT)).await.ok()
+    }
+
+    /// Makes a backup as `backup create --incremental` does, and reads its files. `recovery` must have been read before the
+    /// survey. `previous` has that and the timestamp of the last backup. `None` if it has failed, or is not complete.
+    pub async fn back_up(
+        &self,
+        recovery: &Recovery,
+        survey: Survey,
+        previous: Option<(&Recovery, Timestamp)>,
+    ) -> Option<Files> {
+        let continued =
+            previous.filter(|&(recorded, at)| recovery.continues(Some(recorded)) && at < survey.at);
+        let after = continued.map_or(Timestamp::ZERO, |(_, at)| at);
         let directory = tempfile::tempdir().expect("there is a directory for temporary files");
         let store = Store::open(&directory.path().to_string_lossy(), &|_| None).expect("it is a path");
         let (kv, admin) = (Kv::new(Arc::clone(&self.sender)), Admin::new(Arc::clone(&self.sender)));
@@ -159,6 +182,9 @@ impl Reader {
         };
         let copied = copier.copy(&KeyRange::ALL).await.ok();
         let copied = copied.filter(|copied| copied.missing.is_empty() && copied.outside.is_empty())?;
+        if self.recovery().await? != *recovery {
+            return None;
+        }
         let mut files = Vec::new();
         for file in copied.files {
             let bytes = store.read(&catalog::path("cluster", "backup", &file.name)).await;

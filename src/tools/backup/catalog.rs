@@ -1,4 +1,7 @@
 //! The backups in a storage, by the names of their files, and which of them may be deleted. Pure.
+//!
+//! Names sort in the order in which the backups began. A name is usually the time of its backup. After a recovery the time
+//! can be lower than before, and then the name is `EARLIER_OWN`, where `EARLIER` is the last name before the recovery.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::UNIX_EPOCH;
@@ -8,12 +11,14 @@ use crate::types::{ClusterId, KeyRange, Timestamp};
 
 /// An unfinished backup is deleted when a later complete one is this much newer. A running one takes minutes.
 const UNFINISHED_MS_MIN: u64 = 3_600_000;
+/// Joins the name of an earlier backup and the usual name.
+const AFTER: char = '_';
 
 /// A folder with the files of one backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Folder {
     pub cluster: String,
-    /// The name of the backup, which begins with its time.
+    /// The name of the backup, which has its time.
     pub name: String,
     /// The names of its files in the storage.
     pub files: Vec<String>,
@@ -39,6 +44,20 @@ pub fn name_of(at: Timestamp, random: u32) -> String {
     format!("{time}-{random:010}")
 }
 
+/// Changes a name from [`name_of`] so that it sorts after all backups before the last recovery. `higher` has the names that
+/// sort after it, each with whether the cluster was recovered since that backup.
+pub fn name_after_recovery(name: String, higher: &[(&str, bool)]) -> String {
+    // The backups before the recovery may have been deleted. Then only the names of later ones tell of them.
+    let before_recovery = higher.iter().filter_map(|&(other, is_recovered)| match is_recovered {
+        true => Some(other),
+        false => other.rsplit_once(AFTER).map(|(earlier, _)| earlier),
+    });
+    match before_recovery.max() {
+        Some(earlier) => format!("{earlier}{AFTER}{name}"),
+        None => name,
+    }
+}
+
 /// A timestamp as a date, such as `2026-12-20T02:00:03.120Z`.
 pub fn time_of(at: Timestamp) -> String {
     at.date()
@@ -46,6 +65,7 @@ pub fn time_of(at: Timestamp) -> String {
 
 /// Milliseconds since the Unix epoch in the name of a backup.
 pub fn time_in(name: &str) -> Option<u64> {
+    let name = name.rsplit_once(AFTER).map_or(name, |(_, own)| own);
     let digits = name.get(..19).filter(|time| time.is_ascii() && name.get(19..21) == Some("Z-"))?;
     let (date, time) = digits.split_once('T')?;
     let part = |text: &str, from: usize, to: usize| text.get(from..to).map(str::to_owned);
@@ -159,6 +179,26 @@ mod tests {
             ["", "lost+found", "20251220T000003.120", "20251320T000003.120Z-0000000042", "ääääääääääääää"]
         {
             assert_eq!(time_in(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn names_keep_their_order_when_the_time_falls_in_a_recovery() {
+        // The hour of each backup, and the number of recoveries before it.
+        let backups = [(5, 0), (3, 1), (4, 1), (1, 2), (2, 2), (6, 2)];
+        for kept in [1, backups.len()] {
+            let mut names: Vec<(String, u32)> = Vec::new();
+            for (hour, recoveries) in backups {
+                let usual = name_of(at(hour), 1);
+                let higher = names.iter().rev().take(kept).filter(|(name, _)| *name > usual);
+                let higher: Vec<_> =
+                    higher.map(|(name, before)| (name.as_str(), *before != recoveries)).collect();
+                let name = name_after_recovery(usual, &higher);
+                assert_eq!(time_in(&name), Some(at(hour).wall_ms()));
+                names.push((name, recoveries));
+            }
+            assert!(names.is_sorted(), "{names:?}");
+            assert_eq!(names[5].0, name_of(at(6), 1));
         }
     }
 

@@ -62,8 +62,8 @@ impl Chain {
     pub fn add(&mut self, earlier: Backup) -> bool {
         let (manifest, last) = (&earlier.manifest, &self.last().manifest);
         let at = manifest.timestamp;
-        if !manifest.is_complete() || manifest.range() != last.range() || at > self.at || at == last.timestamp
-        {
+        let is_of_same_data = manifest.range() == last.range() && !last.is_recovered_since(manifest);
+        if !manifest.is_complete() || !is_of_same_data || at > self.at || at == last.timestamp {
             return true;
         }
         // Nothing has the state that the first ones continue. A later one can also have the changes of their time.
@@ -192,6 +192,7 @@ mod tests {
             needs: Vec::new(),
             program: String::new(),
             cluster: String::new(),
+            recovery: None,
             timestamp: Timestamp(9),
             time: String::new(),
             start: Key::new(),

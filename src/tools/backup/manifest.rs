@@ -6,8 +6,8 @@
 //! backup wrongly.
 //!
 //! An *incremental* backup has only the changes since another one. Where the history of that time was too short, it has all
-//! keys. It can be restored with any complete backup of the same cluster and the same keys that was made in the time of
-//! these changes, and `prune` relies on that.
+//! keys. It can be restored with any complete backup of the same cluster, keys and [`Recovery`] that was made in the time
+//! of these changes, and `prune` relies on that.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +16,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::backup::file::sha256;
+use crate::backup::recovery::Recovery;
 use crate::types::keyspace::ETCD_KEYSPACE;
 use crate::types::{Key, KeyRange, Timestamp};
 
@@ -42,6 +43,9 @@ pub struct Manifest {
     /// The version of the program that wrote it.
     pub program: String,
     pub cluster: String,
+    /// The last recovery of the cluster. `None`: placement was unavailable, or an earlier program has written the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Recovery>,
     /// The timestamp of the records, except those in `outside`.
     #[serde(with = "timestamp")]
     pub timestamp: Timestamp,
@@ -192,6 +196,11 @@ impl Manifest {
         self.missing.is_empty() && self.outside.is_empty() && self.definitions_complete
     }
 
+    /// Whether a recovery can have happened since an earlier backup. False if this one does not say it.
+    pub fn is_recovered_since(&self, earlier: &Manifest) -> bool {
+        self.recovery.as_ref().is_some_and(|own| !own.continues(earlier.recovery.as_ref()))
+    }
+
     /// The files that overlap a range.
     pub fn files_in(&self, range: &KeyRange) -> &[FileEntry] {
         let is_before = |file: &FileEntry| file.end.as_ref().is_some_and(|end| *end <= range.start);
@@ -312,6 +321,7 @@ mod tests {
             needs: Vec::new(),
             program: "0.1.0".to_owned(),
             cluster: "07".to_owned(),
+            recovery: None,
             timestamp: at,
             time: "2026-12-20T02:00:03.120Z".to_owned(),
             start: Key::new(),
@@ -356,6 +366,25 @@ mod tests {
         let later = Manifest { needs: needs("later"), ..manifest() };
         let reason = Manifest::decode(&later.encode()).unwrap_err();
         assert!(reason.ends_with("use a program that supports format 1, later"), "{reason}");
+    }
+
+    #[test]
+    fn a_recovery_between_two_backups_is_noticed_by_its_id() {
+        let after = |id: Option<&str>| {
+            let recovery = id.map(|id| Recovery(id.to_owned()));
+            Manifest::decode(&Manifest { recovery, ..manifest() }.encode()).unwrap()
+        };
+        for (earlier, later, expected) in [
+            (Some(""), Some(""), false),
+            (Some("7"), Some("7"), false),
+            (Some(""), Some("7"), true),
+            (Some("7"), Some("5"), true),
+            (None, Some(""), false),
+            (None, Some("7"), true),
+            (Some("7"), None, false),
+        ] {
+            assert_eq!(after(later).is_recovered_since(&after(earlier)), expected, "{earlier:?}, {later:?}");
+        }
     }
 
     #[test]

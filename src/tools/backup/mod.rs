@@ -11,6 +11,7 @@
 //! keys at any moment in between.
 
 pub mod file;
+pub mod recovery;
 pub mod manifest;
 pub mod catalog;
 mod directory;

@@ -10,6 +10,7 @@ use crate::backup::catalog::{Candidate, Content, Folder};
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::file::{FileReader, sha256};
 use crate::backup::manifest::{FileEntry, MANIFEST, Manifest};
+use crate::backup::recovery::Recovery;
 use crate::backup::store::{Store, StoreError};
 use crate::backup::{catalog, definitions};
 use crate::client::snapshot::Survey;
@@ -168,15 +169,19 @@ async fn range_of_keyspace(
 }
 
 /// Opens the backups that have the state at a moment: a backup of this moment, or a later one with all changes since an
-/// earlier one.
+/// earlier one. If the time fell in a recovery, a moment can exist twice. Then it is the one after the recovery.
 async fn open_at(
     store: &Store,
     folders: &[Folder],
     range: &KeyRange,
     at: Timestamp,
 ) -> Result<Chain, ReadError> {
-    let is_before = |folder: &&Folder| catalog::time_in(&folder.name) < Some(at.wall_ms());
-    let mut later = readable(store, folders.iter().skip_while(is_before).collect());
+    let time = |folder: &Folder| catalog::time_in(&folder.name);
+    let is_before = |folder: &&Folder| time(folder) < Some(at.wall_ms());
+    let rising: Vec<&[Folder]> = folders.chunk_by(|one, next| time(one) <= time(next)).collect();
+    let begun = rising.into_iter().rev().filter(|part| time(&part[0]) <= Some(at.wall_ms()));
+    let later: Vec<&Folder> = begun.flatten().filter(|folder| !is_before(folder)).collect();
+    let mut later = readable(store, later);
     while let Some(later) = later.try_next().await? {
         if !later.manifest.has_moment(at) || !later.manifest.range().covers(range) {
             continue;
@@ -265,30 +270,74 @@ pub async fn candidates(store: &Store) -> Result<Vec<Candidate>, ReadError> {
     Ok(candidates)
 }
 
-/// The backup at which the changes of the next incremental one begin. That is the newest one, but if it is full, its
-/// moment has no connection to the time before it. Then the changes begin at an earlier one, so that every moment in
-/// between can be restored.
+/// The backups of a cluster, oldest first.
+pub async fn folders_of(store: &Store, cluster: &str) -> Result<Vec<Folder>, StoreError> {
+    let mut folders = catalog::folders(store.list().await?);
+    folders.retain(|folder| folder.cluster == cluster);
+    Ok(folders)
+}
+
+/// The name of a new backup, given its usual one and the backups of its cluster. `recovery` is `None` if it is not known.
+pub async fn next_name(
+    store: &Store,
+    folders: &[Folder],
+    name: String,
+    recovery: Option<&Recovery>,
+) -> Result<String, ReadError> {
+    let higher: Vec<&Folder> = folders.iter().filter(|folder| folder.name > name).collect();
+    let higher: Vec<Backup> = readable(store, higher).try_collect().await?;
+    let higher = higher.iter().map(|Backup { folder, manifest }| {
+        (folder.name.as_str(), recovery.is_some_and(|last| !last.continues(manifest.recovery.as_ref())))
+    });
+    Ok(catalog::name_after_recovery(name, &higher.collect::<Vec<_>>()))
+}
+
+/// Why a backup that should be incremental is a full copy.
+#[derive(Debug, thiserror::Error)]
+pub enum NotContinued {
+    #[error("no complete backup of these keys is recent enough to continue it")]
+    NoneIsRecent,
+    #[error("the cluster was recovered after backup {0}")]
+    Recovered(String),
+    #[error("the cluster was recovered, and backup {0} does not say whether it was made before that")]
+    MaybeRecovered(String),
+    #[error("placement did not say whether the cluster was recovered since the last backup")]
+    UnknownRecovery,
+}
+
+/// The backup at which the changes of the next incremental one begin, among the backups of the cluster. That is the newest
+/// one, but if it is full, its moment has no connection to the time before it. Then the changes begin at an earlier one,
+/// so that every moment in between can be restored.
 pub async fn to_continue(
     store: &Store,
-    cluster: ClusterId,
+    folders: &[Folder],
     range: &KeyRange,
     survey: &Survey,
-) -> Result<Option<Backup>, ReadError> {
+    recovery: Option<&Recovery>,
+) -> Result<Result<Backup, NotContinued>, ReadError> {
+    let Some(recovery) = recovery else {
+        return Ok(Err(NotContinued::UnknownRecovery));
+    };
     // A tenth of the history is left as time for the hold.
     let usual = Timestamp::from_wall(survey.at.wall_ms().saturating_sub(survey.history_ms / 10 * 9));
     let oldest = survey.shards.iter().map(|shard| shard.oldest).max().unwrap_or(usual);
     // Older changes would have to be replaced by a copy of all keys. The hold of a long backup keeps more than usual.
     let (since, known_since) = (usual.min(oldest), usual.max(oldest));
-    let folders = catalog::folders(store.list().await?);
-    let recent = folders.iter().rev().filter(|folder| {
-        let is_recent = catalog::time_in(&folder.name) >= Some(since.wall_ms());
-        folder.is_finished && is_recent && folder.cluster == cluster.to_string()
-    });
-    let mut backups = readable(store, recent.collect());
+    let is_recent = |folder: &&Folder| catalog::time_in(&folder.name) >= Some(since.wall_ms());
+    let mut backups = readable(store, folders.iter().rev().filter(is_recent).collect());
     let mut found: Option<Backup> = None;
     while let Some(backup) = backups.try_next().await? {
         let Manifest { timestamp, .. } = backup.manifest;
-        if !backup.manifest.is_complete() || backup.manifest.range() != *range || timestamp >= survey.at {
+        if !backup.manifest.is_complete() || backup.manifest.range() != *range {
+            continue;
+        }
+        if !recovery.continues(backup.manifest.recovery.as_ref()) {
+            return Ok(found.ok_or(match backup.manifest.recovery {
+                Some(_) => NotContinued::Recovered(backup.folder.name),
+                None => NotContinued::MaybeRecovered(backup.folder.name),
+            }));
+        }
+        if timestamp >= survey.at {
             continue;
         }
         if found.is_some() && timestamp < known_since {
@@ -300,7 +349,7 @@ pub async fn to_continue(
             break;
         }
     }
-    Ok(found)
+    Ok(found.ok_or(NotContinued::NoneIsRecent))
 }
 
 impl Backup {
@@ -319,5 +368,92 @@ impl Backup {
         }
         let reader = FileReader::open(content, file.range(), file.to, !file.is_full());
         reader.map_err(|reason| self.damaged(file, reason))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::manifest::FORMAT;
+    use crate::types::Key;
+
+    const CLUSTER: ClusterId = ClusterId([7; 16]);
+
+    fn at(second: u64) -> Timestamp {
+        Timestamp::from_wall(1_766_188_800_000 + second * 1_000)
+    }
+
+    fn store_in(place: &tempfile::TempDir) -> Store {
+        Store::open(place.path().to_str().unwrap(), &|_| None).unwrap()
+    }
+
+    /// Writes the manifest of `backup create --incremental`. Without `recovery`, it is not complete.
+    async fn back_up(store: &Store, second: u64, recovery: Option<&str>) -> Result<Backup, NotContinued> {
+        let (at, cluster) = (at(second), CLUSTER.to_string());
+        let recovery = recovery.map(|id| Recovery(id.to_owned()));
+        let survey =
+            Survey { at, shards: Vec::new(), ahead: Vec::new(), silent: Vec::new(), history_ms: 600_000 };
+        let folders = folders_of(store, &cluster).await.unwrap();
+        let previous =
+            to_continue(store, &folders, &KeyRange::ALL, &survey, recovery.as_ref()).await.unwrap();
+        let name = next_name(store, &folders, catalog::name_of(at, 1), recovery.as_ref()).await.unwrap();
+        let path = catalog::path(&cluster, &name, MANIFEST);
+        let file = FileEntry {
+            name: String::new(),
+            start: Key::new(),
+            end: None,
+            from: previous.as_ref().map_or(Timestamp::ZERO, |previous| previous.manifest.timestamp),
+            to: at,
+            records: 0,
+            bytes: 0,
+            longest_key: 0,
+            sha256: String::new(),
+        };
+        let manifest = Manifest {
+            format: FORMAT,
+            needs: Vec::new(),
+            program: String::new(),
+            cluster,
+            definitions_complete: recovery.is_some(),
+            recovery,
+            timestamp: at,
+            time: String::new(),
+            start: Key::new(),
+            end: None,
+            previous: None,
+            files: vec![file],
+            missing: Vec::new(),
+            outside: Vec::new(),
+            definitions: Vec::new(),
+            etcd_keyspaces: Vec::new(),
+        };
+        store.write(&path, manifest.encode()).await.unwrap();
+        previous
+    }
+
+    /// The timestamps of the backups that a restore reads.
+    async fn opened(store: &Store, second: Option<u64>) -> Result<Vec<Timestamp>, ReadError> {
+        let wanted = Wanted { cluster: None, name: None, at: second.map(at), keys: WantedKeys::All };
+        Ok(open(store, &wanted).await?.backups.iter().map(|backup| backup.manifest.timestamp).collect())
+    }
+
+    #[tokio::test]
+    async fn backups_after_a_recovery_begin_anew_and_are_the_newest_despite_lower_timestamps() {
+        let place = tempfile::tempdir().unwrap();
+        let store = store_in(&place);
+        assert!(matches!(back_up(&store, 10, Some("")).await, Err(NotContinued::NoneIsRecent)));
+        assert_eq!(back_up(&store, 50, Some("")).await.unwrap().manifest.timestamp, at(10));
+        assert!(matches!(back_up(&store, 20, Some("7")).await, Err(NotContinued::Recovered(_))));
+        assert_eq!(opened(&store, None).await.unwrap(), [at(20)]);
+        assert_eq!(back_up(&store, 30, Some("7")).await.unwrap().manifest.timestamp, at(20));
+        assert_eq!(opened(&store, Some(40)).await.unwrap(), [10, 50].map(at));
+        assert_eq!(back_up(&store, 60, Some("7")).await.unwrap().manifest.timestamp, at(30));
+        assert_eq!(opened(&store, None).await.unwrap(), [20, 30, 60].map(at));
+        assert_eq!(opened(&store, Some(25)).await.unwrap(), [20, 30].map(at));
+        assert_eq!(opened(&store, Some(15)).await.unwrap(), [10, 50].map(at));
+
+        let all = candidates(&store).await.unwrap();
+        let deleted = catalog::deletable(&all, CLUSTER, 1).into_iter().map(|folder| folder.name.clone());
+        assert_eq!(deleted.collect::<Vec<_>>(), [10, 50].map(|second| catalog::name_of(at(second), 1)));
     }
 }

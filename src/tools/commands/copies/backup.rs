@@ -22,6 +22,7 @@ use crate::backup::manifest::{
     FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL, Outside,
 };
 use crate::backup::reader::{ReadError, Wanted, WantedKeys};
+use crate::backup::recovery::Recovery;
 use crate::backup::state::PartReader;
 use crate::backup::store::{Store, StoreError};
 use crate::backup::{catalog, definitions, reader, state};
@@ -48,6 +49,7 @@ use crate::wire::request::OverviewQuery;
 
 /// Time limit for the status of a node.
 const STATUS_WAIT: Duration = Duration::from_secs(2);
+const REPEAT: &str = "the backup is unfinished and cannot be restored; repeat the command";
 
 /// The commands for backups.
 #[derive(Debug, Subcommand)]
@@ -114,7 +116,8 @@ Shards keep the values that are replaced during the backup, which needs disk spa
 
 With --incremental, the backup continues the last ones of the same keys. It has all versions that
 were made since then, so that every moment in between can be restored. If the last one began more
-than 9 minutes ago and ended more than 4 minutes ago, it can be a full copy again.
+than 9 minutes ago and ended more than 4 minutes ago, it can be a full copy again. The first backup
+after `quorate recover` is always a full copy.
 
 Exits with 0 if the backup is complete. Exits with 6 if it was written, but lacks something: for
 example, a shard without a majority is copied as far as a replica has it, and is listed.
@@ -229,6 +232,8 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     let range = args.prefix.map_or(KeyRange::ALL, |prefix| KeyRange::of_prefix(prefix.as_bytes()));
     let (cluster, nodes) = nodes(context).await?;
     let first = &nodes[0];
+    let admin = first.admin.clone();
+    let recovery = Recovery::last(&admin, None).await;
     let mut survey = Snapshots::new(first.kv.clone(), first.admin.clone()).survey(&range).await?;
     // A shard without a quorum is copied as it is, but not one that the caller may not read.
     let mut errors = survey.silent.iter().map(|(_, error)| error);
@@ -236,22 +241,24 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
         return Err(unfinished(error.clone()));
     }
     let mixed = move_to_end_of_round(&mut survey, first, &range).await;
-    let defined = definitions_of(&first.admin, &range).await;
+    let (recovery, defined) = match recovery {
+        Ok(recovery) => (Some(recovery), definitions_of(&admin, &range).await),
+        Err(error) => (None, Err(error)),
+    };
     match &defined {
         Ok(defined) => warn_of_hash_keyspace(&range, &defined.keyspaces, context),
         Err(error) => {
             context.environment.notify(format!("the backup will lack keyspaces, rules and settings: {error}"))
         }
     }
-    let admin_of_all_keys = (range == KeyRange::ALL).then(|| first.admin.clone());
+    let folders = reader::folders_of(&store, &cluster.to_string()).await.map_err(ReadError::from)?;
     let previous = match args.incremental {
         true => {
-            let found = reader::to_continue(&store, cluster, &range, &survey).await?;
-            if found.is_none() {
-                let note = "no complete backup of these keys is recent enough to continue it; this one is a full copy";
-                context.environment.notify(note);
+            let found = reader::to_continue(&store, &folders, &range, &survey, recovery.as_ref()).await?;
+            if let Err(reason) = &found {
+                context.environment.notify(format!("{reason}; this one is a full copy"));
             }
-            found
+            found.ok()
         }
         false => None,
     };
@@ -261,7 +268,7 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     let random = context.environment.ids().next().0;
     let random = u32::from_be_bytes(random[12..].try_into().expect("four bytes were sliced"));
     let at = survey.at;
-    let name = catalog::name_of(at, random);
+    let name = reader::next_name(&store, &folders, catalog::name_of(at, random), recovery.as_ref()).await?;
     let throttle = SnapshotThrottle::default();
     throttle.set(rate);
     let progress = (!args.quiet).then(|| Progress::start(&context.environment, "copied", bytes_expected));
@@ -287,12 +294,15 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     }
     let mut copied = copied.map_err(unfinished)?;
     copied.outside.extend(mixed);
+    if let Some(recovery) = &recovery {
+        copied.outside.extend(check_not_recovered(&admin, recovery, &range, at).await?);
+    }
     notify_of_full_copies(&copied, context);
-    let manifest = manifest(cluster, range, at, previous, copied, defined.ok());
+    let manifest = manifest(cluster, recovery, range, at, previous, copied, defined.ok());
     let path = catalog::path(&manifest.cluster, &name, MANIFEST);
     let written = store.write(&path, manifest.encode()).await;
     written.map_err(|error| unfinished(error.of_copy(&format!("write {path}"))))?;
-    if let Some(admin) = admin_of_all_keys.filter(|_| manifest.is_complete()) {
+    if manifest.is_complete() && manifest.range() == KeyRange::ALL {
         record_in_cluster(&admin, at).await;
     }
     // It concerns the place, not this backup.
@@ -313,6 +323,25 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     }
     let problems = problems(&manifest).join("\n");
     Err(Failure::new(EXIT_PARTIAL, format!("the backup was written, but it is not complete:\n{problems}")))
+}
+
+/// Fails if the cluster was recovered during the backup. Returns the problem if that is not known.
+async fn check_not_recovered(
+    admin: &Admin,
+    before: &Recovery,
+    range: &KeyRange,
+    at: Timestamp,
+) -> Result<Option<Outside>, Failure> {
+    match Recovery::last(admin, None).await {
+        Ok(now) if now == *before => Ok(None),
+        Ok(_) => Err(Failure::error(format!("the cluster was recovered during the backup; {REPEAT}"))),
+        Err(error) => {
+            let reason =
+                format!("placement did not say whether the cluster was recovered meanwhile: {error}");
+            let KeyRange { start, end } = range.clone();
+            Ok(Some(Outside { start, end, to: at, reason, may_miss_writes: false }))
+        }
+    }
 }
 
 /// Tells the console the time of the backup. The backup is complete without that, and earlier releases refuse it.
@@ -349,6 +378,7 @@ fn notify_of_full_copies(copied: &Copied, context: &Context) {
 /// Describes what was copied.
 fn manifest(
     cluster: ClusterId,
+    recovery: Option<Recovery>,
     range: KeyRange,
     at: Timestamp,
     previous: Option<Backup>,
@@ -369,6 +399,7 @@ fn manifest(
         needs,
         program: env!("CARGO_PKG_VERSION").to_owned(),
         cluster: cluster.to_string(),
+        recovery,
         timestamp: at,
         time: catalog::time_of(at),
         start: range.start,
@@ -417,7 +448,6 @@ pub(crate) fn write_gauges(file: &Path, gauges: &[(&str, &str, f64)]) -> io::Res
 }
 
 fn unfinished(error: Error) -> Failure {
-    const REPEAT: &str = "the backup is unfinished and cannot be restored; repeat the command";
     let remedy = match &error {
         Error::PermissionDenied { .. } => {
             "a backup needs the level operate and the right to read all of its keys"

@@ -1,0 +1,32 @@
+//! Tells backups before a `quorate recover` from those after it.
+//!
+//! A recovery can lose writes that a backup has, and later timestamps can be lower than that of the backup. So only the id
+//! of the last recovery says whether the changes of a cluster continue a backup.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::client::Admin;
+use crate::error::Result;
+use crate::types::recovery::RECOVERY_SETTING;
+use crate::wire::request::OverviewQuery;
+
+/// The id of the last recovery of a cluster. The default is that of a cluster without one. Ids have no order.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Recovery(pub String);
+
+impl Recovery {
+    /// Asks placement, which has the id before a recovered shard answers. So if the answers before the survey and after the
+    /// copy are equal, all that was read belongs to this recovery. Cancel-safe.
+    pub async fn last(admin: &Admin, deadline: Option<Duration>) -> Result<Recovery> {
+        let settings = admin.overview(OverviewQuery::default(), deadline).await?.settings;
+        let found = settings.into_iter().find(|setting| setting.name == RECOVERY_SETTING);
+        Ok(Recovery(found.map(|setting| setting.value).unwrap_or_default()))
+    }
+
+    /// Whether there was certainly no recovery since a backup that has recorded this one, or has recorded none.
+    pub fn continues(&self, recorded: Option<&Recovery>) -> bool {
+        recorded.map_or(self.0.is_empty(), |recorded| recorded == self)
+    }
+}
