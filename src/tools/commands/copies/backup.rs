@@ -1,61 +1,36 @@
-//! `quorate backup`: creates, lists, checks and deletes backups.
+//! `quorate backup`: lists, checks and deletes backups. [`backup_create`] creates them.
 
 use std::collections::{BTreeSet, HashMap};
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::time::Duration;
-use std::{fs, io};
 
 use clap::{Args, Subcommand};
 use futures::StreamExt as _;
 use indicatif::HumanBytes;
 use serde_json::{Value as Json, json};
 use sha2::{Digest, Sha256};
-use tokio::time::Instant;
 
 use crate::backup::catalog::Folder;
 use crate::backup::chain::{Backup, Chain};
-use crate::backup::copier::{Copied, Copier, Node};
-use crate::backup::manifest::{
-    FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL, Outside,
-};
+use crate::backup::manifest::{MANIFEST, Manifest};
 use crate::backup::reader::{ReadError, Wanted, WantedKeys};
-use crate::backup::recovery::Recovery;
 use crate::backup::state::PartReader;
-use crate::backup::store::{Store, StoreError};
-use crate::backup::{catalog, definitions, reader, state};
-use crate::client::snapshot::Survey;
-use crate::client::{Admin, Snapshots};
+use crate::backup::store::Store;
+use crate::backup::{catalog, reader, state};
 use crate::commands::admin::cluster::table;
 use crate::commands::common::context::Context;
-use crate::commands::common::failure::{EXIT_PARTIAL, Failure};
+use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_cluster;
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::{records, render, text};
-use crate::env::files::{DiskFiles, Files, keep_new_files_private};
-use crate::env::sync::Locked;
-use crate::env::throttle::SnapshotThrottle;
-use crate::error::Error;
-use crate::standby::reading;
-use crate::types::history::LAST_BACKUP_SETTING;
-use crate::types::keyspace::{Definition, ETCD_KEYSPACE, Layout};
-use crate::types::overview::Arrangement;
-use crate::types::size::Bytes;
+use crate::commands::copies::backup_common::{open_store, problems};
+use crate::commands::copies::backup_create;
 use crate::types::{ClusterId, KeyRange, Timestamp};
-use crate::wire::request::OverviewQuery;
-
-/// Time limit for the status of a node.
-const STATUS_WAIT: Duration = Duration::from_secs(2);
-const REPEAT: &str = "the backup is unfinished and cannot be restored; repeat the command";
 
 /// The commands for backups.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
     /// Back up all shards at one timestamp, while clients write
-    Create(CreateArgs),
+    Create(backup_create::CreateArgs),
     /// List the backups in a directory or bucket
     #[command(after_help = "Example:\n  quorate backup list /backups")]
     List {
@@ -104,52 +79,6 @@ fn parse_moment(text: &str) -> Result<Timestamp, String> {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The backup contains every write that was acknowledged before the command was started. It is in a new
-folder below PLACE/CLUSTER-ID. In a directory, only the owner can read it. A standby is read at the
-end of its last round.
-
-For s3://BUCKET/PATH, the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN and
-AWS_REGION have their usual meaning, and so do those for roles on EKS and ECS. AWS_ENDPOINT_URL is
-the address of a storage other than AWS.
-
-Shards keep the values that are replaced during the backup, which needs disk space.
-
-With --incremental, the backup continues the last ones of the same keys. It has all versions that
-were made since then, so that every moment in between can be restored. If the last one began more
-than 9 minutes ago and ended more than 4 minutes ago, it can be a full copy again. The first backup
-after `quorate recover` is always a full copy.
-
-Exits with 0 if the backup is complete. Exits with 6 if it was written, but lacks something: for
-example, a shard without a majority is copied as far as a replica has it, and is listed.
-
-Example:
-  quorate backup create /backups
-  quorate backup create s3://backups/quorate
-  quorate backup create /backups --incremental
-  quorate backup create /backups --prefix user/")]
-pub struct CreateArgs {
-    /// Directory or s3://BUCKET/PATH for the backups of one or more clusters
-    place: String,
-    /// Back up only keys that begin with this prefix
-    #[arg(long, value_name = "KEY")]
-    prefix: Option<String>,
-    /// Copy only what has changed since the newest backup
-    #[arg(long)]
-    incremental: bool,
-    /// Maximum rate of reading from each node, per second; 0 for no limit
-    #[arg(long, value_name = "SIZE", default_value = "64MiB")]
-    rate: Bytes,
-    /// Print only warnings and errors, for cron
-    #[arg(long, short)]
-    quiet: bool,
-    /// Write time, size and duration of the backup to this file, if it is complete. For the textfile
-    /// collector of Prometheus' node_exporter
-    #[arg(long, value_name = "FILE")]
-    metrics_file: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
 Reads every byte, and needs no cluster. Prints the SHA-256 that an export of the same records has,
 so that a restored cluster can be compared with the backup.
 
@@ -188,371 +117,11 @@ pub struct PruneArgs {
 
 pub async fn run(command: BackupCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        BackupCommand::Create(args) => create(args, context).await,
+        BackupCommand::Create(args) => backup_create::run(args, context).await,
         BackupCommand::List { place } => list(&place, context).await,
         BackupCommand::Verify(args) => verify(args, context).await,
         BackupCommand::Prune(args) => prune(args, context).await,
     }
-}
-
-/// Opens the storage of backups.
-pub fn open_store(place: &str) -> Result<Store, Failure> {
-    let store = Store::open(place, &|name| std::env::var(name).ok());
-    store.map_err(|reason| Failure::bad_input(format!("{place}: {reason}; nothing was changed")))
-}
-
-impl From<StoreError> for Failure {
-    fn from(error: StoreError) -> Failure {
-        match &error {
-            StoreError::Directory(missing) if missing.kind() == io::ErrorKind::NotFound => {
-                Failure::not_found(error.to_string())
-            }
-            _ if error.is_temporary() => Failure::unreachable(error.to_string()),
-            _ => Failure::error(error.to_string()),
-        }
-    }
-}
-
-impl From<ReadError> for Failure {
-    fn from(error: ReadError) -> Failure {
-        match error {
-            ReadError::NotFound(reason) => Failure::not_found(reason),
-            ReadError::Ambiguous(reason) => Failure::bad_input(reason).with_kind("SEVERAL_BACKUPS"),
-            ReadError::Damaged { .. } => Failure::error(error.to_string()),
-            ReadError::Storage(error) => Failure::from(error).with_context("read the backups"),
-        }
-    }
-}
-
-async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
-    keep_new_files_private();
-    let started = Instant::now();
-    let store = open_store(&args.place)?;
-    store.prepare().await?;
-    let range = args.prefix.map_or(KeyRange::ALL, |prefix| KeyRange::of_prefix(prefix.as_bytes()));
-    let (cluster, nodes) = nodes(context).await?;
-    let first = &nodes[0];
-    let admin = first.admin.clone();
-    let recovery = Recovery::last(&admin, None).await;
-    let mut survey = Snapshots::new(first.kv.clone(), first.admin.clone()).survey(&range).await?;
-    // A shard without a quorum is copied as it is, but not one that the caller may not read.
-    let mut errors = survey.silent.iter().map(|(_, error)| error);
-    if let Some(error) = errors.find(|error| matches!(error, Error::PermissionDenied { .. })) {
-        return Err(unfinished(error.clone()));
-    }
-    let mixed = move_to_end_of_round(&mut survey, first, &range).await;
-    let (recovery, defined) = match recovery {
-        Ok(recovery) => (Some(recovery), definitions_of(&admin, &range).await),
-        Err(error) => (None, Err(error)),
-    };
-    match &defined {
-        Ok(defined) => warn_of_hash_keyspace(&range, &defined.keyspaces, context),
-        Err(error) => {
-            context.environment.notify(format!("the backup will lack keyspaces, rules and settings: {error}"))
-        }
-    }
-    let folders = reader::folders_of(&store, &cluster.to_string()).await.map_err(ReadError::from)?;
-    let previous = match args.incremental {
-        true => {
-            let found = reader::to_continue(&store, &folders, &range, &survey, recovery.as_ref()).await?;
-            if let Err(reason) = &found {
-                context.environment.notify(format!("{reason}; this one is a full copy"));
-            }
-            found.ok()
-        }
-        false => None,
-    };
-    let rate = args.rate.0.saturating_mul(nodes.len() as u64);
-    let bytes_expected = defined.as_ref().ok().map(|defined| defined.bytes).filter(|_| previous.is_none());
-
-    let random = context.environment.ids().next().0;
-    let random = u32::from_be_bytes(random[12..].try_into().expect("four bytes were sliced"));
-    let at = survey.at;
-    let name = reader::next_name(&store, &folders, catalog::name_of(at, random), recovery.as_ref()).await?;
-    let throttle = SnapshotThrottle::default();
-    throttle.set(rate);
-    let progress = (!args.quiet).then(|| Progress::start(&context.environment, "copied", bytes_expected));
-    let progress = Mutex::new(progress);
-    let report = |records, bytes| {
-        if let Some(progress) = &mut *progress.locked() {
-            progress.advance(records, bytes);
-        }
-    };
-    let copier = Copier {
-        nodes,
-        survey,
-        after: previous.as_ref().map(|previous| previous.manifest.timestamp).unwrap_or_default(),
-        store: &store,
-        folder: (cluster.to_string(), name.clone()),
-        throttle,
-        report: &report,
-        last_file: 0.into(),
-    };
-    let copied = copier.copy(&range).await;
-    if let Some(progress) = &*progress.locked() {
-        progress.clear();
-    }
-    let mut copied = copied.map_err(unfinished)?;
-    copied.outside.extend(mixed);
-    if let Some(recovery) = &recovery {
-        copied.outside.extend(check_not_recovered(&admin, recovery, &range, at).await?);
-    }
-    notify_of_full_copies(&copied, context);
-    let manifest = manifest(cluster, recovery, range, at, previous, copied, defined.ok());
-    let path = catalog::path(&manifest.cluster, &name, MANIFEST);
-    let written = store.write(&path, manifest.encode()).await;
-    written.map_err(|error| unfinished(error.of_copy(&format!("write {path}"))))?;
-    if manifest.is_complete() && manifest.range() == KeyRange::ALL {
-        record_in_cluster(&admin, at).await;
-    }
-    // It concerns the place, not this backup.
-    if let Some(warning) = store.warning().filter(|_| !args.quiet) {
-        context.environment.notify(warning);
-    }
-    if let Some(file) = args.metrics_file.filter(|_| manifest.is_complete()) {
-        let written = write_metrics(&file, &manifest, started.elapsed());
-        written.map_err(|error| {
-            Failure::error(format!("the backup is complete, but {}: {error}", file.display()))
-        })?;
-    }
-    if !args.quiet {
-        print_created(&name, &manifest, started.elapsed(), context)?;
-    }
-    if manifest.is_complete() {
-        return Ok(());
-    }
-    let problems = problems(&manifest).join("\n");
-    Err(Failure::new(EXIT_PARTIAL, format!("the backup was written, but it is not complete:\n{problems}")))
-}
-
-/// Fails if the cluster was recovered during the backup. Returns the problem if that is not known.
-async fn check_not_recovered(
-    admin: &Admin,
-    before: &Recovery,
-    range: &KeyRange,
-    at: Timestamp,
-) -> Result<Option<Outside>, Failure> {
-    match Recovery::last(admin, None).await {
-        Ok(now) if now == *before => Ok(None),
-        Ok(_) => Err(Failure::error(format!("the cluster was recovered during the backup; {REPEAT}"))),
-        Err(error) => {
-            let reason =
-                format!("placement did not say whether the cluster was recovered meanwhile: {error}");
-            let KeyRange { start, end } = range.clone();
-            Ok(Some(Outside { start, end, to: at, reason, may_miss_writes: false }))
-        }
-    }
-}
-
-/// Tells the console the time of the backup. The backup is complete without that, and earlier releases refuse it.
-async fn record_in_cluster(admin: &Admin, at: Timestamp) {
-    let (name, value) = (LAST_BACKUP_SETTING.to_owned(), Some(at.wall_ms().to_string()));
-    let _ = admin.arrange(Arrangement::SetSetting { name, value }, Some(STATUS_WAIT)).await;
-}
-
-/// In a standby, selects a timestamp at which all writes of its source are whole. Returns the problem if there is none.
-async fn move_to_end_of_round(survey: &mut Survey, node: &Node, range: &KeyRange) -> Option<Outside> {
-    if !reading::is_standby(&node.kv, &node.admin, range).await {
-        return None;
-    }
-    let reason = match reading::end_of_round(&node.kv, &node.admin, range).await {
-        Ok(Some(at)) => {
-            survey.at = at;
-            return None;
-        }
-        Ok(None) => reading::MIXED.to_owned(),
-        Err(error) => format!("the end of a round of the standby is not known: {error}"),
-    };
-    let KeyRange { start, end } = range.clone();
-    Some(Outside { start, end, to: survey.at, reason, may_miss_writes: false })
-}
-
-fn notify_of_full_copies(copied: &Copied, context: &Context) {
-    if let Some((range, reason)) = copied.in_full.first() {
-        let count = counted(copied.in_full.len() as u64, "range");
-        let note = format!("{count} had to be copied in full, for example keys {range}: {reason}");
-        context.environment.notify(note);
-    }
-}
-
-/// Describes what was copied.
-fn manifest(
-    cluster: ClusterId,
-    recovery: Option<Recovery>,
-    range: KeyRange,
-    at: Timestamp,
-    previous: Option<Backup>,
-    copied: Copied,
-    defined: Option<Defined>,
-) -> Manifest {
-    // If everything was copied in full, older programs can restore it too.
-    let previous = previous.filter(|_| copied.files.iter().any(|file| !file.is_full()));
-    let mut etcd_keyspaces = copied.etcd_keyspaces;
-    if let Some(previous) = &previous {
-        etcd_keyspaces.extend(previous.manifest.all_etcd_keyspaces());
-    }
-    let mut needs = needs_of(&etcd_keyspaces);
-    needs.extend(previous.is_some().then(|| NEEDS_CHANGES.to_owned()));
-    needs.extend(copied.has_ttls.then(|| NEEDS_TTL.to_owned()));
-    Manifest {
-        format: FORMAT,
-        needs,
-        program: env!("CARGO_PKG_VERSION").to_owned(),
-        cluster: cluster.to_string(),
-        recovery,
-        timestamp: at,
-        time: catalog::time_of(at),
-        start: range.start,
-        end: range.end,
-        previous: previous.map(|previous| previous.folder.name),
-        files: copied.files,
-        missing: copied.missing,
-        outside: copied.outside,
-        etcd_keyspaces: etcd_keyspaces.into_iter().collect(),
-        definitions_complete: defined.is_some(),
-        definitions: defined.map(|defined| defined.calls).unwrap_or_default(),
-    }
-}
-
-/// What a program must support to restore these keyspaces of etcd clients.
-fn needs_of(etcd_keyspaces: &BTreeSet<String>) -> Vec<String> {
-    let needs = etcd_keyspaces.iter().map(|name| match name.as_str() {
-        ETCD_KEYSPACE => NEEDS_ETCD,
-        _of_tenant => NEEDS_TENANTS,
-    });
-    needs.collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
-}
-
-fn write_metrics(file: &Path, manifest: &Manifest, took: Duration) -> io::Result<()> {
-    let metrics = [
-        (
-            "backup_timestamp_seconds",
-            "Time of the newest complete backup",
-            manifest.timestamp.wall_ms() as f64 / 1_000.0,
-        ),
-        ("backup_size_bytes", "Size of the newest complete backup", manifest.bytes() as f64),
-        ("backup_duration_seconds", "Duration of the newest complete backup", took.as_secs_f64()),
-    ];
-    write_gauges(file, &metrics)
-}
-
-/// Writes names, help texts and values for Prometheus. Replaces the file at once, since it can be read at any time. The
-/// reader is another user.
-pub(crate) fn write_gauges(file: &Path, gauges: &[(&str, &str, f64)]) -> io::Result<()> {
-    let lines = gauges.iter().map(|(name, help, value)| {
-        let name = format!("quorate_{name}");
-        format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n")
-    });
-    DiskFiles.write_atomically(file, lines.collect::<String>().as_bytes())?;
-    fs::set_permissions(file, Permissions::from_mode(0o644))
-}
-
-fn unfinished(error: Error) -> Failure {
-    let remedy = match &error {
-        Error::PermissionDenied { .. } => {
-            "a backup needs the level operate and the right to read all of its keys"
-        }
-        // The user has not chosen the timestamp, so the input is not invalid.
-        Error::Invalid { field, reason } if field == "as_of" => {
-            let lost = "a shard has lost the history that the backup needs, for example in a recovery";
-            return Failure::error(format!("{lost}: {reason}; {REPEAT}"));
-        }
-        _ => REPEAT,
-    };
-    let failure = Failure::from(error);
-    Failure { message: failure.message.map(|message| format!("{message}; {remedy}")), ..failure }
-}
-
-/// The cluster, and clients that begin at each node that answers.
-async fn nodes(context: &Context) -> Result<(ClusterId, Vec<Node>), Failure> {
-    let status = context.admin()?.cluster(STATUS_WAIT).await?;
-    let given = context.endpoints();
-    let mut clusters = status.nodes.values().map(|node| node.cluster);
-    let cluster = clusters.next().expect("the status has at least one node");
-    if clusters.any(|other| other != cluster) {
-        let reason = "the nodes in --endpoints belong to different clusters; nothing was written";
-        return Err(Failure::bad_input(reason));
-    }
-    let nodes = status.nodes.values().map(|node| {
-        let address = node.member.client_address.clone();
-        let endpoints = [vec![address.clone()], given.clone()].concat();
-        let (kv, admin) = context.clients_of(cluster, endpoints)?;
-        Ok(Node { address, kv, admin })
-    });
-    Ok((cluster, nodes.collect::<Result<_, Failure>>()?))
-}
-
-/// What placement knows about the cluster.
-struct Defined {
-    keyspaces: Vec<Definition>,
-    /// The calls that create the keyspaces, rules and settings.
-    calls: Vec<String>,
-    /// Bytes of keys and values in the shards of the range.
-    bytes: u64,
-}
-
-async fn definitions_of(admin: &Admin, range: &KeyRange) -> crate::error::Result<Defined> {
-    let keyspaces = admin.keyspaces(None).await?;
-    let overview = admin.overview(OverviewQuery { shards: true }, None).await?;
-    let shards = overview.shards.iter().filter(|shard| shard.shard.range.overlaps(range));
-    let bytes = shards.filter_map(|shard| Some(shard.report.as_ref()?.size.bytes)).sum();
-    Ok(Defined { calls: definitions::encode(keyspaces.clone(), overview), keyspaces, bytes })
-}
-
-/// In a hash keyspace, the bucket comes before the key. So a `--prefix` with the beginning of a key does not find it.
-pub fn warn_of_hash_keyspace(range: &KeyRange, keyspaces: &[Definition], context: &Context) {
-    for Definition { keyspace, retired } in keyspaces {
-        let is_part = keyspace.reaches_into(range) && !range.covers(&keyspace.range());
-        if is_part && !retired && matches!(keyspace.layout, Layout::Hash(_)) {
-            context.environment.notify(format!(
-                "warning: this prefix selects buckets of the hash keyspace {}, not keys that begin with it; for all its \
-                 keys, use --prefix {}",
-                keyspace.name,
-                keyspace.prefix.escape_ascii()
-            ));
-        }
-    }
-}
-
-fn print_created(name: &str, manifest: &Manifest, took: Duration, context: &Context) -> Result<(), Failure> {
-    let (records, size) = (manifest.records(), manifest.bytes());
-    let timestamp = text::timestamp(manifest.timestamp);
-    let is_complete = manifest.is_complete();
-    let object = json!({
-        "backup": name, "complete": is_complete, "timestamp": timestamp, "records": records, "bytes": size,
-        "seconds": took.as_secs_f64(), "previous": manifest.previous,
-    });
-    let state = if is_complete { "complete" } else { "not complete" };
-    let records = match manifest.changes_since() {
-        Some(since) => format!("{} since {}", counted(records, "change"), catalog::time_of(since)),
-        None => counted(records, "record"),
-    };
-    let line = format!(
-        "backup {name} is {state}: {records}, {} in {:.1} s, at timestamp {timestamp}",
-        HumanBytes(size),
-        took.as_secs_f64()
-    );
-    context.print_result(object, &line)
-}
-
-/// What a backup lacks, one line for each problem.
-pub fn problems(manifest: &Manifest) -> Vec<String> {
-    let lack = match manifest.previous {
-        Some(_) => "have no changes since the backup before",
-        None => "are missing",
-    };
-    let missing = manifest.missing.iter().map(|part| {
-        let range = KeyRange { start: part.start.clone(), end: part.end.clone() };
-        format!("  keys {range} {lack}: {}", part.reason)
-    });
-    let outside = manifest.outside.iter().map(|part| {
-        let range = KeyRange { start: part.start.clone(), end: part.end.clone() };
-        let writes = if part.may_miss_writes { "; acknowledged writes may be missing" } else { "" };
-        format!("  keys {range} are as of {}{writes}: {}", catalog::time_of(part.to), part.reason)
-    });
-    let definitions = (!manifest.definitions_complete)
-        .then(|| "  keyspaces, rules and settings are missing: placement did not return them".to_owned());
-    missing.chain(outside).chain(definitions).collect()
 }
 
 async fn list(place: &str, context: &Context) -> Result<(), Failure> {
@@ -709,13 +278,6 @@ async fn prune(args: PruneArgs, context: &Context) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn lost_history_is_no_invalid_input() {
-        let failure = unfinished(Error::invalid("as_of", "versions may have been deleted"));
-        assert_eq!(failure.exit_code, 1);
-        assert!(failure.to_string().starts_with("a shard has lost the history"), "{failure}");
-    }
 
     #[test]
     fn a_moment_has_a_time_zone() {

@@ -7,6 +7,8 @@ pub mod record_mapper;
 pub mod import;
 pub mod output;
 pub mod export;
+pub mod backup_common;
+pub mod backup_create;
 pub mod backup;
 pub mod restore;
 pub mod standby;

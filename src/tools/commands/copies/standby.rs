@@ -15,7 +15,7 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_time;
 use crate::commands::common::token::Token;
 use crate::commands::common::{text, token};
-use crate::commands::copies::backup::write_gauges;
+use crate::commands::copies::backup_create::write_gauges;
 use crate::error::Error;
 use crate::standby::promote;
 use crate::standby::run::{Ended, Run};
