@@ -13,6 +13,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use quorate::backup::running;
+use quorate::backup::store::Store;
 use quorate::client::kv::WriteOptions;
 use quorate::client::{Admin, Kv, Sender, Snapshots};
 use quorate::etcd::names;
@@ -272,6 +274,30 @@ async fn a_backup_works_with_full_disks_and_says_what_a_lost_majority_may_miss()
     check(6, "acknowledged writes may be missing");
     let refused = quorate(&endpoints, &["restore", backups]);
     assert_eq!(refused.status.code(), Some(3));
+}
+
+/// The rate stops the first backup after its first page, until its process is killed.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_incremental_backup_starts_no_second_full_copy() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = new_cluster(directory.path()).await;
+    let (address, place) = (cluster.client_address(0), directory.path().join("backups"));
+    let place = place.to_str().unwrap();
+    for key in ["a", "z"] {
+        succeed(&address, &["put", key, &"v".repeat(10_000)]);
+    }
+    succeed(&address, &["shard", "split", "--at", "m"]);
+    let mut slow =
+        support::command(&address, &format!("backup create {place} --rate 1 --quiet")).spawn().unwrap();
+    let store = Store::open(place, &|_| None).unwrap();
+    let is_marked = |files: Vec<String>| files.iter().any(|file| file.ends_with(running::MARK));
+    support::until("the backup runs", async || store.list().await.is_ok_and(is_marked)).await;
+    let refused = quorate(&address, &["backup", "create", place, "--incremental"]);
+    let message = String::from_utf8_lossy(&refused.stderr);
+    assert!(refused.status.code() == Some(1) && message.contains("is running"), "{message}");
+    succeed(&address, &["backup", "create", place]);
+    succeed(&address, &["backup", "create", place, "--incremental"]);
+    slow.kill().await.unwrap();
 }
 
 fn put(key: &str, value: &str, lease: i64) -> PutRequest {

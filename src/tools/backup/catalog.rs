@@ -9,7 +9,7 @@ use std::time::UNIX_EPOCH;
 use crate::backup::manifest::MANIFEST;
 use crate::types::{ClusterId, KeyRange, Timestamp};
 
-/// An unfinished backup is deleted when a later complete one is this much newer. A running one takes minutes.
+/// An unfinished backup is deleted when a later complete one is this much newer, unless it shows that it still runs.
 const UNFINISHED_MS_MIN: u64 = 3_600_000;
 /// Joins the name of an earlier backup and the usual name.
 const AFTER: char = '_';

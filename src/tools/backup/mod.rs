@@ -1,7 +1,7 @@
 //! Backups of all shards at one timestamp, in a directory or a bucket.
 //!
 //! ```text
-//! PLACE/CLUSTER-ID/20261220T020003.120Z-1597676574/    00001.data, 00002.data, ..; manifest.json last
+//! PLACE/CLUSTER-ID/20261220T020003.120Z-1597676574/    00001.data, ..; running.json meanwhile; manifest.json last
 //! ```
 //!
 //! [`copier`] reads the shards with [`crate::client::Snapshots`] while clients write, and [`restorer`] stores the
@@ -17,6 +17,7 @@ pub mod catalog;
 mod directory;
 pub mod s3;
 pub mod store;
+pub mod running;
 pub mod definitions;
 pub mod hold;
 pub mod copier;

@@ -87,6 +87,18 @@ impl Store {
         Ok(names)
     }
 
+    /// The first of these files that does not exist.
+    pub async fn first_missing(&self, names: Vec<String>) -> Result<Option<String>, StoreError> {
+        let listed = self.list().await?;
+        for name in names {
+            // Some storages list a new file only after a while.
+            if listed.binary_search(&name).is_err() && self.read(&name).await?.is_none() {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
+    }
+
     /// The content of a file; `None` if it does not exist.
     pub async fn read(&self, name: &str) -> Result<Option<Bytes>, StoreError> {
         match &self.0 {

@@ -14,7 +14,7 @@ use crate::backup::manifest::{MANIFEST, Manifest};
 use crate::backup::reader::{ReadError, Wanted, WantedKeys};
 use crate::backup::state::PartReader;
 use crate::backup::store::Store;
-use crate::backup::{catalog, reader, state};
+use crate::backup::{catalog, reader, running, state};
 use crate::commands::admin::cluster::table;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
@@ -24,6 +24,7 @@ use crate::commands::common::render::counted;
 use crate::commands::common::{records, render, text};
 use crate::commands::copies::backup_common::{open_store, problems};
 use crate::commands::copies::backup_create;
+use crate::env::clock::Clock;
 use crate::types::{ClusterId, KeyRange, Timestamp};
 
 /// The commands for backups.
@@ -96,8 +97,8 @@ pub struct VerifyArgs {
 #[command(after_help = "\
 Keeps the newest complete backups, whatever their age, and everything that is newer than the oldest
 of them. Incremental backups do not count. Backups of different key ranges are counted separately.
-Deletes unfinished backups when a complete one is an hour newer. Backups of other clusters in the same
-place are not touched.
+Deletes unfinished backups when a complete one is an hour newer, unless they have run within the last
+hour. Backups of other clusters in the same place are not touched.
 
 Example:
   quorate backup create /backups && quorate backup prune /backups --keep 14")]
@@ -254,7 +255,12 @@ async fn prune(args: PruneArgs, context: &Context) -> Result<(), Failure> {
         None => context.admin()?.status(None).await?.cluster,
     };
     let candidates = reader::candidates(&store).await?;
-    let deletable = catalog::deletable(&candidates, cluster, args.keep as usize);
+    let (mut deletable, now_ms) = (Vec::new(), Clock::system().wall_ms());
+    for folder in catalog::deletable(&candidates, cluster, args.keep as usize) {
+        if !running::may_be_running(&store, folder, now_ms).await? {
+            deletable.push(folder);
+        }
+    }
     let names: Vec<&str> = deletable.iter().map(|folder| folder.name.as_str()).collect();
     if !args.dry_run {
         for folder in &deletable {

@@ -13,14 +13,16 @@ use indicatif::HumanBytes;
 use serde_json::json;
 use tokio::time::Instant;
 
+use crate::backup::catalog::Folder;
 use crate::backup::chain::Backup;
 use crate::backup::copier::{Copied, Copier, Node};
 use crate::backup::manifest::{
     FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL, Outside,
 };
-use crate::backup::reader::ReadError;
+use crate::backup::reader::{NotContinued, ReadError};
 use crate::backup::recovery::Recovery;
-use crate::backup::{catalog, definitions, reader};
+use crate::backup::store::Store;
+use crate::backup::{catalog, definitions, reader, running};
 use crate::client::snapshot::Survey;
 use crate::client::{Admin, Snapshots};
 use crate::commands::common::context::Context;
@@ -29,6 +31,7 @@ use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::copies::backup_common::{open_store, problems, warn_of_hash_keyspace};
+use crate::env::clock::Clock;
 use crate::env::files::{DiskFiles, Files, keep_new_files_private};
 use crate::env::sync::Locked;
 use crate::env::throttle::SnapshotThrottle;
@@ -60,7 +63,8 @@ Shards keep the values that are replaced during the backup, which needs disk spa
 With --incremental, the backup continues the last ones of the same keys. It has all versions that
 were made since then, so that every moment in between can be restored. If the last one began more
 than 9 minutes ago and ended more than 4 minutes ago, it can be a full copy again. The first backup
-after `quorate recover` is always a full copy.
+after `quorate recover` is always a full copy. If another full copy of the same keys is running in
+these cases, the command exits with 1 instead.
 
 Exits with 0 if the backup is complete. Exits with 6 if it was written, but lacks something: for
 example, a shard without a majority is copied as far as a replica has it, and is listed.
@@ -91,86 +95,39 @@ pub struct CreateArgs {
     metrics_file: Option<PathBuf>,
 }
 
+/// What is known about a backup before its keys are copied.
+struct Plan {
+    cluster: String,
+    name: String,
+    range: KeyRange,
+    at: Timestamp,
+    /// The last recovery before the survey; `None` if placement was unavailable.
+    recovery: Option<Recovery>,
+    defined: Option<Defined>,
+    /// The backup that it continues; `None` for a full copy.
+    previous: Option<Backup>,
+    /// The problem of a standby that has only a part of a round.
+    mixed: Option<Outside>,
+}
+
 pub async fn run(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     keep_new_files_private();
     let started = Instant::now();
     let store = open_store(&args.place)?;
     store.prepare().await?;
-    let range = args.prefix.map_or(KeyRange::ALL, |prefix| KeyRange::of_prefix(prefix.as_bytes()));
     let (cluster, nodes) = nodes(context).await?;
-    let first = &nodes[0];
-    let admin = first.admin.clone();
-    let recovery = Recovery::last(&admin, None).await;
-    let mut survey = Snapshots::new(first.kv.clone(), first.admin.clone()).survey(&range).await?;
-    // A shard without a quorum is copied as it is, but not one that the caller may not read.
-    let mut errors = survey.silent.iter().map(|(_, error)| error);
-    if let Some(error) = errors.find(|error| matches!(error, Error::PermissionDenied { .. })) {
-        return Err(unfinished(error.clone()));
-    }
-    let mixed = move_to_end_of_round(&mut survey, first, &range).await;
-    let (recovery, defined) = match recovery {
-        Ok(recovery) => (Some(recovery), definitions_of(&admin, &range).await),
-        Err(error) => (None, Err(error)),
-    };
-    match &defined {
-        Ok(defined) => warn_of_hash_keyspace(&range, &defined.keyspaces, context),
-        Err(error) => {
-            context.environment.notify(format!("the backup will lack keyspaces, rules and settings: {error}"))
-        }
-    }
-    let folders = reader::folders_of(&store, &cluster.to_string()).await.map_err(ReadError::from)?;
-    let previous = match args.incremental {
-        true => {
-            let found = reader::to_continue(&store, &folders, &range, &survey, recovery.as_ref()).await?;
-            if let Err(reason) = &found {
-                context.environment.notify(format!("{reason}; this one is a full copy"));
-            }
-            found.ok()
-        }
-        false => None,
-    };
-    let rate = args.rate.0.saturating_mul(nodes.len() as u64);
-    let bytes_expected = defined.as_ref().ok().map(|defined| defined.bytes).filter(|_| previous.is_none());
-
-    let random = context.environment.ids().next().0;
-    let random = u32::from_be_bytes(random[12..].try_into().expect("four bytes were sliced"));
-    let at = survey.at;
-    let name = reader::next_name(&store, &folders, catalog::name_of(at, random), recovery.as_ref()).await?;
-    let throttle = SnapshotThrottle::default();
-    throttle.set(rate);
-    let progress = (!args.quiet).then(|| Progress::start(&context.environment, "copied", bytes_expected));
-    let progress = Mutex::new(progress);
-    let report = |records, bytes| {
-        if let Some(progress) = &mut *progress.locked() {
-            progress.advance(records, bytes);
-        }
-    };
-    let copier = Copier {
-        nodes,
-        survey,
-        after: previous.as_ref().map(|previous| previous.manifest.timestamp).unwrap_or_default(),
-        store: &store,
-        folder: (cluster.to_string(), name.clone()),
-        throttle,
-        report: &report,
-        last_file: 0.into(),
-    };
-    let copied = copier.copy(&range).await;
-    if let Some(progress) = &*progress.locked() {
-        progress.clear();
-    }
-    let mut copied = copied.map_err(unfinished)?;
-    copied.outside.extend(mixed);
-    if let Some(recovery) = &recovery {
-        copied.outside.extend(check_not_recovered(&admin, recovery, &range, at).await?);
-    }
-    notify_of_full_copies(&copied, context);
-    let manifest = manifest(cluster, recovery, range, at, previous, copied, defined.ok());
-    let path = catalog::path(&manifest.cluster, &name, MANIFEST);
-    let written = store.write(&path, manifest.encode()).await;
-    written.map_err(|error| unfinished(error.of_copy(&format!("write {path}"))))?;
+    let admin = nodes[0].admin.clone();
+    let (plan, survey) = plan(&args, &store, cluster.to_string(), &nodes[0], context).await?;
+    let (name, mark) = (plan.name.clone(), plan.path(running::MARK));
+    let (full_copy_of, clock) = (plan.previous.is_none().then(|| plan.range.clone()), Clock::system());
+    let backup = Box::pin(async {
+        let copied = copy(&args, &store, &plan, nodes, survey, context).await?;
+        notify_of_full_copies(&copied, context);
+        finish(&store, plan, copied, &admin).await
+    });
+    let manifest = running::during(&store, &mark, full_copy_of.as_ref(), &clock, backup).await?;
     if manifest.is_complete() && manifest.range() == KeyRange::ALL {
-        record_in_cluster(&admin, at).await;
+        record_in_cluster(&admin, manifest.timestamp).await;
     }
     // It concerns the place, not this backup.
     if let Some(warning) = store.warning().filter(|_| !args.quiet) {
@@ -190,6 +147,134 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     }
     let problems = problems(&manifest).join("\n");
     Err(Failure::new(EXIT_PARTIAL, format!("the backup was written, but it is not complete:\n{problems}")))
+}
+
+impl Plan {
+    /// The name of a file of the backup in the storage.
+    fn path(&self, file: &str) -> String {
+        catalog::path(&self.cluster, &self.name, file)
+    }
+}
+
+/// Selects the timestamp and the name, and the backup to continue. Writes nothing.
+async fn plan(
+    args: &CreateArgs,
+    store: &Store,
+    cluster: String,
+    node: &Node,
+    context: &Context,
+) -> Result<(Plan, Survey), Failure> {
+    let range = args.prefix.as_ref().map_or(KeyRange::ALL, |prefix| KeyRange::of_prefix(prefix.as_bytes()));
+    let recovery = Recovery::last(&node.admin, None).await;
+    let mut survey = Snapshots::new(node.kv.clone(), node.admin.clone()).survey(&range).await?;
+    // A shard without a quorum is copied as it is, but not one that the caller may not read.
+    let mut errors = survey.silent.iter().map(|(_, error)| error);
+    if let Some(error) = errors.find(|error| matches!(error, Error::PermissionDenied { .. })) {
+        return Err(unfinished(error.clone()));
+    }
+    let mixed = move_to_end_of_round(&mut survey, node, &range).await;
+    let (recovery, defined) = match recovery {
+        Ok(recovery) => (Some(recovery), definitions_of(&node.admin, &range).await),
+        Err(error) => (None, Err(error)),
+    };
+    match &defined {
+        Ok(defined) => warn_of_hash_keyspace(&range, &defined.keyspaces, context),
+        Err(error) => {
+            context.environment.notify(format!("the backup will lack keyspaces, rules and settings: {error}"))
+        }
+    }
+    let folders = reader::folders_of(store, &cluster).await.map_err(ReadError::from)?;
+    let mut previous = None;
+    if args.incremental {
+        match reader::to_continue(store, &folders, &range, &survey, recovery.as_ref()).await? {
+            Ok(found) => previous = Some(found),
+            Err(reason) => begin_full_copy(store, &folders, &range, reason, context).await?,
+        }
+    }
+    let random = context.environment.ids().next().0;
+    let random = u32::from_be_bytes(random[12..].try_into().expect("four bytes were sliced"));
+    let at = survey.at;
+    let name = reader::next_name(store, &folders, catalog::name_of(at, random), recovery.as_ref()).await?;
+    Ok((Plan { cluster, name, range, at, recovery, defined: defined.ok(), previous, mixed }, survey))
+}
+
+/// Says why an incremental backup is a full copy. Fails while another one runs: a job of every minute would start many.
+async fn begin_full_copy(
+    store: &Store,
+    folders: &[Folder],
+    range: &KeyRange,
+    reason: NotContinued,
+    context: &Context,
+) -> Result<(), Failure> {
+    let now_ms = Clock::system().wall_ms();
+    if let Some(other) = running::full_copy_of(store, folders, range, now_ms).await? {
+        return Err(Failure::error(format!(
+            "{reason}, and the full copy {other} is running; nothing was written; repeat the command after its end"
+        )));
+    }
+    context.environment.notify(format!("{reason}; this one is a full copy"));
+    Ok(())
+}
+
+/// Writes the data files, and shows the progress.
+async fn copy(
+    args: &CreateArgs,
+    store: &Store,
+    plan: &Plan,
+    nodes: Vec<Node>,
+    survey: Survey,
+    context: &Context,
+) -> Result<Copied, Failure> {
+    let rate = args.rate.0.saturating_mul(nodes.len() as u64);
+    let throttle = SnapshotThrottle::default();
+    throttle.set(rate);
+    let bytes_expected =
+        plan.defined.as_ref().map(|defined| defined.bytes).filter(|_| plan.previous.is_none());
+    let progress = (!args.quiet).then(|| Progress::start(&context.environment, "copied", bytes_expected));
+    let progress = Mutex::new(progress);
+    let report = |records, bytes| {
+        if let Some(progress) = &mut *progress.locked() {
+            progress.advance(records, bytes);
+        }
+    };
+    let copier = Copier {
+        nodes,
+        survey,
+        after: plan.previous.as_ref().map(|previous| previous.manifest.timestamp).unwrap_or_default(),
+        store,
+        folder: (plan.cluster.clone(), plan.name.clone()),
+        throttle,
+        report: &report,
+        last_file: 0.into(),
+    };
+    let copied = copier.copy(&plan.range).await;
+    if let Some(progress) = &*progress.locked() {
+        progress.clear();
+    }
+    copied.map_err(unfinished)
+}
+
+/// Checks that the files still exist and belong together, and writes the manifest.
+async fn finish(
+    store: &Store,
+    mut plan: Plan,
+    mut copied: Copied,
+    admin: &Admin,
+) -> Result<Manifest, Failure> {
+    copied.outside.extend(plan.mixed.take());
+    if let Some(recovery) = &plan.recovery {
+        copied.outside.extend(check_not_recovered(admin, recovery, &plan.range, plan.at).await?);
+    }
+    let files: Vec<String> = copied.files.iter().map(|file| plan.path(&file.name)).collect();
+    let missing = store.first_missing(files).await;
+    if let Some(file) = missing.map_err(|error| unfinished(error.of_copy("list the files")))? {
+        return Err(Failure::error(format!("{file} was deleted during the backup; {REPEAT}")));
+    }
+    let path = plan.path(MANIFEST);
+    let manifest = manifest(plan, copied);
+    let written = store.write(&path, manifest.encode()).await;
+    written.map_err(|error| unfinished(error.of_copy(&format!("write {path}"))))?;
+    Ok(manifest)
 }
 
 /// Fails if the cluster was recovered during the backup. Returns the problem if that is not known.
@@ -243,15 +328,8 @@ fn notify_of_full_copies(copied: &Copied, context: &Context) {
 }
 
 /// Describes what was copied.
-fn manifest(
-    cluster: ClusterId,
-    recovery: Option<Recovery>,
-    range: KeyRange,
-    at: Timestamp,
-    previous: Option<Backup>,
-    copied: Copied,
-    defined: Option<Defined>,
-) -> Manifest {
+fn manifest(plan: Plan, copied: Copied) -> Manifest {
+    let Plan { cluster, range, at, recovery, defined, previous, .. } = plan;
     // If everything was copied in full, older programs can restore it too.
     let previous = previous.filter(|_| copied.files.iter().any(|file| !file.is_full()));
     let mut etcd_keyspaces = copied.etcd_keyspaces;
@@ -265,7 +343,7 @@ fn manifest(
         format: FORMAT,
         needs,
         program: env!("CARGO_PKG_VERSION").to_owned(),
-        cluster: cluster.to_string(),
+        cluster,
         recovery,
         timestamp: at,
         time: catalog::time_of(at),
