@@ -1,5 +1,6 @@
 //! Finds and reads backups. Every file is compared with the manifest before its records are used.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use futures::future::ready;
@@ -192,14 +193,31 @@ async fn open_at(
             opened => return opened,
         }
     }
-    let around =
-        [folders.iter().take_while(is_before).last(), folders.iter().find(|folder| !is_before(folder))];
-    let around: Vec<&str> = around.into_iter().flatten().map(|folder| folder.name.as_str()).collect();
-    Err(ReadError::NotFound(format!(
-        "no complete backup has the state at {}; the nearest ones: {}",
-        catalog::time_of(at),
-        around.join(" and ")
-    )))
+    let (mut before, mut after): (Vec<&Folder>, Vec<&Folder>) = folders.iter().partition(is_before);
+    before.sort_by_key(|folder| Reverse(time(folder)));
+    after.sort_by_key(|folder| time(folder));
+    let nearest = [first_complete(store, before, range).await?, first_complete(store, after, range).await?];
+    let nearest: Vec<String> = nearest.into_iter().flatten().collect();
+    let nearest = match nearest.is_empty() {
+        true => String::new(),
+        false => format!("; the nearest ones: {}", nearest.join(" and ")),
+    };
+    Err(ReadError::NotFound(format!("no complete backup has the state at {}{nearest}", catalog::time_of(at))))
+}
+
+/// The name of the first of these backups that is complete and has all keys of a range.
+async fn first_complete(
+    store: &Store,
+    folders: Vec<&Folder>,
+    range: &KeyRange,
+) -> Result<Option<String>, ReadError> {
+    let mut backups = readable(store, folders);
+    while let Some(Backup { folder, manifest }) = backups.try_next().await? {
+        if manifest.is_complete() && manifest.range().covers(range) {
+            return Ok(Some(folder.name));
+        }
+    }
+    Ok(None)
 }
 
 /// Adds the earlier backups that `last` needs.
@@ -455,5 +473,19 @@ mod tests {
         let all = candidates(&store).await.unwrap();
         let deleted = catalog::deletable(&all, CLUSTER, 1).into_iter().map(|folder| folder.name.clone());
         assert_eq!(deleted.collect::<Vec<_>>(), [10, 50].map(|second| catalog::name_of(at(second), 1)));
+    }
+
+    #[tokio::test]
+    async fn only_complete_backups_are_named_as_the_nearest_ones() {
+        let place = tempfile::tempdir().unwrap();
+        let store = store_in(&place);
+        for (second, recovery) in [(10, Some("")), (20, None), (40, None)] {
+            back_up(&store, second, recovery).await.unwrap_err();
+        }
+        let message = opened(&store, Some(30)).await.unwrap_err().to_string();
+        assert!(
+            message.ends_with(&format!("the nearest ones: {}", catalog::name_of(at(10), 1))),
+            "{message}"
+        );
     }
 }
