@@ -1,6 +1,9 @@
-//! What the commands for backups and restores share: the storage, its failures, and messages.
+//! What the commands for backups and restores share: the storage, its failures, progress and messages.
 
 use std::io;
+use std::time::Duration;
+
+use tokio::time::sleep;
 
 use crate::backup::catalog;
 use crate::backup::manifest::Manifest;
@@ -10,6 +13,8 @@ use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::types::KeyRange;
 use crate::types::keyspace::{Definition, Layout};
+
+const TICK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Opens the storage of backups.
 pub fn open_store(place: &str) -> Result<Store, Failure> {
@@ -37,6 +42,22 @@ impl From<ReadError> for Failure {
             ReadError::Damaged { .. } => Failure::error(error.to_string()),
             ReadError::Storage(error) => Failure::from(error).with_context("read the backups"),
         }
+    }
+}
+
+/// Calls `tick` every few seconds until `work` ends, so that the progress is also shown while the work waits. Cancel-safe if
+/// `work` is.
+pub async fn with_ticks<T>(work: impl Future<Output = T>, mut tick: impl FnMut()) -> T {
+    let ticks = async {
+        loop {
+            sleep(TICK_INTERVAL).await;
+            tick();
+        }
+    };
+    tokio::select! {
+        biased;
+        result = work => result,
+        never = ticks => never,
     }
 }
 

@@ -30,7 +30,7 @@ use crate::commands::common::failure::{EXIT_PARTIAL, Failure};
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
-use crate::commands::copies::backup_common::{open_store, problems, warn_of_hash_keyspace};
+use crate::commands::copies::backup_common::{open_store, problems, warn_of_hash_keyspace, with_ticks};
 use crate::env::clock::Clock;
 use crate::env::files::{DiskFiles, Files, keep_new_files_private};
 use crate::env::sync::Locked;
@@ -247,11 +247,28 @@ async fn copy(
         report: &report,
         last_file: 0.into(),
     };
-    let copied = copier.copy(&plan.range).await;
+    let mut note = Some(format!(
+        "the backup waits for --rate, which allows {}/s from each node",
+        HumanBytes(args.rate.0)
+    ));
+    let tick = || {
+        if let Some(progress) = &mut *progress.locked() {
+            progress.advance(0, 0);
+            if let Some(note) = note.take_if(|_| is_at_limit(progress.bytes(), progress.elapsed(), rate)) {
+                context.environment.notify(note);
+            }
+        }
+    };
+    let copied = with_ticks(copier.copy(&plan.range), tick).await;
     if let Some(progress) = &*progress.locked() {
         progress.clear();
     }
     copied.map_err(unfinished)
+}
+
+/// Whether a copy has used nearly all of its rate, in bytes per second. A rate of 0 is no limit.
+fn is_at_limit(bytes: u64, elapsed: Duration, rate: u64) -> bool {
+    rate > 0 && bytes as f64 >= 0.9 * rate as f64 * elapsed.as_secs_f64()
 }
 
 /// Checks that the files still exist and belong together, and writes the manifest.
@@ -468,6 +485,13 @@ fn print_created(name: &str, manifest: &Manifest, took: Duration, context: &Cont
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_rate_is_named_only_if_it_limits_the_copy() {
+        let is_named = |bytes, rate| is_at_limit(bytes, Duration::from_secs(5), rate);
+        assert!(is_named(5_000, 1_000) && is_named(1_000_000, 1_000));
+        assert!(!is_named(2_000, 1_000) && !is_named(2_000, 0));
+    }
 
     #[test]
     fn lost_history_is_no_invalid_input() {

@@ -31,7 +31,7 @@ use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::copies::backup::BackupArgs;
-use crate::commands::copies::backup_common::{open_store, problems, warn_of_hash_keyspace};
+use crate::commands::copies::backup_common::{open_store, problems, warn_of_hash_keyspace, with_ticks};
 use crate::env::sync::Locked;
 use crate::etcd::names;
 use crate::standby_record::revisions_in;
@@ -135,7 +135,8 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     let restored = async {
         let restoring =
             Restoring { store: &store, selection: &selection, progress: &progress, kv: Some(&kv) };
-        let stored = restoring.restore(&chain, &sections).await?;
+        let tick = || progress.locked().advance(0, 0);
+        let stored = with_ticks(restoring.restore(&chain, &sections), tick).await?;
         for keyspace in selection.etcd_keyspaces() {
             let created = admin.arrange(Arrangement::CreateKeyspace(keyspace.clone()), None).await;
             // Otherwise the first request of an etcd client creates it.
