@@ -256,18 +256,22 @@ async fn a_restore_replaces_an_unfinished_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_backup_of_an_unfinished_copy_is_restored_as_a_closed_keyspace() {
+async fn an_unfinished_copy_stays_closed_after_a_restore_and_after_an_import() {
     let Some(both) = Both::start().await else { return };
     grant(&both.old, 7, 600).await;
     put(&both.old, "leased", "", 7).await;
     both.copy("").await.unwrap_err();
     let (place, copy) = (tempfile::tempdir().unwrap(), both.words("--finish"));
     run(&both.rig.endpoints(), &format!("backup create {}", place.path().display())).await;
+    let exported = place.path().join("exported.jsonl");
+    run(&both.rig.endpoints(), &format!("export {}", exported.display())).await;
     // A test may have only one cluster at a time.
     drop(both.rig);
     let rig = start(1).await;
     run(&rig.endpoints(), &format!("restore {}", place.path().display())).await;
     let restored = connect(&rig.processes.etcd_address(0)).await;
+    assert_eq!(all(&restored).await.unwrap_err().code(), Code::Unavailable);
+    run(&rig.endpoints(), &format!("import {}", exported.display())).await;
     assert_eq!(all(&restored).await.unwrap_err().code(), Code::Unavailable);
     run(&rig.endpoints(), &copy).await;
     assert_eq!(leases(&restored).await, leases(&both.old).await);

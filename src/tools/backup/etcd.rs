@@ -16,7 +16,7 @@ use crate::client::Kv;
 use crate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
 use crate::error::Result;
 use crate::etcd::{command, names};
-use crate::types::keyspace::Keyspace;
+use crate::types::keyspace::{Keyspace, KeyspaceName};
 use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Operation};
 use crate::types::{Key, KeyRange, Timestamp};
 
@@ -70,20 +70,31 @@ async fn remove_unfinished_copy(kv: &Kv, keyspace: &Keyspace) -> Result<()> {
     kv.delete(copying, WriteOptions::default()).await.map(drop)
 }
 
-/// For a backup without a revision. If it had keys, it was made during a copy or a restore, and keys or leases can be missing.
-/// Then marks them as an unfinished copy and returns true.
-pub async fn mark_if_unfinished(kv: &Kv, keyspace: &Keyspace) -> Result<bool> {
-    let is_unfinished = has_keys(kv, keyspace.stored_range(&names::records(&KeyRange::ALL))).await?;
-    if is_unfinished {
-        kv.put(keyspace.with_prefix(&names::copying()), Key::new(), WriteOptions::default()).await?;
+/// Ends a restore, an import or a promotion by creating the current revision. `newest` is the highest revision in the copied
+/// data, 0 without one, and `age` is the age of that data. Returns whether the keyspace is open now.
+///
+/// Keys without a revision were copied while the keyspace was being filled, so keys or leases can be missing. They stay
+/// closed, as an unfinished `quorate etcd copy`.
+pub async fn finish(kv: &Kv, keyspace: &Keyspace, newest: i64, age: Duration) -> Result<bool> {
+    if newest == 0 && has_keys(kv, keyspace.stored_range(&names::records(&KeyRange::ALL))).await? {
+        // The new version of the first mark ends the writes of a `standby run`.
+        let marks = vec![
+            Operation::Put { key: keyspace.with_prefix(&names::compacted()), value: names::encode(&0_i64) },
+            Operation::Put { key: keyspace.with_prefix(&names::copying()), value: Key::new() },
+        ];
+        kv.write(Vec::new(), marks, WriteOptions::default()).await?;
+        return Ok(false);
     }
-    Ok(is_unfinished)
+    open(kv, keyspace, names::revision_after_loss(newest, age), None).await?;
+    Ok(true)
 }
 
-/// Creates the current revision. `newest` is the highest revision in the backup, and `age` is the age of the
-/// backup.
-pub async fn finish(kv: &Kv, keyspace: &Keyspace, newest: i64, age: Duration) -> Result<()> {
-    open(kv, keyspace, names::revision_after_loss(newest, age), None).await.map(drop)
+/// The warning for a keyspace that [`finish`] has left closed.
+pub fn stays_closed(name: &KeyspaceName) -> String {
+    format!(
+        "warning: keyspace {name} stays closed, because its keys are from the time of an unfinished copy or restore into \
+         it; complete it with `quorate etcd copy`, or restore it from another backup"
+    )
 }
 
 /// Creates this revision and compacts all earlier ones. Returns false if it exists, or if the condition does not hold.

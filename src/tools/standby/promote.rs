@@ -8,7 +8,7 @@ use crate::backup::etcd;
 use crate::error::{Error, Result};
 use crate::standby::target::Target;
 use crate::standby_record::Progress;
-use crate::types::keyspace::Keyspace;
+use crate::types::keyspace::{Keyspace, KeyspaceName};
 use crate::types::overview::Arrangement;
 use crate::types::{Key, Timestamp};
 
@@ -68,7 +68,8 @@ async fn wait_for_rounds(
 }
 
 /// Ends the copying, opens the keyspaces of etcd clients, and removes the keys of the standby. Can be repeated.
-pub async fn promote(target: &mut Target) -> Result<Progress> {
+/// Also returns the keyspaces that stay closed, see [`etcd::finish`].
+pub async fn promote(target: &mut Target) -> Result<(Progress, Vec<KeyspaceName>)> {
     loop {
         let stored = target.stored().await?;
         let progress = stored.progress.clone().ok_or_else(no_standby)?;
@@ -80,15 +81,18 @@ pub async fn promote(target: &mut Target) -> Result<Progress> {
         }
     }
     let (progress, age) = status(target).await?;
+    let mut closed = Vec::new();
     for (name, newest) in &progress.etcd {
         let keyspace = Keyspace::for_etcd(name.clone());
         if !etcd::has_revisions(&target.kv, &keyspace).await? {
             target.admin.arrange(Arrangement::CreateKeyspace(keyspace.clone()), None).await?;
-            etcd::finish(&target.kv, &keyspace, *newest, age).await?;
+            if !etcd::finish(&target.kv, &keyspace, *newest, age).await? {
+                closed.push(name.clone());
+            }
         }
     }
     target.unmark(&progress).await?;
-    Ok(progress)
+    Ok((progress, closed))
 }
 
 fn no_standby() -> Error {

@@ -104,7 +104,7 @@ impl Target {
 
     /// Moves the progress of a promoted standby from its keys to placement, where clients do not meet it.
     pub async fn unmark(&self, progress: &Progress) -> Result<()> {
-        // The keyspaces of etcd clients are open by now.
+        // The keyspaces of etcd clients are open by now, or marked as unfinished copies.
         let last = Progress { etcd: BTreeMap::new(), ..progress.clone() }.encode();
         if self.set(PROMOTION_SETTING, String::from_utf8_lossy(&last).into_owned()).await? {
             let deletions = [PROGRESS_KEY, OWNER_KEY].map(|key| Operation::Delete { key });

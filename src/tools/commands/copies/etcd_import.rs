@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::backup::etcd;
 use crate::client::Kv;
+use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::etcd::names;
 use crate::standby_record::{etcd_keyspace_of, revisions_in};
@@ -70,10 +71,12 @@ impl EtcdImport {
     }
 
     /// Lets etcd clients use the imported keyspaces. Their first revision is higher than those in the file.
-    pub async fn finish(&self) -> Result<(), Failure> {
+    pub async fn finish(&self, context: &Context) -> Result<(), Failure> {
         for (name, newest) in &self.newest {
             let keyspace = Keyspace::for_etcd(name.clone());
-            etcd::finish(&self.kv, &keyspace, *newest, Duration::ZERO).await?;
+            if !etcd::finish(&self.kv, &keyspace, *newest, Duration::ZERO).await? {
+                context.environment.notify(etcd::stays_closed(name));
+            }
         }
         Ok(())
     }

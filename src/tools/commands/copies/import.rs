@@ -141,7 +141,7 @@ pub async fn run(args: ImportArgs, context: &Context) -> Result<(), Failure> {
         import.stop = read.err().map(Stop::Unreadable);
     }
     if import.stop.is_none() {
-        import.stop = record_mapper.etcd.finish().await.err().map(Stop::Unfinished);
+        import.stop = record_mapper.etcd.finish(context).await.err().map(Stop::Unfinished);
     }
     import.finish(&args, context)
 }

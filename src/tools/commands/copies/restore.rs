@@ -147,7 +147,9 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
         define(limits, &selection, &admin, context).await?;
         // Last and without a pause, since a keyspace with a revision is not restored again.
         for keyspace in selection.etcd_keyspaces() {
-            open_etcd(&kv, &keyspace, selection.newest_revision(&keyspace), age, context).await?;
+            if !etcd::finish(&kv, &keyspace, selection.newest_revision(&keyspace), age).await? {
+                context.environment.notify(etcd::stays_closed(&keyspace.name));
+            }
         }
         Ok::<Stored, Failure>(stored)
     };
@@ -176,25 +178,6 @@ fn interrupted(failure: Failure) -> Failure {
         format!("{cause}; the restore is unfinished; to continue, repeat the command when the cause is gone")
     });
     Failure { message, ..failure }
-}
-
-/// Lets etcd clients in, unless the keyspace was closed at the time of the backup. `newest` is its revision there.
-async fn open_etcd(
-    kv: &Kv,
-    keyspace: &Keyspace,
-    newest: i64,
-    age: Duration,
-    context: &Context,
-) -> Result<(), Failure> {
-    if newest == 0 && etcd::mark_if_unfinished(kv, keyspace).await? {
-        context.environment.notify(format!(
-            "warning: keyspace {} stays closed, because the backup was made during a copy or a restore into it; \
-             complete it with `quorate etcd copy`, or restore it from another backup",
-            keyspace.name
-        ));
-        return Ok(());
-    }
-    Ok(etcd::finish(kv, keyspace, newest, age).await?)
 }
 
 fn etcd_is_in_use(keyspace: &Keyspace, effect: &str) -> Failure {
@@ -260,8 +243,11 @@ impl Selection {
     /// Whether a record is restored. Also records the revisions of the backup.
     fn takes(&self, KeyVersion { key, value, version, .. }: &KeyVersion) -> bool {
         let age = Duration::from_millis(self.at.wall_ms().saturating_sub(version.wall_ms()));
-        for (name, revision) in revisions_in(key, value.as_deref().unwrap_or_default(), age) {
-            if let Some(newest) = self.etcd.get(name.as_str()) {
+        let value = value.as_deref().unwrap_or_default();
+        // A standby records 0 for a keyspace without a revision. Its age must not turn that into one.
+        let recorded = revisions_in(key, value, Duration::ZERO).into_iter().map(|(_, revision)| revision);
+        for ((name, revision), recorded) in revisions_in(key, value, age).into_iter().zip(recorded) {
+            if let Some(newest) = self.etcd.get(name.as_str()).filter(|_| recorded > 0) {
                 newest.fetch_max(revision, Ordering::Relaxed);
             }
         }

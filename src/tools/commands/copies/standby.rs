@@ -8,6 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value as Json, json};
 
 use crate::backup::catalog::time_of;
+use crate::backup::etcd::stays_closed;
 use crate::client::endpoints::Endpoints;
 use crate::client::{Admin, Sender, sender};
 use crate::commands::common::context::Context;
@@ -196,8 +197,11 @@ async fn promote(args: &PromoteArgs, mut target: Target, context: &Context) -> R
     if args.planned && !promote::status(&target).await?.0.is_promoted {
         check_planned(args, &target, has_caught_up).await?;
     }
-    let progress =
+    let (progress, closed) =
         promote::promote(&mut target).await.map_err(|error| Failure::from(error).of_several_requests())?;
+    for name in &closed {
+        context.environment.notify(stays_closed(name));
+    }
     let loss = match (has_caught_up, progress.has_later) {
         (true, _) => "it has all writes that the source acknowledged before this command",
         (false, false) => "later writes to the source are missing",
