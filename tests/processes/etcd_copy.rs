@@ -246,6 +246,20 @@ async fn copied_leases_end_although_no_client_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_an_unused_etcd_does_not_use_up_the_keyspace() {
+    let Some(both) = Both::start().await else { return };
+    let (is_done, printed) = press_enter(both.follow("").await).await;
+    assert!(
+        is_done && printed.contains("has no keys") && printed.contains("takes another copy"),
+        "{printed}"
+    );
+    assert_eq!(keys(&both.new).await, Vec::<Key>::new());
+    put(&both.old, "later", "", 0).await;
+    both.copy("--finish").await.unwrap();
+    assert_eq!(keys(&both.new).await, ["later"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restore_replaces_an_unfinished_copy() {
     let Some(both) = Both::start().await else { return };
     put(&both.old, "copied", "", 0).await;

@@ -30,6 +30,8 @@ use crate::wire::proto::etcd::{Event, KeyValue};
 
 pub use source::Source;
 
+/// The revision of an etcd, or of a keyspace, that has never had a key.
+const UNUSED_REVISION: i64 = 1;
 /// Passes that begin again because the source has compacted their revision. Each has less to write than the one before.
 const PASSES_MAX: usize = 5;
 /// Leases whose times are read at once.
@@ -84,6 +86,13 @@ pub struct Finished {
     pub leases: u64,
     /// Whether keys of the source have changed after its revision.
     pub is_outdated: bool,
+}
+
+impl Finished {
+    /// Whether the keyspace is as before the copy, and takes another one.
+    pub fn is_unused(&self) -> bool {
+        self.revision == UNUSED_REVISION
+    }
 }
 
 /// A copy in progress.
@@ -178,8 +187,15 @@ impl EtcdCopy {
         let attachments = pass.attached.iter().map(|(id, key)| (names::attachment(*id, key), Value::new()));
         self.target.align(&names::all_attachments(), &attachments.collect()).await?;
         let (newest, is_outdated) = self.source.changed_since(pass.revision, pass.keys).await?;
-        let revision = names::revision_after_loss(newest, Duration::ZERO);
-        self.target.open(revision).await?;
+        // No client can have seen a revision of such a source. The address may be wrong, so another copy must be possible.
+        let revision = if newest == UNUSED_REVISION && leases.is_empty() && !self.target.was_closed {
+            self.target.leave_unused().await?;
+            UNUSED_REVISION
+        } else {
+            let revision = names::revision_after_loss(newest, Duration::ZERO);
+            self.target.open(revision).await?;
+            revision
+        };
         let leases = leases.len() as u64;
         Ok(Finished { source_revision: pass.revision, revision, keys: pass.keys, leases, is_outdated })
     }

@@ -21,6 +21,8 @@ use crate::types::{Key, KeyRange, Timestamp, Value};
 
 /// Time limit of a request, for all attempts. Longer than any failover.
 const WAIT: Duration = Duration::from_secs(60);
+/// More than the two writes take with which the leader begins to serve a keyspace.
+const ATTEMPT_OF_LEADER_MAX: Duration = Duration::from_secs(1);
 const BATCH_OPERATIONS_MAX: usize = 500;
 /// A write ends with the operation that reaches this size.
 const BATCH_BYTES: usize = 1024 * 1024;
@@ -36,6 +38,8 @@ pub(super) struct Target {
     keyspace: Keyspace,
     /// The version of the mark; `ZERO` without one.
     mark: Timestamp,
+    /// Whether the keyspace had a mark before this copy. That can stand for revisions that a recovery has lost.
+    pub(super) was_closed: bool,
 }
 
 impl Unused {
@@ -58,7 +62,13 @@ impl Target {
         if etcd::has_revisions(&kv, &keyspace).await? {
             return Err(CopyError::InUse);
         }
-        Ok(Unused(Target { kv, keyspace, mark: mark.map_or(Timestamp::ZERO, |mark| mark.version) }))
+        let was_closed = mark.is_some();
+        Ok(Unused(Target {
+            kv,
+            keyspace,
+            mark: mark.map_or(Timestamp::ZERO, |mark| mark.version),
+            was_closed,
+        }))
     }
 
     /// Gives the mark a new version. No earlier write lands afterwards.
@@ -137,6 +147,17 @@ impl Target {
             true => Ok(()),
             false => Err(CopyError::Replaced),
         }
+    }
+
+    /// Lets clients in without a revision, as before the copy. For a keyspace without keys and leases.
+    pub(super) async fn leave_unused(mut self) -> Result<(), CopyError> {
+        // While the mark is 0, the leader tries again and again to create the first revision. No attempt may succeed.
+        let other = self.operation(&names::compacted(), Some(names::encode(&1_i64)));
+        self.mark = self.write(vec![self.is_current()], vec![other]).await?;
+        sleep(ATTEMPT_OF_LEADER_MAX).await;
+        let deletions =
+            vec![self.operation(&names::compacted(), None), self.operation(&names::copying(), None)];
+        self.write(vec![self.is_current()], deletions).await.map(drop)
     }
 
     fn is_current(&self) -> Condition {

@@ -148,6 +148,17 @@ impl CopyArgs {
                 self.from
             ));
         }
+        if keys == 0 {
+            let further = match finished.is_unused() {
+                true => "takes another copy until a client writes to it",
+                false => "takes no further copy",
+            };
+            context.environment.notify(format!(
+                "warning: {} has no keys; check the address. Keys that were written with the API v2 are not copied. \
+                 Keyspace {} {further}",
+                self.from, self.keyspace
+            ));
+        }
         let line = format!(
             "copied and compared {} and {} at revision {source_revision}; keyspace {} is open at revision {revision}",
             counted(keys, "key"),
