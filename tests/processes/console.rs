@@ -45,7 +45,10 @@ async fn the_console_of_a_restarted_node_shows_the_requests_and_errors_around_th
     rig.processes.kill_these(&[1, 2]).unwrap();
     let answers = join_all((0..5).map(|_| put(&rig, 0, Duration::from_secs(2)))).await;
     assert!(answers.iter().all(Result::is_err), "{answers:?}");
-    wait_for_writes(&rig, 0, 95).await;
+    let (_, state) = tokio::join!(wait_for_writes(&rig, 0, 95), get(&rig, 0, "state.json"));
+    let outage = &state["outage"];
+    assert_eq!(outage["without_majority"][0], "placement", "{state}");
+    assert_eq!([0, 1, 2].map(|node| outage["nodes"][node]["answers"] == true), [true, false, false]);
     rig.processes.start(1).unwrap();
     rig.ready(&[0, 1]).await;
     let _watcher = support::command(&first, "watch k").stdout(Stdio::null()).spawn().unwrap();

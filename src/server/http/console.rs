@@ -2,6 +2,9 @@
 //!
 //! The content security policy forbids requests to other origins and embedding the page in others.
 
+mod outage_json;
+
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::Router;
@@ -10,14 +13,18 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response as HttpResponse};
 use axum::routing::get;
+use futures::future::join_all;
 use serde_json::{Value as Json, json};
 
 use crate::env::sync::Locked;
 use crate::error::{Error, Result};
+use crate::host::Host;
 use crate::host_cell::HostCell;
+use crate::http::console::outage_json::{Memberships, outage_json, suspected_shards};
 use crate::http::history_json::history_json;
 use crate::http::keyspaces_json::keyspaces_json;
 use crate::http::overview_json::{explanation_json, overview_json};
+use crate::machine::Membership;
 use crate::types::{Key, NodeId, ShardId};
 use crate::wire::request::{AdminRequest, Call, OverviewQuery, Service, TypedRequest};
 
@@ -34,8 +41,8 @@ const FILES: &[(&str, &str, &str)] = &[
     ("text.js", "text/javascript", include_str!("console/text.js")),
 ];
 
-/// Time limit for placement's answer. Shorter than the page's own time limit.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// Time limit for placement's answer. It leaves time to ask the other nodes within the page's own time limit.
+const ANSWER_MAX: Duration = Duration::from_secs(4);
 
 const HEADERS: [(HeaderName, &str); 3] = [
     (
@@ -53,7 +60,7 @@ pub fn router(node: HostCell) -> Router {
     });
     files
         .route("/console", get(|| async { Redirect::permanent("/console/") }))
-        .route("/console/state.json", get(async |State(node)| answer(state(&node).await)))
+        .route("/console/state.json", get(async |State(node)| state(&node).await))
         .route("/console/explain.json", get(async |State(node), query| answer(explain(&node, query).await)))
         .route("/console/history.json", get(async |State(node), query| answer(history(&node, query))))
         .with_state(node)
@@ -64,17 +71,48 @@ async fn file(kind: &'static str, content: &'static str) -> HttpResponse {
     (HEADERS, [(CONTENT_TYPE, kind)], content).into_response()
 }
 
-async fn state(node: &HostCell) -> Result<Json> {
-    let host = node.get()?;
+async fn state(node: &HostCell) -> HttpResponse {
+    let host = match node.get() {
+        Ok(host) => host,
+        Err(error) => return answer(Err(error)),
+    };
     let (overview, usage) = tokio::join!(
         ask(node, AdminRequest::overview(OverviewQuery { shards: true })),
         ask(node, AdminRequest::list_keyspace_usage()),
     );
-    let overview = overview?;
+    let overview = match overview {
+        Ok(overview) => overview,
+        Err(error) => {
+            let outage = outage(host, known_groups(host)).await;
+            return response(status_of(&error), &json!({ "error": error.to_string(), "outage": outage }));
+        }
+    };
+    let outage = outage(host, suspected_shards(&overview)).await;
     let mut state = overview_json(&overview, host.identity.cluster, host.identity.node);
     // The rest of the page is useful without the sizes.
     state["keyspaces"] = keyspaces_json(&host.keyspaces.list(), &usage.unwrap_or_default(), &overview.shards);
-    Ok(state)
+    state["outage"] = outage;
+    answer(Ok(state))
+}
+
+/// Asks all members, to find out which of these groups have no majority. Needs no placement.
+async fn outage(host: &Host, groups: Memberships) -> Json {
+    if groups.is_empty() {
+        return Json::Null;
+    }
+    let members = host.members.list();
+    let nodes: Vec<NodeId> = members.iter().map(|member| member.id).collect();
+    let questions = nodes.into_iter().map(|node| async move { host.answers(node).await.then_some(node) });
+    let answering: BTreeSet<NodeId> = join_all(questions).await.into_iter().flatten().collect();
+    outage_json(&members, &answering, &groups)
+}
+
+/// The groups that this node has a replica of or a route to.
+fn known_groups(host: &Host) -> Memberships {
+    let routed = host.router.known().into_iter();
+    let mut groups: Memberships = routed.map(|it| (it.id.group(), Membership::of(&it.replicas))).collect();
+    groups.extend(host.registry.groups().iter().map(|group| (group.id(), group.membership())));
+    groups
 }
 
 async fn explain(node: &HostCell, query: RawQuery) -> Result<Json> {
@@ -103,17 +141,21 @@ async fn ask<A>(node: &(dyn Service + 'static), request: TypedRequest<A, AdminRe
 }
 
 fn answer(answer: Result<Json>) -> HttpResponse {
-    let (status, body) = match answer {
-        Ok(body) => (StatusCode::OK, body),
-        Err(error) => {
-            let status = match &error {
-                Error::NotFound { .. } => StatusCode::NOT_FOUND,
-                Error::Invalid { .. } => StatusCode::BAD_REQUEST,
-                _ => StatusCode::SERVICE_UNAVAILABLE,
-            };
-            (status, json!({ "error": error.to_string() }))
-        }
-    };
+    match answer {
+        Ok(body) => response(StatusCode::OK, &body),
+        Err(error) => response(status_of(&error), &json!({ "error": error.to_string() })),
+    }
+}
+
+fn status_of(error: &Error) -> StatusCode {
+    match error {
+        Error::NotFound { .. } => StatusCode::NOT_FOUND,
+        Error::Invalid { .. } => StatusCode::BAD_REQUEST,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}
+
+fn response(status: StatusCode, body: &Json) -> HttpResponse {
     let kind = [(CONTENT_TYPE, "application/json")];
     (status, HEADERS, kind, body.to_string()).into_response()
 }

@@ -24,6 +24,7 @@ const EXPLAIN_DELAY_MS = 150;
 const EXPLAIN_INTERVAL_MS = 5_000;
 const BUSIEST_INTERVAL_MS = 5_000;
 const BUSIEST_MAX = 5;
+const GROUPS_NAMED_MAX = 10;
 
 const HISTORY_INTERVAL_MS = 3_000;
 // Earlier samples change too: when those of a node arrive late, and when shards are merged.
@@ -75,6 +76,8 @@ const page = {
   sums: null,
   advancedAt: 0,
   failure: null,
+  // The nodes and the groups without a majority, if there are such groups.
+  outage: null,
   stateShown: null,
   selected: selectedByAddress(),
   explanation: null,
@@ -171,13 +174,18 @@ function loadOf(shard) {
 
 // ---------------------------------------------------------------- loading
 
-class ServerError extends Error {}
+class ServerError extends Error {
+  constructor(answer, status) {
+    super(plain(answer.error ?? `status ${status}`).replace(/\.$/, ''));
+    this.outage = answer.outage;
+  }
+}
 
 async function request(address) {
   const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
   const response = await fetch(address, { cache: 'no-store', signal });
   const answer = await response.json();
-  if (!response.ok) throw new ServerError(plain(answer.error ?? `status ${response.status}`).replace(/\.$/, ''));
+  if (!response.ok) throw new ServerError(answer, response.status);
   return answer;
 }
 
@@ -188,6 +196,7 @@ async function poll() {
     page.failure = null;
   } catch (error) {
     page.failure = failureText(error);
+    page.outage = error.outage ?? null;
   }
   try {
     if (document.hidden) page.renderPending = true;
@@ -209,6 +218,7 @@ function accept(answer) {
   const snapshot = snapshotOf(answer);
   if (snapshot.at !== page.snapshot?.at) page.advancedAt = performance.now();
   page.snapshot = snapshot;
+  page.outage = answer.outage ?? null;
   page.sums = sumsOf(snapshot.shards, page.sums);
 }
 
@@ -461,6 +471,7 @@ function renderStatus() {
 }
 
 function statusOf() {
+  if (page.outage && !(page.snapshot && page.failure)) return { kind: 'lost', text: 'No majority' };
   if (!page.snapshot) {
     const waiting = { kind: 'waiting', text: 'Waiting for the first response of this node' };
     return page.failure ? { kind: 'lost', text: 'No data yet' } : waiting;
@@ -475,9 +486,25 @@ function statusOf() {
 }
 
 function renderNotice() {
-  const isLost = !page.snapshot && page.failure !== null;
+  const isLost = !page.snapshot && page.failure !== null && !page.outage;
   setHidden(byId('notice'), !isLost);
   setText(byId('notice-text'), `${page.failure ?? ''}.`);
+}
+
+const outageNodes = new KeyedList(byId('outage-nodes'), () => ({ root: element('li') }));
+
+function renderOutage() {
+  setHidden(byId('outage'), !page.outage);
+  if (!page.outage) return;
+  const { nodes, without_majority: groups } = page.outage;
+  const silent = nodes.filter((node) => !node.answers).map((node) => plain(node.name)).join(', ');
+  const more = groups.length > GROUPS_NAMED_MAX ? ` and ${groups.length - GROUPS_NAMED_MAX} more` : '';
+  const lost = `${groups.slice(0, GROUPS_NAMED_MAX).join(', ')}${more}`;
+  setText(byId('outage-text'), `This node gets no answer from ${silent}, which leaves ${lost} without a majority.`);
+  outageNodes.update(nodes, (node) => node.id, ({ root }, node) => {
+    setText(root, `${plain(node.name)} at ${plain(node.address)}: ${node.answers ? 'answers' : 'no answer'}`);
+    root.toggleAttribute('data-amiss', !node.answers);
+  });
 }
 
 // ---------------------------------------------------------------- nodes
@@ -1387,6 +1414,7 @@ function render() {
   page.renderPending = false;
   renderStatus();
   renderNotice();
+  renderOutage();
   if (page.history) {
     renderGraphs(page.history, page.period);
     renderServices(page.history);
