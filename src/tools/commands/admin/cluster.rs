@@ -1,6 +1,8 @@
 //! Commands for the whole cluster and for health checks: status, health.
 
-use std::collections::BTreeMap;
+mod groups;
+mod survey;
+
 use std::time::Duration;
 
 use clap::Args;
@@ -9,15 +11,17 @@ use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
 use crate::client::admin::ClusterStatus;
-use crate::client::kv::ReadOptions;
-use crate::client::{Admin, Kv};
+use crate::commands::admin::cluster::groups::{GroupView, Groups, leaderless, outage, without_majority};
+use crate::commands::admin::cluster::survey::survey;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{Failure, Retry};
 use crate::commands::common::render::counted;
 use crate::error::Error;
 use crate::standby::reading;
-use crate::types::{GroupId, Key, NodeId};
-use crate::wire::request::{GroupStatus, NodeStatus};
+use crate::types::GroupId;
+use crate::wire::request::NodeStatus;
+
+pub(crate) use groups::LEADER;
 
 /// Time limit for the request to each node, so that a stopped node does not delay the command for long.
 pub(crate) const NODE_DEADLINE: Duration = Duration::from_secs(2);
@@ -25,12 +29,14 @@ pub(crate) const NODE_DEADLINE: Duration = Duration::from_secs(2);
 const FORECAST_DAYS_MAX: u64 = 60;
 /// Interval between two requests of `status --wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The role of a leading replica.
-pub(crate) const LEADER: &str = "leader";
+/// Time limits for explaining a failure: of each request, and of all. The command has already used its own time.
+const EXPLAIN_DEADLINE: Duration = Duration::from_millis(500);
+const EXPLAIN_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Exits with 0 if every group has a leader, with 1 if one has none, and with 2 if no node answers.
+A leader that has lost its majority does not count. It is enough that one node can be reached.
 
 Example:
   quorate status
@@ -44,11 +50,10 @@ pub struct StatusArgs {
 /// Prints nodes and groups. Fails if a group has no leader.
 pub async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> {
     let admin = context.admin()?;
-    let kv = context.kv()?;
     let each = context.timeout().min(NODE_DEADLINE);
     let end = Instant::now() + Duration::from_secs(args.wait);
     loop {
-        let seen = load_groups(&admin, &kv, each).await;
+        let seen = survey(&admin, each, context).await;
         if is_final(&seen) || Instant::now() + POLL_INTERVAL > end {
             let (cluster, groups) = seen?;
             let source = match leaderless(&groups) {
@@ -56,14 +61,14 @@ pub async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> 
                 Some(_) => None,
             };
             print_status(&cluster, &groups, source, context)?;
-            let unhealthy = |why| Err(Failure::error(why).with_kind("NO_LEADER"));
-            return leaderless(&groups).map_or(Ok(()), unhealthy);
+            let failed = |why| Err(Failure::error(why).with_kind("NO_LEADER"));
+            return unhealthy(&cluster, &groups).map_or(Ok(()), failed);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-type LoadedGroups = Result<(ClusterStatus, BTreeMap<GroupId, GroupView>), Failure>;
+type LoadedGroups = Result<(ClusterStatus, Groups), Failure>;
 
 /// Whether waiting for a better result is unnecessary or useless.
 fn is_final(seen: &LoadedGroups) -> bool {
@@ -73,101 +78,36 @@ fn is_final(seen: &LoadedGroups) -> bool {
     }
 }
 
-async fn load_groups(admin: &Admin, kv: &Kv, each: Duration) -> LoadedGroups {
-    let cluster = admin.cluster(each).await?;
-    let mut groups = view_groups(&cluster);
-    for group in groups.values_mut() {
-        if let (Leadership::Reported(node), Some(probe)) = (group.leadership, &group.probe) {
-            let options = ReadOptions { deadline: Some(each), ..ReadOptions::default() };
-            let answer = kv.get(probe.clone(), options).await;
-            group.leadership = match answer {
-                Ok(_) => Leadership::Confirmed(node),
-                // The caller may not read the shard, so the report of the other replicas counts.
-                Err(Error::PermissionDenied { .. }) => Leadership::Reported(node),
-                Err(_) => Leadership::None,
-            };
-        }
+/// Adds to the error of a command that the cluster has an outage, if that can be the cause. The error itself names only
+/// the last attempt.
+pub async fn explain_failure(mut failure: Failure, context: &Context) -> Failure {
+    if !["UNAVAILABLE", "TIMEOUT", "NOT_LEADER", "UNKNOWN_OUTCOME"].contains(&failure.kind) {
+        return failure;
     }
-    Ok((cluster, groups))
+    let Ok(admin) = context.admin() else {
+        return failure;
+    };
+    let seen = survey(&admin, context.timeout().min(EXPLAIN_DEADLINE), context);
+    if let Ok(Ok((cluster, groups))) = tokio::time::timeout(EXPLAIN_MAX, seen).await
+        && let Some(outage) = outage(&cluster, &groups)
+    {
+        failure.message = failure.message.map(|message| format!("{message}\n{outage}"));
+    }
+    failure
 }
 
-/// The leader of a group, as seen from outside.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Leadership {
-    /// The node reports that it leads, or a read through it succeeded.
-    Confirmed(NodeId),
-    /// Other replicas report this leader, but the node does not answer.
-    Reported(NodeId),
-    /// There is no leader.
-    None,
-}
-
-/// The state of one group, combined from the reports of all nodes.
-#[derive(Debug, Clone, PartialEq)]
-struct GroupView {
-    leadership: Leadership,
-    term: u64,
-    /// The highest log index of all replicas. Lag is relative to it.
-    last_index: u64,
-    /// A key in the shard. A successful read of it proves that there is a leader.
-    probe: Option<Key>,
-    replicas: Vec<(NodeId, GroupStatus)>,
-}
-
-fn view_groups(cluster: &ClusterStatus) -> BTreeMap<GroupId, GroupView> {
-    let mut reports: BTreeMap<GroupId, Vec<(NodeId, GroupStatus)>> = BTreeMap::new();
-    for (node, status) in &cluster.nodes {
-        for group in &status.groups {
-            let replicas = reports.entry(group.group).or_default();
-            replicas.push((*node, group.clone()));
-        }
-    }
-    let views = reports.into_iter().map(|(group, replicas)| {
-        let term = replicas.iter().map(|(_, seen)| seen.term).max();
-        let last_index = replicas.iter().map(|(_, seen)| seen.last_index).max();
-        let probe = replicas.iter().find_map(|(_, seen)| {
-            let shard = seen.shard.as_ref()?;
-            let start = shard.range.start.clone();
-            Some(if start.is_empty() { Key::from_static(&[0]) } else { start })
-        });
-        let view = GroupView {
-            leadership: leadership(&replicas, term.unwrap_or(0), cluster),
-            term: term.unwrap_or(0),
-            last_index: last_index.unwrap_or(0),
-            probe,
-            replicas,
-        };
-        (group, view)
-    });
-    views.collect()
-}
-
-/// Only the newest term counts: a partitioned leader may not know that it was replaced.
-fn leadership(replicas: &[(NodeId, GroupStatus)], term: u64, cluster: &ClusterStatus) -> Leadership {
-    let newest = || replicas.iter().filter(|(_, seen)| seen.term == term);
-    if let Some((node, _)) = newest().find(|(_, seen)| seen.role == LEADER) {
-        return Leadership::Confirmed(*node);
-    }
-    let named = newest().find_map(|(_, seen)| seen.leader);
-    match named {
-        Some(node) if !cluster.nodes.contains_key(&node) => Leadership::Reported(node),
-        _ => Leadership::None,
-    }
-}
-
-/// Why the cluster is unhealthy, or `None` if every group has a leader.
-fn leaderless(groups: &BTreeMap<GroupId, GroupView>) -> Option<String> {
-    if groups.is_empty() {
-        return Some("the cluster has no groups yet: it is still forming".to_string());
-    }
-    let without = groups.iter().filter(|(_, view)| view.leadership == Leadership::None);
-    let without: Vec<String> = without.map(|(group, _)| group.to_string()).collect();
-    (!without.is_empty()).then(|| format!("no leader: {}", without.join(", ")))
+/// Why the cluster is unhealthy, in one sentence; `None` if every group has a leader.
+fn unhealthy(cluster: &ClusterStatus, groups: &Groups) -> Option<String> {
+    let leaderless = leaderless(groups)?;
+    Some(match outage(cluster, groups) {
+        Some(outage) => format!("{leaderless}; {outage}"),
+        None => leaderless,
+    })
 }
 
 fn print_status(
     cluster: &ClusterStatus,
-    groups: &BTreeMap<GroupId, GroupView>,
+    groups: &Groups,
     source: Option<String>,
     context: &Context,
 ) -> Result<(), Failure> {
@@ -178,7 +118,7 @@ fn print_status(
         }
         return context.print_json(object);
     }
-    let summary = leaderless(groups).unwrap_or_else(|| "every group has a leader".to_owned());
+    let summary = unhealthy(cluster, groups).unwrap_or_else(|| "every group has a leader".to_owned());
     context.environment.print(format!("{summary}\n"))?;
     if let Some(status) = cluster.nodes.values().next() {
         let role = source.map(|source| format!(", a standby of cluster {source}: it refuses writes"));
@@ -246,13 +186,13 @@ fn node_table(cluster: &ClusterStatus) -> Table {
     table
 }
 
-fn group_table(groups: &BTreeMap<GroupId, GroupView>) -> Table {
+fn group_table(groups: &Groups) -> Table {
     let mut table = table(&["GROUP", "LEADER", "TERM", "NODE", "REPLICA", "ROLE", "APPLIED", "LAG", "LOG"]);
     for (group, view) in groups {
         for (node, seen) in &view.replicas {
             table.add_row([
                 group.to_string(),
-                leader_of(view).map_or("none".to_string(), |leader| leader.to_string()),
+                view.leader().map_or("none".to_string(), |leader| leader.to_string()),
                 seen.term.to_string(),
                 node.to_string(),
                 seen.replica.to_string(),
@@ -269,14 +209,7 @@ fn group_table(groups: &BTreeMap<GroupId, GroupView>) -> Table {
     table
 }
 
-fn leader_of(view: &GroupView) -> Option<NodeId> {
-    match view.leadership {
-        Leadership::Confirmed(node) | Leadership::Reported(node) => Some(node),
-        Leadership::None => None,
-    }
-}
-
-fn status_json(cluster: &ClusterStatus, groups: &BTreeMap<GroupId, GroupView>) -> Json {
+fn status_json(cluster: &ClusterStatus, groups: &Groups) -> Json {
     let answered = cluster.nodes.values().map(node_json);
     let silent = cluster.silent.iter().map(|(id, (member, error))| {
         json!({
@@ -291,6 +224,7 @@ fn status_json(cluster: &ClusterStatus, groups: &BTreeMap<GroupId, GroupView>) -
     json!({
         "cluster": id,
         "healthy": leaderless(groups).is_none(),
+        "without_majority": without_majority(cluster, groups),
         "nodes": answered.chain(silent).collect::<Vec<Json>>(),
         "groups": groups.iter().map(|(id, view)| group_json(*id, view)).collect::<Vec<Json>>(),
     })
@@ -332,7 +266,7 @@ fn group_json(group: GroupId, view: &GroupView) -> Json {
     });
     json!({
         "group": group.to_string(),
-        "leader": leader_of(view).map(|leader| leader.0),
+        "leader": view.leader().map(|leader| leader.0),
         "term": view.term,
         "replicas": replicas.collect::<Vec<Json>>(),
     })
@@ -371,63 +305,6 @@ pub async fn health(_args: HealthArgs, context: &Context) -> Result<(), Failure>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::node::Member;
-    use crate::types::{ClusterId, Incarnation, ReplicaId};
-
-    /// A node's report about the placement group: node, role, term, known leader.
-    type Report = (u64, &'static str, u64, Option<u64>);
-
-    fn cluster(reports: &[Report]) -> ClusterStatus {
-        let nodes = reports.iter().map(|(id, role, term, leader)| {
-            let member = Member {
-                id: NodeId(*id),
-                incarnation: Incarnation([0; 16]),
-                name: format!("n{id}"),
-                node_address: String::new(),
-                client_address: String::new(),
-            };
-            let group = GroupStatus {
-                group: GroupId::Placement,
-                replica: ReplicaId(*id),
-                role: (*role).to_string(),
-                leader: leader.map(NodeId),
-                term: *term,
-                last_index: 9,
-                applied_index: 9,
-                purged_index: 0,
-                shard: None,
-                state_hash: None,
-            };
-            let status = NodeStatus {
-                cluster: ClusterId([0; 16]),
-                member,
-                version: String::new(),
-                uptime_s: 0,
-                ready: true,
-                free_bytes: 0,
-                disk_full_in_s: None,
-                groups: vec![group],
-                members: Vec::new(),
-            };
-            (NodeId(*id), status)
-        });
-        ClusterStatus { nodes: nodes.collect(), silent: BTreeMap::new(), unreachable: BTreeMap::new() }
-    }
-
-    fn check(reports: &[Report], expected: Leadership) {
-        let views = view_groups(&cluster(reports));
-        assert_eq!(views[&GroupId::Placement].leadership, expected, "{reports:?}");
-    }
-
-    #[test]
-    fn the_leader_is_the_one_of_the_newest_term() {
-        let led = Leadership::Confirmed(NodeId(1));
-        check(&[(1, "leader", 3, Some(1)), (2, "follower", 3, Some(1))], led);
-        check(&[(1, "leader", 3, Some(1)), (2, "candidate", 4, None)], Leadership::None);
-        check(&[(2, "follower", 3, Some(1)), (3, "follower", 3, Some(1))], Leadership::Reported(NodeId(1)));
-        check(&[(1, "follower", 3, None), (2, "follower", 3, Some(1))], Leadership::None);
-        check(&[(1, "follower", 3, None)], Leadership::None);
-    }
 
     #[test]
     fn waiting_ends_at_errors_that_need_a_change() {
@@ -435,10 +312,5 @@ mod tests {
         assert!(!is_final(Error::unavailable("n1", "it is starting")));
         assert!(is_final(Error::Unauthenticated { reason: "this port requires TLS".into() }));
         assert!(is_final(Error::invalid("address", "this is the port for other nodes")));
-    }
-
-    #[test]
-    fn a_cluster_without_groups_is_unhealthy() {
-        assert!(leaderless(&BTreeMap::new()).is_some());
     }
 }
