@@ -9,7 +9,7 @@ use crate::commands::common::environment::Environment;
 use crate::commands::common::render::counted;
 
 /// Interval between two lines without a terminal.
-const LINE_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const LINE_INTERVAL: Duration = Duration::from_secs(5);
 const BAR: &str = "{elapsed_precise} [{bar:30}] {bytes}/{total_bytes} {msg}, {eta} left";
 const BAR_WITHOUT_END: &str = "{elapsed_precise} {spinner} {bytes} {msg}";
 const BAR_OF_TIME: &str = "{elapsed_precise} [{bar:20}] {msg}";

@@ -1,4 +1,4 @@
-//! Polls placement while a command waits for it. Polling survives a change of placement's leader and ends at
+//! Waits for long work and reports it, or polls placement while a command waits for it. Polling survives a change of placement's leader and ends at
 //! Ctrl-C. The request itself stays in force. Every error mentions that.
 
 use std::time::Duration;
@@ -9,6 +9,8 @@ use tokio::time::Instant;
 use crate::client::Admin;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::progress::LINE_INTERVAL;
+use crate::commands::common::render;
 use crate::error::{Advice, Error};
 use crate::types::overview::Overview;
 use crate::wire::request::OverviewQuery;
@@ -17,6 +19,26 @@ use crate::wire::request::OverviewQuery;
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Placement elects a leader within seconds. After this time without an answer, waiting ends.
 const UNAVAILABLE_MAX: Duration = Duration::from_secs(60);
+
+/// Waits for `work`, and prints `line` with the elapsed time every few seconds. It prints nothing with `-o json`, so that
+/// standard error has only the error object.
+pub(crate) async fn with_progress<T>(
+    work: impl Future<Output = T>,
+    line: impl Fn() -> String,
+    context: &Context,
+) -> T {
+    let started = Instant::now();
+    let mut work = std::pin::pin!(work);
+    loop {
+        match tokio::time::timeout(LINE_INTERVAL, &mut work).await {
+            Ok(done) => return done,
+            Err(_) if context.is_json() => {}
+            Err(_) => {
+                context.environment.notify(format!("{}: {}", render::seconds(started.elapsed()), line()))
+            }
+        }
+    }
+}
 
 /// Waits for placement.
 pub(crate) struct Waiting<'a> {

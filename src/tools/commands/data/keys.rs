@@ -3,6 +3,7 @@
 //! `get` prints exactly the bytes of the value, so that files and pipes receive what was stored. It adds a
 //! newline only on a terminal.
 
+use std::cell::Cell;
 use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use crate::commands::common::failure::{EXIT_UNKNOWN, Failure, Retry};
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::common::text::Encoding;
+use crate::commands::common::waiting::with_progress;
 use crate::error::{Effect, Error};
 use crate::types::key::VALUE_BYTES_MAX;
 use crate::types::keyspace::{KeyspaceName, outside_etcd};
@@ -367,8 +369,11 @@ async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure
         ));
     }
     let kv = args.keyspace.kv(context)?;
-    let (deadline, mut deleted) = (context.global.timeout.unwrap_or(DELETION_TIMEOUT), 0);
-    let done = until_interrupted(delete_all(&kv, &range, deadline, &mut deleted)).await;
+    let (deadline, deleted) = (context.global.timeout.unwrap_or(DELETION_TIMEOUT), Cell::new(0));
+    let deleting = until_interrupted(delete_all(&kv, &range, deadline, &deleted));
+    let progress = || format!("deleted {} so far", counted(deleted.get(), "key"));
+    let done = with_progress(deleting, progress, context).await;
+    let deleted = deleted.get();
     done.map_err(|failure| {
         let deleted = counted(deleted, "key");
         failure
@@ -379,12 +384,17 @@ async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure
     context.print_result(json!({ "deleted": deleted }), &line)
 }
 
-async fn delete_all(kv: &Kv, range: &KeyRange, deadline: Duration, deleted: &mut u64) -> Result<(), Failure> {
+async fn delete_all(
+    kv: &Kv,
+    range: &KeyRange,
+    deadline: Duration,
+    deleted: &Cell<u64>,
+) -> Result<(), Failure> {
     let mut resume = None;
     loop {
         let options = WriteOptions { deadline: Some(deadline), ..WriteOptions::default() };
         let page = kv.delete_range_on(range.clone(), resume, DELETE_RANGE_KEYS_MAX, options).await?;
-        *deleted += u64::from(page.deleted);
+        deleted.set(deleted.get() + u64::from(page.deleted));
         resume = page.resume;
         if resume.is_none() {
             return Ok(());
@@ -540,7 +550,10 @@ pub async fn scan(args: ScanArgs, context: &Context) -> Result<(), Failure> {
     options.options = args.consistency.options(&kv, options.range.clone()).await?;
     let mut parts = args.keyspace.parts(&options.range);
     if args.count {
-        let count = count_keys(&kv, parts, options).await?;
+        let count = Cell::new(0);
+        let progress = || format!("counted {} so far", counted(count.get(), "key"));
+        with_progress(count_keys(&kv, parts, options, &count), progress, context).await?;
+        let count = count.get();
         return context.print_result(json!({ "count": count }), &count.to_string());
     }
     if args.reverse {
@@ -570,15 +583,19 @@ pub async fn scan(args: ScanArgs, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn count_keys(kv: &Kv, parts: Vec<KeyRange>, options: ScanOptions) -> Result<usize, Failure> {
-    let mut count = 0;
+async fn count_keys(
+    kv: &Kv,
+    parts: Vec<KeyRange>,
+    options: ScanOptions,
+    count: &Cell<usize>,
+) -> Result<(), Failure> {
     for range in parts {
         let mut pages = kv.scan(ScanOptions { range, limit: None, keys_only: true, ..options.clone() });
         while let Some(page) = pages.next().await {
-            count += page?.items.len();
+            count.set(count.get() + page?.items.len());
         }
     }
-    Ok(count)
+    Ok(())
 }
 
 fn print_page(page: &Page, keys_only: bool, context: &Context) -> Result<(), Failure> {

@@ -81,6 +81,12 @@ impl Evacuation {
         }
     }
 
+    /// What the command waits for when nothing has remained for `done_for`, but that is not certain yet.
+    pub(crate) fn last_wait(done_for: Duration) -> String {
+        let seconds = CERTAIN_AFTER.saturating_sub(done_for).as_secs().max(1);
+        format!("waiting {seconds} s for replicas that placement may have ordered before")
+    }
+
     /// A shard that still has to move, preferably one without an operator; or placement's own group.
     pub(crate) fn remaining_shard(self, overview: &Overview, node: NodeId) -> Option<ShardId> {
         let remains = |shard: &&ShardOverview| match self {

@@ -18,12 +18,12 @@ use crate::commands::common::progress::Countdown;
 use crate::commands::common::waiting::Waiting;
 use crate::commands::members::evacuation;
 use crate::commands::members::evacuation::{Evacuation, STANDSTILL, Standstill};
-use crate::commands::shards::explain;
+use crate::commands::shards::{explain, manual_operators};
 use crate::error::Error;
 use crate::types::NodeId;
 use crate::types::access::Level;
 use crate::types::node::Duty;
-use crate::types::overview::{Arrangement, NodeOverview};
+use crate::types::overview::{Arrangement, NodeOverview, Overview};
 use crate::wire::request::OverviewQuery;
 
 #[derive(Debug, Args)]
@@ -308,7 +308,11 @@ async fn wait_with(
             }
         }
         let (count, line) = evacuation.progress(remaining);
-        countdown.show(count, &line);
+        let done_for = done_since.filter(|_| evacuation.is_done(remaining)).map(|at| waiting.elapsed() - at);
+        match done_for.map(Evacuation::last_wait).or_else(|| activity(&overview, id)) {
+            Some(activity) => countdown.show(count, &format!("{line}; {activity}")),
+            None => countdown.show(count, &line),
+        }
         if evacuation.is_done(remaining) {
             continue;
         }
@@ -321,6 +325,12 @@ async fn wait_with(
             }
         }
     }
+}
+
+/// One of the changes in progress that move something off the node.
+fn activity(overview: &Overview, node: NodeId) -> Option<String> {
+    let operator = overview.operators.iter().find(|operator| operator.from_node == Some(node))?;
+    Some(manual_operators::activity(operator, overview))
 }
 
 /// Placement removes a node only when it has no replicas.

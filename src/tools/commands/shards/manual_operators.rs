@@ -1,14 +1,17 @@
 //! Operators that an administrator requests for one shard: submits them, waits for their end and reports
 //! failures.
 
+use std::time::Duration;
+
 use crate::client::Admin;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::progress::LINE_INTERVAL;
 use crate::commands::common::render;
 use crate::commands::common::waiting::Waiting;
 use crate::types::ShardId;
 use crate::types::operator::Goal;
-use crate::types::overview::{Arrangement, OperatorOverview, Overview};
+use crate::types::overview::{Arrangement, NodeOverview, OperatorOverview, Overview};
 use crate::wire::request::OverviewQuery;
 
 /// Number of events in the error of a failed operator.
@@ -42,13 +45,17 @@ fn manual_operator(overview: &Overview, shard: ShardId) -> Option<&OperatorOverv
     operators.find(|it| it.shard == shard && it.aim == Goal::Order.as_str())
 }
 
-/// Waits until the operator has ended, whether it succeeded or not, and prints each step. `what` names it.
-pub(crate) async fn wait(shard: ShardId, what: &str, context: &Context) -> Result<Overview, Failure> {
+/// Says that the operator stays in force after the command has ended. `what` names it.
+pub(crate) fn in_force(shard: ShardId, what: &str, context: &Context) -> String {
     let cancel = context.command(&format!("operator cancel {shard}"), &[]);
-    let in_force = format!("the {what} continues; to cancel it: {cancel}");
-    let mut waiting = Waiting::start(context, in_force)?;
+    format!("the {what} continues; to cancel it: {cancel}")
+}
+
+/// Waits until the operator has ended, whether it succeeded or not. Prints each step, and repeats one that takes long.
+pub(crate) async fn wait(shard: ShardId, what: &str, context: &Context) -> Result<Overview, Failure> {
+    let mut waiting = Waiting::start(context, in_force(shard, what, context))?;
     let resume = format!("placement is paused; to resume it: {}", context.command("placement resume", &[]));
-    let mut last_step = String::new();
+    let (mut last_step, mut shown) = (String::new(), Duration::ZERO);
     loop {
         let overview = waiting.poll().await?;
         let Some(operator) = manual_operator(&overview, shard) else {
@@ -61,7 +68,30 @@ pub(crate) async fn wait(shard: ShardId, what: &str, context: &Context) -> Resul
         if *step != last_step {
             context.environment.notify(format!("{shard}: {step}"));
             last_step.clone_from(step);
+            shown = waiting.elapsed();
+        } else if !overview.paused && waiting.elapsed() - shown >= LINE_INTERVAL {
+            shown = waiting.elapsed();
+            let (elapsed, ends) = (render::seconds(shown), render::until(overview.at, operator.expires));
+            let activity = activity(operator, &overview);
+            context.environment.notify(format!("{elapsed}: {activity}; it times out {ends}"));
         }
+    }
+}
+
+/// The current step of an operator, and why it can take long.
+pub(crate) fn activity(operator: &OperatorOverview, overview: &Overview) -> String {
+    let step = format!("{}: {}", operator.shard.group(), operator.step);
+    let is_needed = |node: &&NodeOverview| operator.to_node == Some(node.member.id);
+    if let Some(node) = overview.nodes.iter().find(is_needed).filter(|node| node.health != "up") {
+        return format!("{step} ({} is {})", node.member.id, node.health);
+    }
+    match (operator.right_shard, operator.bytes) {
+        (Some(_), _) => format!(
+            "{step} (a merge waits until all replicas keep up, and while long backups, exports or a standby hold \
+             history; the shard's leader logs the reason)"
+        ),
+        (None, 0) => step,
+        (None, bytes) => format!("{step} (the shard has {})", indicatif::HumanBytes(bytes)),
     }
 }
 
@@ -98,6 +128,27 @@ mod tests {
         let events =
             texts.iter().map(|text| Event { at: Timestamp::from_wall(1_000), text: (*text).to_owned() });
         Overview { at: Timestamp::from_wall(4_000), events: events.collect(), ..Overview::default() }
+    }
+
+    #[test]
+    fn a_long_step_is_shown_with_its_possible_reason() {
+        let copy = OperatorOverview {
+            shard: ShardId(5),
+            number: 1,
+            aim: String::new(),
+            action: String::new(),
+            reason: String::new(),
+            step: "add a replica on n4".to_owned(),
+            progress: String::new(),
+            bytes: 3 << 20,
+            expires: Timestamp::ZERO,
+            from_node: None,
+            to_node: None,
+            right_shard: None,
+        };
+        assert_eq!(activity(&copy, &overview(&[])), "s5: add a replica on n4 (the shard has 3.00 MiB)");
+        let merge = OperatorOverview { right_shard: Some(ShardId(6)), ..copy };
+        assert!(activity(&merge, &overview(&[])).contains("long backups"));
     }
 
     #[test]

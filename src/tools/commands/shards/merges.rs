@@ -25,7 +25,8 @@ const CHECKS_MAX: u32 = 5;
 Merges the shard with the next shard in key order, and keeps the ID of the first one. No data moves:
 both must be on the same nodes, have the same rule, and be small enough together not to be split
 again. Requests to them may be delayed for a moment. Waits for the end of the merge and exits with 1
-if it failed. Ctrl-C ends only the waiting; to stop the merge, use `quorate operator cancel`.
+if it failed, or after --timeout if that is given. Ctrl-C and --timeout end only the waiting; to stop
+the merge, use `quorate operator cancel`.
 
 An argument that looks like a shard ID, such as s5, is one unless --key, --base64 or --hex is given.
 
@@ -62,9 +63,22 @@ pub async fn run(args: MergeArgs, context: &Context) -> Result<(), Failure> {
     if args.no_wait {
         return context.print_result(object, &format!("merging {right} into {left}"));
     }
-    let ended = manual_operators::wait(left, "merge", context).await?;
+    let ended = wait(left, context).await?;
     check(&pair, &ended, &admin, context).await?;
     context.print_result(object, &format!("merged {right} into {left}"))
+}
+
+/// Waits until the operator has ended, but not longer than an explicit `--timeout`.
+async fn wait(left: ShardId, context: &Context) -> Result<Overview, Failure> {
+    let ended = manual_operators::wait(left, "merge", context);
+    let Some(limit) = context.global.timeout else {
+        return ended.await;
+    };
+    tokio::time::timeout(limit, ended).await.unwrap_or_else(|_| {
+        let (limit, in_force) =
+            (humantime::format_duration(limit), manual_operators::in_force(left, "merge", context));
+        Err(Failure::error(format!("{left} was not merged within {limit}; {in_force}")).with_kind("TIMEOUT"))
+    })
 }
 
 fn pair(shards: &[ShardView], left: ShardId) -> Result<Pair, Failure> {

@@ -11,6 +11,7 @@ use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
+use crate::commands::common::waiting::with_progress;
 use crate::error::Error;
 use crate::types::shard::ShardDescriptor;
 use crate::types::{NodeId, ReplicaId, ShardId};
@@ -42,7 +43,9 @@ pub async fn add(args: AddReplicaArgs, context: &Context) -> Result<(), Failure>
     let nodes = Nodes::ask(&admin, context).await?;
     let node = nodes.find(&args.node, args.by)?;
     let deadline = Some(deadline(context));
-    let changed = admin.add_replica(shard, node, deadline).await?;
+    let progress =
+        || format!("waiting for the copy of {shard} on {node}; the shard's leader logs how much it has sent");
+    let changed = with_progress(admin.add_replica(shard, node, deadline), progress, context).await?;
     print(&changed, &format!("added a replica of {shard} on {node}"), context)
 }
 
@@ -87,7 +90,8 @@ pub async fn remove(args: RemoveReplicaArgs, context: &Context) -> Result<(), Fa
         (None, None) => return Err(Error::invalid("replica", "--node or --replica is required").into()),
     };
     let deadline = Some(deadline(context));
-    let changed = admin.remove_replica(shard, replica, deadline).await?;
+    let progress = || format!("waiting for {shard} to remove {replica}");
+    let changed = with_progress(admin.remove_replica(shard, replica, deadline), progress, context).await?;
     print(&changed, &format!("removed replica {replica} of {shard}"), context)
 }
 
