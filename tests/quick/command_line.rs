@@ -903,6 +903,26 @@ async fn an_unreachable_leader_is_verified_by_a_read() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_without_a_majority_is_an_outage_only_if_its_groups_do_not_answer() {
+    let cluster = Cluster::new();
+    // Nodes 2 and 3 are only unreachable from here: requests through node 1 succeed.
+    cluster.state().down.extend([2, 3]);
+    assert_eq!(run_command(&cluster, &["status"]).await.code, 0);
+
+    let outage = "no answer from n2, n3, which leaves placement, s1 without a majority";
+    let refusal = Fault::Refuse(Error::unavailable("s1", "no majority of its nodes answers"));
+    cluster.fault(1, Fault::Pass);
+    (0..1_000).for_each(|_| cluster.fault(1, refusal.clone()));
+    let status = run_command(&cluster, &["status"]).await;
+    assert!(status.code == 1 && status.err.contains(outage), "{}", status.err);
+
+    cluster.state().faults.clear();
+    cluster.state().leader = None;
+    let get = run_command(&cluster, &["get", "a"]).await;
+    assert!(get.code == 2 && get.err.contains(outage), "{}", get.err);
+}
+
+#[tokio::test(start_paused = true)]
 async fn health_checks_only_the_first_endpoint() {
     let cluster = Cluster::new();
     assert_eq!(run_command(&cluster, &["health"]).await.out(), "ready\n");

@@ -108,7 +108,15 @@ pub enum Command {
 
 /// Runs a command. Boxed, so that its code is compiled with this package and not again with the caller.
 pub fn run(command: Command, context: &Context) -> LocalBoxFuture<'_, Result<(), Failure>> {
-    dispatch(command, context).boxed_local()
+    // These commands examine the nodes themselves.
+    let examines = matches!(command, Command::Status(_) | Command::Health(_) | Command::Recover(_));
+    async move {
+        match dispatch(command, context).await {
+            Err(failure) if !examines => Err(cluster::explain_failure(failure, context).await),
+            result => result,
+        }
+    }
+    .boxed_local()
 }
 
 async fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {

@@ -56,7 +56,12 @@ async fn a_decommission_ends_when_it_is_safe() {
     let cluster = four_nodes(true);
     let result = run_command(&cluster, &["node", "decommission", "n4", "--tls-dir", "certs"]).await;
     let out = "n4 is decommissioned: it is safe to stop it and delete its data\n";
-    check(&result, 0, out, &["1 replica and 0 leaders left", "delete the certificate of n4 too"]);
+    check(
+        &result,
+        0,
+        out,
+        &["1 replica and 0 leaders left", "delete the certificate of n4 too", "may have ordered before"],
+    );
     let again = run_command(&cluster, &["node", "decommission", "n4", "-o", "json"]).await;
     assert_eq!((again.code, &again.json()["safe"]), (0, &json!(true)), "{}", again.err);
 }
@@ -362,6 +367,15 @@ async fn a_merge_can_run_without_waiting_and_reports_a_failure() {
     let result = run_command(&cluster, &words).await;
     let expected = json!({ "shard": "s1", "right": "s2", "merged": false });
     assert_eq!((result.code, result.json()), (0, expected), "{}", result.err);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocked_merge_is_explained_until_the_timeout() {
+    let cluster = four_nodes(false);
+    cluster.state().placement.held = Some("for the test".to_owned());
+    let result = run_command(&cluster, &["shard", "merge", "s1", "--timeout", "7s"]).await;
+    let error = "error: s1 was not merged within 7s; the merge continues";
+    check(&result, 1, "", &["5s: s1: merge with s2 (a merge waits until", error]);
 }
 
 #[tokio::test(start_paused = true)]
