@@ -240,6 +240,11 @@ impl Kv {
         &self.sender
     }
 
+    /// A client whose requests do not wait behind those of this one.
+    pub(super) fn with_own_places(&self) -> Kv {
+        Kv { sender: Arc::new(self.sender.with_own_places()), ..self.clone() }
+    }
+
     fn place(&self, resume: Option<Key>) -> KeyspacePosition {
         KeyspacePosition { keyspace: self.keyspace.clone(), resume }
     }

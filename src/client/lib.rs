@@ -19,6 +19,8 @@
 pub mod ids;
 pub mod retry;
 pub mod attempts;
+mod patience;
+mod places;
 mod probes;
 pub mod shards;
 pub mod routes;

@@ -135,16 +135,18 @@ impl Claim {
             Ok(Some(held)) => held,
             other => return drop(taken.send(other.map(|_| None))),
         };
+        // A renewal that waited behind the other requests of the program could be too late.
+        let claim = Claim { kv: self.kv.with_own_places(), ..self };
         let (renewed, until) = watch::channel(until);
         let ((release, is_dropped), (done, released)) = (oneshot::channel(), oneshot::channel());
         // If the caller is gone, the lock is dropped here.
-        drop(taken.send(Ok(Some(Lock { condition: self.condition(), fence, until, release, released }))));
+        drop(taken.send(Ok(Some(Lock { condition: claim.condition(), fence, until, release, released }))));
         tokio::select! {
             biased;
             _ = is_dropped => {}
-            () = self.renew(&renewed) => {}
+            () = claim.renew(&renewed) => {}
         }
-        let _ = done.send(self.release().await);
+        let _ = done.send(claim.release().await);
     }
 
     /// The fence and the end of the lock; `None` if another client has it.

@@ -128,9 +128,12 @@ impl Routes {
     }
 
     fn usable(&self, node: NodeId, now_ms: u64) -> Option<String> {
-        let address = self.address(node)?;
-        let avoided = self.avoided.get(&address);
-        avoided.is_none_or(|avoided| avoided.until_ms <= now_ms).then_some(address)
+        self.address(node).filter(|address| !self.is_avoided(address, now_ms))
+    }
+
+    /// Whether a request to this address has failed recently.
+    pub(super) fn is_avoided(&self, address: &str, now_ms: u64) -> bool {
+        self.avoided.get(address).is_some_and(|avoided| now_ms < avoided.until_ms)
     }
 
     /// Learns members, shards and leaders from the status of a node.

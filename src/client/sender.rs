@@ -1,15 +1,20 @@
 //! Sends a request to one node after another, with the same id, until there is a final result or the deadline
-//! has passed. [`retry`] and [`Routes`] select the nodes and the waits.
+//! has passed. [`retry`] and [`Routes`] select the nodes and the waits. Each attempt needs one of the client's
+//! places, and its time begins when it has one.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use crate::attempts::Attempts;
 use crate::env::sync::Locked;
+use crate::env::tasks::spawn;
 use crate::error::{Error, Result};
 use crate::ids::RequestIds;
+use crate::patience::Patience;
+use crate::places::Places;
 use crate::probes::{Probe, Probes};
 use crate::retry;
 use crate::retry::{AttemptState, Next, Target};
@@ -18,8 +23,8 @@ use crate::types::key::Anchor;
 use crate::types::request::Answered;
 use crate::types::{ClusterId, GroupId, Key, KeyRange, RequestId};
 use crate::wire::request::{
-    AdminRequest, AdminResponse, Audience, Call, Channel, KeyspaceRequest, Request, Response, RoutingRequest,
-    StatusQuery, TypedRequest,
+    AdminRequest, AdminResponse, Audience, Call, Channel, KeyRequest, KeyspaceRequest, Request, Response,
+    RoutingRequest, StatusQuery, TypedRequest,
 };
 
 /// Additional time after the deadline of the node, so that its own error can still arrive.
@@ -37,7 +42,8 @@ const LEARN_INTERVAL_MS: u64 = 1_000;
 pub struct Options {
     /// Default time limit of a request, for all attempts together.
     pub deadline: Duration,
-    /// Time limit of one attempt. A node that is stopped or partitioned delays a request by this time.
+    /// Time limit of the first attempt of a small request. A node that is stopped or partitioned delays a request by this
+    /// time. A large write gets more, and each timeout doubles it.
     pub attempt: Duration,
     /// The expected cluster. Nodes of other clusters reject the requests.
     pub cluster: Option<ClusterId>,
@@ -56,18 +62,32 @@ impl Default for Options {
     }
 }
 
-/// Sends requests. Shared by all tasks of a client.
+/// Sends requests. Shared by all tasks of a client. Clones share routes and limits.
+#[derive(Clone)]
 pub struct Sender {
     channel: Arc<dyn Channel>,
     options: Options,
     ids: Arc<RequestIds>,
     started: Instant,
-    routes: Mutex<Routes>,
+    routes: Arc<Mutex<Routes>>,
     /// The node to ask for routes before the next request, and the key whose route was unknown. So the
     /// completed request is not delayed, and a client with a single request never asks.
-    route_source: Mutex<Option<(String, Option<Key>)>>,
-    last_learned_ms: Mutex<Option<u64>>,
-    probes: Probes,
+    route_source: Arc<Mutex<Option<RouteSource>>>,
+    last_learned_ms: Arc<Mutex<Option<u64>>>,
+    probes: Arc<Probes>,
+    places: Arc<Places>,
+    /// Separate, so that watches never take the places of other requests.
+    watch_places: Arc<Places>,
+}
+
+type RouteSource = (String, Option<Key>);
+
+/// An attempt that has ended.
+struct Attempted {
+    address: String,
+    answer: Result<Response>,
+    /// The time until it failed, without the wait for a place. Not measured for a success.
+    took: Duration,
 }
 
 impl Sender {
@@ -87,10 +107,12 @@ impl Sender {
             options,
             ids,
             started: Instant::now(),
-            routes: Mutex::new(routes),
-            route_source: Mutex::new(None),
-            last_learned_ms: Mutex::new(None),
-            probes: Probes::default(),
+            routes: Arc::new(Mutex::new(routes)),
+            route_source: Arc::default(),
+            last_learned_ms: Arc::default(),
+            probes: Arc::default(),
+            places: Arc::default(),
+            watch_places: Arc::default(),
         })
     }
 
@@ -100,7 +122,13 @@ impl Sender {
         let options = Options { deadline, attempt, ..self.options.clone() };
         let sender =
             Sender::new(Arc::clone(&self.channel), self.addresses(), Arc::clone(&self.ids), options)?;
-        Ok(Sender { started: self.started, routes: Mutex::new(self.routes.locked().clone()), ..sender })
+        let routes = Arc::new(Mutex::new(self.routes.locked().clone()));
+        Ok(Sender { started: self.started, routes, ..sender })
+    }
+
+    /// A clone whose requests do not wait behind those of this sender.
+    pub(super) fn with_own_places(&self) -> Sender {
+        Sender { places: Arc::default(), ..self.clone() }
     }
 
     /// The source of request ids.
@@ -163,11 +191,18 @@ impl Sender {
         let mut may_be_applied = false;
         let mut earlier = None;
         let mut tried = Attempts::new(deadline.unwrap_or(self.options.deadline));
+        let mut patience = Patience::new(self.options.attempt, &request);
         loop {
             attempts += 1;
             tried_since_wait += 1;
-            let left = end.saturating_duration_since(Instant::now());
-            let error = match self.attempt(&address, &request, left).await {
+            let write = request.write_id();
+            let attempted = self.attempt_with_place(address, &request, patience.limit(), end).await;
+            let attempted = attempted.map_err(|error| match write {
+                Some(id) => retry::final_error(error, id, may_be_applied),
+                None => error,
+            })?;
+            address = attempted.address;
+            let error = match attempted.answer {
                 Ok(response) => {
                     self.record_response(&address, &request, &response);
                     if let Some(probe) = probe {
@@ -177,7 +212,6 @@ impl Sender {
                 }
                 Err(error) => error,
             };
-            let write = request.write_id();
             self.record_error(&address, &error, write);
             // The leader of placement has responded.
             if is_about_placement && matches!(error, Error::NotFound { .. }) {
@@ -193,9 +227,11 @@ impl Sender {
                 request.set_write_id(id);
                 continue;
             }
+            let addresses = self.with_routes(|routes| routes.count());
+            patience.note(&address, &error, attempted.took, addresses);
             let situation = AttemptState {
                 attempts,
-                untried: tried_since_wait < self.with_routes(|routes| routes.count()),
+                untried: tried_since_wait < addresses,
                 left: end.saturating_duration_since(Instant::now()),
                 jitter: self.ids.jitter(),
             };
@@ -274,8 +310,96 @@ impl Sender {
         self.channel.address(address).is_ready(deadline).await
     }
 
+    /// Makes an attempt as soon as there is a place for it. An error ends the request.
+    async fn attempt_with_place(
+        &self,
+        address: String,
+        request: &Request,
+        limit: Duration,
+        end: Instant,
+    ) -> Result<Attempted> {
+        let Some(_place) = self.places_of(request).try_take(request) else {
+            let queued = self.enqueue(address, request.clone(), limit, end);
+            return queued
+                .await
+                .map_err(|_| Error::Internal("the task of the request has ended".to_owned()))?;
+        };
+        Ok(self.timed_attempt(address, request, limit, end).await)
+    }
+
+    /// Starts a task that waits for a place and makes the attempt. It ends when the receiver is dropped.
+    fn enqueue(
+        &self,
+        address: String,
+        request: Request,
+        limit: Duration,
+        end: Instant,
+    ) -> oneshot::Receiver<Result<Attempted>> {
+        let (mut done, queued) = oneshot::channel();
+        let sender = self.clone();
+        spawn(async move {
+            let attempted = tokio::select! {
+                biased;
+                () = done.closed() => return,
+                attempted = sender.attempt_after_wait(address, &request, limit, end) => attempted,
+            };
+            drop(done.send(attempted));
+        });
+        queued
+    }
+
+    async fn attempt_after_wait(
+        &self,
+        address: String,
+        request: &Request,
+        limit: Duration,
+        end: Instant,
+    ) -> Result<Attempted> {
+        let _place = self.places_of(request).wait(request, end).await?;
+        // The node may have failed during the wait.
+        let now_ms = self.now_ms();
+        let has_failed = self.with_routes(|routes| routes.is_avoided(&address, now_ms));
+        let address = if has_failed { self.first_address(request) } else { address };
+        Ok(self.timed_attempt(address, request, limit, end).await)
+    }
+
+    fn places_of(&self, request: &Request) -> &Places {
+        match request {
+            Request::Keys(KeyRequest::WatchShard(_))
+            | Request::Keyspace(KeyspaceRequest { request: KeyRequest::WatchShard(_), .. }) => {
+                &self.watch_places
+            }
+            _ => &self.places,
+        }
+    }
+
+    async fn timed_attempt(
+        &self,
+        address: String,
+        request: &Request,
+        limit: Duration,
+        end: Instant,
+    ) -> Attempted {
+        let began = Instant::now();
+        let answer = self.call(&address, request, limit, end.saturating_duration_since(began)).await;
+        let took = if answer.is_ok() { Duration::ZERO } else { began.elapsed() };
+        Attempted { address, answer, took }
+    }
+
+    /// Makes the only attempt of a request, which needs no place.
     async fn attempt(&self, address: &str, request: &Request, left: Duration) -> Result<Response> {
-        let deadline = left.min(self.options.attempt + request.wait());
+        let limit = Patience::new(self.options.attempt, request).limit();
+        self.call(address, request, limit, left).await
+    }
+
+    async fn call(
+        &self,
+        address: &str,
+        request: &Request,
+        limit: Duration,
+        left: Duration,
+    ) -> Result<Response> {
+        let deadline = left.min(limit);
         let learned_from = self.with_routes(|routes| routes.cluster_at(address));
         let call = Call {
             request: request.clone(),

@@ -64,6 +64,9 @@ impl KeepAlive {
     /// the same request id.
     pub const CLIENT: KeepAlive =
         KeepAlive { interval: Duration::from_millis(250), timeout: Duration::from_millis(500), idle: false };
+    /// From a client to a node, for large messages. On a slow link, a ping or its response waits behind them.
+    pub const CLIENT_LARGE: KeepAlive =
+        KeepAlive { interval: Duration::from_secs(1), timeout: Duration::from_secs(20), idle: false };
 }
 
 /// Creates and keeps the connection to one address.
