@@ -22,6 +22,7 @@ use crate::types::log::Vote;
 use crate::types::node::{DiskSpace, Member};
 use crate::wire::appends::{FrameStream, FrameStreams};
 use crate::wire::calls::{Failure, Outgoing};
+use crate::wire::client_connectors::ClientConnectors;
 use crate::wire::connector::{Connector, KeepAlive};
 use crate::wire::forwards::{ForwardStreams, Forwarding};
 use crate::wire::identity::IdentityCell;
@@ -181,6 +182,8 @@ struct Peer {
     /// The headers of its calls. Not set: none, or the identity of this node is not known yet.
     headers: OnceLock<MetadataMap>,
     is_of_client: bool,
+    /// For the watches and large messages of a client. `None` for a node.
+    client_connectors: Option<ClientConnectors>,
 }
 
 impl Peer {
@@ -199,6 +202,7 @@ impl Peer {
             Owner::Client(headers) => OnceLock::from(headers.clone()),
         };
         let heartbeats = FrameStreams::default();
+        let is_of_client = matches!(shared.owner, Owner::Client(_));
         Peer {
             bulk: connector(keep_alive),
             urgent: connector(keep_alive),
@@ -210,7 +214,9 @@ impl Peer {
             forwards: ForwardStreams::default(),
             read_positions: ForwardStreams::default(),
             headers,
-            is_of_client: matches!(shared.owner, Owner::Client(_)),
+            is_of_client,
+            client_connectors: is_of_client
+                .then(|| ClientConnectors::new(address, &what, shared.tls.clone())),
         }
     }
 
@@ -349,7 +355,8 @@ async fn is_ready(peer: &Peer, deadline: Duration) -> Result<bool> {
 async fn send(peer: &Peer, call: Call) -> Result<Response> {
     let deadline = Instant::now() + call.deadline.min(DEADLINE_MAX);
     let sent = SentCall { what: &peer.what, write: call.request.write_id(), deadline: call.deadline };
-    let connector = connector_of(peer, &call.request);
+    let apart = peer.client_connectors.as_ref().and_then(|connectors| connectors.of(&call));
+    let connector = apart.as_ref().unwrap_or_else(|| connector_of(peer, &call.request));
     let too_late = |_| Error::unavailable(&peer.what, "could not connect in time");
     let span = Span::child(if call.forwarded { "forward" } else { "send" }, Kind::Client);
     // A frame has no headers.

@@ -30,6 +30,7 @@ pub mod trace_settings;
 pub mod trace;
 pub mod origin;
 pub mod connector;
+mod client_connectors;
 pub mod streams;
 pub mod appends;
 pub mod forwards;

@@ -1,0 +1,110 @@
+//! The connections of a client for calls that would disturb its other calls to the same node.
+//!
+//! - **Watches** wait for a long time, and a node accepts only 1,024 calls on one connection.
+//! - **Large messages** delay small ones on a slow link. They also delay pings, so that the node would seem to be paused.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::env::sync::Locked;
+use crate::wire::connector::{Connector, KeepAlive};
+use crate::wire::request::{Call, KeyRequest, KeyspaceRequest, Request};
+use crate::wire::tls::directory::OutgoingTls;
+
+/// Calls on one connection. Full: another connection is opened.
+const CALLS_MAX: usize = 1_000;
+/// The longest write that shares the connection of small requests. It takes a quarter of a second at 2 Mbit/s.
+const SMALL_BYTES_MAX: usize = 64 * 1024;
+/// The time of a first attempt. The size of an answer is not known in advance, but a client allows more time for a read that
+/// has timed out before.
+const SMALL_READ_MAX: Duration = Duration::from_secs(2);
+
+/// The further connections to one address. Each is opened by its first call.
+pub(super) struct ClientConnectors {
+    address: String,
+    what: String,
+    tls: Option<OutgoingTls>,
+    watches: Mutex<Vec<Arc<Connector>>>,
+    large: Mutex<Vec<Arc<Connector>>>,
+}
+
+impl ClientConnectors {
+    /// The arguments are those of [`Connector::new`].
+    pub(super) fn new(address: &str, what: &str, tls: Option<OutgoingTls>) -> ClientConnectors {
+        let (address, what) = (address.to_owned(), what.to_owned());
+        ClientConnectors { address, what, tls, watches: Mutex::default(), large: Mutex::default() }
+    }
+
+    /// The connector for a call, which counts as in progress until the result is dropped. `None`: it is an ordinary call.
+    pub(super) fn of(&self, call: &Call) -> Option<Arc<Connector>> {
+        let (Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. })) = &call.request
+        else {
+            return None;
+        };
+        if may_be_large(request, call.deadline) {
+            return Some(self.with_room(&self.large, KeepAlive::CLIENT_LARGE));
+        }
+        matches!(request, KeyRequest::WatchShard(_)).then(|| self.with_room(&self.watches, KeepAlive::CLIENT))
+    }
+
+    fn with_room(&self, connectors: &Mutex<Vec<Arc<Connector>>>, keep_alive: KeepAlive) -> Arc<Connector> {
+        let mut connectors = connectors.locked();
+        // The list has one reference, and each call another.
+        if let Some(connector) = connectors.iter().find(|connector| Arc::strong_count(connector) <= CALLS_MAX)
+        {
+            return Arc::clone(connector);
+        }
+        let connector = Arc::new(Connector::new(&self.address, &self.what, keep_alive, self.tls.clone()));
+        connectors.push(Arc::clone(&connector));
+        connector
+    }
+}
+
+fn may_be_large(request: &KeyRequest, deadline: Duration) -> bool {
+    if let KeyRequest::Write(write) = request {
+        return write.bytes() > SMALL_BYTES_MAX;
+    }
+    request.read_kind().is_some() && deadline.saturating_sub(request.wait()) > SMALL_READ_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::request::{Mutation, ReadKind, Write, WriteKind};
+    use crate::types::{KeyRange, RequestId};
+    use crate::wire::request::{Get, WatchShard};
+
+    fn call(request: KeyRequest, seconds: u64) -> Call {
+        let deadline = request.wait() + Duration::from_secs(seconds);
+        Call { request: Request::Keys(request), deadline, forwarded: false, cluster: None }
+    }
+
+    #[test]
+    fn watches_never_fill_a_connection() {
+        let connectors = ClientConnectors::new("n1:7400", "n1", None);
+        let wait = Duration::from_secs(20);
+        let watch =
+            WatchShard { range: KeyRange::ALL, part: KeyRange::ALL, after: None, wait, age_max: wait };
+        let watch = call(KeyRequest::WatchShard(watch), 2);
+        let calls: Vec<_> = (0..=CALLS_MAX).map(|_| connectors.of(&watch).unwrap()).collect();
+        assert!(Arc::ptr_eq(&calls[0], &calls[CALLS_MAX - 1]));
+        assert!(!Arc::ptr_eq(&calls[0], &calls[CALLS_MAX]));
+        drop(calls);
+        let _calls: Vec<_> = (0..=CALLS_MAX).map(|_| connectors.of(&watch)).collect();
+        assert_eq!(connectors.watches.locked().len(), 2, "the connections are used again");
+    }
+
+    #[test]
+    fn only_large_writes_and_reads_with_more_time_leave_the_ordinary_connection() {
+        let connectors = ClientConnectors::new("n1:7400", "n1", None);
+        let is_apart = |request, seconds| connectors.of(&call(request, seconds)).is_some();
+        let get = || KeyRequest::Get(Get { key: "a".into(), read: ReadKind::Linearizable });
+        let put = |bytes: usize| {
+            let operations = vec![Mutation::Put { key: "a".into(), value: vec![0_u8; bytes].into() }];
+            let kind = WriteKind::Keys { conditions: Vec::new(), operations };
+            KeyRequest::Write(Write { id: RequestId([7; 16]), kind })
+        };
+        assert!(!is_apart(get(), 2) && is_apart(get(), 4));
+        assert!(!is_apart(put(1_000), 4) && is_apart(put(1_000_000), 2));
+    }
+}
