@@ -8,6 +8,7 @@ mod released;
 mod released_types;
 mod transaction;
 mod tunnel;
+mod waiting;
 
 use crate::fake;
 
