@@ -198,7 +198,7 @@ paths:
         "200":
           description: >-
             One JSON object in each line: an `Item`, or an object with the timestamp `resolved`, up to which all changes were
-            sent. The last line can be an `Error`.
+            sent. After 15 s without a line, the last `resolved` is repeated. The last line can be an `Error`.
           content:
             application/x-ndjson: { schema: { type: string, format: binary } }
         "400": { $ref: "#/components/responses/400" }

@@ -7,6 +7,7 @@ mod refusal;
 mod query;
 mod write_body;
 mod scan;
+mod watch_lines;
 mod routes;
 
 use std::sync::Arc;

@@ -4,21 +4,20 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::{ALLOW, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
+use axum::http::header::{ALLOW, ETAG, IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value as Json, json};
 use tokio::time::{sleep, timeout};
-use tonic::Status;
 use uuid::Uuid;
 
 use crate::error::{Error, Result};
 use crate::grpc::http_api::query::{Query, decoded, number_in};
 use crate::grpc::http_api::refusal::{Refusal, json_response};
 use crate::grpc::http_api::scan::{Cursor, range_message};
-use crate::grpc::http_api::write_body;
+use crate::grpc::http_api::{watch_lines, write_body};
 use crate::grpc::kv::{KvService, PAGE_KEYS_MAX};
 use crate::grpc::request_budget::BYTES_MIN;
 use crate::types::caller::Caller;
@@ -275,22 +274,11 @@ impl<'a> Call<'a> {
             }
             Err(_elapsed) => None,
         };
-        let lines = stream::iter(first.map(Ok))
-            .chain(messages.fuse())
-            .map(|message| Ok::<_, Infallible>(lines_of(message)));
-        Ok(([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
+        let lines = watch_lines::lines(stream::iter(first.map(Ok)).chain(messages.fuse()).boxed());
+        // Without the second header, nginx holds the lines back until its buffer is full.
+        let headers = [("content-type", "application/x-ndjson"), ("x-accel-buffering", "no")];
+        Ok((headers, Body::from_stream(lines.map(Ok::<_, Infallible>))).into_response())
     }
-}
-
-fn lines_of(message: Result<v1::WatchResponse, Status>) -> String {
-    let objects = match message {
-        Ok(v1::WatchResponse { changes, resolved }) => {
-            let changes = changes.into_iter().map(|change| change_object(&version_of(change)).into());
-            changes.chain((resolved > 0).then(|| json!({ "resolved": resolved.to_string() }))).collect()
-        }
-        Err(status) => vec![Json::from(Refusal::from(status).object)],
-    };
-    objects.iter().map(|object| format!("{object}\n")).collect()
 }
 
 fn entity_tag(version: u64) -> HeaderValue {
