@@ -24,12 +24,12 @@ paths:
     get:
       operationId: get
       summary: Read a value
-      parameters:
+      parameters: &get_parameters
         - $ref: "#/components/parameters/follower"
         - $ref: "#/components/parameters/max_staleness_ms"
         - $ref: "#/components/parameters/after"
         - $ref: "#/components/parameters/at"
-      responses:
+      responses: &get_responses
         "200":
           description: The bytes of the value.
           headers:
@@ -50,16 +50,16 @@ paths:
     put:
       operationId: put
       summary: Store a value
-      parameters:
+      parameters: &put_parameters
         - { name: ttl_s, in: query, schema: { $ref: "#/components/schemas/Ttl" } }
         - $ref: "#/components/parameters/IfMatch"
         - $ref: "#/components/parameters/IfNoneMatch"
         - $ref: "#/components/parameters/IdempotencyKey"
-      requestBody:
+      requestBody: &put_body
         description: The bytes of the value, up to 1 MiB. The content type is not stored.
         content:
           application/octet-stream: { schema: { type: string, format: binary } }
-      responses:
+      responses: &put_responses
         "200":
           description: The write was applied, and is durable.
           headers:
@@ -82,11 +82,11 @@ paths:
     delete:
       operationId: delete
       summary: Delete a key. This succeeds also if the key does not exist
-      parameters:
+      parameters: &delete_parameters
         - $ref: "#/components/parameters/IfMatch"
         - $ref: "#/components/parameters/IfNoneMatch"
         - $ref: "#/components/parameters/IdempotencyKey"
-      responses:
+      responses: &delete_responses
         "200":
           description: The write was applied, and is durable.
           content:
@@ -104,6 +104,30 @@ paths:
         "503": { $ref: "#/components/responses/503" }
         "504": { $ref: "#/components/responses/504" }
         "507": { $ref: "#/components/responses/507" }
+  /v1/keys:
+    description: The same requests with the key in a parameter, which clients and proxies do not change.
+    parameters:
+      - { name: key, in: query, required: true, schema: { type: string, minLength: 1, maxLength: 2048 },
+          description: "1 to 2,048 bytes." }
+      - $ref: "#/components/parameters/keyspace"
+      - $ref: "#/components/parameters/cluster"
+      - $ref: "#/components/parameters/timeout_ms"
+    get:
+      operationId: getByParameter
+      summary: Read a value
+      parameters: *get_parameters
+      responses: *get_responses
+    put:
+      operationId: putByParameter
+      summary: Store a value
+      parameters: *put_parameters
+      requestBody: *put_body
+      responses: *put_responses
+    delete:
+      operationId: deleteByParameter
+      summary: Delete a key. This succeeds also if the key does not exist
+      parameters: *delete_parameters
+      responses: *delete_responses
   /v1/write:
     post:
       operationId: write

@@ -121,6 +121,8 @@ async fn curl_uses_keys_and_bad_requests_change_nothing() {
         (413, "PUT keys/x", "Transfer-Encoding: chunked", &long, "more than 1048576 bytes"),
         (400, "POST write", "", &deep, "line 1 column 1"),
         (400, "PUT keys/x?ttl=5", "", "v", "ttl: is no parameter"),
+        (400, "PUT keys/x?key=y", "", "v", "key: is no parameter"),
+        (400, "PUT keys", "", "v", "key"),
         (400, "PUT keys/x", "Idempotency-Key: order-17", "v", "version 7"),
         (400, "PUT keys/x", "Content-Encoding: gzip", "v", "Content-Encoding"),
         (400, "PUT keys/x", "Content-Range: bytes 5-5/10", "v", "whole values"),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 
 use crate::error::{Error, Result};
-use crate::types::KeyRange;
+use crate::types::{Key, KeyRange};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::freshness::Bound;
 
@@ -45,6 +45,11 @@ impl Query {
     pub(super) fn bytes(&mut self, name: &'static str) -> Option<Bytes> {
         self.known.push(name);
         self.left.remove(name)
+    }
+
+    /// The key of a request. Proxies can change a path, so the parameter `key` is taken if the path has none.
+    pub(super) fn key(&mut self, in_path: Key) -> Key {
+        if in_path.is_empty() { self.bytes("key").unwrap_or_default() } else { in_path }
     }
 
     /// An empty text is refused, because it usually comes from a variable that was not set.

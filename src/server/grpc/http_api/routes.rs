@@ -37,6 +37,7 @@ const SCAN_BYTES_MAX: u64 = 1024 * 1024;
 /// How long a watch waits with its status for an error, such as a missing right.
 const FIRST_MESSAGE_MAX: Duration = Duration::from_secs(10);
 
+/// A key is the one in the path. It is empty if the request has the parameter `key` instead.
 pub(super) enum Route {
     Get(Key),
     Put(Key),
@@ -59,7 +60,8 @@ pub(super) struct Call<'a> {
 
 impl Route {
     pub(super) fn of(method: &Method, path: &str) -> Result<Route, Refusal> {
-        let (route, allowed) = match (path.strip_prefix("/v1/keys/").map(decoded), path) {
+        let key = if path == "/v1/keys" { Some("") } else { path.strip_prefix("/v1/keys/") };
+        let (route, allowed) = match (key.map(decoded), path) {
             (Some(key), _) if method == Method::PUT => return Ok(Route::Put(key)),
             (Some(key), _) if method == Method::DELETE => return Ok(Route::Delete(key)),
             (Some(key), _) => (Route::Get(key), "GET, HEAD, PUT, DELETE"),
@@ -94,12 +96,17 @@ impl Route {
 
     pub(super) async fn answer(self, mut call: Call<'_>, body: Bytes) -> Result<Response, Refusal> {
         match self {
-            Route::Get(key) => call.get(key).await,
-            Route::Put(key) => {
+            Route::Get(in_path) => {
+                let key = call.query.key(in_path);
+                call.get(key).await
+            }
+            Route::Put(in_path) => {
+                let key = call.query.key(in_path);
                 let put = write_body::put(key.clone(), body, call.query.duration("ttl_s", 1)?);
                 call.write_key(key, put).await
             }
-            Route::Delete(key) => {
+            Route::Delete(in_path) => {
+                let key = call.query.key(in_path);
                 let delete = v1::operation::Kind::Delete(v1::operation::Delete { key: key.clone() });
                 call.write_key(key, v1::Operation { kind: Some(delete) }).await
             }
