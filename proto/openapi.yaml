@@ -300,7 +300,7 @@ components:
       description: Wrong cluster, a value that is no number, or an Idempotency-Key that is too old.
       content: *error
     "412":
-      description: A condition does not hold.
+      description: A condition does not hold. Without an Idempotency-Key, the cause can be an earlier attempt of the same write.
       content: *error
     "413":
       description: The body is too large.

@@ -82,7 +82,12 @@ async fn use_keys(curl: &Curl) {
     let if_match = format!("If-Match: {first}");
     let second = curl.json(200, "PUT keys/k/a", &[&if_match], "2").await["version"].take();
     assert_eq!(curl.json(412, "PUT keys/k/a", &[&if_match], "3").await["version"], second);
-    curl.json(412, "DELETE keys/k/a", &[&if_match], "").await;
+    let id = format!("Idempotency-Key: {}", uuid::Uuid::now_v7());
+    for (header, claim) in [("Accept: */*", "an earlier one may have"), (id.as_str(), "nothing was changed")]
+    {
+        let refused = curl.json(412, "DELETE keys/k/a", &[if_match.as_str(), header], "").await;
+        assert!(refused["error"].as_str().unwrap().contains(claim), "{refused}");
+    }
 
     let transfer = json!({
         "conditions": [{"key": "k/a", "version": second}, {"key": "k/z", "exists": false}],

@@ -21,8 +21,12 @@ pub(super) struct Refusal {
 impl Refusal {
     /// For a request that has changed nothing, and that fails again unless it is changed.
     pub(super) fn new(status: StatusCode, kind: &str, reason: impl std::fmt::Display) -> Refusal {
-        let message = format!("{reason}; nothing was changed");
-        let object = error_object(Some(&message), kind, (Some(Effect::None), Some(Retry::AfterChange)), None);
+        Refusal::with_message(status, kind, &format!("{reason}; nothing was changed"))
+    }
+
+    /// Like [`Refusal::new`], with the whole message.
+    pub(super) fn with_message(status: StatusCode, kind: &str, message: &str) -> Refusal {
+        let object = error_object(Some(message), kind, (Some(Effect::None), Some(Retry::AfterChange)), None);
         Refusal { status, object, header: None }
     }
 

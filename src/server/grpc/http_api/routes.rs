@@ -189,6 +189,7 @@ impl<'a> Call<'a> {
         let keys: Vec<Key> = conditions.iter().map(|condition| condition.key.clone()).collect();
         let (request_id, keyspace, cluster_id) =
             (request_id(&self.headers)?, self.keyspace.clone(), self.cluster_id.clone());
+        let has_id = !request_id.is_empty();
         let request =
             self.request(v1::WriteRequest { conditions, operations, request_id, cluster_id, keyspace })?;
         let v1::WriteResponse { outcome, answered } = Kv::write(self.kv, request).await?.into_inner();
@@ -200,7 +201,7 @@ impl<'a> Call<'a> {
             }
             Outcome::ConditionFailed(failed) => {
                 let key = keys.get(failed.condition as usize).ok_or_else(Error::reused_request_id)?;
-                Err(not_as_expected(key, failed))
+                Err(not_as_expected(key, failed, has_id))
             }
         }
     }
@@ -334,13 +335,18 @@ fn request_id(headers: &HeaderMap) -> Result<Bytes> {
     }
 }
 
-fn not_as_expected(key: &Key, failed: v1::write_response::ConditionFailed) -> Refusal {
+fn not_as_expected(key: &Key, failed: v1::write_response::ConditionFailed, has_id: bool) -> Refusal {
     let state = match failed.actual {
         0 => "it does not exist".to_owned(),
         version => format!("its version is {version}"),
     };
-    let reason = format!("key {} is not as expected: {state}", key.escape_ascii());
-    let mut refusal = Refusal::new(StatusCode::PRECONDITION_FAILED, "CONDITION_FAILED", reason);
+    // Without an id of the client, the node cannot tell whether a proxy has repeated a write that was applied.
+    let effect = match has_id {
+        true => "nothing was changed",
+        false => "this attempt changed nothing, but an earlier one may have if the request was repeated",
+    };
+    let message = format!("key {} is not as expected: {state}; {effect}", key.escape_ascii());
+    let mut refusal = Refusal::with_message(StatusCode::PRECONDITION_FAILED, "CONDITION_FAILED", &message);
     refusal.object.insert("condition".to_owned(), failed.condition.into());
     refusal.object.insert("version".to_owned(), failed.actual.to_string().into());
     refusal
