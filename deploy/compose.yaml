@@ -14,6 +14,14 @@ x-environment: &environment
   QUORATE_LISTEN_HTTP: 0.0.0.0:7402
   QUORATE_LISTEN_API: 0.0.0.0:7404
   QUORATE_INSECURE: "true"
+  # The names of the services, of their containers in both versions of compose, and of this machine as containers see it.
+  # The console and the HTTP API refuse other names, so that no website can read keys through a name of its own. Set the
+  # variable to add names.
+  QUORATE_ALLOWED_HOSTS: >-
+    n1, n2, n3,
+    ${COMPOSE_PROJECT_NAME:-quorate}-n1-1, ${COMPOSE_PROJECT_NAME:-quorate}-n2-1, ${COMPOSE_PROJECT_NAME:-quorate}-n3-1,
+    ${COMPOSE_PROJECT_NAME:-quorate}_n1_1, ${COMPOSE_PROJECT_NAME:-quorate}_n2_1, ${COMPOSE_PROJECT_NAME:-quorate}_n3_1,
+    host.docker.internal, host.containers.internal, ${QUORATE_ALLOWED_HOSTS:-}
 
 x-node: &node
   image: quorate:${QUORATE_TAG:-latest}

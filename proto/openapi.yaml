@@ -288,7 +288,7 @@ components:
       description: The caller is not known.
       content: *error
     "403":
-      description: The caller lacks a right, or is a web page.
+      description: The caller lacks a right, is a web page, or uses a host name that the node does not allow.
       content: *error
     "404":
       description: The key, the keyspace or the path does not exist.

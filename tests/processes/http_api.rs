@@ -134,7 +134,7 @@ async fn curl_uses_keys_and_bad_requests_change_nothing() {
         (404, "PUT keys/x?keyspace=missing", "", "v", "no keyspace missing"),
         (405, "POST keys/x", "", "v", "takes only"),
         (403, "PUT keys/x", "Origin: https://page.example", "v", "web pages"),
-        (403, "GET keys/k/z", "Host: page.example", "", "Host"),
+        (403, "GET keys/k/z", "Host: page.example", "", "--allowed-hosts"),
     ] {
         let error = curl
             .json(status, line, &[header].into_iter().filter(|it| !it.is_empty()).collect::<Vec<_>>(), body)

@@ -174,6 +174,7 @@ fn an_invalid_value_is_rejected_with_its_key() {
     assert_rejected("--initial-cluster n1=a:1,n2=a:1", &["n2=a:1 repeats a name or address of n1=a:1"]);
     assert_rejected("--join nowhere", &["join: ", "is not host:port"]);
     assert_rejected("--log-format xml", &["log_format: "]);
+    assert_rejected("--allowed-hosts n1,kv.test:80", &["kv.test:80", "without a port"]);
     assert_rejected("--etcd-domain etcd.test:2379", &["etcd_domain", "must be a domain name"]);
     assert_rejected("--etcd-version v3.6", &["etcd_version", "such as 3.6.5"]);
     let error = load("--cache-bytes many").unwrap_err().to_string();
@@ -266,9 +267,11 @@ async fn the_http_listener_reports_health_and_stops_on_request() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let served = tokio::spawn(http::serve(listener, None, Arc::new(checks), HostCell::default(), async {
-        stopped.await.unwrap();
-    }));
+    let hosts = vec!["proxy.example".to_owned()];
+    let served =
+        tokio::spawn(http::serve(listener, None, hosts, Arc::new(checks), HostCell::default(), async {
+            stopped.await.unwrap();
+        }));
 
     assert_eq!(ask(address, "/livez").await, (200, "ok\n".into()));
     let failed = "[-] placement failed: the Raft task has ended\nnot ready\n";
@@ -304,6 +307,7 @@ async fn the_http_listener_reports_health_and_stops_on_request() {
     // A website can point its name at this address, and may read health and metrics only.
     assert_eq!(ask_as("website.example", "GET", address, "/console/state.json").await.0, 421);
     assert_eq!(ask_as("website.example", "GET", address, "/livez").await.0, 200);
+    assert_eq!(ask_as("proxy.example", "GET", address, "/console/").await.0, 200);
 
     stop.send(()).unwrap();
     served.await.unwrap().unwrap();

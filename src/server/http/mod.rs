@@ -22,7 +22,7 @@ use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, RawQuery, Request, State};
 use axum::http::StatusCode;
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use axum::serve::IncomingStream;
@@ -32,6 +32,7 @@ use crate::access::{audit, callers};
 use crate::error::{Error, Result};
 use crate::host_cell::HostCell;
 use crate::http::accept::LimitedListener;
+use crate::http::rebinding::AllowedHosts;
 use crate::telemetry::metrics;
 use crate::telemetry::metrics::RequestKind;
 use crate::types::caller::Caller;
@@ -65,19 +66,19 @@ impl<F: Fn() -> Vec<Check> + Send + Sync + 'static> Checks for F {
     }
 }
 
-/// Serves requests until `stop` completes, with TLS if `tls` is set. Also compacts the metrics.
+/// Serves requests until `stop` completes, with TLS if `tls` is set. Also compacts the metrics. `allowed_hosts` is
+/// the option of that name.
 pub async fn serve(
     listener: TcpListener,
     tls: Option<NodeTls>,
+    allowed_hosts: Vec<String>,
     checks: Arc<dyn Checks>,
     node: HostCell,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
-    let mut console = console::router(node.clone());
+    let hosts = AllowedHosts::of_port(listener.local_addr()?.ip(), tls.is_some(), allowed_hosts);
+    let console = console::router(node.clone()).layer(from_fn_with_state(hosts, rebinding::check_site));
     let node: Arc<dyn Service> = Arc::new(node);
-    if tls.is_none() && listener.local_addr()?.ip().is_loopback() {
-        console = console.layer(from_fn(rebinding::check_site));
-    }
     let router = router(checks).merge(console).layer(from_fn_with_state(node, check_caller));
     let service = router.into_make_service_with_connect_info::<Connection>();
     let server = axum::serve(LimitedListener::new(listener, tls), service).with_graceful_shutdown(stop);

@@ -1,43 +1,73 @@
-//! Refuses requests that a website sends to the console of a node on the user's own machine.
+//! Refuses requests that a website sends to a node through the browser of its reader.
 //!
-//! A website can point its name at a loopback address (DNS rebinding). The browser then lets its scripts read
+//! A website can point its name at the address of a node (DNS rebinding). The browser then lets its scripts read
 //! the answers, because they seem to come from the website itself. Such a request has the website's name in
 //! `Host`.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::http::header::HOST;
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-const REFUSAL: &str = "refused: the address in the browser must be localhost or an IP address; a proxy without \
-                       HTTPS in front of this console must send \"Host: localhost\"\n";
+/// Why a request with another host name is refused, and what to do.
+pub(crate) const WRONG_HOST: &str = "without TLS, the header Host must be localhost, an IP address or a name in \
+    --allowed-hosts; add the name that the client or the proxy sends to that option of the node";
 
-/// Passes a request on if no foreign website can have sent it.
-pub(super) async fn check_site(request: Request, next: Next) -> Response {
-    match is_own_site(request.headers()) {
-        true => next.run(request).await,
-        false => (StatusCode::MISDIRECTED_REQUEST, REFUSAL).into_response(),
+/// The names that requests to a port may have in `Host`.
+#[derive(Clone)]
+pub(crate) enum AllowedHosts {
+    Any,
+    /// These names, `localhost` and IP addresses.
+    Listed(Arc<[String]>),
+}
+
+impl AllowedHosts {
+    /// With TLS, the browser refuses the certificate of the node for the website's name. On addresses other than loopback,
+    /// only the administrator knows the names that clients use.
+    pub(crate) fn of_port(address: IpAddr, has_tls: bool, listed: Vec<String>) -> AllowedHosts {
+        if has_tls || (listed.is_empty() && !address.is_loopback()) {
+            return AllowedHosts::Any;
+        }
+        AllowedHosts::Listed(listed.into())
+    }
+
+    /// Whether a request with these headers may be answered.
+    pub(crate) fn allow(&self, headers: &HeaderMap) -> bool {
+        let listed = match self {
+            AllowedHosts::Any => return true,
+            AllowedHosts::Listed(listed) => listed,
+        };
+        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        // Browsers send this header only with HTTPS, so there is a proxy with a certificate of its own.
+        let is_same_site = matches!(text("sec-fetch-site"), Some("same-origin" | "none"));
+        // Browsers always send `Host`.
+        is_same_site || !headers.contains_key(HOST) || text("host").is_some_and(|host| is_own(host, listed))
     }
 }
 
-pub(crate) fn is_own_site(headers: &HeaderMap) -> bool {
-    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    // Browsers send this header only with HTTPS, so there is a proxy with a certificate of its own.
-    let is_same_site = matches!(text("sec-fetch-site"), Some("same-origin" | "none"));
-    // Browsers always send `Host`.
-    is_same_site || !headers.contains_key(HOST) || text(HOST.as_str()).is_some_and(is_local)
+/// Passes a request on if no foreign website can have sent it.
+pub(super) async fn check_site(State(hosts): State<AllowedHosts>, request: Request, next: Next) -> Response {
+    let is_allowed = hosts.allow(request.headers());
+    match is_allowed {
+        true => next.run(request).await,
+        false => (StatusCode::MISDIRECTED_REQUEST, format!("refused: {WRONG_HOST}\n")).into_response(),
+    }
 }
 
-/// Whether `host` is `localhost` or an IP address, with or without a port.
-fn is_local(host: &str) -> bool {
+/// Whether `host` is `localhost`, an IP address or a listed name, with or without a port.
+fn is_own(host: &str, listed: &[String]) -> bool {
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next(),
         None => host.split(':').next(),
     };
-    name.is_some_and(|name| name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok())
+    let name = name.unwrap_or_default();
+    name.eq_ignore_ascii_case("localhost")
+        || name.parse::<IpAddr>().is_ok()
+        || listed.iter().any(|allowed| name.eq_ignore_ascii_case(allowed))
 }
 
 #[cfg(test)]
@@ -46,24 +76,38 @@ mod tests {
 
     use super::*;
 
+    fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+        pairs.iter().map(|(name, value)| (name.parse().unwrap(), HeaderValue::from_static(value))).collect()
+    }
+
     #[test]
     fn only_a_website_with_a_name_of_its_own_is_refused() {
-        let headers = |pairs: &[(&'static str, &'static str)]| -> HeaderMap {
-            pairs
-                .iter()
-                .map(|(name, value)| (name.parse().unwrap(), HeaderValue::from_static(value)))
-                .collect()
-        };
-        for host in ["localhost:7402", "LOCALHOST", "127.0.0.1:7402", "[::1]:7402", "10.0.0.1"] {
-            assert!(is_own_site(&headers(&[("host", host)])), "{host}");
-        }
-        for host in ["attacker.example:7402", "localhost.attacker.example", "127.0.0.1.attacker.example", ""]
+        let hosts = AllowedHosts::Listed(vec!["kv.example".to_owned()].into());
+        for host in
+            ["localhost:7402", "LOCALHOST", "127.0.0.1:7402", "[::1]:7402", "10.0.0.1", "KV.example:80"]
         {
-            assert!(!is_own_site(&headers(&[("host", host)])), "{host}");
+            assert!(hosts.allow(&headers(&[("host", host)])), "{host}");
+        }
+        for host in
+            ["page.example:7402", "localhost.page.example", "127.0.0.1.page.example", "a.kv.example", ""]
+        {
+            assert!(!hosts.allow(&headers(&[("host", host)])), "{host}");
         }
         let proxy = [("host", "console.example"), ("sec-fetch-site", "same-origin")];
-        assert!(is_own_site(&headers(&proxy)));
+        assert!(hosts.allow(&headers(&proxy)));
         let other = [("host", "console.example"), ("sec-fetch-site", "cross-site")];
-        assert!(!is_own_site(&headers(&other)));
+        assert!(!hosts.allow(&headers(&other)));
+    }
+
+    #[test]
+    fn names_are_checked_without_tls_on_loopback_or_if_some_are_listed() {
+        let is_checked = |address: &str, has_tls: bool, listed: Vec<String>| {
+            let hosts = AllowedHosts::of_port(address.parse().unwrap(), has_tls, listed);
+            !hosts.allow(&headers(&[("host", "page.example")]))
+        };
+        assert!(is_checked("127.0.0.1", false, Vec::new()));
+        assert!(is_checked("0.0.0.0", false, vec!["n1".to_owned()]));
+        assert!(!is_checked("0.0.0.0", false, Vec::new()));
+        assert!(!is_checked("127.0.0.1", true, vec!["n1".to_owned()]));
     }
 }

@@ -38,6 +38,7 @@ pub(crate) fn address(listener: &TcpListener) -> Result<SocketAddr, StartError> 
 
 pub(crate) fn serve_http(
     (listener, tls): (TcpListener, Option<NodeTls>),
+    allowed_hosts: Vec<String>,
     node: &HostCell,
     listeners: &mut TaskSet,
 ) {
@@ -45,7 +46,7 @@ pub(crate) fn serve_http(
     let checks = Arc::new(move || readiness_driver::checks(&checked));
     let node = node.clone();
     listeners.spawn("http", |stop| async move {
-        http::serve(listener, tls, checks, node, stop.cancelled_owned()).await?;
+        http::serve(listener, tls, allowed_hosts, checks, node, stop.cancelled_owned()).await?;
         Ok(())
     });
 }
@@ -75,10 +76,16 @@ pub(crate) fn serve_clients(
     });
 }
 
-pub(crate) fn serve_api(listener: TcpListener, grpc: &GrpcServer, grace: Duration, listeners: &mut TaskSet) {
+pub(crate) fn serve_api(
+    listener: TcpListener,
+    grpc: &GrpcServer,
+    (allowed_hosts, grace): (Vec<String>, Duration),
+    listeners: &mut TaskSet,
+) {
     let grpc = grpc.clone();
-    listeners
-        .spawn("api", move |token| async move { Ok(grpc.serve_api(listener, Stop { token, grace }).await?) });
+    listeners.spawn("api", move |token| async move {
+        Ok(grpc.serve_api(listener, allowed_hosts, Stop { token, grace }).await?)
+    });
 }
 
 pub(crate) fn serve_etcd(

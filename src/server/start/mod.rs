@@ -162,7 +162,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     let node = HostCell::logging_slow_requests(options.log_slow_requests);
     let mut listeners = TaskSet::new();
     export_traces(&options, &mut listeners)?;
-    serve_http((http, tls.clone()), &node, &mut listeners);
+    serve_http((http, tls.clone()), options.allowed_hosts.0.clone(), &node, &mut listeners);
     let grpc = GrpcServer::new(Arc::new(node.clone()), new_request_id)
         .with_tls(tls.clone())
         .with_client_connections(options.client_connections_max)
@@ -173,7 +173,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     // While the node is starting, it tells clients the reason.
     serve_clients(clients, &grpc, (readiness.watch(), grace), &mut listeners);
     if let Some(api) = api {
-        serve_api(api, &grpc, grace, &mut listeners);
+        serve_api(api, &grpc, (options.allowed_hosts.0.clone(), grace), &mut listeners);
     }
     certificates::watch(tls, machine.clock.clone(), &mut listeners);
 

@@ -140,6 +140,11 @@ options! {
         /// Address and port for keys over HTTP with JSON, usually with port 7404 [default: the API is off]
         listen_api: Option<SocketAddr> = None, "IP:PORT";
 
+        /// Host names that requests to the console and to --listen-api may use without TLS, besides localhost and IP
+        /// addresses: kv.example.com,n1. Other names are refused, so that no website can read data through its own
+        /// [default: none on loopback, all on other addresses]
+        allowed_hosts: HostNames = HostNames::default(), "NAMES";
+
         /// Address that clients use, if it differs from --listen-client, for example behind NAT or in a container.
         /// It may change at each start [default: --listen-client]
         advertise_client: Option<String> = None, "HOST:PORT";
@@ -563,6 +568,31 @@ impl fmt::Display for Addresses {
     }
 }
 
+/// Host names, separated by commas: `kv.example.com,n1`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct HostNames(pub Vec<String>);
+
+impl FromStr for HostNames {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<HostNames, String> {
+        // The names of containers and of nginx's upstreams can have underscores.
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+        match non_empty_parts(text).find(|name| !name.chars().all(is_allowed)) {
+            Some(name) => {
+                Err(format!("{name:?} is not a host name such as kv.example.com, without a port or wildcard"))
+            }
+            None => Ok(HostNames(non_empty_parts(text).map(str::to_owned).collect())),
+        }
+    }
+}
+
+impl fmt::Display for HostNames {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.join(","))
+    }
+}
+
 /// The labels of a node: `zone=a,disk=ssd`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LabelList(pub Labels);
@@ -640,6 +670,7 @@ macro_rules! as_text {
 
 as_text!(InitialCluster);
 as_text!(Addresses);
+as_text!(HostNames);
 as_text!(LabelList);
 
 fn human(duration: Duration) -> String {

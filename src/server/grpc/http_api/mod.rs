@@ -35,8 +35,9 @@ use crate::grpc::http_api::refusal::Refusal;
 use crate::grpc::http_api::routes::{Call, Route};
 use crate::grpc::kv::KvService;
 use crate::grpc::request_budget::{ARRIVAL_MAX, RequestBudget, check_limit};
-use crate::grpc::{CALLS_PER_CLIENT_MAX, GrpcServer, Stop, serve, server};
-use crate::http::{admit, rebinding};
+use crate::grpc::{CALLS_PER_CLIENT_MAX, GrpcServer, Stop, failed, serve, server};
+use crate::http::admit;
+use crate::http::rebinding::{AllowedHosts, WRONG_HOST};
 use crate::telemetry::metrics::Port;
 use crate::wire::request::Service;
 
@@ -48,18 +49,23 @@ struct Api {
     /// Checks callers.
     node: Arc<dyn Service>,
     budget: RequestBudget,
-    /// Whether the port is on loopback and without TLS, see [`rebinding`].
-    checks_host: bool,
+    hosts: AllowedHosts,
 }
 
 impl GrpcServer {
-    /// Serves the HTTP API, with HTTP/1.1 and HTTP/2. Returns after `stop`.
-    pub async fn serve_api(&self, listener: TcpListener, stop: Stop) -> Result<()> {
+    /// Serves the HTTP API, with HTTP/1.1 and HTTP/2. Returns after `stop`. `allowed_hosts` is the option of that name.
+    pub async fn serve_api(
+        &self,
+        listener: TcpListener,
+        allowed_hosts: Vec<String>,
+        stop: Stop,
+    ) -> Result<()> {
+        let address = listener.local_addr().map_err(failed)?;
         let api = Api {
             kv: KvService::new(Arc::new(self.endpoint(Guard::Clients)), stop.token.clone()),
             node: self.service.clone(),
             budget: self.clients_budget.clone(),
-            checks_host: self.tls.is_none() && listener.local_addr().is_ok_and(|it| it.ip().is_loopback()),
+            hosts: AllowedHosts::of_port(address.ip(), self.tls.is_some(), allowed_hosts),
         };
         let routes = Router::new().fallback(respond).with_state(Arc::new(api));
         let router = server(CALLS_PER_CLIENT_MAX).accept_http1(true).add_routes(routes.into());
@@ -106,8 +112,8 @@ impl Api {
             headers.contains_key(ORIGIN) || headers.get("sec-fetch-site").is_some_and(|it| it != "none");
         let reason = if is_of_page {
             "web pages may not call this API"
-        } else if self.checks_host && !rebinding::is_own_site(headers) {
-            "without TLS, the header Host must be localhost or an IP address"
+        } else if !self.hosts.allow(headers) {
+            WRONG_HOST
         } else {
             return Ok(());
         };
