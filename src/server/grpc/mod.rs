@@ -310,8 +310,15 @@ async fn serve(
     router: Router,
     (listener, tls): (TcpListener, Option<NodeTls>),
     stop: Stop,
-    mut limit: Limit,
+    limit: Limit,
 ) -> Result<()> {
+    let sockets = limited_sockets(limit);
+    let closing = stop.token.clone().cancelled_owned();
+    let incoming = accept::incoming(listener, sockets.clone(), tls);
+    serve_until(router.serve_with_incoming_shutdown(incoming, closing), sockets, stop).await
+}
+
+fn limited_sockets(mut limit: Limit) -> Sockets {
     // Each connection has two file descriptors, and half of all descriptors are for the log and the engine.
     let handles = usize::try_from(open_files::limit()).unwrap_or(usize::MAX);
     if limit.connections > handles / 8 {
@@ -322,10 +329,15 @@ async fn serve(
             "connection limit lowered to fit the limit of open files (ulimit -n)"
         );
     }
-    let sockets = Sockets::with_limit(limit);
-    let closing = stop.token.clone().cancelled_owned();
-    let incoming = accept::incoming(listener, sockets.clone(), tls);
-    let serving = router.serve_with_incoming_shutdown(incoming, closing);
+    Sockets::with_limit(limit)
+}
+
+/// Runs a server that ends by itself after `stop`. Closes its connections if that takes too long.
+async fn serve_until<E: std::error::Error>(
+    serving: impl Future<Output = Result<(), E>>,
+    sockets: Sockets,
+    stop: Stop,
+) -> Result<()> {
     tokio::pin!(serving);
     let grace_over = async {
         stop.token.cancelled().await;

@@ -29,9 +29,13 @@ use crate::wire::tls::stream::Stream;
 /// Maximum number of connections. Full: the connection that has been idle longest is closed.
 const CONNECTIONS_MAX: usize = 64;
 
-/// How long a connection may go without sending part of a response. Ends incomplete requests, idle
-/// connections and connections of clients that stop reading.
-const IDLE_MAX: Duration = Duration::from_secs(10);
+/// How long a connection stays open after a response. Load balancers reuse theirs for 60 s, and fail a request if the node
+/// closes the connection at that moment.
+pub(crate) const IDLE_MAX: Duration = Duration::from_secs(75);
+
+/// How long any other connection may go without sending part of a response. Ends incomplete requests and
+/// connections of clients that stop reading.
+const STALLED_MAX: Duration = Duration::from_secs(10);
 
 /// A listener with these limits.
 pub struct LimitedListener {
@@ -164,7 +168,9 @@ pub struct Connection {
     socket: TcpStream,
     number: u64,
     open: Arc<OpenConnections>,
-    idle: Pin<Box<Sleep>>,
+    /// Whether the last event was a successful write.
+    is_idle: bool,
+    time_limit: Pin<Box<Sleep>>,
     ended: Pin<Box<WaitForCancellationFutureOwned>>,
     _permit: OwnedSemaphorePermit,
 }
@@ -183,20 +189,29 @@ impl Connection {
             socket,
             number,
             open,
-            idle: Box::pin(tokio::time::sleep(IDLE_MAX)),
+            is_idle: false,
+            time_limit: Box::pin(tokio::time::sleep(STALLED_MAX)),
             ended,
             _permit: permit,
         }
     }
 
-    /// Turns a pending operation into an error if the connection was idle for too long or is to be closed.
+    /// Gives an idle connection the short time limit. Further parts of a request do not extend it.
+    fn expect_progress(&mut self) {
+        if std::mem::take(&mut self.is_idle) {
+            self.time_limit.as_mut().reset(Instant::now() + STALLED_MAX);
+        }
+    }
+
+    /// Turns a pending operation into an error if the time limit is over or the connection is to be closed.
     fn fail_if_ended<T>(
         &mut self,
         done: Poll<io::Result<T>>,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<T>> {
         let is_ended = done.is_pending()
-            && (self.idle.as_mut().poll(context).is_ready() || self.ended.as_mut().poll(context).is_ready());
+            && (self.time_limit.as_mut().poll(context).is_ready()
+                || self.ended.as_mut().poll(context).is_ready());
         match is_ended {
             true => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
             false => done,
@@ -219,6 +234,7 @@ impl AsyncRead for Connection {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.socket).poll_read(context, buffer);
         if buffer.filled().len() > before {
+            self.expect_progress();
             self.open.record_activity(self.number, true);
         }
         self.fail_if_ended(read, context)
@@ -234,8 +250,11 @@ impl AsyncWrite for Connection {
         let written = Pin::new(&mut self.socket).poll_write(context, bytes);
         if let Poll::Ready(Ok(_)) = written {
             let ends = Instant::now() + IDLE_MAX;
-            self.idle.as_mut().reset(ends);
+            self.time_limit.as_mut().reset(ends);
+            self.is_idle = true;
             self.open.record_activity(self.number, false);
+        } else {
+            self.expect_progress();
         }
         self.fail_if_ended(written, context)
     }
@@ -277,5 +296,25 @@ mod tests {
         let ended = closed.await.unwrap().unwrap_err();
         assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
         taken.write_all(b"ok").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_kept_longer_after_a_response_than_within_a_request() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut limited_listener = LimitedListener::new(listener, None);
+        let (mut served, _) = limited_listener.accept().await;
+        served.write_all(b"ok").await.unwrap();
+        client.write_all(b"G").await.unwrap();
+        served.read_exact(&mut [0]).await.unwrap();
+        tokio::time::pause();
+        let began = Instant::now();
+        served.read_exact(&mut [0]).await.unwrap_err();
+        assert!(began.elapsed().as_secs() <= 10, "{:?}", began.elapsed());
+
+        served.write_all(b"ok").await.unwrap();
+        let began = Instant::now();
+        served.read_exact(&mut [0]).await.unwrap_err();
+        assert_eq!(began.elapsed().as_secs(), 75);
     }
 }

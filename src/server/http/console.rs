@@ -59,7 +59,7 @@ pub fn router(node: HostCell) -> Router {
         router.route(&format!("/console/{path}"), get(move || file(kind, content)))
     });
     files
-        .route("/console", get(|| async { Redirect::permanent("/console/") }))
+        .route("/console", get(|| async { Redirect::permanent("console/") }))
         .route("/console/state.json", get(async |State(node)| state(&node).await))
         .route("/console/explain.json", get(async |State(node), query| answer(explain(&node, query).await)))
         .route("/console/history.json", get(async |State(node), query| answer(history(&node, query))))

@@ -146,7 +146,8 @@ async fn keep_metrics() -> Infallible {
 
 fn router(checks: Arc<dyn Checks>) -> Router {
     Router::new()
-        .route("/", get(|| async { Redirect::temporary("/console/") }).options(readyz))
+        // A relative address keeps the prefix that a proxy has removed.
+        .route("/", get(|| async { Redirect::temporary("console/") }).options(readyz))
         .route("/livez", get(livez).options(livez))
         .route("/readyz", get(readyz).options(readyz))
         .route("/metrics", get(render_metrics))

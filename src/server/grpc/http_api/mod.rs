@@ -9,7 +9,9 @@ mod write_body;
 mod scan;
 mod watch_lines;
 mod routes;
+mod connections;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,20 +24,20 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use tokio::net::TcpListener;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use crate::error::{Error, Result};
-use crate::grpc::accept::{Limit, Peer};
+use crate::grpc::accept::{Limit, Peer, incoming};
 use crate::grpc::endpoint::Guard;
 use crate::grpc::http_api::query::Query;
 use crate::grpc::http_api::refusal::Refusal;
 use crate::grpc::http_api::routes::{Call, Route};
 use crate::grpc::kv::KvService;
 use crate::grpc::request_budget::{ARRIVAL_MAX, RequestBudget, check_limit};
-use crate::grpc::{CALLS_PER_CLIENT_MAX, GrpcServer, Stop, failed, serve, server};
+use crate::grpc::{GrpcServer, Stop, failed, limited_sockets, serve_until};
 use crate::http::admit;
 use crate::http::rebinding::{AllowedHosts, WRONG_HOST};
 use crate::telemetry::metrics::Port;
@@ -68,9 +70,10 @@ impl GrpcServer {
             hosts: AllowedHosts::of_port(address.ip(), self.tls.is_some(), allowed_hosts),
         };
         let routes = Router::new().fallback(respond).with_state(Arc::new(api));
-        let router = server(CALLS_PER_CLIENT_MAX).accept_http1(true).add_routes(routes.into());
-        let limit = Limit { port: Port::Api, connections: self.client_connections_max };
-        serve(router, (listener, self.tls.clone()), stop, limit).await
+        let sockets = limited_sockets(Limit { port: Port::Api, connections: self.client_connections_max });
+        let accepted = incoming(listener, sockets.clone(), self.tls.clone()).boxed();
+        let serving = connections::serve_all(accepted, routes, stop.token.clone());
+        serve_until(serving.map(Ok::<(), Infallible>), sockets, stop).await
     }
 }
 

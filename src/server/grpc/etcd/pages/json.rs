@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
-use axum::http::header::{CONTENT_TYPE, ORIGIN};
+use axum::http::header::ORIGIN;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
@@ -48,5 +48,7 @@ async fn call(
         JsonBody::Whole(json) => Body::from(json),
         JsonBody::Lines(lines) => Body::from_stream(lines.map(Ok::<_, Infallible>)),
     };
-    (answer.status, [(CONTENT_TYPE, "application/json")], body).into_response()
+    // Without the second header, nginx holds the lines of a watch back until its buffer is full.
+    let headers = [("content-type", "application/json"), ("x-accel-buffering", "no")];
+    (answer.status, headers, body).into_response()
 }
