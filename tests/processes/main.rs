@@ -36,6 +36,7 @@ mod lock;
 mod members;
 mod moves;
 mod numbers;
+mod proxy;
 mod readiness;
 mod reads;
 mod recovery;
