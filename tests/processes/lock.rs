@@ -90,6 +90,37 @@ async fn commands_never_overlap_while_nodes_and_holders_fail() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn signals_reach_a_script_and_its_worker_unless_they_are_ignored() {
+    let (rig, dir) = (Rig::start_nodes(1, &[]).await, tempfile::tempdir().unwrap());
+    let worker = "sleep 100 & trap 'sleep 0.3; echo saved >>log; exit' TERM; echo started >>log; wait";
+    let script = r#"trap 'kill -HUP $$; echo reloaded >>log' USR1; sh -c "$0" & wait; wait"#;
+    let mut holder = tokio::process::Command::new("nohup");
+    holder.args([
+        env!("CARGO_BIN_EXE_quorate"),
+        "lock",
+        "job",
+        "--ttl",
+        "1m",
+        "--",
+        "sh",
+        "-c",
+        script,
+        worker,
+    ]);
+    holder.env("QUORATE_ENDPOINTS", rig.endpoints()).current_dir(dir.path()).kill_on_drop(true);
+    let mut holder = holder.spawn().unwrap();
+    let (pid, log) =
+        (holder.id().unwrap(), || fs::read_to_string(dir.path().join("log")).unwrap_or_default());
+    until("the worker runs", async || log() == "started\n").await;
+    signal("HUP", pid);
+    signal("USR1", pid);
+    until("the script has handled its signal", async || log() == "started\nreloaded\n").await;
+    signal("TERM", pid);
+    assert_eq!(holder.wait().await.unwrap().code(), Some(143));
+    assert_eq!(log(), "started\nreloaded\nsaved\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_exit_code_tells_what_has_happened() {
     let rig = Rig::start_nodes(1, &[]).await;
     let nodes = &rig.endpoints();

@@ -1,13 +1,11 @@
 //! `quorate lock`: runs a command while it holds a lock. `lock_guard.rs` ends the command.
 
 use std::ffi::OsString;
-use std::io::IsTerminal;
 use std::os::fd::RawFd;
 use std::os::unix::process::CommandExt;
 use std::time::Duration;
 
 use clap::Args;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::client::Lock;
 use crate::commands::common::context::Context;
@@ -16,6 +14,7 @@ use crate::commands::common::text;
 use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs};
 use crate::commands::data::lock_guard;
 use crate::commands::data::lock_guard::{EXIT_LOST, Guard};
+use crate::commands::data::lock_signals::{Signals, is_from_terminal};
 use crate::types::Ttl;
 
 /// The lock did not become free in time (`EX_TEMPFAIL`).
@@ -29,8 +28,11 @@ Waits for the lock, runs the command, and releases the lock. The command gets th
 number that is higher for each holder, with which other systems can refuse late requests of an earlier one.
 
 If the lock cannot be renewed, the command gets SIGTERM when a fifth of --ttl is left, and SIGKILL before the
-time is over. It is also killed when `quorate lock` is. The same holds for all processes that it has started,
-and those that are left at its end are killed.
+time is over. It is also killed when `quorate lock` is. The same holds for all processes that it has started.
+Those that are left at its end get SIGTERM, and SIGKILL after --ttl; the lock is held until they have ended.
+
+Signals are passed on to the command, SIGHUP as SIGTERM. Those that are ignored at the start, as under nohup,
+stay ignored.
 
 Exits with the code of the command; with 75 if the lock did not become free in time, with 76 if it was lost,
 and with 126 or 127 if the command could not be started.
@@ -89,16 +91,16 @@ pub async fn run(args: LockArgs, context: &Context) -> Result<(), Failure> {
     };
     let code = ended?.ok_or_else(lost)?;
     if code == EXIT_INTERRUPTED {
-        // A shell ends a loop only if the program dies of Ctrl-C. A new program has the default action for it again.
-        let _no_shell = std::process::Command::new("/bin/sh").args(["-c", "kill -INT $$"]).exec();
+        // A shell ends a loop only if the program dies of Ctrl-C. A new program has the default action for it again,
+        // unless the signal is ignored.
+        let _no_shell = std::process::Command::new("/bin/sh").args(["-c", "kill -INT $$; exit 130"]).exec();
     }
     exit_with(code)
 }
 
 /// The exit code of the command; `None` if it was ended because of the lock.
 async fn hold(lock: &mut Lock, args: &LockArgs) -> Result<Option<u8>, Failure> {
-    let (mut terminate, mut hangup) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut signals = Signals::listen()?;
     let mut guard = Guard::start(lock.fence(), args.ttl, &args.command)?;
     let ended = loop {
         // First, so that the guard also gets the end of a lock that has just been lost.
@@ -108,11 +110,8 @@ async fn hold(lock: &mut Lock, args: &LockArgs) -> Result<Option<u8>, Failure> {
             biased;
             ended = guard.ended() => break ended,
             () = lock.changed(), if is_held => {}
-            _ = terminate.recv() => guard.terminate(),
-            _ = hangup.recv() => guard.terminate(),
-            // A terminal sends Ctrl-C to the command itself.
-            _ = interrupt.recv() => if !std::io::stdin().is_terminal() {
-                guard.terminate();
+            signal = signals.next() => if !is_from_terminal(signal) {
+                guard.pass_on(signal);
             },
         }
     };

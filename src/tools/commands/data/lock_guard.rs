@@ -20,10 +20,10 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use crate::commands::common::failure::Failure;
+use crate::commands::data::lock_signals::{Signals, for_command};
 use crate::types::{Timestamp, Ttl};
 
 /// The lock was lost. Commands rarely use this code themselves.
@@ -64,8 +64,8 @@ impl Guard {
         self.until = until;
     }
 
-    pub(super) fn terminate(&self) {
-        send(&self.process, Signal::TERM);
+    pub(super) fn pass_on(&self, signal: Signal) {
+        send(&self.process, signal);
     }
 
     /// The exit code of the guard. Cancel-safe.
@@ -86,44 +86,89 @@ impl Guard {
     }
 }
 
+/// The end of the lock, as the guard knows it.
+struct LockEnd {
+    ends: pipe::Receiver,
+    /// On the clock of [`monotonic`]. `None` when `quorate lock` has ended.
+    end: Option<Duration>,
+}
+
+impl LockEnd {
+    async fn open(descriptor: RawFd) -> io::Result<LockEnd> {
+        let mut ends = pipe::OpenOptions::new().open_receiver(format!("/proc/self/fd/{descriptor}"))?;
+        let end = ends.read_u64().await.ok().map(Duration::from_millis);
+        Ok(LockEnd { ends, end })
+    }
+
+    /// The time until only `margin` is left of the lock, unless it is renewed.
+    fn time_before(&self, margin: Duration) -> Duration {
+        self.end.unwrap_or_default().saturating_sub(margin + monotonic())
+    }
+
+    /// Returns when only `margin` is left, or `quorate lock` has ended. Cancel-safe: a pipe never divides such short writes.
+    async fn reaches(&mut self, margin: Duration) {
+        while self.end.is_some() {
+            let time = self.time_before(margin);
+            tokio::select! {
+                biased;
+                next = self.ends.read_u64() => self.end = next.ok().map(Duration::from_millis),
+                () = sleep(time) => return,
+            }
+        }
+    }
+}
+
 /// Is the guard. Returns its exit code.
 pub(super) async fn guard(descriptor: RawFd, ttl: Ttl, command: &[OsString]) -> io::Result<u8> {
     process::set_child_subreaper(Some(process::getpid()))?;
-    let mut ends = pipe::OpenOptions::new().open_receiver(format!("/proc/self/fd/{descriptor}"))?;
-    // A terminal can send these before the guard has left the process group.
-    let _ignored = [SignalKind::interrupt(), SignalKind::hangup()].map(signal);
-    let mut terminate = signal(SignalKind::terminate())?;
-    let warning = ttl.duration() / TERMINATE_DIVISOR;
-    let Some(mut end) = next_end(&mut ends).await.filter(|end| *end > monotonic() + warning) else {
+    let mut signals = Signals::listen()?;
+    let mut end = LockEnd::open(descriptor).await?;
+    let (warning, margin) = (ttl.duration() / TERMINATE_DIVISOR, ttl.duration() / KILL_DIVISOR);
+    if end.time_before(warning).is_zero() {
         return Ok(EXIT_LOST);
-    };
+    }
     let mut child = this_program(&[format!("--as-child-of={}", std::process::id())], command).spawn()?;
     // If that fails, this process leads a group already.
     let _ = process::setpgid(None, None);
     let command = child.id();
-    let code = loop {
+    let (code, patience) = loop {
         tokio::select! {
             biased;
-            next = next_end(&mut ends) => match next {
-                Some(next) => end = next,
-                None => break Some(EXIT_LOST),
-            },
-            () = sleep(end.saturating_sub(warning + monotonic())) => break None,
-            status = child.wait() => break Some(exit_code(status?)),
-            _ = terminate.recv() => send(&child, Signal::TERM),
+            () = end.reaches(warning) => break (EXIT_LOST, end.time_before(margin)),
+            status = child.wait() => break (exit_code(status?), ttl.duration()),
+            // Only to the command, which may want to stop its own children in some order.
+            signal = signals.next() => send(&child, for_command(signal)),
             () = collect_orphans(command) => {}
         }
     };
-    if code.is_none() {
-        descendants().into_iter().for_each(|pid| _ = process::kill_process(pid, Signal::TERM));
+    if !patience.is_zero() {
         tokio::select! {
             biased;
-            () = sleep(end.saturating_sub(ttl.duration() / KILL_DIVISOR + monotonic())) => {}
-            _ = child.wait() => {}
+            () = end.reaches(margin) => {}
+            () = sleep(patience) => {}
+            () = terminate_descendants(&mut signals) => {}
         }
     }
     kill_descendants().await;
-    Ok(code.unwrap_or(EXIT_LOST))
+    Ok(code)
+}
+
+/// Asks all descendants to end, and waits for that without a time limit. Cancel-safe: it only sends signals.
+async fn terminate_descendants(signals: &mut Signals) {
+    if send_to_descendants(Signal::TERM) == 0 {
+        return;
+    }
+    // A paused process handles no signal.
+    send_to_descendants(Signal::CONT);
+    loop {
+        tokio::select! {
+            biased;
+            () = descendants_ended() => return,
+            signal = signals.next() => {
+                send_to_descendants(for_command(signal));
+            }
+        }
+    }
 }
 
 /// Replaces this process by the command. Returns only if that fails.
@@ -141,11 +186,6 @@ fn this_program(options: &[String], command: &[OsString]) -> Command {
     let mut this_program = Command::new(PROGRAM);
     this_program.arg0("quorate").args(["lock", "-"]).args(options).arg("--").args(command);
     this_program
-}
-
-/// `None` when `quorate lock` has ended. Cancel-safe: a pipe never divides such short writes.
-async fn next_end(ends: &mut pipe::Receiver) -> Option<Duration> {
-    ends.read_u64().await.ok().map(Duration::from_millis)
 }
 
 /// The clock of [`Instant`], as a time that another process understands.
@@ -174,14 +214,27 @@ async fn collect_orphans(command: Option<u32>) {
 /// Returns when none is left, except those of other users, as after `sudo`.
 async fn kill_descendants() {
     loop {
-        let killed =
-            descendants().into_iter().filter(|pid| process::kill_process(*pid, Signal::KILL).is_ok()).count();
+        let killed = send_to_descendants(Signal::KILL);
         while let Ok(Some(_)) = process::wait(WaitOptions::NOHANG) {}
         if killed == 0 {
             return;
         }
         sleep(KILL_INTERVAL).await;
     }
+}
+
+/// Returns when this process has no children. It adopts orphans, so it has no other descendants then. Cancel-safe.
+async fn descendants_ended() {
+    while let Ok(ended) = process::wait(WaitOptions::NOHANG) {
+        if ended.is_none() {
+            sleep(KILL_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns how many have got the signal.
+fn send_to_descendants(signal: Signal) -> usize {
+    descendants().into_iter().filter(|pid| process::kill_process(*pid, signal).is_ok()).count()
 }
 
 fn descendants() -> Vec<Pid> {

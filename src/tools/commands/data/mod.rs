@@ -5,5 +5,6 @@ pub mod add;
 pub(crate) mod watch_portion;
 pub mod watch;
 pub mod txn;
+mod lock_signals;
 mod lock_guard;
 pub mod lock;
