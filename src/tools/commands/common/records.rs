@@ -50,7 +50,7 @@ struct Fields {
     key_base64: Option<Json>,
     value: Option<Box<RawValue>>,
     value_base64: Option<Json>,
-    ttl_s: Option<Ttl>,
+    ttl_s: Option<Json>,
     hash_keyspace: Option<String>,
     keyspace: Option<KeyspaceFields>,
     // Printed by `get` and `scan`, and ignored: a stored record gets a new version.
@@ -89,7 +89,7 @@ pub fn parse(line: &[u8]) -> Result<Line, String> {
         let column = error.valid_up_to() + 1;
         return Err(format!("the text is not UTF-8 at column {column}: save the file as UTF-8"));
     }
-    let fields: Fields = serde_json::from_slice(line).map_err(|error| without_place(&error))?;
+    let fields: Fields = serde_json::from_slice(line).map_err(|error| explained(&error, line))?;
     if let Some(keyspace) = fields.keyspace {
         return keyspace.read().map(Line::Keyspace);
     }
@@ -108,7 +108,8 @@ pub fn parse(line: &[u8]) -> Result<Line, String> {
         return Err(format!("the value has {length} bytes; at most {value_bytes_max} are allowed"));
     }
     let hash_keyspace = fields.hash_keyspace.map(|name| name.parse()).transpose()?;
-    Ok(Line::Record(Record { key, value, ttl: fields.ttl_s, hash_keyspace }))
+    let ttl = fields.ttl_s.as_ref().map(ttl_of).transpose()?;
+    Ok(Line::Record(Record { key, value, ttl, hash_keyspace }))
 }
 
 /// Recognizes other formats by the first line. Returns an error that says how to convert the file.
@@ -117,7 +118,7 @@ pub fn other_format(first_line: &[u8]) -> Option<&'static str> {
         [b'[', ..] => Some(
             "the input is a JSON array, but import needs one object on each line; convert it with: jq -c '.[]' FILE",
         ),
-        b"{" => Some(
+        [b'{'] | [b'{', b'\r', ..] => Some(
             "the input has JSON objects over several lines, but import needs one on each line; convert it with: jq -c . FILE",
         ),
         [b'{', ..] => None,
@@ -212,6 +213,29 @@ fn string(name: &str, content: Json) -> Result<String, String> {
     ))
 }
 
+/// Also accepts `3600.0`: pandas writes all numbers of a column in this way if a cell is empty.
+fn ttl_of(seconds: &Json) -> Result<Ttl, String> {
+    let is_whole = |number: &f64| number.fract() == 0.0 && *number <= f64::from(u32::MAX);
+    // A negative number becomes 0.
+    let ttl = seconds.as_f64().filter(is_whole).and_then(|number| Ttl::from_seconds(number as u32));
+    ttl.ok_or_else(|| {
+        format!("ttl_s is {seconds}, but must be a whole number from 1 to {}, or null for none", u32::MAX)
+    })
+}
+
+/// Adds the usual cause to an error of syntax.
+fn explained(error: &serde_json::Error, line: &[u8]) -> String {
+    let advice = match line.get(error.column().saturating_sub(1)..).unwrap_or_default() {
+        [b'N', b'a', b'N', ..] => "; JSON has no NaN, so write null",
+        [0xef, 0xbb, 0xbf, ..] => {
+            "; this is the byte-order mark of a joined file, so add a line end before it"
+        }
+        [b'{', ..] if error.to_string().starts_with("trailing") => "; each object needs a line of its own",
+        _ => "",
+    };
+    without_place(error) + advice
+}
+
 /// Removes serde_json's line number, which is always 1 here.
 fn without_place(error: &serde_json::Error) -> String {
     let message = error.to_string();
@@ -254,6 +278,25 @@ mod tests {
     fn the_output_of_get_and_scan_is_a_valid_record() {
         let got = r#"{"key":"a","value":"b","version":"115582238728060928","as_of":"1"}"#;
         check(got, b"a", b"b");
+    }
+
+    #[test]
+    fn a_time_to_live_is_a_whole_number_in_any_notation() {
+        let ttl = |seconds: &str| {
+            parse(format!(r#"{{"key":"a","value":"b","ttl_s":{seconds}}}"#).as_bytes()).map(|line| match line
+            {
+                Line::Record(record) => record.ttl.map(Ttl::seconds),
+                Line::Keyspace(_) => panic!("a keyspace"),
+            })
+        };
+        for seconds in ["3600", "3600.0", "3.6e3"] {
+            assert_eq!(ttl(seconds), Ok(Some(3_600)), "{seconds}");
+        }
+        assert_eq!((ttl("null"), ttl("4294967295")), (Ok(None), Ok(Some(u32::MAX))));
+        for seconds in ["0", "-1", "1.5", "4294967296", "\"1h\""] {
+            assert!(ttl(seconds).unwrap_err().starts_with(&format!("ttl_s is {seconds}, but")), "{seconds}");
+        }
+        assert!(ttl("NaN").unwrap_err().ends_with("write null"));
     }
 
     #[test]
@@ -307,6 +350,10 @@ mod tests {
             assert_eq!(record.value, json);
         }
         refused(r#"{"key":"a" "value":"b"}"#, "expected `,` or `}` at column 12");
+        refused(
+            "{}\u{feff}{}",
+            "trailing characters at column 3; this is the byte-order mark of a joined file, so add a line end before it",
+        );
         let long = "k".repeat(KEY_BYTES_MAX + 1);
         refused(
             &format!(r#"{{"key":"{long}","value":""}}"#),

@@ -6,6 +6,7 @@ use std::io;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
+use serde::de::IgnoredAny;
 use tokio::sync::mpsc;
 
 use crate::commands::common::records::Line;
@@ -15,6 +16,7 @@ use crate::standby_record::etcd_keyspace_of;
 use crate::types::keyspace::{Keyspace, KeyspaceName};
 
 const BAD_LINES_SHOWN_MAX: usize = 10;
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// A line that is not blank.
 #[derive(Debug)]
@@ -138,7 +140,7 @@ fn is_of_etcd(content: &Result<Line, String>) -> bool {
     matches!(content, Ok(Line::Record(record)) if etcd_keyspace_of(&record.key).is_some())
 }
 
-/// Numbered lines. Holds one line in memory, and of that no more than a valid line can have.
+/// Numbered lines that end with LF, CR LF or CR. Holds one line in memory, and of that no more than a valid line can have.
 struct Lines<R> {
     source: BufReader<R>,
     line: u64,
@@ -153,32 +155,47 @@ impl<R: Read> Lines<R> {
     /// Number, length including the line end, and text without surrounding white space.
     fn next(&mut self) -> io::Result<Option<(u64, u64, &[u8])>> {
         self.buffer.clear();
-        let longest = records::LINE_BYTES_MAX as u64 + 2;
-        let mut source = (&mut self.source).take(longest);
-        let mut length = source.read_until(b'\n', &mut self.buffer)? as u64;
+        let (mut length, end) = self.read_until(|byte| matches!(byte, b'\n' | b'\r'))?;
         if length == 0 {
             return Ok(None);
         }
-        if self.buffer.last() != Some(&b'\n') {
-            length += skip_line(&mut self.source)?;
+        if end == Some(b'\r') && (self.source.fill_buf()?.starts_with(b"\n") || is_open_object(self.text())) {
+            length += self.read_until(|byte| byte == b'\n')?.0;
         }
         self.line += 1;
-        Ok(Some((self.line, length, self.buffer.trim_ascii())))
+        Ok(Some((self.line, length, self.text())))
+    }
+
+    /// Each of several joined files can begin with a byte-order mark.
+    fn text(&self) -> &[u8] {
+        let mut text = self.buffer.as_slice();
+        while let Some(rest) = text.strip_prefix(BYTE_ORDER_MARK) {
+            text = rest;
+        }
+        text.trim_ascii()
+    }
+
+    /// Adds to the buffer what fits. Returns the number of bytes read, and the end that was found.
+    fn read_until(&mut self, is_end: impl Fn(u8) -> bool) -> io::Result<(u64, Option<u8>)> {
+        let mut length = 0;
+        loop {
+            let bytes = self.source.fill_buf()?;
+            let at = bytes.iter().position(|byte| is_end(*byte));
+            let (count, end) = at.map_or((bytes.len(), None), |at| (at + 1, Some(bytes[at])));
+            let room = records::LINE_BYTES_MAX + 2 - self.buffer.len();
+            self.buffer.extend_from_slice(&bytes[..count.min(room)]);
+            self.source.consume(count);
+            length += count as u64;
+            if end.is_some() || count == 0 {
+                return Ok((length, end));
+            }
+        }
     }
 }
 
-fn skip_line(source: &mut impl BufRead) -> io::Result<u64> {
-    let mut skipped = 0;
-    loop {
-        let buffer = source.fill_buf()?;
-        let end = buffer.iter().position(|byte| *byte == b'\n');
-        let count = end.map_or(buffer.len(), |end| end + 1);
-        source.consume(count);
-        skipped += count as u64;
-        if end.is_some() || count == 0 {
-            return Ok(skipped);
-        }
-    }
+/// Within an object, CR is white space. A script leaves one there if it takes a number from a file of Windows.
+fn is_open_object(text: &[u8]) -> bool {
+    text.starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(text).is_err_and(|error| error.is_eof())
 }
 
 #[cfg(test)]
@@ -199,6 +216,15 @@ mod tests {
         let seen = lines(b"a\r\n\n  b \nc");
         let expected = [(1, 3, "a"), (2, 1, ""), (3, 5, "b"), (4, 1, "c")];
         assert_eq!(seen, expected.map(|(n, b, t)| (n, b, t.to_string())));
+    }
+
+    #[test]
+    fn all_line_ends_and_the_marks_of_joined_files_are_read_alike() {
+        let texts = |text: &str| lines(text.as_bytes()).into_iter().map(|line| line.2).collect::<Vec<_>>();
+        for end in ["\n", "\r\n", "\r"] {
+            assert_eq!(texts(&["{}", "", "\u{feff}{ }", ""].join(end)), ["{}", "", "{ }"], "{end:?}");
+        }
+        assert_eq!(texts("{\"value\":5\r}\n{}"), ["{\"value\":5\r}", "{}"]);
     }
 
     #[test]
