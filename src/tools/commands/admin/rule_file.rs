@@ -8,6 +8,7 @@ use std::ops::Range;
 use serde::Deserialize;
 use toml::Spanned;
 
+use crate::commands::common::text::lines;
 use crate::types::Key;
 use crate::types::key::KEY_BYTES_MAX;
 use crate::types::rule::{LABEL_CHARS_MAX, LABELS_MAX, Label, Rule};
@@ -109,6 +110,8 @@ pub fn check(rule: &Rule) -> Result<(), String> {
 
 /// Parses the rules of a file. `decode` decodes a prefix. Errors contain the line number.
 pub fn parse(text: &str, decode: impl Fn(&str) -> Result<Key, String>) -> Result<Vec<Rule>, String> {
+    let joined: String = lines(text).flat_map(|line| [line, "\n"]).collect();
+    let text = joined.as_str();
     let file: File = toml::from_str(text).map_err(|error| {
         let message = error.message();
         match error.span() {
@@ -207,6 +210,7 @@ mod tests {
             (rule("[rules]"), "line 4: unknown field `rules`"),
             (rule("require=[\"a=b\"]\nforbid=[\"a=b\"]"), "line 3: a=b is both required and forbidden"),
             (format!("[[rule]]\nprefix = \"{}\"", "x".repeat(2_049)), "line 2: the prefix has 2049 bytes"),
+            (rule("zones = 3").replace('\n', "\r"), "line 4: unknown field `zones`"),
             (String::new(), "the file has no [[rule]]"),
         ] {
             let error = read(&text).unwrap_err();

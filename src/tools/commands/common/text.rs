@@ -115,6 +115,11 @@ pub fn shown(bytes: &[u8]) -> String {
     shown
 }
 
+/// The lines of a text, which end with LF, CR LF or CR. Removes the byte-order marks of joined files.
+pub fn lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().flat_map(|line| line.split('\r')).map(|line| line.trim_start_matches('\u{feff}'))
+}
+
 /// Parses a time to live, such as `30s`.
 pub fn decode_ttl(text: &str) -> Result<Ttl, String> {
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;

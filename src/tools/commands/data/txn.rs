@@ -126,8 +126,8 @@ fn read(source: Box<dyn Read + Send>) -> io::Result<String> {
         return Err(io::Error::other(format!("is longer than {INPUT_BYTES_MAX} bytes")));
     }
     String::from_utf8(content).map_err(|error| {
-        let text = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = 1 + text.iter().filter(|byte| **byte == b'\n').count();
+        let up_to_error = String::from_utf8_lossy(&error.as_bytes()[..=error.utf8_error().valid_up_to()]);
+        let line = text::lines(&up_to_error).count();
         io::Error::other(format!("line {line} is not UTF-8; save the file as UTF-8, or use --base64"))
     })
 }
@@ -158,7 +158,7 @@ impl Script {
     ) -> Result<Script, String> {
         let mut script = Script::default();
         let mut changed_at = BTreeMap::new();
-        for (number, line) in (1..).zip(content.lines()) {
+        for (number, line) in (1..).zip(lines(content)) {
             let at_line = |reason| format!("line {number}: {reason}");
             let words = split_words(line).map_err(at_line)?;
             let Some((first, arguments)) = words.split_first() else {
@@ -185,6 +185,21 @@ impl Script {
             false => Ok(script),
         }
     }
+}
+
+/// The lines of a file. A CR in the middle of a complete condition or change ends no line: a script leaves one there if it
+/// takes a key or value from a file of Windows.
+fn lines(content: &str) -> impl Iterator<Item = &str> {
+    content.lines().flat_map(|line| match line.contains('\r') && is_complete(line) {
+        true => vec![line],
+        false => line.split('\r').map(|line| line.trim_start_matches('\u{feff}')).collect(),
+    })
+}
+
+/// Whether a line has exactly the words of one condition or change.
+fn is_complete(line: &str) -> bool {
+    let words = split_words(line).unwrap_or_default();
+    FORMS.iter().any(|(name, form)| words.len() == 1 + form.split(' ').count() && words[0] == *name)
 }
 
 fn parse_line(
@@ -239,12 +254,18 @@ fn split_words(line: &str) -> Result<Vec<String>, String> {
     let mut letters = line.chars().peekable();
     loop {
         while letters.next_if(|letter| letter.is_whitespace()).is_some() {}
-        words.push(match letters.peek() {
+        words.push(match letters.peek().copied() {
+            Some('#') if has_carriage_return(&letters) => return Err("a comment has a line end".to_owned()),
             None | Some('#') => return Ok(words),
             Some('\'' | '"') => quoted_word(&mut letters)?,
             Some(_) => from_fn(|| letters.next_if(|letter| !letter.is_whitespace())).collect(),
         });
     }
+}
+
+/// A CR always ends a comment, so the text after it is another line.
+fn has_carriage_return(letters: &Peekable<Chars<'_>>) -> bool {
+    letters.clone().any(|letter| letter == '\r')
 }
 
 /// Reads a word that begins with a quote. It can have several parts, as in `'it'\''s'`, which tools for shells produce.
@@ -297,6 +318,19 @@ mod tests {
         }
         assert!(words("put a 'b").unwrap_err().contains("not closed"));
         assert!(words(r#"put a "name":"Ann""#).unwrap_err().contains("follows a closing quote"));
+    }
+
+    #[test]
+    fn all_line_ends_are_read_alike() {
+        let parse = |content: &str| Script::parse(content, |text| Encoding::Text.decode(text)).unwrap();
+        let put =
+            |key: &'static str, value: &'static str| Mutation::Put { key: key.into(), value: value.into() };
+        for end in ["\n", "\r\n", "\r"] {
+            let script = parse(&["put a 1 # first", "", "\u{feff}expect-absent b", "put b 2", ""].join(end));
+            assert_eq!(script.operations, [put("a", "1"), put("b", "2")], "{end:?}");
+            assert_eq!(script.condition_lines, [3], "{end:?}");
+        }
+        assert_eq!(parse("put a\r '1\r'\n").operations, [put("a", "1\r")]);
     }
 
     #[test]

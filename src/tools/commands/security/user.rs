@@ -299,7 +299,7 @@ fn read_password(context: &Context) -> Result<String, Failure> {
     let mut line = String::new();
     let stdin = context.environment.take_stdin()?.take(PASSWORD_BYTES_MAX as u64 + 2);
     BufReader::new(stdin).read_line(&mut line)?;
-    let password = line.trim_end_matches(['\r', '\n']);
+    let password = line.split(['\r', '\n']).next().unwrap_or_default();
     let reason = match password.len() {
         0 => "standard input has no password",
         PASSWORD_BYTES_MAX.. => "the password is too long",
