@@ -106,6 +106,35 @@ fn a_flag_overrides_the_file_and_the_file_overrides_the_default() {
     assert_eq!(options.election_timeout_min, Options::default().election_timeout_min);
 }
 
+#[test]
+fn the_file_can_have_lists_and_tables_and_any_line_ends() {
+    let expected =
+        load("--initial-cluster n1=a:1,n2=b:1 --join a:1,b:1 --labels rack=3,site.zone=a").unwrap();
+    for text in [
+        "initial_cluster = ['n1=a:1', 'n2=b:1']\njoin = ['a:1', 'b:1']\nlabels = ['rack=3', 'site.zone=a']\n",
+        "initial_cluster = { n1 = 'a:1', n2 = 'b:1' }\njoin = 'a:1,b:1' # two\n[labels]\nrack = 3\nsite.zone = 'a'\n",
+    ] {
+        for end in ["\n", "\r\n", "\r", "\n\u{feff}"] {
+            assert_eq!(load_with(&toml(&text.replace('\n', end)), "").unwrap(), expected, "{text} {end:?}");
+        }
+    }
+}
+
+#[test]
+fn errors_in_the_file_show_what_to_write() {
+    for (text, expected) in [
+        ("drain_timeout = 5", "example: drain_timeout = \"5s\""),
+        ("labels = { release = 1.10 }", "must be text in quotes; example: labels = {"),
+        ("[labels]\nzone = 'a'\nengine = 'fjall'", "engine is an option, so move it above [labels]"),
+        ("[storage]\nengine = 'fjall'", "unknown section [storage]"),
+        ("name: n1", "such as data_dir = "),
+        ("join = []", "join is empty"),
+    ] {
+        let error = config::of_text(text).unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+}
+
 /// Environment variables belong to the whole process, so this test starts a process of its own.
 #[test]
 fn the_environment_overrides_the_file_and_flags_override_the_environment() {

@@ -3,15 +3,16 @@
 //!
 //! Unknown keys in the file are errors that suggest the most similar option, and so are misspelt variables.
 
+mod file;
 pub mod flags;
 pub mod variables;
 
 use std::path::{Path, PathBuf};
 
+use figment::Figment;
 use figment::error::Kind;
-use figment::providers::{Format, Serialized, Toml};
+use figment::providers::Serialized;
 use figment::value::{Dict, Value};
-use figment::{Figment, Source};
 use serde::Serialize;
 
 use crate::start::config::flags::ServeFlags;
@@ -70,15 +71,27 @@ fn hint(nearest: &Option<String>) -> String {
 /// Loads and checks the options. `flags` already contains the environment variables.
 pub fn load(flags: &ServeFlags) -> Result<Options, ConfigError> {
     check_not_empty(&flags.given)?;
-    let mut layers = Figment::from(Serialized::defaults(Options::default()));
-    if let Some(path) = &flags.config {
-        check_keys(path)?;
-        layers = layers.merge(Toml::file_exact(path));
+    match &flags.config {
+        Some(path) => merge(path, &options_in(path, &read(path)?)?, &flags.given),
+        None => merge(Path::new(""), &Dict::new(), &flags.given),
     }
-    let options: Options = layers
-        .merge(Serialized::defaults(&flags.given))
-        .extract()
-        .map_err(|error| ConfigError::Value(sentence(&error)))?;
+}
+
+/// Parses and checks the text of a configuration file. For the tests of all decoders.
+pub fn of_text(text: &str) -> Result<Options, ConfigError> {
+    let path = Path::new("the text");
+    merge(path, &options_in(path, text)?, &Dict::new())
+}
+
+/// `written` are the options in the file at `path`.
+fn merge(path: &Path, written: &Dict, given: &Dict) -> Result<Options, ConfigError> {
+    let layers = Figment::from(Serialized::defaults(Options::default()));
+    let layers = layers.merge(Serialized::defaults(written)).merge(Serialized::defaults(given));
+    let options: Options = layers.extract().map_err(|error| {
+        let key = error.path.first().filter(|key| written.contains_key(*key) && !given.contains_key(*key));
+        let origin = key.map(|key| format!(" (in {}){}", path.display(), file::example(key)));
+        ConfigError::Value(format!("{}{}", sentence(&error), origin.unwrap_or_default()))
+    })?;
     options.validate()?;
     Ok(options)
 }
@@ -102,34 +115,28 @@ fn check_not_empty(given: &Dict) -> Result<(), ConfigError> {
     }
 }
 
-/// Refuses unknown keys before the sources are merged, while it is known that they come from the file.
-fn check_keys(path: &Path) -> Result<(), ConfigError> {
+fn read(path: &Path) -> Result<String, ConfigError> {
     let unreadable = |reason: String| ConfigError::File { path: path.to_owned(), reason };
-    let text = std::fs::read_to_string(path).map_err(|error| unreadable(error.to_string()))?;
-    check_text(path, &text)
+    let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
+    String::from_utf8(bytes).map_err(|_| unreadable("the file is not UTF-8; save it as UTF-8".to_owned()))
 }
 
-/// Parses and checks the text of a configuration file. For the tests of all decoders.
-pub fn of_text(text: &str) -> Result<Options, ConfigError> {
-    check_text(Path::new("the text"), text)?;
-    let layers = Figment::from(Serialized::defaults(Options::default())).merge(Toml::string(text));
-    let options: Options = layers.extract().map_err(|error| ConfigError::Value(sentence(&error)))?;
-    options.validate()?;
-    Ok(options)
-}
-
-fn check_text(path: &Path, text: &str) -> Result<(), ConfigError> {
-    let table: Dict = Toml::from_str(text)
-        .map_err(|error| ConfigError::File { path: path.to_owned(), reason: error.to_string() })?;
+/// The options in the text of a file. Refuses unknown keys here, while it is known that they come from the file.
+fn options_in(path: &Path, text: &str) -> Result<Dict, ConfigError> {
+    let invalid = |reason: String| ConfigError::File { path: path.to_owned(), reason };
+    let mut written = file::parse(text).map_err(invalid)?;
     let known = known_keys();
-    match table.keys().find(|key| !known.contains(key)) {
-        None => check_not_empty(&table),
-        Some(key) => Err(ConfigError::UnknownKey {
-            path: path.to_owned(),
-            key: key.clone(),
-            nearest: nearest(key, &known),
-        }),
+    if let Some((key, value)) = written.iter().find(|(key, _)| !known.contains(key)) {
+        return Err(match (nearest(key, &known), value) {
+            (None, Value::Dict(..)) => {
+                invalid(format!("unknown section [{key}]; remove that line, and {}", file::SYNTAX))
+            }
+            (nearest, _) => ConfigError::UnknownKey { path: path.to_owned(), key: key.clone(), nearest },
+        });
     }
+    file::join_lists(&mut written).map_err(invalid)?;
+    check_not_empty(&written)?;
+    Ok(written)
 }
 
 fn known_keys() -> Vec<String> {
@@ -160,7 +167,7 @@ fn edits(left: &str, right: &str) -> usize {
     row[right.len()]
 }
 
-/// Formats an error of figment as `key: reason`, with the name of the file if the value is from one.
+/// Formats an error of figment as `key: reason`.
 fn sentence(error: &figment::Error) -> String {
     let key = error.path.join(".");
     let what = match &error.kind {
@@ -168,10 +175,5 @@ fn sentence(error: &figment::Error) -> String {
         Kind::UnknownVariant(found, known) => format!("{found:?} is unknown; use {}", known.join(" or ")),
         kind => kind.to_string(),
     };
-    let source = error.metadata.as_ref().and_then(|data| data.source.as_ref());
-    match source {
-        Some(Source::File(path)) => format!("{key}: {what} (in {})", path.display()),
-        // For flags, figment names a line of this file.
-        _ => format!("{key}: {what}"),
-    }
+    format!("{key}: {what}")
 }
