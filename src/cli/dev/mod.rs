@@ -14,6 +14,10 @@ use self::cluster::Cluster;
 use self::plan::Plan;
 use crate::commands::common::failure::Failure;
 use crate::env::files::{DiskFiles, Files, keep_new_files_private};
+use crate::server::start::options::DECLARATIONS;
+
+/// The options of `quorate serve` whose variables have an effect here, or are also meant for other commands.
+const EXPECTED_VARIABLES: [&str; 4] = ["log", "engine", "tls_dir", "traces"];
 
 /// The end of the help text.
 const HELP: &str = "\
@@ -58,6 +62,10 @@ pub struct Args {
     /// Domain below which clients of etcd choose a keyspace by the name of the host, such as acme.etcd.localhost
     #[arg(long, value_name = "DOMAIN", default_value = "etcd.localhost")]
     etcd_domain: String,
+
+    /// Storage engine of the nodes. An existing cluster is converted [default: sled, or as in the existing cluster]
+    #[arg(long, value_name = "ENGINE", env = "QUORATE_ENGINE", value_parser = ["sled", "fjall"])]
+    engine: Option<String>,
 }
 
 /// Runs the cluster until it is stopped.
@@ -71,6 +79,9 @@ pub async fn run(args: Args) -> Result<(), Failure> {
         )),
         _ => Failure::from(error).with_context(format!("lock {}", args.dir.display())),
     })?;
+    for variable in ignored_variables(|name| std::env::var_os(name).is_some()) {
+        eprintln!("warning: {variable} is ignored; it is for `quorate serve`");
+    }
     let (mut plan, found) = Plan::resolve(&args)?;
     plan.check_ports()?;
     plan.create_certificates()?;
@@ -83,4 +94,22 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     outcome?;
     println!("stopped; the data is in {}", args.dir.display());
     Ok(())
+}
+
+/// The variables of `quorate serve` that are set, and that the nodes do not get.
+fn ignored_variables(is_set: impl Fn(&str) -> bool) -> Vec<String> {
+    let keys = DECLARATIONS.iter().map(|declared| declared.key).chain(["config"]);
+    let keys = keys.filter(|key| !EXPECTED_VARIABLES.contains(key));
+    keys.map(|key| format!("QUORATE_{}", key.to_uppercase())).filter(|name| is_set(name)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_without_an_effect_are_named() {
+        let set = ["QUORATE_CACHE_BYTES", "QUORATE_ENGINE", "QUORATE_LOG", "QUORATE_ENDPOINTS"];
+        assert_eq!(ignored_variables(|name| set.contains(&name)), ["QUORATE_CACHE_BYTES"]);
+    }
 }

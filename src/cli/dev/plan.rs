@@ -37,6 +37,9 @@ pub(super) struct Plan {
     pub(super) api: Vec<u16>,
     #[serde(skip)]
     etcd_domain: String,
+    /// Not stored: without the option, a node keeps the engine of its directory.
+    #[serde(skip)]
+    engine: Option<String>,
 }
 
 /// The name of the certificate for commands.
@@ -64,6 +67,7 @@ impl Plan {
                 etcd: Vec::new(),
                 api: Vec::new(),
                 etcd_domain: args.etcd_domain.clone(),
+                engine: args.engine.clone(),
             };
             return Ok((plan, false));
         };
@@ -77,7 +81,7 @@ impl Plan {
             }
         }
         let (tls, etcd_domain) = (found.tls || args.tls, args.etcd_domain.clone());
-        Ok((Plan { tls, etcd_domain, ..found }, true))
+        Ok((Plan { tls, etcd_domain, engine: args.engine.clone(), ..found }, true))
     }
 
     /// Creates or renews the certificates if the cluster uses TLS.
@@ -208,8 +212,9 @@ impl Plan {
         ];
         let tls_dir = self.certificates().join(self.name(place)).display().to_string();
         let tls = self.tls.then_some(("--tls-dir", tls_dir));
+        let engine = self.engine.clone().map(|engine| ("--engine", engine));
         let mut arguments = vec!["serve".to_owned(), "--stop-on-stdin-close".to_owned()];
-        for (flag, value) in options.into_iter().chain(tls) {
+        for (flag, value) in options.into_iter().chain(tls).chain(engine) {
             arguments.extend([flag.to_owned(), value]);
         }
         if self.api.contains(&place) {
@@ -241,7 +246,14 @@ mod tests {
     use super::*;
 
     fn args(dir: &Path, nodes: Option<u16>, base_port: Option<u16>) -> Args {
-        Args { dir: dir.to_owned(), nodes, base_port, tls: false, etcd_domain: "etcd.test".to_owned() }
+        Args {
+            dir: dir.to_owned(),
+            nodes,
+            base_port,
+            tls: false,
+            etcd_domain: "etcd.test".to_owned(),
+            engine: None,
+        }
     }
 
     #[test]
@@ -268,6 +280,7 @@ mod tests {
             etcd: vec![1],
             api: vec![1],
             etcd_domain: "etcd.test".into(),
+            engine: Some("fjall".into()),
         };
         let arguments = plan.arguments(1);
         let text = arguments.join(" ");
@@ -275,7 +288,7 @@ mod tests {
             "--name n2 --data-dir d/n2",
             "n1=127.0.0.1:7401,n2=127.0.0.1:7411,n3=127.0.0.1:7421",
             "--listen-client 127.0.0.1:7410 --listen-node 127.0.0.1:7411 --listen-http 127.0.0.1:7412",
-            "--tls-dir d/certs/n2",
+            "--tls-dir d/certs/n2 --engine fjall",
             "--listen-api 127.0.0.1:7414",
             "--listen-etcd 127.0.0.1:2389 --etcd-domain etcd.test",
         ] {
@@ -300,6 +313,7 @@ mod tests {
             etcd: Vec::new(),
             api: Vec::new(),
             etcd_domain: String::new(),
+            engine: None,
         };
         let refused = plan.check_ports().unwrap_err();
         assert!(refused.to_string().contains("--base-port"), "{refused}");
