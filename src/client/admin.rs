@@ -117,6 +117,11 @@ impl Admin {
         Ok(*self.sender.ask(address, AdminRequest::status(StatusQuery::default()), deadline).await?)
     }
 
+    /// The name of the storage engine of the node at `address`; `None` while it starts. Makes one attempt. Cancel-safe.
+    pub async fn engine_of(&self, address: &str, deadline: Duration) -> Result<Option<String>> {
+        self.sender.ask(address, AdminRequest::describe_node(), deadline).await
+    }
+
     /// Lets the node at `address` plan a recovery after the loss of a majority, or carry out the plan that the request names.
     /// Makes one attempt. A dropped or failed call may have done a part, and can be repeated.
     pub async fn recover(

@@ -171,6 +171,10 @@ async fn serve_native(host: &Host, mut request: KeyRequest, context: Context<'_>
 async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -> Result<AdminResponse> {
     match request {
         AdminRequest::Status(query) => Ok(AdminResponse::Status(Box::new(host.status(query).await?))),
+        AdminRequest::DescribeNode => {
+            let facts = host.history.locked().facts.get(&host.identity.node).cloned();
+            Ok(AdminResponse::DescribeNode(facts.and_then(|facts| facts.engine)))
+        }
         AdminRequest::TransferLeader(transfer) => {
             transfer_leader(host, transfer, context).await?;
             Ok(AdminResponse::TransferLeader)

@@ -44,6 +44,11 @@ async fn a_cluster_changes_to_fjall_and_back_under_writers_and_kills() {
             assert!(!rig.processes.data(node).join("engine.copy").exists());
             support::wait_acknowledged(&writers, 100, "after a conversion").await;
         }
+        support::until("`node list` shows the engine of each node", async || {
+            let listed = support::try_run(&rig.endpoints(), "node list --wide").await.unwrap_or_default();
+            listed.lines().filter(|line| line.trim_end().ends_with(kind.name())).count() == 3
+        })
+        .await;
         // Without the option, a node keeps its engine.
         rig.processes.kill(0).unwrap();
         let verified =

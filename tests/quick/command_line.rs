@@ -863,7 +863,7 @@ async fn node_list_includes_nodes_that_do_not_answer() {
     begins(0, &["n1", "n1", "ready", "up", "serve", "2", "2"]);
     begins(1, &["n2", "n2", "no answer", "dead", "serve", "-", "-"]);
     begins(2, &["n3", "n3", "not ready", "up", "serve", "0", "2"]);
-    assert_eq!(rows[1].last(), Some(&"02".repeat(16).as_str()));
+    assert!(rows[1].ends_with(&["02".repeat(16).as_str(), "-"]), "{:?}", rows[1]);
     assert!(result.err.contains("n2"), "{}", result.err);
 
     let json = run_command(&cluster, &["node", "list", "-o", "json"]).await.json();

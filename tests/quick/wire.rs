@@ -214,6 +214,9 @@ impl RecordingNode {
             Request::Admin(AdminRequest::Status(_)) => {
                 Response::Admin(AdminResponse::Status(Box::new(node_status())))
             }
+            Request::Admin(AdminRequest::DescribeNode) => {
+                Response::Admin(AdminResponse::DescribeNode(Some("fjall".to_owned())))
+            }
             Request::Admin(AdminRequest::TransferLeader(_)) => Response::Admin(AdminResponse::TransferLeader),
             Request::Admin(AdminRequest::SplitShard(split)) => split_done(&split),
             Request::Internal(InternalRequest::ReadPosition(..)) => {
@@ -818,6 +821,7 @@ fn one_of_each_request() -> Vec<Request> {
         write(WriteKind::Keys { conditions, operations }),
         write(WriteKind::Range { range, limit: 10 }),
         Request::Admin(AdminRequest::Status(StatusQuery { state_hash: true })),
+        Request::Admin(AdminRequest::DescribeNode),
         Request::Admin(AdminRequest::TransferLeader(TransferLeader { group: shard, to: Some(NodeId(3)) })),
         Request::Admin(AdminRequest::SplitShard(SplitShard { shard: ShardId(5), at: key() })),
         Request::Keys(KeyRequest::RaiseTimestamp(RaiseTimestamp { key: key(), at_least: Timestamp(9) })),

@@ -1934,6 +1934,20 @@ pub struct RecoveredShard {
     #[prost(uint64, tag = "5")]
     pub last_contact: u64,
 }
+/// Asks how a node is set up.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribeNodeRequest {
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+}
+/// The response to DescribeNodeRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribeNodeResponse {
+    /// The storage engine: sled or fjall. Not set: the node is still starting.
+    #[prost(string, optional, tag = "1")]
+    pub engine: ::core::option::Option<::prost::alloc::string::String>,
+}
 /// Generated client implementations.
 pub mod cluster_client {
     #![allow(
@@ -2046,6 +2060,31 @@ pub mod cluster_client {
             );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Cluster", "Status"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns how the receiving node is set up. Works without a majority.
+        pub async fn describe_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DescribeNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeNodeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Cluster/DescribeNode",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Cluster", "DescribeNode"));
             self.inner.unary(req, path, codec).await
         }
         /// Transfers the leadership of a group to another node. Safe to retry. Returns after the new leader has
@@ -2283,6 +2322,14 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
+        /// Returns how the receiving node is set up. Works without a majority.
+        async fn describe_node(
+            &self,
+            request: tonic::Request<super::DescribeNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeNodeResponse>,
+            tonic::Status,
+        >;
         /// Transfers the leadership of a group to another node. Safe to retry. Returns after the new leader has
         /// accepted, and maybe before it leads: Status shows the leader.
         async fn transfer_leader(
@@ -2464,6 +2511,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StatusSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Cluster/DescribeNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct DescribeNodeSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::DescribeNodeRequest>
+                    for DescribeNodeSvc<T> {
+                        type Response = super::DescribeNodeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DescribeNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::describe_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DescribeNodeSvc(inner);
                         let codec = crate::wire::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -167,6 +167,11 @@ impl Outgoing {
                 let status = cluster::status_of(response.into_inner())?;
                 Ok(AdminResponse::Status(Box::new(status)))
             }
+            AdminRequest::DescribeNode => {
+                let request = self.wrap(cluster::describe_node_out(self.cluster));
+                let response = self.cluster().describe_node(request).await?;
+                Ok(AdminResponse::DescribeNode(response.into_inner().engine))
+            }
             AdminRequest::TransferLeader(transfer) => {
                 let request = cluster::transfer_out(transfer, self.cluster);
                 self.cluster().transfer_leader(self.wrap(request)).await?;

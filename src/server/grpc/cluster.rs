@@ -32,6 +32,15 @@ impl Cluster for ClusterService {
         self.endpoint.serve(request, cluster::status_request_of, AdminRequest::status, write).await
     }
 
+    async fn describe_node(
+        &self,
+        request: Request<v1::DescribeNodeRequest>,
+    ) -> Result<Response<v1::DescribeNodeResponse>, Status> {
+        let ask = |()| AdminRequest::describe_node();
+        let write = |engine| v1::DescribeNodeResponse { engine };
+        self.endpoint.serve(request, cluster::describe_node_of, ask, write).await
+    }
+
     async fn transfer_leader(
         &self,
         request: Request<v1::TransferLeaderRequest>,

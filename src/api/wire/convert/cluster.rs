@@ -25,6 +25,14 @@ pub fn status_request_out(query: StatusQuery, cluster: Option<ClusterId>) -> v1:
     v1::StatusRequest { state_hash: query.state_hash, cluster_id: cluster_bytes(cluster) }
 }
 
+pub fn describe_node_of(request: v1::DescribeNodeRequest) -> Result<ForCluster<()>> {
+    Ok(((), cluster_of(&request.cluster_id)?))
+}
+
+pub fn describe_node_out(cluster: Option<ClusterId>) -> v1::DescribeNodeRequest {
+    v1::DescribeNodeRequest { cluster_id: cluster_bytes(cluster) }
+}
+
 pub fn transfer_of(request: v1::TransferLeaderRequest) -> Result<ForCluster<TransferLeader>> {
     let transfer = TransferLeader { group: group_of(request.group), to: node_of(request.to) };
     Ok((transfer, cluster_of(&request.cluster_id)?))

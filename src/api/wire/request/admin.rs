@@ -17,6 +17,8 @@ requests! {
 
     /// Returns the status of the receiving node.
     status: Status(query: StatusQuery) -> status: Box<NodeStatus>;
+    /// Returns the name of the receiving node's storage engine; `None` while the node starts.
+    describe_node: DescribeNode -> engine: Option<String>;
     /// Transfers the leadership of a group to another node.
     transfer_leader: TransferLeader(transfer: TransferLeader);
     /// Splits a shard in two. The left half keeps the shard's id.
@@ -45,7 +47,7 @@ impl AdminRequest {
     /// The group whose leader answers the request. `None`: any node answers.
     pub fn group(&self) -> Option<GroupId> {
         match self {
-            AdminRequest::Status(_) | AdminRequest::Recover(_) => None,
+            AdminRequest::Status(_) | AdminRequest::DescribeNode | AdminRequest::Recover(_) => None,
             AdminRequest::TransferLeader(transfer) => Some(transfer.group),
             AdminRequest::SplitShard(split) => Some(GroupId::Shard(split.shard)),
             AdminRequest::AddReplica(add) => Some(GroupId::Shard(add.shard)),
@@ -66,9 +68,10 @@ impl AdminRequest {
             AdminRequest::Status(query) if query.state_hash => Level::Operate,
             // The list of users contains only the caller's own record below the level `admin`.
             AdminRequest::Status(_) | AdminRequest::ListKeyspaces | AdminRequest::ListAccess => Level::None,
-            AdminRequest::Overview(_) | AdminRequest::Explain(_) | AdminRequest::ListKeyspaceUsage => {
-                Level::View
-            }
+            AdminRequest::Overview(_)
+            | AdminRequest::Explain(_)
+            | AdminRequest::DescribeNode
+            | AdminRequest::ListKeyspaceUsage => Level::View,
             AdminRequest::TransferLeader(_)
             | AdminRequest::SplitShard(_)
             | AdminRequest::AddReplica(_)

@@ -1,17 +1,21 @@
 //! The command that lists nodes. `node_state.rs` has the commands that change a node's state.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use comfy_table::Table;
+use futures::future::join_all;
 use serde_json::{Value as Json, json};
 
+use crate::client::Admin;
 use crate::client::admin::ClusterStatus;
 use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, table};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render;
 use crate::commands::members::node_state;
+use crate::types::NodeId;
 use crate::types::node::Member;
 use crate::types::overview::{NodeOverview, Overview};
 use crate::types::report::NodeReport;
@@ -44,7 +48,7 @@ Placement provides these columns. They are empty while it does not answer:
   USED    share of the disk that is used, by other files too
 
 --wide adds the size of the disk, the number of shards with a replica on the node, the labels for
-placement rules, and the addresses.
+placement rules, the addresses, and the storage engine.
 
 Example:
   quorate node list
@@ -71,7 +75,11 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     let (cluster, overview) =
         tokio::join!(admin.cluster(each), admin.overview(OverviewQuery::default(), Some(each)));
     let cluster = cluster?;
-    let rows = rows(&cluster, overview.as_ref().ok());
+    let engines = match args.wide || context.is_json() {
+        true => engines(&admin, &cluster, each).await,
+        false => BTreeMap::new(),
+    };
+    let rows = rows(&cluster, overview.as_ref().ok(), &engines);
     if context.is_json() {
         return context.print_json(Json::Array(rows.iter().map(Row::json).collect()));
     }
@@ -86,15 +94,27 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
+/// The storage engines of the nodes that answer. A node of an earlier release refuses the question.
+async fn engines(admin: &Admin, cluster: &ClusterStatus, each: Duration) -> BTreeMap<NodeId, String> {
+    let members = cluster.nodes.values().map(|status| &status.member);
+    let answers = join_all(members.map(|member| admin.engine_of(&member.client_address, each))).await;
+    cluster.nodes.keys().zip(answers).filter_map(|(id, answer)| Some((*id, answer.ok()??))).collect()
+}
+
 /// A node with its own status, if it answered, and its state in placement, if that answered.
 struct Row<'a> {
     member: &'a Member,
     status: Option<&'a NodeStatus>,
     seen: Option<&'a NodeOverview>,
+    engine: Option<&'a str>,
 }
 
 /// All nodes, sorted by id.
-fn rows<'a>(cluster: &'a ClusterStatus, overview: Option<&'a Overview>) -> Vec<Row<'a>> {
+fn rows<'a>(
+    cluster: &'a ClusterStatus,
+    overview: Option<&'a Overview>,
+    engines: &'a BTreeMap<NodeId, String>,
+) -> Vec<Row<'a>> {
     let answered = cluster.nodes.values();
     let answered = answered.map(|status| (&status.member, Some(status)));
     let silent = cluster.silent.values().map(|(member, _)| (member, None));
@@ -102,7 +122,12 @@ fn rows<'a>(cluster: &'a ClusterStatus, overview: Option<&'a Overview>) -> Vec<R
         let mut nodes = overview?.nodes.iter();
         nodes.find(|node| node.member.id == id)
     };
-    let rows = answered.chain(silent).map(|(member, status)| Row { member, status, seen: seen(member.id) });
+    let rows = answered.chain(silent).map(|(member, status)| Row {
+        member,
+        status,
+        seen: seen(member.id),
+        engine: engines.get(&member.id).map(String::as_str),
+    });
     let mut rows: Vec<Row<'_>> = rows.collect();
     rows.sort_by_key(|row| row.member.id);
     rows
@@ -177,13 +202,15 @@ impl Row<'_> {
             "used_bytes": report.map(|report| report.used_bytes),
             "replicas": self.seen.map(|seen| seen.replicas),
             "shards_led": self.seen.map(|seen| seen.leaders),
+            "engine": self.engine,
         })
     }
 }
 
 /// Columns that fit into a usual terminal, and those that are added by `--wide`.
 const COLUMNS: [&str; 8] = ["NODE", "NAME", "STATE", "HEALTH", "DUTY", "LEADERS", "GROUPS", "USED"];
-const WIDE_COLUMNS: [&str; 7] = ["DISK", "REPLICAS", "UP", "LABELS", "CLIENTS", "NODES", "INCARNATION"];
+const WIDE_COLUMNS: [&str; 8] =
+    ["DISK", "REPLICAS", "UP", "LABELS", "CLIENTS", "NODES", "INCARNATION", "ENGINE"];
 
 fn shown(rows: &[Row<'_>], is_wide: bool) -> Table {
     let wide = if is_wide { &WIDE_COLUMNS[..] } else { &[] };
@@ -222,6 +249,7 @@ impl Row<'_> {
             self.member.client_address.clone(),
             self.member.node_address.clone(),
             self.member.incarnation.to_string(),
+            self.engine.unwrap_or(render::NONE).to_owned(),
         ]
     }
 }

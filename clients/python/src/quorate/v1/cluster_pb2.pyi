@@ -300,3 +300,15 @@ class RecoveredShard(_message.Message):
     complete_up_to: int
     last_contact: int
     def __init__(self, shard: _Optional[int] = ..., range: _Optional[_Union[_kv_pb2.KeyRange, _Mapping]] = ..., node: _Optional[str] = ..., complete_up_to: _Optional[int] = ..., last_contact: _Optional[int] = ...) -> None: ...
+
+class DescribeNodeRequest(_message.Message):
+    __slots__ = ("cluster_id",)
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: bytes
+    def __init__(self, cluster_id: _Optional[bytes] = ...) -> None: ...
+
+class DescribeNodeResponse(_message.Message):
+    __slots__ = ("engine",)
+    ENGINE_FIELD_NUMBER: _ClassVar[int]
+    engine: str
+    def __init__(self, engine: _Optional[str] = ...) -> None: ...

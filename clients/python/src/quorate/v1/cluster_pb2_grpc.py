@@ -20,6 +20,11 @@ class ClusterStub(object):
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.StatusRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_cluster__pb2.StatusResponse.FromString,
                 )
+        self.DescribeNode = channel.unary_unary(
+                '/quorate.v1.Cluster/DescribeNode',
+                request_serializer=quorate_dot_v1_dot_cluster__pb2.DescribeNodeRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_cluster__pb2.DescribeNodeResponse.FromString,
+                )
         self.TransferLeader = channel.unary_unary(
                 '/quorate.v1.Cluster/TransferLeader',
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.TransferLeaderRequest.SerializeToString,
@@ -68,6 +73,13 @@ class ClusterServicer(object):
 
     def Status(self, request, context):
         """Returns the status of the receiving node, and what it knows about the cluster. Works without a majority.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DescribeNode(self, request, context):
+        """Returns how the receiving node is set up. Works without a majority.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -151,6 +163,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     request_deserializer=quorate_dot_v1_dot_cluster__pb2.StatusRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_cluster__pb2.StatusResponse.SerializeToString,
             ),
+            'DescribeNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeNode,
+                    request_deserializer=quorate_dot_v1_dot_cluster__pb2.DescribeNodeRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_cluster__pb2.DescribeNodeResponse.SerializeToString,
+            ),
             'TransferLeader': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferLeader,
                     request_deserializer=quorate_dot_v1_dot_cluster__pb2.TransferLeaderRequest.FromString,
@@ -216,6 +233,23 @@ class Cluster(object):
         return grpc.experimental.unary_unary(request, target, '/quorate.v1.Cluster/Status',
             quorate_dot_v1_dot_cluster__pb2.StatusRequest.SerializeToString,
             quorate_dot_v1_dot_cluster__pb2.StatusResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def DescribeNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorate.v1.Cluster/DescribeNode',
+            quorate_dot_v1_dot_cluster__pb2.DescribeNodeRequest.SerializeToString,
+            quorate_dot_v1_dot_cluster__pb2.DescribeNodeResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
