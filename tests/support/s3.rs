@@ -38,6 +38,8 @@ const REFUSED: u64 = 7;
 const CUT: u64 = 11;
 /// How they are refused, one after the other. The same request succeeds later.
 const REFUSALS: [(u16, &str); 3] = [(503, "SlowDown"), (400, "RequestTimeout"), (400, "BadDigest")];
+/// How the first valid requests with a web identity are refused, with the status 400.
+const TOKEN_REFUSALS: [&str; 3] = ["IDPCommunicationError", "InvalidIdentityToken", "Throttling"];
 
 /// A running storage. It stops when it is dropped.
 pub struct Storage {
@@ -52,6 +54,7 @@ pub struct Storage {
 struct Content {
     objects: BTreeMap<String, Bytes>,
     requests: u64,
+    tokens_refused: usize,
     issued: u64,
 }
 
@@ -159,6 +162,10 @@ async fn issue(
         return Response::builder().status(403).body(Body::from(error(403, "AccessDenied").1)).unwrap();
     }
     let mut content = content.lock().unwrap();
+    if is_web && let Some(code) = TOKEN_REFUSALS.get(content.tokens_refused) {
+        content.tokens_refused += 1;
+        return Response::builder().status(400).body(Body::from(error(400, code).1)).unwrap();
+    }
     content.issued += 1;
     let end_ms = Clock::system().wall_ms() + if content.issued == 1 { 60_000 } else { 3_600_000 };
     let end = humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + Duration::from_millis(end_ms));

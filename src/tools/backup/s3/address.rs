@@ -1,8 +1,8 @@
 //! Where a bucket is, according to the environment variables that AWS documents. Pure.
 
 const DEFAULT_REGION: &str = "us-east-1";
-/// The domains of the separate parts of AWS, by the beginning of their regions.
-const DOMAINS: [(&str, &str); 2] = [("cn-", "amazonaws.com.cn"), ("eusc-", "amazonaws.eu")];
+const FIPS: &str = "AWS_USE_FIPS_ENDPOINT";
+const DUAL_STACK: &str = "AWS_USE_DUALSTACK_ENDPOINT";
 
 /// The value of a variable; `None` if it is missing or empty.
 pub(super) type Variable<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -51,8 +51,7 @@ pub(super) fn region(variable: Variable<'_>) -> String {
 
 /// The address of the service that exchanges a web identity for credentials (STS).
 pub(super) fn token_service(variable: Variable<'_>) -> String {
-    let region = region(variable);
-    let at_aws = || format!("https://sts.{region}.{}", domain(&region));
+    let at_aws = || format!("https://{}", aws_token_host(variable));
     configured_endpoint("AWS_ENDPOINT_URL_STS", variable).map_or_else(at_aws, |(_, endpoint)| endpoint)
 }
 
@@ -66,14 +65,30 @@ fn configured_endpoint(own: &'static str, variable: Variable<'_>) -> Option<(&'s
 
 fn aws_host(variable: Variable<'_>) -> String {
     let region = region(variable);
-    let fips = if is_true(variable, "AWS_USE_FIPS_ENDPOINT") { "-fips" } else { "" };
-    let dual_stack = if is_true(variable, "AWS_USE_DUALSTACK_ENDPOINT") { ".dualstack" } else { "" };
-    format!("s3{fips}{dual_stack}.{region}.{}", domain(&region))
+    let fips = if is_true(variable, FIPS) { "-fips" } else { "" };
+    let dual_stack = if is_true(variable, DUAL_STACK) { ".dualstack" } else { "" };
+    let (domain, _) = domains(&region);
+    format!("s3{fips}{dual_stack}.{region}.{domain}")
 }
 
-fn domain(region: &str) -> &'static str {
-    let domain = DOMAINS.iter().find(|(regions, _)| region.starts_with(regions));
-    domain.map_or("amazonaws.com", |(_, domain)| domain)
+fn aws_token_host(variable: Variable<'_>) -> String {
+    let region = region(variable);
+    let is_dual_stack = is_true(variable, DUAL_STACK);
+    // In GovCloud, the usual host already meets FIPS.
+    let has_fips_host = is_dual_stack || !region.starts_with("us-gov-");
+    let fips = if has_fips_host && is_true(variable, FIPS) { "-fips" } else { "" };
+    let (usual, with_ipv6) = domains(&region);
+    let domain = if is_dual_stack { with_ipv6 } else { usual };
+    format!("sts{fips}.{region}.{domain}")
+}
+
+/// The usual domain of a region, and the one in which services other than S3 also have IPv6 addresses.
+fn domains(region: &str) -> (&'static str, &'static str) {
+    match region.split_once('-') {
+        Some(("cn", _)) => ("amazonaws.com.cn", "api.amazonwebservices.com.cn"),
+        Some(("eusc", _)) => ("amazonaws.eu", "api.amazonwebservices.eu"),
+        _ => ("amazonaws.com", "api.aws"),
+    }
 }
 
 fn is_true(variable: Variable<'_>, name: &str) -> bool {
@@ -85,13 +100,14 @@ mod tests {
     use super::*;
 
     /// `variables` are `NAME=VALUE`, separated by spaces, without `AWS_`.
+    fn value(variables: &str, name: &str) -> Option<String> {
+        let mut variables = variables.split(' ').filter_map(|variable| variable.split_once('='));
+        let found = variables.find(|(known, _)| Some(*known) == name.strip_prefix("AWS_"));
+        found.map(|(_, value)| value.to_owned())
+    }
+
     fn address(bucket: &str, variables: &str) -> Result<Address, String> {
-        let value = |name: &str| {
-            let mut variables = variables.split(' ').filter_map(|variable| variable.split_once('='));
-            let found = variables.find(|(known, _)| Some(*known) == name.strip_prefix("AWS_"));
-            found.map(|(_, value)| value.to_owned())
-        };
-        Address::new(bucket, &value)
+        Address::new(bucket, &|name| value(variables, name))
     }
 
     fn check(bucket: &str, variables: &str, expected: &str) {
@@ -135,5 +151,20 @@ mod tests {
         check("b", "REGION=eusc-de-east-1", "https://b.s3.eusc-de-east-1.amazonaws.eu");
         let both = "REGION=us-gov-west-1 USE_FIPS_ENDPOINT=true USE_DUALSTACK_ENDPOINT=True";
         check("b", both, "https://b.s3-fips.dualstack.us-gov-west-1.amazonaws.com");
+    }
+
+    #[test]
+    fn the_token_service_has_other_hosts_for_fips_and_ipv6() {
+        for (region, fips, ipv6, host) in [
+            ("us-east-2", false, false, "sts.us-east-2.amazonaws.com"),
+            ("us-east-2", true, false, "sts-fips.us-east-2.amazonaws.com"),
+            ("us-east-2", false, true, "sts.us-east-2.api.aws"),
+            ("us-gov-west-1", true, false, "sts.us-gov-west-1.amazonaws.com"),
+            ("us-gov-west-1", true, true, "sts-fips.us-gov-west-1.api.aws"),
+            ("cn-north-1", false, true, "sts.cn-north-1.api.amazonwebservices.com.cn"),
+        ] {
+            let variables = format!("REGION={region} USE_FIPS_ENDPOINT={fips} USE_DUALSTACK_ENDPOINT={ipv6}");
+            assert_eq!(token_service(&|name| value(&variables, name)), format!("https://{host}"));
+        }
     }
 }

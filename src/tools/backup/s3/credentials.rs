@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use crate::backup::s3::address::{Variable, token_service};
 use crate::backup::s3::signature::{Credentials, query};
-use crate::backup::s3::{Cause, answer};
+use crate::backup::s3::{Cause, answer, is_temporary};
 use crate::env::sync::Locked;
 use crate::env::tasks::offload;
 use crate::wire::tls::outside::{HttpClient, HttpRequest};
@@ -122,8 +122,8 @@ impl Service {
         let response = self.http.send(request).await.map_err(|reason| self.failed(reason, true))?;
         let text = String::from_utf8_lossy(&response.body);
         if response.status != 200 {
-            let reason = format!("it answers {} ({})", response.status, answer::reason(&text));
-            return Err(self.failed(reason, matches!(response.status, 408 | 429 | 500..)));
+            let (status, reason) = (response.status, answer::reason(&text));
+            return Err(self.failed(format!("it answers {status} ({reason})"), is_temporary(status, &reason)));
         }
         let issued = match self.proof {
             Proof::WebIdentity { .. } => Issued::of_xml(&text),

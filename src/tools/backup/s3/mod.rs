@@ -26,9 +26,20 @@ const ATTEMPTS_MAX: u32 = 5;
 const UPLOAD_ATTEMPTS_MAX: u32 = 10;
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Errors with the status 400 after which the same request can succeed: it arrived too slowly or damaged.
-const TRANSFER_ERRORS: [&str; 4] =
-    ["RequestTimeout", "BadDigest", "XAmzContentSHA256Mismatch", "IncompleteBody"];
+/// Errors with the status 400 after which the same request can succeed.
+const TEMPORARY_ERRORS: [&str; 8] = [
+    // The request arrived too slowly or damaged.
+    "RequestTimeout",
+    "BadDigest",
+    "XAmzContentSHA256Mismatch",
+    "IncompleteBody",
+    // The token service has too many requests.
+    "Throttling",
+    "ThrottlingException",
+    // The token service reports either of these if it cannot fetch the keys of the token's issuer.
+    "IDPCommunicationError",
+    "InvalidIdentityToken",
+];
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("bucket {bucket}: {cause}")]
@@ -87,10 +98,10 @@ impl BucketError {
     }
 }
 
-/// Whether an answer is a server error, or refuses a request because of its transfer or of too many others.
+/// Whether a request can succeed later, after this answer of the storage or of the service for credentials.
 fn is_temporary(status: u16, reason: &str) -> bool {
     match status {
-        400 => reason.split(':').next().is_some_and(|code| TRANSFER_ERRORS.contains(&code)),
+        400 => reason.split(':').next().is_some_and(|code| TEMPORARY_ERRORS.contains(&code)),
         408 | 429 | 500.. => true,
         _ => false,
     }
