@@ -28,6 +28,8 @@ resources:
     memory: 1Gi
   limits:
     memory: 1Gi
+# The same for the containers of Jobs. Empty: they request 0.1 processors and 128 MiB, and have no limits.
+jobResources: {}
 
 # The etcd API on port 2379.
 etcd:
@@ -54,6 +56,8 @@ backup:
   # Where the backups are: the name of an existing PersistentVolumeClaim, or s3://BUCKET/PATH.
   claim: ""
   bucket: ""
+  # The region of the bucket. It replaces AWS_REGION, which EKS otherwise sets to the region of the cluster.
+  region: ""
   # A Secret with variables for the bucket, such as AWS_ACCESS_KEY_ID.
   envSecret: ""
   # An existing ServiceAccount for the Jobs, to use its role at AWS in place of keys.
@@ -84,6 +88,8 @@ networkPolicy:
 clusterDomain: cluster.local
 # Listen on IPv6 addresses.
 ipv6: false
+# Let OpenShift assign the user and group of the pods. Otherwise both are 65532.
+openShift: false
 
 # How long a pod is ready before an upgrade stops the next one. Clients need this time to learn its new address.
 minReadySeconds: 30

@@ -5,6 +5,7 @@ image: {repository: registry.example.org/quorate, tag: "2", pullSecrets: [regist
 storage: {size: 1Ti, className: fast}
 engine: fjall
 resources: {requests: {memory: 6Gi}, limits: {memory: 6Gi}}
+jobResources: {limits: {cpu: 1, memory: 512Mi}}
 etcd: {enabled: true}
 api: {enabled: true}
 tls: {mode: certManager, extraNames: ["*.etcd.example.org"]}
@@ -13,6 +14,7 @@ users:
 backup:
   enabled: true
   bucket: s3://backups/quorate
+  region: eu-west-1
   envSecret: bucket
   serviceAccount: backup-role
   incrementalSchedule: "* * * * *"
@@ -21,6 +23,7 @@ monitoring: {serviceMonitor: true, rules: true, dashboard: true, labels: {releas
 networkPolicy: {enabled: true}
 clusterDomain: example.org
 ipv6: true
+openShift: true
 nodeSelector: {disk: ssd}
 tolerations: [{key: storage, operator: Exists}]
 affinity:

@@ -143,9 +143,6 @@ spec:
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       imagePullSecrets:
@@ -284,9 +281,6 @@ spec:
           enableServiceLinks: false
           securityContext:
             runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            fsGroup: 65532
             fsGroupChangePolicy: OnRootMismatch
             seccompProfile: {type: RuntimeDefault}
           imagePullSecrets:
@@ -307,10 +301,13 @@ spec:
                 readOnlyRootFilesystem: true
                 capabilities: {drop: [ALL]}
               resources:
-                requests: {cpu: 100m, memory: 128Mi}
+                limits:
+                  cpu: 1
+                  memory: 512Mi
               env:
                 - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
                 - {name: QUORATE_TLS_DIR, value: /tls}
+                - {name: AWS_REGION, value: "eu-west-1"}
               envFrom:
                 - secretRef: {name: "bucket"}
               volumeMounts:
@@ -326,10 +323,13 @@ spec:
                 readOnlyRootFilesystem: true
                 capabilities: {drop: [ALL]}
               resources:
-                requests: {cpu: 100m, memory: 128Mi}
+                limits:
+                  cpu: 1
+                  memory: 512Mi
               env:
                 - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
                 - {name: QUORATE_TLS_DIR, value: /tls}
+                - {name: AWS_REGION, value: "eu-west-1"}
               envFrom:
                 - secretRef: {name: "bucket"}
               volumeMounts:
@@ -368,9 +368,6 @@ spec:
           enableServiceLinks: false
           securityContext:
             runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            fsGroup: 65532
             fsGroupChangePolicy: OnRootMismatch
             seccompProfile: {type: RuntimeDefault}
           imagePullSecrets:
@@ -391,10 +388,13 @@ spec:
                 readOnlyRootFilesystem: true
                 capabilities: {drop: [ALL]}
               resources:
-                requests: {cpu: 100m, memory: 128Mi}
+                limits:
+                  cpu: 1
+                  memory: 512Mi
               env:
                 - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
                 - {name: QUORATE_TLS_DIR, value: /tls}
+                - {name: AWS_REGION, value: "eu-west-1"}
               envFrom:
                 - secretRef: {name: "bucket"}
               volumeMounts:
@@ -434,9 +434,6 @@ spec:
           enableServiceLinks: false
           securityContext:
             runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            fsGroup: 65532
             fsGroupChangePolicy: OnRootMismatch
             seccompProfile: {type: RuntimeDefault}
           imagePullSecrets:
@@ -457,10 +454,13 @@ spec:
                 readOnlyRootFilesystem: true
                 capabilities: {drop: [ALL]}
               resources:
-                requests: {cpu: 100m, memory: 128Mi}
+                limits:
+                  cpu: 1
+                  memory: 512Mi
               env:
                 - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
                 - {name: QUORATE_TLS_DIR, value: /tls}
+                - {name: AWS_REGION, value: "eu-west-1"}
               envFrom:
                 - secretRef: {name: "bucket"}
               volumeMounts:
@@ -680,9 +680,6 @@ spec:
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       imagePullSecrets:
@@ -703,7 +700,9 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources:
-            requests: {cpu: 100m, memory: 128Mi}
+            limits:
+              cpu: 1
+              memory: 512Mi
           env:
             - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
             - {name: QUORATE_TLS_DIR, value: /tls}
@@ -741,9 +740,6 @@ spec:
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       imagePullSecrets:
@@ -764,7 +760,9 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources:
-            requests: {cpu: 100m, memory: 128Mi}
+            limits:
+              cpu: 1
+              memory: 512Mi
           env:
             - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
             - {name: QUORATE_TLS_DIR, value: /tls}
@@ -780,7 +778,9 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources:
-            requests: {cpu: 100m, memory: 128Mi}
+            limits:
+              cpu: 1
+              memory: 512Mi
           env:
             - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
             - {name: QUORATE_TLS_DIR, value: /tls}
@@ -796,7 +796,9 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources:
-            requests: {cpu: 100m, memory: 128Mi}
+            limits:
+              cpu: 1
+              memory: 512Mi
           env:
             - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
             - {name: QUORATE_TLS_DIR, value: /tls}
@@ -812,7 +814,9 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources:
-            requests: {cpu: 100m, memory: 128Mi}
+            limits:
+              cpu: 1
+              memory: 512Mi
           env:
             - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
             - {name: QUORATE_TLS_DIR, value: /tls}
@@ -828,7 +832,9 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources:
-            requests: {cpu: 100m, memory: 128Mi}
+            limits:
+              cpu: 1
+              memory: 512Mi
           env:
             - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
             - {name: QUORATE_TLS_DIR, value: /tls}
@@ -844,7 +850,9 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources:
-            requests: {cpu: 100m, memory: 128Mi}
+            limits:
+              cpu: 1
+              memory: 512Mi
           env:
             - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
             - {name: QUORATE_TLS_DIR, value: /tls}
@@ -860,7 +868,9 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources:
-            requests: {cpu: 100m, memory: 128Mi}
+            limits:
+              cpu: 1
+              memory: 512Mi
           env:
             - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
             - {name: QUORATE_TLS_DIR, value: /tls}
@@ -877,7 +887,9 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources:
-            requests: {cpu: 100m, memory: 128Mi}
+            limits:
+              cpu: 1
+              memory: 512Mi
           env:
             - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
             - {name: QUORATE_TLS_DIR, value: /tls}

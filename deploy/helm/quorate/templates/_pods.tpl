@@ -6,9 +6,11 @@ automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
+  {{- if not .Values.openShift }}
   runAsUser: 65532
   runAsGroup: 65532
   fsGroup: 65532
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- with .Values.image.pullSecrets }}
@@ -93,11 +95,19 @@ template:
   args: {{ index . 1 1 | toJson }}
   {{- include "quorate.container" $root | nindent 2 }}
   resources:
+    {{- with $root.Values.jobResources }}
+    {{- toYaml . | nindent 4 }}
+    {{- else }}
     requests: {cpu: 100m, memory: 128Mi}
+    {{- end }}
   env:
     - {name: QUORATE_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
     {{- if $hasTls }}
     - {name: QUORATE_TLS_DIR, value: /tls}
+    {{- end }}
+    {{- /* EKS adds its own region unless `env` has one. It does not look at `envFrom`. */}}
+    {{- with and $job.hasBackups $root.Values.backup.region }}
+    - {name: AWS_REGION, value: {{ quote . }}}
     {{- end }}
   {{- if and $job.hasBackups $root.Values.backup.envSecret }}
   envFrom:
