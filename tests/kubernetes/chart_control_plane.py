@@ -80,6 +80,20 @@ class Api:
             return False
         return True
 
+    def define_kind(self, group: str, kind: str) -> None:
+        """Adds a custom resource that may have any fields."""
+        plural = f"{kind.lower()}s"
+        schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+        spec = {
+            "group": group,
+            "names": {"kind": kind, "plural": plural},
+            "scope": "Namespaced",
+            "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+        }
+        definition = {"metadata": {"name": f"{plural}.{group}"}, "spec": spec}
+        self.call("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
+        until(f"the API server knows {plural}", lambda: self.has(f"/apis/{group}/v1/{plural}"))
+
 
 class ControlPlane:
     """Its processes end with the process namespace of the test."""

@@ -67,6 +67,7 @@ class LifeCycle:
 
     def run(self) -> None:
         self.step(self.check_installation)
+        self.step(self.render_the_change_to_cert_manager)
         self.step(self.grow_to_five_pods)
         self.step(self.shrink_to_three_pods)
         self.step(self.replace_all_volumes)
@@ -107,6 +108,13 @@ class LifeCycle:
         assert not json.loads(self.admin.quorate("user list -o json"))["certified"]
         status, answer = put(self.application.connect(), "greeting")
         assert status == 403, answer
+
+    def render_the_change_to_cert_manager(self) -> None:
+        """cert-manager does not run, but Helm needs its kinds."""
+        for kind in ["Issuer", "Certificate"]:
+            self.api.define_kind("cert-manager.io", kind)
+        rendered = self.admin.run(f"{UPGRADE} --set tls.mode=certManager --dry-run=server")
+        assert "commonName: Quorate CA shop.db\n" in rendered and "{algorithm: RSA," in rendered, rendered
 
     def grow_to_five_pods(self) -> None:
         """The new pods get the majority of a shard, so that the next step has to move it back."""

@@ -64,6 +64,10 @@ etcd: 2379
 {{- toJson $users }}
 {{- end }}
 
+{{- define "quorate.generatedCaName" -}}
+Quorate CA {{ .Release.Namespace }}.{{ .Release.Name }}
+{{- end }}
+
 {{/* The names in the certificate of the nodes. The first one makes it a node certificate. */}}
 {{- define "quorate.nodeNames" -}}
 {{- $service := printf "%s.%s" .Release.Name .Release.Namespace }}

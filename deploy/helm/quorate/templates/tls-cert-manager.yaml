@@ -1,5 +1,14 @@
 {{- if eq .Values.tls.mode "certManager" -}}
 {{- /* The release has a CA of its own, because a certificate of that CA can give access to all keys. */ -}}
+{{- $name := print "Quorate CA " .Release.Name }}
+{{- $algorithm := "ECDSA" }}
+{{- /* A CA from the mode `generated` keeps its key and its name, so that the certificates in use stay valid. */}}
+{{- $stored := (lookup "v1" "Secret" .Release.Namespace (print .Release.Name "-ca")).data | default dict }}
+{{- if get $stored "tls.key" | b64dec | contains "RSA PRIVATE KEY" }}
+{{- /* cert-manager refuses longer names. */}}
+{{- $name = include "quorate.generatedCaName" . | trunc 64 }}
+{{- $algorithm = "RSA" }}
+{{- end -}}
 apiVersion: cert-manager.io/v1
 kind: Issuer
 {{ include "quorate.metadata" (list . "self-signed") }}
@@ -11,11 +20,11 @@ kind: Certificate
 {{ include "quorate.metadata" (list . "ca") }}
 spec:
   secretName: {{ .Release.Name }}-ca
-  commonName: Quorate CA {{ .Release.Name }}
+  commonName: {{ $name }}
   isCA: true
   {{- /* cert-manager does not renew the certificates that an earlier key has signed. */}}
   duration: 87600h
-  privateKey: {algorithm: ECDSA, rotationPolicy: Never}
+  privateKey: {algorithm: {{ $algorithm }}, rotationPolicy: Never}
   issuerRef: {name: {{ .Release.Name }}-self-signed}
 ---
 apiVersion: cert-manager.io/v1

@@ -6,7 +6,7 @@
 {{- if $stored }}
 {{- $ca = buildCustomCert (get $stored "tls.crt") (get $stored "tls.key") }}
 {{- else }}
-{{- $ca = genCA (printf "Quorate CA %s.%s" .Release.Namespace .Release.Name) $days }}
+{{- $ca = genCA (include "quorate.generatedCaName" .) $days }}
 {{- end -}}
 apiVersion: v1
 kind: Secret
