@@ -59,7 +59,8 @@ class LifeCycle:
         control_plane = ControlPlane(binary, tools, work)
         self.api = control_plane.api
         Dns(self.api)
-        Kubelet(Machine(self.api, network, binary, work))
+        self.machine = Machine(self.api, network, binary, work)
+        Kubelet(self.machine)
         self.admin = Administrator(tools, work, control_plane.kubeconfig)
         self.report("the control plane runs")
         self.install()
@@ -74,7 +75,7 @@ class LifeCycle:
         self.step(self.upgrade)
         self.step(self.enlarge_volumes)
         self.step(self.back_up_and_restore)
-        self.step(self.evict_one_pod_and_restart_all, pause_max_s=DNS_CACHE_S + 60)
+        self.step(self.evict_one_pod_and_repair_all, pause_max_s=DNS_CACHE_S + 60)
         self.step(self.grow_with_the_volumes_of_removed_nodes)
         self.step(self.shrink_and_grow_at_once)
         assert not self.admin.not_run, f"not run: {self.admin.not_run}"
@@ -159,10 +160,15 @@ class LifeCycle:
         self.admin.follow("Back up and restore", 1)
         assert self.admin.quorate("get greeting").strip() == "hello"
 
-    def evict_one_pod_and_restart_all(self) -> None:
-        """The pods return with each other's addresses, and their names follow later."""
+    def evict_one_pod_and_repair_all(self) -> None:
+        """New pods lack their image. Then they get each other's addresses, and their names follow later."""
+        before = self.pods()
+        self.machine.missing_images.add(self.node_pods()[0]["spec"]["containers"][0]["image"])
         assert (self.evict("db-0"), self.evict("db-1")) == (True, False)
         self.admin.run("kubectl delete pod db-1 db-2")
+        until("all pods are replaced", lambda: len(self.pods().items() - before.items()) == 3)
+        assert self.ready_pods() == 0
+        self.admin.follow("If no pod can start")
         until("all pods are ready", lambda: self.ready_pods() == 3)
 
     def grow_with_the_volumes_of_removed_nodes(self) -> None:

@@ -6,11 +6,12 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import ssl
 import subprocess
 import threading
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from chart_control_plane import HOST, Api, ApiError, Json
@@ -31,6 +32,8 @@ class Machine:
     network: Network
     binary: Path
     work: Path
+    # Images that cannot be pulled. All others contain `binary`.
+    missing_images: set[str] = field(default_factory=set)
 
 
 def program(name: str) -> str:
@@ -56,19 +59,26 @@ class Pod:
 
     def run(self) -> None:
         """Returns when the pod is deleted."""
+        if self.spec["containers"][0]["image"] not in self.machine.missing_images:
+            self.run_containers()
+        self.deleted.wait()
+        self.call("DELETE", "", {"gracePeriodSeconds": 0, "preconditions": {"uid": self.uid}})
+
+    def run_containers(self) -> None:
         self.prepare_root()
         self.address = self.machine.network.attach(self.name, self.uid)
         self.report("Pending", is_ready=False)
         [container] = self.spec["containers"]
         containers = [*self.spec.get("initContainers", []), container]
-        phase = "Succeeded" if all(self.run_container(it) == 0 for it in containers) else "Failed"
+        code = next((code for code in map(self.run_container, containers) if code != 0), 0)
         if self.spec["restartPolicy"] == "Always":
-            # No step of the life cycle should need a restart of the container.
-            assert self.deleted.is_set() and phase == "Succeeded", f"the container of {self.name} has failed"
+            # No step of the life cycle should need a restart of the container. A process that has just
+            # started does not handle the signal yet.
+            assert self.deleted.is_set() and code in (0, -signal.SIGTERM), (
+                f"{self.name} has exited with {code}"
+            )
         self.machine.network.detach(self.name, self.uid, self.address)
-        self.report(phase, is_ready=False)
-        self.deleted.wait()
-        self.call("DELETE", "", {"gracePeriodSeconds": 0, "preconditions": {"uid": self.uid}})
+        self.report("Succeeded" if code == 0 else "Failed", is_ready=False)
 
     def prepare_root(self) -> None:
         """All containers of a pod have the same mounts. The root directory is not writable for their user."""

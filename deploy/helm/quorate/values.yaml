@@ -5,6 +5,7 @@ replicas: 3
 scaleDownFrom: 0
 
 image:
+  # The default is in no registry. Build the image with deploy/build, and push it to yours.
   repository: quorate
   # Empty: the version of the chart's application.
   tag: ""
@@ -92,6 +93,7 @@ ipv6: false
 openShift: false
 
 # How long a pod is ready before an upgrade stops the next one. Clients need this time to learn its new address.
+# Kubernetes ignores it in upgrades before release 1.34.
 minReadySeconds: 30
 # Turn it off only for experiments: the loss of one machine can then lose data.
 onePodPerMachine: true
