@@ -17,6 +17,8 @@ from quorate.errors import (
 )
 from quorate.types import Delete, Entry, Event, Put, Reset, Resolved, Written
 
+__version__ = "0.1.0"
+
 __all__ = [
     "Client",
     "ConditionFailed",
