@@ -1,30 +1,53 @@
 """Performs the effects of rules in the calling task."""
 
 import asyncio
+import inspect
+import math
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar, cast
-from weakref import WeakSet
 
 import grpc
 import grpc.aio
 
-from quorate._rules import failures
-from quorate._rules.effects import WATCH, Call, Effect, Invoke, Open, Receive, Sleep, Steps
-from quorate._rules.sender import ATTEMPT_MAX
-from quorate._transport import Transport, end_of_stream, failure_of
+from quorate import _process
+from quorate._connections import Connection, Connections
+from quorate._rules import arguments, failures
+from quorate._rules.effects import (
+    CANCEL_DELAY_MAX,
+    WATCH,
+    Call,
+    Effect,
+    Invoke,
+    Open,
+    Receive,
+    Shield,
+    Sleep,
+    Steps,
+    Wait,
+)
+from quorate._rules.retries import ATTEMPT_FIRST
+from quorate._rules.sender import Sender
+from quorate._rules.turns import Turn
+from quorate._transport import Transport, Use, end_of_stream, failure_of
 
 T = TypeVar("T")
 
 
 class Driver:
-    """Has one channel for each node that was used. Belongs to the event loop of its first request."""
+    """Has the channels of a client. Belongs to the event loop of its first request, until that is closed."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, sender: Sender) -> None:
         self._transport = transport
-        self._channels: dict[str, grpc.aio.Channel] = {}
-        self._streams: WeakSet[_Stream] = WeakSet()
-        self._is_closed = False
+        self._sender = sender
+        self._connections = Connections(transport, grpc.aio)
+        self._streams: set[_Stream] = set()
+        self._background: set[asyncio.Task[Any]] = set()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        _process.follow_forks(self)
 
     async def run(self, steps: Steps[T]) -> T:
+        self._enter_loop()
         resume: Any = steps.send
         result: Any = None
         while True:
@@ -38,55 +61,145 @@ class Driver:
                 resume, result = steps.throw, error
 
     async def close(self) -> None:
-        channels, self._channels, self._is_closed = self._channels, {}, True
-        for stream in list(self._streams):
-            stream.close()
+        self._enter_loop()
+        await _outlast_cancellation(self._spawn(self._close(set(self._background))))
+
+    def call_soon(self, function: Callable[[], None]) -> None:
+        """Calls a function in the event loop, unless that is closed. Any thread may use this."""
+        if self._loop is not None:
+            with suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(function)
+
+    def has_watch(self) -> bool:
+        return self._connections.has_watch()
+
+    def continue_in_child(self) -> None:
+        """Leaves the connections and the event loop to the parent."""
+        _process.inherited += [self._connections, *self._streams]
+        self._leave_loop()
+
+    def _enter_loop(self) -> None:
+        loop = asyncio.get_running_loop()
+        if self._loop is not None and self._loop is not loop:
+            if not self._loop.is_closed():
+                raise arguments.invalid("client", "another event loop uses it; connect once in each loop")
+            channels = self._leave_loop().close()
+            for channel in channels:
+                self._spawn(channel.close())
+        self._loop = loop
+
+    def _leave_loop(self) -> Connections:
+        """Forgets all that belongs to the event loop. Watches continue on new connections."""
+        for stream in self._streams:
+            stream.disown()
+        for turns in self._sender.turns.values():
+            turns.reset()
+        earlier, self._connections = self._connections, self._connections.successor()
+        self._loop, self._streams, self._background = None, set(), set()
+        return earlier
+
+    async def _close(self, background: set[asyncio.Task[Any]]) -> None:
+        try:
+            # The releases of locks need the channels.
+            if background:
+                await asyncio.wait(background, timeout=ATTEMPT_FIRST)
+        finally:
+            channels = self._connections.close()
+            for stream in list(self._streams):
+                stream.close()
         # Without the grace period, gRPC would cancel the tasks that wait for a response.
-        await asyncio.gather(*(channel.close(ATTEMPT_MAX) for channel in channels.values()))
+        await asyncio.gather(*(channel.close(ATTEMPT_FIRST) for channel in channels))
 
     async def _perform(self, effect: Effect) -> Any:
         match effect:
             case Call():
-                return failures.CLOSED if self._is_closed else await self._call(effect)
+                return await self._call(effect)
             case Open():
-                return failures.CLOSED if self._is_closed else self._open(effect)
+                return self._open(effect)
             case Receive(stream, timeout):
                 return await cast(_Stream, stream).receive(timeout)
             case Sleep(seconds):
                 return await asyncio.sleep(seconds)
+            case Wait(turn, timeout):
+                return await _wait(turn, timeout)
+            case Shield():
+                return await self._shield(effect)
             case Invoke(function):
-                return await function()
+                returned = function()
+                return await returned if inspect.isawaitable(returned) else returned
 
     async def _call(self, effect: Call) -> Any:
-        channel = self._channel(effect.address)
-        call = self._transport.start(channel, effect.method, effect.request, effect.timeout)
+        # gRPC sends after all tasks that are ready, which can take seconds. That must not count as timeout.
+        await asyncio.sleep(0)
+        connection = self._connections.take(effect.address, Use.LARGE if effect.is_large else Use.SMALL)
+        if connection is None:
+            return failures.CLOSED
+        outcome = None
         try:
-            return [response async for response in call] if effect.method.is_stream else await call
+            call = self._transport.start(connection.channel, effect.method, effect.request, effect.timeout)
+            outcome = [response async for response in call] if effect.method.is_stream else await call
         except grpc.RpcError as error:
-            return failure_of(effect.address, error)
+            outcome = failure_of(effect.address, error)
+        except asyncio.CancelledError:
+            # gRPC raises this also for a call that has outlasted the grace period of `close`.
+            if not self._connections.is_closed or _is_cancelled():
+                raise
+            outcome = failures.no_answer(effect.address, "the client was closed")
+        finally:
+            self._give_back(connection, outcome)
+        return outcome
 
-    def _open(self, effect: Open) -> "_Stream":
-        call = self._transport.start(self._channel(effect.address), WATCH, effect.request, None)
-        stream = _Stream(effect.address, call)
+    def _open(self, effect: Open) -> Any:
+        connection = self._connections.take(effect.address, Use.WATCHES)
+        if connection is None:
+            return failures.CLOSED
+
+        def at_end(end: object) -> None:
+            self._streams.discard(stream)
+            self._give_back(connection, end)
+
+        call = self._transport.start(connection.channel, WATCH, effect.request, None)
+        stream = _Stream(effect.address, call, at_end)
         self._streams.add(stream)
         return stream
 
-    def _channel(self, address: str) -> grpc.aio.Channel:
-        if address not in self._channels:
-            self._channels[address] = self._transport.open_channel(grpc.aio, address)
-        return self._channels[address]
+    def _give_back(self, connection: Connection, outcome: object) -> None:
+        if self._connections.give_back(connection, outcome):
+            self._spawn(connection.channel.close())
+
+    async def _shield(self, effect: Shield) -> Any:
+        if effect.may_continue:
+            return await _outlast_cancellation(self._spawn(self.run(effect.steps)))
+        task = asyncio.create_task(self.run(effect.steps))
+        task.add_done_callback(_ignore_error)
+        try:
+            return await _outlast_cancellation(task)
+        finally:
+            task.cancel()
+
+    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.create_task(work)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+        task.add_done_callback(_ignore_error)
+        return task
 
 
 class _Stream:
     """Reads a call in a task of its own, because gRPC ends the call if a read is cancelled."""
 
-    def __init__(self, address: str, call: Any) -> None:
+    def __init__(self, address: str, call: Any, at_end: Callable[[object], None]) -> None:
         self._address = address
         self._call = call
+        self._at_end = at_end
         self._reading: asyncio.Task[Any] | None = None
+        self._failure: failures.Failure | None = None
+        self._has_ended = False
 
     async def receive(self, timeout: float | None) -> Any:
         """Cancel-safe: the next call gets the response."""
+        if self._has_ended:
+            return end_of_stream(self._address)
         reading = self._reading = self._reading or asyncio.create_task(self._read())
         await asyncio.wait([reading], timeout=timeout)
         if not reading.done():
@@ -95,13 +208,67 @@ class _Stream:
         return end_of_stream(self._address) if reading.cancelled() else reading.result()
 
     def close(self) -> None:
-        self._call.cancel()
-        if self._reading is not None:
-            self._reading.cancel()
+        if self._has_ended:
+            return
+        self._has_ended = True
+        # The event loop may be closed already.
+        with suppress(RuntimeError):
+            self._call.cancel()
+            if self._reading is not None:
+                self._reading.cancel()
+        self._at_end(self._failure)
+
+    def disown(self) -> None:
+        """Ends the stream without using its event loop."""
+        self._has_ended = True
 
     async def _read(self) -> Any:
         try:
             response = await self._call.read()
         except grpc.RpcError as error:
-            return failure_of(self._address, error)
+            self._failure = failure_of(self._address, error)
+            return self._failure
         return response if isinstance(response, WATCH.response) else end_of_stream(self._address)
+
+
+async def _wait(turn: Turn, timeout: float) -> None:
+    loop = asyncio.get_running_loop()
+    woken = loop.create_future()
+
+    def wake() -> None:
+        if not woken.done() and not loop.is_closed():
+            woken.set_result(None)
+
+    turn.wake = wake
+    timer = None if timeout == math.inf else loop.call_later(timeout, wake)
+    try:
+        await woken
+    finally:
+        if timer is not None:
+            timer.cancel()
+
+
+async def _outlast_cancellation(task: asyncio.Task[T]) -> T:
+    """Awaits a task. A cancellation does not reach it, and is delayed by up to `CANCEL_DELAY_MAX`."""
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        now = asyncio.get_running_loop().time
+        until = now() + CANCEL_DELAY_MAX
+        # anyio cancels each further wait too.
+        while not task.done() and now() < until:
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([task], timeout=until - now())
+        raise
+    return task.result()
+
+
+def _is_cancelled() -> bool:
+    """Whether the current task is known to be cancelled. Python 3.10 does not say."""
+    return bool(getattr(asyncio.current_task(), "cancelling", lambda: 0)())
+
+
+def _ignore_error(task: asyncio.Task[Any]) -> None:
+    """asyncio would log the error of a task whose caller was cancelled."""
+    if not task.cancelled():
+        task.exception()

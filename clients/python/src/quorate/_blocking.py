@@ -4,25 +4,32 @@ import inspect
 import queue
 import threading
 import time
+from collections.abc import Callable
 from typing import Any, TypeVar, cast
+from weakref import WeakSet
 
 import grpc
 
+from quorate import _process
+from quorate._connections import Connection, Connections
 from quorate._rules import failures
-from quorate._rules.effects import WATCH, Call, Effect, Invoke, Open, Receive, Sleep, Steps
-from quorate._transport import Transport, end_of_stream, failure_of
+from quorate._rules.effects import WATCH, Call, Effect, Invoke, Open, Receive, Shield, Sleep, Steps, Wait
+from quorate._rules.sender import Sender
+from quorate._rules.turns import Turn
+from quorate._transport import Transport, Use, end_of_stream, failure_of
 
 T = TypeVar("T")
 
 
 class Driver:
-    """Has one channel for each node that was used. Thread-safe."""
+    """Has the channels of a client. Thread-safe."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, sender: Sender) -> None:
         self._transport = transport
-        self._mutex = threading.Lock()
-        self._channels: dict[str, grpc.Channel] = {}
-        self._is_closed = False
+        self._sender = sender
+        self._connections = Connections(transport, grpc)
+        self._streams: WeakSet[_Stream] = WeakSet()
+        _process.follow_forks(self)
 
     def run(self, steps: Steps[T]) -> T:
         resume: Any = steps.send
@@ -38,44 +45,82 @@ class Driver:
                 resume, result = steps.throw, error
 
     def close(self) -> None:
-        with self._mutex:
-            channels, self._channels, self._is_closed = self._channels, {}, True
-        for channel in channels.values():
+        for channel in self._connections.close():
             channel.close()
+
+    def has_watch(self) -> bool:
+        return self._connections.has_watch()
+
+    def continue_in_child(self) -> None:
+        """Leaves the connections to the parent. Watches continue on new ones."""
+        _process.inherited += [self._connections, *self._streams]
+        for stream in self._streams:
+            stream.disown()
+        self._connections, self._streams = self._connections.successor(), WeakSet()
+        for turns in self._sender.turns.values():
+            turns.reset()
 
     def _perform(self, effect: Effect) -> Any:
         match effect:
-            case Call() | Open():
-                return self._send(effect)
+            case Call():
+                return self._call(effect)
+            case Open():
+                return self._open(effect)
             case Receive(stream, timeout):
                 return cast(_Stream, stream).receive(timeout)
             case Sleep(seconds):
                 return time.sleep(seconds)
+            case Wait(turn, timeout):
+                return _wait(turn, timeout)
+            case Shield(steps):
+                return self.run(steps)
             case Invoke(function):
                 return _refuse_coroutine(function())
 
-    def _send(self, effect: Call | Open) -> Any:
-        channel = self._channel(effect.address)
-        if channel is None:
+    def _call(self, effect: Call) -> Any:
+        connection = self._take(effect.address, Use.LARGE if effect.is_large else Use.SMALL)
+        if connection is None:
+            return failures.CLOSED
+        outcome = None
+        try:
+            response = self._transport.start(
+                connection.channel, effect.method, effect.request, effect.timeout
+            )
+            outcome = list(response) if effect.method.is_stream else response
+        except (grpc.RpcError, ValueError) as error:
+            outcome = self._failure_of(effect.address, error)
+        finally:
+            self._give_back(connection, outcome)
+        return outcome
+
+    def _open(self, effect: Open) -> Any:
+        connection = self._take(effect.address, Use.WATCHES)
+        if connection is None:
             return failures.CLOSED
         try:
-            if isinstance(effect, Open):
-                return _Stream(effect.address, self._transport.start(channel, WATCH, effect.request, None))
-            response = self._transport.start(channel, effect.method, effect.request, effect.timeout)
-            return list(response) if effect.method.is_stream else response
-        except grpc.RpcError as error:
-            return failure_of(effect.address, error)
-        except ValueError as error:
-            # gRPC raises this if another thread has closed the channel.
-            if not self._is_closed:
-                raise
-            return failures.no_answer(effect.address, str(error))
+            call = self._transport.start(connection.channel, WATCH, effect.request, None)
+        except (grpc.RpcError, ValueError) as error:
+            self._give_back(connection, None)
+            return self._failure_of(effect.address, error)
+        stream = _Stream(effect.address, call, lambda end: self._give_back(connection, end))
+        self._streams.add(stream)
+        return stream
 
-    def _channel(self, address: str) -> grpc.Channel | None:
-        with self._mutex:
-            if not self._is_closed and address not in self._channels:
-                self._channels[address] = self._transport.open_channel(grpc, address)
-            return self._channels.get(address)
+    def _take(self, address: str, use: Use) -> Connection | None:
+        _process.maybe_adapt_to_gevent()
+        return self._connections.take(address, use)
+
+    def _give_back(self, connection: Connection, outcome: object) -> None:
+        if self._connections.give_back(connection, outcome):
+            connection.channel.close()
+
+    def _failure_of(self, address: str, error: Exception) -> failures.Failure:
+        if isinstance(error, grpc.RpcError):
+            return failure_of(address, error)
+        # gRPC raises a `ValueError` if another thread has closed the channel.
+        if not self._connections.is_closed:
+            raise error
+        return failures.no_answer(address, str(error))
 
 
 class _Stream:
@@ -84,35 +129,52 @@ class _Stream:
     The thread reads one response ahead, so a slow reader slows down the node instead of filling the memory.
     """
 
-    def __init__(self, address: str, call: Any) -> None:
+    def __init__(self, address: str, call: Any, at_end: Callable[[failures.Failure], None]) -> None:
         self._address = address
         self._call = call
         self._received: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        self._taken = threading.Semaphore(0)
-        threading.Thread(target=self._read, name="quorate-watch", daemon=True).start()
+        # Unlike a semaphore, this is safe when the garbage collector calls `close`.
+        self._taken: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._is_inherited = False
+        threading.Thread(target=self._read, args=[at_end], name="quorate-watch", daemon=True).start()
 
     def receive(self, timeout: float | None) -> Any:
+        if self._is_inherited:
+            return end_of_stream(self._address)
         try:
             outcome = self._received.get(timeout=timeout)
         except queue.Empty:
             return None
-        self._taken.release()
+        self._taken.put(None)
         return outcome
 
     def close(self) -> None:
-        self._call.cancel()
-        self._taken.release()
+        if not self._is_inherited:
+            self._call.cancel()
+            self._taken.put(None)
 
-    def _read(self) -> None:
+    def disown(self) -> None:
+        """Ends the stream in a child process, and leaves the call to the parent."""
+        self._is_inherited = True
+
+    def _read(self, at_end: Callable[[failures.Failure], None]) -> None:
         end = end_of_stream(self._address)
         try:
             for response in self._call:
                 self._received.put(response)
-                self._taken.acquire()
+                self._taken.get()
         except grpc.RpcError as error:
             end = failure_of(self._address, error)
         finally:
+            at_end(end)
             self._received.put(end)
+
+
+def _wait(turn: Turn, timeout: float) -> None:
+    granted = threading.Event()
+    turn.wake = granted.set
+    if not turn.is_granted:
+        granted.wait(timeout if timeout < threading.TIMEOUT_MAX else None)
 
 
 def _refuse_coroutine(returned: T) -> T:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, TypeVar
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from uuid import UUID
 
 from quorate._rules import arguments
@@ -30,8 +31,8 @@ class BaseClient(Generic[D]):
         """A client whose reads with `follower=True` see its own writes and never go back in time."""
         return type(self)(self._driver, self._keys.with_session())
 
-    def with_timeout(self, timeout: Time) -> Self:
-        """A client with another time limit for each request. It shares the connections of this one."""
+    def with_timeout(self, timeout: Time | None) -> Self:
+        """A client with another time limit for each request, or with none. It shares the connections."""
         return type(self)(self._driver, self._keys.with_timeout(timeout))
 
     def new_request_id(self) -> UUID:
@@ -82,3 +83,23 @@ class BaseLock(Generic[D]):
     def _check_unused(self) -> None:
         if self._lease is not None:
             raise arguments.invalid("lock", "it was already taken once; call lock() again")
+
+
+def lease_of(holding: BaseLock[Any] | None) -> Lease | None:
+    return None if holding is None else holding._taken()
+
+
+def call_transactional(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Calls a function in a transaction. The client or transaction is its first argument besides `self`."""
+    found = [isinstance(argument, BaseClient | BaseTransaction) for argument in args[:2]]
+    index = 1 if found == [False, True] else 0
+    target = args[index] if args else None
+
+    def call(txn: object) -> Any:
+        return function(*args[:index], txn, *args[index + 1 :], **kwargs)
+
+    if isinstance(target, BaseTransaction):
+        return call(target)
+    if (transact := getattr(target, "transact", None)) is None:
+        raise TypeError("the first argument of a transactional function must be a client or a transaction")
+    return transact(call)

@@ -4,18 +4,19 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Callable
+from contextlib import suppress
+from enum import Enum, auto
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import grpc
 
 from quorate._rules import arguments, failures
-from quorate._rules.effects import Environment, Method, Steps
-from quorate._rules.keys import Keys
+from quorate._rules.effects import Environment, Method
 from quorate._rules.routes import Routes
 from quorate._rules.sender import Sender
 from quorate._rules.settings import Settings
+from quorate.errors import Invalid
 
 _LOG = logging.getLogger("quorate")
 
@@ -28,9 +29,11 @@ _OPTIONS: list[tuple[str, int | str]] = [
     ("grpc.min_reconnect_backoff_ms", 5_000),
     # Without pings, a watch on a paused node would be silent forever.
     ("grpc.keepalive_time_ms", 2_000),
-    ("grpc.keepalive_timeout_ms", 2_000),
-    ("grpc.http2.ping_timeout_ms", 2_000),
     ("grpc.http2.max_pings_without_data", 0),
+    # gRPC would also send pings while data arrives, to size its window. On a slow link, their responses are
+    # too late, because they follow that data. So the window is fixed.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 2**20),
     # The status of a node grows with its shards, and the details of an error can exceed the default of 8 KiB.
     ("grpc.max_receive_message_length", 64 * 2**20),
     ("grpc.max_metadata_size", 64 * 2**10),
@@ -39,22 +42,51 @@ _OPTIONS: list[tuple[str, int | str]] = [
     ("grpc.use_local_subchannel_pool", 1),
 ]
 
+_PING_TIMEOUT_MS = 2_000
+# A ping waits behind the requests before it. A node gives a request this time to arrive.
+_PING_TIMEOUT_LARGE_MS = 30_000
+
+Certificates: TypeAlias = tuple[bytes, ...]
+"""The content of `ca.crt`, and maybe of `tls.key` and `tls.crt`."""
+
+
+class Use(Enum):
+    """What a channel carries. Watches would fill the connection of requests, and large ones delay it."""
+
+    SMALL = auto()
+    LARGE = auto()
+    WATCHES = auto()
+
 
 class Transport:
     """How a client connects and identifies itself."""
 
     def __init__(self, settings: Settings) -> None:
         self.metadata = () if settings.token is None else (("authorization", f"Bearer {settings.token}"),)
-        self._credentials = None if settings.tls_dir is None else _read_credentials(settings.tls_dir)
+        # The program may change its working directory later.
+        self._tls_dir = None if settings.tls_dir is None else settings.tls_dir.absolute()
+        self._certificates = None if self._tls_dir is None else _read_certificates(self._tls_dir)
 
-    def open_channel(self, api: Any, address: str) -> Any:
+    def read_certificates(self) -> Certificates | None:
+        """The current files. While they are being replaced, the last ones that could be read."""
+        if self._tls_dir is not None and self._certificates is not None:
+            with suppress(Invalid):
+                read = _read_certificates(self._tls_dir)
+                # Without its certificate, the client would have other rights.
+                if all(read) and len(read) >= len(self._certificates):
+                    self._certificates = read
+        return self._certificates
+
+    def open_channel(self, api: Any, address: str, use: Use, certificates: Certificates | None) -> Any:
         """A channel of `api`, which is the module `grpc` or `grpc.aio`."""
         # Without the scheme, a host with the name "unix" or "dns" would be read as one.
         target = f"dns:///{address}"
-        if self._credentials is None:
-            return api.insecure_channel(target, _OPTIONS)
+        ping_ms = _PING_TIMEOUT_LARGE_MS if use is Use.LARGE else _PING_TIMEOUT_MS
+        options = [*_OPTIONS, ("grpc.keepalive_timeout_ms", ping_ms), ("grpc.http2.ping_timeout_ms", ping_ms)]
+        if certificates is None:
+            return api.insecure_channel(target, options)
         name = ("grpc.ssl_target_name_override", "node.quorate")
-        return api.secure_channel(target, self._credentials, [*_OPTIONS, name])
+        return api.secure_channel(target, grpc.ssl_channel_credentials(*certificates), [*options, name])
 
     def start(self, channel: Any, method: Method, request: Any, timeout: float | None) -> Any:
         """Makes a call. Returns what the API of the channel returns for it."""
@@ -63,9 +95,9 @@ class Transport:
         return call(request, timeout=timeout, metadata=self.metadata)
 
 
-def keys_of(settings: Settings, run: Callable[[Steps[Any]], Any]) -> Keys:
+def sender_of(settings: Settings) -> Sender:
     environment = Environment(_monotonic, lambda: time.time_ns() // 1_000_000, os.urandom)
-    return Keys(Sender(Routes(settings.endpoints, settings.cluster_id), environment), run, settings.timeout)
+    return Sender(Routes(settings.endpoints, settings.cluster_id), environment)
 
 
 def failure_of(address: str, error: Any) -> failures.Failure:
@@ -88,10 +120,10 @@ def _monotonic() -> float:
     return time.monotonic()
 
 
-def _read_credentials(directory: Path) -> grpc.ChannelCredentials:
+def _read_certificates(directory: Path) -> Certificates:
     identity = [directory / "tls.key", directory / "tls.crt"]
     paths = [directory / "ca.crt", *(identity if any(map(os.path.exists, identity)) else [])]
     try:
-        return grpc.ssl_channel_credentials(*(path.read_bytes() for path in paths))
+        return tuple(path.read_bytes() for path in paths)
     except OSError as error:
         raise arguments.invalid("tls_dir", f"read {error.filename}: {error.strerror}") from error

@@ -7,21 +7,23 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
 import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast, overload
 from uuid import UUID
+from weakref import finalize
 
 from quorate import ops
 from quorate._asyncio import Driver
 from quorate._rules import arguments, locks, transactions
-from quorate._rules.keys import conditions_of, read_mode
+from quorate._rules.keys import Keys, conditions_of, read_mode
 from quorate._rules.scans import Scan
 from quorate._rules.settings import settings_of
 from quorate._rules.watches import Position, Watcher, watched_range
-from quorate._shared import BaseClient, BaseLock, BaseTransaction
-from quorate._transport import Transport, keys_of
+from quorate._shared import BaseClient, BaseLock, BaseTransaction, call_transactional, lease_of
+from quorate._transport import Transport, sender_of
 from quorate.errors import (
     ConditionFailed,
     Conflict,
@@ -81,21 +83,23 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+S = TypeVar("S")
 P = ParamSpec("P")
 
 
 def connect(
     endpoints: str | Sequence[str] | None = None,
     *,
-    timeout: Time = 10,
+    timeout: Time | None = 10,
     cluster: UUID | str | None = None,
     tls_dir: str | os.PathLike[str] | None = None,
     token: str | None = None,
 ) -> Client:
     """Creates a client. It connects at its first request. The arguments are those of `quorate.connect`."""
     settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token)
-    driver = Driver(Transport(settings))
-    return Client(driver, keys_of(settings, driver.run))
+    sender = sender_of(settings)
+    driver = Driver(Transport(settings), sender)
+    return Client(driver, Keys(sender, driver.run, settings.timeout))
 
 
 class Client(BaseClient[Driver]):
@@ -108,7 +112,7 @@ class Client(BaseClient[Driver]):
         await self.close()
 
     async def close(self) -> None:
-        """Closes the connections, also for the clients that share them."""
+        """Closes the connections and ends the watches, also for the clients that share them."""
         await self._driver.close()
 
     async def get(self, key: Data, **consistency: Unpack[Consistency]) -> Entry | None:
@@ -147,17 +151,25 @@ class Client(BaseClient[Driver]):
         *,
         ttl: Time | None = None,
         request_id: UUID | str | None = None,
+        holding: Lock | None = None,
         **conditions: Unpack[Conditions],
     ) -> int:
         """Stores a value and returns its version. With `ttl`, the key is deleted after that time."""
         put = ops.put(key, value, ttl=ttl)
-        return await self._driver.run(self._keys.put(put, conditions_of(key, **conditions), request_id))
+        steps = self._keys.put(put, conditions_of(key, **conditions), request_id, lease_of(holding))
+        return await self._driver.run(steps)
 
     async def delete(
-        self, key: Data, *, request_id: UUID | str | None = None, **conditions: Unpack[Conditions]
+        self,
+        key: Data,
+        *,
+        request_id: UUID | str | None = None,
+        holding: Lock | None = None,
+        **conditions: Unpack[Conditions],
     ) -> bool:
         """Deletes a key and returns whether it existed."""
-        return await self._driver.run(self._keys.delete(key, conditions_of(key, **conditions), request_id))
+        steps = self._keys.delete(key, conditions_of(key, **conditions), request_id, lease_of(holding))
+        return await self._driver.run(steps)
 
     async def add(
         self,
@@ -166,11 +178,13 @@ class Client(BaseClient[Driver]):
         *,
         ttl: Time | None = None,
         request_id: UUID | str | None = None,
+        holding: Lock | None = None,
         **conditions: Unpack[Conditions],
     ) -> int:
         """Adds to a number and returns the sum. An absent key counts as 0. Only a new counter gets `ttl`."""
         add = ops.add(key, amount, ttl=ttl)
-        return await self._driver.run(self._keys.add(add, conditions_of(key, **conditions), request_id))
+        steps = self._keys.add(add, conditions_of(key, **conditions), request_id, lease_of(holding))
+        return await self._driver.run(steps)
 
     async def write(
         self,
@@ -178,9 +192,10 @@ class Client(BaseClient[Driver]):
         *,
         conditions: Iterable[ops.Condition] = (),
         request_id: UUID | str | None = None,
+        holding: Lock | None = None,
     ) -> Written:
-        """Applies operations of `quorate.ops` together, if all conditions hold."""
-        steps = self._keys.write(list(operations), list(conditions), request_id)
+        """Applies operations of `quorate.ops` together, if all conditions hold and `holding` is held."""
+        steps = self._keys.write(list(operations), list(conditions), request_id, lease_of(holding))
         return cast(Written, await self._driver.run(steps))
 
     async def delete_range(
@@ -194,17 +209,23 @@ class Client(BaseClient[Driver]):
         """Deletes keys in several writes and returns their number. To delete every key, pass `all=True`."""
         return await self._driver.run(self._keys.delete_range(arguments.key_range(prefix, start, end), all))
 
+    @overload
     async def transact(
         self, function: Callable[[Transaction], Awaitable[T]], *, holding: Lock | None = None
-    ) -> T:
+    ) -> T: ...
+
+    @overload
+    async def transact(self, function: Callable[[Transaction], T], *, holding: Lock | None = None) -> T: ...
+
+    async def transact(self, function: Callable[[Transaction], Any], *, holding: Lock | None = None) -> Any:
         """Runs a function, applies its changes together, and returns its result.
 
         If a key that the function has read changes meanwhile, the function runs again. So it must have no
         other effects. With `holding`, the changes are applied only while that lock is held.
         """
-        lease = None if holding is None else holding._taken()
+        lease = lease_of(holding)
         steps = transactions.transact(self._keys, lambda run: function(Transaction(self._driver, run)), lease)
-        return cast(T, await self._driver.run(steps))
+        return await self._driver.run(steps)
 
     def watch(
         self,
@@ -241,27 +262,41 @@ class Transaction(BaseTransaction[Driver]):
         """The values of several keys, read with one request."""
         return await self._driver.run(self._run.get_many(keys))
 
+    async def ttl(self, key: Data) -> int | None:
+        """The time to live with which a key was stored, in seconds. `put` removes it unless it gets it."""
+        return await self._driver.run(self._run.ttl(key))
 
-def transactional(
+
+@overload
+def transactional(  # type: ignore[overload-overlap]  # `self` is never a transaction.
     function: Callable[Concatenate[Transaction, P], Awaitable[T]],
-) -> Callable[Concatenate[Client | Transaction, P], Coroutine[Any, Any, T]]:
-    """Lets a function take a client, which runs it as a transaction, or a transaction that it joins."""
+) -> Callable[Concatenate[Client | Transaction, P], Coroutine[Any, Any, T]]: ...
+
+
+@overload
+def transactional(
+    function: Callable[Concatenate[S, Transaction, P], Awaitable[T]],
+) -> Callable[Concatenate[S, Client | Transaction, P], Coroutine[Any, Any, T]]: ...
+
+
+def transactional(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Lets a function or method take a client, which runs it as a transaction, or a transaction to join."""
 
     @functools.wraps(function)
-    async def call(target: Client | Transaction, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        if isinstance(target, Transaction):
-            return await function(target, *args, **kwargs)
-        return await target.transact(lambda txn: function(txn, *args, **kwargs))
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        returned = call_transactional(function, args, kwargs)
+        return await returned if inspect.isawaitable(returned) else returned
 
     return call
 
 
 class Watch:
-    """An iterator of events. It begins in `async with`, and outlasts failures of nodes."""
+    """An iterator of events. It begins in `async with`, outlasts failures, and ends if it is dropped."""
 
     def __init__(self, driver: Driver, watcher: Watcher) -> None:
         self._driver = driver
         self._watcher = watcher
+        finalize(self, driver.call_soon, watcher.close).atexit = False
 
     async def __aenter__(self) -> Self:
         await self._driver.run(self._watcher.open())
@@ -274,7 +309,7 @@ class Watch:
         return self
 
     async def __anext__(self) -> Event:
-        event = await self._driver.run(self._watcher.next_event())
+        event = await self._driver.run(self._watcher.next_or_end())
         if event is None:
             raise StopAsyncIteration
         return event

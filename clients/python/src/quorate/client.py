@@ -6,31 +6,33 @@ import functools
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast, overload
 from uuid import UUID
+from weakref import finalize
 
 from quorate import ops
 from quorate._blocking import Driver
 from quorate._rules import arguments, locks, transactions
-from quorate._rules.keys import conditions_of, read_mode
+from quorate._rules.keys import Keys, conditions_of, read_mode
 from quorate._rules.scans import Scan
 from quorate._rules.settings import settings_of
 from quorate._rules.watches import Position, Watcher, watched_range
-from quorate._shared import BaseClient, BaseLock, BaseTransaction
-from quorate._transport import Transport, keys_of
+from quorate._shared import BaseClient, BaseLock, BaseTransaction, call_transactional, lease_of
+from quorate._transport import Transport, sender_of
 from quorate.types import Conditions, Consistency, Data, Entry, Event, Time, Written
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
 
 T = TypeVar("T")
+S = TypeVar("S")
 P = ParamSpec("P")
 
 
 def connect(
     endpoints: str | Sequence[str] | None = None,
     *,
-    timeout: Time = 10,
+    timeout: Time | None = 10,
     cluster: UUID | str | None = None,
     tls_dir: str | os.PathLike[str] | None = None,
     token: str | None = None,
@@ -39,14 +41,15 @@ def connect(
 
     Args:
         endpoints: Nodes as `HOST:PORT,HOST:PORT`. Default: `QUORATE_ENDPOINTS`, or `127.0.0.1:7400`.
-        timeout: The time limit of each request with all its retries.
+        timeout: The time limit of each request with all its retries. `None`: no limit.
         cluster: The id that `quorate status` prints. Nodes of other clusters refuse the requests.
         tls_dir: A directory with `ca.crt`, and maybe `tls.crt` and `tls.key`. Default: `QUORATE_TLS_DIR`.
         token: The token of a user. Default: `QUORATE_ACCESS_TOKEN`.
     """
     settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token)
-    driver = Driver(Transport(settings))
-    return Client(driver, keys_of(settings, driver.run))
+    sender = sender_of(settings)
+    driver = Driver(Transport(settings), sender)
+    return Client(driver, Keys(sender, driver.run, settings.timeout))
 
 
 class Client(BaseClient[Driver]):
@@ -59,7 +62,7 @@ class Client(BaseClient[Driver]):
         self.close()
 
     def close(self) -> None:
-        """Closes the connections, also for the clients that share them."""
+        """Closes the connections and ends the watches, also for the clients that share them."""
         self._driver.close()
 
     def get(self, key: Data, **consistency: Unpack[Consistency]) -> Entry | None:
@@ -96,17 +99,25 @@ class Client(BaseClient[Driver]):
         *,
         ttl: Time | None = None,
         request_id: UUID | str | None = None,
+        holding: Lock | None = None,
         **conditions: Unpack[Conditions],
     ) -> int:
         """Stores a value and returns its version. With `ttl`, the key is deleted after that time."""
         put = ops.put(key, value, ttl=ttl)
-        return self._driver.run(self._keys.put(put, conditions_of(key, **conditions), request_id))
+        steps = self._keys.put(put, conditions_of(key, **conditions), request_id, lease_of(holding))
+        return self._driver.run(steps)
 
     def delete(
-        self, key: Data, *, request_id: UUID | str | None = None, **conditions: Unpack[Conditions]
+        self,
+        key: Data,
+        *,
+        request_id: UUID | str | None = None,
+        holding: Lock | None = None,
+        **conditions: Unpack[Conditions],
     ) -> bool:
         """Deletes a key and returns whether it existed."""
-        return self._driver.run(self._keys.delete(key, conditions_of(key, **conditions), request_id))
+        steps = self._keys.delete(key, conditions_of(key, **conditions), request_id, lease_of(holding))
+        return self._driver.run(steps)
 
     def add(
         self,
@@ -115,11 +126,13 @@ class Client(BaseClient[Driver]):
         *,
         ttl: Time | None = None,
         request_id: UUID | str | None = None,
+        holding: Lock | None = None,
         **conditions: Unpack[Conditions],
     ) -> int:
         """Adds to a number and returns the sum. An absent key counts as 0. Only a new counter gets `ttl`."""
         add = ops.add(key, amount, ttl=ttl)
-        return self._driver.run(self._keys.add(add, conditions_of(key, **conditions), request_id))
+        steps = self._keys.add(add, conditions_of(key, **conditions), request_id, lease_of(holding))
+        return self._driver.run(steps)
 
     def write(
         self,
@@ -127,9 +140,10 @@ class Client(BaseClient[Driver]):
         *,
         conditions: Iterable[ops.Condition] = (),
         request_id: UUID | str | None = None,
+        holding: Lock | None = None,
     ) -> Written:
-        """Applies operations of `quorate.ops` together, if all conditions hold."""
-        steps = self._keys.write(list(operations), list(conditions), request_id)
+        """Applies operations of `quorate.ops` together, if all conditions hold and `holding` is held."""
+        steps = self._keys.write(list(operations), list(conditions), request_id, lease_of(holding))
         return cast(Written, self._driver.run(steps))
 
     def delete_range(
@@ -149,7 +163,7 @@ class Client(BaseClient[Driver]):
         If a key that the function has read changes meanwhile, the function runs again. So it must have no
         other effects. With `holding`, the changes are applied only while that lock is held.
         """
-        lease = None if holding is None else holding._taken()
+        lease = lease_of(holding)
         steps = transactions.transact(self._keys, lambda run: function(Transaction(self._driver, run)), lease)
         return cast(T, self._driver.run(steps))
 
@@ -187,27 +201,40 @@ class Transaction(BaseTransaction[Driver]):
         """The values of several keys, read with one request."""
         return self._driver.run(self._run.get_many(keys))
 
+    def ttl(self, key: Data) -> int | None:
+        """The time to live with which a key was stored, in seconds. `put` removes it unless it gets it."""
+        return self._driver.run(self._run.ttl(key))
 
-def transactional(
+
+@overload
+def transactional(  # type: ignore[overload-overlap]  # `self` is never a transaction.
     function: Callable[Concatenate[Transaction, P], T],
-) -> Callable[Concatenate[Client | Transaction, P], T]:
-    """Lets a function take a client, which runs it as a transaction, or a transaction that it joins."""
+) -> Callable[Concatenate[Client | Transaction, P], T]: ...
+
+
+@overload
+def transactional(
+    function: Callable[Concatenate[S, Transaction, P], T],
+) -> Callable[Concatenate[S, Client | Transaction, P], T]: ...
+
+
+def transactional(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Lets a function or method take a client, which runs it as a transaction, or a transaction to join."""
 
     @functools.wraps(function)
-    def call(target: Client | Transaction, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        if isinstance(target, Transaction):
-            return function(target, *args, **kwargs)
-        return target.transact(lambda txn: function(txn, *args, **kwargs))
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return call_transactional(function, args, kwargs)
 
     return call
 
 
 class Watch:
-    """An iterator of events. It begins in `with`, and outlasts failures of nodes."""
+    """An iterator of events. It begins in `with`, outlasts failures, and ends if it is dropped."""
 
     def __init__(self, driver: Driver, watcher: Watcher) -> None:
         self._driver = driver
         self._watcher = watcher
+        finalize(self, watcher.close).atexit = False
 
     def __enter__(self) -> Self:
         self._driver.run(self._watcher.open())
@@ -220,7 +247,7 @@ class Watch:
         return self
 
     def __next__(self) -> Event:
-        event = self._driver.run(self._watcher.next_event())
+        event = self._driver.run(self._watcher.next_or_end())
         if event is None:
             raise StopIteration
         return event

@@ -96,8 +96,9 @@ class UnknownOutcome(QuorateError):
     def resolve(self) -> Any:
         """Sends the same request again. Returns or raises what the first call would have.
 
-        The write is applied at most once. With `quorate.aio`, await the result. Nodes keep results for five
-        minutes. After that, this raises `UnknownOutcome` with the reason `TOO_LATE_TO_KNOW`.
+        The write is applied at most once. A transaction that was not applied runs again. With `quorate.aio`,
+        await the result. Nodes keep results for five minutes. After that, this raises `UnknownOutcome`
+        with the reason `TOO_LATE_TO_KNOW`.
         """
         if self._resolve is None:
             raise RuntimeError(

@@ -28,7 +28,7 @@ class Conditions(TypedDict, total=False):
     """What a write requires of its key. Otherwise it raises `ConditionFailed`."""
 
     if_version: int | None
-    """The key has this version. 0 means that it is absent."""
+    """The key has this version. 0 means that it is absent. `None` sets no condition, and causes a warning."""
     if_value: Data | None
     if_absent: bool
     if_present: bool

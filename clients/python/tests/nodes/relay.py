@@ -1,7 +1,8 @@
-"""A TCP relay that loses the response to one request."""
+"""TCP relays that lose the response to one request, or are slow."""
 
 import socket
 import threading
+import time
 from contextlib import suppress
 
 FRAME_HEADER_BYTES = 9
@@ -49,3 +50,26 @@ class Relay:
                     break
                 client.sendall(header + payload)
             client.shutdown(socket.SHUT_RDWR)
+
+
+class SlowLink(Relay):
+    """Each connection carries `bytes_per_second` in each direction."""
+
+    def __init__(self, target, bytes_per_second):
+        self._bytes_per_second = bytes_per_second
+        super().__init__(target, marker=None)
+
+    def _copy_requests(self, client, node):
+        self._copy(client, node)
+
+    def _copy_responses(self, client, node):
+        with client, node:
+            self._copy(node, client)
+
+    def _copy(self, source, target):
+        with suppress(OSError):
+            while data := source.recv(8_192):
+                time.sleep(len(data) / self._bytes_per_second)
+                target.sendall(data)
+        with suppress(OSError):
+            target.shutdown(socket.SHUT_RDWR)

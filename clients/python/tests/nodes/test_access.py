@@ -68,6 +68,15 @@ def test_node_of_another_authority_gets_no_request(secure, connect, kind, tmp_pa
         connect(kind, secure.endpoints, timeout=1, tls_dir=tmp_path / "mixed").put(name, "v")
 
 
+def test_replaced_certificates_are_used_for_the_next_connection(secure, connect, kind, tmp_path, name):
+    secure.run("cert", "client", "--dir", tmp_path, "old")
+    db = connect(kind, secure.endpoints, tls_dir=tmp_path / "old")
+    with pytest.raises(quorate.Unavailable):
+        db.with_timeout(0.3).get(name)
+    shutil.copytree(secure.certificates / "client", tmp_path / "old", dirs_exist_ok=True)
+    assert db.add(name, 1) == 1
+
+
 @pytest.fixture(scope="module")
 def full(secure):
     secure.run("keyspace", "create", "full")

@@ -1,5 +1,6 @@
 """Each method of both clients, with a healthy cluster."""
 
+import gc
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
@@ -178,15 +179,24 @@ def test_read_before_the_history_raises_history_lost(db, name):
 
 def test_closing_ends_a_waiting_watch(db, name):
     with ThreadPoolExecutor() as pool, db.watch(key=name) as first, db.watch(key=name) as second:
-        ended, failed = pool.submit(list, first), pool.submit(list, second)
+        ended, other = pool.submit(list, first), pool.submit(list, second)
         db.put(name + "/other", "both readers wait meanwhile")
         first.close()
         assert all(isinstance(event, Resolved) for event in ended.result(PATIENCE))
         db.close()
-        assert failed.exception(PATIENCE).reason == "CLOSED"
+        assert all(isinstance(event, Resolved) for event in other.result(PATIENCE))
     with pytest.raises(quorate.Invalid, match="closed"):
         db.put(name, "v")
     wait_until(lambda: all(each.name != "quorate-watch" for each in threading.enumerate()), "the threads end")
+
+
+def test_dropped_watch_ends(db, name):
+    db.put(name, "v")
+    watch = db.watch(key=name, current=True)
+    assert next(watch).text == "v"
+    assert db._driver.has_watch()
+    del watch
+    wait_until(lambda: gc.collect() >= 0 and not db._driver.has_watch(), "the watch ends")
 
 
 def test_lock_is_renewed_and_passed_on_with_a_higher_fence(db, name):

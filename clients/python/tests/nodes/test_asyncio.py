@@ -7,7 +7,7 @@ import pytest
 
 from quorate import aio
 
-from .cluster import PATIENCE
+from .cluster import PATIENCE, wait_until
 
 
 @pytest.fixture
@@ -43,6 +43,28 @@ def test_cancelled_holder_stays_cancelled_and_releases_the_lock(run, name):
         return holder.cancelled(), await db.get(name)
 
     assert run(cancel) == (True, None)
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_cancellation_while_a_lock_is_taken_or_released_leaves_no_lock(run, cluster, connect, name, is_taken):
+    async def hold(db):
+        def cancel_soon():
+            asyncio.get_running_loop().call_later(0, asyncio.current_task().cancel)
+
+        if not is_taken:
+            cancel_soon()
+        async with db.lock(name, ttl=600):
+            cancel_soon()
+
+    async def cancel(db):
+        await db.put(name + "/other", "the client is connected")
+        holder = asyncio.create_task(hold(db))
+        await asyncio.wait([holder])
+        return holder.cancelled()
+
+    assert run(cancel)
+    db = connect("blocking", cluster.endpoints)
+    wait_until(lambda: db.get(name) is None, "the lock is released")
 
 
 def test_cancelled_wait_for_an_event_loses_none(run, name):

@@ -8,7 +8,18 @@ from google.protobuf.empty_pb2 import Empty
 from google.rpc.status_pb2 import Status
 
 from quorate._rules import failures
-from quorate._rules.effects import HEALTH, STATUS, Call, Environment, Invoke, Open, Receive, Sleep
+from quorate._rules.effects import (
+    HEALTH,
+    STATUS,
+    Call,
+    Environment,
+    Invoke,
+    Open,
+    Receive,
+    Shield,
+    Sleep,
+    Wait,
+)
 from quorate._rules.keys import Keys
 from quorate._rules.routes import Routes
 from quorate._rules.sender import Sender
@@ -75,7 +86,7 @@ class Script:
 
     def __init__(self, *answers, otherwise=None, nodes="abc", members=None, down="", cluster=b""):
         self.answers, self.otherwise = deque(answers), otherwise
-        self.members, self.down = members or nodes, down
+        self.members, self.down, self.paused = members or nodes, down, ""
         self.time = 0.0
         self.calls, self.opens, self.streams, self.sleeps = [], [], [], []
         environment = Environment(lambda: self.time, self.wall_ms, random.Random(1).randbytes)
@@ -108,6 +119,9 @@ class Script:
         match effect:
             case Call(address) | Open(address) if address in self.down:
                 return failures.no_answer(address, "connection refused")
+            case Call(address, timeout=timeout) if address in self.paused:
+                self.time += timeout
+                return failures.no_answer(address, "deadline exceeded")
             case Call(method=method) if method is HEALTH:
                 return Empty()
             case Call(method=method) if method is STATUS:
@@ -125,6 +139,10 @@ class Script:
             case Sleep(seconds):
                 self.sleeps.append(seconds)
                 self.time += seconds
+            case Wait(timeout=timeout):
+                self.time += timeout
+            case Shield(steps):
+                return self.run(steps)
             case Invoke(function):
                 return function()
 

@@ -1,5 +1,6 @@
 """Arguments that are refused before a request is sent, and settings."""
 
+import asyncio
 import inspect
 from datetime import timedelta
 from pathlib import Path
@@ -63,6 +64,38 @@ def test_wrong_value_is_invalid(closed, name):
 def test_wrong_type_is_a_type_error(closed, name):
     with pytest.raises(TypeError):
         MISTYPED[name](closed)
+
+
+@pytest.mark.parametrize("name", ["if_version", "if_value"])
+def test_none_as_a_condition_is_warned_of_at_the_line_of_the_caller(closed, name):
+    with (
+        pytest.warns(FutureWarning, match="if_version=0 or if_absent") as caught,
+        pytest.raises(quorate.Invalid),
+    ):
+        closed.put("k", "v", **{name: None})
+    assert [each.filename for each in caught] == [__file__]
+
+
+def test_transaction_can_be_a_method_and_with_asyncio_a_plain_function(closed):
+    class Shop:
+        @quorate.transactional
+        def price(self, txn, amount):
+            return self, type(txn), amount
+
+        @quorate.aio.transactional
+        async def later(self, txn):
+            return self
+
+    async def with_asyncio():
+        async with quorate.aio.connect() as db:
+            return await shop.later(db), await db.transact(shop.later), await db.transact(lambda _: 5)
+
+    shop = Shop()
+    assert shop.price(closed, 3) == (shop, quorate.Transaction, 3)
+    assert closed.transact(lambda txn: shop.price(txn, amount=4)) == (shop, quorate.Transaction, 4)
+    assert asyncio.run(with_asyncio()) == (shop, shop, 5)
+    with pytest.raises(TypeError, match="first argument"):
+        shop.price(3)
 
 
 def test_time_to_live_is_rounded_up():

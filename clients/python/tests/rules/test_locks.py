@@ -149,3 +149,34 @@ def test_transaction_refuses_an_ended_lock_and_one_of_another_keyspace():
     script.time = 9
     with pytest.raises(quorate.LockLost):
         script.run(transact(script.keys, pytest.fail, lease))
+
+
+def test_write_tells_a_lost_lock_from_its_own_condition():
+    script = Script(done(), condition_failed(1), condition_failed(0))
+    lease = acquire(script)
+
+    def write():
+        return script.run(script.keys.write([ops.delete("job")], [ops.present("job")], None, lease))
+
+    with pytest.raises(quorate.ConditionFailed) as raised:
+        write()
+    assert (raised.value.key, raised.value.index, lease.is_held) == (b"job", 0, True)
+    for _ in range(2):
+        with pytest.raises(quorate.LockLost):
+            write()
+
+
+def test_write_is_resolved_after_its_lock_has_ended():
+    script = Script(done(), otherwise=UNKNOWN)
+    lease = acquire(script)
+    with pytest.raises(quorate.UnknownOutcome) as raised:
+        script.run(script.keys.put(ops.put("k", "v"), [], None, lease))
+    script.otherwise = done(7)
+    assert (lease.is_held, raised.value.resolve()) == (False, 7)
+
+
+def test_wait_for_a_lock_has_its_limit_in_a_client_without_a_timeout():
+    script = Script(down="abc")
+    with pytest.raises(quorate.Unavailable):
+        script.run(locks.acquire(script.keys.with_timeout(None), locks.lock_request("lock", 9, 30)))
+    assert 29 < script.time <= 30

@@ -3,23 +3,37 @@
 import pytest
 
 import quorate
+from quorate import ops
 from quorate._rules import failures, retries
 from quorate._rules.effects import Call, Sleep
 
-from .script import BROKEN, CLUSTER, NO_LEADER, SILENCE, Script, found, refusal
+from .script import BROKEN, CLUSTER, NO_LEADER, SILENCE, Script, done, found, refusal
 
 
 def get(script):
     return script.run(script.keys.get("k"))
 
 
-def test_attempts_have_two_seconds_within_one_deadline():
-    script = Script(otherwise=SILENCE)
+def test_time_of_an_attempt_doubles_after_each_timeout_within_one_deadline():
+    script = Script(BROKEN, otherwise=SILENCE)
     with pytest.raises(quorate.Unavailable, match="tried a, b, c"):
-        get(script)
-    assert [call.timeout for call in script.calls[:4]] == [2, 2, 2, 2]
-    assert len(script.calls) == 5
-    assert script.time == pytest.approx(10)
+        script.run(script.keys.with_timeout(20).get("k"))
+    assert [call.timeout for call in script.calls[:4]] == [2, 2, 4, 8]
+    assert script.time == pytest.approx(20)
+
+
+def test_large_request_has_time_for_its_size():
+    script = Script(done())
+    script.run(script.keys.put(ops.put("k", bytes(10**6)), [], None))
+    assert (script.calls[0].timeout, script.calls[0].is_large) == (pytest.approx(6, abs=0.01), True)
+
+
+def test_each_paused_node_delays_a_request_by_two_seconds():
+    script = Script(found(), found())
+    get(script)
+    script.paused, script.keys.sender.routes.take_turn_to_learn = "ab", lambda *_: False
+    get(script)
+    assert (script.time, script.calls[-1].address) == (4, "c")
 
 
 @pytest.mark.parametrize("failure", [BROKEN, refusal("not_leader", 0), failures.of_status("a", "", b"\xff")])

@@ -4,6 +4,7 @@ import pytest
 
 import quorate
 from quorate import ops
+from quorate._rules.effects import Call, Wait
 from quorate._rules.transactions import transact
 from quorate.v1.kv_pb2 import BatchGetResponse
 
@@ -89,15 +90,50 @@ def test_last_write_has_a_second():
     assert script.calls[-1].timeout == pytest.approx(1)
 
 
-def test_function_does_not_run_again_after_an_unknown_outcome():
-    script = Script(batch(1), otherwise=UNKNOWN)
+def unknown_outcome(script):
     with pytest.raises(quorate.UnknownOutcome) as raised:
         run(script, copy)
-    script.answers += [done(), condition_failed()]
-    assert raised.value.resolve() == b"1"
-    with pytest.raises(quorate.Conflict):
-        raised.value.resolve()
+    return raised.value
+
+
+def test_function_does_not_run_again_if_its_unknown_commit_was_applied():
+    script = Script(batch(1), otherwise=UNKNOWN)
+    error = unknown_outcome(script)
+    script.answers.append(done())
+    assert [error.resolve(), error.resolve()] == [b"1", b"1"]
     assert all(request == script.requests[1] for request in script.requests[1:])
+
+
+@pytest.mark.parametrize("interruption", [UNKNOWN, KeyboardInterrupt()])
+def test_resolve_runs_the_function_again_and_then_resolves_that_run(interruption):
+    script = Script(batch(1), otherwise=UNKNOWN)
+    error = unknown_outcome(script)
+    script.answers += [condition_failed(), batch(2), interruption]
+    with pytest.raises((quorate.UnknownOutcome, KeyboardInterrupt)):
+        error.resolve()
+    second = script.requests[-1]
+    script.answers.append(done())
+    assert [error.resolve(), error.resolve()] == [b"2", b"2"]
+    assert script.requests[-1] == second
+    assert second.request_id != script.requests[1].request_id
+
+
+def test_concurrent_resolve_waits_for_the_first():
+    script = Script(batch(1), otherwise=UNKNOWN)
+    object.__setattr__(script.keys, "run", lambda steps: steps)
+    error = unknown_outcome(script)
+    first, second = error.resolve(), error.resolve()
+    assert (type(next(first)), type(next(second))) == (Call, Wait)
+
+
+def test_time_to_live_is_that_of_the_stored_key_or_of_the_own_change():
+    def function(txn, _):
+        txn.put("b", "new", 5)
+        return [script.run(txn.ttl(key)) for key in "abc"]
+
+    stored = BatchGetResponse(items=[{"found": {"version": 4, "ttl_s": 60}}])
+    script = Script(stored, batch(0), done())
+    assert run(script, function) == [60, 5, None]
 
 
 def require_equal(_, read):

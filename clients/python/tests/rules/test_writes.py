@@ -104,6 +104,13 @@ def test_id_is_replaced_in_eight_attempts_at_most():
     assert len(set(ids(script))) == len(script.calls) == 8
 
 
+@pytest.mark.parametrize("answers", [[UNKNOWN] * 500, [*[NO_LEADER] * 500, BEHIND]])
+def test_write_without_a_timeout_outlasts_a_long_outage(answers):
+    script = Script(*answers, done(7))
+    assert script.run(script.keys.with_timeout(None).put(ops.put("k", "v"), [], None)) == 7
+    assert script.time > 30
+
+
 def test_resolve_sends_the_same_request_and_returns_the_result():
     script = Script(otherwise=UNKNOWN)
     with pytest.raises(quorate.UnknownOutcome) as first:

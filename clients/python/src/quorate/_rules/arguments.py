@@ -78,6 +78,10 @@ def positive_seconds(name: str, given: Time) -> float:
     return number
 
 
+def timeout(given: Time | None) -> float:
+    return math.inf if given is None else positive_seconds("timeout", given)
+
+
 def ttl_s(given: Time) -> int:
     """Rounds up, so that a key never expires early."""
     return _integer("ttl", math.ceil(positive_seconds("ttl", given)), range(1, 2**32))

@@ -11,9 +11,12 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
+from quorate._rules.turns import Turn
 from quorate.v1 import cluster_pb2, kv_pb2
 
 T = TypeVar("T")
+
+CANCEL_DELAY_MAX = 1.0
 
 
 @dataclass(frozen=True)
@@ -63,6 +66,9 @@ class Call:
     method: Method
     request: Message
     timeout: float
+    """Counts from the moment at which the driver sends the request."""
+    is_large: bool = False
+    """Such a request must not delay small ones, and may keep a slow link busy for all its time."""
 
 
 @dataclass(frozen=True)
@@ -87,11 +93,31 @@ class Sleep:
 
 
 @dataclass(frozen=True)
+class Wait:
+    """Returns when the turn is granted, or after the timeout, which can be infinite."""
+
+    turn: Turn
+    timeout: float
+
+
+@dataclass(frozen=True)
+class Shield:
+    """Runs steps that a cancellation of the task does not end at once. Result: theirs.
+
+    The driver raises the cancellation when the steps have ended, or after `CANCEL_DELAY_MAX`.
+    """
+
+    steps: "Steps[Any]"
+    may_continue: bool
+    """Whether the steps continue in the background after that delay."""
+
+
+@dataclass(frozen=True)
 class Invoke:
-    """Calls a function of the application. Result: what it returns, awaited if the driver can."""
+    """Calls a function of the application. Result: what it returns, awaited if necessary and possible."""
 
     function: Callable[[], Any]
 
 
-Effect: TypeAlias = Call | Open | Receive | Sleep | Invoke
+Effect: TypeAlias = Call | Open | Receive | Sleep | Wait | Shield | Invoke
 Steps: TypeAlias = Generator[Effect, Any, T]

@@ -56,6 +56,12 @@ class Failure:
 
 
 CLOSED = Failure("CLOSED", "the client is closed", is_from_node=False)
+NO_TURN = Failure(
+    "OVERLOADED",
+    "this client has too many requests in progress; start fewer at once, or allow a longer timeout",
+    RETRY_SOON,
+    is_from_node=False,
+)
 
 
 def no_answer(address: str, text: str) -> Failure:

@@ -52,16 +52,16 @@ class PendingWrite:
         self._ids = ids
         # The caller may have sent its id before.
         self._is_uncertain = given is not None
-        self._attempts = 0
+        self._refused_times = 0
 
     def maybe_replace_id(self, failure: Failure) -> bool:
         """Records an attempt that was sent. Returns whether the write has a new id with a better time."""
-        self._attempts += 1
         self._is_uncertain |= failure.may_be_applied
         if failure.clock_error_ms is None:
             return False
+        self._refused_times += 1
         self._ids.observe_wall(wall_ms_of(self.id) + failure.clock_error_ms)
-        if self._is_uncertain or self._attempts >= ATTEMPTS_FOR_TIME_MAX:
+        if self._is_uncertain or self._refused_times >= ATTEMPTS_FOR_TIME_MAX:
             return False
         self.id = self._ids.new()
         return True

@@ -1,22 +1,25 @@
 """Reads and writes keys."""
 
 import threading
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Protocol
 from uuid import UUID
 
 from quorate import ops
 from quorate._rules import arguments
 from quorate._rules.effects import BATCH_GET, DELETE_RANGE, FOLLOW, GET, SCAN, WRITE, Steps
-from quorate._rules.sender import Sender
-from quorate.errors import ConditionFailed, Invalid, QuorateError, UnknownOutcome
+from quorate._rules.ids import PendingWrite
+from quorate._rules.sender import Lane, Sender
+from quorate.errors import ConditionFailed, Invalid, LockLost, QuorateError, UnknownOutcome
 from quorate.types import Data, Entry, Time, Written
 from quorate.v1 import kv_pb2
 from quorate.v1.kv_pb2 import Answered, Condition, Freshness, KeyRange, Operation
 
 WRITE_BYTES_MAX = 4_194_304
+_OMITTED: Any = object()
 
 
 @dataclass(frozen=True)
@@ -53,18 +56,38 @@ def read_mode(
 def conditions_of(
     key: Data,
     *,
-    if_version: int | None = None,
-    if_value: Data | None = None,
+    if_version: int | None = _OMITTED,
+    if_value: Data | None = _OMITTED,
     if_absent: bool = False,
     if_present: bool = False,
 ) -> list[Condition]:
+    """Must be called by the public method itself, so that a warning names the line of the application."""
+    for name, given in (("if_version", if_version), ("if_value", if_value)):
+        if given is None:
+            message = (
+                f"{name}=None sets no condition, so the write can replace that of another client. To require "
+                "an absent key, pass if_version=0 or if_absent=True; for no condition, omit the argument"
+            )
+            warnings.warn(message, FutureWarning, stacklevel=3)
     conditions = [
-        None if if_version is None else ops.has_version(key, if_version),
-        None if if_value is None else ops.has_value(key, if_value),
+        None if if_version is None or if_version is _OMITTED else ops.has_version(key, if_version),
+        None if if_value is None or if_value is _OMITTED else ops.has_value(key, if_value),
         ops.absent(key) if if_absent else None,
         ops.present(key) if if_present else None,
     ]
     return [condition for condition in conditions if condition is not None]
+
+
+class Held(Protocol):
+    """A lock that a write requires. `locks.Lease` describes the methods."""
+
+    def condition(self) -> Condition: ...
+
+    def check_keyspace(self, keyspace: str) -> None: ...
+
+    def check(self) -> None: ...
+
+    def lose(self) -> LockLost: ...
 
 
 class Session:
@@ -87,8 +110,11 @@ class Keys:
     run: Callable[[Steps[Any]], Any]
     """The entry point of the driver, for `UnknownOutcome.resolve`."""
     timeout: float
+    """Infinite if requests wait without a limit."""
     keyspace: str = ""
     session: Session | None = None
+    lane: Lane | None = None
+    """For writes. `None`: the lane for their size."""
 
     def within(self, keyspace: str) -> "Keys":
         # In the protocol, an empty name means all keys of the cluster.
@@ -96,8 +122,8 @@ class Keys:
             raise arguments.invalid("keyspace", "the name must not be empty")
         return replace(self, keyspace=keyspace)
 
-    def with_timeout(self, timeout: Time) -> "Keys":
-        return replace(self, timeout=arguments.positive_seconds("timeout", timeout))
+    def with_timeout(self, timeout: Time | None) -> "Keys":
+        return replace(self, timeout=arguments.timeout(timeout))
 
     def with_session(self) -> "Keys":
         return replace(self, session=Session())
@@ -144,32 +170,68 @@ class Keys:
         operations: Sequence[Operation],
         conditions: Sequence[Condition] = (),
         request_id: UUID | str | None = None,
+        holding: Held | None = None,
         result: Callable[[Written], Any] = lambda written: written,
     ) -> Steps[Any]:
         """Applies the operations if all conditions hold. `result` selects what the caller gets."""
-        request = kv_pb2.WriteRequest(operations=operations, conditions=conditions, keyspace=self.keyspace)
+        write = PendingWrite(self.sender.ids, arguments.request_id(request_id))
+        if holding is not None:
+            holding.check_keyspace(self.keyspace)
+            # A write with a given id may have been applied while the lock was held.
+            if request_id is None:
+                holding.check()
+        with self.resolvable(lambda known: self.write(operations, conditions, known, holding, result)):
+            return result((yield from self.send(operations, conditions, write, holding)))
+
+    def send(
+        self,
+        operations: Sequence[Operation],
+        conditions: Sequence[Condition],
+        write: PendingWrite,
+        holding: Held | None,
+    ) -> Steps[Written]:
+        """Sends a write. The caller makes an `UnknownOutcome` resolvable."""
+        held = [] if holding is None else [holding.condition()]
+        request = kv_pb2.WriteRequest(
+            operations=operations, conditions=[*held, *conditions], keyspace=self.keyspace
+        )
         _check_size(request)
-        with self.resolvable(lambda known: self.write(operations, conditions, known, result)):
-            given = arguments.request_id(request_id)
-            response = yield from self.sender.write(WRITE, request, given, self.deadline())
+        response = yield from self.sender.write(WRITE, request, write, self.deadline(), self.lane)
         self.observe(response.answered, response.answered.as_of)
-        if response.HasField("condition_failed"):
-            failed = response.condition_failed
-            raise ConditionFailed(conditions[failed.condition].key, failed.actual, failed.condition)
-        return result(Written(response.done.version, response.done.deleted, tuple(response.done.numbers)))
+        if not response.HasField("condition_failed"):
+            return Written(response.done.version, response.done.deleted, tuple(response.done.numbers))
+        index = response.condition_failed.condition - len(held)
+        if holding is not None and index < 0:
+            raise holding.lose()
+        raise ConditionFailed(conditions[index].key, response.condition_failed.actual, index)
 
     def put(
-        self, operation: Operation, conditions: list[Condition], request_id: UUID | str | None
+        self,
+        put: Operation,
+        conditions: list[Condition],
+        request_id: UUID | str | None,
+        holding: Held | None = None,
     ) -> Steps[int]:
-        return self.write([operation], conditions, request_id, lambda written: written.version)
+        return self.write([put], conditions, request_id, holding, lambda written: written.version)
 
-    def delete(self, key: Data, conditions: list[Condition], request_id: UUID | str | None) -> Steps[bool]:
-        return self.write([ops.delete(key)], conditions, request_id, lambda written: written.deleted > 0)
+    def delete(
+        self,
+        key: Data,
+        conditions: list[Condition],
+        request_id: UUID | str | None,
+        holding: Held | None = None,
+    ) -> Steps[bool]:
+        operations = [ops.delete(key)]
+        return self.write(operations, conditions, request_id, holding, lambda written: written.deleted > 0)
 
     def add(
-        self, operation: Operation, conditions: list[Condition], request_id: UUID | str | None
+        self,
+        add: Operation,
+        conditions: list[Condition],
+        request_id: UUID | str | None,
+        holding: Held | None = None,
     ) -> Steps[int]:
-        return self.write([operation], conditions, request_id, lambda written: written.numbers[0])
+        return self.write([add], conditions, request_id, holding, lambda written: written.numbers[0])
 
     def delete_range(self, keys: KeyRange, is_all: bool) -> Steps[int]:
         is_bounded = bool(keys.start or keys.end)
@@ -221,8 +283,9 @@ class Keys:
     def _delete_step(
         self, request: kv_pb2.DeleteRangeRequest, deleted: int, request_id: UUID | None
     ) -> Steps[Any]:
+        write = PendingWrite(self.sender.ids, request_id)
         try:
-            return (yield from self.sender.write(DELETE_RANGE, request, request_id, self.deadline()))
+            return (yield from self.sender.write(DELETE_RANGE, request, write, self.deadline()))
         except QuorateError as error:
             if not deleted or isinstance(error, UnknownOutcome):
                 raise

@@ -2,12 +2,13 @@
 
 import math
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from quorate import ops
 from quorate._rules import arguments
-from quorate._rules.effects import Steps
+from quorate._rules.effects import Shield, Steps
 from quorate._rules.keys import Keys
+from quorate._rules.sender import Lane
 from quorate._rules.watches import Position, Watcher
 from quorate.errors import ConditionFailed, LockLost, LockTimeout, QuorateError, Unavailable, UnknownOutcome
 from quorate.types import Data, Delete, Reset, Time
@@ -17,6 +18,8 @@ TTL_S_MAX = 600
 RENEWAL_RETRY = 0.25
 # The time for a release after the lock has ended, or when it may never have been taken.
 RELEASE_TIME_MIN = 1.0
+# The least time of a request in a wait with a limit, if the client has no timeout.
+REQUEST_TIME_MIN = 10.0
 
 
 @dataclass(frozen=True)
@@ -42,9 +45,8 @@ class Lease:
     """
 
     def __init__(self, keys: Keys, request: LockRequest) -> None:
-        self.keyspace = keys.keyspace
         self.fence = 0
-        self._keys = keys
+        self._keys = replace(keys, lane=Lane.LOCKS)
         self._key, self._ttl_s = request.key, request.ttl_s
         self._value = keys.sender.environment.random_bytes(16).hex().encode()
         self._now = keys.sender.environment.now
@@ -58,6 +60,10 @@ class Lease:
 
     def condition(self) -> ops.Condition:
         return ops.has_value(self._key, self._value)
+
+    def check_keyspace(self, keyspace: str) -> None:
+        if keyspace != self._keys.keyspace:
+            raise arguments.invalid("holding", "the lock must be in the same keyspace as the changed keys")
 
     def check(self) -> None:
         if not self.is_held:
@@ -73,7 +79,9 @@ class Lease:
         """Tries once to take the lock. Returns whether it is held."""
         began = self._now()
         try:
-            self.fence = yield from self._keys.put(self._put(), [ops.absent(self._key)], None)
+            # The release after a cancellation could otherwise overtake this write.
+            put = self._keys.put(self._put(), [ops.absent(self._key)], None)
+            self.fence = yield Shield(put, may_continue=False)
         except ConditionFailed:
             return False
         except UnknownOutcome as error:
@@ -121,7 +129,7 @@ class Lease:
         was_held, ends_at, keys = self.is_held, self._ends_at, self._until_end(RELEASE_TIME_MIN)
         self.lose()
         try:
-            yield from keys.delete(self._key, [self.condition()], None)
+            yield Shield(keys.delete(self._key, [self.condition()], None), may_continue=True)
         except ConditionFailed:
             # A slow release can arrive after the key has expired. That is no loss.
             return was_held and self._now() >= ends_at
@@ -143,6 +151,8 @@ class Lease:
 def acquire(keys: Keys, request: LockRequest) -> Steps[Lease]:
     """Takes the lock as soon as it is free."""
     until = keys.sender.environment.now() + request.wait
+    if keys.timeout == math.inf:
+        keys = keys.until(until, REQUEST_TIME_MIN)
     lease = yield from _try_to_take(keys, request)
     if lease is None and keys.sender.time_left(until):
         lease = yield from _take_when_free(keys, request, until)

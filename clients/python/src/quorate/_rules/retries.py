@@ -6,6 +6,12 @@ from weakref import WeakValueDictionary
 
 from quorate._rules.failures import Failure
 
+# A node that is paused or partitioned delays a small request by this time.
+ATTEMPT_FIRST = 2.0
+DOUBLINGS_MAX = 5
+SMALL_BYTES_MAX = 64 * 2**10
+# The first attempt of a large request has time for a link of 2 Mbit/s.
+BYTES_PER_SECOND = 250_000
 BACKOFF_FIRST = 0.01
 # A new leader is usually elected within a second. A longer wait would prolong the outage for the client.
 BACKOFF_MAX = 0.25
@@ -15,6 +21,17 @@ ATTEMPT_MIN = 0.1
 WAIT_LONG = 1.0
 # With a shorter wait, an overloaded node has a turn for the request. With this one, it has none left.
 WAIT_OVERBOOKED = 5.0
+
+
+def attempt_time(size: int, timeouts: int) -> float:
+    """The time limit of an attempt with `size` bytes. A timeout may have been caused by a slow link."""
+    transfer = size / BYTES_PER_SECOND if size > SMALL_BYTES_MAX else 0
+    return (ATTEMPT_FIRST + transfer) * 2.0 ** min(timeouts, DOUBLINGS_MAX)
+
+
+def has_timed_out(elapsed: float, limit: float) -> bool:
+    """A node or a proxy can report the end of the time slightly early."""
+    return elapsed >= 0.9 * limit
 
 
 def doubled(first: float, most: float, count: int, jitter: float) -> float:

@@ -3,27 +3,39 @@
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from typing import Any, TypeAlias, TypeVar
-from uuid import UUID
 
 from google.protobuf.empty_pb2 import Empty
 
 from quorate._rules import retries
-from quorate._rules.effects import HEALTH, STATUS, Call, Environment, Method, Sleep, Steps
-from quorate._rules.failures import Failure
+from quorate._rules.effects import HEALTH, STATUS, Call, Environment, Method, Sleep, Steps, Wait
+from quorate._rules.failures import NO_TURN, Failure
 from quorate._rules.ids import PendingWrite, RequestIds
+from quorate._rules.retries import ATTEMPT_FIRST, SMALL_BYTES_MAX
 from quorate._rules.routes import Routes
+from quorate._rules.turns import Turn, Turns
 from quorate.v1.cluster_pb2 import StatusRequest
 
 T = TypeVar("T")
 
-# A node that is paused or partitioned delays a request by this time.
-ATTEMPT_MAX = 2.0
 # How often a request in a line looks at the probe. This causes no traffic.
 LINE_POLL = 0.1
+# Turns go by deadline, so that retries and commits precede new work. A longer one counts as this one.
+DUE_MAX = 60.0
 
-Attempt: TypeAlias = Callable[[str], Steps[T | Failure]]
-"""Tries a request at the node with the given address."""
+Attempt: TypeAlias = Callable[[str, float], Steps[T | Failure]]
+"""Tries a request at the node with the given address, for at most the given time."""
+
+
+class Lane(Enum):
+    """Each lane has its own turns, so its requests never wait for those of another."""
+
+    SMALL = auto()
+    LARGE = auto()
+    LOCKS = auto()
+    WATCHES = auto()
+    """Only while they begin."""
 
 
 @dataclass
@@ -33,8 +45,13 @@ class _Progress:
     address: str
     deadline: float
     place: retries.Place
-    attempted: list[str] = field(default_factory=list)
+    size: int
+    is_write: bool
+    attempts: int = 0
+    timeouts: int = 0
+    attempted: dict[str, None] = field(default_factory=dict)
     tried_since_wait: set[str] = field(default_factory=set)
+    check_timeouts: dict[str, int] = field(default_factory=dict)
 
 
 class Sender:
@@ -44,42 +61,53 @@ class Sender:
         self.routes = routes
         self.environment = environment
         self.ids = RequestIds(environment)
+        self.turns = {lane: Turns() for lane in Lane}
         self._lines = retries.Lines()
 
     def read(self, method: Method, request: Any, deadline: float) -> Steps[Any]:
-        outcome = yield from self.repeat(lambda node: self._call(node, method, request, deadline), deadline)
+        size = request.ByteSize()
+
+        def attempt(address: str, limit: float) -> Steps[Any]:
+            return self._call(address, method, request, min(limit, self.time_left(deadline)), size)
+
+        outcome = yield from self.repeat(attempt, deadline, None, size)
         if isinstance(outcome, Failure):
             raise outcome.error()
         return outcome
 
-    def write(self, method: Method, request: Any, request_id: UUID | None, deadline: float) -> Steps[Any]:
-        write, request = PendingWrite(self.ids, request_id), deepcopy(request)
+    def write(
+        self, method: Method, request: Any, write: PendingWrite, deadline: float, lane: Lane | None = None
+    ) -> Steps[Any]:
+        size, request = request.ByteSize(), deepcopy(request)
 
-        def attempt(address: str) -> Steps[Any]:
-            if unreachable := (yield from self._connect(address, deadline)):
-                return unreachable
+        def attempt(address: str, limit: float) -> Steps[Any]:
             while True:
                 request.request_id = write.id.bytes
-                outcome = yield from self._call(address, method, request, deadline)
+                timeout = min(limit, self.time_left(deadline))
+                outcome = yield from self._call(address, method, request, timeout, size)
                 if not isinstance(outcome, Failure) or not write.maybe_replace_id(outcome):
                     return outcome
 
-        outcome = yield from self.repeat(attempt, deadline)
+        outcome = yield from self.repeat(attempt, deadline, lane, size, is_write=True)
         if isinstance(outcome, Failure):
             raise write.error(outcome)
         return outcome
 
-    def repeat(self, attempt: Attempt[T], deadline: float) -> Steps[T | Failure]:
+    def repeat(
+        self, attempt: Attempt[T], deadline: float, lane: Lane | None, size: int = 0, is_write: bool = False
+    ) -> Steps[T | Failure]:
         """The result of the first successful attempt, or the failure to report."""
-        progress = _Progress(self.routes.current, deadline, retries.Place(self._lines))
+        progress = _Progress(self.routes.current, deadline, retries.Place(self._lines), size, is_write)
+        turns = self.turns[lane or (Lane.LARGE if size > SMALL_BYTES_MAX else Lane.SMALL)]
         reported = None
         try:
             while True:
-                unreachable = yield from self.maybe_learn(progress.address, deadline)
-                outcome = unreachable or (yield from attempt(progress.address))
+                outcome = yield from self._attempt_in_turn(attempt, progress, turns)
                 if not isinstance(outcome, Failure):
                     progress.place.succeed()
                     return outcome
+                if outcome is NO_TURN:
+                    return reported or NO_TURN
                 failure = self.routes.interpret(progress.address, outcome)
                 if failure.retry_after is None:
                     return failure
@@ -90,7 +118,7 @@ class Sender:
             progress.place.leave()
         if wait := min(retries.wait_before_error(failure), self.time_left(deadline)):
             yield Sleep(wait)
-        tried = ", ".join(dict.fromkeys(progress.attempted))
+        tried = ", ".join(progress.attempted)
         return replace(reported, message=f"{reported.message}; gave up at the deadline, tried {tried}")
 
     def maybe_learn(self, address: str, deadline: float) -> Steps[Failure | None]:
@@ -98,7 +126,8 @@ class Sender:
         began = self.environment.now()
         if not self.routes.take_turn_to_learn(address, began):
             return None
-        outcome = yield from self._call(address, STATUS, StatusRequest(), deadline)
+        timeout = min(self.time_left(deadline), ATTEMPT_FIRST)
+        outcome = yield from self._call(address, STATUS, StatusRequest(), timeout, 0)
         now = self.environment.now()
         if not isinstance(outcome, Failure):
             self.routes.learn(outcome, now)
@@ -110,9 +139,36 @@ class Sender:
     def time_left(self, deadline: float) -> float:
         return max(deadline - self.environment.now(), 0)
 
+    def _attempt_in_turn(self, attempt: Attempt[T], progress: _Progress, turns: Turns) -> Steps[T | Failure]:
+        turn = turns.join(progress.size, min(progress.deadline, self.environment.now() + DUE_MAX))
+        try:
+            if not turn.is_granted and not (yield from self._wait_for_turn(turn, progress)):
+                return NO_TURN
+            limit = retries.attempt_time(progress.size, progress.timeouts)
+            unreachable = yield from self.maybe_learn(progress.address, progress.deadline)
+            if unreachable := unreachable or (yield from self._maybe_check(progress, limit)):
+                return unreachable
+            began = self.environment.now()
+            outcome = yield from attempt(progress.address, limit)
+            progress.timeouts += retries.has_timed_out(self.environment.now() - began, limit)
+            return outcome
+        finally:
+            turns.end(turn)
+
+    def _wait_for_turn(self, turn: Turn, progress: _Progress) -> Steps[bool]:
+        """Gives up before the deadline: a write that is sent just before it has an unknown outcome."""
+        left = self.time_left(progress.deadline)
+        reserve = min(ATTEMPT_FIRST, left / 2)
+        yield Wait(turn, left - reserve)
+        # The requests before this one may have left a node that has failed.
+        if self.routes.current not in progress.tried_since_wait:
+            progress.address = self.routes.current
+        return turn.is_granted and self.time_left(progress.deadline) > reserve / 2
+
     def _prepare_retry(self, progress: _Progress, failure: Failure) -> Steps[bool]:
         """Selects the node for the next attempt, and waits. Returns whether there is time for it."""
-        progress.attempted.append(progress.address)
+        progress.attempts += 1
+        progress.attempted[progress.address] = None
         progress.tried_since_wait.add(progress.address)
         has_untried = not progress.tried_since_wait.issuperset(self.routes.addresses)
         if not retries.stays_at_node(failure):
@@ -122,7 +178,7 @@ class Sender:
             if not progress.place.take_turn():
                 return (yield from self._wait_in_line(progress))
         jitter = self.environment.jitter()
-        wait = retries.wait_before_retry(failure, len(progress.attempted), has_untried, jitter)
+        wait = retries.wait_before_retry(failure, progress.attempts, has_untried, jitter)
         if wait + retries.ATTEMPT_MIN > self.time_left(progress.deadline):
             return False
         if wait:
@@ -139,22 +195,27 @@ class Sender:
                 return True
         return False
 
-    def _connect(self, address: str, deadline: float) -> Steps[Failure | None]:
-        """Makes sure that a node answers before it gets a write.
+    def _maybe_check(self, progress: _Progress, limit: float) -> Steps[Failure | None]:
+        """Makes sure that a node answers before it gets a write, or an attempt with a long time limit.
 
         gRPC does not say whether a failed call was sent. Without this check, a node that has been down for
-        hours would make a write uncertain.
+        hours would make a write uncertain, and a paused node would take all the time of a long attempt.
         """
-        if self.routes.is_connected(address):
+        address = progress.address
+        if limit <= ATTEMPT_FIRST and (not progress.is_write or self.routes.is_connected(address)):
             return None
-        outcome = yield Call(address, HEALTH, Empty(), min(self.time_left(deadline), ATTEMPT_MAX))
+        began, timeouts = self.environment.now(), progress.check_timeouts.get(address, 0)
+        timeout = min(self.time_left(progress.deadline), retries.attempt_time(0, timeouts))
+        outcome = yield Call(address, HEALTH, Empty(), timeout)
         self._note(address, outcome)
+        has_timed_out = retries.has_timed_out(self.environment.now() - began, timeout)
+        progress.check_timeouts[address] = timeouts + has_timed_out
         return outcome if isinstance(outcome, Failure) and not outcome.is_from_node else None
 
-    def _call(self, address: str, method: Method, request: Any, deadline: float) -> Steps[Any]:
+    def _call(self, address: str, method: Method, request: Any, timeout: float, size: int) -> Steps[Any]:
         request = deepcopy(request)
         request.cluster_id = self.routes.cluster_id(address)
-        outcome = yield Call(address, method, request, min(self.time_left(deadline), ATTEMPT_MAX))
+        outcome = yield Call(address, method, request, timeout, size > SMALL_BYTES_MAX)
         self._note(address, outcome)
         return outcome
 

@@ -25,7 +25,7 @@ class Settings:
 def settings_of(
     variables: Mapping[str, str],
     endpoints: str | Sequence[str] | None,
-    timeout: Time,
+    timeout: Time | None,
     cluster: UUID | str | None,
     tls_dir: str | os.PathLike[str] | None,
     token: str | None,
@@ -40,7 +40,7 @@ def settings_of(
         raise arguments.invalid("token", "is only sent with TLS; set tls_dir or QUORATE_TLS_DIR")
     return Settings(
         endpoints=_endpoints(endpoints if isinstance(endpoints, str) else ",".join(endpoints)),
-        timeout=arguments.positive_seconds("timeout", timeout),
+        timeout=arguments.timeout(timeout),
         cluster_id=b"" if cluster is None else arguments.uuid("cluster", cluster).bytes,
         tls_dir=None if tls_dir is None else Path(tls_dir),
         token=None if token is None else _token(token.strip()),

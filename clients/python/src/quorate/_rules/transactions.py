@@ -4,15 +4,16 @@ A transaction takes no locks. The versions that it has read become the condition
 is no longer current, the function runs again.
 """
 
+import math
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
-from uuid import UUID
 
 from quorate import ops
-from quorate._rules import arguments
-from quorate._rules.effects import Invoke, Sleep, Steps
+from quorate._rules import arguments, turns
+from quorate._rules.effects import Invoke, Sleep, Steps, Wait
+from quorate._rules.ids import PendingWrite
 from quorate._rules.keys import Keys
 from quorate._rules.locks import Lease
 from quorate._rules.retries import doubled
@@ -44,6 +45,15 @@ class _Outdated:
     key: bytes
 
 
+@dataclass(frozen=True)
+class _Commit:
+    """The write that ends a run, and what the function has returned in it."""
+
+    operations: list[ops.Operation]
+    conditions: list[ops.Condition]
+    returned: Any
+
+
 class Run:
     """What the function has done in one run."""
 
@@ -72,6 +82,14 @@ class Run:
                 self._read.setdefault(key, entry)
         return [self._value(key) for key in keys]
 
+    def ttl(self, given: Data) -> Steps[int | None]:
+        key = arguments.key(given)
+        yield from self.get_many([key])
+        change, entry = self._changes.get(key), self._read.get(key)
+        if isinstance(change, _Replace):
+            return change.ttl_s
+        return None if entry is None else entry.ttl
+
     def put(self, key: Data, value: Data, ttl: Time | None) -> None:
         self._check_running()
         ttl_s = None if ttl is None else arguments.ttl_s(ttl)
@@ -90,8 +108,8 @@ class Run:
             case _Replace(value, ttl_s):
                 self._changes[key] = _Replace(_sum(key, value, amount), ttl_s)
 
-    def execute(self, function: Callable[["Run"], Any]) -> Steps[Any]:
-        """Calls the function and applies its changes. Returns its result, or `_Outdated`."""
+    def execute(self, function: Callable[["Run"], Any]) -> Steps[_Commit | _Outdated]:
+        """Calls the function. A commit without operations needs no write."""
         if self._lease is not None:
             self._lease.check()
         try:
@@ -105,31 +123,17 @@ class Run:
         finally:
             self._has_ended = True
         if self._changes:
-            return (yield from self._commit(self._in_time(), returned, None))
+            return self._commit(returned)
         outdated = yield from self._find_outdated()
         if self._lease is not None:
             yield from self._lease.verify()
-        return outdated or returned
+        return outdated or _Commit([], [], returned)
 
-    def _commit(self, keys: Keys, returned: Any, request_id: UUID | None) -> Steps[Any]:
-        held = [] if self._lease is None else [self._lease.condition()]
+    def _commit(self, returned: Any) -> _Commit:
         unchanged = [ops.has_version(key, _version(self._read[key])) for key in sorted(self._read)]
         # Sorted, so that competing transactions begin in the same shard and one of them succeeds.
         operations = [_operation(key, self._changes[key]) for key in sorted(self._changes)]
-        try:
-            with keys.resolvable(lambda known: self._resolve(returned, known)):
-                yield from keys.write(operations, held + unchanged, request_id)
-        except ConditionFailed as failed:
-            if self._lease is not None and failed.index == 0:
-                raise self._lease.lose() from None
-            return _Outdated(failed.key)
-        return returned
-
-    def _resolve(self, returned: Any, request_id: UUID) -> Steps[Any]:
-        outcome = yield from self._commit(self._keys, returned, request_id)
-        if isinstance(outcome, _Outdated):
-            raise _conflict(outcome, "after the transaction read it")
-        return outcome
+        return _Commit(operations, unchanged, returned)
 
     def _find_outdated(self) -> Steps[_Outdated | None]:
         """Reads the keys again. One consistent snapshot needs no check."""
@@ -162,22 +166,67 @@ class Run:
 
 def transact(keys: Keys, function: Callable[[Run], Any], lease: Lease | None) -> Steps[Any]:
     """Runs the function until what it has read is current when its changes are applied."""
-    if lease is not None and lease.keyspace != keys.keyspace:
-        raise arguments.invalid("holding", "the lock must be in the keyspace of the transaction")
-    deadline, runs = keys.deadline(), 0
-    while True:
-        outcome = yield from Run(keys, deadline, lease).execute(function)
-        if not isinstance(outcome, _Outdated):
-            return outcome
-        runs += 1
-        pause = doubled(PAUSE_FIRST, PAUSE_MAX, runs, keys.sender.environment.jitter())
-        if pause >= keys.sender.time_left(deadline):
-            raise _conflict(outcome, f"during the last of {runs} runs")
-        yield Sleep(pause)
+    if lease is not None:
+        lease.check_keyspace(keys.keyspace)
+    return _Runs(keys, function, lease).repeat()
 
 
-def _conflict(outdated: _Outdated, when: str) -> Conflict:
-    return Conflict(f"another write changed key {outdated.key!r} {when}; nothing was changed, retry")
+class _Runs:
+    """All runs of one transaction, also those of `resolve`. At most one of their commits is applied."""
+
+    def __init__(self, keys: Keys, function: Callable[[Run], Any], lease: Lease | None) -> None:
+        self._keys = keys
+        self._function = function
+        self._lease = lease
+        self._uncertain: tuple[_Commit, PendingWrite] | None = None
+        """The commit that may have been applied. The function does not run again while there is one."""
+        self._applied: _Commit | None = None
+        self._resolvers = turns.Turns()
+
+    def repeat(self) -> Steps[Any]:
+        keys, deadline, runs = self._keys, self._keys.deadline(), 0
+        while True:
+            outcome = yield from Run(keys, deadline, self._lease).execute(self._function)
+            if isinstance(outcome, _Commit) and outcome.operations:
+                in_time = keys.until(deadline, least=REQUEST_TIME_MIN)
+                outcome = yield from self._apply(in_time, outcome, PendingWrite(keys.sender.ids, None))
+            if isinstance(outcome, _Commit):
+                self._applied = outcome
+                return outcome.returned
+            runs += 1
+            pause = doubled(PAUSE_FIRST, PAUSE_MAX, runs, keys.sender.environment.jitter())
+            if pause >= keys.sender.time_left(deadline):
+                message = f"another write changed key {outcome.key!r} during the last of {runs} runs"
+                raise Conflict(f"{message}; nothing was changed, retry")
+            yield Sleep(pause)
+
+    def _apply(self, keys: Keys, commit: _Commit, write: PendingWrite) -> Steps[_Commit | _Outdated]:
+        # Noted first, because the caller can be cancelled.
+        self._uncertain = commit, write
+        try:
+            with keys.resolvable(lambda _: self._resolve()):
+                yield from keys.send(commit.operations, commit.conditions, write, self._lease)
+        except QuorateError as error:
+            if not isinstance(error, UnknownOutcome):
+                self._uncertain = None
+            if isinstance(error, ConditionFailed):
+                return _Outdated(error.key)
+            raise
+        self._applied, self._uncertain = commit, None
+        return commit
+
+    def _resolve(self) -> Steps[Any]:
+        # One call at a time, or two of them could both run the function again.
+        turn = self._resolvers.join(turns.BYTES_MAX, due=0)
+        try:
+            if not turn.is_granted:
+                yield Wait(turn, math.inf)
+            if self._uncertain is not None:
+                commit, write = self._uncertain
+                yield from self._apply(self._keys, commit, PendingWrite(self._keys.sender.ids, write.id))
+            return (yield from self.repeat()) if self._applied is None else self._applied.returned
+        finally:
+            self._resolvers.end(turn)
 
 
 def _version(entry: Entry | None) -> int:

@@ -8,7 +8,8 @@ from quorate._rules.effects import Open, Receive, Sleep, Steps, Stream
 from quorate._rules.failures import Failure
 from quorate._rules.keys import Keys
 from quorate._rules.retries import BACKOFF_MAX, stays_at_node
-from quorate._rules.sender import ATTEMPT_MAX
+from quorate._rules.sender import Lane
+from quorate.errors import Invalid
 from quorate.types import Data, Delete, Event, Put, Reset, Resolved
 from quorate.v1.kv_pb2 import KeyRange, KeyVersion, WatchRequest, WatchResponse
 
@@ -111,6 +112,15 @@ class Watcher:
                 yield from self._recover(failure, until)
         return self._events.popleft() if self._events and not self._is_closed else None
 
+    def next_or_end(self) -> Steps[Event | None]:
+        """The next event; `None` after the watch or its client was closed."""
+        try:
+            return (yield from self.next_event())
+        except Invalid as error:
+            if error.reason != failures.CLOSED.reason or not self._was_open:
+                raise
+            return None
+
     def close(self) -> None:
         self._is_closed = True
         if (stream := self._stream) is not None:
@@ -142,20 +152,14 @@ class Watcher:
             raise failure.error()
 
     def _connect(self, deadline: float) -> Steps[Failure | None]:
-        patience = ATTEMPT_MAX
-
-        def attempt(address: str) -> Steps[Failure | None]:
-            nonlocal patience
-            until = min(self._sender.environment.now() + patience, deadline)
+        def attempt(address: str, limit: float) -> Steps[Failure | None]:
+            until = min(self._sender.environment.now() + limit, deadline)
             failure = yield from self._open_at(address, until)
             if failure is not None and self._position.maybe_start_over(failure):
                 failure = yield from self._open_at(address, until)
-            # A watch of many shards can need longer to begin than other requests.
-            if not self._sender.time_left(until):
-                patience *= 2
             return failure
 
-        return (yield from self._sender.repeat(attempt, deadline))
+        return (yield from self._sender.repeat(attempt, deadline, Lane.WATCHES))
 
     def _open_at(self, address: str, until: float) -> Steps[Failure | None]:
         if self._is_closed:

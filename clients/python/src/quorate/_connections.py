@@ -1,0 +1,83 @@
+"""The channels of one client, and which of them carries a call."""
+
+import threading
+from dataclasses import dataclass
+from typing import Any
+
+from quorate._rules.failures import Failure
+from quorate._transport import Certificates, Transport, Use
+
+# A node takes 1,024 calls on one connection, and gRPC delays further ones without an error.
+CALLS_MAX = 1_000
+
+
+@dataclass(eq=False)
+class Connection:
+    channel: Any
+    address: str
+    use: Use
+    certificates: Certificates | None
+    calls: int = 0
+    is_retired: bool = False
+    """It gets no further calls, and is closed after its last one."""
+
+
+class Connections:
+    """Opens channels as calls need them. The driver closes those that it gets back. Thread-safe."""
+
+    def __init__(self, transport: Transport, api: Any) -> None:
+        self._transport = transport
+        self._api = api
+        self._mutex = threading.Lock()
+        self._open: dict[tuple[str, Use], list[Connection]] = {}
+        self.is_closed = False
+
+    def take(self, address: str, use: Use) -> Connection | None:
+        """A connection for one call, which ends with `give_back`. `None` after `close`."""
+        with self._mutex:
+            if self.is_closed:
+                return None
+            known = self._open.setdefault((address, use), [])
+            found = next((each for each in known if not each.is_retired and each.calls < CALLS_MAX), None)
+            if found is None:
+                certificates = self._transport.read_certificates()
+                channel = self._transport.open_channel(self._api, address, use, certificates)
+                known.append(found := Connection(channel, address, use, certificates))
+            found.calls += 1
+            return found
+
+    def give_back(self, connection: Connection, outcome: object) -> bool:
+        """Ends a call. Returns whether the driver must close the channel."""
+        is_outdated = isinstance(outcome, Failure) and self._is_outdated(connection, outcome)
+        with self._mutex:
+            connection.calls -= 1
+            connection.is_retired |= is_outdated
+            known = self._open.get((connection.address, connection.use), [])
+            if connection.calls or not connection.is_retired or connection not in known:
+                return False
+            known.remove(connection)
+            return True
+
+    def has_watch(self) -> bool:
+        with self._mutex:
+            known = [connection for connections in self._open.values() for connection in connections]
+        return any(connection.use is Use.WATCHES and connection.calls for connection in known)
+
+    def successor(self) -> "Connections":
+        """The same without any channel, for another process or event loop."""
+        successor = Connections(self._transport, self._api)
+        successor.is_closed = self.is_closed
+        return successor
+
+    def close(self) -> list[Any]:
+        """Returns all channels."""
+        with self._mutex:
+            known, self._open, self.is_closed = self._open, {}, True
+        return [connection.channel for connections in known.values() for connection in connections]
+
+    def _is_outdated(self, connection: Connection, failure: Failure) -> bool:
+        if failure.is_from_node and failure.reason != "UNAUTHENTICATED":
+            return False
+        # Pings would notice late that a connection for large requests is dead. And a channel connects
+        # again with the certificates that it was opened with.
+        return connection.use is Use.LARGE or self._transport.read_certificates() != connection.certificates

@@ -1,0 +1,65 @@
+"""Adapts gRPC to the process around it: to forks and to gevent."""
+
+import functools
+import os
+import re
+import sys
+import warnings
+from typing import Protocol
+from weakref import WeakSet
+
+import grpc
+
+# The release that is tested with a fork. Up to 1.80, a fork with an open watch crashes parent or child.
+FORK_SAFE_FROM = (1, 86)
+
+
+class Forkable(Protocol):
+    """A driver."""
+
+    def has_watch(self) -> bool: ...
+
+    def continue_in_child(self) -> None: ...
+
+
+_DRIVERS: WeakSet[Forkable] = WeakSet()
+
+inherited: list[object] = []
+"""The channels and calls of the parent process. The garbage collector must not close them in a child."""
+
+
+def follow_forks(driver: Forkable) -> None:
+    _DRIVERS.add(driver)
+
+
+def maybe_adapt_to_gevent() -> None:
+    """If gevent has replaced the threads, a wait in gRPC would stop all of them."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):
+        _adapt_to_gevent(os.getpid())
+
+
+@functools.cache
+def _adapt_to_gevent(_process: int) -> None:
+    from grpc.experimental.gevent import init_gevent
+
+    init_gevent()
+
+
+def _warn_of_fork() -> None:
+    release = tuple(map(int, re.findall(r"\d+", grpc.__version__)[:2]))
+    if release < FORK_SAFE_FROM and any(driver.has_watch() for driver in list(_DRIVERS)):
+        message = (
+            f"with grpcio {grpc.__version__}, a fork may crash this process while a watch of Quorate is open "
+            "or a lock is awaited; install quorate-client[fork], or start processes with the method spawn"
+        )
+        warnings.warn(message, RuntimeWarning, stacklevel=2)
+
+
+def _continue_in_child() -> None:
+    for driver in list(_DRIVERS):
+        driver.continue_in_child()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_warn_of_fork, after_in_child=_continue_in_child)

@@ -1,0 +1,129 @@
+"""What depends on the release of grpcio: gevent, anyio, forks, event loops, slow links, full connections."""
+
+import asyncio
+import subprocess
+import sys
+import textwrap
+import warnings
+from contextlib import closing
+
+import anyio
+import grpc
+import pytest
+
+import quorate
+from quorate import _process, aio
+
+from .cluster import PATIENCE, wait_until
+from .relay import SlowLink
+
+IS_FORK_SAFE = tuple(map(int, grpc.__version__.split(".")[:2])) >= _process.FORK_SAFE_FROM
+
+
+def output_of(cluster, program, *arguments):
+    command = [sys.executable, "-c", textwrap.dedent(program), *arguments]
+    result = subprocess.run(
+        command, env=cluster.environment, capture_output=True, text=True, timeout=PATIENCE
+    )
+    assert result.returncode == 0, result.stderr
+    return result.stdout.split()
+
+
+def test_greenlet_waits_for_the_lock_of_another(cluster, name):
+    program = """
+        from gevent import monkey
+        monkey.patch_all()
+        import sys, gevent, quorate
+
+        def hold():
+            with db.lock(sys.argv[1], ttl=600):
+                print("taken")
+                gevent.sleep(0.3)
+                print("done")
+
+        with quorate.connect(timeout=None) as db:
+            gevent.joinall([gevent.spawn(hold), gevent.spawn(hold)], raise_error=True)
+    """
+    assert output_of(cluster, program, name) == ["taken", "done"] * 2
+
+
+def test_lock_is_released_when_anyio_cancels_the_block_and_the_client(cluster, connect, name):
+    async def hold():
+        with anyio.CancelScope() as scope:
+            async with aio.connect(cluster.endpoints, timeout=PATIENCE) as db, db.lock(name, ttl=600):
+                scope.cancel()
+                await anyio.sleep(PATIENCE)
+        await wait_for_other_tasks()
+        return scope.cancelled_caught
+
+    async def wait_for_other_tasks():
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
+
+    assert anyio.run(hold)
+    db = connect("blocking", cluster.endpoints)
+    wait_until(lambda: db.get(name) is None, "the lock is released")
+
+
+def test_only_an_unsafe_fork_with_an_open_watch_is_warned_of(cluster, connect, name):
+    db = connect("blocking", cluster.endpoints)
+    with warnings.catch_warnings(record=True) as caught, db.watch(key=name):
+        warnings.simplefilter("always")
+        _process._warn_of_fork()
+    assert sum("quorate-client[fork]" in str(each.message) for each in caught) == (0 if IS_FORK_SAFE else 1)
+
+
+def test_children_use_their_own_and_the_inherited_client_while_the_parent_watches(cluster, name):
+    program = """
+        import multiprocessing, sys, quorate
+
+        key, db = sys.argv[1], quorate.connect(timeout=None)
+        works = [lambda: db.add(key, 1), lambda: quorate.connect(timeout=None).add(key, 1)]
+        with db.lock(key + "/lock", ttl=600), db.watch(key=key) as watch:
+            for work in works:
+                child = multiprocessing.get_context("fork").Process(target=work, daemon=True)
+                child.start()
+                print(next(event.text for event in watch if isinstance(event, quorate.Put)))
+                child.join()
+                assert child.exitcode == 0
+    """
+    assert output_of(cluster, program, name) == ["1", "2"]
+
+
+def test_client_and_watch_continue_in_the_next_event_loop(cluster, name):
+    db = aio.connect(cluster.endpoints, timeout=PATIENCE)
+    watch = db.watch(key=name)
+
+    async def count():
+        await watch.__aenter__()
+        await db.add(name, 1)
+        async for event in watch:
+            if isinstance(event, quorate.Put):
+                return event.text
+
+    assert [asyncio.run(count()) for _ in range(2)] == ["1", "2"]
+    with closing(asyncio.new_event_loop()) as other:
+        other.run_until_complete(db.get(name))
+        with pytest.raises(quorate.Invalid, match="another event loop"):
+            asyncio.run(db.get(name))
+        other.run_until_complete(db.close())
+
+
+def test_value_that_needs_longer_than_an_attempt_and_a_ping_passes_a_slow_link(cluster, connect, name):
+    value = bytes(10**6)
+    with closing(SlowLink(cluster.nodes[0].address, bytes_per_second=220_000)) as link:
+        db = connect("blocking", link.address)
+        # The client must not learn the addresses that avoid the link.
+        db._keys.sender.routes.take_turn_to_learn = lambda *_: False
+        with db.watch(key=name) as watch:
+            connect("blocking", cluster.endpoints).put(name, value)
+            db.put(f"{name}/copy", value)
+            assert next(event.value for event in watch if isinstance(event, quorate.Put)) == value
+
+
+def test_more_watches_than_a_connection_takes_leave_room_for_a_burst_of_writes(cluster, connect, loop, name):
+    async def burst(db):
+        watches = await asyncio.gather(*(db.watch(key=f"{name}/w").__aenter__() for _ in range(1_030)))
+        versions = await asyncio.gather(*(db.put(f"{name}/{number}", "v") for number in range(300)))
+        return len(watches), len(versions)
+
+    assert loop.call(burst, connect("asyncio", cluster.nodes[0].address).inner) == (1_030, 300)
