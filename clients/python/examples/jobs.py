@@ -10,6 +10,7 @@ import asyncio
 from contextlib import suppress
 
 import quorate.aio
+from quorate import ops
 
 
 async def work(name: str, text: str) -> str:
@@ -25,16 +26,11 @@ async def run_if_free(db: quorate.aio.Client, name: str) -> None:
         if job is None:
             return
         result = await work(name, job.text)
-
-        async def finish(txn: quorate.aio.Transaction) -> None:
-            txn.delete(job.key)
-            txn.put(f"result/{name}", result)
-
-        await db.transact(finish, holding=lock)
+        await db.write([ops.delete(job.key), ops.put(f"result/{name}", result)], holding=lock)
 
 
 async def main() -> None:
-    async with quorate.aio.connect(timeout=60) as db, db.watch(prefix="job/", current=True) as watch:
+    async with quorate.aio.connect(timeout=None) as db, db.watch(prefix="job/", current=True) as watch:
         async for event in watch:
             if not isinstance(event, quorate.Put | quorate.Delete):
                 continue

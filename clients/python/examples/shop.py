@@ -35,9 +35,12 @@ def buy(txn: quorate.Transaction, order: str, customer: str, item: str) -> int:
 
 
 def main() -> None:
-    with quorate.connect(timeout=60) as db:
-        for line in sys.stdin:
-            order, customer, item = line.split()
+    with quorate.connect(timeout=None) as db:
+        for words in filter(None, map(str.split, sys.stdin)):
+            if len(words) != 3:
+                print(*words, "refused: expected ORDER CUSTOMER ITEM", flush=True)
+                continue
+            order, customer, item = words
             try:
                 print(order, "charged", buy(db, order, customer, item), flush=True)
             except Refused as reason:

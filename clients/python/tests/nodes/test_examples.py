@@ -75,7 +75,7 @@ def submit(db, shops, numbers):
     db.write(ops.put(f"job/todo/{number}", "text") for number in numbers)
     for number in numbers:
         shop = shops[number % len(shops)]
-        shop.stdin.write(b"%d ann pen\n" % number)
+        shop.stdin.write(b"\n%d ann pen\n" % number)
         shop.stdin.flush()
 
 
