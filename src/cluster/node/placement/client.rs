@@ -266,6 +266,11 @@ impl PlacementClient {
     /// Why a shard is placed where it is, if this node leads the placement group.
     async fn explain_here(&self, shard: ShardId) -> Result<Box<Explained>> {
         let (term, state) = self.led().await?;
+        if shard == ShardId::PLACEMENT {
+            // A new leader has not made its first round yet.
+            let (descriptor, report) = self.own_group()?;
+            self.shared.observed.record_placement_group(term, descriptor, report);
+        }
         let explained = self.shared.observed.show(term, &state, |shown, _| shown.explain(shard));
         explained.map(Box::new).ok_or_else(|| Error::NotFound { what: shard.to_string() })
     }
