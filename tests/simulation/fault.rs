@@ -42,11 +42,20 @@ pub enum Scenario {
 /// What the survivor of a recovery has missed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Absence {
-    /// Two nodes join, and get the majority of a shard.
-    pub has_joins: bool,
+    pub joins: Joins,
     /// Whether the keyspace of etcd clients is used before the survivor stops.
     pub knows_keyspace: bool,
     pub clock: WrongClock,
+}
+
+/// Whether two nodes join, and get the majority of a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Joins {
+    None,
+    /// They run during the recovery.
+    Running,
+    /// They are down during the recovery, and return after it.
+    Missed,
 }
 
 /// When the clock of a survivor is set.
@@ -275,7 +284,7 @@ impl Plan {
             WrongClock::WhileDown { by_ms: -HOUR_MS / 30 },
         ];
         let absence = Absence {
-            has_joins: seed % 2 == 1,
+            joins: [Joins::None, Joins::Running, Joins::None, Joins::Missed][(seed % 4) as usize],
             knows_keyspace: seed % 4 >= 2,
             clock: clocks[(seed % 3) as usize],
         };

@@ -28,7 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::super::cluster::{FOREVER, member};
 use super::super::copies;
-use super::super::fault::{Absence, Crash, WrongClock};
+use super::super::fault::{Absence, Crash, Joins, WrongClock};
 use super::super::net::CLIENTS;
 use super::{FIRST, OBSERVE_INTERVAL, PATIENCE, Run};
 
@@ -75,7 +75,9 @@ impl Run {
         self.stop_survivor(absence.clock).await;
         let seen = self.change_cluster(absence).await?;
 
-        LOST.into_iter().for_each(|node| self.cluster.lose(node, KILL));
+        let mut missed = self.cluster.ids();
+        missed.retain(|node| absence.joins == Joins::Missed && *node != SURVIVOR && !LOST.contains(node));
+        LOST.iter().chain(&missed).for_each(|node| self.cluster.lose(*node, KILL));
         self.cluster.start(SURVIVOR);
         self.recover(&LOST, Some(SURVIVOR), &mut randomness).await?;
         let until = Instant::now() + NOTICED;
@@ -83,6 +85,7 @@ impl Run {
         self.check_clients(absence, &seen).await?;
         let has_ended = |_: &Run| watch.is_finished().then_some(()).ok_or_else(|| "it continues".to_owned());
         self.wait_for("a watch of recovered keys ends", PATIENCE, has_ended).await;
+        self.check_missed_nodes_stop(&missed).await;
         self.check_shards(&seen.shards).await?;
         self.lose_all_keys(&mut randomness).await
     }
@@ -102,7 +105,7 @@ impl Run {
     async fn change_cluster(&mut self, absence: Absence) -> Option<Seen> {
         let revision = self.put_as_etcd().await?;
         self.set_paused(true).await?;
-        if absence.has_joins {
+        if absence.joins != Joins::None {
             let joined = [self.join().await?, self.join().await?];
             self.place(MOVING, &[LOST[0], joined[0], joined[1]]).await?;
         }
@@ -114,7 +117,8 @@ impl Run {
 
     async fn check_clients(&mut self, absence: Absence, seen: &Seen) -> Option<()> {
         let version = self.put_now("recovered").await?;
-        let can_know_clock = absence.has_joins || matches!(absence.clock, WrongClock::Noticed { .. });
+        let can_know_clock =
+            absence.joins == Joins::Running || matches!(absence.clock, WrongClock::Noticed { .. });
         if can_know_clock && version <= seen.version {
             self.watch.report(format!("the versions have fallen from {} to {version}", seen.version));
         }
@@ -132,6 +136,16 @@ impl Run {
                 .report(format!("the backup after the recovery has {saved:?}, not the version {version}"));
         }
         Some(())
+    }
+
+    /// Together they have the majority of a shard whose keys the recovery has given to another one.
+    async fn check_missed_nodes_stop(&mut self, missed: &[NodeId]) {
+        missed.iter().for_each(|node| self.cluster.start_lost(*node));
+        let have_stopped = |run: &Run| match missed.iter().find(|node| run.cluster.runs(**node)) {
+            Some(node) => Err(format!("{node} runs")),
+            None => Ok(()),
+        };
+        self.wait_for("the nodes that the recovery has missed stop", 3 * NOTICED, have_stopped).await;
     }
 
     /// Waits for the repair. New shards must have higher epochs than those that had their keys `before`.

@@ -150,6 +150,7 @@ impl Reporter {
 
     /// Sends reports until neither side has anything new.
     async fn round(&mut self) -> Result<Standing> {
+        self.placement.remove_forgotten(self.members.list()).await?;
         let node = self.node().await;
         let led = self.led();
         let mut reports = self.led_shards.update(&led, Instant::now());

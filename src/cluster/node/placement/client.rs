@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
+use tracing::warn;
 
 use crate::env::sync::Locked;
 use crate::error::{Advice, Error, Result};
@@ -20,7 +21,7 @@ use crate::types::access::{AccessChange, AccessOverview};
 use crate::types::history::LAST_BACKUP_SETTING;
 use crate::types::keyspace::{Definition, KeyspaceName};
 use crate::types::limits::Limited;
-use crate::types::node::Identity;
+use crate::types::node::{Identity, Member};
 use crate::types::overview::{Arrangement, Explained, Overview};
 use crate::types::placement::{Changes, ReportReply};
 use crate::types::policy::Policy;
@@ -225,6 +226,23 @@ impl PlacementClient {
             limits: self.shared.observed.limits(term, &state),
             is_standby: standby::is_marked(state.settings()),
         })
+    }
+
+    /// Removes the known nodes that a recovery has missed, if this node leads the placement group. Their replicas could
+    /// otherwise serve keys that the recovery has given to new shards. They stop at their next introduction.
+    pub async fn remove_forgotten(&self, known: Vec<Member>) -> Result<()> {
+        let Some(local) = self.shared.registry.placement().map(|reader| reader.state()) else {
+            return Ok(());
+        };
+        for member in known.iter().filter(|member| local.has_forgotten(member.id)) {
+            // The local state may lack a node that has just joined.
+            if self.led().await.is_ok_and(|(_, state)| state.has_forgotten(member.id)) {
+                warn!(node = %member.id, name = member.name, "node was not part of the last recovery; removing it");
+                let removed = Member::removed(member.id, member.incarnation);
+                self.propose_here(PlacementCommand::RecordMember(removed)).await?;
+            }
+        }
+        Ok(())
     }
 
     /// The state of the placement group, from its leader.

@@ -23,6 +23,12 @@ impl PlacementState {
         self.recorded_member(id).filter(|member| member.is_removed())
     }
 
+    /// Whether a node has joined this cluster without a record here. A recovery has then lost the record, and no survivor has
+    /// met the node. An id that was not allocated yet is of a later recovery, which has replaced this placement.
+    pub fn has_forgotten(&self, id: NodeId) -> bool {
+        id.0 < self.next_id && self.recorded_member(id).is_none()
+    }
+
     /// Why a command must not be proposed: it would make a removed node a member again. Applying it does not
     /// check this, because nodes of earlier versions do not either and all replicas must agree.
     pub fn removed_node_conflict(&self, command: &PlacementCommand) -> Option<String> {
