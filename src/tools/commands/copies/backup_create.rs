@@ -282,7 +282,9 @@ async fn finish(
     if let Some(recovery) = &plan.recovery {
         copied.outside.extend(check_not_recovered(admin, recovery, &plan.range, plan.at).await?);
     }
-    let files: Vec<String> = copied.files.iter().map(|file| plan.path(&file.name)).collect();
+    let continued =
+        plan.previous.iter().map(|previous| catalog::path(&plan.cluster, &previous.folder.name, MANIFEST));
+    let files: Vec<String> = copied.files.iter().map(|file| plan.path(&file.name)).chain(continued).collect();
     let missing = store.first_missing(files).await;
     if let Some(file) = missing.map_err(|error| unfinished(error.of_copy("list the files")))? {
         return Err(Failure::error(format!("{file} was deleted during the backup; {REPEAT}")));
