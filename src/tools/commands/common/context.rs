@@ -40,7 +40,7 @@ impl Context {
     }
 
     /// Formats a command that a message suggests. It works when pasted into a shell: values are quoted, and
-    /// `--endpoints` and `--tls-dir` are repeated if they were given.
+    /// `--endpoints`, `--tls-dir` and `--access-token-file` are repeated if they were given.
     pub fn command(&self, words: &str, flags: &[(&str, String)]) -> String {
         let mut command = "quorate".to_owned();
         if self.global.has_endpoints {
@@ -48,6 +48,9 @@ impl Context {
         }
         if let Some(dir) = self.global.tls_dir.as_ref().filter(|_| self.global.has_tls_dir) {
             command = command_with(&command, &[("tls-dir", dir.display().to_string())]);
+        }
+        if let Some(path) = self.global.access_token_file.as_ref().and_then(|token| token.path.clone()) {
+            command = command_with(&command, &[("access-token-file", path)]);
         }
         command_with(&format!("{command} {words}"), flags)
     }

@@ -12,18 +12,22 @@ const VARIABLE: &str = "QUORATE_ACCESS_TOKEN";
 
 /// The text of a token.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token(String);
+pub struct Token {
+    text: String,
+    /// The file from which it was read.
+    pub(crate) path: Option<String>,
+}
 
 impl Token {
     /// The text, for the header of calls.
     pub fn as_str(&self) -> &str {
-        &self.0
+        &self.text
     }
 
     fn parse(text: &str) -> Option<Token> {
         let text = text.trim();
         let is_complete = is_token(text) && text.bytes().all(|byte| byte.is_ascii_graphic());
-        is_complete.then(|| Token(text.to_owned()))
+        is_complete.then(|| Token { text: text.to_owned(), path: None })
     }
 }
 
@@ -37,6 +41,7 @@ impl fmt::Debug for Token {
 pub(crate) fn read(path: &str) -> Result<Token, String> {
     let content = input::read_file(Path::new(path)).map_err(|error| error.to_string())?;
     Token::parse(&content)
+        .map(|token| Token { path: Some(path.to_owned()), ..token })
         .ok_or_else(|| "the file has no token; create one with `quorate user token`".to_owned())
 }
 
