@@ -157,7 +157,7 @@ fn availability(group: &Group, leader_timeout: Duration) -> Availability {
     }
     match group.check() {
         Err(_) => Availability::Failed,
-        Ok(()) if group.is_served(leader_timeout) => Availability::Served,
+        Ok(()) if group.has_heard_leader() && group.is_served(leader_timeout) => Availability::Served,
         Ok(()) if group.is_new() => Availability::Filling,
         Ok(()) => Availability::Unserved,
     }
