@@ -129,6 +129,10 @@ async fn the_exit_code_tells_what_has_happened() {
     assert_eq!(code("lock job --wait 0s -- false").await, 1);
     assert_eq!(code("lock job --wait 0s -- ./missing").await, 127);
     assert_eq!(code("lock job --ttl 11m -- true").await, 3);
+    // The lock command inherits `sort`, which prints only after the lock command has ended.
+    let mut shell = tokio::process::Command::new("bash");
+    shell.args(["-c", r#"exec > >(sort); exec "$0" lock job -- echo kept"#, env!("CARGO_BIN_EXE_quorate")]);
+    assert_eq!(shell.env("QUORATE_ENDPOINTS", nodes).output().await.unwrap().stdout, b"kept\n");
     run(nodes, "put job other").await;
     assert_eq!(code("lock job --wait 200ms -- true").await, 75);
     let (_, error) = try_run(nodes, "delete job --expect mine").await.unwrap_err();

@@ -42,18 +42,22 @@ pub(super) struct Guard {
     /// The last end that was sent.
     until: Instant,
     ttl: Ttl,
+    /// The descendants that this process had before the guard, as after `proxy & exec quorate lock`. They are left alone.
+    /// If the guard is killed or paused, their later orphans cannot be told from those of the command, and are killed too.
+    inherited: Vec<Pid>,
 }
 
 impl Guard {
     pub(super) fn start(fence: Timestamp, ttl: Ttl, command: &[OsString]) -> io::Result<Guard> {
         process::set_child_subreaper(Some(process::getpid()))?;
+        let inherited = descendants(&[]);
         let (reader, ends) = io::pipe()?;
         fcntl_setfd(&reader, FdFlags::empty())?;
         // A paused guard must not stop the renewals.
         rustix::io::ioctl_fionbio(&ends, true)?;
         let options = [format!("--as-guard={}", reader.as_raw_fd()), format!("--ttl={}s", ttl.seconds())];
         let process = this_program(&options, command).env("QUORATE_FENCE", fence.0.to_string()).spawn()?;
-        Ok(Guard { process, ends, until: Instant::now(), ttl })
+        Ok(Guard { process, ends, until: Instant::now(), ttl, inherited })
     }
 
     pub(super) fn allow_until(&mut self, until: Instant) {
@@ -78,10 +82,14 @@ impl Guard {
         }
     }
 
-    /// Ends all descendants. Returns the exit code of the command; `None` if it was ended because of the lock.
-    pub(super) async fn finish(self, ended: io::Result<u8>) -> io::Result<Option<u8>> {
+    /// Ends the command and its descendants. Returns its exit code; `None` if it was ended because of the lock.
+    pub(super) async fn finish(mut self, ended: io::Result<u8>) -> io::Result<Option<u8>> {
         let was_late = self.until <= Instant::now() + self.ttl.duration() / TERMINATE_DIVISOR;
-        kill_descendants().await;
+        // A guard that exits has ended its descendants. What is left can be an orphan of an inherited process.
+        let has_exited = matches!(self.process.try_wait(), Ok(Some(status)) if status.code().is_some());
+        if !has_exited || self.inherited.is_empty() {
+            kill_descendants(&self.inherited).await;
+        }
         Ok(Some(ended?).filter(|code| *code != EXIT_LOST || !was_late))
     }
 }
@@ -149,23 +157,23 @@ pub(super) async fn guard(descriptor: RawFd, ttl: Ttl, command: &[OsString]) -> 
             () = terminate_descendants(&mut signals) => {}
         }
     }
-    kill_descendants().await;
+    kill_descendants(&[]).await;
     Ok(code)
 }
 
 /// Asks all descendants to end, and waits for that without a time limit. Cancel-safe: it only sends signals.
 async fn terminate_descendants(signals: &mut Signals) {
-    if send_to_descendants(Signal::TERM) == 0 {
+    if send_to_all(&descendants(&[]), Signal::TERM) == 0 {
         return;
     }
     // A paused process handles no signal.
-    send_to_descendants(Signal::CONT);
+    send_to_all(&descendants(&[]), Signal::CONT);
     loop {
         tokio::select! {
             biased;
             () = descendants_ended() => return,
             signal = signals.next() => {
-                send_to_descendants(for_command(signal));
+                send_to_all(&descendants(&[]), for_command(signal));
             }
         }
     }
@@ -211,11 +219,14 @@ async fn collect_orphans(command: Option<u32>) {
     orphans.for_each(|pid| _ = process::waitpid(Some(pid), WaitOptions::NOHANG));
 }
 
-/// Returns when none is left, except those of other users, as after `sudo`.
-async fn kill_descendants() {
+/// Returns when none is left, except the spared ones and those of other users, as after `sudo`.
+async fn kill_descendants(spared: &[Pid]) {
     loop {
-        let killed = send_to_descendants(Signal::KILL);
-        while let Ok(Some(_)) = process::wait(WaitOptions::NOHANG) {}
+        let found = descendants(spared);
+        let killed = send_to_all(&found, Signal::KILL);
+        for pid in found {
+            let _ = process::waitpid(Some(pid), WaitOptions::NOHANG);
+        }
         if killed == 0 {
             return;
         }
@@ -233,12 +244,14 @@ async fn descendants_ended() {
 }
 
 /// Returns how many have got the signal.
-fn send_to_descendants(signal: Signal) -> usize {
-    descendants().into_iter().filter(|pid| process::kill_process(*pid, signal).is_ok()).count()
+fn send_to_all(pids: &[Pid], signal: Signal) -> usize {
+    pids.iter().filter(|pid| process::kill_process(**pid, signal).is_ok()).count()
 }
 
-fn descendants() -> Vec<Pid> {
-    let (all, mut found, mut next) = (processes(), vec![process::getpid()], 0);
+/// The descendants of this process, without the spared ones and their descendants.
+fn descendants(spared: &[Pid]) -> Vec<Pid> {
+    let (mut all, mut found, mut next) = (processes(), vec![process::getpid()], 0);
+    all.retain(|(pid, _)| !spared.contains(pid));
     while let Some(parent) = found.get(next).copied() {
         let children =
             all.iter().filter(|(pid, of)| *of == parent && !found.contains(pid)).map(|(pid, _)| *pid);
