@@ -2,14 +2,14 @@
 //!
 //! A website can point its name at the address of a node (DNS rebinding). The browser then lets its scripts read
 //! the answers, because they seem to come from the website itself. Such a request has the website's name in
-//! `Host`.
+//! `Host`. HTTP/2 has the name in `:authority` instead, but browsers use HTTP/2 only with TLS.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::http::header::HOST;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
@@ -35,8 +35,8 @@ impl AllowedHosts {
         AllowedHosts::Listed(listed.into())
     }
 
-    /// Whether a request with these headers may be answered.
-    pub(crate) fn allow(&self, headers: &HeaderMap) -> bool {
+    /// Whether a request with this URI and these headers may be answered.
+    pub(crate) fn allow(&self, uri: &Uri, headers: &HeaderMap) -> bool {
         let listed = match self {
             AllowedHosts::Any => return true,
             AllowedHosts::Listed(listed) => listed,
@@ -45,13 +45,17 @@ impl AllowedHosts {
         // Browsers send this header only with HTTPS, so there is a proxy with a certificate of its own.
         let is_same_site = matches!(text("sec-fetch-site"), Some("same-origin" | "none"));
         // Browsers always send `Host`.
-        is_same_site || !headers.contains_key(HOST) || text("host").is_some_and(|host| is_own(host, listed))
+        let is_own_host =
+            !headers.contains_key(HOST) || text("host").is_some_and(|host| is_own(host, listed));
+        // A proxy can turn `Host` into `:authority`. Without a list, clients of HTTP/2 may use any name.
+        let is_own_authority = listed.is_empty() || uri.host().is_none_or(|host| is_own(host, listed));
+        is_same_site || (is_own_host && is_own_authority)
     }
 }
 
 /// Passes a request on if no foreign website can have sent it.
 pub(super) async fn check_site(State(hosts): State<AllowedHosts>, request: Request, next: Next) -> Response {
-    let is_allowed = hosts.allow(request.headers());
+    let is_allowed = hosts.allow(request.uri(), request.headers());
     match is_allowed {
         true => next.run(request).await,
         false => (StatusCode::MISDIRECTED_REQUEST, format!("refused: {WRONG_HOST}\n")).into_response(),
@@ -86,24 +90,33 @@ mod tests {
         for host in
             ["localhost:7402", "LOCALHOST", "127.0.0.1:7402", "[::1]:7402", "10.0.0.1", "KV.example:80"]
         {
-            assert!(hosts.allow(&headers(&[("host", host)])), "{host}");
+            assert!(hosts.allow(&Uri::default(), &headers(&[("host", host)])), "{host}");
         }
         for host in
             ["page.example:7402", "localhost.page.example", "127.0.0.1.page.example", "a.kv.example", ""]
         {
-            assert!(!hosts.allow(&headers(&[("host", host)])), "{host}");
+            assert!(!hosts.allow(&Uri::default(), &headers(&[("host", host)])), "{host}");
         }
         let proxy = [("host", "console.example"), ("sec-fetch-site", "same-origin")];
-        assert!(hosts.allow(&headers(&proxy)));
+        assert!(hosts.allow(&Uri::default(), &headers(&proxy)));
         let other = [("host", "console.example"), ("sec-fetch-site", "cross-site")];
-        assert!(!hosts.allow(&headers(&other)));
+        assert!(!hosts.allow(&Uri::default(), &headers(&other)));
+        let unlisted = AllowedHosts::Listed(Vec::new().into());
+        for (hosts, uri, expected) in [
+            (&hosts, "http://kv.example:7404/", true),
+            (&hosts, "http://[::1]:7404/", true),
+            (&hosts, "http://page.example:7404/", false),
+            (&unlisted, "http://page.example:7404/", true),
+        ] {
+            assert_eq!(hosts.allow(&Uri::from_static(uri), &HeaderMap::new()), expected, "{uri}");
+        }
     }
 
     #[test]
     fn names_are_checked_without_tls_on_loopback_or_if_some_are_listed() {
         let is_checked = |address: &str, has_tls: bool, listed: Vec<String>| {
             let hosts = AllowedHosts::of_port(address.parse().unwrap(), has_tls, listed);
-            !hosts.allow(&headers(&[("host", "page.example")]))
+            !hosts.allow(&Uri::default(), &headers(&[("host", "page.example")]))
         };
         assert!(is_checked("127.0.0.1", false, Vec::new()));
         assert!(is_checked("0.0.0.0", false, vec!["n1".to_owned()]));

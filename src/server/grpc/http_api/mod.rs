@@ -21,7 +21,7 @@ use axum::extract::{Request, State};
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, EXPECT, ORIGIN, X_CONTENT_TYPE_OPTIONS,
 };
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
@@ -95,7 +95,7 @@ async fn respond(State(api): State<Arc<Api>>, request: Request) -> Response {
 
 impl Api {
     async fn answer(&self, request: Request, body: &mut Body) -> Result<Response, Refusal> {
-        self.check_site(request.headers())?;
+        self.check_site(request.uri(), request.headers())?;
         let peer = request.extensions().get::<Peer>();
         let peer =
             peer.ok_or_else(|| Error::Internal("the connection of the request is not known".to_owned()))?;
@@ -110,12 +110,12 @@ impl Api {
     }
 
     /// Otherwise any web page could use the keys on the machine of its reader, or with the reader's certificate.
-    fn check_site(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+    fn check_site(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Refusal> {
         let is_of_page =
             headers.contains_key(ORIGIN) || headers.get("sec-fetch-site").is_some_and(|it| it != "none");
         let reason = if is_of_page {
             "web pages may not call this API"
-        } else if !self.hosts.allow(headers) {
+        } else if !self.hosts.allow(uri, headers) {
             WRONG_HOST
         } else {
             return Ok(());
