@@ -256,6 +256,9 @@ fn split_words(line: &str) -> Result<Vec<String>, String> {
         while letters.next_if(|letter| letter.is_whitespace()).is_some() {}
         words.push(match letters.peek().copied() {
             Some('#') if has_carriage_return(&letters) => return Err("a comment has a line end".to_owned()),
+            Some('#') if letters.clone().any(|letter| letter == '\u{feff}') => {
+                return Err("a comment has a byte-order mark; put a line end between joined files".to_owned());
+            }
             None | Some('#') => return Ok(words),
             Some('\'' | '"') => quoted_word(&mut letters)?,
             Some(_) => from_fn(|| letters.next_if(|letter| !letter.is_whitespace())).collect(),
@@ -339,6 +342,10 @@ mod tests {
             ("expect-absent a\r\n\r\nput a", "line 3: write put KEY VALUE"),
             ("put a b c", "line 1: write put KEY VALUE; put words with spaces in quotes"),
             ("delete a\nput a b", "line 2: line 1 already changes the key a"),
+            (
+                "put a 1\n# end\u{feff}expect b 2\nput b 1",
+                "line 2: a comment has a byte-order mark; put a line end between joined files",
+            ),
             ("expect-version a b", "line 1: \"b\" is not a version"),
             ("expect a b", "there is no change; write a line with put, put-ttl, delete, add or add-ttl"),
         ] {
