@@ -110,7 +110,7 @@ pub fn check(rule: &Rule) -> Result<(), String> {
 
 /// Parses the rules of a file. `decode` decodes a prefix. Errors contain the line number.
 pub fn parse(text: &str, decode: impl Fn(&str) -> Result<Key, String>) -> Result<Vec<Rule>, String> {
-    let joined: String = lines(text).flat_map(|line| [line, "\n"]).collect();
+    let joined = normalized(text);
     let text = joined.as_str();
     let file: File = toml::from_str(text).map_err(|error| {
         let message = error.message();
@@ -135,6 +135,18 @@ pub fn parse(text: &str, decode: impl Fn(&str) -> Result<Key, String>) -> Result
         rules.push(rule);
     }
     Ok(rules)
+}
+
+/// Ends all lines with LF, and removes the byte-order marks of joined files.
+fn normalized(text: &str) -> String {
+    let mut result = String::new();
+    for line in lines(text) {
+        // A file can begin only after complete TOML. In a multi-line string, the character is part of the value.
+        let begins_file = line.starts_with('\u{feff}') && toml::from_str::<toml::Table>(&result).is_ok();
+        result.push_str(if begins_file { line.trim_start_matches('\u{feff}') } else { line });
+        result.push('\n');
+    }
+    result
 }
 
 impl Entry {
@@ -190,6 +202,8 @@ mod tests {
             spread: "rack".into(),
         };
         assert_eq!(read(text), Ok(vec![first, Rule::default()]));
+        let joined = "[[rule]]\nprefix = ''\n\u{feff}[[rule]]\nprefix = '''\n\u{feff}a'''";
+        assert_eq!(read(joined).unwrap()[1].prefix, "\u{feff}a".as_bytes());
     }
 
     #[test]

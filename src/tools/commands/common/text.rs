@@ -115,9 +115,9 @@ pub fn shown(bytes: &[u8]) -> String {
     shown
 }
 
-/// The lines of a text, which end with LF, CR LF or CR. Removes the byte-order marks of joined files.
+/// The lines of a text, which end with LF, CR LF or CR.
 pub fn lines(text: &str) -> impl Iterator<Item = &str> {
-    text.lines().flat_map(|line| line.split('\r')).map(|line| line.trim_start_matches('\u{feff}'))
+    text.lines().flat_map(|line| line.split('\r'))
 }
 
 /// Parses a time to live, such as `30s`.
