@@ -129,8 +129,21 @@ class Driver:
                 return await returned if inspect.isawaitable(returned) else returned
 
     async def _call(self, effect: Call) -> Any:
-        # gRPC sends after all tasks that are ready, which can take seconds. That must not count as timeout.
-        await asyncio.sleep(0)
+        """Sends in a task of its own, because gRPC replaces a cancellation with one that anyio cannot catch.
+
+        The timeout then also begins after all tasks that are ready, which can take seconds.
+        """
+        task = asyncio.create_task(self._send(effect))
+        try:
+            await asyncio.wait([task])
+        finally:
+            task.cancel()
+        # gRPC cancels a call that has outlasted the grace period of `close`.
+        if task.cancelled():
+            return failures.no_answer(effect.address, "the client was closed")
+        return task.result()
+
+    async def _send(self, effect: Call) -> Any:
         connection = self._connections.take(effect.address, Use.LARGE if effect.is_large else Use.SMALL)
         if connection is None:
             return failures.CLOSED
@@ -140,11 +153,6 @@ class Driver:
             outcome = [response async for response in call] if effect.method.is_stream else await call
         except grpc.RpcError as error:
             outcome = failure_of(effect.address, error)
-        except asyncio.CancelledError:
-            # gRPC raises this also for a call that has outlasted the grace period of `close`.
-            if not self._connections.is_closed or _is_cancelled():
-                raise
-            outcome = failures.no_answer(effect.address, "the client was closed")
         finally:
             self._give_back(connection, outcome)
         return outcome
@@ -261,11 +269,6 @@ async def _outlast_cancellation(task: asyncio.Task[T]) -> T:
                 await asyncio.wait([task], timeout=until - now())
         raise
     return task.result()
-
-
-def _is_cancelled() -> bool:
-    """Whether the current task is known to be cancelled. Python 3.10 does not say."""
-    return bool(getattr(asyncio.current_task(), "cancelling", lambda: 0)())
 
 
 def _ignore_error(task: asyncio.Task[Any]) -> None:

@@ -1,6 +1,7 @@
 """What depends on the release of grpcio: gevent, anyio, forks, event loops, slow links, full connections."""
 
 import asyncio
+import socket
 import subprocess
 import sys
 import textwrap
@@ -62,6 +63,22 @@ def test_lock_is_released_when_anyio_cancels_the_block_and_the_client(cluster, c
     assert anyio.run(hold)
     db = connect("blocking", cluster.endpoints)
     wait_until(lambda: db.get(name) is None, "the lock is released")
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [lambda db: db.get("k"), lambda db: anext(db.scan()), lambda db: db.watch(key="k").__aenter__()],
+    ids=["get", "scan", "watch"],
+)
+def test_timeout_of_anyio_catches_its_own_cancellation(wait):
+    async def give_up(port):
+        async with aio.connect(f"127.0.0.1:{port}", timeout=None) as db:
+            with anyio.move_on_after(0.1) as scope:
+                await wait(db)
+        return scope.cancelled_caught
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        assert anyio.run(give_up, silent.getsockname()[1])
 
 
 def test_only_an_unsafe_fork_with_an_open_watch_is_warned_of(cluster, connect, name):
