@@ -136,7 +136,11 @@ class _Stream:
         # Unlike a semaphore, this is safe when the garbage collector calls `close`.
         self._taken: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._is_inherited = False
-        threading.Thread(target=self._read, args=[at_end], name="quorate-watch", daemon=True).start()
+        try:
+            _process.start_thread("quorate-watch", lambda: self._read(at_end))
+        except BaseException:
+            self.close()
+            raise
 
     def receive(self, timeout: float | None) -> Any:
         if self._is_inherited:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast, ov
 from uuid import UUID
 from weakref import finalize
 
-from quorate import ops
+from quorate import _process, ops
 from quorate._blocking import Driver
 from quorate._rules import arguments, locks, transactions
 from quorate._rules.keys import Keys, conditions_of, read_mode
@@ -262,18 +262,30 @@ class Lock(BaseLock[Driver]):
 
     def __enter__(self) -> Self:
         self._check_unused()
-        self._lease = self._driver.run(locks.acquire(self._keys, self._request))
         self._released = threading.Event()
-        threading.Thread(target=self._renew, args=[self._lease], name="quorate-lock", daemon=True).start()
+        self._lease = self._driver.run(locks.acquire(self._keys, self._request))
+        try:
+            _process.start_thread("quorate-lock", self._renew)
+        except BaseException:
+            # The thread may be running, and no `__exit__` follows.
+            self._release()
+            raise
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._released.set()
-        lease = self._taken()
         # An exception of the block is not replaced: it may be an `UnknownOutcome`.
-        if not self._driver.run(lease.release()) and kind is None:
-            raise lease.lose()
+        if not self._release() and kind is None:
+            raise self._taken().lose()
 
-    def _renew(self, lease: locks.Lease) -> None:
+    def _release(self) -> bool:
+        # Each of the two steps ends the renewals, in case the other one is interrupted.
+        try:
+            self._released.set()
+        finally:
+            was_held = self._driver.run(self._taken().release())
+        return was_held
+
+    def _renew(self) -> None:
+        lease = self._taken()
         while lease.is_held and not self._released.wait(lease.time_to_renewal()):
             self._driver.run(lease.renew())

@@ -5,6 +5,7 @@ import socket
 import subprocess
 import sys
 import textwrap
+import threading
 import warnings
 from contextlib import closing
 
@@ -46,6 +47,21 @@ def test_greenlet_waits_for_the_lock_of_another(cluster, name):
             gevent.joinall([gevent.spawn(hold), gevent.spawn(hold)], raise_error=True)
     """
     assert output_of(cluster, program, name) == ["taken", "done"] * 2
+
+
+def test_interrupt_while_the_renewals_begin_leaves_no_lock(cluster, connect, name, monkeypatch):
+    def start_and_interrupt(thread):
+        start(thread)
+        if thread.name == "quorate-lock":
+            renewers.append(thread)
+            raise KeyboardInterrupt
+
+    db, start, renewers = connect("blocking", cluster.endpoints), threading.Thread.start, []
+    monkeypatch.setattr(threading.Thread, "start", start_and_interrupt)
+    with pytest.raises(KeyboardInterrupt), db.lock(name, ttl=600):
+        pass
+    assert db.get(name) is None
+    wait_until(lambda: not renewers[0].is_alive(), "the renewals have ended")
 
 
 def test_lock_is_released_when_anyio_cancels_the_block_and_the_client(cluster, connect, name):
