@@ -96,7 +96,7 @@ class Transport:
 
 
 def sender_of(settings: Settings) -> Sender:
-    environment = Environment(_monotonic, lambda: time.time_ns() // 1_000_000, os.urandom)
+    environment = Environment(_monotonic, lambda: time.time_ns() // 1_000_000, os.urandom, os.getpid)
     return Sender(Routes(settings.endpoints, settings.cluster_id), environment)
 
 

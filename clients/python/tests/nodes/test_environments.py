@@ -122,6 +122,21 @@ def test_children_use_their_own_and_the_inherited_client_while_the_parent_watche
     assert output_of(cluster, program, name) == ["1", "2"]
 
 
+def test_children_neither_hold_nor_release_the_lock_of_the_parent(cluster, name):
+    program = """
+        import os, sys, quorate
+
+        key, db = sys.argv[1], quorate.connect(timeout=None)
+        with db.lock(key, ttl=600) as lock:
+            if child := os.fork():
+                assert os.waitpid(child, 0)[1] == 0
+                print(db.get(key) is not None)
+            print(lock.held, flush=True)
+        os._exit(0)
+    """
+    assert output_of(cluster, program, name) == ["False", "True", "True"]
+
+
 def test_client_and_watch_continue_in_the_next_event_loop(cluster, name):
     db = aio.connect(cluster.endpoints, timeout=PATIENCE)
     watch = db.watch(key=name)

@@ -89,7 +89,7 @@ class Script:
         self.members, self.down, self.paused = members or nodes, down, ""
         self.time = 0.0
         self.calls, self.opens, self.streams, self.sleeps = [], [], [], []
-        environment = Environment(lambda: self.time, self.wall_ms, random.Random(1).randbytes)
+        environment = Environment(lambda: self.time, self.wall_ms, random.Random(1).randbytes, lambda: 1)
         self.keys = Keys(Sender(Routes(list(nodes), cluster), environment), self.run, timeout=10)
 
     def wall_ms(self):

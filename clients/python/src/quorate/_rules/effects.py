@@ -21,12 +21,13 @@ CANCEL_DELAY_MAX = 1.0
 
 @dataclass(frozen=True)
 class Environment:
-    """The clocks and the random numbers of a client."""
+    """The clocks, the random numbers and the process of a client."""
 
     now: Callable[[], float]
     """Seconds of a monotonic clock. All deadlines use it."""
     wall_ms: Callable[[], int]
     random_bytes: Callable[[int], bytes]
+    process_id: Callable[[], int]
 
     def jitter(self) -> float:
         """A random number from 0 to below 1."""

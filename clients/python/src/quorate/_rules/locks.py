@@ -50,11 +50,19 @@ class Lease:
         self._key, self._ttl_s = request.key, request.ttl_s
         self._value = keys.sender.environment.random_bytes(16).hex().encode()
         self._now = keys.sender.environment.now
+        self._process_id = keys.sender.environment.process_id()
         self._mutex = threading.Lock()
         self._ends_at = self._renew_at = -math.inf
 
     @property
+    def is_inherited(self) -> bool:
+        """Whether this is a copy in a forked child. The lock stays with the parent."""
+        return self._keys.sender.environment.process_id() != self._process_id
+
+    @property
     def is_held(self) -> bool:
+        if self.is_inherited:
+            return False
         with self._mutex:
             return self._now() < self._ends_at
 
@@ -71,6 +79,9 @@ class Lease:
 
     def lose(self) -> LockLost:
         """Ends the lease, and returns the error that says so."""
+        # The mutex may have been locked at the fork.
+        if self.is_inherited:
+            return LockLost(f"lock {self._key!r} belongs to the parent process")
         with self._mutex:
             self._ends_at = -math.inf
         return LockLost(f"lock {self._key!r} has ended, and another client may hold it")
@@ -125,7 +136,9 @@ class Lease:
             raise self.lose()
 
     def release(self) -> Steps[bool]:
-        """Tries to delete the key, which expires otherwise. Returns whether the lock was held until now."""
+        """Tries to delete the key, which expires otherwise. Returns false if the lock was lost before."""
+        if self.is_inherited:
+            return True
         was_held, ends_at, keys = self.is_held, self._ends_at, self._until_end(RELEASE_TIME_MIN)
         self.lose()
         try:
