@@ -71,7 +71,7 @@ class Driver:
                 self._loop.call_soon_threadsafe(function)
 
     def has_watch(self) -> bool:
-        return self._connections.has_watch()
+        return bool(self._streams)
 
     def continue_in_child(self) -> None:
         """Leaves the connections and the event loop to the parent."""

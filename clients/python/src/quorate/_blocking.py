@@ -49,7 +49,7 @@ class Driver:
             channel.close()
 
     def has_watch(self) -> bool:
-        return self._connections.has_watch()
+        return any(stream.is_open for stream in list(self._streams))
 
     def continue_in_child(self) -> None:
         """Leaves the connections to the parent. Watches continue on new ones."""
@@ -136,6 +136,7 @@ class _Stream:
         # Unlike a semaphore, this is safe when the garbage collector calls `close`.
         self._taken: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._is_inherited = False
+        self.is_open = True
         try:
             _process.start_thread("quorate-watch", lambda: self._read(at_end))
         except BaseException:
@@ -153,6 +154,7 @@ class _Stream:
         return outcome
 
     def close(self) -> None:
+        self.is_open = False
         if not self._is_inherited:
             self._call.cancel()
             self._taken.put(None)
@@ -170,6 +172,7 @@ class _Stream:
         except grpc.RpcError as error:
             end = failure_of(self._address, error)
         finally:
+            self.is_open = False
             at_end(end)
             self._received.put(end)
 

@@ -58,11 +58,6 @@ class Connections:
             known.remove(connection)
             return True
 
-    def has_watch(self) -> bool:
-        with self._mutex:
-            known = [connection for connections in self._open.values() for connection in connections]
-        return any(connection.use is Use.WATCHES and connection.calls for connection in known)
-
     def successor(self) -> "Connections":
         """The same without any channel, for another process or event loop."""
         successor = Connections(self._transport, self._api)

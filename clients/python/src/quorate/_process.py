@@ -3,18 +3,12 @@
 import _thread
 import functools
 import os
-import re
 import sys
 import threading
 import warnings
 from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakSet
-
-import grpc
-
-# The release that is tested with a fork. Up to 1.80, a fork with an open watch crashes parent or child.
-FORK_SAFE_FROM = (1, 86)
 
 
 class Forkable(Protocol):
@@ -63,11 +57,11 @@ def _adapt_to_gevent(_process: int) -> None:
 
 
 def _warn_of_fork() -> None:
-    release = tuple(map(int, re.findall(r"\d+", grpc.__version__)[:2]))
-    if release < FORK_SAFE_FROM and any(driver.has_watch() for driver in list(_DRIVERS)):
+    """gRPC does not prepare for a fork while one of its threads waits for a response."""
+    if any(driver.has_watch() for driver in list(_DRIVERS)):
         message = (
-            f"with grpcio {grpc.__version__}, a fork may crash this process while a watch of Quorate is open "
-            "or a lock is awaited; install quorate-client[fork], or start processes with the method spawn"
+            "gRPC may crash after a fork while a watch of Quorate is open or a lock is awaited; "
+            "fork before that, or start processes with the method spawn"
         )
         warnings.warn(message, RuntimeWarning, stacklevel=2)
 

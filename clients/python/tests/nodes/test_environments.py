@@ -10,7 +10,6 @@ import warnings
 from contextlib import closing
 
 import anyio
-import grpc
 import pytest
 
 import quorate
@@ -18,8 +17,6 @@ from quorate import _process, aio
 
 from .cluster import PATIENCE, wait_until
 from .relay import SlowLink
-
-IS_FORK_SAFE = tuple(map(int, grpc.__version__.split(".")[:2])) >= _process.FORK_SAFE_FROM
 
 
 def output_of(cluster, program, *arguments):
@@ -97,27 +94,29 @@ def test_timeout_of_anyio_catches_its_own_cancellation(wait):
         assert anyio.run(give_up, silent.getsockname()[1])
 
 
-def test_only_an_unsafe_fork_with_an_open_watch_is_warned_of(cluster, connect, name):
-    db = connect("blocking", cluster.endpoints)
-    with warnings.catch_warnings(record=True) as caught, db.watch(key=name):
+def test_only_a_fork_with_an_open_watch_is_warned_of(db, name):
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
+        with db.watch(key=name):
+            _process._warn_of_fork()
         _process._warn_of_fork()
-    assert sum("quorate-client[fork]" in str(each.message) for each in caught) == (0 if IS_FORK_SAFE else 1)
+    assert sum("after a fork" in str(each.message) for each in caught) == 1
 
 
-def test_children_use_their_own_and_the_inherited_client_while_the_parent_watches(cluster, name):
+def test_children_use_their_own_and_the_inherited_client(cluster, name):
+    # No thread may be in gRPC at a fork. So there is no watch, and the lock needs no renewal.
     program = """
         import multiprocessing, sys, quorate
 
         key, db = sys.argv[1], quorate.connect(timeout=None)
         works = [lambda: db.add(key, 1), lambda: quorate.connect(timeout=None).add(key, 1)]
-        with db.lock(key + "/lock", ttl=600), db.watch(key=key) as watch:
+        with db.lock(key + "/lock", ttl=600):
             for work in works:
                 child = multiprocessing.get_context("fork").Process(target=work, daemon=True)
                 child.start()
-                print(next(event.text for event in watch if isinstance(event, quorate.Put)))
                 child.join()
                 assert child.exitcode == 0
+                print(db.get(key).text)
     """
     assert output_of(cluster, program, name) == ["1", "2"]
 
