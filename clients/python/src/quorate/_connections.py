@@ -9,6 +9,9 @@ from quorate._transport import Certificates, Transport, Use
 
 # A node takes 1,024 calls on one connection, and gRPC delays further ones without an error.
 CALLS_MAX = 1_000
+# Watches use the connection of small requests while it has fewer calls. A watch on a connection of its own
+# makes gRPC crash in many forked children.
+SHARED_CALLS_MAX = 100
 
 
 @dataclass(eq=False)
@@ -37,6 +40,8 @@ class Connections:
         with self._mutex:
             if self.is_closed:
                 return None
+            if use is Use.WATCHES and self._calls(address, Use.SMALL) < SHARED_CALLS_MAX:
+                use = Use.SMALL
             known = self._open.setdefault((address, use), [])
             found = next((each for each in known if not each.is_retired and each.calls < CALLS_MAX), None)
             if found is None:
@@ -69,6 +74,9 @@ class Connections:
         with self._mutex:
             known, self._open, self.is_closed = self._open, {}, True
         return [connection.channel for connections in known.values() for connection in connections]
+
+    def _calls(self, address: str, use: Use) -> int:
+        return sum(connection.calls for connection in self._open.get((address, use), []))
 
     def _is_outdated(self, connection: Connection, failure: Failure) -> bool:
         if failure.is_from_node and failure.reason != "UNAUTHENTICATED":
