@@ -689,7 +689,7 @@ async fn keys_of_etcd_clients_are_imported_into_a_new_cluster_only() {
     // The import is interrupted after the records of etcd clients, and continues with its last record.
     let new = Cluster::new();
     new.state().puts_left = Some(2);
-    let stopped = run_command(&new, &["import", file]).await;
+    let stopped = run_command(&new, &["import", file, "--in-flight", "1"]).await;
     let (_, command) = stopped.err.trim_end().split_once("n3:7400 ").unwrap();
     assert!(command.ends_with(" --from-line 202"), "{command}");
     let revisions = names::keyspace().stored_range(&names::revisions_from(0));
