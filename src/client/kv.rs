@@ -16,12 +16,13 @@ use crate::types::keyspace::KeyspaceName;
 use crate::types::request::{
     Answered, Condition, Mutation, Operation, ReadKind, StoredValue, Versioned, Write, WriteAnswer, WriteKind,
 };
+use crate::types::shard::Epoch;
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 use crate::watch;
 use crate::watch::{WatchBatch, WatchOptions};
 use crate::wire::request::{
-    BatchGet, ConsistentSnapshot, Get, KeyRequest, KeyResponse, KeyspacePosition, Page, Scan, TypedRequest,
-    WatchShard,
+    BatchGet, ConsistentSnapshot, Get, KeyRequest, KeyResponse, KeyspacePosition, Page, RoutingRequest, Scan,
+    TypedRequest, WatchShard,
 };
 
 /// Options of a read.
@@ -293,6 +294,11 @@ impl Kv {
             None => self.sender.range_with(key),
             Some(_) => None,
         }
+    }
+
+    /// The epoch of the shard with a stored key, according to the routes of a node. Cancel-safe.
+    pub async fn shard_epoch(&self, key: Key) -> Result<Epoch> {
+        Ok(self.sender.send(RoutingRequest::locate(key), None).await?.shard.epoch)
     }
 
     /// Stores a value. If the call is dropped, the write may have been applied.

@@ -229,5 +229,6 @@ async fn keys_without_a_replica_need_consent_and_are_restored_from_a_backup() {
     read.expect_err("revisions must not begin again");
     run(&survivor, &format!("restore {backups}")).await;
     assert_eq!(run(&survivor, "get a").await.trim(), "1");
-    assert!(etcd_put(&etcd_address).await > revision);
+    // An unused keyspace of this shard would have shown its clients the revision 10,000,000,000,001.
+    assert!(etcd_put(&etcd_address).await > revision + 10_000_000_000_001);
 }

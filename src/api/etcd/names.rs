@@ -26,8 +26,10 @@ use serde::{Deserialize, Serialize};
 use crate::codec::value;
 use crate::codec::value::ValueError;
 use crate::types::keyspace::{ETCD_KEYSPACE, ETCD_RECORD_BYTES_MAX, Keyspace, in_etcd_keyspace};
+use crate::types::shard::Epoch;
 use crate::types::{Key, KeyRange, NodeId, Value};
 use crate::wire::proto::etcd::KeyValue;
+use crate::wire::request::recoveries;
 
 /// Longest key, in bytes. The rest of a stored key is for the prefix, a letter and a lease id.
 pub const KEY_BYTES_MAX: usize = 1_920;
@@ -264,6 +266,16 @@ const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 /// The revision with which a keyspace continues when all changes after `newest` are lost, which was made `age` ago.
 pub fn revision_after_loss(newest: i64, age: Duration) -> i64 {
     revision_reached(newest, age).saturating_add(REVISIONS_SKIPPED)
+}
+
+/// More revisions than a keyspace makes in three years.
+const REVISIONS_PER_RECOVERY: i64 = 10_000_000_000_000;
+
+/// The revision of an unused keyspace in a shard with this epoch: 1, as in etcd. A recovery may have lost all its revisions and
+/// its definition, so the keyspaces of a recovered shard begin above those.
+pub fn first_revision(epoch: Epoch) -> i64 {
+    let recoveries = i64::try_from(recoveries(epoch)).unwrap_or(i64::MAX);
+    recoveries.saturating_mul(REVISIONS_PER_RECOVERY).saturating_add(1)
 }
 
 #[cfg(test)]

@@ -15,7 +15,6 @@ use crate::host_cell::HostCell;
 use crate::keys::key_requests::ask_keys;
 use crate::keys::keyspace::KeyMapper;
 use crate::keys::keyspace_driver::has_keys;
-use crate::node::recovery::recoveries;
 use crate::node::replicas::replica::Replica;
 use crate::types::keyspace::Keyspace;
 use crate::types::request::{
@@ -28,8 +27,6 @@ use quorate_api::etcd::names;
 
 /// How long one step of a deletion is tried.
 const DELETION_MAX: Duration = Duration::from_secs(60);
-/// More revisions than a keyspace makes in three years.
-const REVISIONS_PER_RECOVERY: i64 = 10_000_000_000_000;
 
 /// Reads and writes the stored keys of a keyspace. Cloning it is cheap.
 #[derive(Clone)]
@@ -74,13 +71,11 @@ impl StoredKeys {
         RequestId::new(self.now_ms(), Randomness.bytes())
     }
 
-    /// The revision of a keyspace that has none stored: 1, as in etcd. A recovery may have lost all its revisions and its
-    /// definition, so the keyspaces of a recovered shard begin above those.
+    /// The revision of a keyspace that has none stored.
     pub(super) fn first_revision(&self) -> Result<i64> {
         let shard = self.host()?.locate_shard(&self.0.token);
         let shard = shard.ok_or_else(|| self.unavailable("its shard is not known"))?;
-        let recoveries = i64::try_from(recoveries(shard.epoch)).unwrap_or(i64::MAX);
-        Ok(recoveries.saturating_mul(REVISIONS_PER_RECOVERY).saturating_add(1))
+        Ok(names::first_revision(shard.epoch))
     }
 
     /// The error for requests that had no effect and may succeed later.

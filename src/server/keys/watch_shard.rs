@@ -11,11 +11,10 @@ use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::host::Host;
 use crate::keys::scan_part;
-use crate::node::recovery::recoveries;
 use crate::node::replicas::replica::Replica;
 use crate::types::read::{WatchShard, WatchedShard};
 use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::request::{KeyRequest, RaiseTimestamp};
+use crate::wire::request::{KeyRequest, RaiseTimestamp, recoveries};
 
 /// Reads the versions from the replica here, which may follow another leader.
 pub(crate) async fn watch(

@@ -85,8 +85,16 @@ pub async fn finish(kv: &Kv, keyspace: &Keyspace, newest: i64, age: Duration) ->
         kv.write(Vec::new(), marks, WriteOptions::default()).await?;
         return Ok(false);
     }
-    open(kv, keyspace, names::revision_after_loss(newest, age), None).await?;
+    open(kv, keyspace, next_revision(kv, keyspace, newest, age).await?, None).await?;
     Ok(true)
+}
+
+/// The revision with which copied data continues. Clients may also have seen the first revision of the unused keyspace, which is
+/// high after a recovery.
+pub async fn next_revision(kv: &Kv, keyspace: &Keyspace, newest: i64, age: Duration) -> Result<i64> {
+    let epoch = kv.shard_epoch(keyspace.with_prefix(&names::token())).await?;
+    let seen = Some(names::first_revision(epoch)).filter(|first| *first > 1);
+    Ok(names::revision_after_loss(newest.max(seen.unwrap_or(0)), age))
 }
 
 /// The warning for a keyspace that [`finish`] has left closed.

@@ -192,9 +192,7 @@ impl EtcdCopy {
             self.target.leave_unused().await?;
             UNUSED_REVISION
         } else {
-            let revision = names::revision_after_loss(newest, Duration::ZERO);
-            self.target.open(revision).await?;
-            revision
+            self.target.open(newest).await?
         };
         let leases = leases.len() as u64;
         Ok(Finished { source_revision: pass.revision, revision, keys: pass.keys, leases, is_outdated })

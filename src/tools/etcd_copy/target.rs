@@ -141,10 +141,11 @@ impl Target {
         Ok(())
     }
 
-    /// Lets clients in. They find this revision, and all earlier ones compacted.
-    pub(super) async fn open(self, revision: i64) -> Result<(), CopyError> {
+    /// Lets clients in. They find the returned revision, which is above `newest`, and all earlier ones compacted.
+    pub(super) async fn open(self, newest: i64) -> Result<i64, CopyError> {
+        let revision = etcd::next_revision(&self.kv, &self.keyspace, newest, Duration::ZERO).await?;
         match etcd::open(&self.kv, &self.keyspace, revision, Some(self.is_current())).await? {
-            true => Ok(()),
+            true => Ok(revision),
             false => Err(CopyError::Replaced),
         }
     }

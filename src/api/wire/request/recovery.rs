@@ -8,8 +8,17 @@ use serde::{Deserialize, Serialize};
 use crate::types::access::StoredAccess;
 use crate::types::keyspace::{Definition, Keyspace};
 use crate::types::node::Member;
-use crate::types::shard::{Replica, ShardDescriptor};
+use crate::types::shard::{Epoch, Replica, ShardDescriptor};
 use crate::types::{Key, NodeId, Position, ReplicaId, ShardId, Timestamp};
+
+/// Bounds epochs that a recovery skips. Placement and clients can know shards that no survivor has seen, and keep the one with the
+/// higher epoch.
+pub const BOUNDS_SKIPPED: u64 = 1_000_000;
+
+/// The number of recoveries that a shard with this epoch has behind it, or that came before those. It never falls.
+pub fn recoveries(epoch: Epoch) -> u64 {
+    epoch.bounds / BOUNDS_SKIPPED
+}
 
 /// What a surviving node has.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -35,5 +35,4 @@ mod coordinator;
 mod tests;
 
 pub use coordinator::Coordinator;
-pub use plan::recoveries;
 pub use survivor::{Survivor, SurvivorHandle, SurvivorParts};

@@ -16,18 +16,10 @@ use crate::types::node::Member;
 use crate::types::recovery::{RecoveredShard, RecoveryReport};
 use crate::types::shard::{Epoch, Replica, ShardDescriptor};
 use crate::types::{Key, KeyRange, NodeId, ReplicaId, ShardId};
-use crate::wire::request::{SurveyedReplica, Takeover};
+use crate::wire::request::{BOUNDS_SKIPPED, SurveyedReplica, Takeover};
 
-/// Bounds epochs that are skipped. Placement and clients can know shards that no survivor has seen, and keep the one with the
-/// higher epoch.
-const BOUNDS_SKIPPED: u64 = 1_000_000;
 /// Keys of undecided writes that a report lists.
 const UNDECIDED_KEYS_MAX: usize = 100;
-
-/// The number of recoveries that a shard with this epoch has behind it, or that came before those. It never falls.
-pub fn recoveries(epoch: Epoch) -> u64 {
-    epoch.bounds / BOUNDS_SKIPPED
-}
 
 /// What is left to do for a recovery.
 #[derive(Debug, Clone, Default)]
