@@ -19,6 +19,8 @@ use crate::server::start::options::DECLARATIONS;
 /// The options of `quorate serve` whose variables have an effect here, or are also meant for other commands.
 const EXPECTED_VARIABLES: [&str; 4] = ["log", "engine", "tls_dir", "traces"];
 
+const ENGINES: [&str; 2] = ["sled", "fjall"];
+
 /// The end of the help text.
 const HELP: &str = "\
 Examples:
@@ -63,13 +65,14 @@ pub struct Args {
     #[arg(long, value_name = "DOMAIN", default_value = "etcd.localhost")]
     etcd_domain: String,
 
-    /// Storage engine of the nodes. An existing cluster is converted [default: sled, or as in the existing cluster]
-    #[arg(long, value_name = "ENGINE", env = "QUORATE_ENGINE", value_parser = ["sled", "fjall"])]
+    /// Storage engine of the nodes. An existing cluster is converted [default: QUORATE_ENGINE, sled, or as in the existing
+    /// cluster]
+    #[arg(long, value_name = "ENGINE", value_parser = ENGINES)]
     engine: Option<String>,
 }
 
 /// Runs the cluster until it is stopped.
-pub async fn run(args: Args) -> Result<(), Failure> {
+pub async fn run(mut args: Args) -> Result<(), Failure> {
     keep_new_files_private();
     DiskFiles.create_dir_all(&args.dir)?;
     let _lock = DiskFiles.lock(&args.dir.join("lock")).map_err(|error| match error.kind() {
@@ -82,6 +85,7 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     for variable in ignored_variables(|name| std::env::var_os(name).is_some()) {
         eprintln!("warning: {variable} is ignored; it is for `quorate serve`");
     }
+    args.engine = args.engine.or_else(|| engine_of_variable(std::env::var("QUORATE_ENGINE").ok()?));
     let (mut plan, found) = Plan::resolve(&args)?;
     plan.check_ports()?;
     plan.create_certificates()?;
@@ -96,6 +100,15 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     Ok(())
 }
 
+/// A value that names no engine does not prevent the start.
+fn engine_of_variable(value: String) -> Option<String> {
+    let is_engine = ENGINES.contains(&value.as_str());
+    if !is_engine && !value.is_empty() {
+        eprintln!("warning: QUORATE_ENGINE is ignored; it must be sled or fjall, not {value:?}");
+    }
+    is_engine.then_some(value)
+}
+
 /// The variables of `quorate serve` that are set, and that the nodes do not get.
 fn ignored_variables(is_set: impl Fn(&str) -> bool) -> Vec<String> {
     let keys = DECLARATIONS.iter().map(|declared| declared.key).chain(["config"]);
@@ -106,6 +119,12 @@ fn ignored_variables(is_set: impl Fn(&str) -> bool) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_variable_without_an_engine_is_ignored() {
+        let engines = ["fjall", "", "rocks"].map(|value| engine_of_variable(value.to_owned()));
+        assert_eq!(engines, [Some("fjall".to_owned()), None, None]);
+    }
 
     #[test]
     fn variables_without_an_effect_are_named() {
