@@ -23,6 +23,7 @@ use crate::wire::tls::directory::ClientTls;
 pub struct Options {
     tls_dir: Option<PathBuf>,
     token: Option<String>,
+    has_only_calls: bool,
     sender: sender::Options,
 }
 
@@ -49,6 +50,12 @@ impl Options {
         self
     }
 
+    /// Sends each request as a gRPC call, for a proxy that must see each one. By default, small requests share a stream to
+    /// each node, which is faster.
+    pub fn without_stream(self) -> Options {
+        Options { has_only_calls: true, ..self }
+    }
+
     fn channel(&self) -> Result<GrpcChannel> {
         let is_valid = |token: &str| is_token(token) && token.bytes().all(|byte| byte.is_ascii_graphic());
         match (self.tls_dir.as_deref().map(ClientTls::new), &self.token) {
@@ -65,7 +72,8 @@ impl Options {
     fn into_sender(self, endpoints: &str) -> Result<Arc<Sender>> {
         let Endpoints(endpoints) = endpoints.parse().map_err(|reason| Error::invalid("endpoints", reason))?;
         let ids = RequestIds::new(|| Clock::system().wall_ms(), || Randomness.bytes());
-        Ok(Arc::new(Sender::new(Arc::new(self.channel()?), endpoints, Arc::new(ids), self.sender)?))
+        let channel = if self.has_only_calls { self.channel()?.without_streams() } else { self.channel()? };
+        Ok(Arc::new(Sender::new(Arc::new(channel), endpoints, Arc::new(ids), self.sender)?))
     }
 }
 

@@ -46,7 +46,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".")
         .codec_path("crate::wire::codec::BoundedCodec");
     write_code(
-        configured.clone(),
+        // A node decodes the requests of a batch one by one.
+        configured
+            .clone()
+            .extern_path(".quorate.v1.RequestBatch", "crate::wire::batch::RequestBatch"),
         messages,
         ("quorate.v1", &generated.join("messages.rs")),
     )?;

@@ -629,6 +629,121 @@ pub struct FollowResponse {
     #[prost(bytes = "bytes", tag = "3")]
     pub end: ::prost::bytes::Bytes,
 }
+/// One request in a stream. Up to 1,024 can be in progress, besides those of the kind follow, which count as watches.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NumberedRequest {
+    /// Chosen by the client, and repeated in the answer. It can be used again after that answer. Until then, another request
+    /// with this number fails with INVALID_ARGUMENT.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The time limit in milliseconds, as the deadline of a call. Default: 10,000.
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+    /// The span of the caller, as in the header traceparent of W3C Trace Context. Default: none.
+    #[prost(string, tag = "3")]
+    pub traceparent: ::prost::alloc::string::String,
+    /// The request. Exactly one field must be set.
+    #[prost(oneof = "numbered_request::Kind", tags = "4, 5, 6, 7, 8, 9, 10")]
+    pub kind: ::core::option::Option<numbered_request::Kind>,
+}
+/// Nested message and enum types in `NumberedRequest`.
+pub mod numbered_request {
+    /// Ends the read or the follow request with the same number, which then fails with CANCELLED unless its answer is ready.
+    /// Has no answer of its own. Ignored for a write and for an unknown number.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Cancel {}
+    /// The request. Exactly one field must be set.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Kind {
+        /// As the call Get.
+        #[prost(message, tag = "4")]
+        Get(super::GetRequest),
+        /// As the call BatchGet.
+        #[prost(message, tag = "5")]
+        BatchGet(super::BatchGetRequest),
+        /// As the call Put.
+        #[prost(message, tag = "6")]
+        Put(super::PutRequest),
+        /// As the call Delete.
+        #[prost(message, tag = "7")]
+        Delete(super::DeleteRequest),
+        /// As the call Write.
+        #[prost(message, tag = "8")]
+        Write(super::WriteRequest),
+        /// As the call Follow.
+        #[prost(message, tag = "9")]
+        Follow(super::FollowRequest),
+        /// Ends an earlier request.
+        #[prost(message, tag = "10")]
+        Cancel(Cancel),
+    }
+}
+/// Answers that are ready at the same time.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AnswerBatch {
+    /// The answers, in any order. Can be empty.
+    #[prost(message, repeated, tag = "1")]
+    pub answers: ::prost::alloc::vec::Vec<NumberedAnswer>,
+    /// The node is stopping. It answers the requests in progress, and refuses further ones with UNAVAILABLE. Close the stream.
+    #[prost(bool, tag = "2")]
+    pub closing: bool,
+}
+/// The answer to one request in a stream.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NumberedAnswer {
+    /// The number of the request.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The answer. Exactly one field is set.
+    #[prost(oneof = "numbered_answer::Kind", tags = "2, 4, 5, 6, 7, 8, 9")]
+    pub kind: ::core::option::Option<numbered_answer::Kind>,
+}
+/// Nested message and enum types in `NumberedAnswer`.
+pub mod numbered_answer {
+    /// The status with which the call would have ended.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Failure {
+        /// The gRPC status code.
+        #[prost(int32, tag = "1")]
+        pub code: i32,
+        /// The text of the error.
+        #[prost(string, tag = "2")]
+        pub message: ::prost::alloc::string::String,
+        /// An encoded google.rpc.Status with the details of error.proto, as in the trailer grpc-status-details-bin. Empty for
+        /// CANCELLED, and for a request that cannot be decoded.
+        #[prost(bytes = "bytes", tag = "3")]
+        pub details: ::prost::bytes::Bytes,
+        /// The stream has too many requests in progress, or too many bytes of unread answers for the answer to this read. The code
+        /// is RESOURCE_EXHAUSTED, and nothing was changed. The request can be sent as a call at once.
+        #[prost(bool, tag = "4")]
+        pub stream_full: bool,
+    }
+    /// The answer. Exactly one field is set.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Kind {
+        /// The request has failed.
+        #[prost(message, tag = "2")]
+        Failure(Failure),
+        /// The response to get.
+        #[prost(message, tag = "4")]
+        Get(super::GetResponse),
+        /// The response to batch_get.
+        #[prost(message, tag = "5")]
+        BatchGet(super::BatchGetResponse),
+        /// The response to put.
+        #[prost(message, tag = "6")]
+        Put(super::PutResponse),
+        /// The response to delete.
+        #[prost(message, tag = "7")]
+        Delete(super::DeleteResponse),
+        /// The response to write.
+        #[prost(message, tag = "8")]
+        Write(super::WriteResponse),
+        /// The response to follow.
+        #[prost(message, tag = "9")]
+        Follow(super::FollowResponse),
+    }
+}
 /// The consistency of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -985,6 +1100,34 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Kv", "Follow"));
             self.inner.unary(req, path, codec).await
         }
+        /// Carries many requests in one message, which takes far less processor time than a call for each. Each request has the
+        /// rights, limits, errors and guarantees of its call, and gets one answer. There is no order and no atomicity between
+        /// requests. The status of the stream is never the result of a request: a write without an answer has an unknown outcome.
+        /// After the client has closed its side, the node answers the requests in progress and ends the stream. It also ends the
+        /// stream for a message that cannot be decoded, and if the client has read nothing for 30 seconds while answers wait.
+        pub async fn requests(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<
+                Message = crate::wire::batch::RequestBatch,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::AnswerBatch>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/quorate.v1.Kv/Requests");
+            let mut req = request.into_streaming_request();
+            req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Kv", "Requests"));
+            self.inner.streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1076,6 +1219,21 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::FollowRequest>,
         ) -> std::result::Result<tonic::Response<super::FollowResponse>, tonic::Status>;
+        /// Server streaming response type for the Requests method.
+        type RequestsStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::AnswerBatch, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Carries many requests in one message, which takes far less processor time than a call for each. Each request has the
+        /// rights, limits, errors and guarantees of its call, and gets one answer. There is no order and no atomicity between
+        /// requests. The status of the stream is never the result of a request: a write without an answer has an unknown outcome.
+        /// After the client has closed its side, the node answers the requests in progress and ends the stream. It also ends the
+        /// stream for a message that cannot be decoded, and if the client has read nothing for 30 seconds while answers wait.
+        async fn requests(
+            &self,
+            request: tonic::Request<tonic::Streaming<crate::wire::batch::RequestBatch>>,
+        ) -> std::result::Result<tonic::Response<Self::RequestsStream>, tonic::Status>;
     }
     /// Reads and writes keys.
     #[derive(Debug)]
@@ -1541,6 +1699,54 @@ pub mod kv_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Kv/Requests" => {
+                    #[allow(non_camel_case_types)]
+                    struct RequestsSvc<T: Kv>(pub Arc<T>);
+                    impl<
+                        T: Kv,
+                    > tonic::server::StreamingService<crate::wire::batch::RequestBatch>
+                    for RequestsSvc<T> {
+                        type Response = super::AnswerBatch;
+                        type ResponseStream = T::RequestsStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<crate::wire::batch::RequestBatch>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::requests(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RequestsSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

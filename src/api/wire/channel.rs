@@ -23,6 +23,7 @@ use crate::types::node::{DiskSpace, Member};
 use crate::wire::appends::{FrameStream, FrameStreams};
 use crate::wire::calls::{Failure, Outgoing};
 use crate::wire::client_connectors::ClientConnectors;
+use crate::wire::client_streams::ClientStreams;
 use crate::wire::connector::{Connector, KeepAlive};
 use crate::wire::forwards::{ForwardStreams, Forwarding};
 use crate::wire::identity::IdentityCell;
@@ -31,6 +32,7 @@ use crate::wire::request::{
     RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest, Service, SnapshotHeader,
 };
 use crate::wire::status::{REQUIRES_TLS, SentCall};
+use crate::wire::streams::StreamTarget;
 use crate::wire::tls::directory::{ClientTls, NodeTls, OutgoingTls};
 use crate::wire::trace::{Kind, Span};
 use crate::wire::{appends, forwards, snapshots};
@@ -59,11 +61,14 @@ struct Shared {
     /// For the connections of a node. A client's connections run in the runtime that first uses them, since the
     /// program may stop other runtimes.
     runtime: Option<Handle>,
+    /// Whether a client sends small requests through streams.
+    has_streams: bool,
     nodes: RwLock<HashMap<NodeId, Arc<Peer>>>,
     addresses: Mutex<HashMap<String, Arc<Peer>>>,
 }
 
 /// The owner of the channel.
+#[derive(Clone)]
 enum Owner {
     /// A node. It calls the node ports of other nodes and sends its identity.
     Node(IdentityCell),
@@ -104,12 +109,28 @@ impl GrpcChannel {
         GrpcChannel::new(Owner::Client(headers), Some(OutgoingTls::Client(tls)))
     }
 
+    /// A channel of the same client that sends each request as a gRPC call. It has its own connections.
+    pub fn without_streams(self) -> GrpcChannel {
+        GrpcChannel::of(self.shared.owner.clone(), self.shared.tls.clone(), false)
+    }
+
     fn new(owner: Owner, tls: Option<OutgoingTls>) -> GrpcChannel {
+        GrpcChannel::of(owner, tls, true)
+    }
+
+    fn of(owner: Owner, tls: Option<OutgoingTls>, has_streams: bool) -> GrpcChannel {
         let runtime = match &owner {
             Owner::Node(_) => Handle::try_current().ok(),
             Owner::Client(_) => None,
         };
-        let shared = Shared { owner, tls, runtime, nodes: RwLock::default(), addresses: Mutex::default() };
+        let shared = Shared {
+            owner,
+            tls,
+            runtime,
+            has_streams,
+            nodes: RwLock::default(),
+            addresses: Mutex::default(),
+        };
         GrpcChannel { shared: Arc::new(shared) }
     }
 }
@@ -184,6 +205,8 @@ struct Peer {
     is_of_client: bool,
     /// For the watches and large messages of a client. `None` for a node.
     client_connectors: Option<ClientConnectors>,
+    /// For the small requests of a client, on `bulk`, and for its watches.
+    client_streams: Option<ClientStreams>,
 }
 
 impl Peer {
@@ -203,8 +226,19 @@ impl Peer {
         };
         let heartbeats = FrameStreams::default();
         let is_of_client = matches!(shared.owner, Owner::Client(_));
+        let bulk = connector(keep_alive);
+        let client_connectors =
+            is_of_client.then(|| ClientConnectors::new(address, &what, shared.tls.clone()));
+        let client_streams = client_connectors.as_ref().filter(|_| shared.has_streams).map(|connectors| {
+            let (what, headers) = (what.as_str().into(), headers.get().cloned().unwrap_or_default());
+            let requests = StreamTarget { connector: Arc::clone(&bulk), what, headers };
+            ClientStreams::new(
+                requests.clone(),
+                StreamTarget { connector: connectors.of_watch(), ..requests },
+            )
+        });
         Peer {
-            bulk: connector(keep_alive),
+            bulk,
             urgent: connector(keep_alive),
             snapshot: connector(snapshots_keep_alive),
             what: what.as_str().into(),
@@ -215,13 +249,17 @@ impl Peer {
             read_positions: ForwardStreams::default(),
             headers,
             is_of_client,
-            client_connectors: is_of_client
-                .then(|| ClientConnectors::new(address, &what, shared.tls.clone())),
+            client_connectors,
+            client_streams,
         }
     }
 
     fn headers(&self) -> MetadataMap {
         self.headers.get().cloned().unwrap_or_default()
+    }
+
+    fn not_connected(&self) -> Error {
+        Error::unavailable(&self.what, "could not connect in time")
     }
 
     /// Makes an error final if a retry of the client cannot succeed. A node retries, because the other node may be
@@ -352,24 +390,41 @@ async fn is_ready(peer: &Peer, deadline: Duration) -> Result<bool> {
     answer.unwrap_or_else(|_elapsed| Err(sent.timed_out()))
 }
 
+/// Sends a request through a stream if possible, and otherwise as a call.
 async fn send(peer: &Peer, call: Call) -> Result<Response> {
     let deadline = Instant::now() + call.deadline.min(DEADLINE_MAX);
     let sent = SentCall { what: &peer.what, write: call.request.write_id(), deadline: call.deadline };
-    let apart = peer.client_connectors.as_ref().and_then(|connectors| connectors.of(&call));
-    let connector = apart.as_ref().unwrap_or_else(|| connector_of(peer, &call.request));
-    let too_late = |_| Error::unavailable(&peer.what, "could not connect in time");
     let span = Span::child(if call.forwarded { "forward" } else { "send" }, Kind::Client);
+    if let Some(streams) = peer.client_streams.as_ref().filter(|_| !call.forwarded)
+        && let Some(response) = streams.call(&call, span.as_ref(), sent, deadline).await?
+    {
+        return Ok(Response::Keys(response));
+    }
     // A frame has no headers.
     if let Some(streams) = streams_of(peer, &call).filter(|_| span.is_none()) {
-        let opening = streams.open(connector, &peer.what, || peer.headers());
-        let forwarding = timeout_at(deadline, opening).await.map_err(too_late)??;
+        let opening = streams.open(connector_of(peer, &call.request), &peer.what, || peer.headers());
+        let forwarding = timeout_at(deadline, opening).await.map_err(|_| peer.not_connected())??;
         if let Forwarding::Frames(stream) = &*forwarding
             && stream.accepts(&call.request)
         {
             return stream.call(call.request, sent, deadline).await;
         }
     }
-    let connection = timeout_at(deadline, connector.connection()).await.map_err(too_late)??;
+    // Boxed, because its state is several times as large as that of the streams.
+    send_as_call(peer, call, span, sent, deadline).boxed().await
+}
+
+async fn send_as_call(
+    peer: &Peer,
+    call: Call,
+    span: Option<Span>,
+    sent: SentCall<'_>,
+    deadline: Instant,
+) -> Result<Response> {
+    let apart = peer.client_connectors.as_ref().and_then(|connectors| connectors.of(&call));
+    let connector = apart.as_ref().unwrap_or_else(|| connector_of(peer, &call.request));
+    let connection =
+        timeout_at(deadline, connector.connection()).await.map_err(|_| peer.not_connected())??;
     if matches!(call.request, Request::Internal(InternalRequest::Form(_))) {
         connector.expire(&connection, FORMATION_CONNECTION_AGE_MAX);
     }

@@ -14,7 +14,7 @@ use crate::wire::tls::directory::OutgoingTls;
 /// Calls on one connection. Full: another connection is opened.
 const CALLS_MAX: usize = 1_000;
 /// The longest write that shares the connection of small requests. It takes a quarter of a second at 2 Mbit/s.
-const SMALL_BYTES_MAX: usize = 64 * 1024;
+pub(super) const SMALL_BYTES_MAX: usize = 64 * 1024;
 /// The time of a first attempt. The size of an answer is not known in advance, but a client allows more time for a read that
 /// has timed out before.
 const SMALL_READ_MAX: Duration = Duration::from_secs(2);
@@ -44,7 +44,12 @@ impl ClientConnectors {
         if may_be_large(request, call.deadline) {
             return Some(self.with_room(&self.large, KeepAlive::CLIENT_LARGE));
         }
-        matches!(request, KeyRequest::WatchShard(_)).then(|| self.with_room(&self.watches, KeepAlive::CLIENT))
+        matches!(request, KeyRequest::WatchShard(_)).then(|| self.of_watch())
+    }
+
+    /// The connector for a watch, or for the stream of watches.
+    pub(super) fn of_watch(&self) -> Arc<Connector> {
+        self.with_room(&self.watches, KeepAlive::CLIENT)
     }
 
     fn with_room(&self, connectors: &Mutex<Vec<Arc<Connector>>>, keep_alive: KeepAlive) -> Arc<Connector> {
@@ -60,7 +65,8 @@ impl ClientConnectors {
     }
 }
 
-fn may_be_large(request: &KeyRequest, deadline: Duration) -> bool {
+/// Whether a request needs the connection for large messages.
+pub(super) fn may_be_large(request: &KeyRequest, deadline: Duration) -> bool {
     if let KeyRequest::Write(write) = request {
         return write.bytes() > SMALL_BYTES_MAX;
     }

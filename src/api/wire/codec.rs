@@ -61,7 +61,8 @@ impl<U: Message + Default> Decoder for BoundedDecoder<U> {
     }
 }
 
-pub(crate) fn decode<U: Message + Default>(bytes: Bytes) -> Result<U, Status> {
+/// Decodes the message of a call.
+pub fn decode<U: Message + Default>(bytes: Bytes) -> Result<U, Status> {
     let wrong = |error: DecodeError| Status::internal(error.to_string());
     let fields = count_fields(&bytes).map_err(wrong)?;
     if fields > FIELDS_MAX {

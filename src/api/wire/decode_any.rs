@@ -4,7 +4,10 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::types::RequestId;
-use crate::wire::convert::{access, admin, cluster, etcd, history, kv, placement, recovery, transport};
+use crate::wire::batch::EncodedRequest;
+use crate::wire::convert::{
+    access, admin, cluster, etcd, history, kv, placement, recovery, required, transport,
+};
 use crate::wire::json::JsonMethod;
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::append_frame::Body;
@@ -43,6 +46,7 @@ const KV: &[Reader] = &[
     |bytes| read(bytes, kv::follow_of),
     |bytes| read(bytes, kv::followed_of),
     |bytes| read(bytes, kv::watch_of),
+    |bytes| read(bytes, |message: EncodedRequest| required("kind", message.kind)),
 ];
 
 const CLUSTER: &[Reader] = &[

@@ -8,12 +8,15 @@
 //! - `urgent` for votes, heartbeats and other short requests,
 //! - `snapshot` for snapshots.
 //!
+//! A client sends its small requests through one stream to each node (`client_streams`).
+//!
 //! A write has an unknown outcome unless the receiver reports it or the request was never sent ([`status`]).
 //! Messages between nodes carry a checksum ([`checked`]). Connections can use TLS ([`tls`]).
 
 pub mod merge;
 pub mod request;
 pub mod proto;
+pub mod batch;
 #[doc(hidden)]
 pub mod json;
 pub mod identity;
@@ -32,8 +35,10 @@ pub mod origin;
 pub mod connector;
 mod client_connectors;
 pub mod streams;
+mod exchange;
 pub mod appends;
 pub mod forwards;
+mod client_streams;
 mod calls;
 mod snapshots;
 pub mod channel;

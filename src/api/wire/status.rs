@@ -21,6 +21,7 @@ use crate::wire::convert::cluster::{shard_of, shard_out};
 use crate::wire::convert::{group_number, group_of};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::error_detail::Kind;
+use crate::wire::proto::v1::numbered_answer::Failure;
 
 /// What a client without TLS is told when it connects to a port with TLS.
 pub const REQUIRES_TLS: &str = "this port requires TLS; use --tls-dir";
@@ -69,6 +70,21 @@ impl From<Error> for Status {
     fn from(error: Error) -> Status {
         to_status(&error, None)
     }
+}
+
+/// A status as the answer to a request in a stream.
+pub fn to_failure(status: &Status) -> Failure {
+    Failure {
+        code: status.code().into(),
+        message: status.message().to_owned(),
+        details: Bytes::copy_from_slice(status.details()),
+        stream_full: false,
+    }
+}
+
+/// The status in the answer to a request in a stream.
+pub fn of_failure(failure: Failure) -> Status {
+    Status::with_details(failure.code.into(), failure.message, failure.details)
 }
 
 /// The gRPC code of an error.

@@ -1,5 +1,5 @@
-//! Opens the streams of frames to other nodes, and opens them again after a failure. The frames are defined in
-//! [`appends`](super::appends) and [`forwards`](super::forwards).
+//! Opens the streams of frames to nodes, and opens them again after a failure. The frames are defined in
+//! [`appends`](super::appends), [`forwards`](super::forwards) and `client_streams`.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex};
@@ -60,13 +60,13 @@ impl<S: Breakable> KeptStream<S> {
         if let Some(stream) = self.current() {
             return Ok(stream);
         }
-        let (current, headers) = (Arc::clone(&self.current), headers());
-        let (connector, named) = (Arc::clone(connector), Arc::clone(what));
+        let current = Arc::clone(&self.current);
+        let target =
+            StreamTarget { connector: Arc::clone(connector), what: Arc::clone(what), headers: headers() };
         // Spawned, because callers may give up again and again: the next caller uses the opened stream.
         let opened = spawn_on(&connector.runtime(), async move {
             let _only_one = only_one;
-            let connection = connector.connection().await?;
-            let stream = open(StreamConnection { connector, connection, what: named, headers }).await?;
+            let stream = open(target.connect().await?).await?;
             let stream = Arc::new(stream);
             *current.locked() = Some(Arc::clone(&stream));
             Ok(stream)
@@ -82,6 +82,24 @@ impl<S: Breakable> KeptStream<S> {
     }
 }
 
+/// The receiver of a stream.
+#[derive(Clone)]
+pub(super) struct StreamTarget {
+    pub(super) connector: Arc<Connector>,
+    /// Its name, for errors.
+    pub(super) what: Arc<str>,
+    pub(super) headers: MetadataMap,
+}
+
+impl StreamTarget {
+    pub(super) async fn connect(self) -> Result<StreamConnection> {
+        let StreamTarget { connector, what, headers } = self;
+        let connection = connector.connection().await?;
+        Ok(StreamConnection { connector, connection, what, headers })
+    }
+}
+
+/// The connection of a stream.
 pub struct StreamConnection {
     connector: Arc<Connector>,
     connection: Connection,
@@ -96,9 +114,18 @@ impl StreamConnection {
         self.connector.is_current(&self.connection)
     }
 
-    /// The client for the call that opens the stream.
+    /// Discards the connection if it has caused this failure.
+    pub(super) fn check(&self, status: &Status) {
+        self.connector.check(&self.connection, status);
+    }
+
+    pub(super) fn channel(&self) -> Channel {
+        self.connection.channel.clone()
+    }
+
+    /// The client for the call that opens a stream between nodes.
     pub fn client(&self) -> TransportClient<Channel> {
-        TransportClient::new(self.connection.channel.clone())
+        TransportClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -140,7 +167,7 @@ impl StreamConnection {
     }
 
     fn failed(&self, status: &Status) -> Error {
-        self.connector.check(&self.connection, status);
+        self.check(status);
         SentCall { what: &self.what, write: None, deadline: OPEN_TIMEOUT }.failed(status)
     }
 }

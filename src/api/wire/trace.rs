@@ -79,10 +79,16 @@ impl Parent {
     /// The span of the caller, if it is traced. Some calls of clients without the header begin a trace. Calls of nodes have
     /// no limit, so that traces are complete.
     pub fn of_call(headers: &MetadataMap, is_of_client: bool) -> Option<Parent> {
+        SINK.get()?;
+        Parent::of_header(headers.get(HEADER).map(|header| header.as_bytes()), is_of_client)
+    }
+
+    /// Like [`Parent::of_call`], with the value of the header.
+    pub fn of_header(header: Option<&[u8]>, is_of_client: bool) -> Option<Parent> {
         let Sink { one_in, followed, .. } = SINK.get()?;
         let admit = || followed.locked().admit(system_ns() / SECOND_NS);
-        match headers.get(HEADER) {
-            Some(header) => Parent::parse(header.to_str().ok()?).filter(|_| !is_of_client || admit()),
+        match header {
+            Some(header) => Parent::parse(str::from_utf8(header).ok()?).filter(|_| !is_of_client || admit()),
             None => {
                 (is_of_client && *one_in > 0 && Randomness.below(*one_in) == 0).then(Parent::of_new_trace)
             }
@@ -141,9 +147,14 @@ impl Span {
         result
     }
 
+    /// The header that names this span.
+    pub(super) fn traceparent(&self) -> String {
+        format!("00-{:032x}-{:016x}-01", self.own.trace, self.own.span)
+    }
+
     /// Names this span in the headers of a call.
     pub(super) fn add_to(&self, headers: &mut MetadataMap) {
-        if let Ok(header) = format!("00-{:032x}-{:016x}-01", self.own.trace, self.own.span).parse() {
+        if let Ok(header) = self.traceparent().parse() {
             headers.insert(HEADER, header);
         }
     }

@@ -47,6 +47,7 @@ struct Handles {
     connections: Vec<Gauge>,
     connections_refused: Vec<Counter>,
     calls_refused: Counter,
+    stream_requests: Counter,
     log_lines_dropped: Counter,
 }
 
@@ -85,6 +86,7 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
         .map(|port| metrics::counter!(CONNECTIONS_REFUSED, "port" => port.as_str()))
         .collect(),
     calls_refused: metrics::counter!(CALLS_REFUSED),
+    stream_requests: metrics::counter!(STREAM_REQUESTS),
     log_lines_dropped: metrics::counter!(LOG_LINES_DROPPED),
 });
 
@@ -253,6 +255,12 @@ pub fn connection_refused(port: Port) {
 pub fn call_refused() {
     let Some(handles) = handles() else { return };
     handles.calls_refused.increment(1);
+}
+
+/// Records requests that were accepted from a stream `Kv.Requests`.
+pub fn stream_requests(count: usize) {
+    let Some(handles) = handles() else { return };
+    handles.stream_requests.increment(count as u64);
 }
 
 /// Records a dropped log line.

@@ -9,185 +9,93 @@ use futures::{StreamExt, stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Response, Status, Streaming, async_trait};
 
-use crate::client::{WatchOptions, retry};
+use crate::client::WatchOptions;
 use crate::error::{Error, Result};
 use crate::grpc::endpoint::{CallContext, DEADLINE_DEFAULT, Endpoint, OVERLOADED_RETRY, overloaded};
-use crate::grpc::watches;
+use crate::grpc::key_calls::{KeyCalls, place_of, stopping};
+use crate::grpc::request_budget::RequestBudget;
 use crate::grpc::watches::Watcher;
-use crate::grpc::{SCANS_OPEN_MAX, WATCHES_OPEN_MAX};
-use crate::telemetry::traffic::OpenWatches;
-use crate::types::request::{Answered, Write, WriteAnswer};
-use crate::types::{ClusterId, Key, RequestId};
+use crate::grpc::{SCANS_OPEN_MAX, request_stream, watches};
+use crate::types::ClusterId;
+use crate::wire::batch::RequestBatch;
 use crate::wire::convert::kv;
-use crate::wire::convert::kv::{ForCluster, WholeScan};
+use crate::wire::convert::kv::WholeScan;
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::kv_server::Kv;
 use crate::wire::request::{KeyRequest, KeyspacePosition, Page};
-use crate::wire::status::to_status;
 
 /// Maximum number of keys in one page of a scan. Between pages other requests are served.
 pub const PAGE_KEYS_MAX: u32 = 1_000;
 /// Maximum size of keys and values in one page of a scan.
 pub const PAGE_BYTES_MAX: u32 = 256 * 1024;
-/// When to retry while too many watches are open.
-const WATCH_RETRY: Duration = Duration::from_secs(1);
 
 /// Implements `Kv`.
 pub struct KvService {
-    endpoint: Arc<Endpoint>,
+    calls: Arc<KeyCalls>,
     scans: Arc<Semaphore>,
-    watches: Arc<Semaphore>,
-    closing: CancellationToken,
-}
-
-#[derive(Clone, Copy)]
-struct WriteId {
-    id: RequestId,
-    /// Whether this node created the id because the client sent none.
-    is_ours: bool,
+    budget: RequestBudget,
 }
 
 impl KvService {
-    /// Creates the service. Watches end when `closing` is cancelled.
-    pub fn new(endpoint: Arc<Endpoint>, closing: CancellationToken) -> KvService {
-        let scans = Arc::new(Semaphore::new(SCANS_OPEN_MAX));
-        KvService { endpoint, scans, watches: Arc::new(Semaphore::new(WATCHES_OPEN_MAX)), closing }
+    /// Creates the service. Requests in streams use `budget`. Watches and streams end when `closing` is cancelled.
+    pub fn new(endpoint: Arc<Endpoint>, budget: RequestBudget, closing: CancellationToken) -> KvService {
+        let calls = Arc::new(KeyCalls::new(endpoint, closing));
+        KvService { calls, scans: Arc::new(Semaphore::new(SCANS_OPEN_MAX)), budget }
     }
 
-    fn open_watch(&self) -> Result<(OwnedSemaphorePermit, OpenWatches)> {
-        let permit = self.watches.clone().try_acquire_owned();
-        let permit = permit.map_err(|_full| overloaded("open watches", WATCH_RETRY))?;
-        Ok((permit, OpenWatches::new(self.endpoint.is_for_clients().into())))
-    }
-
-    fn stopping() -> Status {
-        Error::unavailable("the node", "it is stopping").into()
-    }
-
-    fn write_id(&self, bytes: &[u8]) -> Result<WriteId, Status> {
-        Ok(WriteId { id: self.endpoint.request_id(bytes)?, is_ours: bytes.is_empty() })
-    }
-
-    /// Returns the answer, and the id with which the write succeeded.
-    async fn write(
-        &self,
-        caller: CallContext,
-        WriteId { mut id, is_ours }: WriteId,
-        (place, checked): (Result<KeyspacePosition>, Result<ForCluster<Write>>),
-    ) -> Result<(WriteAnswer, Answered, RequestId), Status> {
-        let outcome = async {
-            let place = place?;
-            let (write, cluster) = checked?;
-            let _in_work = self.endpoint.begin()?;
-            if !is_ours {
-                return self.ask(caller, write, place, cluster).await;
-            }
-            let answer = self.ask(caller.clone(), write.clone(), place.clone(), cluster).await;
-            let rejection = answer.as_ref().err();
-            let Some(other) = rejection.and_then(|error| retry::replacement(error, id)) else {
-                return answer;
-            };
-            // Nothing was written, because the shard's time differs from this node's clock. Retry with
-            // another id.
-            id = other;
-            self.ask(caller, Write { id, ..write }, place, cluster).await
-        };
-        match outcome.await {
-            Ok((written, answered)) => Ok((written, answered, id)),
-            Err(error) => Err(to_status(&error, Some(id))),
-        }
-    }
-
-    fn ask(
-        &self,
-        caller: CallContext,
-        write: Write,
-        place: KeyspacePosition,
-        cluster: Option<ClusterId>,
-    ) -> impl Future<Output = Result<(WriteAnswer, Answered)>> + use<> {
-        self.endpoint.ask(caller, KeyRequest::write(write).within(place), cluster)
+    fn admit<T>(&self, request: &Request<T>) -> Result<CallContext, Status> {
+        self.calls.endpoint.admit(request)
     }
 }
 
 #[async_trait]
 impl Kv for KvService {
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let _in_work = self.endpoint.begin()?;
-        let read = |message: v1::GetRequest| {
-            let place = place(&message.keyspace)?;
-            kv::get_of(message).map(|(get, cluster)| ((get, place), cluster))
-        };
-        let ask = |(get, place)| KeyRequest::get(get).within(place);
-        self.endpoint.serve(request, read, ask, kv::got_out).await
+        self.calls.get(self.admit(&request)?, request.into_inner()).await.map(Response::new)
     }
 
     async fn batch_get(
         &self,
         request: Request<v1::BatchGetRequest>,
     ) -> Result<Response<v1::BatchGetResponse>, Status> {
-        let _in_work = self.endpoint.begin()?;
-        let read = |message: v1::BatchGetRequest| {
-            let place = place(&message.keyspace)?;
-            kv::batch_get_of(message).map(|(get, cluster)| ((get, place), cluster))
-        };
-        let ask = |(get, place)| KeyRequest::batch_get(get).within(place);
-        let response = self.endpoint.serve(request, read, ask, kv::batch_got_out).await?;
-        Ok(Response::new(response.into_inner()?))
+        self.calls.batch_get(self.admit(&request)?, request.into_inner()).await.map(Response::new)
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
-        let caller = self.endpoint.admit(&request)?;
-        let request = request.into_inner();
-        let id = self.write_id(&request.request_id)?;
-        let checked = (place(&request.keyspace), kv::put_of(request, id.id));
-        let (outcome, answered, id) = KvService::write(self, caller, id, checked).await?;
-        respond(kv::put_done_out(outcome, answered, id), id)
+        self.calls.put(self.admit(&request)?, request.into_inner()).await.map(Response::new)
     }
 
     async fn delete(
         &self,
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::DeleteResponse>, Status> {
-        let caller = self.endpoint.admit(&request)?;
-        let request = request.into_inner();
-        let id = self.write_id(&request.request_id)?;
-        let checked = (place(&request.keyspace), kv::delete_of(request, id.id));
-        let (outcome, answered, id) = KvService::write(self, caller, id, checked).await?;
-        respond(kv::delete_done_out(outcome, answered, id), id)
+        self.calls.delete(self.admit(&request)?, request.into_inner()).await.map(Response::new)
     }
 
     async fn delete_range(
         &self,
         request: Request<v1::DeleteRangeRequest>,
     ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
-        let caller = self.endpoint.admit(&request)?;
-        let request = request.into_inner();
-        let id = self.write_id(&request.request_id)?;
-        // Without a keyspace, the range itself begins at the resume key.
-        let place = match request.keyspace.is_empty() {
-            true => Ok(KeyspacePosition::default()),
-            false => place_of(&request.keyspace, &request.resume_key),
-        };
-        let checked = (place, kv::delete_range_of(request, id.id));
-        let (outcome, answered, id) = KvService::write(self, caller, id, checked).await?;
-        respond(kv::range_done_out(outcome, answered, id), id)
+        self.calls.delete_range(self.admit(&request)?, request.into_inner()).await.map(Response::new)
     }
 
     async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let caller = self.endpoint.admit(&request)?;
-        let request = request.into_inner();
-        let id = self.write_id(&request.request_id)?;
-        let checked = (place(&request.keyspace), kv::write_of(request, id.id));
-        let (outcome, answered, id) = KvService::write(self, caller, id, checked).await?;
-        Ok(Response::new(kv::written_out(outcome, answered, id)))
+        self.calls.write(self.admit(&request)?, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn follow(
+        &self,
+        request: Request<v1::FollowRequest>,
+    ) -> Result<Response<v1::FollowResponse>, Status> {
+        self.calls.follow(self.admit(&request)?, request.into_inner()).await.map(Response::new)
     }
 
     type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-        let caller = self.endpoint.admit(&request)?;
+        let caller = self.admit(&request)?;
         let place = place_of(&request.get_ref().keyspace, &request.get_ref().resume_key);
         let place = place?;
         let (whole, cluster) = kv::scan_of(request.into_inner())?;
@@ -195,7 +103,7 @@ impl Kv for KvService {
             return Err(overloaded("open scans", OVERLOADED_RETRY).into());
         };
         let pages = Pages {
-            endpoint: self.endpoint.clone(),
+            endpoint: self.calls.endpoint.clone(),
             ends: caller.deadline.and_then(|deadline| Instant::now().checked_add(deadline)),
             caller,
             cluster,
@@ -214,42 +122,28 @@ impl Kv for KvService {
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let caller = self.endpoint.admit(&request)?;
+        let caller = self.admit(&request)?;
         let keyspace = kv::keyspace_of(&request.get_ref().keyspace)?;
         let (kv::Watch { ranges, start, progress }, cluster) = kv::watch_of(request.into_inner())?;
-        let watcher = Watcher { endpoint: self.endpoint.clone(), caller, cluster, keyspace };
+        let watcher = Watcher { endpoint: self.calls.endpoint.clone(), caller, cluster, keyspace };
         let messages = watches::messages(watcher, WatchOptions { ranges, start, progress });
-        let (closing, open) = (self.closing.clone(), self.open_watch()?);
+        let (closing, open) = (self.calls.closing.clone(), self.calls.open_watch()?);
         let end = stream::once(async move {
             drop(open);
-            closing.is_cancelled().then(|| Err(KvService::stopping()))
+            closing.is_cancelled().then(|| Err(stopping()))
         });
-        let messages = messages.take_until(self.closing.clone().cancelled_owned());
+        let messages = messages.take_until(self.calls.closing.clone().cancelled_owned());
         Ok(Response::new(messages.chain(end.filter_map(ready)).boxed()))
     }
 
-    async fn follow(
-        &self,
-        request: Request<v1::FollowRequest>,
-    ) -> Result<Response<v1::FollowResponse>, Status> {
-        // It takes no place of the requests in progress, because it usually waits.
-        let _open = self.open_watch()?;
-        let read = |message: v1::FollowRequest| {
-            let place = place(&message.keyspace)?;
-            kv::follow_of(message).map(|(follow, cluster)| ((follow, place), cluster))
-        };
-        let ask = |(follow, place)| KeyRequest::watch_shard(follow).within(place);
-        let followed = self.endpoint.serve(request, read, ask, kv::followed_out);
-        self.closing.run_until_cancelled(followed).await.unwrap_or_else(|| Err(KvService::stopping()))
-    }
-}
+    type RequestsStream = BoxStream<'static, Result<v1::AnswerBatch, Status>>;
 
-/// The keyspace of a request, and the key at which it continues.
-fn place_of(keyspace: &str, resume: &Key) -> Result<KeyspacePosition> {
-    let place = KeyspacePosition { keyspace: kv::keyspace_of(keyspace)?, resume: kv::resume_of(resume)? };
-    match place.keyspace.is_none() && place.resume.is_some() {
-        true => Err(Error::invalid("resume_key", "only allowed for hash keyspaces")),
-        false => Ok(place),
+    async fn requests(
+        &self,
+        request: Request<Streaming<RequestBatch>>,
+    ) -> Result<Response<Self::RequestsStream>, Status> {
+        let (calls, caller) = (Arc::clone(&self.calls), self.admit(&request)?);
+        Ok(Response::new(request_stream::serve(calls, caller, self.budget.clone(), request.into_inner())))
     }
 }
 
@@ -328,12 +222,4 @@ fn rest_of(mut whole: WholeScan, page: &Page) -> Option<WholeScan> {
     whole.scan.bytes_max = u32::try_from(whole.bytes_max).unwrap_or(u32::MAX);
     whole.scan.snapshot = page.rest_snapshot.clone();
     Some(whole)
-}
-
-fn place(keyspace: &str) -> Result<KeyspacePosition> {
-    place_of(keyspace, &Key::new())
-}
-
-fn respond<T>(response: Result<T>, id: RequestId) -> Result<Response<T>, Status> {
-    response.map(Response::new).map_err(|error| to_status(&error, Some(id)))
 }

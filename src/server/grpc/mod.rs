@@ -6,6 +6,9 @@ pub mod accept;
 pub mod request_budget;
 pub mod endpoint;
 mod watches;
+mod key_calls;
+pub mod stream_answers;
+pub mod request_stream;
 pub mod kv;
 pub mod cluster;
 pub mod admin;
@@ -187,7 +190,7 @@ impl GrpcServer {
             .add_service(OtherPort)
             .add_service(
                 budget.limited(
-                    KvServer::new(kv::KvService::new(endpoint.clone(), stop.token.clone()))
+                    KvServer::new(kv::KvService::new(endpoint.clone(), budget.clone(), stop.token.clone()))
                         .max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX),
                 ),
             )
@@ -240,7 +243,7 @@ impl GrpcServer {
             )
             .add_service(
                 budget.limited(
-                    KvServer::new(kv::KvService::new(endpoint.clone(), stop.token.clone()))
+                    KvServer::new(kv::KvService::new(endpoint.clone(), budget.clone(), stop.token.clone()))
                         .max_decoding_message_size(MESSAGE_BYTES_MAX),
                 ),
             )

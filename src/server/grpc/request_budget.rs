@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,8 +55,16 @@ const REFUSAL_MAX: Duration = Duration::from_millis(100);
 /// When to retry after a rejection.
 const RETRY: Duration = Duration::from_millis(100);
 
+/// The unread answers of all streams of a listener can have this part of its bytes in addition. Full: large answers to reads
+/// are refused (`stream_answers.rs`).
+const ANSWER_BYTES_DIVISOR: usize = 4;
+
+/// The stream that carries requests. A full budget must not end it, so its reading pauses.
+const REQUESTS: &str = "/quorate.v1.Kv/Requests";
+
 /// Requests that are streams, which may be idle between two messages. All others consist of one message.
-const STREAMS: [&str; 7] = [
+const STREAMS: [&str; 8] = [
+    REQUESTS,
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
     "/quorate.v1.Transport/Append",
@@ -80,6 +88,7 @@ pub struct RequestBudget {
     /// The services refuse longer messages without reading them.
     message_bytes_max: usize,
     calls: Arc<Semaphore>,
+    answer_bytes: Arc<Semaphore>,
     /// Decides which callers are known. `None`: every caller with credentials.
     node: Option<Arc<dyn Node>>,
 }
@@ -105,8 +114,9 @@ impl RequestBudget {
     }
 
     fn of(bytes: usize, calls: usize) -> RequestBudget {
+        let answer_bytes = Arc::new(Semaphore::new(bytes / ANSWER_BYTES_DIVISOR));
         let (bytes, calls) = (Arc::new(Semaphore::new(bytes)), Arc::new(Semaphore::new(calls)));
-        RequestBudget { bytes, message_bytes_max: BYTES_MAX, calls, node: None }
+        RequestBudget { bytes, message_bytes_max: BYTES_MAX, calls, answer_bytes, node: None }
     }
 
     /// Only admits callers that `node` knows.
@@ -118,6 +128,11 @@ impl RequestBudget {
     pub(super) fn take(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.bytes.clone().try_acquire_many_owned(bytes).map_err(|_| full("bytes of requests in progress"))
+    }
+
+    /// Takes bytes for an unread answer in a stream, until the result is dropped.
+    pub(super) fn take_for_answer(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        self.answer_bytes.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
     }
 
     /// Takes the place of a call until the result is dropped.
@@ -174,7 +189,10 @@ where
         let (head, body) = request.into_parts();
         let held = Arc::new(HeldBytes::default());
         let is_stream = STREAMS.contains(&head.uri.path());
-        let incoming_body = IncomingBody::new(body, &self.budget, held.clone(), is_stream);
+        let incoming_body = IncomingBody {
+            pauses: head.uri.path() == REQUESTS,
+            ..IncomingBody::new(body, &self.budget, held.clone(), is_stream)
+        };
         let answering = self.service.call(Request::from_parts(head, Body::new(incoming_body)));
         let answered = async move {
             let response = answering.await?;
@@ -269,6 +287,10 @@ struct IncomingBody {
     message_bytes_max: usize,
     held: Arc<HeldBytes>,
     is_stream: bool,
+    /// Whether a message waits for a full budget, instead of ending the call.
+    pauses: bool,
+    /// The length of the message that waits, and the time of its next try.
+    paused: Option<(u32, Pin<Box<Sleep>>)>,
     message: Message,
     /// Runs while a message is expected.
     time_limit: Option<Pin<Box<Sleep>>>,
@@ -330,6 +352,8 @@ impl IncomingBody {
             message_bytes_max: budget.message_bytes_max,
             held,
             is_stream,
+            pauses: false,
+            paused: None,
             message: Message::default(),
             time_limit: None,
         }
@@ -346,11 +370,10 @@ impl IncomingBody {
                     if length as usize > self.message_bytes_max {
                         return Ok(());
                     }
-                    let budget_bytes = self.budget_bytes.clone().try_acquire_many_owned(length);
-                    let budget_bytes = budget_bytes.map_err(|_| full("bytes of requests in progress"))?;
-                    self.held.add(budget_bytes);
+                    self.take_bytes(length)?;
                 }
                 Step::Ends if self.is_stream => {
+                    self.paused = None;
                     self.held.give_back();
                     self.time_limit = None;
                 }
@@ -358,6 +381,27 @@ impl IncomingBody {
             }
         }
         Ok(())
+    }
+
+    fn take_bytes(&mut self, length: u32) -> Result<(), Status> {
+        match self.budget_bytes.clone().try_acquire_many_owned(length) {
+            Ok(bytes) => self.held.add(bytes),
+            Err(_) if self.pauses => self.paused = Some((length, Box::pin(tokio::time::sleep(RETRY)))),
+            Err(_) => return Err(full("bytes of requests in progress")),
+        }
+        Ok(())
+    }
+
+    /// Ready when the current message has its bytes. It does not wait in the queue of the semaphore, where it would keep
+    /// free bytes from smaller messages.
+    fn poll_pause(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        while let Some((length, retry)) = &mut self.paused {
+            let length = *length;
+            ready!(retry.poll_unpin(context));
+            (self.paused, self.time_limit) = (None, None);
+            self.take_bytes(length)?;
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn poll_time_limit(&mut self, context: &mut Context<'_>) -> Poll<Status> {
@@ -381,6 +425,7 @@ impl HttpBody for IncomingBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, Status>>> {
+        ready!(self.poll_pause(context))?;
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
             return self.poll_time_limit(context).map(|status| Some(Err(status)));
         };
@@ -502,6 +547,20 @@ mod tests {
         let mut stream = incoming_body(&[two], &budget, true);
         next(&mut stream).await.unwrap();
         assert_eq!(left(), 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_budget_pauses_a_stream_of_requests_instead_of_ending_it() {
+        let budget = RequestBudget::of(10, 1);
+        let other = budget.take(8).unwrap();
+        let stream = incoming_body(&[b"\0\0\0\0\x06ab", b"cd"], &budget, true);
+        let mut stream = IncomingBody { pauses: true, ..stream };
+        next(&mut stream).await.unwrap();
+        let waited = timeout(2 * ARRIVAL_MAX, next(&mut stream)).await;
+        assert!(waited.is_err(), "{waited:?}");
+        drop(other);
+        assert_eq!(next(&mut stream).await.unwrap(), "cd");
+        assert_eq!(budget.bytes.available_permits(), 4);
     }
 
     #[tokio::test]

@@ -154,7 +154,7 @@ async fn start_earlier_version() -> (Arc<RecordingNode>, SocketAddr) {
     let guard = Guard::Nodes(IdentityCell::of(identity(2)));
     let endpoint = Endpoint::new(service, Arc::new(made_id), Arc::new(Semaphore::new(100)), guard);
     let (listener, address) = listen().await;
-    let kv = KvService::new(Arc::new(endpoint), CancellationToken::new());
+    let kv = KvService::new(Arc::new(endpoint), Default::default(), CancellationToken::new());
     let router = tonic::transport::Server::builder().add_service(KvServer::new(kv));
     tokio::spawn(router.serve_with_incoming(TcpListenerStream::new(listener)));
     (fake, address)

@@ -36,6 +36,7 @@ pub(super) const FREE_SPACE: &str = "quorate_free_space_bytes";
 pub(super) const CONNECTIONS: &str = "quorate_connections";
 pub(super) const CONNECTIONS_REFUSED: &str = "quorate_connections_refused_total";
 pub(super) const CALLS_REFUSED: &str = "quorate_calls_refused_total";
+pub(super) const STREAM_REQUESTS: &str = "quorate_stream_requests_total";
 pub(super) const CERTIFICATE_EXPIRES: &str = "quorate_certificate_expires_seconds";
 pub(super) const LOG_LINES_DROPPED: &str = "quorate_log_lines_dropped_total";
 pub(super) const BUILD_INFO: &str = "quorate_build_info";
@@ -241,6 +242,12 @@ pub(super) const DECLARED: &[Declared] = &[
         Kind::Counter,
         Unit::Count,
         "Calls refused because a limit of the node was reached. The error of the call names the limit.",
+    ),
+    Declared(
+        STREAM_REQUESTS,
+        Kind::Counter,
+        Unit::Count,
+        "Requests of clients that arrived in a stream, and not as calls.",
     ),
     Declared(
         CERTIFICATE_EXPIRES,

@@ -64,7 +64,11 @@ impl GrpcServer {
     ) -> Result<()> {
         let address = listener.local_addr().map_err(failed)?;
         let api = Api {
-            kv: KvService::new(Arc::new(self.endpoint(Guard::Clients)), stop.token.clone()),
+            kv: KvService::new(
+                Arc::new(self.endpoint(Guard::Clients)),
+                self.clients_budget.clone(),
+                stop.token.clone(),
+            ),
             node: self.service.clone(),
             budget: self.clients_budget.clone(),
             hosts: AllowedHosts::of_port(address.ip(), self.tls.is_some(), allowed_hosts),

@@ -1,0 +1,194 @@
+//! Sends the small requests of a client through the stream `Kv.Requests`. The receiver is in `server/grpc/request_stream.rs`.
+//!
+//! Requests use a stream only while it is open, and are calls otherwise. So a node of an earlier release, or a proxy that does
+//! not pass the stream, fails no request. Watches have a stream of their own, because their answers can be large.
+
+mod schedule;
+mod stream;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use prost::Message as _;
+use tokio::time::Instant;
+
+use crate::env::sync::Locked;
+use crate::error::{Error, Result};
+use crate::wire::client_connectors::{SMALL_BYTES_MAX, may_be_large};
+use crate::wire::client_streams::schedule::Schedule;
+use crate::wire::client_streams::stream::RequestStream;
+use crate::wire::convert::kv;
+use crate::wire::proto::v1;
+use crate::wire::proto::v1::numbered_answer::Kind as Answer;
+use crate::wire::proto::v1::numbered_request::Kind;
+use crate::wire::request::{Call, KeyRequest, KeyResponse, Request};
+use crate::wire::status::{SentCall, of_failure};
+use crate::wire::streams::StreamTarget;
+use crate::wire::trace::Span;
+
+/// Reads are calls for this time after a large answer, because all answers behind it in the stream have to wait.
+const LARGE_READS: Duration = Duration::from_secs(1);
+/// A watch waits this long for a stream that is being opened. As a call it would take more memory, and for a long time.
+const WATCH_OPENING_MAX: Duration = Duration::from_millis(200);
+
+/// The streams to one address.
+pub(super) struct ClientStreams {
+    requests: RecurringStream,
+    watches: RecurringStream,
+    /// Until when reads are calls.
+    large_reads: Mutex<Option<Instant>>,
+}
+
+impl ClientStreams {
+    pub(super) fn new(requests: StreamTarget, watches: StreamTarget) -> ClientStreams {
+        let (requests, watches) = (RecurringStream::new(requests), RecurringStream::new(watches));
+        ClientStreams { requests, watches, large_reads: Mutex::default() }
+    }
+
+    /// Sends a request and waits for its response. `None`: nothing was changed, and it must be sent as a call. Cancel-safe,
+    /// but a dropped write may have taken effect.
+    pub(super) async fn call(
+        &self,
+        call: &Call,
+        span: Option<&Span>,
+        sent: SentCall<'_>,
+        deadline: Instant,
+    ) -> Result<Option<KeyResponse>> {
+        let Some((request, keyspace)) = small_request(call) else { return Ok(None) };
+        let Some(stream) = self.stream_for(request, deadline).await else { return Ok(None) };
+        let left_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
+        let numbered = v1::NumberedRequest {
+            number: 0,
+            timeout_ms: u32::try_from(left_ms).unwrap_or(u32::MAX).max(1),
+            traceparent: span.map(Span::traceparent).unwrap_or_default(),
+            kind: kind_of(request, keyspace.to_owned(), call),
+        };
+        if numbered.kind.is_none() || numbered.encoded_len() > SMALL_BYTES_MAX {
+            return Ok(None);
+        }
+        let Some(answer) = stream.ask(numbered, sent, deadline).await? else { return Ok(None) };
+        if is_large_read(request, &answer) {
+            *self.large_reads.locked() = Some(Instant::now() + LARGE_READS);
+        }
+        match answer {
+            Answer::Failure(failure) if failure.stream_full => Ok(None),
+            Answer::Failure(failure) => {
+                let status = of_failure(failure);
+                stream.check(&status);
+                Err(sent.failed(&status))
+            }
+            answer => response_of(request, answer).map(Some).map_err(|error| sent.unreadable(&error)),
+        }
+    }
+
+    /// The open stream for this request. Cancel-safe.
+    async fn stream_for(&self, request: &KeyRequest, deadline: Instant) -> Option<Arc<RequestStream>> {
+        let stream = match request {
+            KeyRequest::Get(_) | KeyRequest::BatchGet(_) if self.has_large_reads() => return None,
+            KeyRequest::Get(_) | KeyRequest::BatchGet(_) | KeyRequest::Write(_) => self.requests.get()?,
+            KeyRequest::WatchShard(_) => {
+                let stream = self.watches.get()?;
+                if !stream.has_room() {
+                    Box::pin(stream.wait_opened(deadline.min(stream.began + WATCH_OPENING_MAX))).await;
+                }
+                stream
+            }
+            KeyRequest::Scan(_)
+            | KeyRequest::ReadChanges(_)
+            | KeyRequest::RaiseTimestamp(_)
+            | KeyRequest::HoldHistory(_) => return None,
+        };
+        stream.has_room().then_some(stream)
+    }
+
+    fn has_large_reads(&self) -> bool {
+        let mut until = self.large_reads.locked();
+        until.take_if(|until| Instant::now() >= *until);
+        until.is_some()
+    }
+}
+
+/// Opens a stream whenever the [`Schedule`] says so.
+struct RecurringStream {
+    target: StreamTarget,
+    started: Instant,
+    state: Mutex<(Option<Arc<RequestStream>>, Schedule)>,
+}
+
+impl RecurringStream {
+    fn new(target: StreamTarget) -> RecurringStream {
+        RecurringStream { target, started: Instant::now(), state: Mutex::default() }
+    }
+
+    /// The stream for one more request. It may not be open yet.
+    fn get(&self) -> Option<Arc<RequestStream>> {
+        let (current, schedule) = &mut *self.state.locked();
+        if let Some(stream) = current
+            && let Some((ending, at)) = stream.ended()
+        {
+            schedule.end(ending, stream.began - self.started, at - self.started);
+            // Its requests in progress keep it.
+            *current = None;
+        }
+        if current.is_none() && schedule.count(self.started.elapsed()) {
+            *current = Some(Arc::new(RequestStream::open(self.target.clone())));
+        }
+        current.clone()
+    }
+}
+
+/// The request for keys with its keyspace, unless it needs the connection for large messages.
+fn small_request(call: &Call) -> Option<(&KeyRequest, &str)> {
+    let (request, keyspace) = match &call.request {
+        Request::Keys(request) => (request, ""),
+        Request::Keyspace(within) => (&within.request, within.keyspace.as_str()),
+        Request::Admin(_) | Request::Routing(_) | Request::Raft(..) | Request::Internal(_) => return None,
+    };
+    (!may_be_large(request, call.deadline)).then_some((request, keyspace))
+}
+
+/// `None`: the stream has no such request.
+fn kind_of(request: &KeyRequest, keyspace: String, call: &Call) -> Option<Kind> {
+    match request.clone() {
+        KeyRequest::Get(get) => {
+            Some(Kind::Get(v1::GetRequest { keyspace, ..kv::get_out(get, call.cluster) }))
+        }
+        KeyRequest::BatchGet(get) => {
+            Some(Kind::BatchGet(v1::BatchGetRequest { keyspace, ..kv::batch_get_out(get, call.cluster) }))
+        }
+        KeyRequest::Write(write) => match kv::write_out(write, call.cluster) {
+            kv::WriteOut::Keys(write) => Some(Kind::Write(v1::WriteRequest { keyspace, ..write })),
+            kv::WriteOut::Range(_) => None,
+        },
+        KeyRequest::WatchShard(follow) => {
+            Some(Kind::Follow(v1::FollowRequest { keyspace, ..kv::follow_out(follow, call.cluster) }))
+        }
+        KeyRequest::Scan(_)
+        | KeyRequest::ReadChanges(_)
+        | KeyRequest::RaiseTimestamp(_)
+        | KeyRequest::HoldHistory(_) => None,
+    }
+}
+
+fn is_large_read(request: &KeyRequest, answer: &Answer) -> bool {
+    let is_full = matches!(answer, Answer::Failure(failure) if failure.stream_full);
+    matches!(request, KeyRequest::Get(_) | KeyRequest::BatchGet(_))
+        && (is_full || answer.encoded_len() > SMALL_BYTES_MAX)
+}
+
+fn response_of(request: &KeyRequest, answer: Answer) -> Result<KeyResponse> {
+    match (request, answer) {
+        (KeyRequest::Get(_), Answer::Get(response)) => {
+            kv::got_of(response).map(|(found, answered)| KeyResponse::Get(found, answered))
+        }
+        (KeyRequest::BatchGet(get), Answer::BatchGet(response)) => kv::batch_got_of(response, get.keys.len())
+            .map(|(found, answered)| KeyResponse::BatchGet(found, answered)),
+        (KeyRequest::Write(_), Answer::Write(response)) => {
+            kv::written_of(response).map(|(outcome, answered)| KeyResponse::Write(outcome, answered))
+        }
+        (KeyRequest::WatchShard(_), Answer::Follow(response)) => {
+            kv::followed_of(response).map(KeyResponse::WatchShard)
+        }
+        _ => Err(Error::invalid("answer", "belongs to another kind of request")),
+    }
+}

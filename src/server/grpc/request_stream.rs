@@ -1,0 +1,300 @@
+//! Serves the stream `Kv.Requests`. The sender of the Rust library is in `wire/client_streams`.
+//!
+//! Each request goes through the function of its call. One task reads the stream, and starts a task for the requests of each
+//! message. So one stream can use all cores.
+
+use std::collections::HashMap;
+use std::mem;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{AbortHandle, AbortRegistration, Abortable, BoxFuture};
+use futures::stream::{BoxStream, FuturesUnordered};
+use futures::{FutureExt, StreamExt, stream};
+use prost::Message as _;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Status, Streaming};
+
+use crate::env::sync::Locked;
+use crate::env::tasks::spawn;
+use crate::error::Error;
+use crate::grpc::endpoint::CallContext;
+use crate::grpc::key_calls::{KeyCalls, stopping};
+use crate::grpc::request_budget::RequestBudget;
+use crate::grpc::stream_answers::{Answers, Held, stream_full};
+use crate::telemetry::metrics;
+use crate::wire::batch::{Encoded, EncodedRequest, RequestBatch};
+use crate::wire::codec::decode;
+use crate::wire::proto::v1::AnswerBatch;
+use crate::wire::proto::v1::numbered_answer::Kind as Answer;
+use crate::wire::status::to_failure;
+use crate::wire::trace::Parent;
+
+/// Requests in progress in one stream, without those of watches. Full: further ones get `OVERLOADED`.
+pub const REQUESTS_MAX: usize = 1_024;
+/// Requests that share a task. A read from the disk delays the others of its task.
+const REQUESTS_PER_TASK_MAX: usize = 64;
+/// A node that stops waits this long for the client to close the stream. Until then, requests that are on their way are
+/// refused, instead of having an unknown outcome.
+const CLOSING_MAX: Duration = Duration::from_millis(500);
+
+/// The answers to the requests of one stream. Dropping them ends the requests.
+pub(super) fn serve(
+    calls: Arc<KeyCalls>,
+    caller: CallContext,
+    budget: RequestBudget,
+    batches: Streaming<RequestBatch>,
+) -> BoxStream<'static, Result<AnswerBatch, Status>> {
+    let shared = Arc::new(Shared { answers: Answers::new(budget.clone()), in_progress: Mutex::default() });
+    let reader = Reader {
+        calls,
+        caller,
+        budget,
+        shared: Arc::clone(&shared),
+        ready: Vec::new(),
+        tasks: JoinSet::new(),
+    };
+    let reading = AbortOnDropHandle::new(spawn(reader.run(batches)));
+    let messages = stream::poll_fn(move |context| {
+        let _reading = &reading;
+        shared.answers.poll_message(context)
+    });
+    messages.boxed()
+}
+
+/// What the tasks of a stream share.
+struct Shared {
+    answers: Answers,
+    in_progress: Mutex<InProgress>,
+}
+
+/// The requests without an answer.
+#[derive(Default)]
+struct InProgress {
+    by_number: HashMap<u64, Running>,
+    watches: usize,
+}
+
+struct Running {
+    is_watch: bool,
+    /// `None` for a write: it may be applied in any case, so it keeps its place.
+    cancel: Option<AbortHandle>,
+}
+
+impl InProgress {
+    /// The error is the answer. Returns what cancels a read.
+    fn add(&mut self, number: u64, kind: &Encoded) -> Result<Option<AbortRegistration>, Box<Answer>> {
+        if self.by_number.contains_key(&number) {
+            let reason = format!("{number} belongs to an earlier request, which is still in progress");
+            return Err(failed(&Error::invalid("number", reason).into()).into());
+        }
+        let is_watch = matches!(kind, Encoded::Follow(_));
+        if !is_watch && self.by_number.len() - self.watches >= REQUESTS_MAX {
+            return Err(stream_full("requests in progress in one stream").into());
+        }
+        let is_read = is_watch || matches!(kind, Encoded::Get(_) | Encoded::BatchGet(_));
+        let (cancel, cancelled) = is_read.then(AbortHandle::new_pair).unzip();
+        self.by_number.insert(number, Running { is_watch, cancel });
+        self.watches += usize::from(is_watch);
+        Ok(cancelled)
+    }
+
+    fn cancel(&self, number: u64) {
+        self.by_number.get(&number).and_then(|running| running.cancel.as_ref()).inspect(|it| it.abort());
+    }
+
+    fn remove(&mut self, number: u64) {
+        self.watches -= usize::from(self.by_number.remove(&number).is_some_and(|running| running.is_watch));
+    }
+}
+
+/// A request that has its places.
+struct Accepted {
+    number: u64,
+    answering: BoxFuture<'static, Result<Answer, Status>>,
+    cancelled: Option<AbortRegistration>,
+    held: Held,
+}
+
+impl Accepted {
+    async fn run(self, shared: &Shared) {
+        let answer = match self.cancelled {
+            None => self.answering.await,
+            Some(cancelled) => Abortable::new(self.answering, cancelled)
+                .await
+                .unwrap_or_else(|_| Err(Status::cancelled("the client has cancelled the request"))),
+        };
+        shared.in_progress.locked().remove(self.number);
+        shared.answers.push(self.number, answer.unwrap_or_else(|status| failed(&status)), Some(self.held));
+    }
+}
+
+/// Reads the requests of a stream.
+struct Reader {
+    calls: Arc<KeyCalls>,
+    caller: CallContext,
+    budget: RequestBudget,
+    shared: Arc<Shared>,
+    /// The requests for the next task.
+    ready: Vec<Accepted>,
+    tasks: JoinSet<()>,
+}
+
+impl Reader {
+    async fn run(mut self, batches: Streaming<RequestBatch>) {
+        let shared = Arc::clone(&self.shared);
+        let status = tokio::select! {
+            biased;
+            served = self.answer_all(batches) => served.err(),
+            status = shared.answers.wait_until_unread() => Some(status),
+        };
+        shared.answers.end(status);
+    }
+
+    async fn answer_all(&mut self, batches: Streaming<RequestBatch>) -> Result<(), Status> {
+        self.read_until_closing(batches).await?;
+        while let Some(ended) = self.tasks.join_next().await {
+            ended.map_err(task_failed)?;
+        }
+        self.shared.answers.wait_until_taken().await;
+        Ok(())
+    }
+
+    async fn read_until_closing(&mut self, batches: Streaming<RequestBatch>) -> Result<(), Status> {
+        let (calls, shared) = (Arc::clone(&self.calls), Arc::clone(&self.shared));
+        let mut reading = pin!(self.read(batches));
+        if let Some(read) = calls.closing.run_until_cancelled(&mut reading).await {
+            return read;
+        }
+        shared.answers.send_message(true);
+        timeout(CLOSING_MAX, reading).await.unwrap_or(Ok(()))
+    }
+
+    /// Returns when the client has closed its side. Every accepted request has a task at each await.
+    async fn read(&mut self, mut batches: Streaming<RequestBatch>) -> Result<(), Status> {
+        while let Some(RequestBatch { requests }) = batches.message().await? {
+            if requests.is_empty() {
+                self.shared.answers.send_message(false);
+            }
+            let mut bytes = self.budget.take(requests.iter().map(Bytes::len).sum());
+            for chunk in requests.chunks(REQUESTS_PER_TASK_MAX) {
+                self.shared.answers.wait_for_room().await;
+                let is_closing = self.calls.closing.is_cancelled();
+                for request in chunk {
+                    let own = if is_closing { Err(stopping()) } else { part_of(&mut bytes, request.len()) };
+                    self.take(request, own)?;
+                }
+                self.start_task()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Accepts, refuses or cancels a request. An error ends the stream.
+    fn take(&mut self, encoded: &[u8], bytes: Result<OwnedSemaphorePermit, Status>) -> Result<(), Status> {
+        // A copy, so that a slow request does not keep its whole message in memory.
+        let request = EncodedRequest::decode(Bytes::copy_from_slice(encoded))
+            .map_err(|error| Error::invalid("requests", error.to_string()))?;
+        let number = request.number;
+        if let Some(Encoded::Cancel(_)) = request.kind {
+            self.shared.in_progress.locked().cancel(number);
+            return Ok(());
+        }
+        match self.accept(request, bytes) {
+            Ok(accepted) => self.ready.push(accepted),
+            Err(refusal) => self.shared.answers.push(number, *refusal, None),
+        }
+        Ok(())
+    }
+
+    fn accept(
+        &self,
+        EncodedRequest { number, timeout_ms, traceparent, kind }: EncodedRequest,
+        bytes: Result<OwnedSemaphorePermit, Status>,
+    ) -> Result<Accepted, Box<Answer>> {
+        let refused = |status: Status| Box::new(failed(&status));
+        let kind = kind.ok_or_else(|| refused(unknown_kind()))?;
+        let held = [bytes.map_err(refused)?, self.budget.open_call().map_err(refused)?];
+        let cancelled = self.shared.in_progress.locked().add(number, &kind)?;
+        let traceparent = Some(&traceparent[..]).filter(|header| !header.is_empty());
+        let caller = CallContext {
+            deadline: (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into())),
+            trace: Parent::of_header(traceparent, self.calls.endpoint.is_for_clients()),
+            ..self.caller.clone()
+        };
+        Ok(Accepted { number, answering: answer(Arc::clone(&self.calls), caller, kind), cancelled, held })
+    }
+
+    fn start_task(&mut self) -> Result<(), Status> {
+        while let Some(ended) = self.tasks.try_join_next() {
+            ended.map_err(task_failed)?;
+        }
+        let (ready, shared) = (mem::take(&mut self.ready), Arc::clone(&self.shared));
+        if !ready.is_empty() {
+            metrics::stream_requests(ready.len());
+            self.tasks.spawn(async move {
+                let mut running: FuturesUnordered<_> = ready.into_iter().map(|it| it.run(&shared)).collect();
+                while running.next().await.is_some() {}
+            });
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Reader {
+    /// Ends the stream after a panic, so that the client does not wait for answers.
+    fn drop(&mut self) {
+        self.shared.answers.end(Some(Error::Internal("the task of the stream has ended".to_owned()).into()));
+    }
+}
+
+/// Decodes a request, and makes its call. Each kind has its own box, so that a waiting watch is not as large as a write.
+fn answer(
+    calls: Arc<KeyCalls>,
+    caller: CallContext,
+    kind: Encoded,
+) -> BoxFuture<'static, Result<Answer, Status>> {
+    match kind {
+        Encoded::Get(get) => async move { calls.get(caller, decode(get)?).await.map(Answer::Get) }.boxed(),
+        Encoded::BatchGet(get) => {
+            async move { calls.batch_get(caller, decode(get)?).await.map(Answer::BatchGet) }.boxed()
+        }
+        Encoded::Put(put) => async move { calls.put(caller, decode(put)?).await.map(Answer::Put) }.boxed(),
+        Encoded::Delete(delete) => {
+            async move { calls.delete(caller, decode(delete)?).await.map(Answer::Delete) }.boxed()
+        }
+        Encoded::Write(write) => {
+            async move { calls.write(caller, decode(write)?).await.map(Answer::Write) }.boxed()
+        }
+        Encoded::Follow(follow) => {
+            async move { calls.follow(caller, decode(follow)?).await.map(Answer::Follow) }.boxed()
+        }
+        Encoded::Cancel(_) => async { Err(unknown_kind()) }.boxed(),
+    }
+}
+
+/// The bytes of one request, out of those of its message.
+fn part_of(
+    message: &mut Result<OwnedSemaphorePermit, Status>,
+    bytes: usize,
+) -> Result<OwnedSemaphorePermit, Status> {
+    let message = message.as_mut().map_err(|status| status.clone())?;
+    Ok(message.split(bytes).expect("a message has taken the bytes of all its requests"))
+}
+
+fn failed(status: &Status) -> Answer {
+    Answer::Failure(to_failure(status))
+}
+
+fn unknown_kind() -> Status {
+    Error::invalid("kind", "is not set, or this node does not know it").into()
+}
+
+fn task_failed(error: JoinError) -> Status {
+    Error::Internal(format!("answer a request: {error}")).into()
+}
