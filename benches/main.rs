@@ -79,7 +79,7 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::Neighbors(args) => neighbors::run(&args, directory).await?,
         Part::Growth(args) => growth::run(&args, directory).await?,
         Part::Plan => plan::run(),
-        Part::Linear(args) => linear::run(&args),
+        Part::Linear(args) => linear::run(&args)?,
     }
     Ok(())
 }

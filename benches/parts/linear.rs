@@ -5,6 +5,8 @@ use quorate::testkit::linear::{CheckResult, Options, check};
 use quorate::testkit::observed::{Answer, Observed};
 use tokio::time::Instant;
 
+use crate::Failed;
+
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Requests in each history
@@ -18,7 +20,7 @@ pub(crate) struct Args {
     only: String,
 }
 
-pub(crate) fn run(args: &Args) {
+pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     let registers = Shape {
         requests: args.requests,
         clients: 64,
@@ -49,11 +51,17 @@ pub(crate) fn run(args: &Args) {
         let mut history = sample(shape, args.seed);
         let result = time(name, &history);
         assert!(matches!(result, CheckResult::Linearizable(_)), "{result}");
-        make_stale(&mut history);
+        make_stale(&mut history).ok_or_else(|| {
+            format!("the history \"{name}\" is too short to contain a stale read; raise --requests")
+        })?;
         let result = time(&format!("{name}, one stale read"), &history);
-        assert!(matches!(result, CheckResult::Violated(_)), "{result}");
         println!("{result}");
+        if !matches!(result, CheckResult::Violated(_)) {
+            let hint = "in a short history it can overlap the write that it misses; raise --requests";
+            return Err(format!("the stale read in \"{name}\" was not reported: {hint}").into());
+        }
     }
+    Ok(())
 }
 
 fn time(name: &str, history: &[Observed]) -> CheckResult {
@@ -65,8 +73,9 @@ fn time(name: &str, history: &[Observed]) -> CheckResult {
     result
 }
 
-/// Makes the history invalid: a read in the middle returns a value that was overwritten long before.
-fn make_stale(history: &mut [Observed]) {
+/// Makes the history invalid: a read in the middle returns a value that was overwritten long before. `None`: no key is
+/// found in the first third and, with a later version, in the last third.
+fn make_stale(history: &mut [Observed]) -> Option<()> {
     let middle = history.len() * 2 / 3;
     let stale = (middle..history.len()).find_map(|late| {
         let (before, after) = history.split_at(middle / 2);
@@ -82,7 +91,8 @@ fn make_stale(history: &mut [Observed]) {
             _ => None,
         }
     });
-    let (late, answer) = stale.expect("a long history has such reads");
+    let (late, answer) = stale?;
     let place = history.iter().position(|observed| *observed == late);
     history[place.expect("it is from there")].answer = answer;
+    Some(())
 }
