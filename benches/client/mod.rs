@@ -1,14 +1,24 @@
-//! One client for all stores: a gRPC call with the messages of the store.
+//! One client for all stores: a gRPC call with the messages of the store. Quorate has two further ways.
 
 mod connection;
+mod stream;
+pub(crate) mod library;
 pub(crate) mod etcd;
 pub(crate) mod watch;
 
+use std::fmt;
+use std::sync::Arc;
+
 use bytes::Bytes;
+use quorate::client::Kv;
+use quorate::types::KeyRange;
 use quorate::wire::proto::v1;
+use quorate::wire::proto::v1::numbered_answer::Kind as Answer;
+use quorate::wire::proto::v1::numbered_request::Kind as Request;
 use quorate::wire::tls::directory::ClientTls;
 
 use self::connection::Connection;
+use self::stream::RequestStream;
 use crate::Failed;
 
 /// The only call of the echo.
@@ -22,34 +32,92 @@ pub(crate) enum Api {
     Echo,
 }
 
+/// How requests reach Quorate's own API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub(crate) enum Way {
+    /// One Kv.Requests stream to each node; scans are calls
+    Stream,
+    /// One gRPC call for each request
+    Calls,
+    /// The client library for Rust, which chooses the node itself
+    Library,
+}
+
+impl fmt::Display for Way {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Way::Stream => "stream",
+            Way::Calls => "calls",
+            Way::Library => "library",
+        })
+    }
+}
+
 /// A connection to one node. Cloning shares it.
 #[derive(Clone)]
 pub(crate) struct Client {
     api: Api,
     connection: Connection,
+    transport: Transport,
+}
+
+/// What a [`Way`] needs besides the connection.
+#[derive(Clone)]
+enum Transport {
+    Stream(Arc<RequestStream>),
+    Calls,
+    /// Its futures are boxed. Otherwise their size would slow the other ways down.
+    Library(Kv),
+}
+
+impl Transport {
+    /// Sends a request through the stream. `None`: the request needs a call.
+    async fn maybe_stream(&self, request: impl FnOnce() -> Request) -> Result<Option<Answer>, Failed> {
+        match self {
+            Transport::Stream(stream) => stream.send(request()).await,
+            Transport::Calls | Transport::Library(_) => Ok(None),
+        }
+    }
 }
 
 impl Client {
     /// Connects to a node, without TLS if `tls` is `None`.
     pub(crate) async fn open(api: Api, address: &str, tls: Option<ClientTls>) -> Result<Client, Failed> {
-        Ok(Client { api, connection: Connection::open(address, tls).await? })
+        Ok(Client { api, connection: Connection::open(address, tls).await?, transport: Transport::Calls })
+    }
+
+    /// Changes a client of Quorate to [`Way::Stream`].
+    pub(crate) async fn open_stream(&mut self) -> Result<(), Failed> {
+        self.transport = Transport::Stream(Arc::new(RequestStream::open(&mut self.connection).await?));
+        Ok(())
+    }
+
+    /// Changes a client of Quorate to [`Way::Library`].
+    pub(crate) fn use_library(&mut self, kv: Kv) {
+        self.transport = Transport::Library(kv);
     }
 
     /// Stores a value. Returns its version.
     pub(crate) async fn put(&mut self, key: Bytes, value: Bytes) -> Result<u64, Failed> {
         let connection = &mut self.connection;
-        match self.api {
-            Api::Quorate => {
+        match (self.api, &self.transport) {
+            (Api::Quorate, Transport::Library(kv)) => Box::pin(library::put(kv, key, value)).await,
+            (Api::Quorate, transport) => {
                 let request = v1::PutRequest { key, value, ..Default::default() };
-                let answer: v1::PutResponse = connection.call("/quorate.v1.Kv/Put", &request).await?;
+                let streamed = transport.maybe_stream(|| Request::Put(request.clone())).await?;
+                let answer: v1::PutResponse = match streamed {
+                    Some(Answer::Put(answer)) => answer,
+                    Some(other) => return Err(unexpected(&other)),
+                    None => connection.call("/quorate.v1.Kv/Put", &request).await?,
+                };
                 Ok(answer.version)
             }
-            Api::Etcd => {
+            (Api::Etcd, _) => {
                 let request = etcd::PutRequest { key, value };
                 let answer: etcd::PutResponse = connection.call(etcd::PUT, &request).await?;
                 Ok(answer.header.unwrap_or_default().revision)
             }
-            Api::Echo => {
+            (Api::Echo, _) => {
                 let answer: Bytes = connection.call(ECHO, &value).await?;
                 assert_eq!(answer, value, "the echo returns the value");
                 Ok(0)
@@ -60,19 +128,25 @@ impl Client {
     /// Reads a key that exists.
     pub(crate) async fn get(&mut self, key: Bytes, from_follower: bool) -> Result<(), Failed> {
         let connection = &mut self.connection;
-        let is_found = match self.api {
-            Api::Quorate => {
+        let is_found = match (self.api, &self.transport) {
+            (Api::Quorate, Transport::Library(kv)) => Box::pin(library::get(kv, key, from_follower)).await?,
+            (Api::Quorate, transport) => {
                 let read = if from_follower { v1::ReadKind::Follower } else { v1::ReadKind::Linearizable };
                 let request = v1::GetRequest { key, read: read.into(), ..Default::default() };
-                let answer: v1::GetResponse = connection.call("/quorate.v1.Kv/Get", &request).await?;
+                let streamed = transport.maybe_stream(|| Request::Get(request.clone())).await?;
+                let answer: v1::GetResponse = match streamed {
+                    Some(Answer::Get(answer)) => answer,
+                    Some(other) => return Err(unexpected(&other)),
+                    None => connection.call("/quorate.v1.Kv/Get", &request).await?,
+                };
                 answer.found.is_some()
             }
-            Api::Etcd => {
+            (Api::Etcd, _) => {
                 let request = etcd::RangeRequest { key, serializable: from_follower, ..Default::default() };
                 let answer: etcd::RangeResponse = connection.call(etcd::RANGE, &request).await?;
                 answer.pairs.len() == 1
             }
-            Api::Echo => return Err("the echo stores nothing".into()),
+            (Api::Echo, _) => return Err("the echo stores nothing".into()),
         };
         // A follower may not have the key yet.
         if is_found || from_follower { Ok(()) } else { Err("a stored key was not found".into()) }
@@ -85,28 +159,24 @@ impl Client {
         value: &Bytes,
     ) -> Result<u64, Failed> {
         let connection = &mut self.connection;
-        match self.api {
-            Api::Quorate => {
-                let condition = |(key, version): &(Bytes, u64)| {
-                    let must = Some(v1::condition::Must::Version(*version));
-                    v1::Condition { key: key.clone(), must }
+        match (self.api, &self.transport) {
+            (Api::Quorate, Transport::Library(kv)) => {
+                Box::pin(library::compare_and_set(kv, keys, value)).await
+            }
+            (Api::Quorate, transport) => {
+                let request = conditional_write(keys, value);
+                let streamed = transport.maybe_stream(|| Request::Write(request.clone())).await?;
+                let answer: v1::WriteResponse = match streamed {
+                    Some(Answer::Write(answer)) => answer,
+                    Some(other) => return Err(unexpected(&other)),
+                    None => connection.call("/quorate.v1.Kv/Write", &request).await?,
                 };
-                let put = |(key, _): &(Bytes, u64)| {
-                    let put = v1::operation::Put { key: key.clone(), value: value.clone() };
-                    v1::Operation { kind: Some(v1::operation::Kind::Put(put)) }
-                };
-                let request = v1::WriteRequest {
-                    conditions: keys.iter().map(condition).collect(),
-                    operations: keys.iter().map(put).collect(),
-                    ..Default::default()
-                };
-                let answer: v1::WriteResponse = connection.call("/quorate.v1.Kv/Write", &request).await?;
                 match answer.outcome {
                     Some(v1::write_response::Outcome::Done(done)) => Ok(done.version),
                     other => Err(format!("compare-and-set: {other:?}").into()),
                 }
             }
-            Api::Etcd => {
+            (Api::Etcd, _) => {
                 let request = etcd::TxnRequest::compare_and_set(keys, value);
                 let answer: etcd::TxnResponse = connection.call(etcd::TXN, &request).await?;
                 match answer.succeeded {
@@ -114,11 +184,11 @@ impl Client {
                     false => Err("compare-and-set: the version was another one".into()),
                 }
             }
-            Api::Echo => Err("the echo stores nothing".into()),
+            (Api::Echo, _) => Err("the echo stores nothing".into()),
         }
     }
 
-    /// Stores several values in one request.
+    /// Stores several values in one request, which is always a call.
     pub(crate) async fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), Failed> {
         match self.api {
             Api::Quorate => {
@@ -144,21 +214,24 @@ impl Client {
     pub(crate) async fn scan(&mut self, start: Bytes, limit: u64) -> Result<(), Failed> {
         let connection = &mut self.connection;
         let end = Bytes::from_static(b"bench0");
-        let found = match self.api {
-            Api::Quorate => {
+        let found = match (self.api, &self.transport) {
+            (Api::Quorate, Transport::Library(kv)) => {
+                Box::pin(library::scan(kv, KeyRange { start, end: Some(end) }, limit)).await?
+            }
+            (Api::Quorate, Transport::Stream(_) | Transport::Calls) => {
                 let range = Some(v1::KeyRange { start, end });
                 let request = v1::ScanRequest { range, limit, ..Default::default() };
                 let pages: Vec<v1::ScanResponse> =
                     connection.call_streaming("/quorate.v1.Kv/Scan", &request).await?;
                 pages.iter().map(|page| page.items.len()).sum()
             }
-            Api::Etcd => {
+            (Api::Etcd, _) => {
                 let limit = i64::try_from(limit)?;
                 let request = etcd::RangeRequest { key: start, range_end: end, limit, serializable: false };
                 let answer: etcd::RangeResponse = connection.call(etcd::RANGE, &request).await?;
                 answer.pairs.len()
             }
-            Api::Echo => return Err("the echo stores nothing".into()),
+            (Api::Echo, _) => return Err("the echo stores nothing".into()),
         };
         if found as u64 == limit {
             Ok(())
@@ -166,4 +239,24 @@ impl Client {
             Err(format!("a scan found {found} of {limit} keys").into())
         }
     }
+}
+
+fn conditional_write(keys: &[(Bytes, u64)], value: &Bytes) -> v1::WriteRequest {
+    let condition = |(key, version): &(Bytes, u64)| {
+        let must = Some(v1::condition::Must::Version(*version));
+        v1::Condition { key: key.clone(), must }
+    };
+    let put = |(key, _): &(Bytes, u64)| {
+        let put = v1::operation::Put { key: key.clone(), value: value.clone() };
+        v1::Operation { kind: Some(v1::operation::Kind::Put(put)) }
+    };
+    v1::WriteRequest {
+        conditions: keys.iter().map(condition).collect(),
+        operations: keys.iter().map(put).collect(),
+        ..Default::default()
+    }
+}
+
+fn unexpected(answer: &Answer) -> Failed {
+    format!("the answer is of another kind than its request: {answer:?}").into()
 }

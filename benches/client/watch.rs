@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::stream::BoxStream;
 use futures::{StreamExt as _, stream};
+use quorate::client::watch::WatchBatch;
+use quorate::client::{Kv, WatchOptions};
 use quorate::types::KeyRange;
 use quorate::wire::proto::etcd::watch_client::WatchClient;
 use quorate::wire::proto::etcd::watch_request::RequestUnion;
@@ -19,6 +22,9 @@ use crate::Failed;
 
 /// Time limit for opening watches, and for the events of the last puts.
 pub(crate) const ANSWER_MAX: Duration = Duration::from_secs(120);
+
+/// A watch of the library. It sends requests only while it is polled.
+pub(crate) type LibraryWatch = BoxStream<'static, quorate::error::Result<WatchBatch>>;
 
 /// A watch of the etcd API on a prefix, with the previous values. It counts its events.
 pub(crate) struct PrefixWatch {
@@ -84,7 +90,14 @@ pub(crate) async fn watch_etcd(
     Ok(responses)
 }
 
-/// Opens a watch for a key, and waits until it has begun.
+/// Opens a watch for a key with the library, and waits until it has begun.
+pub(crate) async fn watch_library(kv: &Kv, key: Bytes) -> Result<LibraryWatch, Failed> {
+    let mut batches = kv.watch(WatchOptions::of(KeyRange::of_prefix(&key)));
+    batches.next().await.ok_or("the watch has ended")??;
+    Ok(batches)
+}
+
+/// Opens a watch for a key with the call `Kv.Watch`, and waits until it has begun.
 pub(crate) async fn watch_quorate(
     mut client: v1::kv_client::KvClient<Channel>,
     key: Bytes,

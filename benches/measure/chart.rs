@@ -5,13 +5,16 @@ use std::path::Path;
 
 use crate::Failed;
 
-const WIDTH: f64 = 420.0;
+/// The width rises with the number of series, so that each bar has room for its value.
+const WIDTH_BASE: f64 = 200.0;
+const WIDTH_PER_SERIES: f64 = 110.0;
 const HEIGHT: f64 = 220.0;
 /// The edges of the area with the bars.
 const SIDE: f64 = 20.0;
 const TOP: f64 = 62.0;
 const BOTTOM: f64 = 180.0;
-const COLORS: [&str; 2] = ["#1f6fb2", "#d9822b"];
+/// The third and the fourth are lighter shades of the first two.
+const COLORS: [&str; 4] = ["#1f6fb2", "#d9822b", "#74a9d6", "#e3b07a"];
 
 pub(crate) struct Chart {
     pub(crate) title: String,
@@ -31,15 +34,18 @@ impl Chart {
     pub(crate) fn write(&self, path: &Path) -> Result<(), Failed> {
         let highest = self.series.iter().flat_map(|series| &series.values).copied().fold(1.0, f64::max);
         let y_of = |value: f64| BOTTOM - (BOTTOM - TOP) * value / highest;
-        let step_width = (WIDTH - 2.0 * SIDE) / self.steps.len() as f64;
-        let bar_width = step_width * 0.8 / self.series.len() as f64;
+        let count = self.series.len() as f64;
+        let width = WIDTH_BASE + WIDTH_PER_SERIES * count.max(2.0);
+        let step_width = (width - 2.0 * SIDE) / self.steps.len() as f64;
+        let bar_width = step_width * 0.8 / count;
         let mut svg = format!(
-            "<svg xmlns='http://www.w3.org/2000/svg' width='{WIDTH}' height='{HEIGHT}' font-family='sans-serif' \
+            "<svg xmlns='http://www.w3.org/2000/svg' width='{width}' height='{HEIGHT}' font-family='sans-serif' \
              font-size='12' text-anchor='middle'>\n<rect width='100%' height='100%' fill='white'/>\n"
         );
-        svg += &text((WIDTH / 2.0, 18.0), "black", &self.title);
+        svg += &text((width / 2.0, 18.0), "black", &self.title);
         for ((place, series), color) in (0..).map(f64::from).zip(&self.series).zip(COLORS) {
-            svg += &text((WIDTH / 2.0 + (place - 0.5) * 60.0, 36.0), color, &format!("■ {}", series.name));
+            let legend_x = width / 2.0 + (place + 0.5 - count / 2.0) * WIDTH_PER_SERIES;
+            svg += &text((legend_x, 36.0), color, &format!("■ {}", series.name));
             for (step, value) in (0..).map(f64::from).zip(&series.values) {
                 let (x, y) = (SIDE + (step + 0.1) * step_width + place * bar_width, y_of(*value));
                 let (width, height) = (bar_width - 2.0, BOTTOM - y);
@@ -54,12 +60,12 @@ impl Chart {
             svg,
             "<path d='M{SIDE} {:.0}H{}' stroke='black' stroke-dasharray='3'/>",
             y_of(1.0),
-            WIDTH - SIDE
+            width - SIDE
         )?;
         for (place, step) in (0..).map(f64::from).zip(&self.steps) {
             svg += &text((SIDE + (place + 0.5) * step_width, BOTTOM + 16.0), "black", &step.to_string());
         }
-        svg += &text((WIDTH / 2.0, BOTTOM + 32.0), "black", self.unit);
+        svg += &text((width / 2.0, BOTTOM + 32.0), "black", self.unit);
         Ok(std::fs::write(path, svg + "</svg>\n")?)
     }
 }

@@ -9,17 +9,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::ValueEnum;
 use futures::future::try_join_all;
+use quorate::client::Kv;
 use quorate::commands::measure::load::{Sequence, key};
 use quorate::types::Key;
 use tokio::time::{Instant, sleep};
 
 use super::load::{self, Done, Worker};
 use crate::Failed;
-use crate::client::Client;
 use crate::client::watch::PrefixWatch;
+use crate::client::{Client, Way, library};
 use crate::stores::Routes;
 
-/// Clients that share a connection.
+/// Clients with calls that share a connection. With the other ways, all clients share one for each node.
 const CLIENTS_PER_CONNECTION: usize = 32;
 /// Clients that store the keys before a measurement.
 const FILL_CLIENTS: usize = 16;
@@ -138,7 +139,10 @@ impl Load {
             Target::Leader => routes.leaders.len().min(routes.addresses.len()),
             Target::Any => routes.addresses.len(),
         };
-        let sets = self.clients.div_ceil(CLIENTS_PER_CONNECTION * used_nodes);
+        let sets = match routes.way {
+            Way::Calls => self.clients.div_ceil(CLIENTS_PER_CONNECTION * used_nodes),
+            Way::Stream | Way::Library => 1,
+        };
         let shared = try_join_all((0..sets).map(|_| Connections::open(routes))).await?;
         let senders = (0..self.clients as u64).zip(shared.iter().cycle()).map(|(number, connections)| {
             let random = Sequence::new(turn << 40 | (self.operation as u64) << 32 | number);
@@ -176,7 +180,20 @@ impl Connections {
             let address = address.clone();
             async move { Client::open(routes.api, &address, routes.tls.clone()).await }
         };
-        let clients = try_join_all(routes.addresses.iter().map(open)).await?;
+        let mut clients = try_join_all(routes.addresses.iter().map(open)).await?;
+        match routes.way {
+            Way::Stream => {
+                for client in &mut clients {
+                    client.open_stream().await?;
+                }
+            }
+            Way::Calls => {}
+            Way::Library => {
+                let channel = library::channel(routes.tls.clone());
+                let kv = Kv::new(library::sender_of(channel, routes.addresses.clone()));
+                clients.iter_mut().for_each(|client| client.use_library(kv.clone()));
+            }
+        }
         Ok(Connections { clients, routes: Arc::new(routes.clone()) })
     }
 

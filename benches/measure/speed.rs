@@ -7,7 +7,7 @@ use super::requests::Load;
 use super::turns::{Spread, Turns};
 use crate::Failed;
 use crate::stores::usage::cpu_seconds;
-use crate::stores::{Routes, Store};
+use crate::stores::{Contestant, Routes, Store};
 
 /// The warm-up of a turn takes this part of its measured time.
 const WARM_UP_DIVISOR: u32 = 5;
@@ -38,9 +38,9 @@ struct Used {
 }
 
 impl Comparison {
-    /// Gives each store turns of this length.
+    /// Gives each contestant turns of this length.
     pub(crate) async fn of_load(
-        stores: &[&Store],
+        contestants: &[Contestant<'_>],
         load: Load,
         turns: Turns,
         length: Duration,
@@ -48,17 +48,18 @@ impl Comparison {
         let work = async |routes: &Routes, turn| {
             load.run(routes, turn, length / WARM_UP_DIVISOR, load::after(length)).await
         };
-        Comparison::of(stores, turns, work).await
+        Comparison::of(contestants, turns, work).await
     }
 
     /// `work` receives the number of the round.
     pub(crate) async fn of(
-        stores: &[&Store],
+        contestants: &[Contestant<'_>],
         turns: Turns,
         work: impl AsyncFn(&Routes, u64) -> Result<Done, Failed>,
     ) -> Result<Comparison, Failed> {
-        let turn = async |store: &mut &Store, round| {
-            let (routes, before) = (store.routes().await?, Used::of(store).await?);
+        let turn = async |contestant: &mut Contestant<'_>, round| {
+            let store = contestant.store;
+            let (routes, before) = (contestant.routes().await?, Used::of(store).await?);
             let done = work(&routes, round).await?;
             // Work that a store puts off counts as its processor time, and does not slow the next store down.
             store.wait_idle().await?;
@@ -66,10 +67,13 @@ impl Comparison {
             let has_moved_leader = store.routes().await?.leaders != routes.leaders;
             Ok::<Turn, Failed>(Turn { done, used, has_moved_leader })
         };
-        let results = turns.take(&mut stores.to_vec(), turn).await?;
-        let row =
-            |(store, turns): (&&Store, _)| Row { store: store.name.clone(), is_etcd: store.is_etcd(), turns };
-        Ok(Comparison { rows: stores.iter().zip(results).map(row).collect() })
+        let results = turns.take(&mut contestants.to_vec(), turn).await?;
+        let rows = contestants.iter().zip(results).map(|(contestant, turns)| Row {
+            store: contestant.name(),
+            is_etcd: contestant.store.is_etcd(),
+            turns,
+        });
+        Ok(Comparison { rows: rows.collect() })
     }
 
     /// `columns` are those that the caller of [`Comparison::print`] fills.

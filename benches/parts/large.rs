@@ -15,13 +15,14 @@ use quorate::client::Admin;
 use tokio::time::{Instant, sleep};
 
 use crate::Failed;
+use crate::client::Way;
 use crate::measure::load;
 use crate::measure::requests::{Data, Load, Operation, Target};
 use crate::measure::speed::Comparison;
 use crate::measure::turns::Turns;
 use crate::stores::cluster::{CHANGE_MAX, Setup, timed};
 use crate::stores::usage::disk_bytes;
-use crate::stores::{Routes, Store};
+use crate::stores::{Contestant, Routes, Store};
 
 /// They send requests to all nodes, as clients do that do not know the leaders.
 const CLIENTS: usize = 64;
@@ -64,6 +65,9 @@ pub(crate) struct Args {
     /// What to measure after the keys are stored
     #[arg(long, value_enum, value_delimiter = ',', num_args = 0.., default_value = "requests,restart,replica,restore,deletion,space")]
     parts: Vec<Part>,
+    /// How the measured puts and gets reach Quorate
+    #[arg(long, value_enum, default_value = "calls")]
+    way: Way,
     /// Measured time of one turn of puts or gets
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration)]
     turn: Duration,
@@ -99,6 +103,9 @@ impl Args {
 }
 
 pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
+    if args.way == Way::Library {
+        return Err("--way library is not possible: the requests go to all nodes in turn".into());
+    }
     let mut stores = Vec::new();
     for engine in &args.engines {
         stores.push(args.start(engine, directory).await?);
@@ -124,7 +131,8 @@ async fn compare(stores: &[&Store], args: &Args) -> Result<Vec<String>, Failed> 
     let first_of = |turn| turn * args.keys / args.turns.count;
     let fill =
         async |routes: &Routes, turn| args.data().fill(routes, first_of(turn)..first_of(turn + 1)).await;
-    Comparison::of(stores, args.turns, fill).await?.print("keys stored");
+    let with = |way| stores.iter().map(|store| Contestant::new(store, way)).collect::<Vec<_>>();
+    Comparison::of(&with(Way::Calls), args.turns, fill).await?.print("keys stored");
     let mut figures =
         stores.iter().map(|store| memory(store, "after the load")).collect::<Result<Vec<_>, _>>()?;
     try_join_all(stores.iter().map(|store| store.wait_at_rest())).await?;
@@ -136,7 +144,8 @@ async fn compare(stores: &[&Store], args: &Args) -> Result<Vec<String>, Failed> 
     }
     if args.has(Part::Requests) {
         for (name, operation) in [("gets", Operation::Get), ("puts", Operation::Put)] {
-            Comparison::of_load(stores, args.load(operation), args.turns, args.turn).await?.print(name);
+            let load = args.load(operation);
+            Comparison::of_load(&with(args.way), load, args.turns, args.turn).await?.print(name);
         }
         for store in stores {
             figures.push(memory(store, "after the requests")?);

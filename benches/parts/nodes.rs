@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::Failed;
+use crate::client::Way;
 use crate::measure::chart::{Chart, Series};
 use crate::measure::load;
 use crate::measure::requests::{Data, Load, Operation, Target};
@@ -15,7 +16,7 @@ use crate::measure::speed::Comparison;
 use crate::measure::turns::Turns;
 use crate::stores::cluster::{Cluster, Setup};
 use crate::stores::limit::Limit;
-use crate::stores::{Routes, Store};
+use crate::stores::{Contestant, Routes, Store};
 
 const FIRST_NODES: usize = 3;
 const SHARDS: u64 = 18;
@@ -61,7 +62,8 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
                 let load = load_of(*operation, routes.addresses.len());
                 load.run(routes, turn, args.turn / 5, load::after(args.turn)).await
             };
-            let comparison = Comparison::of(&[&three.store, &grown.store], args.turns, work).await?;
+            let both = [&three.store, &grown.store].map(|store| Contestant::new(store, Way::Calls));
+            let comparison = Comparison::of(&both, args.turns, work).await?;
             comparison.print(series.name);
             series.values.push(comparison.ratio_to_first(1).median);
         }

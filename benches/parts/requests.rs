@@ -1,21 +1,22 @@
 //! Requests per second of Quorate, etcd and a bare gRPC echo, with the same client code.
 //!
-//! Quorate has one cluster for each build and number of shards. Short turns leave out most of the work that a store puts
-//! off; `sustained` includes it.
+//! Quorate has one cluster for each build and number of shards. All ways of sending requests take their turns on the same
+//! cluster. Short turns leave out most of the work that a store puts off; `sustained` includes it.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::try_join_all;
 
 use crate::Failed;
-use crate::client::Api;
+use crate::client::{Api, Way};
 use crate::measure::chart::{Chart, Series};
 use crate::measure::requests::{Data, Load, Operation, Target};
 use crate::measure::speed::Comparison;
 use crate::measure::turns::Turns;
-use crate::stores::Store;
 use crate::stores::cluster::Setup;
+use crate::stores::{Contestant, Store};
 
 /// The number of clients that the chart shows.
 const CHART_CLIENTS: usize = 64;
@@ -37,6 +38,9 @@ pub(crate) struct Args {
     /// Send the requests to Quorate through its etcd API
     #[arg(long, conflicts_with_all = ["tls", "shards"])]
     etcd_api: bool,
+    /// How the requests reach Quorate; the library only with the target leader. Another build and the etcd API get calls
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "stream,calls")]
+    ways: Vec<Way>,
     /// Numbers of clients, each with one request at a time
     #[arg(long, value_delimiter = ',', default_value = "1,64,256", value_parser = clap::value_parser!(u16).range(1..))]
     clients: Vec<u16>,
@@ -81,7 +85,19 @@ impl Args {
                 |clients: &u16| Load { operation, target, clients: (*clients).into(), data: self.data() };
             loads.extend(self.clients.iter().map(load));
         }
+        loads.retain(|load| !self.ways_of(*load).is_empty());
         loads
+    }
+
+    /// The ways in which this build gets a load, each once.
+    fn ways_of(&self, load: Load) -> BTreeSet<Way> {
+        let used = |way: &Way| match way {
+            Way::Stream | Way::Library if self.etcd_api => Some(Way::Calls),
+            Way::Stream if load.operation == Operation::Scan => Some(Way::Calls),
+            Way::Library if load.target == Target::Any => None,
+            Way::Stream | Way::Calls | Way::Library => Some(*way),
+        };
+        self.ways.iter().filter_map(used).collect()
     }
 
     fn check(&self) -> Result<(), Failed> {
@@ -99,7 +115,8 @@ impl Args {
     /// The kinds of Quorate's clusters, with their names.
     fn setups(&self) -> Vec<(&'static str, Setup)> {
         let plain = || Setup { has_etcd_api: self.etcd_api, ..Setup::default() };
-        let other = self.other_build.clone().map(|program| ("the other build", Setup { program, ..plain() }));
+        let other = |program| ("the other build", Setup { program, has_stream: false, ..plain() });
+        let other = self.other_build.clone().map(other);
         let tls = self.tls.then(|| ("Quorate with TLS", Setup { has_tls: true, ..plain() }));
         [Some(("Quorate", plain())), other, tls].into_iter().flatten().collect()
     }
@@ -109,15 +126,20 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
     args.check()?;
     let (stores, echo) = (start(args, directory).await?, Store::start_echo().await?);
     Comparison::print_header(&["request", "sent to", "clients"]);
-    let mut series = Vec::new();
+    let mut series: Vec<(Way, Series)> = Vec::new();
     for load in args.loads() {
         let is_plain = (load.operation, load.target) == (Operation::Put, Target::Leader);
-        let stores: Vec<&Store> = stores.iter().chain(is_plain.then_some(&echo)).collect();
-        let comparison = Comparison::of_load(&stores, load, args.turns, args.turn).await?;
+        let ways = args.ways_of(load);
+        let contestants = contestants_of(stores.iter().chain(is_plain.then_some(&echo)), &ways);
+        let comparison = Comparison::of_load(&contestants, load, args.turns, args.turn).await?;
         comparison
             .print(&format!("{:?} | {:?} | {}", load.operation, load.target, load.clients).to_lowercase());
         comparison.check()?;
-        series.extend(maybe_series(load, &comparison, args.shards.len()));
+        for way in ways {
+            let places = (0..contestants.len()).filter(|place| contestants[*place].way == way);
+            let shown = maybe_series(load, way, &comparison, places.take(args.shards.len()));
+            series.extend(shown.map(|shown| (way, shown)));
+        }
     }
     println!();
     for store in &stores {
@@ -129,6 +151,8 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
         );
     }
     let title = format!("Speed with {CHART_CLIENTS} clients, as a multiple of etcd's");
+    series.sort_by_key(|(way, _)| *way);
+    let series = series.into_iter().map(|(_, series)| series).collect();
     let chart = Chart { title, unit: "shards", steps: args.shards.clone(), series };
     args.charts.as_ref().map_or(Ok(()), |directory| chart.write(&directory.join("shards.svg")))
 }
@@ -156,13 +180,32 @@ async fn start(args: &Args, directory: &Path) -> Result<Vec<Store>, Failed> {
     Ok(stores)
 }
 
-/// The ratios of the first stores, if the chart shows this load.
-fn maybe_series(load: Load, comparison: &Comparison, stores: usize) -> Option<Series> {
-    let name = match (load.operation, load.target, load.clients) {
-        (Operation::Put, Target::Leader, CHART_CLIENTS) => "puts",
-        (Operation::Get, Target::Leader, CHART_CLIENTS) => "gets",
+/// Each store with each of these ways, or only with calls if it has no stream.
+fn contestants_of<'a>(stores: impl Iterator<Item = &'a Store>, ways: &BTreeSet<Way>) -> Vec<Contestant<'a>> {
+    let mut contestants = Vec::new();
+    for store in stores {
+        match store.has_stream() {
+            true => contestants.extend(ways.iter().map(|way| Contestant::new(store, *way))),
+            false => contestants.push(Contestant::new(store, Way::Calls)),
+        }
+    }
+    contestants
+}
+
+/// The ratios of the contestants at these places, if the chart shows this load and this way.
+fn maybe_series(
+    load: Load,
+    way: Way,
+    comparison: &Comparison,
+    places: impl Iterator<Item = usize>,
+) -> Option<Series> {
+    let name = match (load.operation, way, load.target, load.clients) {
+        (Operation::Put, Way::Stream, Target::Leader, CHART_CLIENTS) => "puts, stream",
+        (Operation::Get, Way::Stream, Target::Leader, CHART_CLIENTS) => "gets, stream",
+        (Operation::Put, Way::Calls, Target::Leader, CHART_CLIENTS) => "puts, calls",
+        (Operation::Get, Way::Calls, Target::Leader, CHART_CLIENTS) => "gets, calls",
         _ => return None,
     };
-    let values = (0..stores).map(|place| Some(comparison.ratio_to_etcd(place)?.median));
+    let values = places.map(|place| Some(comparison.ratio_to_etcd(place)?.median));
     Some(Series { name, values: values.collect::<Option<_>>()? })
 }

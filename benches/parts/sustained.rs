@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::Failed;
+use crate::client::Way;
 use crate::measure::load;
 use crate::measure::requests::{Data, Load, Operation, Target};
-use crate::stores::Store;
 use crate::stores::cluster::Setup;
 use crate::stores::usage::disk_bytes;
+use crate::stores::{Contestant, Store};
 
 const CLIENTS: usize = 64;
 /// One line of the table. etcd's speed hardly changes, so it gets only one line each time.
@@ -25,6 +26,9 @@ pub(crate) struct Args {
     /// Send the requests to Quorate through its etcd API
     #[arg(long)]
     etcd_api: bool,
+    /// How the puts reach Quorate
+    #[arg(long, value_enum, default_value = "calls", conflicts_with = "etcd_api")]
+    way: Way,
     /// How long Quorate is measured
     #[arg(long, default_value = "12m", value_parser = humantime::parse_duration)]
     duration: Duration,
@@ -62,13 +66,14 @@ async fn sustain(store: &Store, args: &Args, duration: Duration) -> Result<(), F
     let data = Data { keys: args.keys, value_bytes: args.value_bytes };
     data.fill(&store.routes().await?, 0..data.keys).await?;
     let puts = Load { operation: Operation::Put, target: Target::Leader, clients: CLIENTS, data };
+    let contestant = Contestant::new(store, args.way);
     for minute in 1..=duration.as_secs().div_ceil(LINE.as_secs()) {
-        let (routes, cpu_before) = (store.routes().await?, store.cpu_seconds()?);
+        let (routes, cpu_before) = (contestant.routes().await?, store.cpu_seconds()?);
         let done = puts.run(&routes, minute, Duration::ZERO, load::after(duration.min(LINE))).await?;
         let (done, memory) = (done.without_errors()?, store.memory_bytes()?);
         println!(
             "| {} | {minute} | {:.0} | {:.3} | {} | {} |",
-            store.name,
+            contestant.name(),
             done.per_second,
             (store.cpu_seconds()? - cpu_before) * 1_000.0 / done.requests as f64,
             (memory.iter().sum::<u64>() >> 20) / memory.len() as u64,

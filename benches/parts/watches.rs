@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::try_join_all;
 use quorate::commands::measure::load::key;
 use quorate::wire::proto::etcd::{WatchCreateRequest, WatchResponse};
@@ -17,8 +18,8 @@ use tokio::time::{Instant, interval, sleep, timeout};
 use tonic::Streaming;
 
 use crate::Failed;
-use crate::client::watch::{ANSWER_MAX, connect, watch_etcd, watch_quorate};
-use crate::client::{Api, Client};
+use crate::client::watch::{ANSWER_MAX, LibraryWatch, connect, watch_etcd, watch_library, watch_quorate};
+use crate::client::{Api, Client, library};
 use crate::measure::load::Latencies;
 use crate::measure::requests::Target;
 use crate::measure::turns::{Spread, Turns};
@@ -26,7 +27,7 @@ use crate::stores::Store;
 use crate::stores::cluster::Setup;
 use crate::stores::usage::memory_bytes;
 
-/// Connections that share the watches.
+/// Connections that share the watches. With the library, each belongs to a client of its own.
 const CONNECTIONS: usize = 20;
 /// Time for memory and processor time to settle after the watches were opened.
 const SETTLED: Duration = Duration::from_secs(5);
@@ -39,6 +40,9 @@ pub(crate) struct Args {
     /// Use the etcd API of Quorate
     #[arg(long)]
     etcd_api: bool,
+    /// Open a Kv.Watch call for each watch, instead of using the client library for Rust
+    #[arg(long, conflicts_with = "etcd_api")]
+    calls: bool,
     /// Number of watches
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     watches: u64,
@@ -75,7 +79,7 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
 async fn compare(stores: &[Store], target: Target, args: &Args) -> Result<(), Failed> {
     let mut all = Vec::new();
     for store in stores {
-        all.push(Watched::open(store, target, args.watches).await?);
+        all.push(Watched::open(store, target, args).await?);
     }
     sleep(SETTLED).await;
     let idle = try_join_all(stores.iter().map(|store| store.cpu_share(args.turn))).await?;
@@ -125,7 +129,7 @@ struct Watched<'a> {
 }
 
 impl<'a> Watched<'a> {
-    async fn open(store: &'a Store, target: Target, count: u64) -> Result<Watched<'a>, Failed> {
+    async fn open(store: &'a Store, target: Target, args: &Args) -> Result<Watched<'a>, Failed> {
         let routes = store.routes().await?;
         let leader = routes.leader_of(b"watched/");
         let node = match target {
@@ -137,15 +141,20 @@ impl<'a> Watched<'a> {
         let (delays, mut receivers) =
             (Delays { began: Instant::now(), recorded: Arc::default() }, JoinSet::new());
         for first in 0..CONNECTIONS as u64 {
-            let keys = (first..count).step_by(CONNECTIONS).map(|number| key("watched/", number));
+            let keys = (first..args.watches).step_by(CONNECTIONS).map(|number| key("watched/", number));
             if routes.api == Api::Etcd {
                 let creates = keys.map(|key| WatchCreateRequest { key, ..Default::default() });
                 receivers.spawn(delays.clone().receive_etcd(watch_etcd(address, creates.collect()).await?));
-                continue;
-            }
-            let client = v1::kv_client::KvClient::new(connect(address)?);
-            for responses in try_join_all(keys.map(|key| watch_quorate(client.clone(), key))).await? {
-                receivers.spawn(delays.clone().receive_quorate(responses));
+            } else if args.calls {
+                let client = v1::kv_client::KvClient::new(connect(address)?);
+                for responses in try_join_all(keys.map(|key| watch_quorate(client.clone(), key))).await? {
+                    receivers.spawn(delays.clone().receive_quorate(responses));
+                }
+            } else {
+                let kv = library::connect_to_one(address);
+                for batches in try_join_all(keys.map(|key| watch_library(&kv, key))).await? {
+                    receivers.spawn(delays.clone().receive_library(batches));
+                }
             }
         }
         let leader = Client::open(routes.api, &routes.addresses[leader], None).await?;
@@ -200,6 +209,16 @@ impl Delays {
     async fn receive_quorate(self, mut responses: Streaming<v1::WatchResponse>) {
         while let Ok(Some(response)) = responses.message().await {
             self.record(response.changes.into_iter().filter_map(|change| change.value));
+        }
+    }
+
+    /// After an error that can pass, the watch continues without a gap.
+    async fn receive_library(self, mut batches: LibraryWatch) {
+        while let Some(batch) = batches.next().await {
+            match batch {
+                Ok(batch) => self.record(batch.changes.into_iter().filter_map(|change| change.value)),
+                Err(error) => eprintln!("warning: a watch has failed: {error}"),
+            }
         }
     }
 

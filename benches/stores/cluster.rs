@@ -5,16 +5,14 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::client::{RequestIds, Sender, sender};
-use quorate::env::clock::Clock;
-use quorate::env::rng::Randomness;
+use quorate::client::Sender;
 use quorate::testkit::processes::{Nodes, Options, Processes, TOKEN, ready_status};
-use quorate::wire::channel::GrpcChannel;
 use quorate::wire::request::{Channel as _, NodeStatus};
 use quorate::wire::tls::directory::ClientTls;
 use tokio::time::Instant;
 
 use crate::Failed;
+use crate::client::library;
 
 /// Time limit for starting a cluster and for all changes by placement.
 pub(crate) const CHANGE_MAX: Duration = Duration::from_secs(3_600);
@@ -31,6 +29,8 @@ pub(crate) struct Setup {
     pub(crate) has_tls: bool,
     /// The clients use the etcd API.
     pub(crate) has_etcd_api: bool,
+    /// The program is known to have the call `Kv.Requests`.
+    pub(crate) has_stream: bool,
 }
 
 impl Default for Setup {
@@ -41,6 +41,7 @@ impl Default for Setup {
             arguments: Vec::new(),
             has_tls: false,
             has_etcd_api: false,
+            has_stream: true,
         }
     }
 }
@@ -51,6 +52,7 @@ pub(crate) struct Cluster {
     /// The certificate for clients; `None` without TLS.
     pub(super) tls: Option<ClientTls>,
     pub(super) has_etcd_api: bool,
+    pub(super) has_stream: bool,
     nodes: Nodes,
 }
 
@@ -75,7 +77,8 @@ impl Cluster {
         let certificate = setup.has_tls.then(|| create_certificate(&certs, "client", "bench")).transpose()?;
         let tls = certificate.as_deref().map(ClientTls::new);
         processes.start_all()?;
-        let mut cluster = Cluster { processes, tls, has_etcd_api: setup.has_etcd_api, nodes: Nodes::new() };
+        let (has_etcd_api, has_stream) = (setup.has_etcd_api, setup.has_stream);
+        let mut cluster = Cluster { processes, tls, has_etcd_api, has_stream, nodes: Nodes::new() };
         cluster.ready().await?;
         Ok(cluster)
     }
@@ -101,9 +104,7 @@ impl Cluster {
 
     /// A client of the cluster.
     pub(crate) fn sender(&self) -> Arc<Sender> {
-        let ids = Arc::new(RequestIds::new(|| Clock::system().wall_ms(), || Randomness.bytes()));
-        let sender = Sender::new(Arc::new(self.channel()), self.addresses(), ids, sender::Options::default());
-        Arc::new(sender.expect("the addresses are those of nodes"))
+        library::sender_of(library::channel(self.tls.clone()), self.addresses())
     }
 
     /// The program with these arguments, as a client of this cluster.
@@ -128,15 +129,11 @@ impl Cluster {
     }
 
     async fn ready(&mut self) -> Result<(), Failed> {
-        let channel = self.channel();
+        let channel = library::channel(self.tls.clone());
         self.nodes = self.addresses().iter().map(|address| channel.address(address)).collect();
         let all: Vec<usize> = (0..self.processes.count()).collect();
         self.processes.wait_ready(&all, &self.nodes, CHANGE_MAX).await?;
         Ok(())
-    }
-
-    fn channel(&self) -> GrpcChannel {
-        self.tls.clone().map_or_else(GrpcChannel::of_client, GrpcChannel::of_client_with_tls)
     }
 }
 

@@ -21,7 +21,7 @@ use self::etcd::Etcd;
 use self::usage::{cpu_seconds, memory_bytes};
 use crate::Failed;
 use crate::client::etcd::leader_among;
-use crate::client::{Api, Client};
+use crate::client::{Api, Client, Way};
 
 /// A node that uses less than this share of a core does no background work.
 const IDLE_SHARE: f64 = 0.06;
@@ -78,6 +78,11 @@ impl Store {
             Nodes::Quorate(_) | Nodes::Etcd(_) => Api::Etcd,
             Nodes::Echo(_) => Api::Echo,
         }
+    }
+
+    /// Whether its clients can use other ways than calls.
+    pub(crate) fn has_stream(&self) -> bool {
+        self.cluster().is_ok_and(|cluster| cluster.has_stream && !cluster.has_etcd_api)
     }
 
     pub(crate) fn is_etcd(&self) -> bool {
@@ -186,10 +191,36 @@ impl Store {
     }
 }
 
+/// A store, and the way in which its clients send requests.
+#[derive(Clone, Copy)]
+pub(crate) struct Contestant<'a> {
+    pub(crate) store: &'a Store,
+    pub(crate) way: Way,
+}
+
+impl<'a> Contestant<'a> {
+    /// A store without the stream gets calls.
+    pub(crate) fn new(store: &'a Store, way: Way) -> Contestant<'a> {
+        Contestant { store, way: if store.has_stream() { way } else { Way::Calls } }
+    }
+
+    pub(crate) fn name(self) -> String {
+        match self.store.api() {
+            Api::Quorate => format!("{}, {}", self.store.name, self.way),
+            Api::Etcd | Api::Echo => self.store.name.clone(),
+        }
+    }
+
+    pub(crate) async fn routes(self) -> Result<Routes, Failed> {
+        Ok(Routes { way: self.way, ..self.store.routes().await? })
+    }
+}
+
 /// Where the requests for a store go.
 #[derive(Clone)]
 pub(crate) struct Routes {
     pub(crate) api: Api,
+    pub(crate) way: Way,
     pub(crate) tls: Option<ClientTls>,
     pub(crate) addresses: Vec<String>,
     /// For the first key of each shard, the place of its leader among the addresses.
@@ -203,7 +234,7 @@ impl Routes {
     }
 
     fn with_one_leader(api: Api, addresses: Vec<String>, leader: usize) -> Routes {
-        Routes { api, tls: None, addresses, leaders: [(Key::new(), leader)].into() }
+        Routes { api, way: Way::Calls, tls: None, addresses, leaders: [(Key::new(), leader)].into() }
     }
 
     /// The place of the key's leader among the addresses.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::Routes;
 use super::cluster::{CHANGE_MAX, Cluster};
 use crate::Failed;
-use crate::client::Api;
+use crate::client::{Api, Way};
 
 /// Placement has had no operator for so long in a balanced cluster. Two checkpoints shorten the log meanwhile.
 const QUIET: Duration = Duration::from_secs(12);
@@ -79,7 +79,8 @@ impl Cluster {
         let shards = overview.shards.iter();
         let leaders =
             shards.map(|shard| (shard.shard.range.start.clone(), leader_of(shard).unwrap_or_default()));
-        Ok(Routes { api: Api::Quorate, tls: self.tls.clone(), leaders: leaders.collect(), addresses })
+        let (tls, leaders) = (self.tls.clone(), leaders.collect());
+        Ok(Routes { api: Api::Quorate, way: Way::Calls, tls, leaders, addresses })
     }
 
     pub(crate) async fn overview(&self) -> Result<Overview, Failed> {
