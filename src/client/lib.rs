@@ -25,6 +25,9 @@ mod probes;
 pub mod shards;
 pub mod routes;
 pub mod batch_read;
+// For the commands. Any release can change it.
+#[doc(hidden)]
+pub mod batches;
 pub mod sender;
 pub mod watch;
 pub mod kv;

@@ -6,7 +6,6 @@
 //! same key are stored in file order. Storing a record twice is harmless, so an interrupted import continues
 //! at the first line that may be missing.
 
-use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io;
 use std::io::Read;
@@ -22,6 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::client::Kv;
+use crate::client::batches::{Batch, Batches, Entry};
 use crate::client::kv::WriteOptions;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_ERROR, Failure};
@@ -33,10 +33,9 @@ use crate::commands::copies::lines::Item;
 use crate::commands::copies::record_mapper::RecordMapper;
 use crate::commands::copies::{etcd_import, lines};
 use crate::error::{Advice, Effect, Error};
+use crate::types::Key;
 use crate::types::command::shell_word;
 use crate::types::keyspace::{Keyspace, KeyspaceName};
-use crate::types::request::Operation;
-use crate::types::{Key, KeyRange};
 
 /// Time limit of a write including retries. Longer than any failover.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,16 +43,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const RECORDS_WAITING_MAX: usize = 64;
 /// The rate limit applies to this period, since timers are too coarse for single records.
 const RATE_WINDOW: Duration = Duration::from_millis(50);
-/// Maximum number of records in one write.
-const BATCH_RECORDS_MAX: usize = 128;
-/// Maximum length of the lines in one write. A longer record is sent alone.
-const BATCH_BYTES_MAX: u64 = 256 * 1024;
-/// Concurrent writes. Full: records wait in batches.
-const WRITES_MAX: usize = 64;
-/// Concurrent writes to one shard: some are in transit while the shard applies others.
-const WRITES_OF_A_SHARD_MAX: usize = 4;
-/// Maximum length of all lines that are being stored. Full: reading waits.
-const BUSY_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
@@ -221,34 +210,6 @@ async fn map_all(
     }
 }
 
-/// Records for one write.
-struct Batch {
-    /// The range of the shard that has all the keys; `None` if the shard is unknown: then there is one
-    /// record.
-    range: Option<KeyRange>,
-    entries: Vec<Entry>,
-    bytes: u64,
-}
-
-/// A record and its origin.
-struct Entry {
-    line: u64,
-    /// Length of the line, including its end.
-    bytes: u64,
-    record: Record,
-}
-
-impl Batch {
-    fn is_full(&self) -> bool {
-        self.range.is_none() || self.entries.len() >= BATCH_RECORDS_MAX || self.bytes >= BATCH_BYTES_MAX
-    }
-
-    fn may_take(&self, key: &[u8]) -> bool {
-        let range = self.range.as_ref();
-        !self.is_full() && range.is_some_and(|range| range.contains(key))
-    }
-}
-
 /// The result of a batch. Records after a refused one were not sent.
 struct Stored {
     batch: Batch,
@@ -261,7 +222,7 @@ struct Stored {
 /// records one by one instead.
 async fn store(kv: Kv, batch: Batch) -> Stored {
     if batch.entries.len() > 1 {
-        let puts = batch.entries.iter().map(|entry| put_of(&entry.record));
+        let puts = batch.entries.iter().map(Entry::put);
         let written = kv.write(Vec::new(), puts.collect(), WriteOptions::default());
         match written.await {
             Ok(_) => {
@@ -275,7 +236,7 @@ async fn store(kv: Kv, batch: Batch) -> Stored {
     }
     let (mut stored, mut refused) = (0, None);
     for entry in &batch.entries {
-        match kv.write(Vec::new(), vec![put_of(&entry.record)], WriteOptions::default()).await {
+        match kv.write(Vec::new(), vec![entry.put()], WriteOptions::default()).await {
             Ok(_) => stored += 1,
             Err(error) => {
                 refused = Some(error);
@@ -284,10 +245,6 @@ async fn store(kv: Kv, batch: Batch) -> Stored {
         }
     }
     Stored { batch, stored, refused }
-}
-
-fn put_of(record: &Record) -> Operation {
-    Operation::put(record.key.clone(), record.value.clone(), record.ttl)
 }
 
 /// Whether a refused write may succeed record by record.
@@ -305,16 +262,9 @@ struct Import<'a> {
     step: Duration,
     /// When the next record may be read.
     slot: Instant,
-    /// Batches that are not sent yet.
-    batches: Vec<Batch>,
+    /// The records that are being stored, numbered by their lines.
+    batches: Batches,
     writes: FuturesUnordered<BoxFuture<'static, Stored>>,
-    /// Number of concurrent writes of each shard, by its first key.
-    writes_of: BTreeMap<Key, usize>,
-    /// Keys that are being stored, with their lines. A second record of such a key waits.
-    busy: HashMap<Key, u64>,
-    busy_bytes: u64,
-    /// The record that waits because its key is being stored. Reading stops until it is in a batch.
-    next: Option<Entry>,
     /// The first line that may not be stored.
     resume: Option<u64>,
     last_line: u64,
@@ -331,12 +281,8 @@ impl<'a> Import<'a> {
             records_max: usize::try_from(args.in_flight).unwrap_or(usize::MAX),
             step: step.unwrap_or_default(),
             slot: Instant::now(),
-            batches: Vec::new(),
+            batches: Batches::default(),
             writes: FuturesUnordered::new(),
-            writes_of: BTreeMap::new(),
-            busy: HashMap::new(),
-            busy_bytes: 0,
-            next: None,
             resume: None,
             last_line: args.from_line - 1,
             stop: None,
@@ -354,7 +300,7 @@ impl<'a> Import<'a> {
             if matches!(self.stop, None | Some(Stop::BadLine { .. })) {
                 self.start_writes();
             }
-            let may_take = goes_on && !ended && self.can_take();
+            let may_take = goes_on && !ended && self.batches.has_room(self.records_max);
             if self.writes.is_empty() && !may_take {
                 return;
             }
@@ -376,100 +322,42 @@ impl<'a> Import<'a> {
         }
     }
 
-    fn can_take(&self) -> bool {
-        self.next.is_none() && self.busy.len() < self.records_max && self.busy_bytes < BUSY_BYTES_MAX
-    }
-
     fn take(&mut self, item: Item<Result<Record, Failure>>) {
         let now = Instant::now();
         let oldest = now.checked_sub(RATE_WINDOW).unwrap_or(now);
         self.slot = (self.slot + self.step).max(oldest);
         let line = item.line;
         match item.content {
-            Ok(record) => {
+            Ok(Record { key, value, ttl, .. }) => {
                 self.last_line = line;
-                let bytes = item.bytes;
-                self.gather(Entry { line, bytes, record });
+                let entry = Entry { number: line, bytes: item.bytes, key, value, ttl };
+                self.batches.add(entry, |key| self.kv.shard_range(key));
             }
             Err(failure) => self.stop = Some(Stop::BadLine { line, failure }),
         }
     }
 
-    /// Adds a record to a batch of its shard, or postpones it if its key is being stored.
-    fn gather(&mut self, entry: Entry) {
-        let key = &entry.record.key;
-        if self.busy.contains_key(key) {
-            self.next = Some(entry);
-            return;
-        }
-        self.busy.insert(key.clone(), entry.line);
-        self.busy_bytes += entry.bytes;
-        let mut batches = self.batches.iter();
-        let batch = match batches.position(|batch| batch.may_take(key)) {
-            Some(place) => &mut self.batches[place],
-            None => {
-                self.batches.push(Batch { range: self.kv.shard_range(key), entries: Vec::new(), bytes: 0 });
-                self.batches.last_mut().expect("one was pushed")
-            }
-        };
-        batch.bytes += entry.bytes;
-        batch.entries.push(entry);
-    }
-
-    /// Sends batches to all shards with few writes. Meanwhile new records gather in batches, so writes to
-    /// busy shards grow larger.
     fn start_writes(&mut self) {
-        while self.writes.len() < WRITES_MAX {
-            let may_start = |batch: &Batch| {
-                let shard = batch.range.as_ref();
-                let writes = shard.and_then(|range| self.writes_of.get(&range.start));
-                writes.copied().unwrap_or(0) < WRITES_OF_A_SHARD_MAX
-            };
-            let Some(place) = self.batches.iter().position(may_start) else {
-                return;
-            };
-            let batch = self.batches.remove(place);
-            if let Some(range) = &batch.range {
-                *self.writes_of.entry(range.start.clone()).or_default() += 1;
-            }
+        while let Some(batch) = self.batches.start() {
             self.writes.push(Box::pin(store(self.kv.clone(), batch)));
         }
     }
 
     fn finish_batch(&mut self, stored: Stored) {
         let Stored { batch, stored, refused } = stored;
-        self.count_ended_write(&batch);
-        for entry in &batch.entries {
-            self.busy.remove(&entry.record.key);
-            self.busy_bytes -= entry.bytes;
-        }
+        self.batches.finish(&batch, |key| self.kv.shard_range(key));
         let (done, left) = batch.entries.split_at(stored);
         let bytes = done.iter().map(|entry| entry.bytes);
         self.progress.advance(done.len() as u64, bytes.sum());
         if let (Some(error), Some(entry)) = (refused, left.first()) {
             self.refuse(entry, error);
         }
-        if let Some(next) = self.next.take() {
-            self.gather(next);
-        }
-    }
-
-    fn count_ended_write(&mut self, batch: &Batch) {
-        let Some(range) = &batch.range else {
-            return;
-        };
-        if let Some(writes) = self.writes_of.get_mut(&range.start) {
-            *writes -= 1;
-            if *writes == 0 {
-                self.writes_of.remove(&range.start);
-            }
-        }
     }
 
     fn refuse(&mut self, entry: &Entry, error: Error) {
-        self.resume_at(entry.line);
+        self.resume_at(entry.number);
         if self.stop.is_none() {
-            self.stop = Some(Stop::Refused { line: entry.line, key: entry.record.key.clone(), error });
+            self.stop = Some(Stop::Refused { line: entry.number, key: entry.key.clone(), error });
         }
     }
 
@@ -477,7 +365,7 @@ impl<'a> Import<'a> {
     fn interrupt(&mut self) {
         self.stop = Some(Stop::Interrupted);
         self.writes.clear();
-        if let Some(first) = self.busy.values().min().copied() {
+        if let Some(first) = self.batches.first_busy() {
             self.resume_at(first);
         }
     }
@@ -495,8 +383,7 @@ impl<'a> Import<'a> {
             });
             return context.print_result(object, &self.progress.summary());
         };
-        let batches = self.batches.iter().flat_map(|batch| &batch.entries);
-        let unsent = batches.chain(&self.next).map(|entry| entry.line).min();
+        let unsent = self.batches.unsent().map(|entry| entry.number).min();
         self.resume_at(unsent.unwrap_or(self.last_line + 1));
         let mut failure = match stop {
             Stop::BadLine { line, failure } => {

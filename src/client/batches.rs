@@ -1,0 +1,258 @@
+//! Decides which puts share a write, and which write may be sent now. Pure.
+//!
+//! Puts of one shard share a write. They gather while the shard has several writes in progress, so writes to busy shards
+//! grow larger, and no timer is needed.
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::types::request::Operation;
+use crate::types::{Key, KeyRange, Ttl, Value};
+
+/// Maximum number of entries in one write.
+const BATCH_ENTRIES_MAX: usize = 128;
+/// A batch with this many bytes takes no further entry.
+const BATCH_BYTES_MAX: u64 = 256 * 1024;
+/// Concurrent writes. Full: entries wait in batches.
+const WRITES_MAX: usize = 64;
+/// Concurrent writes to one shard: some are in transit while the shard applies others.
+const WRITES_OF_A_SHARD_MAX: usize = 4;
+/// Maximum size of all entries that wait or are being written. Full: the input waits.
+const BUSY_BYTES_MAX: u64 = 32 * 1024 * 1024;
+
+/// A put and its origin.
+#[derive(Debug, Clone)]
+pub struct Entry {
+    /// Its position in the input, such as a line.
+    pub number: u64,
+    /// Its size in the input.
+    pub bytes: u64,
+    /// The stored key, which determines the shard.
+    pub key: Key,
+    /// The value.
+    pub value: Value,
+    /// The time to live.
+    pub ttl: Option<Ttl>,
+}
+
+impl Entry {
+    /// The operation that stores the entry.
+    pub fn put(&self) -> Operation {
+        Operation::put(self.key.clone(), self.value.clone(), self.ttl)
+    }
+}
+
+/// The entries of one write.
+#[derive(Debug)]
+pub struct Batch {
+    /// At least one, in the order of the input.
+    pub entries: Vec<Entry>,
+    /// The range of the shard that has all the keys; `None` if the shard is unknown: then there is one entry.
+    range: Option<KeyRange>,
+    /// Bytes up to which it takes further entries.
+    room_bytes: u64,
+}
+
+impl Batch {
+    fn may_take(&self, key: &[u8]) -> bool {
+        let has_room = self.room_bytes > 0 && self.entries.len() < BATCH_ENTRIES_MAX;
+        has_room && self.range.as_ref().is_some_and(|range| range.contains(key))
+    }
+}
+
+/// The entries that wait or are being written. A key is in at most one batch, so entries with the same key are written in
+/// the order of the input.
+///
+/// The argument `shard_of` returns the range of the shard that contains a key, if it is known.
+#[derive(Debug, Default)]
+pub struct Batches {
+    /// Batches that are not sent yet.
+    waiting: Vec<Batch>,
+    writes: usize,
+    /// Number of concurrent writes of each shard, by its first key.
+    writes_of: BTreeMap<Key, usize>,
+    /// The keys of all batches, with the numbers of their entries.
+    busy: HashMap<Key, u64>,
+    busy_bytes: u64,
+    /// The entry that waits because its key is busy. The input waits until it is in a batch.
+    postponed: Option<Entry>,
+}
+
+impl Batches {
+    /// Whether an entry may be added, if the batches may have `entries_max` together.
+    pub fn has_room(&self, entries_max: usize) -> bool {
+        self.postponed.is_none() && self.busy.len() < entries_max && self.busy_bytes < BUSY_BYTES_MAX
+    }
+
+    /// Whether the newest batch waits and has an unknown shard. Entries that are added later may find it known.
+    pub fn lacks_route(&self) -> bool {
+        self.waiting.last().is_some_and(|batch| batch.range.is_none())
+    }
+
+    /// Adds an entry to a batch of its shard, or postpones it if its key is busy. There must be room.
+    pub fn add(&mut self, entry: Entry, shard_of: impl FnOnce(&[u8]) -> Option<KeyRange>) {
+        assert!(self.postponed.is_none(), "entry {} would overtake a postponed one", entry.number);
+        if self.busy.contains_key(&entry.key) {
+            self.postponed = Some(entry);
+            return;
+        }
+        self.busy.insert(entry.key.clone(), entry.number);
+        self.busy_bytes += entry.bytes;
+        let place = self.waiting.iter().position(|batch| batch.may_take(&entry.key));
+        let place = place.unwrap_or(self.waiting.len());
+        if place == self.waiting.len() {
+            let range = shard_of(&entry.key);
+            self.waiting.push(Batch { entries: Vec::new(), range, room_bytes: BATCH_BYTES_MAX });
+        }
+        let batch = &mut self.waiting[place];
+        batch.room_bytes = batch.room_bytes.saturating_sub(entry.bytes);
+        batch.entries.push(entry);
+    }
+
+    /// Takes the oldest batch that may be sent now. Its write must end with [`Batches::finish`] or [`Batches::divide`].
+    pub fn start(&mut self) -> Option<Batch> {
+        if self.writes >= WRITES_MAX {
+            return None;
+        }
+        let place = self.waiting.iter().position(|batch| self.writes_to(batch) < WRITES_OF_A_SHARD_MAX)?;
+        let batch = self.waiting.remove(place);
+        self.writes += 1;
+        if let Some(range) = &batch.range {
+            *self.writes_of.entry(range.start.clone()).or_default() += 1;
+        }
+        Some(batch)
+    }
+
+    /// Ends a write and releases its keys. If it may still be applied, starting another write can break the order of a key.
+    pub fn finish(&mut self, batch: &Batch, shard_of: impl FnOnce(&[u8]) -> Option<KeyRange>) {
+        self.count_ended_write(batch);
+        for entry in &batch.entries {
+            self.busy.remove(&entry.key);
+            self.busy_bytes -= entry.bytes;
+        }
+        if let Some(entry) = self.postponed.take() {
+            self.add(entry, shard_of);
+        }
+    }
+
+    /// Ends a refused write of several entries. Its halves are sent next. They take no further entries, so that repeated
+    /// division isolates the cause.
+    pub fn divide(&mut self, batch: Batch) {
+        assert!(batch.entries.len() > 1, "a batch of one entry cannot be divided");
+        self.count_ended_write(&batch);
+        let Batch { entries: mut first, range, .. } = batch;
+        let second = first.split_off(first.len() / 2);
+        for entries in [second, first] {
+            self.waiting.insert(0, Batch { entries, range: range.clone(), room_bytes: 0 });
+        }
+    }
+
+    /// The lowest number of an entry in a batch, whether that waits or is being written.
+    pub fn first_busy(&self) -> Option<u64> {
+        self.busy.values().min().copied()
+    }
+
+    /// The entries that wait, in no particular order.
+    pub fn unsent(&self) -> impl Iterator<Item = &Entry> {
+        self.waiting.iter().flat_map(|batch| &batch.entries).chain(&self.postponed)
+    }
+
+    fn writes_to(&self, batch: &Batch) -> usize {
+        let writes = batch.range.as_ref().and_then(|range| self.writes_of.get(&range.start));
+        writes.copied().unwrap_or(0)
+    }
+
+    fn count_ended_write(&mut self, batch: &Batch) {
+        self.writes -= 1;
+        let Some(range) = &batch.range else {
+            return;
+        };
+        if let Some(writes) = self.writes_of.get_mut(&range.start) {
+            *writes -= 1;
+            if *writes == 0 {
+                self.writes_of.remove(&range.start);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Two shards that meet at `m`. Keys that begin with `?` have no known shard.
+    fn shard_of(key: &[u8]) -> Option<KeyRange> {
+        let (left, right) = (Key::from_static(b"a"), Key::from_static(b"m"));
+        match key[0] {
+            b'?' => None,
+            b'a'..b'm' => Some(KeyRange { start: left, end: Some(right) }),
+            _ => Some(KeyRange { start: right, end: None }),
+        }
+    }
+
+    fn add(batches: &mut Batches, keys: &str, bytes: u64) {
+        for key in keys.split(' ') {
+            let key = Key::copy_from_slice(key.as_bytes());
+            batches.add(Entry { number: 0, bytes, key, value: Value::new(), ttl: None }, shard_of);
+        }
+    }
+
+    fn start_all(batches: &mut Batches) -> Vec<Batch> {
+        std::iter::from_fn(|| batches.start()).collect()
+    }
+
+    fn shown(started: &[Batch]) -> String {
+        let keys = |batch: &Batch| {
+            let keys = batch.entries.iter().map(|entry| entry.key.escape_ascii().to_string());
+            keys.collect::<Vec<_>>().join(" ")
+        };
+        started.iter().map(keys).collect::<Vec<_>>().join(" | ")
+    }
+
+    #[test]
+    fn keys_of_one_known_shard_share_a_write() {
+        let mut batches = Batches::default();
+        add(&mut batches, "a x ?1 b y ?2", 1);
+        assert!(batches.lacks_route());
+        assert_eq!(shown(&start_all(&mut batches)), "a b | x y | ?1 | ?2");
+    }
+
+    #[test]
+    fn a_busy_shard_gathers_entries_and_delays_no_other_one() {
+        let mut batches = Batches::default();
+        add(&mut batches, "a b c d", BATCH_BYTES_MAX);
+        add(&mut batches, "e x", 1);
+        let started = start_all(&mut batches);
+        assert_eq!(shown(&started), "a | b | c | d | x");
+        add(&mut batches, "f", 1);
+        batches.finish(&started[0], shard_of);
+        assert_eq!(shown(&start_all(&mut batches)), "e f");
+    }
+
+    #[test]
+    fn a_repeated_key_waits_until_no_batch_has_it() {
+        let mut batches = Batches::default();
+        add(&mut batches, "a b c a", 1);
+        assert!(!batches.has_room(usize::MAX));
+        let refused = batches.start().unwrap();
+        batches.divide(refused);
+        let started = start_all(&mut batches);
+        assert_eq!(shown(&started), "a | b c");
+        batches.finish(&started[1], shard_of);
+        assert_eq!(shown(&start_all(&mut batches)), "");
+        batches.finish(&started[0], shard_of);
+        assert_eq!(shown(&start_all(&mut batches)), "a");
+        assert!(batches.has_room(2) && !batches.has_room(1));
+    }
+
+    #[test]
+    fn writes_and_bytes_are_limited() {
+        let mut batches = Batches::default();
+        for number in 0..=WRITES_MAX {
+            add(&mut batches, &format!("?{number}"), 1);
+        }
+        assert_eq!(start_all(&mut batches).len(), WRITES_MAX);
+        assert!(batches.has_room(usize::MAX));
+        add(&mut batches, "a", BUSY_BYTES_MAX);
+        assert!(!batches.has_room(usize::MAX));
+    }
+}
