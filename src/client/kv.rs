@@ -241,6 +241,15 @@ impl Kv {
         &self.sender
     }
 
+    pub(super) fn keyspace(&self) -> Option<&KeyspaceName> {
+        self.keyspace.as_ref()
+    }
+
+    /// A client of the same session that is in no keyspace.
+    pub(super) fn with_stored_keys(&self) -> Kv {
+        Kv { keyspace: None, ..self.clone() }
+    }
+
     /// A client whose requests do not wait behind those of this one.
     pub(super) fn with_own_places(&self) -> Kv {
         Kv { sender: Arc::new(self.sender.with_own_places()), ..self.clone() }

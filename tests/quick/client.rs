@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
 mod lines;
+mod put_many;
 mod released;
 mod released_types;
 mod transaction;
