@@ -66,6 +66,7 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
         ("Cluster/HoldHistory", Need::Keys, Request::Keys(hold_history())),
         ("Kv/Watch", Need::Keys, Request::Keys(follow(KeyRange::ALL))),
         ("Kv/Follow", Need::Keys, Request::Keys(follow(KeyRange::ALL))),
+        ("Kv/Requests", Need::Keys, Request::Keys(get("k"))),
         ("Cluster/ReadChanges", Need::Keys, Request::Keys(read_changes(KeyRange::ALL))),
         ("Cluster/AddReplica", OPERATE, admin(AdminRequest::AddReplica(AddReplica { shard, node }))),
         ("Cluster/RemoveReplica", OPERATE, admin(AdminRequest::RemoveReplica(replica_name))),

@@ -4,11 +4,13 @@
 #![allow(clippy::unwrap_used)]
 
 mod admin;
+mod client_streams;
 mod etcd;
 mod forwards;
 mod history;
 mod merge;
 mod recovery;
+mod requests;
 mod transactions;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -83,6 +85,8 @@ struct RecordingNode {
     /// Answers to requests for routes, in order. The last answer is repeated.
     routes: Mutex<VecDeque<Result<Response>>>,
     hanging: Notify,
+    /// Lets the requests continue that hang.
+    released: CancellationToken,
     /// The first key of the second shard, if there are two. Scans over both shards go forwards.
     border: Mutex<Option<Bytes>>,
 }
@@ -429,11 +433,12 @@ impl RecordingNode {
     }
 }
 
-/// Requests for this key are read, but never answered.
+/// Requests for this key are read, but not answered until the test releases them.
 fn hangs(request: &Request) -> bool {
     match request {
         Request::Keys(KeyRequest::Get(get)) => get.key == "hang",
         Request::Keys(KeyRequest::Write(write)) => write.first_key() == "hang",
+        Request::Keys(KeyRequest::WatchShard(follow)) => follow.range.start == "hang",
         Request::Routing(RoutingRequest::Routes(since)) => *since == 99,
         _other => false,
     }
@@ -451,7 +456,7 @@ impl Service for RecordingService {
             *fake.last_origin.lock().unwrap() = Origin::current();
             if hangs(&call.request) {
                 fake.hanging.notify_one();
-                std::future::pending::<()>().await;
+                fake.released.cancelled().await;
             }
             fake.answer(call.request)
         }
@@ -644,6 +649,16 @@ async fn start_with(identity: IdentityCell, in_work_max: usize, grace: Duration)
         stop: token,
         served: vec![tokio::spawn(node_listener), tokio::spawn(client_listener)],
     }
+}
+
+/// Stops the clock until the result is dropped, so that no time limit depends on the speed of the machine. A paused clock
+/// jumps to the next timer whenever tasks wait for a socket, except while a blocking task runs. That task ends after a
+/// while, so that a test that hangs still fails.
+fn stop_clock() -> std::sync::mpsc::Sender<()> {
+    tokio::time::pause();
+    let (stopped, dropped) = std::sync::mpsc::channel();
+    tokio::task::spawn_blocking(move || dropped.recv_timeout(crate::support::READY));
+    stopped
 }
 
 async fn listen() -> (TcpListener, SocketAddr) {

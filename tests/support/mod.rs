@@ -6,9 +6,11 @@
 
 pub mod browser;
 pub mod connect;
+pub mod counters;
 pub mod disk;
 pub mod machine;
 pub mod manual;
+pub mod requests;
 pub mod s3;
 pub mod tls;
 pub mod workload;
@@ -22,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use futures::future::join_all;
 use quorate::client::kv::{ReadOptions, ScanOptions};
 use quorate::client::{Kv, RequestIds, Sender, sender};
 use quorate::env::clock::Clock;
@@ -138,6 +141,17 @@ impl Rig {
         addresses.collect::<Vec<_>>().join(",")
     }
 
+    /// Waits until further requests have arrived in streams `Kv.Requests`. No node may stop meanwhile.
+    pub async fn wait_stream_used(&self) {
+        let count = async || {
+            let nodes =
+                (0..self.processes.count()).map(|node| stream_requests(self.processes.http_address(node)));
+            join_all(nodes).await.into_iter().sum::<u64>()
+        };
+        let before = count().await;
+        until("requests arrive in streams", async || count().await > before).await;
+    }
+
     /// The leader of the shard.
     pub async fn leader(&mut self) -> usize {
         for _ in 0..100 {
@@ -207,9 +221,23 @@ pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
+/// The requests that a node has received in streams `Kv.Requests` since its start. 0 if the node does not answer.
+pub async fn stream_requests(http_address: String) -> u64 {
+    let mut curl = tokio::process::Command::new("curl");
+    curl.args(["-s", "--noproxy", "*", "--max-time", "10"]).arg(format!("http://{http_address}/metrics"));
+    let page = String::from_utf8(curl.output().await.unwrap().stdout).unwrap();
+    let count = page.lines().find_map(|line| line.strip_prefix("quorate_stream_requests_total "));
+    count.and_then(|count| count.parse().ok()).unwrap_or(0)
+}
+
 /// A client that tries these addresses in order, and has a long timeout.
 pub fn client_of(addresses: Vec<String>) -> Arc<Sender> {
     sender_of(Arc::new(GrpcChannel::of_client()), addresses)
+}
+
+/// A client that reaches only these nodes, and has a long timeout.
+pub fn client_through(nodes: &Nodes) -> Arc<Sender> {
+    sender_of(Arc::new(Through(nodes.clone())), workload::addresses(nodes))
 }
 
 fn sender_of(channel: Arc<dyn Channel>, addresses: Vec<String>) -> Arc<Sender> {
@@ -316,7 +344,7 @@ pub async fn stop_and_verify(workload: Workload, nodes: &Nodes) -> Answers {
 
 /// All keys of a range with their newest versions, read through these nodes.
 pub async fn scan(nodes: &Nodes, range: KeyRange, read: ReadKind) -> BTreeMap<Key, Versioned> {
-    let kv = Kv::new(sender_of(Arc::new(Through(nodes.clone())), workload::addresses(nodes)));
+    let kv = Kv::new(client_through(nodes));
     let options = ReadOptions { read, ..ReadOptions::default() };
     let pages: Vec<Page> =
         kv.scan(ScanOptions { options, ..ScanOptions::of(range) }).try_collect().await.unwrap();
