@@ -154,6 +154,7 @@ async fn without_a_majority_no_write_is_acknowledged() {
     };
     let load = Load::start(&rig.nodes, "scattered/", 1);
     load.acknowledged(50, "before the cut").await;
+    rig.wait_stream_used().await;
     let all_nodes = [0, 1, 2];
     network.cut(&Link::across(&all_nodes, &all_nodes)).unwrap();
     sleep(LATE_ANSWERS_MAX).await;

@@ -1,5 +1,5 @@
 //! Rolling upgrade: the nodes of a cluster with an earlier release are replaced one by one, while clients
-//! write and shards are split.
+//! write and shards are split. The clients use this library, and the commands of the earlier release work afterwards.
 //!
 //! `tests/upgrade` builds the earlier release and sets `QUORATE_EARLIER` to its path.
 
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate::client::{Admin, Kv};
 use quorate::types::ShardId;
+use tokio::process::Command;
 
 use crate::placement::Load;
 use crate::support;
@@ -48,7 +49,25 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
     }
     support::wait_acknowledged(&writers, 100, "after the upgrade").await;
     let puts = clients.end().await;
+    check_commands(&earlier, &rig.endpoints()).await;
     let nodes = rig.nodes.clone();
     let history = support::stop_and_verify(writers, &nodes).await;
     println!("{puts} puts of clients, none failed; {history}");
+}
+
+/// Writes and reads with the commands of `program`.
+async fn check_commands(program: &Path, endpoints: &str) {
+    for (words, expected) in [
+        ("put earlier/a first", "version"),
+        ("cas earlier/a second --expect first", "version"),
+        ("get earlier/a", "second"),
+        ("scan --prefix earlier/", "second"),
+        ("delete earlier/a", ""),
+    ] {
+        let mut command = Command::new(program);
+        command.args(words.split(' ')).args(["--timeout", "60s"]).env("QUORATE_ENDPOINTS", endpoints);
+        let output = command.output().await.unwrap();
+        let has_expected = String::from_utf8_lossy(&output.stdout).contains(expected);
+        assert!(output.status.success() && has_expected, "{words}: {output:?}");
+    }
 }

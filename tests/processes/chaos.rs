@@ -6,17 +6,31 @@ use crate::support;
 
 use std::path::Path;
 use std::process::{Command, Output};
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
 /// A debug build on a busy machine needs time for elections and syncs, so the clients must be patient.
 const RUN: &[&str] = &["--duration=15s", "--seed=11", "--faults=kill,pause,isolate-leader", "--rate=300"];
 
-#[test]
-fn a_short_run_succeeds_and_leaves_only_its_report() {
+#[tokio::test]
+async fn a_short_run_succeeds_and_leaves_only_its_report() {
     let _alone = support::machine::take_all_places();
     let dir = tempfile::tempdir().unwrap();
-    let output = chaos(dir.path(), &[RUN, &["--output=json", "--report=r.html"]].concat());
+    let (path, flags) = (dir.path().to_owned(), [RUN, &["--output=json", "--report=r.html"]].concat());
+    let running = spawn_blocking(move || chaos(&path, &flags));
+    let mut stream_requests = 0;
+    while stream_requests == 0 && !running.is_finished() {
+        sleep(Duration::from_millis(500)).await;
+        for address in (1..=3).filter_map(|node| http_address(dir.path(), node)) {
+            stream_requests += support::stream_requests(address).await;
+        }
+    }
+    let output = running.await.unwrap();
     let output_text = output_text(&output);
     assert!(output.status.success(), "{output_text}");
+    assert!(stream_requests > 0, "the clients have used no stream");
     let result: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(result["verdict"], "good", "{output_text}");
     assert_eq!((&result["lost"], &result["seed"]), (&0.into(), &11.into()));
@@ -53,6 +67,14 @@ fn chaos(dir: &Path, flags: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     let command = command.arg("chaos").args(flags).current_dir(dir);
     command.env("TMPDIR", dir).output().unwrap()
+}
+
+/// The HTTP address in the log of a node, once it runs. During a run, `dir` has one folder, for the nodes.
+fn http_address(dir: &Path, node: usize) -> Option<String> {
+    let folder =
+        std::fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path()).find(|path| path.is_dir())?;
+    let log = std::fs::read_to_string(folder.join(format!("n{node}.log"))).ok()?;
+    Some(log.split_once(" http=")?.1.split_once('\n')?.0.split(' ').next()?.to_owned())
 }
 
 fn output_text(output: &Output) -> String {

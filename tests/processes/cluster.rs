@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::client::Sender;
+use quorate::client::{Kv, Sender};
 use quorate::error::Error;
 use quorate::testkit::processes::{Nodes, TOKEN};
 use quorate::types::node::JoiningNode;
@@ -22,6 +22,7 @@ use quorate::wire::request::{
     KeyRequest, NodeStatus, Request, Response, RoutingRequest, RoutingResponse, Service, StatusQuery,
     TypedRequest,
 };
+use support::counters::Counters;
 use support::{READY, Rig};
 
 /// The nodes that are killed in a round.
@@ -73,8 +74,10 @@ async fn kill(rig: &mut Rig, victims: Victims) -> Vec<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rolling_restart_stops_each_node_cleanly_and_loses_no_write() {
+async fn a_rolling_restart_stops_each_node_cleanly_and_fails_no_request() {
     let mut rig = Rig::start(&[]).await;
+    let counters = Counters::start(&Kv::new(rig.client(&[0, 1, 2])), "counters/");
+    rig.wait_stream_used().await;
     let writers = support::write(&rig.nodes, "rolling/", 1);
     for node in 0..3 {
         support::wait_acknowledged(&writers, 50, "before the stop").await;
@@ -83,8 +86,13 @@ async fn a_rolling_restart_stops_each_node_cleanly_and_loses_no_write() {
         support::wait_acknowledged(&writers, 50, "with one node stopped").await;
         rig.processes.start(node).unwrap();
         rig.ready(&[0, 1, 2]).await;
+        counters.wait_added().await;
     }
-    support::stop_and_verify(writers, &rig.nodes).await;
+    let answers = writers.stop().await;
+    // Only the counters are left, so their client has opened a stream again.
+    rig.wait_stream_used().await;
+    counters.stop().await;
+    answers.check(&rig.nodes).await.unwrap_or_else(|why| panic!("{why}"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! The HTTP API behind nginx, with the block of the manual.
+//! The HTTP API and the client library behind nginx, with the blocks of the manual.
 
 #![allow(clippy::unwrap_used)]
 
@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate::client::Kv;
 use quorate::testkit::processes::{Options, Processes, free_ports};
 use serde_json::Value as Json;
 use tempfile::TempDir;
@@ -16,8 +17,10 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
+use crate::support::connect::connect;
+use crate::support::counters::Counters;
 use crate::support::manual::{blocks, read};
-use crate::support::{READY, Rig, api_address, skip, until};
+use crate::support::{READY, Rig, api_address, client_through, skip, until};
 
 /// Debian's folder for nginx is only in the `PATH` of root.
 const PROGRAMS: [&str; 2] = ["nginx", "/usr/sbin/nginx"];
@@ -36,17 +39,32 @@ fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;
 struct Nginx {
     address: String,
     _process: Child,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 impl Nginx {
-    async fn start(program: &str, nodes: &Processes) -> Nginx {
-        let (page, dir) = (read("docs/http.md"), tempfile::tempdir().unwrap());
-        let address = format!("127.0.0.1:{}", free_ports(1).unwrap()[0]);
-        let mut block = replaced(blocks(&page, "nginx")[0], "listen 8080", &format!("listen {address}"));
+    async fn for_http(program: &str, nodes: &Processes) -> Nginx {
+        let mut block = blocks(&read("docs/http.md"), "nginx")[0].to_owned();
         for node in 0..3 {
             block = replaced(&block, &format!("10.0.0.{}:7404", node + 1), &api_address(nodes, node));
         }
+        Nginx::start(program, &block, "listen 8080").await
+    }
+
+    /// `body_max` is the value of `client_max_body_size`.
+    async fn for_grpc(program: &str, nodes: &Processes, body_max: &str) -> Nginx {
+        let (page, limit) = (read("docs/clients.md"), format!("client_max_body_size {body_max};"));
+        let mut block = replaced(blocks(&page, "nginx")[0], "client_max_body_size 0;", &limit);
+        for node in 0..3 {
+            block = replaced(&block, &format!("127.0.0.1:74{node}0"), &nodes.client_address(node));
+        }
+        Nginx::start(program, &block, "listen 8400").await
+    }
+
+    async fn start(program: &str, block: &str, listen: &str) -> Nginx {
+        let dir = tempfile::tempdir().unwrap();
+        let address = format!("127.0.0.1:{}", free_ports(1).unwrap()[0]);
+        let block = replaced(block, listen, &format!("listen {address}"));
         fs::write(dir.path().join("nginx.conf"), [SETTINGS, block.as_str(), "}"].concat()).unwrap();
         let mut command = Command::new(program);
         command.arg("-p").arg(dir.path()).args(["-e", "error.log", "-c", "nginx.conf"]);
@@ -56,7 +74,16 @@ impl Nginx {
             TcpStream::connect(&address).await.is_ok()
         })
         .await;
-        Nginx { address, _process: process, _dir: dir }
+        Nginx { address, _process: process, dir }
+    }
+
+    /// A client that sends all requests to the proxy, whatever addresses it learns.
+    fn client(&self) -> Kv {
+        Kv::new(client_through(&connect(std::slice::from_ref(&self.address))))
+    }
+
+    fn has_ended_stream(&self) -> bool {
+        fs::read_to_string(self.dir.path().join("error.log")).unwrap().contains("intended to send too large")
     }
 }
 
@@ -182,14 +209,34 @@ async fn no_stored_write_is_denied_when_a_node_is_killed(proxy: &str, rig: &mut 
     }
 }
 
+async fn the_library_uses_its_stream(program: &str, rig: &Rig) {
+    let nginx = Nginx::for_grpc(program, &rig.processes, "0").await;
+    let counters = Counters::start(&nginx.client(), "unlimited/");
+    rig.wait_stream_used().await;
+    counters.wait_added().await;
+    counters.stop().await;
+    assert!(!nginx.has_ended_stream());
+}
+
+async fn no_request_fails_when_nginx_ends_streams(program: &str, rig: &Rig) {
+    // Enough for one request of each task, so that the stream ends while writes are in progress.
+    let nginx = Nginx::for_grpc(program, &rig.processes, "16k").await;
+    let counters = Counters::start(&nginx.client(), "limited/");
+    until("nginx ends a stream", async || nginx.has_ended_stream()).await;
+    counters.wait_added().await;
+    counters.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn nginx_with_the_block_of_the_manual_passes_keys_watches_and_true_answers() {
+async fn nginx_with_the_blocks_of_the_manual_passes_streams_keys_watches_and_true_answers() {
     let is_installed = |program: &&str| std::process::Command::new(*program).arg("-v").output().is_ok();
     let Some(program) = PROGRAMS.into_iter().find(is_installed) else {
         return skip("QUORATE_REQUIRE_NGINX", "the proxy", "nginx is not installed");
     };
     let mut rig = Rig::start_with(3, &[], with_api_and_host).await;
-    let nginx = Nginx::start(program, &rig.processes).await;
+    the_library_uses_its_stream(program, &rig).await;
+    no_request_fails_when_nginx_ends_streams(program, &rig).await;
+    let nginx = Nginx::for_http(program, &rig.processes).await;
     odd_keys_arrive_unchanged(&nginx.address).await;
     a_quiet_watch_delivers_a_change_and_stays_alive(&nginx.address).await;
     no_stored_write_is_denied_when_a_node_is_killed(&nginx.address, &mut rig).await;

@@ -13,9 +13,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use prost::Message;
+use quorate::types::access::TokenHash;
 use quorate::wire::proto::etcd::{AuthenticateRequest, AuthenticateResponse, PutRequest, RangeRequest};
+use quorate::wire::tls::other_server::{OtherServerTls, TlsPaths};
 use support::Rig;
+use support::requests::{PlainClient, PlainStream, each_kind, numbered, outcome};
 use tokio::time::{Instant, sleep};
+use tonic::Code;
+use tonic::transport::Channel;
 
 /// Runs a command at one node, with a node certificate or with the token in `token`.
 fn run(dir: &Path, rig: &Rig, node: usize, arguments: &[&str], token: Option<&str>) -> (bool, String) {
@@ -184,6 +189,62 @@ fn check_watch(dir: &Path, rig: &Rig) {
     assert!(printed.as_ref().is_none_or(|line| !line.as_ref().unwrap().contains("later")), "{printed:?}");
 }
 
+/// A client with a token, and its open stream `Kv.Requests`.
+struct StreamUser {
+    client: PlainClient,
+    stream: PlainStream,
+}
+
+impl StreamUser {
+    /// Connects with the token that this command creates.
+    async fn connect(dir: &Path, rig: &Rig, command: &[&str]) -> StreamUser {
+        let created: serde_json::Value = serde_json::from_str(&as_root(dir, rig, command)).unwrap();
+        let tls = OtherServerTls::read(&TlsPaths { authorities: dir.join("authority/ca.crt"), own: None });
+        let endpoint = Channel::from_shared(format!("http://{}", rig.processes.client_address(0))).unwrap();
+        let channel = endpoint.connect_with_connector_lazy(tls.unwrap());
+        let client = PlainClient { channel, token: Some(created["token"].as_str().unwrap().to_owned()) };
+        wait_for_code(&client, Code::Ok).await;
+        StreamUser { stream: client.open().await, client }
+    }
+
+    /// Sends each kind of request as a call and in the stream.
+    async fn check(&mut self, key: &str, expected: Code) {
+        for request in each_kind(key).map(|kind| numbered(1, kind)) {
+            let as_call = self.client.call(request.clone()).await;
+            let in_stream = self.stream.ask(request.clone()).await;
+            assert_eq!(outcome(&in_stream), outcome(&as_call), "{request:?}");
+            assert_eq!(outcome(&in_stream).0, expected, "{request:?}: {in_stream:?}");
+        }
+    }
+}
+
+/// Waits until a call shows that the node has a change of users.
+async fn wait_for_code(client: &PlainClient, expected: Code) {
+    let [get, ..] = each_kind("stream/a");
+    let has_code = async || outcome(&client.call(numbered(1, get.clone())).await).0 == expected;
+    support::until("the node has the change", has_code).await;
+}
+
+/// Each request in a stream has the rights that its user has at that time.
+async fn check_streams(dir: &Path, rig: &Rig) {
+    as_root(dir, rig, &["role", "set", "stream", "--prefix", "stream/", "--read", "--write"]);
+    let create = ["user", "create", "stream", "--role", "stream", "--token", "-o", "json"];
+    let mut first = StreamUser::connect(dir, rig, &create).await;
+    first.check("stream/a", Code::Ok).await;
+    first.check("secret/a", Code::PermissionDenied).await;
+
+    let mut second = StreamUser::connect(dir, rig, &["user", "token", "stream", "-o", "json"]).await;
+    let replaced = TokenHash::of(first.client.token.as_ref().unwrap()).to_string();
+    as_root(dir, rig, &["user", "revoke", "stream", &replaced]);
+    wait_for_code(&first.client, Code::Unauthenticated).await;
+    first.check("stream/a", Code::Unauthenticated).await;
+    second.check("stream/a", Code::Ok).await;
+
+    as_root(dir, rig, &["user", "delete", "stream"]);
+    wait_for_code(&second.client, Code::Unauthenticated).await;
+    second.check("stream/a", Code::Unauthenticated).await;
+}
+
 /// A user and a client certificate of one tenant are refused by the others.
 fn check_tenants(dir: &Path, rig: &Rig) {
     for tenant in ["acme", "blue"] {
@@ -314,6 +375,7 @@ async fn rights_are_enforced_by_every_node_and_without_placement() {
     check_etcd(dir, &rig);
     check_tenants(dir, &rig);
     check_watch(dir, &rig);
+    check_streams(dir, &rig).await;
     check_log(dir, &rig).await;
 
     // Without a majority, only reads of the local replica are possible.
