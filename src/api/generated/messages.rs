@@ -684,7 +684,8 @@ pub struct AnswerBatch {
     /// The answers, in any order. Can be empty.
     #[prost(message, repeated, tag = "1")]
     pub answers: ::prost::alloc::vec::Vec<NumberedAnswer>,
-    /// The node is stopping. It answers the requests in progress, and refuses further ones with UNAVAILABLE. Close the stream.
+    /// The node is stopping, or needs the memory of a large message back. It answers the requests in progress, and refuses
+    /// further ones with UNAVAILABLE. Close the stream.
     #[prost(bool, tag = "2")]
     pub closing: bool,
 }

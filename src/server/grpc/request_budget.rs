@@ -55,9 +55,9 @@ const REFUSAL_MAX: Duration = Duration::from_millis(100);
 /// When to retry after a rejection.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// The unread answers of all streams of a listener can have this part of its bytes in addition. Full: large answers to reads
-/// are refused (`stream_answers.rs`).
-const ANSWER_BYTES_DIVISOR: usize = 4;
+/// The unread answers and large buffers of all streams of a listener can have this part of its bytes in addition. Full: large
+/// answers to reads are refused (`stream_answers.rs`), and a stream is closed after a large message.
+const STREAM_BYTES_DIVISOR: usize = 4;
 
 /// The stream that carries requests. A full budget must not end it, so its reading pauses.
 const REQUESTS: &str = "/quorate.v1.Kv/Requests";
@@ -88,7 +88,7 @@ pub struct RequestBudget {
     /// The services refuse longer messages without reading them.
     message_bytes_max: usize,
     calls: Arc<Semaphore>,
-    answer_bytes: Arc<Semaphore>,
+    stream_bytes: Arc<Semaphore>,
     /// Decides which callers are known. `None`: every caller with credentials.
     node: Option<Arc<dyn Node>>,
 }
@@ -114,9 +114,9 @@ impl RequestBudget {
     }
 
     fn of(bytes: usize, calls: usize) -> RequestBudget {
-        let answer_bytes = Arc::new(Semaphore::new(bytes / ANSWER_BYTES_DIVISOR));
+        let stream_bytes = Arc::new(Semaphore::new(bytes / STREAM_BYTES_DIVISOR));
         let (bytes, calls) = (Arc::new(Semaphore::new(bytes)), Arc::new(Semaphore::new(calls)));
-        RequestBudget { bytes, message_bytes_max: BYTES_MAX, calls, answer_bytes, node: None }
+        RequestBudget { bytes, message_bytes_max: BYTES_MAX, calls, stream_bytes, node: None }
     }
 
     /// Only admits callers that `node` knows.
@@ -130,9 +130,9 @@ impl RequestBudget {
         self.bytes.clone().try_acquire_many_owned(bytes).map_err(|_| full("bytes of requests in progress"))
     }
 
-    /// Takes bytes for an unread answer in a stream, until the result is dropped.
-    pub(super) fn take_for_answer(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        self.answer_bytes.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
+    /// Takes bytes for an unread answer or the buffer of a stream, until the result is dropped.
+    pub(super) fn take_for_stream(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        self.stream_bytes.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
     }
 
     /// Takes the place of a call until the result is dropped.

@@ -17,6 +17,7 @@ use prost::Message as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
 
@@ -24,7 +25,7 @@ use crate::env::sync::Locked;
 use crate::env::tasks::spawn;
 use crate::error::Error;
 use crate::grpc::endpoint::CallContext;
-use crate::grpc::key_calls::{KeyCalls, stopping};
+use crate::grpc::key_calls::KeyCalls;
 use crate::grpc::request_budget::RequestBudget;
 use crate::grpc::stream_answers::{Answers, Held, stream_full};
 use crate::telemetry::metrics;
@@ -39,7 +40,9 @@ use crate::wire::trace::Parent;
 pub const REQUESTS_MAX: usize = 1_024;
 /// Requests that share a task. A read from the disk delays the others of its task.
 const REQUESTS_PER_TASK_MAX: usize = 64;
-/// A node that stops waits this long for the client to close the stream. Until then, requests that are on their way are
+/// The buffer of a message up to this size is not taken from the budget. The libraries send no larger ones.
+const BUFFER_BYTES_FREE: usize = 512 * 1024;
+/// After `closing`, the node waits this long for the client to close the stream. Until then, requests that are on their way are
 /// refused, instead of having an unknown outcome.
 const CLOSING_MAX: Duration = Duration::from_millis(500);
 
@@ -52,9 +55,11 @@ pub(super) fn serve(
 ) -> BoxStream<'static, Result<AnswerBatch, Status>> {
     let shared = Arc::new(Shared { answers: Answers::new(budget.clone()), in_progress: Mutex::default() });
     let reader = Reader {
+        closing: calls.closing.child_token(),
         calls,
         caller,
         budget,
+        buffer: None,
         shared: Arc::clone(&shared),
         ready: Vec::new(),
         tasks: JoinSet::new(),
@@ -139,6 +144,10 @@ struct Reader {
     calls: Arc<KeyCalls>,
     caller: CallContext,
     budget: RequestBudget,
+    /// The bytes of the largest message so far, if it was large.
+    buffer: Option<OwnedSemaphorePermit>,
+    /// Cancelled when the stream takes no more requests.
+    closing: CancellationToken,
     shared: Arc<Shared>,
     /// The requests for the next task.
     ready: Vec<Accepted>,
@@ -166,9 +175,9 @@ impl Reader {
     }
 
     async fn read_until_closing(&mut self, batches: Streaming<RequestBatch>) -> Result<(), Status> {
-        let (calls, shared) = (Arc::clone(&self.calls), Arc::clone(&self.shared));
+        let (closing, shared) = (self.closing.clone(), Arc::clone(&self.shared));
         let mut reading = pin!(self.read(batches));
-        if let Some(read) = calls.closing.run_until_cancelled(&mut reading).await {
+        if let Some(read) = closing.run_until_cancelled(&mut reading).await {
             return read;
         }
         shared.answers.send_message(true);
@@ -177,22 +186,35 @@ impl Reader {
 
     /// Returns when the client has closed its side. Every accepted request has a task at each await.
     async fn read(&mut self, mut batches: Streaming<RequestBatch>) -> Result<(), Status> {
-        while let Some(RequestBatch { requests }) = batches.message().await? {
+        while let Some(batch) = batches.message().await? {
+            let requests = &batch.requests;
             if requests.is_empty() {
                 self.shared.answers.send_message(false);
             }
             let mut bytes = self.budget.take(requests.iter().map(Bytes::len).sum());
             for chunk in requests.chunks(REQUESTS_PER_TASK_MAX) {
                 self.shared.answers.wait_for_room().await;
-                let is_closing = self.calls.closing.is_cancelled();
+                let is_closing = self.closing.is_cancelled();
                 for request in chunk {
-                    let own = if is_closing { Err(stopping()) } else { part_of(&mut bytes, request.len()) };
+                    let own = if is_closing { Err(closing()) } else { part_of(&mut bytes, request.len()) };
                     self.take(request, own)?;
                 }
                 self.start_task()?;
             }
+            self.count_buffer(batch.encoded_len());
         }
         Ok(())
+    }
+
+    /// tonic keeps the buffer of the largest message until the stream ends. Closes the stream if the port has no room for it.
+    fn count_buffer(&mut self, bytes: usize) {
+        if bytes <= self.buffer.as_ref().map_or(BUFFER_BYTES_FREE, OwnedSemaphorePermit::num_permits) {
+            return;
+        }
+        self.buffer = self.budget.take_for_stream(bytes);
+        if self.buffer.is_none() {
+            self.closing.cancel();
+        }
     }
 
     /// Accepts, refuses or cancels a request. An error ends the stream.
@@ -289,6 +311,10 @@ fn part_of(
 
 fn failed(status: &Status) -> Answer {
     Answer::Failure(to_failure(status))
+}
+
+fn closing() -> Status {
+    Error::unavailable("the stream", "the node is closing it").into()
 }
 
 fn unknown_kind() -> Status {

@@ -81,7 +81,7 @@ impl Answers {
         let mut queues = self.queues.locked();
         let mut room = None;
         if is_read && bytes > TINY_BYTES_MAX {
-            room = self.budget.take_for_answer(bytes).filter(|_| queues.bytes + bytes <= UNREAD_BYTES_MAX);
+            room = self.budget.take_for_stream(bytes).filter(|_| queues.bytes + bytes <= UNREAD_BYTES_MAX);
             if room.is_none() {
                 drop(queues);
                 return self.push(number, stream_full("bytes of unread answers in streams"), request);
@@ -95,7 +95,7 @@ impl Answers {
         writer.iter().for_each(wake_after_turn);
     }
 
-    /// Sends a message, even if there is no answer. `is_closing` tells the client that the node is stopping.
+    /// Sends a message, even if there is no answer. `is_closing` tells the client that the stream takes no more requests.
     pub(super) fn send_message(&self, is_closing: bool) {
         self.change(|queues| {
             queues.is_message_due = true;

@@ -7,7 +7,7 @@ use quorate::wire::proto::v1::numbered_request::{Cancel, Kind};
 use tokio::time::advance;
 
 use super::*;
-use crate::support::requests::{PlainClient, each_kind, numbered, outcome};
+use crate::support::requests::{PlainClient, PlainStream, each_kind, numbered, outcome};
 
 /// A node without limits that matter here, and its client. The window of the client holds only a few answers.
 async fn connected() -> (Node, PlainClient) {
@@ -226,4 +226,29 @@ async fn a_stopping_node_says_so_refuses_further_requests_and_answers_the_others
     assert!(matches!(stream.answer().await, (1, Answer::Put(_))));
     assert_eq!(stream.message().await.unwrap(), None);
     assert_eq!(take_arrived(&node).len(), 1);
+}
+
+#[tokio::test]
+async fn idle_streams_keep_the_buffers_of_large_messages_only_within_the_budget() {
+    let _clock = stop_clock();
+    let (_node, client) = connected().await;
+    let large = v1::NumberedRequest { traceparent: "-".repeat(8_000_000), ..get_request(1, "k") };
+    let mut streams = Vec::new();
+    for expected in [Code::Ok; 8].into_iter().chain([Code::Unavailable]) {
+        let mut stream = client.open().await;
+        stream.send([large.clone()]).await;
+        assert_eq!(code(&next_answer(&mut stream).await), Code::Ok);
+        stream.send([get_request(2, "k")]).await;
+        assert_eq!(code(&next_answer(&mut stream).await), expected);
+        streams.push(stream);
+    }
+}
+
+/// Skips messages without answers.
+async fn next_answer(stream: &mut PlainStream) -> Answer {
+    loop {
+        if let Some(answer) = stream.message().await.unwrap().unwrap().answers.pop() {
+            return answer.kind.unwrap();
+        }
+    }
 }
