@@ -30,6 +30,10 @@ from quorate.v1.kv_pb2 import WatchRequest as WatchRequest
 from quorate.v1.kv_pb2 import WatchResponse as WatchResponse
 from quorate.v1.kv_pb2 import FollowRequest as FollowRequest
 from quorate.v1.kv_pb2 import FollowResponse as FollowResponse
+from quorate.v1.kv_pb2 import RequestBatch as RequestBatch
+from quorate.v1.kv_pb2 import NumberedRequest as NumberedRequest
+from quorate.v1.kv_pb2 import AnswerBatch as AnswerBatch
+from quorate.v1.kv_pb2 import NumberedAnswer as NumberedAnswer
 from quorate.v1.kv_pb2 import ReadKind as ReadKind
 from quorate.v1.kv_pb2 import Role as Role
 

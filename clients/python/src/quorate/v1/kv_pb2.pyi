@@ -424,3 +424,75 @@ class FollowResponse(_message.Message):
     up_to: int
     end: bytes
     def __init__(self, versions: _Optional[_Iterable[_Union[KeyVersion, _Mapping]]] = ..., up_to: _Optional[int] = ..., end: _Optional[bytes] = ...) -> None: ...
+
+class RequestBatch(_message.Message):
+    __slots__ = ("requests",)
+    REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    requests: _containers.RepeatedCompositeFieldContainer[NumberedRequest]
+    def __init__(self, requests: _Optional[_Iterable[_Union[NumberedRequest, _Mapping]]] = ...) -> None: ...
+
+class NumberedRequest(_message.Message):
+    __slots__ = ("number", "timeout_ms", "traceparent", "get", "batch_get", "put", "delete", "write", "follow", "cancel")
+    class Cancel(_message.Message):
+        __slots__ = ()
+        def __init__(self) -> None: ...
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
+    GET_FIELD_NUMBER: _ClassVar[int]
+    BATCH_GET_FIELD_NUMBER: _ClassVar[int]
+    PUT_FIELD_NUMBER: _ClassVar[int]
+    DELETE_FIELD_NUMBER: _ClassVar[int]
+    WRITE_FIELD_NUMBER: _ClassVar[int]
+    FOLLOW_FIELD_NUMBER: _ClassVar[int]
+    CANCEL_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    timeout_ms: int
+    traceparent: str
+    get: GetRequest
+    batch_get: BatchGetRequest
+    put: PutRequest
+    delete: DeleteRequest
+    write: WriteRequest
+    follow: FollowRequest
+    cancel: NumberedRequest.Cancel
+    def __init__(self, number: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., traceparent: _Optional[str] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., write: _Optional[_Union[WriteRequest, _Mapping]] = ..., follow: _Optional[_Union[FollowRequest, _Mapping]] = ..., cancel: _Optional[_Union[NumberedRequest.Cancel, _Mapping]] = ...) -> None: ...
+
+class AnswerBatch(_message.Message):
+    __slots__ = ("answers", "closing")
+    ANSWERS_FIELD_NUMBER: _ClassVar[int]
+    CLOSING_FIELD_NUMBER: _ClassVar[int]
+    answers: _containers.RepeatedCompositeFieldContainer[NumberedAnswer]
+    closing: bool
+    def __init__(self, answers: _Optional[_Iterable[_Union[NumberedAnswer, _Mapping]]] = ..., closing: bool = ...) -> None: ...
+
+class NumberedAnswer(_message.Message):
+    __slots__ = ("number", "failure", "get", "batch_get", "put", "delete", "write", "follow")
+    class Failure(_message.Message):
+        __slots__ = ("code", "message", "details", "stream_full")
+        CODE_FIELD_NUMBER: _ClassVar[int]
+        MESSAGE_FIELD_NUMBER: _ClassVar[int]
+        DETAILS_FIELD_NUMBER: _ClassVar[int]
+        STREAM_FULL_FIELD_NUMBER: _ClassVar[int]
+        code: int
+        message: str
+        details: bytes
+        stream_full: bool
+        def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., details: _Optional[bytes] = ..., stream_full: bool = ...) -> None: ...
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    GET_FIELD_NUMBER: _ClassVar[int]
+    BATCH_GET_FIELD_NUMBER: _ClassVar[int]
+    PUT_FIELD_NUMBER: _ClassVar[int]
+    DELETE_FIELD_NUMBER: _ClassVar[int]
+    WRITE_FIELD_NUMBER: _ClassVar[int]
+    FOLLOW_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    failure: NumberedAnswer.Failure
+    get: GetResponse
+    batch_get: BatchGetResponse
+    put: PutResponse
+    delete: DeleteResponse
+    write: WriteResponse
+    follow: FollowResponse
+    def __init__(self, number: _Optional[int] = ..., failure: _Optional[_Union[NumberedAnswer.Failure, _Mapping]] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., write: _Optional[_Union[WriteResponse, _Mapping]] = ..., follow: _Optional[_Union[FollowResponse, _Mapping]] = ...) -> None: ...

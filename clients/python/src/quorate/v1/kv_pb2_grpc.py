@@ -60,6 +60,11 @@ class KvStub(object):
                 request_serializer=quorate_dot_v1_dot_kv__pb2.FollowRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_kv__pb2.FollowResponse.FromString,
                 )
+        self.Requests = channel.stream_stream(
+                '/quorate.v1.Kv/Requests',
+                request_serializer=quorate_dot_v1_dot_kv__pb2.RequestBatch.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_kv__pb2.AnswerBatch.FromString,
+                )
 
 
 class KvServicer(object):
@@ -141,6 +146,17 @@ class KvServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Requests(self, request_iterator, context):
+        """Carries many requests in one message, which takes far less processor time than a call for each. Each request has the
+        rights, limits, errors and guarantees of its call, and gets one answer. There is no order and no atomicity between
+        requests. The status of the stream is never the result of a request: a write without an answer has an unknown outcome.
+        After the client has closed its side, the node answers the requests in progress and ends the stream. It also ends the
+        stream for a message that cannot be decoded, and if the client has read nothing for 30 seconds while answers wait.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_KvServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -188,6 +204,11 @@ def add_KvServicer_to_server(servicer, server):
                     servicer.Follow,
                     request_deserializer=quorate_dot_v1_dot_kv__pb2.FollowRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_kv__pb2.FollowResponse.SerializeToString,
+            ),
+            'Requests': grpc.stream_stream_rpc_method_handler(
+                    servicer.Requests,
+                    request_deserializer=quorate_dot_v1_dot_kv__pb2.RequestBatch.FromString,
+                    response_serializer=quorate_dot_v1_dot_kv__pb2.AnswerBatch.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -350,5 +371,22 @@ class Kv(object):
         return grpc.experimental.unary_unary(request, target, '/quorate.v1.Kv/Follow',
             quorate_dot_v1_dot_kv__pb2.FollowRequest.SerializeToString,
             quorate_dot_v1_dot_kv__pb2.FollowResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Requests(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(request_iterator, target, '/quorate.v1.Kv/Requests',
+            quorate_dot_v1_dot_kv__pb2.RequestBatch.SerializeToString,
+            quorate_dot_v1_dot_kv__pb2.AnswerBatch.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
