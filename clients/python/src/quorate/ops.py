@@ -11,7 +11,7 @@ def put(key: Data, value: Data, *, ttl: Time | None = None) -> Operation:
     """Stores a value. With `ttl`, the key is deleted after that time."""
     key, value = arguments.key(key), arguments.value(value)
     if ttl is None:
-        return Operation(put=Operation.Put(key=key, value=value))
+        return Operation(put={"key": key, "value": value})
     return Operation(put_with_ttl=Operation.PutWithTtl(key=key, value=value, ttl_s=arguments.ttl_s(ttl)))
 
 

@@ -1,6 +1,8 @@
 """Request ids, unknown outcomes and range deletions."""
 
+import os
 import pickle
+from copy import deepcopy
 from uuid import UUID
 
 import pytest
@@ -8,7 +10,8 @@ import pytest
 import quorate
 from quorate import ops
 from quorate._rules.arguments import key_range
-from quorate._rules.ids import wall_ms_of
+from quorate._rules.effects import Environment
+from quorate._rules.ids import RequestIds, wall_ms_of
 from quorate.v1.error_pb2 import EFFECT_UNKNOWN
 from quorate.v1.kv_pb2 import ROLE_FOLLOWER, ROLE_LEADER, DeleteRangeResponse
 
@@ -168,3 +171,13 @@ def test_interrupted_range_deletion_is_an_unknown_outcome_that_resolve_completes
 def test_deletion_of_more_keys_than_named_is_refused(prefix, start, end, is_all):
     with pytest.raises(quorate.Invalid):
         Script().keys.delete_range(key_range(prefix, start, end), is_all)
+
+
+def test_child_of_a_fork_does_not_repeat_the_ids_of_its_parent():
+    process_id = 1
+    parent = RequestIds(Environment(lambda: 0, lambda: WALL_MS, os.urandom, lambda: process_id))
+    first = parent.new()
+    child = deepcopy(parent)
+    of_parent = {first, *(parent.new() for _ in range(200))}
+    process_id = 2
+    assert len(of_parent | {child.new() for _ in range(200)}) == 401

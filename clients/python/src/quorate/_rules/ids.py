@@ -12,13 +12,14 @@ from quorate.v1.kv_pb2 import ROLE_LEADER, Answered
 
 # Leaders whose clocks differ by hours could refuse the ids alternately.
 ATTEMPTS_FOR_TIME_MAX = 8
+RANDOM_BYTES = 10
+# Reading random bytes lets the writer of a stream run. Once for each id, it would make its messages small.
+RANDOMS_AT_ONCE = 64
 
 
 def uuid7(wall_ms: int, random: bytes) -> UUID:
-    octets = bytearray((wall_ms % 2**48).to_bytes(6, "big") + random)
-    octets[6] = octets[6] & 0x0F | 0x70
-    octets[8] = octets[8] & 0x3F | 0x80
-    return UUID(bytes=bytes(octets))
+    bits = int.from_bytes(random, "big") & ~(0xF << 76 | 0b11 << 62)
+    return UUID(int=wall_ms % 2**48 << 80 | 7 << 76 | 0b10 << 62 | bits)
 
 
 def wall_ms_of(request_id: UUID) -> int:
@@ -31,9 +32,11 @@ class RequestIds:
     def __init__(self, environment: Environment) -> None:
         self._environment = environment
         self._offset_ms = 0
+        self._randoms: tuple[object, list[bytes]] = None, []
 
     def new(self) -> UUID:
-        return uuid7(self._environment.wall_ms() + self._offset_ms, self._environment.random_bytes(10))
+        wall_ms = self._environment.wall_ms()
+        return uuid7(wall_ms + self._offset_ms, self._take_random(wall_ms))
 
     def observe(self, answered: Answered) -> None:
         # Leaders assign timestamps. The clock of a follower may be far behind.
@@ -42,6 +45,20 @@ class RequestIds:
 
     def observe_wall(self, cluster_ms: int) -> None:
         self._offset_ms = cluster_ms - self._environment.wall_ms()
+
+    def _take_random(self, wall_ms: int) -> bytes:
+        """A copy of the process, from a fork or from a restored image, must not use the same bytes."""
+        owner = self._environment.process_id(), wall_ms // 100
+        earlier_owner, randoms = self._randoms
+        try:
+            if owner == earlier_owner:
+                return randoms.pop()
+        except IndexError:
+            pass
+        read = self._environment.random_bytes(RANDOMS_AT_ONCE * RANDOM_BYTES)
+        first, *others = [read[start : start + RANDOM_BYTES] for start in range(0, len(read), RANDOM_BYTES)]
+        self._randoms = owner, others
+        return first
 
 
 class PendingWrite:

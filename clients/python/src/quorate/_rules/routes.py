@@ -54,8 +54,10 @@ class Routes:
 
     def take_turn_to_learn(self, address: str, now: float) -> bool:
         """Whether the caller should ask this node for its status. Concurrent requests do not all ask."""
+        if now < self._outdated_at:
+            return False
         with self._mutex:
-            if now < max(self._outdated_at, self._next_status_at.get(address, -math.inf)):
+            if now < self._next_status_at.get(address, -math.inf):
                 return False
             self._next_status_at[address] = now + 1
             return True

@@ -1,7 +1,9 @@
 """Sends a request to one node after another, until it has a result or its deadline has passed."""
 
+# The annotations of inner functions would be evaluated for each request.
+from __future__ import annotations
+
 from collections.abc import Callable
-from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Any, TypeAlias, TypeVar
@@ -78,13 +80,12 @@ class Sender:
     def write(
         self, method: Method, request: Any, write: PendingWrite, deadline: float, lane: Lane | None = None
     ) -> Steps[Any]:
-        size, request = request.ByteSize(), deepcopy(request)
+        size = request.ByteSize()
 
         def attempt(address: str, limit: float) -> Steps[Any]:
             while True:
-                request.request_id = write.id.bytes
                 timeout = min(limit, self.time_left(deadline))
-                outcome = yield from self._call(address, method, request, timeout, size)
+                outcome = yield from self._call(address, method, request, timeout, size, write)
                 if not isinstance(outcome, Failure) or not write.maybe_replace_id(outcome):
                     return outcome
 
@@ -212,10 +213,21 @@ class Sender:
         progress.check_timeouts[address] = timeouts + has_timed_out
         return outcome if isinstance(outcome, Failure) and not outcome.is_from_node else None
 
-    def _call(self, address: str, method: Method, request: Any, timeout: float, size: int) -> Steps[Any]:
-        request = deepcopy(request)
-        request.cluster_id = self.routes.cluster_id(address)
-        outcome = yield Call(address, method, request, timeout, size > SMALL_BYTES_MAX)
+    def _call(
+        self,
+        address: str,
+        method: Method,
+        request: Any,
+        timeout: float,
+        size: int,
+        write: PendingWrite | None = None,
+    ) -> Steps[Any]:
+        sent = type(request)()
+        sent.CopyFrom(request)
+        sent.cluster_id = self.routes.cluster_id(address)
+        if write is not None:
+            sent.request_id = write.id.bytes
+        outcome = yield Call(address, method, sent, timeout, size > SMALL_BYTES_MAX)
         self._note(address, outcome)
         return outcome
 
