@@ -19,16 +19,20 @@ from quorate._rules.effects import (
     Call,
     Effect,
     Invoke,
+    Join,
     Open,
     Receive,
     Shield,
     Sleep,
+    Start,
     Steps,
     Wait,
 )
 from quorate._rules.retries import ATTEMPT_FIRST
 from quorate._rules.sender import Sender
+from quorate._rules.streams import Request
 from quorate._rules.turns import Turn
+from quorate._streams import TICK, Streams
 from quorate._transport import Transport, Use, end_of_stream, failure_of
 
 T = TypeVar("T")
@@ -41,6 +45,7 @@ class Driver:
         self._transport = transport
         self._sender = sender
         self._connections = Connections(transport, grpc.aio)
+        self._requests = Streams(transport, Connections(transport, grpc), sender, _wake)
         self._streams: set[_Stream] = set()
         self._background: set[asyncio.Task[Any]] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -75,7 +80,7 @@ class Driver:
 
     def continue_in_child(self) -> None:
         """Leaves the connections and the event loop to the parent."""
-        _process.inherited += [self._connections, *self._streams]
+        _process.inherited += [self._connections, self._requests, *self._streams]
         self._leave_loop()
 
     def _enter_loop(self) -> None:
@@ -83,7 +88,9 @@ class Driver:
         if self._loop is not None and self._loop is not loop:
             if not self._loop.is_closed():
                 raise arguments.invalid("client", "another event loop uses it; connect once in each loop")
+            requests = self._requests
             channels = self._leave_loop().close()
+            requests.close()
             for channel in channels:
                 self._spawn(channel.close())
         self._loop = loop
@@ -95,6 +102,7 @@ class Driver:
         for turns in self._sender.turns.values():
             turns.reset()
         earlier, self._connections = self._connections, self._connections.successor()
+        self._requests = Streams(self._transport, self._requests.connections.successor(), self._sender, _wake)
         self._loop, self._streams, self._background = None, set(), set()
         return earlier
 
@@ -108,12 +116,22 @@ class Driver:
             for stream in list(self._streams):
                 stream.close()
         # Without the grace period, gRPC would cancel the tasks that wait for a response.
-        await asyncio.gather(*(channel.close(ATTEMPT_FIRST) for channel in channels))
+        await asyncio.gather(self._close_requests(), *(channel.close(ATTEMPT_FIRST) for channel in channels))
+
+    async def _close_requests(self) -> None:
+        """The requests in streams have the same grace period as calls."""
+        requests = self._requests
+        until = requests.now() + ATTEMPT_FIRST
+        try:
+            while requests.retire() and requests.now() < until:
+                await asyncio.sleep(TICK)
+        finally:
+            requests.close()
 
     async def _perform(self, effect: Effect) -> Any:
         match effect:
             case Call():
-                return await self._call(effect)
+                return await self._attempt(effect)
             case Open():
                 return self._open(effect)
             case Receive(stream, timeout):
@@ -127,6 +145,28 @@ class Driver:
             case Invoke(function):
                 returned = function()
                 return await returned if inspect.isawaitable(returned) else returned
+            case Start(steps):
+                job = asyncio.create_task(self.run(steps))
+                job.add_done_callback(_ignore_error)
+                return job
+            case Join(jobs):
+                return (await asyncio.wait(jobs, return_when=asyncio.FIRST_COMPLETED))[0]
+
+    async def _attempt(self, effect: Call) -> Any:
+        # With gevent, the threads of a stream would be greenlets, which an event loop does not run.
+        is_possible = not self._connections.is_closed and not _process.has_gevent()
+        if not is_possible or (stream := self._requests.stream_for(effect)) is None:
+            return await self._call(effect)
+        has_ended = asyncio.get_running_loop().create_future()
+        if (request := stream.submit(effect, has_ended)) is None:
+            return await self._call(effect)
+        try:
+            await has_ended
+        except BaseException:
+            stream.abandon(request)
+            raise
+        outcome = self._requests.outcome_of(request)
+        return await self._call(outcome) if isinstance(outcome, Call) else outcome
 
     async def _call(self, effect: Call) -> Any:
         """Sends in a task of its own, because gRPC replaces a cancellation with one that anyio cannot catch.
@@ -149,7 +189,7 @@ class Driver:
             return failures.CLOSED
         outcome = None
         try:
-            call = self._transport.start(connection.channel, effect.method, effect.request, effect.timeout)
+            call = self._transport.start(connection.stub(effect.method), effect.request, effect.timeout)
             outcome = [response async for response in call] if effect.method.is_stream else await call
         except grpc.RpcError as error:
             outcome = failure_of(effect.address, error)
@@ -166,7 +206,7 @@ class Driver:
             self._streams.discard(stream)
             self._give_back(connection, end)
 
-        call = self._transport.start(connection.channel, WATCH, effect.request, None)
+        call = self._transport.start(connection.stub(WATCH), effect.request, None)
         stream = _Stream(effect.address, call, at_end)
         self._streams.add(stream)
         return stream
@@ -237,6 +277,17 @@ class _Stream:
             self._failure = failure_of(self._address, error)
             return self._failure
         return response if isinstance(response, WATCH.response) else end_of_stream(self._address)
+
+
+def _wake(ended: list[Request]) -> None:
+    def resume() -> None:
+        for request in ended:
+            if not request.waiter.done():
+                request.waiter.set_result(None)
+
+    # The event loop may be closed already.
+    with suppress(RuntimeError):
+        ended[0].waiter.get_loop().call_soon_threadsafe(resume)
 
 
 async def _wait(turn: Turn, timeout: float) -> None:

@@ -5,6 +5,8 @@ import queue
 import threading
 import time
 from collections.abc import Callable
+from concurrent import futures
+from contextlib import closing, suppress
 from typing import Any, TypeVar, cast
 from weakref import WeakSet
 
@@ -13,9 +15,24 @@ import grpc
 from quorate import _process
 from quorate._connections import Connection, Connections
 from quorate._rules import failures
-from quorate._rules.effects import WATCH, Call, Effect, Invoke, Open, Receive, Shield, Sleep, Steps, Wait
+from quorate._rules.effects import (
+    WATCH,
+    Call,
+    Effect,
+    Invoke,
+    Join,
+    Open,
+    Receive,
+    Shield,
+    Sleep,
+    Start,
+    Steps,
+    Wait,
+)
 from quorate._rules.sender import Sender
+from quorate._rules.streams import Request
 from quorate._rules.turns import Turn
+from quorate._streams import Streams
 from quorate._transport import Transport, Use, end_of_stream, failure_of
 
 T = TypeVar("T")
@@ -28,6 +45,7 @@ class Driver:
         self._transport = transport
         self._sender = sender
         self._connections = Connections(transport, grpc)
+        self._requests = Streams(transport, self._connections, sender, _wake)
         self._streams: WeakSet[_Stream] = WeakSet()
         _process.follow_forks(self)
 
@@ -57,13 +75,14 @@ class Driver:
         for stream in self._streams:
             stream.disown()
         self._connections, self._streams = self._connections.successor(), WeakSet()
+        self._requests = Streams(self._transport, self._connections, self._sender, _wake)
         for turns in self._sender.turns.values():
             turns.reset()
 
     def _perform(self, effect: Effect) -> Any:
         match effect:
             case Call():
-                return self._call(effect)
+                return self._attempt(effect)
             case Open():
                 return self._open(effect)
             case Receive(stream, timeout):
@@ -76,6 +95,25 @@ class Driver:
                 return self.run(steps)
             case Invoke(function):
                 return _refuse_coroutine(function())
+            case Start(steps):
+                return self._start(steps)
+            case Join(jobs):
+                return futures.wait(jobs, return_when=futures.FIRST_COMPLETED).done
+
+    def _attempt(self, effect: Call) -> Any:
+        if (stream := self._requests.stream_for(effect)) is None:
+            return self._call(effect)
+        has_ended = threading.Lock()
+        has_ended.acquire()
+        if (request := stream.submit(effect, has_ended)) is None:
+            return self._call(effect)
+        try:
+            has_ended.acquire()
+        except BaseException:
+            stream.abandon(request)
+            raise
+        outcome = self._requests.outcome_of(request)
+        return self._call(outcome) if isinstance(outcome, Call) else outcome
 
     def _call(self, effect: Call) -> Any:
         connection = self._take(effect.address, Use.LARGE if effect.is_large else Use.SMALL)
@@ -83,9 +121,7 @@ class Driver:
             return failures.CLOSED
         outcome = None
         try:
-            response = self._transport.start(
-                connection.channel, effect.method, effect.request, effect.timeout
-            )
+            response = self._transport.start(connection.stub(effect.method), effect.request, effect.timeout)
             outcome = list(response) if effect.method.is_stream else response
         except (grpc.RpcError, ValueError) as error:
             outcome = self._failure_of(effect.address, error)
@@ -98,13 +134,31 @@ class Driver:
         if connection is None:
             return failures.CLOSED
         try:
-            call = self._transport.start(connection.channel, WATCH, effect.request, None)
+            call = self._transport.start(connection.stub(WATCH), effect.request, None)
         except (grpc.RpcError, ValueError) as error:
             self._give_back(connection, None)
             return self._failure_of(effect.address, error)
         stream = _Stream(effect.address, call, lambda end: self._give_back(connection, end))
         self._streams.add(stream)
         return stream
+
+    def _start(self, steps: Steps[T]) -> "futures.Future[T]":
+        job: futures.Future[T] = futures.Future()
+
+        def work() -> None:
+            # The job may have been cancelled.
+            with suppress(futures.InvalidStateError):
+                try:
+                    job.set_result(self.run(_until_cancelled(steps, job)))
+                except BaseException as error:
+                    job.set_exception(error)
+
+        try:
+            _process.start_thread("quorate-job", work)
+        except BaseException:
+            job.cancel()
+            raise
+        return job
 
     def _take(self, address: str, use: Use) -> Connection | None:
         _process.maybe_adapt_to_gevent()
@@ -175,6 +229,24 @@ class _Stream:
             self.is_open = False
             at_end(end)
             self._received.put(end)
+
+
+def _wake(ended: list[Request]) -> None:
+    for request in ended:
+        request.waiter.release()
+
+
+def _until_cancelled(steps: Steps[T], job: "futures.Future[T]") -> Steps[T]:
+    """A thread cannot be interrupted, so its steps end before their next effect."""
+    result = None
+    with closing(steps):
+        while not job.cancelled():
+            try:
+                effect = steps.send(result)
+            except StopIteration as end:
+                return cast(T, end.value)
+            result = yield effect
+    raise futures.CancelledError
 
 
 def _wait(turn: Turn, timeout: float) -> None:

@@ -1,9 +1,10 @@
 """The channels of one client, and which of them carries a call."""
 
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
+from quorate._rules.effects import Method
 from quorate._rules.failures import Failure
 from quorate._transport import Certificates, Transport, Use
 
@@ -23,6 +24,16 @@ class Connection:
     calls: int = 0
     is_retired: bool = False
     """It gets no further calls, and is closed after its last one."""
+    stubs: dict[str, Any] = field(default_factory=dict)
+    """By the path of their method. gRPC takes long to create one."""
+
+    def stub(self, method: Method) -> Any:
+        """What makes calls of a method. They return what the API of the channel returns."""
+        stub = self.stubs.get(method.path)
+        if stub is None:
+            create = self.channel.unary_stream if method.is_stream else self.channel.unary_unary
+            stub = self.stubs[method.path] = create(method.path, _encode, method.response.FromString)
+        return stub
 
 
 class Connections:
@@ -84,3 +95,7 @@ class Connections:
         # Pings would notice late that a connection for large requests is dead. And a channel connects
         # again with the certificates that it was opened with.
         return connection.use is Use.LARGE or self._transport.read_certificates() != connection.certificates
+
+
+def _encode(request: Any) -> Any:
+    return request.SerializeToString()

@@ -31,20 +31,20 @@ def follow_forks(driver: Forkable) -> None:
 
 def maybe_adapt_to_gevent() -> None:
     """If gevent has replaced the threads, a wait in gRPC would stop all of them."""
-    if _has_gevent():
+    if has_gevent():
         _adapt_to_gevent(os.getpid())
 
 
 def start_thread(name: str, function: Callable[[], None]) -> None:
     """Starts a daemon thread. It may run even if this call is interrupted."""
-    if _has_gevent():
+    if has_gevent():
         # A greenlet continues after a fork. `threading` forgets it there, and would fail at its end.
         _thread.start_new_thread(function, ())
     else:
         threading.Thread(target=function, name=name, daemon=True).start()
 
 
-def _has_gevent() -> bool:
+def has_gevent() -> bool:
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 

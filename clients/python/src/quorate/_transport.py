@@ -4,6 +4,7 @@ import logging
 import os
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
@@ -12,7 +13,7 @@ from typing import Any, TypeAlias
 import grpc
 
 from quorate._rules import arguments, failures
-from quorate._rules.effects import Environment, Method
+from quorate._rules.effects import REQUESTS, Environment
 from quorate._rules.routes import Routes
 from quorate._rules.sender import Sender
 from quorate._rules.settings import Settings
@@ -63,6 +64,7 @@ class Transport:
 
     def __init__(self, settings: Settings) -> None:
         self.metadata = () if settings.token is None else (("authorization", f"Bearer {settings.token}"),)
+        self.has_streams = settings.has_streams
         # The program may change its working directory later.
         self._tls_dir = None if settings.tls_dir is None else settings.tls_dir.absolute()
         self._certificates = None if self._tls_dir is None else _read_certificates(self._tls_dir)
@@ -88,11 +90,13 @@ class Transport:
         name = ("grpc.ssl_target_name_override", "node.quorate")
         return api.secure_channel(target, grpc.ssl_channel_credentials(*certificates), [*options, name])
 
-    def start(self, channel: Any, method: Method, request: Any, timeout: float | None) -> Any:
-        """Makes a call. Returns what the API of the channel returns for it."""
-        create = channel.unary_stream if method.is_stream else channel.unary_unary
-        call = create(method.path, type(request).SerializeToString, method.response.FromString)
-        return call(request, timeout=timeout, metadata=self.metadata)
+    def start(self, stub: Any, request: Any, timeout: float | None) -> Any:
+        """Makes a call."""
+        return stub(request, timeout=timeout, metadata=self.metadata)
+
+    def start_stream(self, channel: Any, batches: Iterator[bytes]) -> Any:
+        """Begins a call of `REQUESTS`. Its messages stay encoded in both directions."""
+        return channel.stream_stream(REQUESTS.path)(batches, metadata=self.metadata)
 
 
 def sender_of(settings: Settings) -> Sender:
@@ -105,8 +109,13 @@ def failure_of(address: str, error: Any) -> failures.Failure:
     trailers = {name: value for name, value in error.trailing_metadata() or ()}
     text = error.details() or error.code().name
     failure = failures.of_status(address, text, trailers.get("grpc-status-details-bin", b""))
-    _LOG.debug("attempt failed: node=%s reason=%s message=%s", address, failure.reason, text)
+    log_failure(address, failure)
     return failure
+
+
+def log_failure(address: str, failure: failures.Failure) -> None:
+    text = failure.message.removeprefix(f"{address}: ")
+    _LOG.debug("attempt failed: node=%s reason=%s message=%s", address, failure.reason, text)
 
 
 def end_of_stream(address: str) -> failures.Failure:

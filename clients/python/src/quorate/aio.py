@@ -19,6 +19,7 @@ from quorate import ops
 from quorate._asyncio import Driver
 from quorate._rules import arguments, locks, transactions
 from quorate._rules.keys import Keys, conditions_of, read_mode
+from quorate._rules.many import PutMany
 from quorate._rules.scans import Scan
 from quorate._rules.settings import settings_of
 from quorate._rules.watches import Position, Watcher, watched_range
@@ -30,6 +31,7 @@ from quorate.errors import (
     Denied,
     Full,
     HistoryLost,
+    Incomplete,
     Invalid,
     LockLost,
     LockTimeout,
@@ -44,6 +46,7 @@ from quorate.types import (
     Delete,
     Entry,
     Event,
+    Pairs,
     Put,
     Reset,
     Resolved,
@@ -64,6 +67,7 @@ __all__ = [
     "Event",
     "Full",
     "HistoryLost",
+    "Incomplete",
     "Invalid",
     "Lock",
     "LockLost",
@@ -94,9 +98,10 @@ def connect(
     cluster: UUID | str | None = None,
     tls_dir: str | os.PathLike[str] | None = None,
     token: str | None = None,
+    stream: bool = True,
 ) -> Client:
     """Creates a client. It connects at its first request. The arguments are those of `quorate.connect`."""
-    settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token)
+    settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token, stream)
     sender = sender_of(settings)
     driver = Driver(Transport(settings), sender)
     return Client(driver, Keys(sender, driver.run, settings.timeout))
@@ -158,6 +163,13 @@ class Client(BaseClient[Driver]):
         put = ops.put(key, value, ttl=ttl)
         steps = self._keys.put(put, conditions_of(key, **conditions), request_id, lease_of(holding))
         return await self._driver.run(steps)
+
+    async def put_many(self, pairs: Pairs, *, ttl: Time | None = None) -> int:
+        """Stores any number of pairs in many writes, not atomically, and returns their number.
+
+        Pairs with the same key are stored in their order. Raises `Incomplete` unless all were stored.
+        """
+        return await self._driver.run(PutMany(self._keys, pairs, ttl).run())
 
     async def delete(
         self,

@@ -14,12 +14,13 @@ from quorate import _process, ops
 from quorate._blocking import Driver
 from quorate._rules import arguments, locks, transactions
 from quorate._rules.keys import Keys, conditions_of, read_mode
+from quorate._rules.many import PutMany
 from quorate._rules.scans import Scan
 from quorate._rules.settings import settings_of
 from quorate._rules.watches import Position, Watcher, watched_range
 from quorate._shared import BaseClient, BaseLock, BaseTransaction, call_transactional, lease_of
 from quorate._transport import Transport, sender_of
-from quorate.types import Conditions, Consistency, Data, Entry, Event, Time, Written
+from quorate.types import Conditions, Consistency, Data, Entry, Event, Pairs, Time, Written
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -36,6 +37,7 @@ def connect(
     cluster: UUID | str | None = None,
     tls_dir: str | os.PathLike[str] | None = None,
     token: str | None = None,
+    stream: bool = True,
 ) -> Client:
     """Creates a client. It connects at its first request.
 
@@ -45,8 +47,9 @@ def connect(
         cluster: The id that `quorate status` prints. Nodes of other clusters refuse the requests.
         tls_dir: A directory with `ca.crt`, and maybe `tls.crt` and `tls.key`. Default: `QUORATE_TLS_DIR`.
         token: The token of a user. Default: `QUORATE_ACCESS_TOKEN`.
+        stream: Whether concurrent requests share the messages of a stream. `False`: each is a gRPC call.
     """
-    settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token)
+    settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token, stream)
     sender = sender_of(settings)
     driver = Driver(Transport(settings), sender)
     return Client(driver, Keys(sender, driver.run, settings.timeout))
@@ -106,6 +109,13 @@ class Client(BaseClient[Driver]):
         put = ops.put(key, value, ttl=ttl)
         steps = self._keys.put(put, conditions_of(key, **conditions), request_id, lease_of(holding))
         return self._driver.run(steps)
+
+    def put_many(self, pairs: Pairs, *, ttl: Time | None = None) -> int:
+        """Stores any number of pairs in many writes, not atomically, and returns their number.
+
+        Pairs with the same key are stored in their order. Raises `Incomplete` unless all were stored.
+        """
+        return self._driver.run(PutMany(self._keys, pairs, ttl).run())
 
     def delete(
         self,

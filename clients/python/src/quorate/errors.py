@@ -1,6 +1,6 @@
-"""The errors of both clients. Only after `UnknownOutcome` can a write have been applied."""
+"""The errors of both clients. Only after `UnknownOutcome` and `Incomplete` can a write have been applied."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 from uuid import UUID
 
@@ -105,3 +105,42 @@ class UnknownOutcome(QuorateError):
                 "a copy of this error cannot be resolved; repeat the write with its request_id"
             )
         return self._resolve()
+
+
+class Incomplete(QuorateError):
+    """`put_many` has not stored all pairs. Each one is in `stored`, `failed`, `unknown` or `rest`."""
+
+    reason = "INCOMPLETE"
+    _rest: Iterator[Any] | None = None
+
+    def __init__(
+        self,
+        stored: int,
+        failed: list[tuple[Any, Exception]],
+        unknown: list[tuple[list[tuple[bytes, bytes]], UnknownOutcome]],
+        stopped_by: Exception | None,
+        rest: Iterator[Any],
+    ) -> None:
+        uncertain = sum(len(pairs) for pairs, _ in unknown)
+        message = f"not all pairs were stored: {stored} stored, {len(failed)} failed, {uncertain} unknown; "
+        if stopped_by is None:
+            message += f"first failed key {failed[0][0]!r:.100}: {failed[0][1]}"
+        else:
+            message += f"resolve the unknown ones, then continue with `rest` (stopped by: {stopped_by})"
+        super().__init__(message)
+        self.stored = stored
+        """The number of pairs that were stored."""
+        self.failed = failed
+        """The key and the error of each pair that was refused. Sending it again does not help."""
+        self.unknown = unknown
+        """The pairs and the error of each write that may have been applied. Call `resolve` of the error."""
+        self.stopped_by = stopped_by
+        """The error after which no further pairs were sent, or `None`."""
+        self._rest = rest
+
+    @property
+    def rest(self) -> Iterator[tuple[bytes | str, bytes | str]]:
+        """The pairs that were neither stored nor refused, in their order, with those not yet read."""
+        if self._rest is None:
+            raise RuntimeError("a copy of this error does not have the rest of the pairs")
+        return self._rest

@@ -1,11 +1,17 @@
 """The arguments, results and events of both clients."""
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import TypeAlias, TypedDict
 
 Data: TypeAlias = bytes | str
 """A key or a value. Text is stored as UTF-8."""
+
+Pairs: TypeAlias = (
+    Mapping[str, Data] | Mapping[bytes, Data] | Mapping[Data, Data] | Iterable[tuple[Data, Data]]
+)
+"""Keys with their values."""
 
 Time: TypeAlias = float | timedelta
 """A span of time. A number means seconds."""

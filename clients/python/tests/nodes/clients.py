@@ -87,3 +87,15 @@ def resolve_patiently(db, error):
             return [db.loop.call(error.resolve) if isinstance(db, Facade) else error.resolve()]
 
     return wait_until(attempt, f"write {error.request_id} is resolved")[0]
+
+
+def open_stream(cluster, db):
+    """Returns when the requests of a client go through a stream. Needs the fixture `streaming`."""
+
+    def is_counted():
+        before = cluster.stream_requests()
+        db.get("none")
+        return cluster.stream_requests() > before
+
+    wait_until(is_counted, "a node counts a request in a stream")
+    return db

@@ -6,7 +6,8 @@ import signal
 import socket
 import subprocess
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 # A debug build on a busy machine is slow. Only a failing test waits this long.
@@ -37,12 +38,12 @@ def free_addresses(count):
 class Node:
     def __init__(self, program, directory, name):
         self.name = name
-        self.address, self.node_address, http_address = free_addresses(3)
+        self.address, self.node_address, self.http_address = free_addresses(3)
         self.log = directory / f"{name}.log"
         self.command = [program, "serve", "--name", name, "--data-dir", directory / name]
         self.command += ["--listen-client", self.address, "--listen-node", self.node_address]
         # The node ends with this process, however that ends.
-        self.command += ["--listen-http", http_address, "--stop-on-stdin-close"]
+        self.command += ["--listen-http", self.http_address, "--stop-on-stdin-close"]
         self.process = None
         self.is_disturbed = False
 
@@ -70,6 +71,13 @@ class Node:
             assert self.is_disturbed, f"{self.name} has ended by itself:\n{self.log.read_text()[-4000:]}"
             self.start()
         self.is_disturbed = False
+
+    def metric(self, name):
+        """The sum of all its series."""
+        with closing(HTTPConnection(self.http_address, timeout=PATIENCE)) as connection:
+            connection.request("GET", "/metrics")
+            lines = connection.getresponse().read().decode().splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
 
     def _end(self, number):
         self.is_disturbed = True
@@ -122,6 +130,11 @@ class Cluster:
     def attempt(self, *arguments):
         command = [self.program, *arguments]
         return subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=PATIENCE)
+
+    def stream_requests(self):
+        """The requests that have arrived in streams at the nodes that run now."""
+        running = (node for node in self.nodes if not node.is_disturbed)
+        return sum(node.metric("quorate_stream_requests_total") for node in running)
 
     def split(self, key):
         self._change_shards(lambda: key in self.shard_starts(), "split", "--at", key)

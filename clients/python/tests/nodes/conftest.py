@@ -10,6 +10,7 @@ from uuid import uuid4
 import grpc
 import pytest
 
+from quorate._rules import streams
 from quorate.v1.kv_pb2 import GetRequest
 from quorate.v1.kv_pb2_grpc import KvStub
 
@@ -86,3 +87,11 @@ def db(cluster, connect, kind):
 def name():
     """A text that no other test has in its keys."""
     return uuid4().hex[:12]
+
+
+@pytest.fixture
+def streaming(monkeypatch):
+    """Even a request alone uses a stream. That stays open, and is soon replaced after a failure."""
+    monkeypatch.setattr(streams, "CONCURRENT_MIN", 1)
+    monkeypatch.setattr(streams, "IDLE_MAX", PATIENCE)
+    monkeypatch.setattr(streams, "PAUSE_LONG", streams.PAUSE_SHORT)

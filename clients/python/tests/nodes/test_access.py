@@ -2,11 +2,13 @@
 
 import logging
 import shutil
+from contextlib import suppress
 from uuid import uuid4
 
 import pytest
 
 import quorate
+from quorate._rules.streams import RequestStream
 
 from .cluster import Cluster, wait_until
 
@@ -29,6 +31,19 @@ def refusals(caplog):
     return lambda: [record.args[1] for record in caplog.records if record.name == "quorate"]
 
 
+@pytest.fixture
+def answered(streaming, monkeypatch):
+    """Not empty once a stream has answered a request."""
+
+    def note_answers(stream, message, now):
+        answered.extend(message[:1])
+        receive(stream, message, now)
+
+    answered, receive = [], RequestStream.receive
+    monkeypatch.setattr(RequestStream, "receive", note_answers)
+    return answered
+
+
 def test_certificate_gives_access(secure, connect, kind, name):
     db = connect(kind, secure.endpoints, tls_dir=secure.certificates / "client")
     assert db.add(name, 1) == 1
@@ -47,6 +62,23 @@ def test_token_from_the_environment_gives_its_rights_only(secure, connect, kind,
     with pytest.raises(quorate.Denied) as raised:
         db.get(name)
     assert raised.value.reason == "PERMISSION_DENIED"
+    assert orders.put_many({name: "1", f"{name}/2": "2"}) == 2
+    with pytest.raises(quorate.Incomplete) as raised:
+        db.put_many({name: "1", f"orders/{name}": "2"})
+    assert (raised.value.stored, [key for key, _ in raised.value.failed]) == (1, [name.encode()])
+
+
+def test_user_that_is_deleted_is_denied_in_its_open_stream(secure, connect, kind, name, answered):
+    def is_denied():
+        with suppress(quorate.Denied):
+            return orders.get(name)
+        return True
+
+    token = secure.run("user", "create", f"u{name}", "--role", "app", "--token")
+    orders = connect(kind, secure.endpoints, tls_dir=secure.certificates, token=token).keyspace("orders")
+    wait_until(lambda: orders.get(name) or answered, "a stream has answered a request")
+    secure.run("user", "delete", f"u{name}")
+    wait_until(is_denied, "the user is denied")
 
 
 def test_wrong_token_is_denied_without_a_retry(secure, connect, kind, refusals):
@@ -68,13 +100,16 @@ def test_node_of_another_authority_gets_no_request(secure, connect, kind, tmp_pa
         connect(kind, secure.endpoints, timeout=1, tls_dir=tmp_path / "mixed").put(name, "v")
 
 
-def test_replaced_certificates_are_used_for_the_next_connection(secure, connect, kind, tmp_path, name):
+def test_replaced_certificates_are_used_for_the_next_connection(
+    secure, connect, kind, tmp_path, name, answered
+):
     secure.run("cert", "client", "--dir", tmp_path, "old")
     db = connect(kind, secure.endpoints, tls_dir=tmp_path / "old")
     with pytest.raises(quorate.Unavailable):
         db.with_timeout(0.3).get(name)
     shutil.copytree(secure.certificates / "client", tmp_path / "old", dirs_exist_ok=True)
     assert db.add(name, 1) == 1
+    wait_until(lambda: db.get(name) and answered, "a stream has answered a request")
 
 
 @pytest.fixture(scope="module")

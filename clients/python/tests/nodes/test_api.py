@@ -56,6 +56,26 @@ def test_additions_and_writes_of_several_shards(db, name):
     assert written == quorate.Written(db.get("a" + name).version, 1, (3, -1))
 
 
+def test_put_many_needs_one_write_for_each_shard(db, hashed, name):
+    pairs = {f"{'aiq'[number % 3]}{name}/{number}": str(number) for number in range(120)}
+    for keys, shards in [(db, 3), (db.keyspace(hashed), 2)]:
+        assert keys.put_many(pairs, ttl=600) == 120
+        entries = keys.get_many(pairs)
+        assert [(entry.text, entry.ttl) for entry in entries] == [(value, 600) for value in pairs.values()]
+        # Writes to different shards can get the same version.
+        assert len({entry.version for entry in entries}) <= shards
+        keys.write(map(ops.delete, pairs))
+
+
+def test_put_many_reports_the_pair_that_the_node_refuses(db, hashed, name):
+    too_long = b"k" * 2_048
+    with pytest.raises(quorate.Incomplete, match="2 stored, 1 failed, 0 unknown") as raised:
+        db.keyspace(hashed).put_many([(name, "1"), (too_long, "v"), (name, bytes(100_000))])
+    assert [(key, error.reason) for key, error in raised.value.failed] == [(too_long, "INVALID")]
+    assert db.keyspace(hashed).get(name).value == bytes(100_000)
+    db.keyspace(hashed).delete(name)
+
+
 def test_request_id_applies_a_write_once(db, name):
     db.put("a" + name, "the client learns the time of the cluster")
     request_id = db.new_request_id()

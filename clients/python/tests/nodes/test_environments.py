@@ -174,3 +174,94 @@ def test_more_watches_than_a_connection_takes_leave_room_for_a_burst_of_writes(c
         return len(watches), len(versions)
 
     assert loop.call(burst, connect("asyncio", cluster.nodes[0].address).inner) == (1_030, 300)
+
+
+# Runs `burst` until a stream has answered requests. Only the program decides when that stream ends.
+BURSTS = """
+    import asyncio, atexit, os, sys, quorate
+    from concurrent.futures import ThreadPoolExecutor
+    from quorate._rules import streams
+
+    key, answered, receive = sys.argv[1], [], streams.RequestStream.receive
+    streams.IDLE_MAX, streams.PAUSE_SHORT, streams.PAUSE_LONG = 3600, 0, 0
+
+    def note_answers(stream, message, now):
+        answered.extend(message[:1])
+        receive(stream, message, now)
+
+    streams.RequestStream.receive = note_answers
+    # The function keeps the clients alive. The oldest grpcio logs an error if they end that late.
+    atexit.register(setattr, streams.RequestStream, "receive", receive)
+
+    def with_threads(db):
+        answered.clear()
+        with ThreadPoolExecutor(8) as pool:
+            while not answered:
+                list(pool.map(db.get, [key] * 32))
+
+    async def with_tasks(db):
+        answered.clear()
+        while not answered:
+            await asyncio.gather(*(db.get(key) for _ in range(32)))
+"""
+
+
+def output_after_bursts(cluster, program, name, before="", is_fork_clean=True):
+    """The program must end by itself, and without a warning."""
+    text = "\n".join(map(textwrap.dedent, [before, BURSTS, program]))
+    result = subprocess.run(
+        [sys.executable, "-c", text, name],
+        env=cluster.environment,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+    )
+    # gRPC logs this at each fork after a call with asyncio.
+    logged = [
+        line for line in result.stderr.splitlines() if "skipping fork() handlers" not in line or is_fork_clean
+    ]
+    assert (result.returncode, logged) == (0, [])
+    return result.stdout.split()
+
+
+def test_program_with_open_streams_and_stopped_event_loops_ends_silently(cluster, name):
+    program = """
+        with_threads(quorate.connect(timeout=None))
+        db = quorate.aio.connect(timeout=None)
+        asyncio.run(with_tasks(db))
+        for _ in range(2):
+            loop = asyncio.new_event_loop()
+            loop.run_until_complete(with_tasks(db))
+            loop.close()
+        print("done")
+    """
+    assert output_after_bursts(cluster, program, name) == ["done"]
+
+
+def test_greenlets_share_a_stream_and_store_many_pairs(cluster, name):
+    program = """
+        db = quorate.connect(timeout=None)
+        with_threads(db)
+        print(db.put_many((f"{key}/{number}", "v") for number in range(300)))
+    """
+    patch = "from gevent import monkey; monkey.patch_all()"
+    assert output_after_bursts(cluster, program, name, before=patch) == ["300"]
+
+
+@pytest.mark.parametrize(
+    "burst", ["with_threads(db)", "loop.run_until_complete(with_tasks(aio_db))"], ids=["blocking", "asyncio"]
+)
+def test_children_work_after_concurrent_requests_of_the_parent(cluster, name, burst):
+    program = f"""
+        db, aio_db = quorate.connect(timeout=None), quorate.aio.connect(timeout=None)
+        loop = asyncio.new_event_loop()
+        for _ in range(5):
+            {burst}
+            if not (child := os.fork()):
+                with_threads(db)
+                db.add(key, 1)
+                os._exit(0)
+            assert os.waitpid(child, 0)[1] == 0
+        print(db.get(key).text)
+    """
+    assert output_after_bursts(cluster, program, name, is_fork_clean="aio" not in burst) == ["5"]

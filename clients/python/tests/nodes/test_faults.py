@@ -1,4 +1,4 @@
-"""The guarantees of both clients while nodes, connections and clocks fail."""
+"""The guarantees of both clients while nodes, connections and clocks fail. Requests go through streams."""
 
 import time
 from collections import Counter
@@ -12,15 +12,20 @@ import pytest
 import quorate
 from quorate import _transport, ops
 
-from .clients import KINDS, resolve_patiently
+from .clients import KINDS, open_stream, resolve_patiently
 from .cluster import PATIENCE, Node, wait_until
 from .relay import Relay
 from .workload import BALANCE, Workload
 
+pytestmark = pytest.mark.usefixtures("streaming")
+
 
 @pytest.mark.parametrize("error_s", [3600, -3600])
-def test_writes_succeed_with_a_wrong_clock(db, name, monkeypatch, error_s):
+def test_writes_succeed_with_a_wrong_clock(cluster, db, name, monkeypatch, error_s):
+    open_stream(cluster, db)
     wrong = SimpleNamespace(**{**vars(time), "time_ns": lambda: time.time_ns() + error_s * 10**9})
+    # The reads have taught the client the time of the cluster.
+    db._keys.sender.ids.observe_wall(time.time_ns() // 10**6)
     monkeypatch.setattr(_transport, "time", wrong)
     assert abs((db.new_request_id().int >> 80) / 1000 - time.time() - error_s) < 600
     assert [db.add(name, 1), db.add(name, 1), db.add(name, 1, request_id=db.new_request_id())] == [1, 2, 3]
@@ -28,7 +33,7 @@ def test_writes_succeed_with_a_wrong_clock(db, name, monkeypatch, error_s):
 
 def test_transfers_watches_and_locks_outlast_each_fault_of_each_node(cluster, connect, name):
     # With one address, the clients must learn the others.
-    clients = [connect(kind, cluster.nodes[0].address) for kind in KINDS]
+    clients = [open_stream(cluster, connect(kind, cluster.nodes[0].address)) for kind in KINDS]
     workloads = [Workload(db, f"{name}/{index}", f"lock/{name}") for index, db in enumerate(clients)]
     with ThreadPoolExecutor(4 * len(workloads)) as pool, ExitStack() as stack:
         writers, watchers = [], []
@@ -39,7 +44,7 @@ def test_transfers_watches_and_locks_outlast_each_fault_of_each_node(cluster, co
             writers += [pool.submit(workload.transfer_until_stopped) for _ in range(2)]
             writers.append(pool.submit(workload.lock_until_stopped))
         for fault in faults(cluster):
-            wait_for_progress(workloads, writers + watchers, fault)
+            wait_for_progress(cluster, workloads, writers + watchers, fault)
         finish(workloads, writers)
     assert [watcher.result() for watcher in watchers] == [None, None]
     for workload in workloads:
@@ -63,13 +68,13 @@ def faults(cluster):
         yield "a merge"
 
 
-def wait_for_progress(workloads, threads, fault):
-    goals = [workload.next_goal() for workload in workloads]
+def wait_for_progress(cluster, workloads, threads, fault):
+    goals, streamed = [workload.next_goal() for workload in workloads], cluster.stream_requests()
 
     def has_continued():
         for thread in threads:
             assert not thread.done(), thread.result()
-        return all(is_reached() for is_reached in goals)
+        return all(is_reached() for is_reached in goals) and cluster.stream_requests() > streamed
 
     wait_until(has_continued, f"all work continues after {fault}")
 
@@ -118,14 +123,16 @@ def test_idle_client_that_only_watches_leaves_its_paused_node(cluster, connect, 
         assert [reader.result(PATIENCE) for reader in readers] == [version, version]
 
 
-def test_write_whose_response_is_lost_is_applied_once(cluster, connect, kind, name):
+@pytest.mark.parametrize("stream", [True, False])
+def test_write_whose_response_is_lost_is_applied_once(cluster, connect, kind, name, stream):
     direct = connect(kind, cluster.endpoints)
     with closing(Relay(cluster.nodes[0].address, name.encode())) as relay:
         sums = []
 
         # On a slow machine, the client can time out and use another node before the relay gets a response.
         def add_until_lost():
-            sums.append(connect(kind, relay.address).add(name, 1))
+            db = connect(kind, relay.address, stream=stream)
+            sums.append((open_stream(cluster, db) if stream else db).add(name, 1))
             return relay.lost
 
         wait_until(add_until_lost, "the relay has lost a response")
@@ -138,7 +145,7 @@ def test_paused_majority_makes_a_write_unknown_and_ends_a_lock(cluster, connect,
     with ExitStack() as stack:
         locks, errors = [], {}
         for kind, (key, db) in zip(KINDS, clients.items(), strict=True):
-            assert db.get(key) is None
+            assert open_stream(cluster, db).get(key) is None
             stack.enter_context(pytest.raises(quorate.LockLost))
             locks.append(stack.enter_context(connect(kind, cluster.endpoints).lock(f"{key}/lock", ttl=6)))
         # A node that knows of the lost majority refuses a write for certain. A paused one receives it.
@@ -171,3 +178,26 @@ def test_scan_returns_each_key_once_while_its_node_is_killed(cluster, connect, n
     cluster.nodes[0].kill()
     for beginning, scan in zip(beginnings, scans, strict=True):
         assert [(entry.key, entry.text) for entry in [*beginning, *scan]] == [(key, "old") for key in keys]
+
+
+def test_put_many_outlasts_a_killed_node_and_is_completed_after_a_lost_majority(cluster, db, name):
+    def pairs():
+        for number in range(6_000):
+            if number == 4_400:
+                killed.kill()
+            if number == 5_200:
+                next(node for node in cluster.nodes if node is not killed).pause()
+            yield f"{'aiq'[number % 3]}/{name}/{number % 3_000}", str(number)
+
+    killed = current_node(cluster, open_stream(cluster, db))
+    with pytest.raises(quorate.Incomplete) as raised:
+        db.with_timeout(8).put_many(pairs())
+    error = raised.value
+    rest = list(error.rest)
+    cluster.recover()
+    for _, unknown in error.unknown:
+        resolve_patiently(db, unknown)
+    assert error.failed == []
+    assert error.stored + sum(len(pairs) for pairs, _ in error.unknown) + db.put_many(rest) == 6_000
+    values = [int(entry.value) for first in "aiq" for entry in db.scan(prefix=f"{first}/{name}/")]
+    assert sorted(values) == list(range(3_000, 6_000))

@@ -14,10 +14,12 @@ from quorate._rules.effects import (
     Call,
     Environment,
     Invoke,
+    Join,
     Open,
     Receive,
     Shield,
     Sleep,
+    Start,
     Wait,
 )
 from quorate._rules.keys import Keys
@@ -32,11 +34,16 @@ CLUSTER = b"c" * 16
 BROKEN = failures.of_status("a", "connection reset", b"")
 
 
-def refusal(kind, retry_ms=None, effect=EFFECT_NONE, **fields):
-    """The failure for a status as a node sends it."""
+def status_of(kind, retry_ms=None, effect=EFFECT_NONE, **fields):
+    """The details of a status as a node sends them."""
     status = Status()
     status.details.add().Pack(ErrorDetail(effect=effect, retry_after_ms=retry_ms, **{kind: fields}))
-    return failures.of_status("a", f"the node says {kind}", status.SerializeToString())
+    return status.SerializeToString()
+
+
+def refusal(kind, *advice, **fields):
+    """The failure for such a status."""
+    return failures.of_status("a", f"the node says {kind}", status_of(kind, *advice, **fields))
 
 
 UNKNOWN = refusal("unknown", 50, EFFECT_UNKNOWN)
@@ -81,6 +88,19 @@ class ScriptedStream:
         self.is_closed = True
 
 
+class ScriptedJob:
+    """Runs when its result is needed."""
+
+    def __init__(self, script, steps):
+        self._script, self._steps = script, steps
+
+    def result(self):
+        return self._script.run(self._steps)
+
+    def cancel(self):
+        self._script.cancelled_jobs += 1
+
+
 class Script:
     """Gives `answers` in their order to calls and streams, then `otherwise`. Raises exceptions among them."""
 
@@ -88,6 +108,7 @@ class Script:
         self.answers, self.otherwise = deque(answers), otherwise
         self.members, self.down, self.paused = members or nodes, down, ""
         self.time = 0.0
+        self.jobs_max = self.cancelled_jobs = 0
         self.calls, self.opens, self.streams, self.sleeps = [], [], [], []
         environment = Environment(lambda: self.time, self.wall_ms, random.Random(1).randbytes, lambda: 1)
         self.keys = Keys(Sender(Routes(list(nodes), cluster), environment), self.run, timeout=10)
@@ -145,6 +166,12 @@ class Script:
                 return self.run(steps)
             case Invoke(function):
                 return function()
+            case Start(steps):
+                return ScriptedJob(self, steps)
+            case Join(jobs):
+                self.jobs_max = max(self.jobs_max, len(jobs))
+                # The last one overtakes the others.
+                return jobs[-1:]
 
     def answer(self, timeout):
         answer = self.answers.popleft() if self.answers else self.otherwise

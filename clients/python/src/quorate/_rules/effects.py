@@ -12,7 +12,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from quorate._rules.turns import Turn
-from quorate.v1 import cluster_pb2, kv_pb2
+from quorate.v1 import admin_pb2, cluster_pb2, kv_pb2, placement_pb2
 
 T = TypeVar("T")
 
@@ -39,15 +39,20 @@ class Method:
     path: str
     response: type[Message]
     is_stream: bool = False
+    field: str = ""
+    """The name of its requests and answers in a call of `REQUESTS`. Empty: it is always a call."""
 
 
-GET = Method("/quorate.v1.Kv/Get", kv_pb2.GetResponse)
-BATCH_GET = Method("/quorate.v1.Kv/BatchGet", kv_pb2.BatchGetResponse)
-WRITE = Method("/quorate.v1.Kv/Write", kv_pb2.WriteResponse)
+GET = Method("/quorate.v1.Kv/Get", kv_pb2.GetResponse, field="get")
+BATCH_GET = Method("/quorate.v1.Kv/BatchGet", kv_pb2.BatchGetResponse, field="batch_get")
+WRITE = Method("/quorate.v1.Kv/Write", kv_pb2.WriteResponse, field="write")
 DELETE_RANGE = Method("/quorate.v1.Kv/DeleteRange", kv_pb2.DeleteRangeResponse)
 SCAN = Method("/quorate.v1.Kv/Scan", kv_pb2.ScanResponse, is_stream=True)
 WATCH = Method("/quorate.v1.Kv/Watch", kv_pb2.WatchResponse, is_stream=True)
 FOLLOW = Method("/quorate.v1.Kv/Follow", kv_pb2.FollowResponse)
+REQUESTS = Method("/quorate.v1.Kv/Requests", kv_pb2.AnswerBatch, is_stream=True)
+LOCATE = Method("/quorate.v1.Placement/Locate", placement_pb2.LocateResponse)
+LIST_KEYSPACES = Method("/quorate.v1.Administration/ListKeyspaces", admin_pb2.ListKeyspacesResponse)
 STATUS = Method("/quorate.v1.Cluster/Status", cluster_pb2.StatusResponse)
 HEALTH = Method("/grpc.health.v1.Health/Check", Empty)
 
@@ -57,6 +62,16 @@ class Stream(Protocol):
 
     def close(self) -> None:
         """Ends the call without waiting. A pending `Receive` gets a `Failure`."""
+
+
+class Job(Protocol):
+    """Steps that run beside those that have started them."""
+
+    def result(self) -> Any:
+        """Returns or raises what the steps have, after `Join` has returned the job."""
+
+    def cancel(self) -> object:
+        """Ends the steps without waiting. A request that they have sent may still be applied."""
 
 
 @dataclass(frozen=True)
@@ -120,5 +135,19 @@ class Invoke:
     function: Callable[[], Any]
 
 
-Effect: TypeAlias = Call | Open | Receive | Sleep | Wait | Shield | Invoke
+@dataclass(frozen=True)
+class Start:
+    """Runs steps concurrently. Result: a `Job`, which the rule must join or cancel."""
+
+    steps: "Steps[Any]"
+
+
+@dataclass(frozen=True)
+class Join:
+    """Waits for the end of at least one job. Result: those that have ended."""
+
+    jobs: list[Any]
+
+
+Effect: TypeAlias = Call | Open | Receive | Sleep | Wait | Shield | Invoke | Start | Join
 Steps: TypeAlias = Generator[Effect, Any, T]

@@ -20,6 +20,7 @@ class Settings:
     cluster_id: bytes
     tls_dir: Path | None
     token: str | None = field(repr=False)
+    has_streams: bool
 
 
 def settings_of(
@@ -29,6 +30,7 @@ def settings_of(
     cluster: UUID | str | None,
     tls_dir: str | os.PathLike[str] | None,
     token: str | None,
+    stream: bool = True,
 ) -> Settings:
     if endpoints is None:
         endpoints = variables.get("QUORATE_ENDPOINTS", "127.0.0.1:7400")
@@ -44,6 +46,7 @@ def settings_of(
         cluster_id=b"" if cluster is None else arguments.uuid("cluster", cluster).bytes,
         tls_dir=None if tls_dir is None else Path(tls_dir),
         token=None if token is None else _token(token.strip()),
+        has_streams=stream,
     )
 
 

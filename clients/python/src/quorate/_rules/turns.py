@@ -32,6 +32,8 @@ class Turns:
         # Reentrant, because the garbage collector ends the turn of an abandoned task at any moment.
         self._mutex = threading.RLock()
         self._free = BYTES_MAX
+        self.granted = 0
+        """The number of attempts in progress."""
         self._waiting: list[tuple[float, int, Turn]] = []
         self._numbers = count()
 
@@ -48,6 +50,7 @@ class Turns:
             turn.has_ended = True
             if turn.is_granted:
                 self._free += turn.weight
+                self.granted -= 1
             self._grant()
 
     def _grant(self) -> None:
@@ -55,5 +58,6 @@ class Turns:
             turn = heapq.heappop(self._waiting)[2]
             if not turn.has_ended:
                 self._free -= turn.weight
+                self.granted += 1
                 turn.is_granted = True
                 turn.wake()
