@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use futures::{FutureExt, StreamExt, stream};
+use futures::{FutureExt, StreamExt, TryFutureExt, stream};
 use tokio::time::{Instant, timeout};
 
 use crate::access::audit::Change;
@@ -53,9 +53,10 @@ use quorate_api::etcd::native;
 /// requests before all nodes have applied the split.
 const REPLICA_CREATION_WAIT: Duration = Duration::from_millis(200);
 
-async fn answer(node: HostCell, caller: Caller, call: Call) -> Result<Response> {
-    if let Request::Internal(InternalRequest::Form(request)) = call.request {
-        let response = node.formation()?.answer(&request).boxed().await;
+/// The call is boxed, because each async function keeps two copies of its arguments.
+async fn answer(node: HostCell, caller: Caller, call: Box<Call>) -> Result<Response> {
+    if let Request::Internal(InternalRequest::Form(request)) = &call.request {
+        let response = node.formation()?.answer(request).boxed().await;
         return Ok(Response::Internal(InternalResponse::Form(response)));
     }
     let host = node.get()?;
@@ -78,7 +79,7 @@ async fn answer(node: HostCell, caller: Caller, call: Call) -> Result<Response> 
 }
 
 /// Answers a request if its caller has the right.
-async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Call) -> Result<Response> {
+async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) -> Result<Response> {
     let subject = host.access.subject(&caller.credentials)?;
     rights::check(&subject, &caller.credentials, &call.request)?;
     let admitted = host.fair_use.admit(caller, &subject, &mut call).await?;
@@ -86,7 +87,7 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Call) -> Resu
     let may_wait_long =
         matches!(call.request, Request::Routing(RoutingRequest::Routes(_))) || !call.request.wait().is_zero();
     let origin = admitted.as_ref().map_or(Origin::NODE, Admitted::origin);
-    let answer = rights::visible(&subject, origin.around(answer_in_time(host, &subject, call)).await);
+    let answer = rights::visible(&subject, origin.around(answer_in_time(host, &subject, *call)).await);
     if let Some(change) = change {
         change.end(&answer);
     }
@@ -97,7 +98,11 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Call) -> Resu
     answer
 }
 
-fn answer_in_time(host: &Host, subject: &Subject, call: Call) -> impl Future<Output = Result<Response>> {
+fn answer_in_time<'a>(
+    host: &'a Host,
+    subject: &'a Subject,
+    call: Call,
+) -> impl Future<Output = Result<Response>> {
     let kind = request_kind(&call.request);
     let write = call.request.write_id();
     let deadline = call.deadline;
@@ -117,49 +122,60 @@ fn check_cluster(named: Option<ClusterId>, host: &Host) -> Result<()> {
     }
 }
 
-/// Each request allocates and copies the state of its longest branch. So all branches but the most frequent ones are boxed, here
-/// and in `key_requests.rs`.
-async fn serve(host: &Host, subject: &Subject, call: Call) -> Result<Response> {
-    let until = Instant::now() + call.deadline;
-    let context = Context { subject, until, is_forwarded: call.forwarded };
-    if !call.forwarded && standby::may_refuse(host, &call.request) {
-        standby::refuse_writes(host, until).boxed().await?;
+fn serve<'a>(host: &'a Host, subject: &'a Subject, call: Call) -> BoxFuture<'a, Result<Response>> {
+    let context = Context { subject, until: Instant::now() + call.deadline, is_forwarded: call.forwarded };
+    if call.forwarded || !standby::may_refuse(host, &call.request) {
+        return serve_by_kind(host, call, context);
     }
+    Box::pin(async move {
+        standby::refuse_writes(host, context.until).await?;
+        serve_by_kind(host, call, context).await
+    })
+}
+
+/// An async function has the size of its longest branch, which each request would allocate and copy, and each waiting watch
+/// would keep. So each kind has its own box, here and in `key_requests.rs`.
+fn serve_by_kind<'a>(host: &'a Host, call: Call, context: Context<'a>) -> BoxFuture<'a, Result<Response>> {
+    let (deadline, until) = (call.deadline, context.until);
     match call.request {
-        Request::Keys(request) => serve_native(host, request, context).await.map(Response::Keys),
+        Request::Keys(request @ KeyRequest::Write(_)) if !context.is_forwarded => {
+            serve_write(host, request, context).map_ok(Response::Keys).boxed()
+        }
+        Request::Keys(request) => serve_keys(host, request, context).map_ok(Response::Keys).boxed(),
         Request::Keyspace(request) => {
-            keyspace_driver::serve(host, request, context).boxed().await.map(Response::Keys)
+            keyspace_driver::serve(host, request, context).map_ok(Response::Keys).boxed()
         }
-        Request::Admin(request) => serve_admin(host, request, context).boxed().await.map(Response::Admin),
-        Request::Routing(RoutingRequest::Locate(key)) => {
-            let route = host.router.locate(&key)?;
-            Ok(Response::Routing(RoutingResponse::Locate(route)))
-        }
-        Request::Routing(RoutingRequest::Routes(since)) => {
-            let (upto, routes) = host.router.changes_since(since, until - call.deadline / 2).await;
-            Ok(Response::Routing(RoutingResponse::Routes(upto, routes)))
+        Request::Admin(request) => serve_admin(host, request, context).map_ok(Response::Admin).boxed(),
+        Request::Routing(request) => {
+            serve_routing(host, request, until - deadline / 2).map_ok(Response::Routing).boxed()
         }
         Request::Raft(route, request) => {
-            serve_raft(host, route, request, call.deadline).boxed().await.map(Response::Raft)
+            serve_raft(host, route, request, deadline).map_ok(Response::Raft).boxed()
         }
-        Request::Internal(request) => {
-            serve_internal(host, request, until).boxed().await.map(Response::Internal)
+        Request::Internal(request) => serve_internal(host, request, until).map_ok(Response::Internal).boxed(),
+    }
+}
+
+/// `wait_until` ends the wait for a change of the routes.
+async fn serve_routing(host: &Host, request: RoutingRequest, wait_until: Instant) -> Result<RoutingResponse> {
+    match request {
+        RoutingRequest::Locate(key) => host.router.locate(&key).map(RoutingResponse::Locate),
+        RoutingRequest::Routes(since) => {
+            let (upto, routes) = host.router.changes_since(since, wait_until).await;
+            Ok(RoutingResponse::Routes(upto, routes))
         }
     }
 }
 
-/// Serves a request for stored keys. Only the node of the client checks whether a write concerns a keyspace.
-async fn serve_native(host: &Host, mut request: KeyRequest, context: Context<'_>) -> Result<KeyResponse> {
-    let mut behind = None;
+/// Serves a client's write of stored keys. Only the node of the client checks whether a write concerns a keyspace.
+async fn serve_write(host: &Host, mut request: KeyRequest, context: Context<'_>) -> Result<KeyResponse> {
+    rights::check_keys(context.subject, &request)?;
     if let KeyRequest::Write(write) = &request
-        && !context.is_forwarded
+        && !standby::is_copy(host, &write.kind)
     {
-        rights::check_keys(context.subject, &request)?;
-        if !standby::is_copy(host, &write.kind) {
-            keyspace_driver::check_places(host, &write.kind)?;
-        }
-        behind = keyspace_driver::keep_out(host, &mut request, context.until).await?;
+        keyspace_driver::check_places(host, &write.kind)?;
     }
+    let behind = keyspace_driver::keep_out(host, &mut request, context.until).await?;
     match serve_keys(host, request, context).await? {
         KeyResponse::Write(outcome, answered) => {
             Ok(KeyResponse::Write(native::continue_behind(outcome, behind), answered))
@@ -359,7 +375,7 @@ async fn change_replicas(
 impl Service for HostCell {
     /// For requests of nodes, which have checked their callers.
     fn call(&self, call: Call) -> BoxFuture<'static, Result<Response>> {
-        answer(self.clone(), Caller::NODE, call).boxed()
+        answer(self.clone(), Caller::NODE, Box::new(call)).boxed()
     }
 
     fn admit(&self, caller: &Caller, level: Level) -> Result<()> {
@@ -375,7 +391,7 @@ impl Service for HostCell {
     }
 
     fn call_as(&self, caller: Caller, call: Call) -> BoxFuture<'static, Result<Response>> {
-        answer(self.clone(), caller, call).boxed()
+        answer(self.clone(), caller, Box::new(call)).boxed()
     }
 
     fn append(

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -115,17 +116,21 @@ impl KeyCalls {
         Ok(kv::written_out(outcome, answered, id))
     }
 
-    pub(super) async fn follow(
+    /// Checks the request at once, so that the future, which usually waits, does not keep it.
+    pub(super) fn follow(
         &self,
         caller: CallContext,
         request: v1::FollowRequest,
-    ) -> Result<v1::FollowResponse, Status> {
-        // It takes no place of the requests in progress, because it usually waits.
-        let _open = self.open_watch()?;
+    ) -> Result<impl Future<Output = Result<v1::FollowResponse, Status>> + use<>, Status> {
+        // It takes no place of the requests in progress.
+        let open = self.open_watch()?;
         let place = place(&request.keyspace)?;
         let (follow, cluster) = kv::follow_of(request)?;
         let followed = self.endpoint.ask(caller, KeyRequest::watch_shard(follow).within(place), cluster);
-        Ok(kv::followed_out(self.closing.run_until_cancelled(followed).await.ok_or_else(stopping)??))
+        Ok(self.closing.clone().run_until_cancelled_owned(followed).map(move |followed| {
+            drop(open);
+            Ok(kv::followed_out(followed.ok_or_else(stopping)??))
+        }))
     }
 
     /// Takes the place of a watch until the result is dropped.

@@ -89,7 +89,7 @@ impl Kv for KvService {
         &self,
         request: Request<v1::FollowRequest>,
     ) -> Result<Response<v1::FollowResponse>, Status> {
-        self.calls.follow(self.admit(&request)?, request.into_inner()).await.map(Response::new)
+        self.calls.follow(self.admit(&request)?, request.into_inner())?.await.map(Response::new)
     }
 
     type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;

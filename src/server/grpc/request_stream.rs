@@ -4,6 +4,7 @@
 //! message. So one stream can use all cores.
 
 use std::collections::HashMap;
+use std::future::ready;
 use std::mem;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -12,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{AbortHandle, AbortRegistration, Abortable, BoxFuture};
 use futures::stream::{BoxStream, FuturesUnordered};
-use futures::{FutureExt, StreamExt, stream};
+use futures::{FutureExt, StreamExt, TryFutureExt, stream};
 use prost::Message as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{JoinError, JoinSet};
@@ -256,11 +257,12 @@ impl Reader {
         while let Some(ended) = self.tasks.try_join_next() {
             ended.map_err(task_failed)?;
         }
-        let (ready, shared) = (mem::take(&mut self.ready), Arc::clone(&self.shared));
-        if !ready.is_empty() {
-            metrics::stream_requests(ready.len());
+        let (accepted, shared) = (mem::take(&mut self.ready), Arc::clone(&self.shared));
+        if !accepted.is_empty() {
+            metrics::stream_requests(accepted.len());
             self.tasks.spawn(async move {
-                let mut running: FuturesUnordered<_> = ready.into_iter().map(|it| it.run(&shared)).collect();
+                let mut running: FuturesUnordered<_> =
+                    accepted.into_iter().map(|it| it.run(&shared)).collect();
                 while running.next().await.is_some() {}
             });
         }
@@ -293,10 +295,11 @@ fn answer(
         Encoded::Write(write) => {
             async move { calls.write(caller, decode(write)?).await.map(Answer::Write) }.boxed()
         }
-        Encoded::Follow(follow) => {
-            async move { calls.follow(caller, decode(follow)?).await.map(Answer::Follow) }.boxed()
-        }
-        Encoded::Cancel(_) => async { Err(unknown_kind()) }.boxed(),
+        Encoded::Follow(follow) => match decode(follow).and_then(|follow| calls.follow(caller, follow)) {
+            Ok(followed) => followed.map_ok(Answer::Follow).boxed(),
+            Err(status) => ready(Err(status)).boxed(),
+        },
+        Encoded::Cancel(_) => ready(Err(unknown_kind())).boxed(),
     }
 }
 

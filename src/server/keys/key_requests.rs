@@ -8,7 +8,7 @@
 //! A batch read sends requests to all its shards, until none of its keys has changed meanwhile. A scan is answered by one
 //! shard, and the caller continues with the rest of the range.
 
-use std::future::pending;
+use std::future::{pending, ready};
 use std::sync::Mutex;
 
 use futures::FutureExt as _;
@@ -36,7 +36,7 @@ use crate::types::report::{PAST_READ_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL};
 use crate::types::request::{ReadKind, Write, WriteAnswer};
 use crate::types::{Key, KeyRange, RequestId, Timestamp, number};
 use crate::wire::request::{
-    ConsistentSnapshot, Get, HoldKeys, InternalRequest, KeyRequest, KeyResponse, ReadChanges, Scan,
+    BatchGet, ConsistentSnapshot, Get, HoldKeys, InternalRequest, KeyRequest, KeyResponse, ReadChanges, Scan,
     TypedRequest,
 };
 
@@ -44,48 +44,55 @@ use crate::wire::request::{
 const ATTEMPTS_WITHOUT_HOLD: usize = 2;
 
 /// Answers a request for stored keys if the caller has the right.
-pub(crate) async fn serve_keys(
-    host: &Host,
+pub(crate) fn serve_keys<'a>(
+    host: &'a Host,
     request: KeyRequest,
-    context: Context<'_>,
-) -> Result<KeyResponse> {
-    rights::check_keys(context.subject, &request)?;
+    context: Context<'a>,
+) -> BoxFuture<'a, Result<KeyResponse>> {
+    if let Err(error) = check(host, &request, context) {
+        return ready(Err(error)).boxed();
+    }
+    let repeatable = match &request {
+        KeyRequest::BatchGet(get) => return serve_batch(host, get.clone(), context).boxed(),
+        // The caller repeats it, maybe at another node.
+        KeyRequest::WatchShard(_) => return async move { attempt(host, &request, context).await }.boxed(),
+        KeyRequest::Write(write) => Repeatable::Write(write.id),
+        KeyRequest::Get(_)
+        | KeyRequest::Scan(_)
+        | KeyRequest::ReadChanges(_)
+        | KeyRequest::RaiseTimestamp(_)
+        | KeyRequest::HoldHistory(_) => Repeatable::Read,
+    };
+    Box::pin(async move {
+        let lost = host.readiness.majority_lost(|| check_majority(host, &request));
+        let response = repeat(repeatable, context, lost, || attempt(host, &request, context)).await?;
+        match &request {
+            KeyRequest::Write(write) => with_numbers(host, write, response, context).await,
+            _ => Ok(response),
+        }
+    })
+}
+
+/// Refuses a request that its caller may not send, or that the cluster cannot answer now.
+fn check(host: &Host, request: &KeyRequest, context: Context<'_>) -> Result<()> {
+    rights::check_keys(context.subject, request)?;
     if request.read_kind().and_then(ReadKind::at).is_some()
         && !host.members.all_support(PAST_READ_FEATURE_LEVEL)
     {
         return Err(not_supported("a read at a timestamp"));
     }
-    if !is_for_any_replica(&request) {
-        check_majority(host, &request)?;
+    if is_for_any_replica(request) { Ok(()) } else { check_majority(host, request) }
+}
+
+async fn serve_batch(host: &Host, get: BatchGet, context: Context<'_>) -> Result<KeyResponse> {
+    if get.keys.is_empty() {
+        return Err(Error::invalid("keys", "must not be empty"));
     }
+    let (batch, request) = (Mutex::new(BatchRead::new(get.clone())), KeyRequest::BatchGet(get));
     let lost = host.readiness.majority_lost(|| check_majority(host, &request));
-    match &request {
-        KeyRequest::BatchGet(get) => {
-            if get.keys.is_empty() {
-                return Err(Error::invalid("keys", "must not be empty"));
-            }
-            let batch = Mutex::new(BatchRead::new(get.clone()));
-            repeat(Repeatable::Read, context, lost, || read_together(host, &batch, context).boxed()).await?;
-            let (found, answered) =
-                batch.into_inner().expect("nothing panics under this lock").into_results();
-            Ok(KeyResponse::BatchGet(found, answered))
-        }
-        KeyRequest::Write(write) => {
-            let written =
-                repeat(Repeatable::Write(write.id), context, lost, || attempt(host, &request, context))
-                    .await?;
-            with_numbers(host, write, written, context).await
-        }
-        // The caller repeats it, maybe at another node.
-        KeyRequest::WatchShard(_) => attempt(host, &request, context).await,
-        KeyRequest::Get(_)
-        | KeyRequest::Scan(_)
-        | KeyRequest::ReadChanges(_)
-        | KeyRequest::RaiseTimestamp(_)
-        | KeyRequest::HoldHistory(_) => {
-            repeat(Repeatable::Read, context, lost, || attempt(host, &request, context)).await
-        }
-    }
+    repeat(Repeatable::Read, context, lost, || read_together(host, &batch, context).boxed()).await?;
+    let (found, answered) = batch.into_inner().expect("nothing panics under this lock").into_results();
+    Ok(KeyResponse::BatchGet(found, answered))
 }
 
 /// Like [`serve_keys`], for a caller that needs the answer to one kind of request.
@@ -223,7 +230,7 @@ async fn answer_here(
             if replica.leads() {
                 host.check_space(replica, write)?;
                 for growth in host.growth(replica, write) {
-                    check_growth(host, growth, until).await?;
+                    check_growth(host, growth, until).boxed().await?;
                 }
             }
             host.check_supported(write)?;
@@ -384,26 +391,23 @@ async fn read_missing(host: &Host, batch: &Mutex<BatchRead>, context: Context<'_
     outcome
 }
 
-/// Rejects a write that needs more space in a full keyspace, after reading the values that it replaces in other shards. Boxed,
-/// because it sends requests while it answers one.
-fn check_growth<'a>(host: &'a Host, mut growth: Growth<'a>, until: Instant) -> BoxFuture<'a, Result<()>> {
+/// Rejects a write that needs more space in a full keyspace, after reading the values that it replaces in other shards.
+async fn check_growth(host: &Host, mut growth: Growth<'_>, until: Instant) -> Result<()> {
     /// Values can be large, and the first ones are often enough.
     const READ_AT_ONCE: usize = 16;
-    Box::pin(async move {
-        for operations in growth.take_unread().chunks(READ_AT_ONCE) {
-            let mut reads = Vec::new();
-            for operation in operations {
-                let get = KeyRequest::get(Get { key: operation.key().clone(), read: ReadKind::Linearizable });
-                reads.push(ask_keys(host, get, Context::of_node(&host.access, until)));
-            }
-            let present = try_join_all(reads).await?;
-            for (operation, (found, _)) in operations.iter().zip(present) {
-                growth.subtract(operation, found.map(|found| found.value));
-            }
-            if growth.fits() {
-                return Ok(());
-            }
+    for operations in growth.take_unread().chunks(READ_AT_ONCE) {
+        let mut reads = Vec::new();
+        for operation in operations {
+            let get = KeyRequest::get(Get { key: operation.key().clone(), read: ReadKind::Linearizable });
+            reads.push(ask_keys(host, get, Context::of_node(&host.access, until)));
         }
-        Err(growth.into_refusal())
-    })
+        let present = try_join_all(reads).await?;
+        for (operation, (found, _)) in operations.iter().zip(present) {
+            growth.subtract(operation, found.map(|found| found.value));
+        }
+        if growth.fits() {
+            return Ok(());
+        }
+    }
+    Err(growth.into_refusal())
 }

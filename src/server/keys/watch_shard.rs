@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use tokio::time::Instant;
 
 use crate::context::Context;
@@ -16,7 +17,8 @@ use crate::types::read::{WatchShard, WatchedShard};
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::{KeyRequest, RaiseTimestamp, recoveries};
 
-/// Reads the versions from the replica here, which may follow another leader.
+/// Reads the versions from the replica here, which may follow another leader. The short steps are boxed, so that a waiting
+/// watch does not keep their memory.
 pub(crate) async fn watch(
     host: &Host,
     replica: &Replica,
@@ -30,20 +32,20 @@ pub(crate) async fn watch(
     // The caller follows the keys behind the end only after this answer.
     let wait = if end.is_some() { Duration::ZERO } else { wanted.wait };
     let next = match wanted.after {
-        None => replica.begin_watch(&range).await?,
+        None => replica.begin_watch(&range).boxed().await?,
         Some(after) => {
-            check_not_lost(replica, &range, after).await?;
+            check_not_lost(replica, &range, after).boxed().await?;
             let next = replica.watch(&range, after, wait).await?;
             let is_recent = !next.versions.is_empty() || next.up_to >= replica.time_ago(wanted.age_max);
             // Others that ask for the same soon do not need another entry.
             let at_least = replica.time_ago(wanted.age_max / 2);
             // Without a majority or with a full disk, the timestamp stays as it is.
-            match is_recent || raise(host, &range.start, at_least, until).await.is_err() {
+            match is_recent || raise(host, &range.start, at_least, until).boxed().await.is_err() {
                 true => next,
                 false => {
-                    replica.begin_watch(&range).await?;
+                    replica.begin_watch(&range).boxed().await?;
                     // The new entry may have removed the history between the two timestamps.
-                    replica.watch(&range, next.up_to, Duration::ZERO).await?
+                    replica.watch(&range, next.up_to, Duration::ZERO).boxed().await?
                 }
             }
         }

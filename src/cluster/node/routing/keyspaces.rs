@@ -79,7 +79,8 @@ impl Keyspaces {
             let asking = timeout_at(until, self.asking.acquire()).await;
             if self.get(name).is_none() {
                 let asked = match asking {
-                    Ok(_) => self.refresh(placement, until).await.map(drop),
+                    // Boxed, because it is rare, and larger than all other state of a request.
+                    Ok(_) => Box::pin(self.refresh(placement, until)).await.map(drop),
                     Err(_) => {
                         Err(Error::unavailable(GroupId::Placement, "too many requests are waiting for it"))
                     }
