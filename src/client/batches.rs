@@ -108,7 +108,8 @@ impl Batches {
         batch.entries.push(entry);
     }
 
-    /// Takes the oldest batch that may be sent now. Its write must end with [`Batches::finish`] or [`Batches::divide`].
+    /// Takes the oldest batch that may be sent now. Its write must end with [`Batches::finish`], [`Batches::divide`] or
+    /// [`Batches::put_back`].
     pub fn start(&mut self) -> Option<Batch> {
         if self.writes >= WRITES_MAX {
             return None;
@@ -144,6 +145,12 @@ impl Batches {
         for entries in [second, first] {
             self.waiting.insert(0, Batch { entries, range: range.clone(), room_bytes: 0 });
         }
+    }
+
+    /// Ends a refused write that is sent again, after the batches that wait.
+    pub fn put_back(&mut self, batch: Batch) {
+        self.count_ended_write(&batch);
+        self.waiting.push(batch);
     }
 
     /// The lowest number of an entry in a batch, whether that waits or is being written.

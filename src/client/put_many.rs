@@ -4,6 +4,7 @@
 //! following writes too, so it stops the call. An unknown outcome is such an error. Therefore no pair is sent while an earlier
 //! one with the same key may still be applied.
 
+use std::collections::HashMap;
 use std::{error, fmt};
 
 use crate::batches::{Batch, Batches, Entry};
@@ -87,6 +88,8 @@ pub(super) struct PutMany {
     batches: Batches,
     /// The entries of writes that were refused for a reason that stops the call.
     refused: Vec<Entry>,
+    /// For the first entry of each write in progress, the number of pairs that were stored at its start.
+    stored_before: HashMap<u64, u64>,
     report: PutManyError,
 }
 
@@ -96,6 +99,7 @@ impl PutMany {
             keyspace,
             batches: Batches::default(),
             refused: Vec::new(),
+            stored_before: HashMap::new(),
             report: PutManyError::default(),
         }
     }
@@ -123,7 +127,9 @@ impl PutMany {
 
     /// Takes a batch that may be sent now.
     pub(super) fn start(&mut self) -> Option<Batch> {
-        if self.report.stopped.is_some() { None } else { self.batches.start() }
+        let batch = if self.report.stopped.is_some() { None } else { self.batches.start() }?;
+        self.stored_before.insert(batch.entries[0].number, self.report.stored);
+        Some(batch)
     }
 
     /// Notes the result of the write of a batch.
@@ -133,6 +139,12 @@ impl PutMany {
         result: Result<()>,
         shard_of: impl FnOnce(&[u8]) -> Option<KeyRange>,
     ) {
+        let has_progressed = self.stored_before.remove(&batch.entries[0].number) < Some(self.report.stored);
+        // The writes of this call compete for the limit of its user.
+        if has_progressed && matches!(result, Err(Error::Overloaded { .. })) {
+            self.batches.put_back(batch);
+            return;
+        }
         if batch.entries.len() > 1 && result.as_ref().is_err_and(is_caused_by_a_pair) {
             self.batches.divide(batch);
             return;
@@ -260,6 +272,20 @@ mod tests {
             "not all pairs were stored (2999 stored, 1 failed, 0 unknown, 0 remaining); the pair at index 200: \
              ann may not do this: no right; nothing was changed"
         );
+    }
+
+    #[test]
+    fn overload_stops_the_call_only_if_no_other_write_has_succeeded_meanwhile() {
+        let overloaded = Error::Overloaded { queue: "ann".into(), retry_after: std::time::Duration::ZERO };
+        let mut call = PutMany::new(None);
+        ["a", "b"].into_iter().for_each(|key| call.add((key.into(), Value::new()), |_| None));
+        let (first, second) = (call.start().unwrap(), call.start().unwrap());
+        call.finish(first, Ok(()), |_| None);
+        call.finish(second, Err(overloaded.clone()), |_| None);
+        let again = call.start().expect("the write is sent again");
+        call.finish(again, Err(overloaded.clone()), |_| None);
+        let report = call.into_result().unwrap_err();
+        assert_eq!((report.stored, report.remaining.len(), report.stopped), (1, 1, Some(overloaded)));
     }
 
     #[test]

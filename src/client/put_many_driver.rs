@@ -25,7 +25,8 @@ impl Kv {
     ///
     /// # Errors
     /// A pair that is invalid, or that the caller may not write, fails alone, and the call continues. The call stops after
-    /// 1,000 such pairs, and at any other error of a write, including an unknown outcome. Then it only waits for the writes in
+    /// 1,000 such pairs, and at any other error of a write, including an unknown outcome. Overload stops
+    /// it only if no other write has succeeded meanwhile. Then it only waits for the writes in
     /// progress. [`PutManyError`] says how to continue; pass `&mut iterator` to keep the pairs that were not taken.
     pub fn put_many<I>(
         &self,
