@@ -87,7 +87,7 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) ->
     let may_wait_long =
         matches!(call.request, Request::Routing(RoutingRequest::Routes(_))) || !call.request.wait().is_zero();
     let origin = admitted.as_ref().map_or(Origin::NODE, Admitted::origin);
-    let answer = rights::visible(&subject, origin.around(answer_in_time(host, &subject, *call)).await);
+    let answer = rights::visible(&subject, origin.around(answer_in_time(host, &subject, call)).await);
     if let Some(change) = change {
         change.end(&answer);
     }
@@ -101,7 +101,7 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) ->
 fn answer_in_time<'a>(
     host: &'a Host,
     subject: &'a Subject,
-    call: Call,
+    call: Box<Call>,
 ) -> impl Future<Output = Result<Response>> {
     let kind = request_kind(&call.request);
     let write = call.request.write_id();
@@ -122,14 +122,14 @@ fn check_cluster(named: Option<ClusterId>, host: &Host) -> Result<()> {
     }
 }
 
-fn serve<'a>(host: &'a Host, subject: &'a Subject, call: Call) -> BoxFuture<'a, Result<Response>> {
+fn serve<'a>(host: &'a Host, subject: &'a Subject, call: Box<Call>) -> BoxFuture<'a, Result<Response>> {
     let context = Context { subject, until: Instant::now() + call.deadline, is_forwarded: call.forwarded };
     if call.forwarded || !standby::may_refuse(host, &call.request) {
-        return serve_by_kind(host, call, context);
+        return serve_by_kind(host, *call, context);
     }
     Box::pin(async move {
         standby::refuse_writes(host, context.until).await?;
-        serve_by_kind(host, call, context).await
+        serve_by_kind(host, *call, context).await
     })
 }
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -127,10 +126,16 @@ impl KeyCalls {
         let place = place(&request.keyspace)?;
         let (follow, cluster) = kv::follow_of(request)?;
         let followed = self.endpoint.ask(caller, KeyRequest::watch_shard(follow).within(place), cluster);
-        Ok(self.closing.clone().run_until_cancelled_owned(followed).map(move |followed| {
-            drop(open);
-            Ok(kv::followed_out(followed.ok_or_else(stopping)??))
-        }))
+        let closing = self.closing.clone();
+        Ok(async move {
+            let _open = open;
+            // Unlike `run_until_cancelled`, this keeps no further copies of the future.
+            tokio::select! {
+                biased;
+                () = closing.cancelled() => Err(stopping()),
+                followed = followed => Ok(kv::followed_out(followed?)),
+            }
+        })
     }
 
     /// Takes the place of a watch until the result is dropped.

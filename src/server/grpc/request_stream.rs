@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::future::ready;
 use std::mem;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -17,10 +18,10 @@ use futures::{FutureExt, StreamExt, TryFutureExt, stream};
 use prost::Message as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use crate::env::sync::Locked;
 use crate::env::tasks::spawn;
@@ -28,7 +29,7 @@ use crate::error::Error;
 use crate::grpc::endpoint::CallContext;
 use crate::grpc::key_calls::KeyCalls;
 use crate::grpc::request_budget::RequestBudget;
-use crate::grpc::stream_answers::{Answers, Held, stream_full};
+use crate::grpc::stream_answers::{Answers, stream_full};
 use crate::telemetry::metrics;
 use crate::wire::batch::{Encoded, EncodedRequest, RequestBatch};
 use crate::wire::codec::decode;
@@ -41,6 +42,11 @@ use crate::wire::trace::Parent;
 pub const REQUESTS_MAX: usize = 1_024;
 /// Requests that share a task. A read from the disk delays the others of its task.
 const REQUESTS_PER_TASK_MAX: usize = 64;
+/// A stream is read so slowly that it gets one refusal in this time. A refusal costs nearly as much as an answer, and sending a
+/// request costs a flood almost nothing.
+const REFUSAL_TIME: Duration = Duration::from_micros(500);
+/// The refusals of this time cause no pause, so that all requests in progress can fail at once, as during an election.
+const REFUSALS_BURST: Duration = Duration::from_secs(1);
 /// The buffer of a message up to this size is not taken from the budget. The libraries send no larger ones.
 const BUFFER_BYTES_FREE: usize = 512 * 1024;
 /// After `closing`, the node waits this long for the client to close the stream. Until then, requests that are on their way are
@@ -54,13 +60,15 @@ pub(super) fn serve(
     budget: RequestBudget,
     batches: Streaming<RequestBatch>,
 ) -> BoxStream<'static, Result<AnswerBatch, Status>> {
-    let shared = Arc::new(Shared { answers: Answers::new(budget.clone()), in_progress: Mutex::default() });
+    let answers = Answers::new(budget.clone());
+    let shared = Arc::new(Shared { answers, in_progress: Mutex::default(), refusals: AtomicU32::new(0) });
     let reader = Reader {
         closing: calls.closing.child_token(),
         calls,
         caller,
         budget,
         buffer: None,
+        refused_until: Instant::now(),
         shared: Arc::clone(&shared),
         ready: Vec::new(),
         tasks: JoinSet::new(),
@@ -77,6 +85,21 @@ pub(super) fn serve(
 struct Shared {
     answers: Answers,
     in_progress: Mutex<InProgress>,
+    /// The refusals that the reader has not counted yet.
+    refusals: AtomicU32,
+}
+
+impl Shared {
+    /// All watches of a node can fail at once, so they do not count as refusals.
+    fn answer(&self, number: u64, answer: Answer, is_watch: bool) {
+        if let Answer::Failure(failure) = &answer
+            && matches!(Code::from(failure.code), Code::ResourceExhausted | Code::Unavailable)
+            && !is_watch
+        {
+            self.refusals.fetch_add(1, Ordering::Relaxed);
+        }
+        self.answers.push(number, answer);
+    }
 }
 
 /// The requests without an answer.
@@ -101,7 +124,7 @@ impl InProgress {
         }
         let is_watch = matches!(kind, Encoded::Follow(_));
         if !is_watch && self.by_number.len() - self.watches >= REQUESTS_MAX {
-            return Err(stream_full("requests in progress in one stream").into());
+            return Err(stream_full("the list of requests in progress in this stream").into());
         }
         let is_read = is_watch || matches!(kind, Encoded::Get(_) | Encoded::BatchGet(_));
         let (cancel, cancelled) = is_read.then(AbortHandle::new_pair).unzip();
@@ -114,8 +137,11 @@ impl InProgress {
         self.by_number.get(&number).and_then(|running| running.cancel.as_ref()).inspect(|it| it.abort());
     }
 
-    fn remove(&mut self, number: u64) {
-        self.watches -= usize::from(self.by_number.remove(&number).is_some_and(|running| running.is_watch));
+    /// Returns whether it was a watch.
+    fn remove(&mut self, number: u64) -> bool {
+        let is_watch = self.by_number.remove(&number).is_some_and(|running| running.is_watch);
+        self.watches -= usize::from(is_watch);
+        is_watch
     }
 }
 
@@ -124,7 +150,8 @@ struct Accepted {
     number: u64,
     answering: BoxFuture<'static, Result<Answer, Status>>,
     cancelled: Option<AbortRegistration>,
-    held: Held,
+    /// Its bytes and its place in the budget of the port.
+    held: [OwnedSemaphorePermit; 2],
 }
 
 impl Accepted {
@@ -135,8 +162,9 @@ impl Accepted {
                 .await
                 .unwrap_or_else(|_| Err(Status::cancelled("the client has cancelled the request"))),
         };
-        shared.in_progress.locked().remove(self.number);
-        shared.answers.push(self.number, answer.unwrap_or_else(|status| failed(&status)), Some(self.held));
+        drop(self.held);
+        let is_watch = shared.in_progress.locked().remove(self.number);
+        shared.answer(self.number, answer.unwrap_or_else(|status| failed(&status)), is_watch);
     }
 }
 
@@ -147,6 +175,8 @@ struct Reader {
     budget: RequestBudget,
     /// The bytes of the largest message so far, if it was large.
     buffer: Option<OwnedSemaphorePermit>,
+    /// The end of the time that the refusals so far have used up.
+    refused_until: Instant,
     /// Cancelled when the stream takes no more requests.
     closing: CancellationToken,
     shared: Arc<Shared>,
@@ -195,6 +225,7 @@ impl Reader {
             let mut bytes = self.budget.take(requests.iter().map(Bytes::len).sum());
             for chunk in requests.chunks(REQUESTS_PER_TASK_MAX) {
                 self.shared.answers.wait_for_room().await;
+                self.wait_after_refusals().await;
                 let is_closing = self.closing.is_cancelled();
                 for request in chunk {
                     let own = if is_closing { Err(closing()) } else { part_of(&mut bytes, request.len()) };
@@ -205,6 +236,18 @@ impl Reader {
             self.count_buffer(batch.encoded_len());
         }
         Ok(())
+    }
+
+    async fn wait_after_refusals(&mut self) {
+        let refusals = self.shared.refusals.swap(0, Ordering::Relaxed);
+        if refusals == 0 {
+            return;
+        }
+        let now = Instant::now();
+        self.refused_until = self.refused_until.max(now) + refusals * REFUSAL_TIME;
+        if self.refused_until > now + REFUSALS_BURST {
+            sleep_until(self.refused_until - REFUSALS_BURST).await;
+        }
     }
 
     /// tonic keeps the buffer of the largest message until the stream ends. Closes the stream if the port has no room for it.
@@ -222,15 +265,15 @@ impl Reader {
     fn take(&mut self, encoded: &[u8], bytes: Result<OwnedSemaphorePermit, Status>) -> Result<(), Status> {
         // A copy, so that a slow request does not keep its whole message in memory.
         let request = EncodedRequest::decode(Bytes::copy_from_slice(encoded))
-            .map_err(|error| Error::invalid("requests", error.to_string()))?;
-        let number = request.number;
+            .map_err(|error| Status::invalid_argument(format!("decode a request of the stream: {error}")))?;
+        let (number, is_watch) = (request.number, matches!(request.kind, Some(Encoded::Follow(_))));
         if let Some(Encoded::Cancel(_)) = request.kind {
             self.shared.in_progress.locked().cancel(number);
             return Ok(());
         }
         match self.accept(request, bytes) {
             Ok(accepted) => self.ready.push(accepted),
-            Err(refusal) => self.shared.answers.push(number, *refusal, None),
+            Err(refusal) => self.shared.answer(number, *refusal, is_watch),
         }
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! The answers of one stream `Kv.Requests` that the connection has not taken yet.
 //!
 //! A read of 20 bytes can return 1 MiB, so the limits for requests do not bound their answers. Answers have a budget in
-//! each stream, and one in all streams of a port.
+//! each stream, and one in all streams of a port. They keep nothing of the budget for requests, so that a client that does not read
+//! takes nothing that others need.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -15,7 +16,6 @@ use tonic::Status;
 
 use crate::env::sync::Locked;
 use crate::env::turn::wake_after_turn;
-use crate::error::Error;
 use crate::grpc::endpoint::{OVERLOADED_RETRY, overloaded};
 use crate::grpc::request_budget::RequestBudget;
 use crate::wire::proto::v1::numbered_answer::{Failure, Kind};
@@ -24,8 +24,8 @@ use crate::wire::status::{to_failure, to_status};
 
 /// Bytes of unread answers in one stream. Full: a read whose answer does not fit gets `OVERLOADED`.
 pub const UNREAD_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// An answer of this size always fits. The places for requests limit their number.
-const TINY_BYTES_MAX: usize = 4 * 1024;
+/// So many of them are not taken from the budget of the port, which other streams can use up.
+const OWN_BYTES: usize = 256 * 1024;
 /// With this many unread answers, or half of the bytes, the node reads no further requests.
 const UNREAD_ANSWERS_ENOUGH: usize = 1_024;
 /// A larger answer gets a message of its own, and smaller ones pass it.
@@ -34,9 +34,6 @@ const SMALL_BYTES_MAX: usize = 64 * 1024;
 const MESSAGE_BYTES_ENOUGH: usize = 256 * 1024;
 /// The stream ends if answers wait and the connection takes none for this time.
 const UNREAD_MAX: Duration = Duration::from_secs(30);
-
-/// What a request has taken from the budget of its port: its place and its bytes.
-pub(super) type Held = [OwnedSemaphorePermit; 2];
 
 /// The unread answers of a stream.
 pub(super) struct Answers {
@@ -65,7 +62,6 @@ struct Queues {
 struct Unread {
     answer: NumberedAnswer,
     bytes: usize,
-    _request: Option<Held>,
     _room: Option<OwnedSemaphorePermit>,
 }
 
@@ -74,21 +70,21 @@ impl Answers {
         Answers { budget, queues: Mutex::default() }
     }
 
-    /// Adds an answer. The connection gets it at the end of this turn.
-    pub(super) fn push(&self, number: u64, kind: Kind, request: Option<Held>) {
+    /// Adds an answer. The connection gets it at the end of this turn. Failures and answers to writes are small, and always fit.
+    pub(super) fn push(&self, number: u64, kind: Kind) {
         let bytes = kind.encoded_len();
         let is_read = matches!(kind, Kind::Get(_) | Kind::BatchGet(_) | Kind::Follow(_));
         let mut queues = self.queues.locked();
         let mut room = None;
-        if is_read && bytes > TINY_BYTES_MAX {
+        if is_read && queues.bytes + bytes > OWN_BYTES {
             room = self.budget.take_for_stream(bytes).filter(|_| queues.bytes + bytes <= UNREAD_BYTES_MAX);
             if room.is_none() {
                 drop(queues);
-                return self.push(number, stream_full("bytes of unread answers in streams"), request);
+                return self.push(number, stream_full("the buffer for unread answers in streams"));
             }
         }
         let answer = NumberedAnswer { number, kind: Some(kind) };
-        queues.add(Unread { answer, bytes, _request: request, _room: room });
+        queues.add(Unread { answer, bytes, _room: room });
         // The waker stays, so that an answer does not wait for the turn of another thread.
         let writer = queues.writer.clone();
         drop(queues);
@@ -127,8 +123,8 @@ impl Answers {
             let (since, now) = (self.queues.locked().waiting_since, Instant::now());
             let limit = since.unwrap_or(now) + UNREAD_MAX;
             if limit <= now {
-                let what = "waiting for the client to read its answers".to_owned();
-                return to_status(&Error::Timeout { what, after: UNREAD_MAX }, None);
+                let seconds = UNREAD_MAX.as_secs();
+                return Status::deadline_exceeded(format!("the client has read no answer for {seconds} s"));
             }
             sleep_until(limit).await;
         }

@@ -1,5 +1,6 @@
 //! The node's side of the stream `Kv.Requests`, as a plain gRPC client sees it.
 
+use quorate::server::grpc::request_budget::CALLS_OPEN_MAX;
 use quorate::server::grpc::request_stream::REQUESTS_MAX;
 use quorate::wire::batch::{Encoded, EncodedRequest, RequestBatch};
 use quorate::wire::proto::v1::numbered_answer::Kind as Answer;
@@ -189,6 +190,42 @@ async fn a_client_that_reads_nothing_is_not_read_and_loses_its_stream() {
         assert!(values <= 4, "the node has kept its answers");
     };
     assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
+}
+
+#[tokio::test]
+async fn streams_that_are_not_read_leave_room_for_other_clients() {
+    let _clock = stop_clock();
+    let (node, client) = connected().await;
+    fill(&node, 1, 3_900);
+    let mut unread = Vec::new();
+    // Together they have more answers than the port has places, and more bytes than its streams share.
+    for _ in 0..20 {
+        let mut stream = client.open().await;
+        stream.send((0..2 * REQUESTS_MAX as u64).map(|number| get_request(number, "000000"))).await;
+        let_node_work(&client).await;
+        unread.push(stream);
+    }
+    assert!(gets(&node) > CALLS_OPEN_MAX, "{} values were read", gets(&node));
+    let mut other = client.open().await;
+    assert_eq!(code(&other.ask(get_request(1, "000000")).await), Code::Ok);
+}
+
+#[tokio::test]
+async fn a_stream_with_many_refusals_is_read_more_slowly() {
+    let _clock = stop_clock();
+    let (node, client) = connected().await;
+    let mut stream = client.open().await;
+    for count in [1_000, 1_000, 10] {
+        stream.send((0..count).map(|number| put_request(number, "no space"))).await;
+        for _ in 0..count {
+            assert_eq!(code(&stream.answer().await.1), Code::ResourceExhausted);
+        }
+    }
+    stream.send([get_request(1, "k")]).await;
+    let_node_work(&client).await;
+    assert_eq!(gets(&node), 0);
+    advance(Duration::from_millis(10)).await;
+    assert_eq!(code(&stream.answer().await.1), Code::Ok);
 }
 
 /// Waits until the first get has arrived.
