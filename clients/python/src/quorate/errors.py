@@ -45,6 +45,8 @@ class Invalid(QuorateError):
     """The request cannot succeed as it is. Change it."""
 
     reason = "INVALID"
+    field = ""
+    """The field of the request that a node has refused, if it has named one."""
 
 
 class Denied(QuorateError):
@@ -126,12 +128,13 @@ class Incomplete(QuorateError):
         if stopped_by is None:
             message += f"first failed key {failed[0][0]!r:.100}: {failed[0][1]}"
         else:
-            message += f"resolve the unknown ones, then continue with `rest` (stopped by: {stopped_by})"
+            message += "resolve the unknown ones, then " if unknown else ""
+            message += f"continue with `rest` (stopped by: {stopped_by})"
         super().__init__(message)
         self.stored = stored
         """The number of pairs that were stored."""
         self.failed = failed
-        """The key and the error of each pair that was refused. Sending it again does not help."""
+        """The key and the error of each refused pair, in their order. Sending it again does not help."""
         self.unknown = unknown
         """The pairs and the error of each write that may have been applied. Call `resolve` of the error."""
         self.stopped_by = stopped_by

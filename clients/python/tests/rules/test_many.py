@@ -123,18 +123,54 @@ def test_bad_pairs_fail_alone():
         (b"", quorate.Invalid),
         (b"n", TypeError),
         ("kv", TypeError),
-        (b"l", quorate.Invalid),
         (b"a00077", quorate.Denied),
+        (b"l", quorate.Invalid),
     ]
     assert (error.stored, len(store.stored()), error.unknown, list(error.rest)) == (199, 199, [], [])
     assert error.stopped_by is None
 
 
+def test_message_names_the_first_failed_key_of_the_input():
+    store = Store(refuse=lambda keys: refusal("invalid", field="operations.key") if b"b" in keys else None)
+    error = store.incomplete([("a", "v"), ("b", "v"), ("c", 5)])
+    assert "1 stored, 2 failed, 0 unknown; first failed key b'b'" in str(error)
+
+
+@pytest.mark.parametrize(("failure", "is_unknown"), [(BROKEN, True), (refusal("no_space"), False)])
+def test_message_advises_to_resolve_only_if_a_write_is_unknown(failure, is_unknown):
+    error = Store(refuse=lambda keys: failure).incomplete([("a", "v")])
+    assert ("resolve the unknown ones" in str(error)) == is_unknown
+    assert "continue with `rest`" in str(error)
+
+
+@pytest.mark.parametrize("failure", [refusal("invalid", field="standby"), refusal("keyspace_full")])
+def test_refusal_that_concerns_no_pair_stops_the_call_and_fails_none(failure):
+    store, pairs = Store(refuse=lambda keys: failure), numbered(5_000)
+    error = store.incomplete(pairs)
+    assert (len(error.failed), error.stopped_by.reason) == (0, failure.reason)
+    assert list(error.rest) == pairs
+    assert len(store.requests) == many.WRITES_OF_SHARD_MAX
+
+
+def test_overloaded_write_is_sent_again_only_while_other_writes_succeed():
+    def refuse(keys):
+        return refusal("overloaded", 500) if b"a00000" in keys and store.time < overloaded_until else None
+
+    pairs = [*numbered(300), (b"a00000", b"later")]
+    store, overloaded_until = Store(refuse=refuse), 15
+    assert store.put_many(pairs) == 301
+    assert [value for key, value in store.stored() if key == b"a00000"] == [b"v", b"later"]
+
+    store, overloaded_until = Store(refuse=refuse), 25
+    error = store.incomplete(pairs)
+    assert (error.stopped_by.reason, list(error.rest)) == ("OVERLOADED", [*pairs[:128], pairs[-1]])
+
+
 def test_endless_refused_pairs_end_at_a_limit():
-    store = Store(refuse=lambda keys: refusal("keyspace_full"))
+    store = Store(refuse=lambda keys: refusal("permission_denied"))
     error = store.incomplete((str(number), "v") for number in count())
     assert many.FAILED_MAX <= len(error.failed) < many.FAILED_MAX + many.WRITES_MAX
-    assert isinstance(error.stopped_by, quorate.Full)
+    assert isinstance(error.stopped_by, quorate.Denied)
 
 
 @pytest.mark.parametrize("is_located", [False, True])

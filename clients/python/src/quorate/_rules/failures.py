@@ -52,7 +52,10 @@ class Failure:
         if self.is_history_lost:
             return HistoryLost(self.message)
         default = QuorateError if self.retry_after is None else Unavailable
-        return _CLASSES.get(self.reason, default)(self.message, self.reason)
+        error = _CLASSES.get(self.reason, default)(self.message, self.reason)
+        if isinstance(error, Invalid):
+            error.field = self.subject
+        return error
 
 
 CLOSED = Failure("CLOSED", "the client is closed", is_from_node=False)

@@ -1,6 +1,7 @@
 """`put_many`: stores any number of pairs, with one write for many keys of a shard.
 
 It stops at the first failure that further pairs would meet too, so a cluster that is down costs one timeout.
+An overload stops it only if no write succeeds meanwhile: under a rate limit, its own writes compete.
 """
 
 from collections import Counter, deque
@@ -29,11 +30,8 @@ WRITES_MAX = 16
 WRITES_OF_SHARD_MAX = 4
 # More would wait for their turns, and that counts towards their timeouts.
 WRITING_BYTES_MAX = 2 * 2**20
-# Refused pairs. Full: `put_many` stops.
+# Refused pairs. Full: `put_many` stops, and only the writes in progress can add some more.
 FAILED_MAX = 1_000
-
-# One pair can cause these refusals of a whole write.
-_REASONS_OF_PAIRS = ("INVALID", "SPANNING", "PERMISSION_DENIED", "KEYSPACE_FULL")
 
 
 class _Pair(NamedTuple):
@@ -49,6 +47,12 @@ class _Batch:
 
     pairs: list[_Pair] = field(default_factory=list)
     size: int = 0
+
+
+class _Write(NamedTuple):
+    batch: _Batch
+    stored_before: int
+    """The pairs that the call had stored when this write began."""
 
 
 class _Backlog:
@@ -135,9 +139,10 @@ class PutMany:
         self._input_error: Exception | None = None
         self._shards = Shards(keys)
         self._backlog = _Backlog()
-        self._writes: dict[Job, _Batch] = {}
+        self._writes: dict[Job, _Write] = {}
         self._stored = 0
-        self._failed: list[tuple[Any, Exception]] = []
+        self._failed: dict[int, tuple[Any, Exception]] = {}
+        """By their positions in the input."""
         self._unknown: list[tuple[list[tuple[bytes, bytes]], UnknownOutcome]] = []
         self._stopped_by: Exception | None = None
 
@@ -146,7 +151,7 @@ class PutMany:
             while True:
                 yield from self._read()
                 while self._stopped_by is None and (batch := self._backlog.take_batch()):
-                    self._writes[(yield Start(self._write(batch)))] = batch
+                    self._writes[(yield Start(self._write(batch)))] = _Write(batch, self._stored)
                 if not self._writes:
                     return self._result()
                 for job in (yield Join(list(self._writes))):
@@ -185,7 +190,7 @@ class PutMany:
                 key = arguments.data("key", key)
                 return position, arguments.key(key), arguments.value(value)
             except (Invalid, TypeError, ValueError) as error:
-                self._fail(key, error)
+                self._fail(position, key, error)
         return None
 
     def _write(self, batch: _Batch) -> Steps[QuorateError | None]:
@@ -201,9 +206,9 @@ class PutMany:
             return Operation(put={"key": pair.key, "value": pair.value})
         return Operation(put_with_ttl={"key": pair.key, "value": pair.value, "ttl_s": self._ttl_s})
 
-    def _finish(self, batch: _Batch, error: QuorateError | None) -> None:
+    def _finish(self, write: _Write, error: QuorateError | None) -> None:
+        batch, pairs = write.batch, write.batch.pairs
         self._backlog.end_write(batch)
-        pairs = batch.pairs
         if error is None:
             self._stored += len(pairs)
             self._backlog.remove(batch)
@@ -212,19 +217,21 @@ class PutMany:
             self._stopped_by = self._stopped_by or error
             self._unknown.append(([(pair.key, pair.value) for pair in pairs], error))
             self._backlog.remove(batch)
-        elif error.reason not in _REASONS_OF_PAIRS:
+        elif error.reason == "OVERLOADED" and self._stored > write.stored_before:
+            self._backlog.put_back(pairs)
+        elif not _is_caused_by_a_pair(error):
             self._stopped_by = self._stopped_by or error
             self._backlog.put_back(pairs)
         elif len(pairs) > 1:
             self._backlog.put_back(pairs[len(pairs) // 2 :])
             self._backlog.put_back(pairs[: len(pairs) // 2])
         else:
-            self._fail(pairs[0].key, error)
+            self._fail(pairs[0].position, pairs[0].key, error)
             self._backlog.remove(batch)
 
-    def _fail(self, key: Any, error: Exception) -> None:
+    def _fail(self, position: int, key: Any, error: Exception) -> None:
         # The frames of a traceback would keep the value.
-        self._failed.append((key, error.with_traceback(None)))
+        self._failed[position] = (key, error.with_traceback(None))
         if len(self._failed) >= FAILED_MAX:
             self._stopped_by = self._stopped_by or error
 
@@ -232,10 +239,21 @@ class PutMany:
         stopped_by = self._input_error or self._stopped_by
         if self._failed or self._stopped_by is not None:
             rest = chain(self._backlog.unsent(), () if self._has_read_all else self._input)
-            raise Incomplete(self._stored, self._failed, self._unknown, stopped_by, rest) from stopped_by
+            failed = [self._failed[position] for position in sorted(self._failed)]
+            raise Incomplete(self._stored, failed, self._unknown, stopped_by, rest) from stopped_by
         if self._input_error is not None:
             raise self._input_error
         return self._stored
+
+
+def _is_caused_by_a_pair(error: QuorateError) -> bool:
+    """Whether the other pairs of a refused write can be stored.
+
+    A standby, for example, refuses all writes as invalid, and names no key or value.
+    """
+    if isinstance(error, Invalid) and error.reason == "INVALID":
+        return error.field.endswith(("key", "value"))
+    return error.reason in ("PERMISSION_DENIED", "SPANNING")
 
 
 def _unpack(given: Any) -> tuple[Any, Any]:
