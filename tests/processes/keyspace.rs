@@ -340,6 +340,26 @@ async fn names_are_used_once(rig: &Rig) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn put_many_stores_the_last_value_of_each_key_and_reports_an_invalid_pair() {
+    const COUNT: usize = 500;
+    let rig = Rig::start(&[]).await;
+    // Its shards are split while the pairs are stored.
+    create(&rig, hash("orders", 16, 4)).await.unwrap();
+    create(&rig, ordered("users")).await.unwrap();
+    for kv in [within(&rig, 0, "orders"), within(&rig, 1, "users"), kv(&rig, 2)] {
+        let pairs = |value: &'static str| (0..COUNT).map(move |number| (key(number), Bytes::from(value)));
+        let all = pairs("first").chain([(Key::new(), Bytes::new())]).chain(pairs("last"));
+        let report = kv.put_many(all, Some(READY)).await.unwrap_err();
+        let failed: Vec<u64> = report.failed.iter().map(|pair| pair.index).collect();
+        assert_eq!((report.stored, failed, &report.stopped), (2 * COUNT as u64, vec![COUNT as u64], &None));
+        let options = ReadOptions { deadline: Some(READY), ..ReadOptions::default() };
+        let found = kv.batch_get(keys(0..COUNT), options).await.unwrap().found;
+        let values: Vec<_> = found.into_iter().map(|found| found.map(|found| found.value)).collect();
+        assert_eq!(values, vec![Some(Bytes::from("last")); COUNT]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_majority_serves_follower_reads_of_known_keyspaces() {
     let mut rig = Rig::start(&[]).await;
     create(&rig, hash("orders", 4, 1)).await.unwrap();
