@@ -24,7 +24,7 @@ use crate::wire::status::{to_failure, to_status};
 
 /// Bytes of unread answers in one stream. Full: a read whose answer does not fit gets `OVERLOADED`.
 pub const UNREAD_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// So many of them are not taken from the budget of the port, which other streams can use up.
+/// Each stream can have this many bytes of unread answers, even if other streams have used up the budget of the port.
 const OWN_BYTES: usize = 256 * 1024;
 /// With this many unread answers, or half of the bytes, the node reads no further requests.
 const UNREAD_ANSWERS_ENOUGH: usize = 1_024;

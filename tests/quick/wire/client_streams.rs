@@ -149,7 +149,7 @@ impl Proxied {
         assert_eq!(began.elapsed(), Duration::ZERO);
     }
 
-    /// Repeats a request until it is no call. Returns that result.
+    /// Repeats a request until it goes through the stream, and returns the result of that attempt.
     async fn send_in_stream(&self, request: &Request) -> Result<Response> {
         for _ in 0..REQUESTS_ENOUGH {
             let calls = self.calls();
