@@ -193,6 +193,7 @@ fn machine(faults_file: Option<PathBuf>) -> (Machine, JoinSet<()>) {
         warn!(path = %path.display(), "fault injection is enabled");
         let (file, files) = FaultsFile::new(path, machine.clock.clone(), machine.files);
         machine.files = files;
+        machine.read_delay = Some(file.read_delay());
         failing.spawn(fail(Arc::new(file)));
     }
     (machine, failing)

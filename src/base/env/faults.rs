@@ -1,5 +1,5 @@
-//! Injected faults for tests of whole nodes: slow syncs, a full disk and a wrong clock. A small file controls
-//! them while the node runs. Without such a file, the node uses the files of the machine directly.
+//! Injected faults for tests of whole nodes: slow syncs and reads, a full disk and a wrong clock. A small file
+//! controls them while the node runs. Without such a file, the node uses the files of the machine directly.
 
 use std::any::Any;
 use std::io::ErrorKind;
@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::env::clock::Clock;
 use crate::env::files::{File, Files};
+use crate::env::read_delay::ReadDelay;
 
 /// The faults of disk and clock. The control file contains them as JSON. The default is no fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -20,10 +21,18 @@ use crate::env::files::{File, Files};
 pub struct Faults {
     /// Additional duration of each sync.
     pub sync_delay_ms: u64,
+    /// Additional duration of each read of a file of sled or fjall, except in compactions.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub read_delay_ms: u64,
     /// The disk is full: no file can grow, and no bytes are free.
     pub full: bool,
     /// How far the wall clock is ahead; negative if it is behind.
     pub clock_offset_ms: i64,
+}
+
+/// Nodes of earlier releases refuse a file with a field that they do not know.
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// How often to read the control file.
@@ -34,6 +43,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct FaultsFile {
     path: PathBuf,
     disk: Arc<DiskFaults>,
+    read_delay: ReadDelay,
     clock: Clock,
 }
 
@@ -49,7 +59,12 @@ impl FaultsFile {
     pub fn new(path: PathBuf, clock: Clock, files: Arc<dyn Files>) -> (FaultsFile, Arc<dyn Files>) {
         let disk = Arc::new(DiskFaults::default());
         let faulty = FaultyFiles { inner: files, faults: Arc::clone(&disk) };
-        (FaultsFile { path, disk, clock }, Arc::new(faulty))
+        (FaultsFile { path, disk, read_delay: ReadDelay::default(), clock }, Arc::new(faulty))
+    }
+
+    /// The delay for the engine.
+    pub fn read_delay(&self) -> ReadDelay {
+        self.read_delay.clone()
     }
 
     /// Reads the control file and applies its faults. A missing or invalid file changes nothing. Blocks
@@ -58,7 +73,8 @@ impl FaultsFile {
         let content = std::fs::read(&self.path)?;
         let faults: Faults = serde_json::from_slice(&content)
             .map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
-        let Faults { sync_delay_ms, full, clock_offset_ms } = faults;
+        let Faults { sync_delay_ms, read_delay_ms, full, clock_offset_ms } = faults;
+        self.read_delay.set_ms(read_delay_ms);
         self.disk.sync_delay_ms.store(sync_delay_ms, Ordering::Relaxed);
         self.disk.full.store(full, Ordering::Relaxed);
         self.clock.set_offset_ms(clock_offset_ms);

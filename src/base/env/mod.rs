@@ -8,6 +8,8 @@ pub mod open_files;
 pub mod lifetime;
 pub mod tasks;
 pub mod turn;
+pub mod disk_reads;
+pub mod read_delay;
 pub mod faults;
 pub mod throttle;
 pub mod sync;

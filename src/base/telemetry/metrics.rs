@@ -48,6 +48,7 @@ struct Handles {
     connections_refused: Vec<Counter>,
     calls_refused: Counter,
     stream_requests: Counter,
+    disk_reads: Counter,
     log_lines_dropped: Counter,
 }
 
@@ -87,6 +88,7 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
         .collect(),
     calls_refused: metrics::counter!(CALLS_REFUSED),
     stream_requests: metrics::counter!(STREAM_REQUESTS),
+    disk_reads: metrics::counter!(SLOW_DISK_READS),
     log_lines_dropped: metrics::counter!(LOG_LINES_DROPPED),
 });
 
@@ -261,6 +263,12 @@ pub fn call_refused() {
 pub fn stream_requests(count: usize) {
     let Some(handles) = handles() else { return };
     handles.stream_requests.increment(count as u64);
+}
+
+/// Records keys that are read on threads of their own.
+pub fn disk_reads(count: usize) {
+    let Some(handles) = handles() else { return };
+    handles.disk_reads.increment(count as u64);
 }
 
 /// Records a dropped log line.

@@ -22,7 +22,6 @@ use tracing::warn;
 use crate::env::sync::Locked;
 use crate::env::tasks;
 use crate::env::throttle::SnapshotThrottle;
-use crate::env::turn::SharedOffload;
 use crate::error::{Error, Result};
 use crate::machine::{Applied, MachineError, StateMachine};
 use crate::raft::config::{Command, Metrics, Options, Raft, TypeConfig};
@@ -39,7 +38,7 @@ use crate::raft::quiet::Heartbeats;
 use crate::raft::reads::LastRound;
 use crate::raft::replica_creation::DescriptorSource;
 use crate::raft::replica_creation::ReplicaCreations;
-use crate::raft::state_machine::{Fail, Flush, HostedMachine};
+use crate::raft::state_machine::{ApplyThreads, Fail, Flush, HostedMachine};
 use crate::types::shard::Replica;
 use crate::types::{GroupId, NodeId, Position, ReplicaId, RequestId};
 use crate::wal::ReplicaLog;
@@ -71,8 +70,8 @@ pub struct Opening {
     pub refuses_leadership: bool,
     /// Limits the rate at which this node sends snapshots.
     pub snapshot_throttle: Arc<SnapshotThrottle>,
-    /// Applies short entries together with those of the node's other groups.
-    pub short_batches: Arc<SharedOffload>,
+    /// Shared with the node's other groups.
+    pub apply_threads: Arc<ApplyThreads>,
     /// Sends the questions of readers together with those of the node's other groups.
     pub questions: ReadQuestions,
     /// Settings.
@@ -189,7 +188,7 @@ impl Group {
         };
         let (machine, local_replicas) = (opening.machine, opening.local_replicas);
         let hosted =
-            HostedMachine::new(machine, opening.flush, opening.fail, local_replicas, opening.short_batches);
+            HostedMachine::new(machine, opening.flush, opening.fail, local_replicas, opening.apply_threads);
         let store = LogStore::new(opening.log, opening.committed);
         let elects = !opening.refuses_leadership;
         let raft = start(opening.replica, &config, elects, &network, &store, &hosted).await?;

@@ -78,5 +78,5 @@ pub use log_share::LogShare;
 pub use members::ObservedMembership;
 pub use questions::ReadQuestions;
 pub use replica_creation::DescriptorSource;
-pub use state_machine::{Fail, Flush};
+pub use state_machine::{ApplyThreads, Fail, Flush};
 pub use stopped_replica::StoppedReplica;

@@ -12,11 +12,12 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{OwnedMutexGuard, watch};
 
+use crate::env::disk_reads::DiskReads;
 use crate::env::sync::Locked;
 use crate::env::tasks::offload;
 use crate::env::turn::SharedOffload;
 use crate::machine::{
-    Applied, MachineError, Prerequisite, Received, SnapshotReceiver, SnapshotSource, StateMachine,
+    Applied, EarlyReads, MachineError, Prerequisite, Received, SnapshotReceiver, SnapshotSource, StateMachine,
 };
 use crate::raft::config::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::raft::convert;
@@ -43,6 +44,13 @@ const APPLY_BYTES_MAX: usize = 1024 * 1024;
 /// than they do.
 const SHORT_BYTES_MAX: usize = 4 * 1024;
 
+/// The threads that the groups of a node share to apply their entries.
+#[derive(Default)]
+pub struct ApplyThreads {
+    short_batches: Arc<SharedOffload>,
+    early_reads: DiskReads,
+}
+
 type MachineGuard<'a> = MutexGuard<'a, Box<dyn StateMachine>>;
 /// The entries of a batch that were not applied, and what the first of them needs.
 type Remaining = (ApplyBatch, Option<Prerequisite>);
@@ -60,7 +68,8 @@ pub(super) struct HostedMachine {
     local_replicas: Arc<dyn LocalReplicas>,
     /// Held by the one [`Applier`] that may use the machine, and by its running work.
     exclusive_use: Arc<tokio::sync::Mutex<()>>,
-    short_batches: Arc<SharedOffload>,
+    early_reads: EarlyReads,
+    threads: Arc<ApplyThreads>,
     pub(super) last_change: LastChange,
 }
 
@@ -70,11 +79,12 @@ impl HostedMachine {
         flush: Flush,
         fail: Fail,
         local_replicas: Arc<dyn LocalReplicas>,
-        short_batches: Arc<SharedOffload>,
+        threads: Arc<ApplyThreads>,
     ) -> Arc<HostedMachine> {
         let applied = machine.applied();
         Arc::new(HostedMachine {
             receiver: machine.receiver(),
+            early_reads: machine.early_reads(),
             applied: watch::Sender::new(applied.position),
             // The node flushes its engine before it opens a group.
             checkpointed: Mutex::new(applied),
@@ -83,7 +93,7 @@ impl HostedMachine {
             fail,
             local_replicas,
             exclusive_use: Arc::default(),
-            short_batches,
+            threads,
             last_change: LastChange::new(),
         })
     }
@@ -263,6 +273,11 @@ impl Applier {
         let Some(last) = batch.entries.last().map(|entry| entry.position) else {
             return Ok(());
         };
+        let early_reads = (self.hosted.early_reads)(&batch.entries);
+        if !early_reads.is_empty() {
+            // The state machine would wait for each key in turn, and so would the groups that share its thread.
+            self.hosted.threads.early_reads.run_all(early_reads).await;
+        }
         self.log.synced(last.index).await?;
         loop {
             let prerequisite;
@@ -278,7 +293,7 @@ impl Applier {
     async fn apply_some(&self, mut batch: ApplyBatch) -> io::Result<Remaining> {
         if batch.bytes <= SHORT_BYTES_MAX {
             let (hosted, exclusive_use) = (Arc::clone(&self.hosted), Arc::clone(&self.exclusive_use));
-            let tried = self.hosted.short_batches.run(move || {
+            let tried = self.hosted.threads.short_batches.run(move || {
                 let _exclusive_use = exclusive_use;
                 match hosted.machine.try_lock() {
                     Ok(machine) => Ok(hosted.apply(machine, batch)),

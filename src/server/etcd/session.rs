@@ -227,10 +227,10 @@ impl Session {
         is_current
     }
 
-    /// Ranges are evaluated outside of this thread, since they may take long.
+    /// Ranges are evaluated outside of this thread, since they may take long. With a slow disk, all requests are.
     async fn evaluate(&mut self, job: Job) -> (Job, Result<Evaluated, Failure>) {
         let revision = self.revision;
-        if !may_take_long(&job.command) {
+        if !may_take_long(&job.command) && !self.state.is_slow() {
             let state = Layered { below: &self.state, above: &self.overlay };
             let evaluated = job.evaluate(&state, revision);
             return (job, evaluated);

@@ -32,6 +32,11 @@ impl AppliedState {
         AppliedState { keyspace: Arc::clone(keyspace), reader, as_of: None }
     }
 
+    /// Whether reads often wait for the disk at present.
+    pub(super) fn is_slow(&self) -> bool {
+        self.reader.is_slow()
+    }
+
     fn failed(&self, error: ReadError) -> Error {
         read_failed(error, self.reader.descriptor().id.group())
     }

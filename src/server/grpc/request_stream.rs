@@ -40,7 +40,7 @@ use crate::wire::trace::Parent;
 
 /// Requests in progress in one stream, without those of watches. Full: further ones get `OVERLOADED`.
 pub const REQUESTS_MAX: usize = 1_024;
-/// Requests that share a task. A read from the disk delays the others of its task.
+/// Requests that share a task.
 const REQUESTS_PER_TASK_MAX: usize = 64;
 /// A stream is read so slowly that it gets one refusal in this time. A refusal costs nearly as much as an answer, and sending a
 /// request costs a flood almost nothing.

@@ -32,6 +32,7 @@ use crate::engine::{BufferedEngine, Engine, buffer, disk};
 use crate::env::clock::Clock;
 use crate::env::files::{DiskFiles, Files, hide_from_others};
 use crate::env::open_files;
+use crate::env::read_delay::ReadDelay;
 use crate::env::rng::Randomness;
 use crate::env::tasks::{TaskSet, offload};
 use crate::etcd::EtcdApis;
@@ -109,12 +110,14 @@ pub struct Machine {
     pub files: Arc<dyn Files>,
     /// The wall clock.
     pub clock: Clock,
+    /// Slows down the reads of the engine.
+    pub read_delay: Option<ReadDelay>,
 }
 
 impl Default for Machine {
     /// The real files and clock.
     fn default() -> Machine {
-        Machine { files: Arc::new(DiskFiles), clock: Clock::system() }
+        Machine { files: Arc::new(DiskFiles), clock: Clock::system(), read_delay: None }
     }
 }
 
@@ -207,7 +210,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     // The log is opened after the engine, but read at the same time.
     let reading = offload(move || Wal::read_ahead(log_files.as_ref(), &log));
     let measuring = measure_round_trips(&options, (files, &directory), me.node, &members, &channel);
-    let (engine, (), round_trips) = join!(open_engine(&options, &directory), reading, measuring);
+    let (engine, (), round_trips) = join!(open_engine(&options, &directory, &machine), reading, measuring);
     let ((engine, kind), round_trips) = (engine?, round_trips?);
     info!(engine = %kind, duration_ms = began.elapsed().as_millis() as u64, "engine opened");
     let mut boot =
@@ -467,6 +470,7 @@ fn set_identity(
 async fn open_engine(
     options: &Options,
     directory: &DataDirectory,
+    machine: &Machine,
 ) -> Result<(Arc<dyn Engine>, EngineKind), StartError> {
     let path = directory.engine();
     let reserved_bytes = Space::new(options.free_space_reserve_bytes.0).reserved_file_bytes();
@@ -477,7 +481,10 @@ async fn open_engine(
         let kind = rewrite::prepare(&path, wanted, &options)?;
         BufferedEngine::on_disk(&path, &options, &buffer).map(|engine| (engine, kind))
     };
-    let (engine, kind) = offload(open).await?;
+    let (mut engine, kind) = offload(open).await?;
+    if let Some(delay) = machine.read_delay.clone() {
+        engine = engine.with_read_delay(delay);
+    }
     let fail = exit_on_failure();
     let watched = engine.watch(move |why| fail(why));
     watched.map_err(|error| StartError::Internal(format!("start the engine's watchdog: {error}")))?;

@@ -6,6 +6,7 @@
 
 pub mod memory;
 pub mod overlay;
+pub mod in_memory;
 pub mod format;
 mod hang;
 pub mod inspect;
@@ -13,6 +14,7 @@ pub mod disk;
 pub mod sled;
 pub mod fjall;
 pub mod rewrite;
+mod delayed;
 pub mod buffer;
 
 pub use buffer::BufferedEngine;
@@ -102,6 +104,22 @@ pub enum Backlog {
 /// An ordered map of bytes. Every call may block on the disk.
 pub trait Engine: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
+
+    /// Whether gets often wait for the disk at present. Callers then read many keys at once, on other threads. No result may
+    /// depend on this.
+    fn is_slow(&self) -> bool {
+        false
+    }
+
+    /// Whether a get of this key will probably not wait for the disk.
+    fn has_in_memory(&self, _key: &[u8]) -> bool {
+        false
+    }
+
+    /// Whether a change of a key first reads what a get of it reads.
+    fn reads_to_write(&self) -> bool {
+        false
+    }
 
     /// The pairs with `start <= key < end`, in ascending or descending order. The scan is not a consistent
     /// snapshot: it may or may not include concurrent changes.

@@ -217,6 +217,10 @@ impl Engine for SledEngine {
         Ok(value.map(|value| value.to_vec()))
     }
 
+    fn reads_to_write(&self) -> bool {
+        true
+    }
+
     fn scan<'a>(
         &'a self,
         start: &[u8],

@@ -16,6 +16,12 @@ use crate::types::{Position, ReplicaId, ShardId};
 
 pub use membership::Membership;
 
+/// Reads a key only to bring it into the cache of the engine. No result depends on it.
+pub type EarlyRead = Box<dyn FnOnce() + Send>;
+
+/// Finds the reads with which applying these entries would wait for a slow disk. It does not block.
+pub type EarlyReads = Box<dyn Fn(&[LogEntry]) -> Vec<EarlyRead> + Send + Sync>;
+
 /// A failure of the engine or damaged stored data. It stops the replica: unlike a result, it does not occur
 /// on the other replicas, which may have applied the entry.
 #[derive(Debug, thiserror::Error)]
@@ -45,6 +51,11 @@ pub trait StateMachine: Send + 'static {
     /// If there are fewer results than entries, the remaining entries were not applied.
     /// [`StateMachine::take_prerequisite`] returns what must be done before they are passed again.
     fn apply(&mut self, entries: &[LogEntry]) -> Result<Vec<Bytes>, MachineError>;
+
+    /// Lets the owner read many keys at once before [`StateMachine::apply`] reads them one by one.
+    fn early_reads(&self) -> EarlyReads {
+        Box::new(|_| Vec::new())
+    }
 
     /// Why the last call of [`StateMachine::apply`] did not apply all entries.
     fn take_prerequisite(&mut self) -> Option<Prerequisite>;

@@ -10,7 +10,8 @@ use crate::codec::layout;
 use crate::codec::layout::{Family, Slot};
 use crate::engine::{Batch, Engine};
 use crate::machine::{
-    Applied, MachineError, Membership, Prerequisite, Received, SnapshotReceiver, SnapshotSource, StateMachine,
+    Applied, EarlyReads, MachineError, Membership, Prerequisite, Received, SnapshotReceiver, SnapshotSource,
+    StateMachine,
 };
 use crate::mvcc::gc::Cursor;
 use crate::mvcc::{Floors, gc};
@@ -438,6 +439,11 @@ impl StateMachine for ShardMachine {
             self.commit(&mut applying)?;
         }
         Ok(answers)
+    }
+
+    fn early_reads(&self) -> EarlyReads {
+        let reader = self.reader.clone();
+        Box::new(move |entries| reader.early_reads_for(entries))
     }
 
     fn take_prerequisite(&mut self) -> Option<Prerequisite> {

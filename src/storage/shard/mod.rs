@@ -12,6 +12,7 @@
 //! | [`split`], [`merge`] | compute the rows after a split or a merge |
 //! | [`transaction`] | decisions about writes to several shards |
 //! | [`read`], [`measure`] | read and measure a replica while entries are applied |
+//! | `slow_disk` | tells which reads would wait for a slow disk |
 //! | [`recent`], [`watch`], [`interests`] | find the next versions of some keys, and who waits for them |
 //! | [`expiry`] | finds the keys with a time to live, and when they end |
 //! | [`repetition`] | tells a repeated write from another one with the same request id |
@@ -44,6 +45,7 @@ pub mod apply_write;
 pub mod apply_transaction;
 pub mod apply_merge;
 pub mod read;
+mod slow_disk;
 pub mod watch;
 pub mod expiry;
 pub mod repetition;

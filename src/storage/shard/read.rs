@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::codec::layout;
-use crate::engine::Engine;
+use crate::engine::{Engine, overlay};
 use crate::machine::{Applied, MachineError};
 use crate::mvcc::changes::ChangedVersions;
 use crate::mvcc::read::{Limits, ScanPage};
@@ -278,7 +278,7 @@ impl ShardReader {
 
     /// Reads one key, at a timestamp or at the applied position.
     pub fn get(&self, key: &[u8], as_of: Option<Timestamp>) -> Result<ReadAt<Seen>, ReadError> {
-        self.read_stable(as_of, Scope::Key(key), |row, as_of| self.get_at(row, key, as_of))
+        self.read_stable(as_of, Scope::Key(key), |row, as_of| get_at(&*self.engine, row, key, as_of))
     }
 
     /// Reads several keys at one timestamp, in the requested order. Fails if the values exceed
@@ -306,12 +306,12 @@ impl ShardReader {
         let mut found = Vec::with_capacity(keys.len());
         let mut bytes = 0;
         for key in keys {
-            let get_at = self.get_at(row, key, as_of)?.into_stored();
-            bytes += get_at.as_ref().map_or(0, |versioned| versioned.value.len());
+            let stored = get_at(&*self.engine, row, key, as_of)?.into_stored();
+            bytes += stored.as_ref().map_or(0, |versioned| versioned.value.len());
             if bytes > REQUEST_BYTES_MAX {
                 return Ok(None);
             }
-            found.push(get_at);
+            found.push(stored);
         }
         Ok(Some(found))
     }
@@ -404,13 +404,6 @@ impl ShardReader {
         Ok(StateHash { position: walk.row().applied.position, hash: hashed.hash })
     }
 
-    fn get_at(&self, row: &Row, key: &[u8], as_of: Timestamp) -> Result<Seen, MachineError> {
-        match row.slot_of(key) {
-            Some(slot) => read::get(&*self.engine, slot, key, as_of),
-            None => Ok(Seen::Absent),
-        }
-    }
-
     /// Whether the versions of these keys up to a timestamp are complete, as far as the replica has applied them.
     pub fn is_decided(&self, scope: Scope<'_>, up_to: Timestamp) -> bool {
         scope.first_change(&self.row().undecided).is_none_or(|timestamp| timestamp > up_to)
@@ -434,7 +427,7 @@ impl ShardReader {
     }
 
     /// Reads until no relevant change happened during the read.
-    fn read_stable<T>(
+    pub(super) fn read_stable<T>(
         &self,
         as_of: Option<Timestamp>,
         scope: Scope<'_>,
@@ -516,6 +509,18 @@ impl ShardReader {
             }
         }
         Ok(ScanPage { items, ttls, rest: None })
+    }
+}
+
+pub(super) fn get_at<V: overlay::View + ?Sized>(
+    view: &V,
+    row: &Row,
+    key: &[u8],
+    as_of: Timestamp,
+) -> Result<Seen, MachineError> {
+    match row.slot_of(key) {
+        Some(slot) => read::get(view, slot, key, as_of),
+        None => Ok(Seen::Absent),
     }
 }
 

@@ -211,7 +211,7 @@ impl TestReplica {
             local_replicas: Arc::new(NoLocalReplicas),
             descriptor_source: Arc::new(|| None),
             snapshot_throttle: Arc::default(),
-            short_batches: Arc::default(),
+            apply_threads: Arc::default(),
             questions,
             options: ground.options.clone(),
             refuses_leadership: false,

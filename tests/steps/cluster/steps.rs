@@ -131,6 +131,11 @@ impl Engine for SteppedEngine {
         flushed.ok_or_else(ended_error)?
     }
 
+    /// The disks with the longest flushes also read slowly.
+    fn is_slow(&self) -> bool {
+        self.flush_ms > 100
+    }
+
     fn busy(&self) -> Duration {
         Duration::from_millis(Randomness.below(self.flush_ms + 1))
     }

@@ -44,3 +44,5 @@ pub mod collector;
 pub mod boot;
 pub mod removal_checks;
 pub mod orphans;
+#[cfg(test)]
+mod slow_disk_tests;

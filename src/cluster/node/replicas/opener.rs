@@ -18,9 +18,9 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 use crate::engine::{Engine, EngineError};
+use crate::env::disk_reads::DiskReads;
 use crate::env::tasks::{TaskSet, offload, spawn_on};
 use crate::env::throttle::SnapshotThrottle;
-use crate::env::turn::SharedOffload;
 use crate::error::Error;
 use crate::machine::{Applied, MachineError, StateMachine};
 use crate::node::replicas::cluster_clock::ClusterClock;
@@ -133,8 +133,10 @@ pub struct Opener {
     pub local_replicas: Arc<dyn LocalReplicas>,
     /// The limit for sending snapshots.
     pub snapshot_throttle: Arc<SnapshotThrottle>,
-    /// Applies the short entries of all groups.
-    pub short_batches: Arc<SharedOffload>,
+    /// Apply the entries of all groups.
+    pub apply_threads: Arc<raft::ApplyThreads>,
+    /// For the gets of all replicas.
+    pub disk_reads: DiskReads,
     /// Sends the questions of the readers of all groups.
     pub questions: ReadQuestions,
     /// The options of all groups.
@@ -375,7 +377,7 @@ impl Opener {
             descriptor_source: descriptor_source(&reader),
             refuses_leadership: reader.is_quarantined(),
             snapshot_throttle: Arc::clone(&self.snapshot_throttle),
-            short_batches: Arc::clone(&self.short_batches),
+            apply_threads: Arc::clone(&self.apply_threads),
             questions: self.questions.clone(),
             options: self.raft.clone(),
         };
@@ -399,7 +401,7 @@ impl Opener {
     ) -> Result<(), OpenError> {
         let row = reader.row();
         let (clock, channel) = (self.clock.clone(), Arc::clone(&self.channel));
-        let replica = Replica::start(group.clone(), reader, clock, channel, tasks);
+        let replica = Replica::start(group.clone(), reader, clock, channel, self.disk_reads.clone(), tasks);
         self.stores.registry.add_shard(row.descriptor.id, replica);
         match &row.split_origin {
             Some(split_origin) if self.leads(split_origin) => Ok(group.elect().await?),

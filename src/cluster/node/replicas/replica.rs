@@ -8,9 +8,11 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::sleep;
 use tracing::debug;
 
+use crate::env::disk_reads::DiskReads;
 use crate::env::tasks::{TaskSet, offload};
 use crate::error::{Error, Result};
 use crate::hlc::OBSERVE_AHEAD_MS_MAX;
+use crate::mvcc::Seen;
 use crate::mvcc::read::ScanPage;
 use crate::node::replicas::barrier::Barrier;
 use crate::node::replicas::cluster_clock::ClusterClock;
@@ -56,6 +58,7 @@ struct Inner {
     freshness: Freshness,
     /// For searches that take long.
     searches: Semaphore,
+    disk_reads: DiskReads,
 }
 
 impl Replica {
@@ -65,6 +68,7 @@ impl Replica {
         reader: ShardReader,
         clock: ClusterClock,
         channel: Arc<dyn Channel>,
+        disk_reads: DiskReads,
         tasks: &mut TaskSet,
     ) -> Replica {
         let (writes, waiting) = mpsc::channel(WRITES_WAITING_MAX);
@@ -92,6 +96,7 @@ impl Replica {
             watchers: Watchers::default(),
             freshness: Freshness::default(),
             searches: Semaphore::new(1),
+            disk_reads,
         };
         Replica { inner: Arc::new(inner) }
     }
@@ -297,10 +302,10 @@ impl Replica {
     /// The newest version of a key.
     pub async fn get(&self, get: Get) -> Result<(Option<StoredValue>, Answered)> {
         self.ready(get.read).await?;
-        let read = match self.reader().get(&get.key, get.read.at()) {
+        let read = match self.read_key(&get.key, get.read.at()).await {
             Err(ReadError::Undecided) => {
                 let at = Box::pin(self.decided_at(get.read, Scope::Key(&get.key))).await?;
-                self.reader().get(&get.key, Some(at))
+                self.read_key(&get.key, Some(at)).await
             }
             read => read,
         };
@@ -311,9 +316,19 @@ impl Replica {
         Ok((found, self.answered(read.as_of)))
     }
 
+    /// Reads on this thread, unless that would wait for a slow disk.
+    async fn read_key(&self, key: &Key, at: Option<Timestamp>) -> Result<ReadAt<Seen>, ReadError> {
+        if let Some(read) = self.reader().try_get(key, at) {
+            return read;
+        }
+        let (reader, key) = (self.reader().clone(), key.clone());
+        Box::pin(self.inner.disk_reads.run(move || reader.get(&key, at))).await
+    }
+
     /// The newest versions of several keys at one timestamp.
     pub async fn batch_get(&self, get: BatchGet) -> Result<(Vec<Option<StoredValue>>, Answered)> {
         self.ready(get.read).await?;
+        self.inner.disk_reads.run_all(self.reader().early_reads(get.keys.iter())).await;
         let read_at = async |at| {
             let (reader, keys) = (self.reader().clone(), get.keys.clone());
             offload(move || reader.get_many(&keys, at)).await
@@ -403,9 +418,9 @@ impl Replica {
         read.map_err(|error| self.read_error(error))
     }
 
-    /// Reads a page on a thread for blocking work, unless it has only one key and that is found at once.
+    /// Reads a page on a thread for blocking work, unless it has only one key and a fast disk finds that at once.
     async fn try_read_page(&self, scan: &Scan) -> Result<ReadAt<ScanPage>, ReadError> {
-        if scan.keys_max == 1 || scan.range.is_of_key() {
+        if (scan.keys_max == 1 || scan.range.is_of_key()) && !self.reader().is_slow() {
             let read = self.reader().scan_briefly(scan)?;
             if !read.value.items.is_empty() || read.value.rest.is_none() {
                 return Ok(read);

@@ -301,7 +301,7 @@ async fn group_from(
         descriptor_source: Arc::new(|| None),
         refuses_leadership,
         snapshot_throttle: Arc::default(),
-        short_batches: Arc::default(),
+        apply_threads: Arc::default(),
         questions,
         options: Options::default(),
     };

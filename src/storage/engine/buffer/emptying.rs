@@ -4,14 +4,16 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::thread;
 
 use crate::engine::buffer::ended::{KeptFile, spans_of};
 use crate::engine::buffer::file::{ReadError, Written};
+use crate::engine::buffer::filter::KeyHash;
 use crate::engine::buffer::insertion::{Emptied, INSERTED_AT_ONCE, Insertion, excess, has_many_ended};
 use crate::engine::buffer::layer::{Changes, Layer, Range};
 use crate::engine::buffer::opening::record;
 use crate::engine::buffer::{BufferedEngine, Layers, file};
-use crate::engine::{Batch, Engine, EngineError, IsNeeded};
+use crate::engine::{Batch, Change, Engine, EngineError, IsNeeded};
 use crate::types::Timestamp;
 
 /// Frozen layers are emptied when there are so many. Waiting for them avoids the insertion of values that are
@@ -23,6 +25,8 @@ const KEPT_FILES_MAX: usize = 1_000;
 const ENDED_AT_ONCE: usize = 256;
 /// Changes that a long batch inserts for each of its own, while the buffer is half full.
 const PACE: usize = 2;
+/// The keys that one thread reads before their insertion.
+const KEYS_PER_READER: usize = 8;
 
 /// How much of the merged layer is inserted into the engine below.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,6 +103,7 @@ impl BufferedEngine {
         if let Insertion::Frozen { first, .. } = current {
             merged.add(portion.merged.into_iter().map(|change| (change, *first)));
         }
+        self.maybe_read_early(&portion.inserted.changes);
         // A failure poisons the engine: these changes are lost, so no later ones may be inserted.
         let written = self.below.write_each(portion.inserted);
         written.map_err(|error| self.poison("insert changes of the buffer", error))?;
@@ -107,6 +112,22 @@ impl BufferedEngine {
             *insertion = None;
         }
         Ok(true)
+    }
+
+    /// sled would wait for a slow disk once for each key, one after the other. These reads also show when the disk is
+    /// fast again, which a deletion without gets would not.
+    fn maybe_read_early(&self, changes: &[Change]) {
+        if !(self.below.reads_to_write() && self.is_slow()) {
+            return;
+        }
+        thread::scope(|scope| {
+            for changes in changes.chunks(KEYS_PER_READER) {
+                let read =
+                    move || changes.iter().for_each(|(key, _)| drop(self.get_below(key, KeyHash::of(key))));
+                // Without a thread, the insertion reads these keys itself. It also reports an error of the engine.
+                let _ = thread::Builder::new().spawn_scoped(scope, read);
+            }
+        });
     }
 
     /// Removes the emptied layers, and the files that no change needs any more.

@@ -8,7 +8,7 @@ const BITS_SET: u32 = 5;
 
 /// The hash of a key.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct KeyHash(u64);
+pub(super) struct KeyHash(pub(super) u64);
 
 impl KeyHash {
     pub(super) fn of(key: &[u8]) -> KeyHash {

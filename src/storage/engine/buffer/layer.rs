@@ -79,6 +79,12 @@ impl Layer {
         self.map().get(key).map(|stored| stored.value.clone())
     }
 
+    /// Whether the layer has a change of a key.
+    pub(super) fn has(&self, key: &[u8], hash: KeyHash) -> bool {
+        let may_have = self.filter.read().expect("no holder of the lock panics").has(hash);
+        may_have && self.map().contains_key(key)
+    }
+
     /// The oldest file that must be kept for this layer.
     pub(super) fn first_file(&self) -> Option<u64> {
         self.map().values().map(|stored| stored.file).min()

@@ -52,6 +52,7 @@ mod layer;
 mod insertion;
 mod manifest;
 mod opening;
+mod read_times;
 mod reserve;
 mod storing;
 #[cfg(test)]
@@ -65,6 +66,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tracing::warn;
 
 use crate::engine::buffer::emptying::Extent;
@@ -74,12 +76,15 @@ use crate::engine::buffer::insertion::{Emptied, Insertion, excess};
 use crate::engine::buffer::layer::{Changes, Layer, Range};
 use crate::engine::buffer::manifest::Manifest;
 use crate::engine::buffer::opening::{open_kept, open_manifest, read_layers};
+use crate::engine::buffer::read_times::ReadTimes;
 use crate::engine::buffer::reserve::Reserve;
+use crate::engine::delayed::DelayedEngine;
 use crate::engine::disk::{EngineKind, OpenError, Options as DiskOptions, io_error, sibling};
 use crate::engine::hang::Calls;
 use crate::engine::overlay::Merged;
 use crate::engine::{Backlog, Batch, EndedRange, Engine, EngineError, IsNeeded, Pair, hang};
 use crate::env::files::{DiskFiles, Files, copying_file_system};
+use crate::env::read_delay::ReadDelay;
 use crate::types::Timestamp;
 
 /// The buffer has memory for this many full layers. A full layer is frozen.
@@ -122,6 +127,7 @@ impl Default for Options {
 /// An engine with a buffer in front of it. After the first failure, all calls fail.
 pub struct BufferedEngine {
     below: Arc<dyn Engine>,
+    read_times: ReadTimes,
     files: Arc<dyn Files>,
     directory: PathBuf,
     options: Options,
@@ -198,6 +204,7 @@ impl BufferedEngine {
         };
         let buffer = BufferedEngine {
             below,
+            read_times: ReadTimes::new(),
             files,
             directory: directory.to_owned(),
             options: options.clone(),
@@ -236,6 +243,11 @@ impl BufferedEngine {
         Ok(BufferedEngine { calls, ..buffered })
     }
 
+    /// Injects slow reads into the engine below.
+    pub fn with_read_delay(self, delay: ReadDelay) -> BufferedEngine {
+        BufferedEngine { below: Arc::new(DelayedEngine { engine: self.below, delay }), ..self }
+    }
+
     /// Starts to monitor the engine. Calls `fail` if a call does not end, because the disk does not respond
     /// or sled has a deadlock.
     pub fn watch(&self, fail: impl Fn(String) + Send + 'static) -> io::Result<()> {
@@ -270,6 +282,13 @@ impl BufferedEngine {
 
     fn insertion(&self) -> MutexGuard<'_, Option<Insertion>> {
         self.insertion.lock().expect("no holder of the lock panics")
+    }
+
+    fn get_below(&self, key: &[u8], hash: KeyHash) -> Result<Option<Vec<u8>>, EngineError> {
+        let began = Instant::now();
+        let value = self.below.get(key);
+        self.read_times.add(hash, began.elapsed());
+        value
     }
 
     fn layer_bytes(&self) -> usize {
@@ -316,8 +335,17 @@ impl Engine for BufferedEngine {
         let found = self.layers().newest_first().find_map(|layer| layer.get(key, hash));
         match found {
             Some(value) => Ok(value),
-            None => self.below.get(key),
+            None => self.get_below(key, hash),
         }
+    }
+
+    fn is_slow(&self) -> bool {
+        self.read_times.is_slow() || self.below.is_slow()
+    }
+
+    fn has_in_memory(&self, key: &[u8]) -> bool {
+        let hash = KeyHash::of(key);
+        self.read_times.is_recent(hash) || self.layers().newest_first().any(|layer| layer.has(key, hash))
     }
 
     fn scan<'a>(
