@@ -11,7 +11,8 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tracing::info;
 
 use crate::engine::disk::{EngineKind, OpenError, Options, io_error, sibling};
-use crate::engine::{Batch, Engine, EngineError, Pair};
+use crate::engine::fjall::FjallEngine;
+use crate::engine::{Batch, Engine, EngineError, Pair, SledEngine};
 use crate::env::files::{DiskFiles, Files as _};
 
 const COPY_SUFFIX: &str = ".copy";
@@ -65,8 +66,15 @@ impl EngineCopy {
     ) -> Result<EngineCopy, OpenError> {
         info!(directory = %original.display(), to = %kind, "copying the engine");
         remove_copies(original)?;
-        let opened = kind.open(&sibling(original, COPY_SUFFIX), options);
-        let filled = opened.and_then(|(copy, _)| fill(&*copy, original, pairs));
+        let path = sibling(original, COPY_SUFFIX);
+        let filled = match kind {
+            EngineKind::Sled => {
+                SledEngine::open(&path, options).and_then(|copy| fill(&copy, original, pairs))
+            }
+            EngineKind::Fjall => {
+                FjallEngine::open_for_copy(&path, options).and_then(|copy| fill(&copy, original, pairs))
+            }
+        };
         if filled.is_err() {
             remove_copies(original)?;
         }

@@ -27,6 +27,7 @@ use std::{fmt, io, thread};
 use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, IterGuardImpl, SeqNo, SequenceNumberCounter};
 
 use crate::engine::disk::{DATABASE, OpenError, Options, REMEDY, io_error};
+use crate::engine::fjall::open::Compressed;
 use crate::engine::fjall::plan::Unfinished;
 use crate::engine::fjall::reserve::Reserve;
 use crate::engine::hang::Calls;
@@ -67,7 +68,20 @@ struct Shared {
 impl FjallEngine {
     /// Opens the tree in its own directory, which is created if it is missing.
     pub fn open(directory: &Path, options: &Options) -> Result<FjallEngine, OpenError> {
-        let (tree, numbers) = open::open(directory, options)?;
+        FjallEngine::open_with(directory, options, Compressed::LowerLevels)
+    }
+
+    /// Like [`FjallEngine::open`], to fill the tree with a copy of another engine.
+    pub(super) fn open_for_copy(directory: &Path, options: &Options) -> Result<FjallEngine, OpenError> {
+        FjallEngine::open_with(directory, options, Compressed::AllLevels)
+    }
+
+    fn open_with(
+        directory: &Path,
+        options: &Options,
+        compressed: Compressed,
+    ) -> Result<FjallEngine, OpenError> {
+        let (tree, numbers) = open::open(directory, options, compressed)?;
         let reserve = Reserve::open(directory).map_err(|error| io_error(directory, error))?;
         let shared = Arc::new(Shared {
             tree,

@@ -21,10 +21,21 @@ pub(super) const TABLES: &str = "tables";
 /// Tables that are kept open. They have about 30 GiB.
 const OPEN_TABLES_MAX: usize = 900;
 
+/// Which new tables are compressed. A table keeps its compression when the library moves it to another level unchanged,
+/// as it does with ascending keys.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Compressed {
+    /// Not those of the first two levels, which are usually soon rewritten.
+    LowerLevels,
+    /// For a copy, whose tables all reach the last level unchanged.
+    AllLevels,
+}
+
 /// Returns the tree, and the counter that numbers its changes.
 pub(super) fn open(
     directory: &Path,
     options: &Options,
+    compressed: Compressed,
 ) -> Result<(AnyTree, SequenceNumberCounter), OpenError> {
     let path = directory.join(DATABASE);
     let io = |error| io_error(directory, error);
@@ -36,25 +47,33 @@ pub(super) fn open(
         return Err(damaged(directory, damage));
     }
     let numbers = SequenceNumberCounter::default();
-    let opened =
-        configure(Config::new(&path, numbers.clone(), SequenceNumberCounter::default()), options).open();
+    let config = Config::new(&path, numbers.clone(), SequenceNumberCounter::default());
+    let opened = configure(config, options, compressed).open();
     let tree = opened.map_err(|error| system_error(error).map_or_else(|why| damaged(directory, why), io))?;
     numbers.set(tree.get_highest_seqno().map_or(0, |highest| highest + 1));
     Ok((tree, numbers))
 }
 
-/// Indexes and filters are read in parts through the cache, so that memory does not grow with the data. The first two
-/// levels are soon rewritten, so compressing them does not pay.
-fn configure(config: Config, options: &Options) -> Config {
+/// Indexes and filters are read in parts through the cache, on all levels, since any table can reach the last one. Only
+/// the last key of each part stays in memory. Each table records its own format, so these settings can change.
+///
+/// The library ignores its setting for the size of the parts. Larger data blocks would save memory with long keys, but
+/// each get that misses the cache would read and decompress more.
+fn configure(config: Config, options: &Options, compressed: Compressed) -> Config {
     use CompressionType::{Lz4, None};
+    let compression = match compressed {
+        Compressed::LowerLevels => CompressionPolicy::new([None, None, Lz4]),
+        Compressed::AllLevels => CompressionPolicy::all(Lz4),
+    };
     config
         .use_cache(Arc::new(Cache::with_capacity_bytes(options.cache_bytes)))
         .use_descriptor_table(Some(Arc::new(DescriptorTable::new(OPEN_TABLES_MAX))))
         .index_block_partitioning_policy(PartitioningPolicy::all(true))
-        .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+        .filter_block_partitioning_policy(PartitioningPolicy::all(true))
         .index_block_pinning_policy(PinningPolicy::all(false))
+        // Affects only tables of earlier releases, whose filter is one block.
         .filter_block_pinning_policy(PinningPolicy::new([true, false]))
-        .data_block_compression_policy(CompressionPolicy::new([None, None, Lz4]))
+        .data_block_compression_policy(compression)
 }
 
 /// The error of the operating system, or else a description of the damage.

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use lsm_tree::Config;
+use lsm_tree::config::PartitioningPolicy;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
+use crate::engine::rewrite;
 
 fn open(directory: &Path) -> Result<FjallEngine, OpenError> {
     FjallEngine::open(directory, &Options::default())
@@ -74,6 +77,37 @@ fn the_space_of_deleted_keys_is_returned() {
     }
     assert!(sizes[1] * 10 < sizes[0] * 6, "{sizes:?}");
     assert_eq!(all(&engine).unwrap().len(), 60_001);
+}
+
+/// Earlier releases flushed tables without compression, and with a filter of one block.
+#[test]
+fn a_rewrite_compresses_earlier_tables_and_partitions_their_filters() {
+    let home = tempfile::tempdir().unwrap();
+    let directory = home.path().join("engine");
+    let pairs = || (0..5_000_u32).map(|number| (number.to_be_bytes().to_vec(), vec![number as u8; 300]));
+    let numbers = SequenceNumberCounter::default();
+    let config = Config::new(directory.join(DATABASE), numbers.clone(), SequenceNumberCounter::default());
+    let earlier = config.index_block_partitioning_policy(PartitioningPolicy::all(true)).open().unwrap();
+    for (key, value) in pairs() {
+        earlier.insert(key, value, numbers.next());
+    }
+    earlier.rotate_memtable().unwrap();
+    earlier.flush(&earlier.get_flush_lock(), NEWEST).unwrap();
+    drop(earlier);
+    let start = |is_rewritten| {
+        rewrite::prepare(&directory, rewrite::Wanted { kind: None, is_rewritten }, &Options::default())
+            .unwrap();
+        let engine = open(&directory).unwrap();
+        for (key, value) in pairs() {
+            assert_eq!(engine.get(&key).unwrap(), Some(value));
+        }
+        // The library pins only a filter of one block.
+        (engine.shared.tree.disk_space(), engine.shared.tree.pinned_filter_size() > 0)
+    };
+    let (earlier_bytes, had_whole_filter) = start(false);
+    let (bytes, has_whole_filter) = start(true);
+    assert!(bytes * 4 < earlier_bytes, "{bytes} of {earlier_bytes} bytes");
+    assert_eq!((had_whole_filter, has_whole_filter), (true, false));
 }
 
 /// Flips bits all over each file, and removes each file.
