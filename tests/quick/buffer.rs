@@ -26,7 +26,7 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
 const DIRECTORY: &str = "node/buffer";
 /// A layer is full after some ten changes. The merged layer has space for two thirds of the changing keys.
-const OPTIONS: Options = Options { bytes: 8 * 1024, merged_bytes: 1_300 };
+const OPTIONS: Options = Options { bytes: 8 * 1024, merged_bytes: 1_300, kept_files: 1_000 };
 const KEYS: u64 = 24;
 
 /// What a node leaves behind.

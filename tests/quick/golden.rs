@@ -37,7 +37,8 @@ use quorate::types::{GroupId, Key, KeyRange, NodeId, Position, ReplicaId, Reques
 use quorate::wire::request::{ConsistentSnapshot, Scan};
 
 /// So small that the scripts also fill it.
-const BUFFER: buffer::Options = buffer::Options { bytes: 64 * 1024, merged_bytes: 64 * 1024 };
+const BUFFER: buffer::Options =
+    buffer::Options { bytes: 64 * 1024, merged_bytes: 64 * 1024, kept_files: 1_000 };
 
 #[test]
 fn engine_scripts() {

@@ -45,7 +45,8 @@ pub const EPOCH_MS: u64 = 1_750_000_000_000;
 /// A reserve that a disk either has or has not.
 const RESERVE_BYTES: u64 = 1_000;
 /// Size of the engine's buffer: small enough that it is full now and then.
-const BUFFER: buffer::Options = buffer::Options { bytes: 64 * 1024, merged_bytes: 64 * 1024 };
+const BUFFER: buffer::Options =
+    buffer::Options { bytes: 64 * 1024, merged_bytes: 64 * 1024, kept_files: 1_000 };
 /// Delay before restarting a node whose disk failed.
 const REPAIR: Duration = Duration::from_millis(700);
 /// Errors that a node may report after a simulated disk fault.

@@ -4,6 +4,7 @@ pub mod clock;
 pub mod rng;
 pub mod files;
 pub mod read_only;
+pub mod file_shares;
 pub mod open_files;
 pub mod lifetime;
 pub mod tasks;

@@ -4,6 +4,8 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::env::file_shares::FileShares;
+
 /// Raises the limit to the maximum that the system allows. Returns the new limit.
 pub fn raise_limit() -> u64 {
     let now = getrlimit(Resource::Nofile);
@@ -14,7 +16,11 @@ pub fn raise_limit() -> u64 {
     limit()
 }
 
-/// The current limit.
-pub fn limit() -> u64 {
+/// How the current limit is divided.
+pub fn shares() -> FileShares {
+    FileShares::of(usize::try_from(limit()).unwrap_or(usize::MAX))
+}
+
+fn limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

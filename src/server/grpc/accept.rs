@@ -18,8 +18,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep};
 use tonic::transport::server::Connected;
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
+use crate::env::open_files;
 use crate::env::sync::Locked;
 use crate::grpc::gathering::Gathering;
 use crate::telemetry::metrics;
@@ -38,9 +39,7 @@ const PREFACE_BYTES: usize = 24;
 /// How long a client may take to send the preface.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Connections over the limit that are open at the same time. Full: the oldest of them is closed.
-const REJECTED_MAX: usize = 64;
-/// How long such a connection stays open.
+/// How long a connection over the limit stays open.
 const REJECTED_DURATION: Duration = Duration::from_secs(5);
 /// How often the log reports that a port is full.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -51,6 +50,34 @@ pub struct Limit {
     pub port: Port,
     /// The maximum.
     pub connections: usize,
+    /// Connections over the limit that are open at the same time. Full: the oldest of them is closed.
+    rejected: usize,
+}
+
+impl Limit {
+    /// The limit of the port for other nodes.
+    pub(super) fn of_nodes() -> Limit {
+        let shares = open_files::shares();
+        Limit {
+            port: Port::Nodes,
+            connections: shares.node_connections,
+            rejected: shares.rejected_connections,
+        }
+    }
+
+    /// The limit of one of `ports` ports for clients: `wanted`, if the limit of open files allows that.
+    pub(super) fn of_clients(port: Port, wanted: usize, ports: usize) -> Limit {
+        let shares = open_files::shares();
+        let connections = wanted.min(shares.client_connections / ports);
+        if connections < wanted {
+            info!(
+                port = port.as_str(),
+                limit = connections,
+                "connection limit lowered to fit the limit of open files (ulimit -n)"
+            );
+        }
+        Limit { port, connections, rejected: shares.rejected_connections }
+    }
 }
 
 /// Information about a connection for its calls.
@@ -145,7 +172,7 @@ impl OpenSockets {
         if is_over {
             self.reject();
         }
-        if self.cut_off || self.handles.len() >= self.limit.connections + 2 * REJECTED_MAX {
+        if self.cut_off || self.handles.len() >= self.limit.connections + 2 * self.limit.rejected {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
         self.last_number += 1;
@@ -164,14 +191,14 @@ impl OpenSockets {
         let is_due = |logged: Instant| logged.elapsed() >= LOG_INTERVAL;
         if self.logged.is_none_or(is_due) {
             self.logged = Some(Instant::now());
-            let Limit { port, connections } = self.limit;
+            let Limit { port, connections, .. } = self.limit;
             warn!(
                 port = port.as_str(),
                 limit = connections,
-                "connection limit reached, rejecting new connections; for clients, raise --client-connections-max"
+                "connection limit reached, rejecting new connections; check --client-connections-max and ulimit -n"
             );
         }
-        if self.rejected.len() >= REJECTED_MAX
+        if self.rejected.len() >= self.limit.rejected
             && let Some(oldest) = self.rejected.front().and_then(|oldest| self.handles.get(oldest))
         {
             // Removed a moment later, when the connection is dropped.
@@ -335,8 +362,10 @@ mod tests {
     use futures::StreamExt;
     use tokio::io::AsyncReadExt;
 
+    const REJECTED_MAX: usize = 4;
+
     fn limit(connections: usize) -> Limit {
-        Limit { port: Port::Clients, connections }
+        Limit { port: Port::Clients, connections, rejected: REJECTED_MAX }
     }
 
     #[tokio::test]

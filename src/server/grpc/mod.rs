@@ -35,9 +35,7 @@ use tonic::transport::Server;
 use tonic::transport::server::Router;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
-use tracing::info;
 
-use crate::env::open_files;
 use crate::error::{Error, Result};
 use crate::grpc::accept::{Limit, Sockets};
 use crate::grpc::endpoint::{Endpoint, Guard};
@@ -72,8 +70,6 @@ pub const WATCHES_OPEN_MAX: usize = 12_000;
 /// Default limit of client connections. Full: calls on further connections are rejected with an error that
 /// names the limit.
 pub const CLIENT_CONNECTIONS_MAX: usize = 4_096;
-/// Connections of other nodes, each of which opens three. Full: as for clients.
-const NODE_CONNECTIONS_MAX: usize = 1_024;
 
 /// Calls in progress on one client connection. Full: the client's gRPC library delays further ones.
 const CALLS_PER_CLIENT_MAX: u32 = 1_024;
@@ -106,6 +102,7 @@ pub struct GrpcServer {
     new_request_id: Arc<dyn Fn() -> RequestId + Send + Sync>,
     in_work: Arc<Semaphore>,
     client_connections_max: usize,
+    client_ports: usize,
     /// The budget of each port for clients.
     request_bytes: usize,
     /// Shared by gRPC and the HTTP API.
@@ -146,6 +143,7 @@ impl GrpcServer {
             new_request_id: Arc::new(new_request_id),
             in_work: Arc::new(Semaphore::new(requests_in_work_max)),
             client_connections_max: CLIENT_CONNECTIONS_MAX,
+            client_ports: 1,
             request_bytes: request_budget::BYTES_MAX,
             clients_budget: RequestBudget::of_clients(request_budget::BYTES_MAX),
             tls: None,
@@ -156,6 +154,11 @@ impl GrpcServer {
     /// Sets another limit than [`CLIENT_CONNECTIONS_MAX`].
     pub fn with_client_connections(self, client_connections_max: usize) -> GrpcServer {
         GrpcServer { client_connections_max, ..self }
+    }
+
+    /// Sets how many ports share the open files that are left for clients: gRPC, the HTTP API and the etcd API.
+    pub fn with_client_ports(self, client_ports: usize) -> GrpcServer {
+        GrpcServer { client_ports, ..self }
     }
 
     /// Sets a lower limit than [`request_budget::BYTES_MAX`] for the requests of clients. That also limits what this node
@@ -205,7 +208,7 @@ impl GrpcServer {
             .add_service(RequestBudget::of_health().limited(health))
             .add_service(budget.limited(reflection().build_v1().map_err(failed)?))
             .add_service(budget.limited(reflection().build_v1alpha().map_err(failed)?));
-        let limit = Limit { port: Port::Clients, connections: self.client_connections_max };
+        let limit = Limit::of_clients(Port::Clients, self.client_connections_max, self.client_ports);
         tokio::select! {
             biased;
             served = serve(router, (listener, self.tls.clone()), stop, limit) => served,
@@ -255,7 +258,7 @@ impl GrpcServer {
                 endpoint,
                 stop.token.clone(),
             ))));
-        let limit = Limit { port: Port::Nodes, connections: NODE_CONNECTIONS_MAX };
+        let limit = Limit::of_nodes();
         tokio::select! {
             biased;
             served = serve(router, (listener, self.tls.clone()), stop, limit) => served,
@@ -315,24 +318,10 @@ async fn serve(
     stop: Stop,
     limit: Limit,
 ) -> Result<()> {
-    let sockets = limited_sockets(limit);
+    let sockets = Sockets::with_limit(limit);
     let closing = stop.token.clone().cancelled_owned();
     let incoming = accept::incoming(listener, sockets.clone(), tls);
     serve_until(router.serve_with_incoming_shutdown(incoming, closing), sockets, stop).await
-}
-
-fn limited_sockets(mut limit: Limit) -> Sockets {
-    // Each connection has two file descriptors, and half of all descriptors are for the log and the engine.
-    let handles = usize::try_from(open_files::limit()).unwrap_or(usize::MAX);
-    if limit.connections > handles / 8 {
-        limit.connections = handles / 8;
-        info!(
-            port = limit.port.as_str(),
-            limit = limit.connections,
-            "connection limit lowered to fit the limit of open files (ulimit -n)"
-        );
-    }
-    Sockets::with_limit(limit)
 }
 
 /// Runs a server that ends by itself after `stop`. Closes its connections if that takes too long.

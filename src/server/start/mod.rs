@@ -169,6 +169,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     let grpc = GrpcServer::new(Arc::new(node.clone()), new_request_id)
         .with_tls(tls.clone())
         .with_client_connections(options.client_connections_max)
+        .with_client_ports(1 + usize::from(api.is_some()) + usize::from(etcd.is_some()))
         .with_request_bytes(request_bytes)
         .answering_in(Handle::current());
     let (readiness, grace) = (Readiness::default(), options.drain_timeout);
@@ -475,6 +476,7 @@ async fn open_engine(
     let path = directory.engine();
     let reserved_bytes = Space::new(options.free_space_reserve_bytes.0).reserved_file_bytes();
     let buffer = buffer::Options::within(reserved_bytes, options.cache_bytes.0 / 4 * 3);
+    let buffer = buffer::Options { kept_files: open_files::shares().kept_files, ..buffer };
     let wanted = rewrite::Wanted { kind: options.engine, is_rewritten: options.rewrite_engine };
     let options = disk::Options { cache_bytes: options.cache_bytes.0 };
     let open = move || {

@@ -77,7 +77,7 @@ impl GrpcServer {
         let forget = forget_health(services.health.clone(), stop.token.clone());
         let routes = services.by_host(apis);
         let router = server(CALLS_MAX).accept_http1(true).add_routes(routes);
-        let limit = Limit { port: Port::Etcd, connections: CONNECTIONS_MAX };
+        let limit = Limit::of_clients(Port::Etcd, CONNECTIONS_MAX, self.client_ports);
         tokio::select! {
             biased;
             served = serve(router, (listener, self.tls.clone()), stop, limit) => served,

@@ -30,14 +30,14 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use crate::error::{Error, Result};
-use crate::grpc::accept::{Limit, Peer, incoming};
+use crate::grpc::accept::{Limit, Peer, Sockets, incoming};
 use crate::grpc::endpoint::Guard;
 use crate::grpc::http_api::query::Query;
 use crate::grpc::http_api::refusal::Refusal;
 use crate::grpc::http_api::routes::{Call, Route};
 use crate::grpc::kv::KvService;
 use crate::grpc::request_budget::{ARRIVAL_MAX, RequestBudget, check_limit};
-use crate::grpc::{GrpcServer, Stop, failed, limited_sockets, serve_until};
+use crate::grpc::{GrpcServer, Stop, failed, serve_until};
 use crate::http::admit;
 use crate::http::rebinding::{AllowedHosts, WRONG_HOST};
 use crate::telemetry::metrics::Port;
@@ -74,7 +74,8 @@ impl GrpcServer {
             hosts: AllowedHosts::of_port(address.ip(), self.tls.is_some(), allowed_hosts),
         };
         let routes = Router::new().fallback(respond).with_state(Arc::new(api));
-        let sockets = limited_sockets(Limit { port: Port::Api, connections: self.client_connections_max });
+        let limit = Limit::of_clients(Port::Api, self.client_connections_max, self.client_ports);
+        let sockets = Sockets::with_limit(limit);
         let accepted = incoming(listener, sockets.clone(), self.tls.clone()).boxed();
         let serving = connections::serve_all(accepted, routes, stop.token.clone());
         serve_until(serving.map(Ok::<(), Infallible>), sockets, stop).await

@@ -19,8 +19,6 @@ use crate::types::Timestamp;
 /// Frozen layers are emptied when there are so many. Waiting for them avoids the insertion of values that are
 /// soon replaced.
 const LAYERS_GATHERED: usize = 4;
-/// With more kept files, the first one goes early. The manifest has space for all of them.
-const KEPT_FILES_MAX: usize = 1_000;
 /// How many ended versions go into the engine below at once. Other calls may have to wait that long.
 const ENDED_AT_ONCE: usize = 256;
 /// Changes that a long batch inserts for each of its own, while the buffer is half full.
@@ -216,7 +214,7 @@ impl BufferedEngine {
     pub(super) fn unneeded_file(&self, up_to: Timestamp) -> Option<Arc<KeptFile>> {
         let layers = self.layers();
         let first = layers.kept.first()?;
-        let is_unneeded = first.written.ended_up_to <= up_to || layers.kept.len() > KEPT_FILES_MAX;
+        let is_unneeded = first.written.ended_up_to <= up_to || layers.kept.len() > self.options.kept_files;
         is_unneeded.then(|| Arc::clone(first))
     }
 

@@ -83,6 +83,7 @@ use crate::engine::disk::{EngineKind, OpenError, Options as DiskOptions, io_erro
 use crate::engine::hang::Calls;
 use crate::engine::overlay::Merged;
 use crate::engine::{Backlog, Batch, EndedRange, Engine, EngineError, IsNeeded, Pair, hang};
+use crate::env::file_shares::KEPT_FILES_MAX;
 use crate::env::files::{DiskFiles, Files, copying_file_system};
 use crate::env::read_delay::ReadDelay;
 use crate::types::Timestamp;
@@ -107,6 +108,8 @@ pub struct Options {
     pub bytes: usize,
     /// Memory for the merged layer.
     pub merged_bytes: usize,
+    /// With more kept files, which are all open, the first one goes early.
+    pub kept_files: usize,
 }
 
 impl Options {
@@ -114,13 +117,13 @@ impl Options {
     /// suddenly can still insert what it has accepted.
     pub fn within(reserved_bytes: u64, merged_bytes: u64) -> Options {
         let bytes = (reserved_bytes / (INSERTION_SPACE + 1)).clamp(BYTES_MIN, BYTES_MAX);
-        Options { bytes: bytes as usize, merged_bytes: merged_bytes as usize }
+        Options { bytes: bytes as usize, merged_bytes: merged_bytes as usize, ..Options::default() }
     }
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { bytes: BYTES_MAX as usize, merged_bytes: BYTES_MAX as usize }
+        Options { bytes: BYTES_MAX as usize, merged_bytes: BYTES_MAX as usize, kept_files: KEPT_FILES_MAX }
     }
 }
 

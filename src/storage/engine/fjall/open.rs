@@ -15,11 +15,10 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::engine::disk::{DATABASE, OpenError, Options, damaged, io_error};
 use crate::env::files::{DiskFiles, Files as _};
+use crate::env::open_files;
 
 pub(super) const CURRENT: &str = "current";
 pub(super) const TABLES: &str = "tables";
-/// Tables that are kept open. They have about 30 GiB.
-const OPEN_TABLES_MAX: usize = 900;
 
 /// Which new tables are compressed. A table keeps its compression when the library moves it to another level unchanged,
 /// as it does with ascending keys.
@@ -67,7 +66,7 @@ fn configure(config: Config, options: &Options, compressed: Compressed) -> Confi
     };
     config
         .use_cache(Arc::new(Cache::with_capacity_bytes(options.cache_bytes)))
-        .use_descriptor_table(Some(Arc::new(DescriptorTable::new(OPEN_TABLES_MAX))))
+        .use_descriptor_table(Some(Arc::new(DescriptorTable::new(open_files::shares().tables))))
         .index_block_partitioning_policy(PartitioningPolicy::all(true))
         .filter_block_partitioning_policy(PartitioningPolicy::all(true))
         .index_block_pinning_policy(PinningPolicy::all(false))
