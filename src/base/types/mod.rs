@@ -28,6 +28,7 @@ pub mod report;
 pub mod policy;
 pub mod placement;
 pub mod overview;
+pub mod engine_advice;
 pub mod latencies;
 pub mod history;
 pub mod command;

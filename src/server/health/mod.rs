@@ -1,8 +1,9 @@
-//! Whether the node has disk space, and whether it is ready.
+//! Whether the node has disk space, whether its engine suits its data, and whether it is ready.
 
 pub mod space;
 pub(crate) mod space_driver;
 pub(crate) mod unused_space;
+pub(crate) mod engine_choice;
 pub mod readiness;
 pub mod startup;
 pub mod readiness_state;

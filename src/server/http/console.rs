@@ -4,7 +4,7 @@
 
 mod outage_json;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::Router;
@@ -25,7 +25,7 @@ use crate::http::history_json::history_json;
 use crate::http::keyspaces_json::keyspaces_json;
 use crate::http::overview_json::{explanation_json, overview_json};
 use crate::machine::Membership;
-use crate::types::{Key, NodeId, ShardId};
+use crate::types::{Key, NodeId, ShardId, engine_advice};
 use crate::wire::request::{AdminRequest, Call, OverviewQuery, Service, TypedRequest};
 
 /// The path below `/console/`, the type and the content of each file.
@@ -92,7 +92,14 @@ async fn state(node: &HostCell) -> HttpResponse {
     // The rest of the page is useful without the sizes.
     state["keyspaces"] = keyspaces_json(&host.keyspaces.list(), &usage.unwrap_or_default(), &overview.shards);
     state["outage"] = outage;
+    state["engine_advice"] = json!(engine_advice::for_cluster(&overview, &engines(host)));
     answer(Ok(state))
+}
+
+/// The storage engines that the nodes have sent with their history.
+fn engines(host: &Host) -> BTreeMap<NodeId, String> {
+    let history = host.history.locked();
+    history.facts.iter().filter_map(|(node, facts)| Some((*node, facts.engine.clone()?))).collect()
 }
 
 /// Asks all members, to find out which of these groups have no majority. Needs no placement.

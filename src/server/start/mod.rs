@@ -39,7 +39,7 @@ use crate::etcd::EtcdApis;
 use crate::grpc::{GrpcServer, request_budget};
 use crate::health::readiness_state::Readiness;
 use crate::health::space::Space;
-use crate::health::unused_space;
+use crate::health::{engine_choice, unused_space};
 use crate::host_cell::HostCell;
 use crate::node::cluster::formation_driver::{FormationHandle, Setup};
 use crate::node::cluster::identity::{DataDirectory, IdentityError};
@@ -244,6 +244,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     tasks.spawn("unused space", |stop| {
         unused_space::run(directory.engine(), Arc::clone(&stores.registry), stop)
     });
+    tasks.spawn("engine choice", |stop| engine_choice::run(kind, Arc::clone(&stores.registry), stop));
     tasks.spawn("history", |stop| history_driver::run(node.clone(), kind.name(), stop));
     if let (Some(listener), Some(url)) = (etcd, options.etcd_url()) {
         let domain = options.etcd_domain.clone();

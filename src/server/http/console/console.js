@@ -252,6 +252,7 @@ function snapshotOf(answer) {
     rules: answer.rules,
     events: answer.events,
     keyspaces: answer.keyspaces,
+    engineAdvice: answer.engine_advice ?? null,
     nodes: new Map(answer.nodes.map((node) => [node.id, node])),
     shards,
     places: new Map(shards.map((shard, place) => [shard.id, place])),
@@ -589,6 +590,13 @@ function renderNodes() {
   const help = 'Select a node to highlight its shards below.';
   const marked = markedNode === null ? help : `The shards of ${nodeNameText(markedNode)} are highlighted below.`;
   setText(byId('nodes-summary'), marked);
+  renderEngineAdvice(snapshot.engineAdvice);
+}
+
+/** @param {string | null} advice */
+function renderEngineAdvice(advice) {
+  setHidden(byId('engine-advice'), advice === null);
+  setText(byId('engine-advice'), advice === null ? '' : `${plain(advice)}.`);
 }
 
 function fillNode(entry, node) {

@@ -1,5 +1,6 @@
 //! Commands for the whole cluster and for health checks: status, health.
 
+mod engines;
 mod groups;
 mod survey;
 
@@ -21,6 +22,7 @@ use crate::standby::reading;
 use crate::types::GroupId;
 use crate::wire::request::NodeStatus;
 
+pub(crate) use engines::engines_of;
 pub(crate) use groups::LEADER;
 
 /// Time limit for the request to each node, so that a stopped node does not delay the command for long.
@@ -61,6 +63,13 @@ pub async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> 
                 Some(_) => None,
             };
             print_status(&cluster, &groups, source, context)?;
+            // Not for scripts: with JSON, standard error is for the error object.
+            if !context.is_json()
+                && leaderless(&groups).is_none()
+                && let Some(advice) = engines::advice(&admin, &cluster, each).await
+            {
+                context.environment.notify(format!("note: {advice}"));
+            }
             let failed = |why| Err(Failure::error(why).with_kind("NO_LEADER"));
             return unhealthy(&cluster, &groups).map_or(Ok(()), failed);
         }

@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use comfy_table::Table;
-use futures::future::join_all;
 use serde_json::{Value as Json, json};
 
-use crate::client::Admin;
 use crate::client::admin::ClusterStatus;
-use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, table};
+use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, engines_of, table};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render;
@@ -75,8 +73,9 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     let (cluster, overview) =
         tokio::join!(admin.cluster(each), admin.overview(OverviewQuery::default(), Some(each)));
     let cluster = cluster?;
+    let answering: Vec<&Member> = cluster.nodes.values().map(|status| &status.member).collect();
     let engines = match args.wide || context.is_json() {
-        true => engines(&admin, &cluster, each).await,
+        true => engines_of(&admin, &answering, each).await,
         false => BTreeMap::new(),
     };
     let rows = rows(&cluster, overview.as_ref().ok(), &engines);
@@ -92,13 +91,6 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
         context.environment.notify(format!("placement: {error}"));
     }
     Ok(())
-}
-
-/// The storage engines of the nodes that answer. A node of an earlier release refuses the question.
-async fn engines(admin: &Admin, cluster: &ClusterStatus, each: Duration) -> BTreeMap<NodeId, String> {
-    let members = cluster.nodes.values().map(|status| &status.member);
-    let answers = join_all(members.map(|member| admin.engine_of(&member.client_address, each))).await;
-    cluster.nodes.keys().zip(answers).filter_map(|(id, answer)| Some((*id, answer.ok()??))).collect()
 }
 
 /// A node with its own status, if it answered, and its state in placement, if that answered.
