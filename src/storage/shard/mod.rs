@@ -35,6 +35,7 @@ pub mod row;
 mod gaps;
 pub mod recent;
 pub mod interests;
+mod clearing;
 pub mod slots;
 pub mod needed;
 pub mod split;

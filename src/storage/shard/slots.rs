@@ -11,27 +11,24 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 
-use crate::codec::layout::{Family, Slot};
+use crate::codec::layout::Slot;
 use crate::codec::{layout, ordered, value};
 use crate::engine::{Batch, Engine};
 use crate::machine::MachineError;
 use crate::mvcc::Floors;
+use crate::shard::clearing::Clearing;
 use crate::shard::recent::ListMemory;
 use crate::shard::row::SlotRange;
 use crate::types::{KeyRange, ReplicaId};
 
 const CLEAR_FORMAT: u8 = 1;
 
-/// Keys that one batch of clearing removes. A batch holds the engine's lock.
-const CLEARED_KEYS_MAX: usize = 256;
-/// Bytes after which a batch of clearing ends. The engine reads every record that it removes.
-const CLEARED_BYTES_MAX: usize = 256 * 1024;
-
 /// The slots of one node, shared by all its replicas.
 pub struct Slots {
     engine: Arc<dyn Engine>,
     state: Mutex<SlotsState>,
-    clearing: Mutex<()>,
+    /// The slot range that is being cleared.
+    clearing: Mutex<Option<Clearing>>,
     list_memory: Arc<ListMemory>,
 }
 
@@ -71,7 +68,7 @@ impl Slots {
         Ok(Arc::new(Slots {
             engine,
             state: Mutex::new(SlotsState { next, ..SlotsState::default() }),
-            clearing: Mutex::new(()),
+            clearing: Mutex::default(),
             list_memory: Arc::default(),
         }))
     }
@@ -136,24 +133,31 @@ impl Slots {
         overlapping.map(|(_, floors)| *floors).reduce(Floors::min)
     }
 
-    /// Clears one batch of keys of the first slot range on the clear list that is neither in use nor pinned.
+    /// Clears one batch of keys of a slot range on the clear list that is neither in use nor pinned.
     /// Returns true if there may be more to clear. Returns false while another thread is clearing.
     pub fn clear(&self) -> Result<bool, MachineError> {
-        let _alone = match self.clearing.try_lock() {
+        let mut current = match self.clearing.try_lock() {
             Ok(guard) => guard,
             Err(TryLockError::WouldBlock) => return Ok(false),
             Err(TryLockError::Poisoned(_)) => panic!("no holder of the lock panics"),
         };
-        for slot_range in self.clear_list()? {
-            let in_use = self.lock().is_in_use(&slot_range);
-            // Check the clear list again: a snapshot may have been installed in the slot since the list was
-            // read.
-            let listed = layout::clear(slot_range.slot, &slot_range.range);
-            if !in_use && self.held(&slot_range).is_none() && self.engine.get(&listed)?.is_some() {
-                return self.clear_batch(&slot_range).map(|()| true);
+        let Some(mut clearing) = self.next_clearing(current.take())? else {
+            return Ok(false);
+        };
+        match clearing.next_batch(&*self.engine)? {
+            Some(batch) => {
+                if !batch.changes.is_empty() {
+                    self.engine.write(batch)?;
+                }
+                *current = Some(clearing);
+            }
+            None => {
+                let mut batch = Batch::default();
+                take_off_clear_list(&mut batch, &clearing.slot_range);
+                self.engine.write(batch)?;
             }
         }
-        Ok(false)
+        Ok(true)
     }
 
     /// The slot ranges that are to be cleared.
@@ -170,24 +174,26 @@ impl Slots {
             .collect()
     }
 
-    fn clear_batch(&self, slot_range: &SlotRange) -> Result<(), MachineError> {
-        let mut batch = Batch::default();
-        let mut bytes = 0;
-        'batch: for family in Family::CLEARED {
-            let (start, end) = layout::family(slot_range.slot, family, &slot_range.range);
-            for pair in self.engine.scan(&start, &end, false) {
-                let (place, record) = pair?;
-                bytes += record.len();
-                batch.delete(place);
-                if batch.changes.len() >= CLEARED_KEYS_MAX || bytes >= CLEARED_BYTES_MAX {
-                    break 'batch;
-                }
+    /// Continues with the slot range that was begun if possible, and otherwise begins the first one.
+    fn next_clearing(&self, begun: Option<Clearing>) -> Result<Option<Clearing>, MachineError> {
+        if let Some(begun) = begun
+            && self.may_clear(&begun.slot_range)?
+        {
+            return Ok(Some(begun));
+        }
+        for slot_range in self.clear_list()? {
+            if self.may_clear(&slot_range)? {
+                return Ok(Some(Clearing::new(slot_range)));
             }
         }
-        if batch.changes.is_empty() {
-            take_off_clear_list(&mut batch, slot_range);
-        }
-        Ok(self.engine.write(batch)?)
+        Ok(None)
+    }
+
+    fn may_clear(&self, slot_range: &SlotRange) -> Result<bool, MachineError> {
+        let in_use = self.lock().is_in_use(slot_range);
+        // Check the clear list again: a snapshot may have been installed in the slot since the list was read.
+        let listed = layout::clear(slot_range.slot, &slot_range.range);
+        Ok(!in_use && self.held(slot_range).is_none() && self.engine.get(&listed)?.is_some())
     }
 
     fn lock(&self) -> MutexGuard<'_, SlotsState> {

@@ -19,9 +19,12 @@ use crate::shard::Slots;
 /// The pause between two rounds over all replicas.
 const ROUND: Duration = Duration::from_secs(1);
 /// Most steps of a round, for collection and for clearing, so that neither has to wait long for the other.
-const STEPS_MAX: usize = 512;
-/// Batches that one step of collection writes.
+const COLLECTION_STEPS_MAX: usize = 512;
+const CLEARING_STEPS_MAX: usize = 64;
+/// Batches that one step writes.
 const BATCHES: usize = 16;
+/// The first steps of clearing write only one batch each. That is enough for a small replica.
+const SHORT_CLEARING_STEPS: usize = 16;
 /// How often idle shards with deleted keys are searched for.
 const ROUNDS_PER_IDLE_SEARCH: u64 = 30;
 
@@ -35,7 +38,7 @@ pub async fn run(registry: Arc<Registry>, slots: Arc<Slots>, stop: CancellationT
         }
         // Only applied entries raise the floors of a shard.
         let mut replicas = VecDeque::from(sweep.next(&registry));
-        for _ in 0..STEPS_MAX {
+        for _ in 0..COLLECTION_STEPS_MAX {
             if replicas.is_empty() || stop.is_cancelled() {
                 break;
             }
@@ -76,14 +79,25 @@ fn collect(mut replicas: VecDeque<Replica>) -> Result<VecDeque<Replica>, Machine
     Ok(replicas)
 }
 
-/// Clears slots at low priority.
+/// Clears slots at low priority. A busy node pauses after each step, so a large replica would take many minutes with one batch
+/// in each step.
 async fn clear(slots: &Arc<Slots>, stop: &CancellationToken) -> Result<(), MachineError> {
-    for _ in 0..STEPS_MAX {
-        let slots = Arc::clone(slots);
-        // A batch always completes: the engine is closed only after this task has ended.
-        if stop.is_cancelled() || !background(move || slots.clear()).await? {
+    for step in 0..CLEARING_STEPS_MAX {
+        let (slots, batches) = (Arc::clone(slots), if step < SHORT_CLEARING_STEPS { 1 } else { BATCHES });
+        // A step always completes: the engine is closed only after this task has ended.
+        if stop.is_cancelled() || !background(move || clear_batches(&slots, batches)).await? {
             return Ok(());
         }
     }
     Ok(())
+}
+
+/// Returns true if there may be more to clear. Blocks.
+fn clear_batches(slots: &Slots, batches: usize) -> Result<bool, MachineError> {
+    for _ in 0..batches {
+        if !slots.clear()? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }

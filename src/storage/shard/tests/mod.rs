@@ -9,6 +9,7 @@ mod model;
 mod random_runs;
 mod readers;
 mod rolling_hash;
+mod scanned;
 mod slots;
 mod snapshots;
 mod split;
