@@ -16,6 +16,7 @@ use crate::engine::{Batch, Engine, Overlay};
 use crate::machine::{MachineError, Membership};
 use crate::shard::apply_merge::AbsorbedReplica;
 use crate::shard::command::{Answer, Body, Command, Split, SplitOutcome};
+use crate::shard::gaps::Gaps;
 use crate::shard::merge_command::MergeOutcome;
 use crate::shard::recent::NewVersion;
 use crate::shard::rolling_hash::RecentHashes;
@@ -55,7 +56,9 @@ pub(crate) struct Applying<'e> {
     pub(super) overlay: Overlay<'e>,
     rolling_hashes: Vec<HashAtPosition>,
     /// The versions that were made, in the order of the log.
-    pub(super) changed: Vec<NewVersion>,
+    changed: Vec<NewVersion>,
+    /// The ranges that deletions have emptied, without the keys that were changed later.
+    pub(super) gaps: Gaps,
     split: Option<SplitChild>,
     pub(super) absorbed: Option<AbsorbedReplica>,
     pub(super) unreadable: Option<MachineError>,
@@ -70,6 +73,8 @@ pub(crate) struct Changes {
     pub(crate) rolling_hashes: Vec<HashAtPosition>,
     /// The versions that were made, in the order of the log.
     pub(super) changed: Vec<NewVersion>,
+    /// The ranges that deletions have emptied, without the keys that were changed later.
+    pub(super) gaps: Gaps,
     /// Set if the last entry split the shard.
     pub(crate) split: Option<SplitChild>,
     /// Set if the last entry absorbed the right neighbour.
@@ -101,6 +106,7 @@ impl<'e> Applying<'e> {
             overlay: Overlay::counting(engine, rolling_hash::hashed_key),
             rolling_hashes: Vec::new(),
             changed: Vec::new(),
+            gaps: Gaps::default(),
             split: None,
             absorbed: None,
             unreadable: None,
@@ -127,6 +133,7 @@ impl<'e> Applying<'e> {
             row: self.row.clone(),
             rolling_hashes: std::mem::take(&mut self.rolling_hashes),
             changed: std::mem::take(&mut self.changed),
+            gaps: std::mem::take(&mut self.gaps),
             split: self.split.take(),
             absorbed: self.absorbed.take(),
             unreadable: self.unreadable.take(),
@@ -139,6 +146,12 @@ impl<'e> Applying<'e> {
         let answer = self.payload(entry)?;
         self.add_to_rolling_hash(entry, &answer);
         Ok(answer)
+    }
+
+    /// Must be called for each version that is made. Otherwise a gap could hide it.
+    pub(super) fn note_version(&mut self, version: NewVersion) {
+        self.gaps.change(&version.key);
+        self.changed.push(version);
     }
 
     /// Adds the effects of the entry to the rolling hash.

@@ -15,17 +15,19 @@ use crate::shard::quarantine::Quarantined;
 use crate::shard::row::{Frozen, MergeRole, Row};
 use crate::shard::undecided::Undecided;
 use crate::shard::{merge, quarantine};
-use crate::types::ReplicaId;
 use crate::types::log::{LogEntry, Payload};
 use crate::types::request::WriteOutcome;
 use crate::types::shard::MergeAttempt;
 use crate::types::transaction::StepOutcome;
+use crate::types::{ReplicaId, Timestamp};
 
 /// The replica on this node of a shard that was absorbed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AbsorbedReplica {
     /// Its row is deleted in the same batch.
     pub(super) ended: ReplicaId,
+    /// The timestamp of its freeze.
+    pub(super) last_timestamp: Timestamp,
     /// Whether it was quarantined. Then the absorbing replica, which takes over its keys, is quarantined too.
     pub(super) is_quarantined: bool,
 }
@@ -157,7 +159,7 @@ impl Applying<'_> {
         // The mark stays until the log records that the replica has ended, as after `destroy`.
         self.overlay.put(layout::destroyed_replica(ended), Vec::new());
         let is_quarantined = self.take_quarantine(ended)?;
-        self.absorbed = Some(AbsorbedReplica { ended, is_quarantined });
+        self.absorbed = Some(AbsorbedReplica { ended, last_timestamp: right.last_timestamp, is_quarantined });
         let left = self.row.descriptor.clone();
         Ok(MergeOutcome::Absorbed { left })
     }

@@ -257,7 +257,7 @@ impl Applying<'_> {
             Change::Put(value) => (Some(value), None),
             Change::PutWithTtl(value, ttl) => (Some(value), Some(ttl)),
         };
-        self.changed.push(NewVersion { key: key.clone(), version: author.timestamp, ttl });
+        self.note_version(NewVersion { key: key.clone(), version: author.timestamp, ttl });
         self.row.size = self.row.size.without(size);
         match value {
             None => current.delete(&mut self.overlay, author),

@@ -10,6 +10,7 @@ use crate::codec::layout::{Family, KeyParts, Slot};
 use crate::codec::{layout, value};
 use crate::engine::overlay::View;
 use crate::machine::MachineError;
+use crate::mvcc::read::DeletedKeys;
 use crate::mvcc::version::Header;
 use crate::mvcc::write::Current;
 use crate::mvcc::{Author, Seen, read};
@@ -142,7 +143,7 @@ impl Applying<'_> {
             };
             deleted += removed;
             has_changed = true;
-            self.changed.push(NewVersion { key: key.clone(), version: timestamp, ttl });
+            self.note_version(NewVersion { key: key.clone(), version: timestamp, ttl });
             if key == first_key {
                 outcome_from_version = Some(done(timestamp, removed));
             }
@@ -234,8 +235,10 @@ impl Applying<'_> {
             return Ok(WriteOutcome::Blocked);
         }
         let free = KeyRange { start: range.start.clone(), end: border.clone().or(range.end.clone()) };
-        let (found, resume) = self.live_keys(&free, limit.clamp(1, DELETE_RANGE_KEYS_MAX))?;
-        let resume = resume.or(border);
+        let LiveKeys { found, next, tombstones } =
+            self.live_keys(&free, limit.clamp(1, DELETE_RANGE_KEYS_MAX))?;
+        let emptied = KeyRange { start: free.start, end: next.clone().or(free.end) };
+        let resume = next.or(border);
         // The client continues in the next shard with another write.
         let is_complete_here = self.row.descriptor.range.covers(range);
         let resume = resume.or_else(|| match is_complete_here {
@@ -243,7 +246,9 @@ impl Applying<'_> {
             false => self.row.descriptor.range.end.clone(),
         });
         let deleted = u32::try_from(found.len()).unwrap_or(u32::MAX);
+        let count = found.len() + tombstones;
         self.delete_found(found, author)?;
+        self.gaps.add(DeletedKeys { range: emptied.intersect(&self.row.descriptor.range), count }, timestamp);
         let version = if deleted == 0 { Timestamp::ZERO } else { timestamp };
         let outcome = WriteOutcome::Done { version, deleted, resume };
         self.store_outcome(id, &range.start, timestamp, outcome)
@@ -261,35 +266,34 @@ impl Applying<'_> {
             self.row.size = self.row.size.without(size);
             current.delete(&mut self.overlay, author);
         }
-        self.changed.extend(keys.into_iter().map(|key| NewVersion {
-            key,
-            version: author.timestamp,
-            ttl: None,
-        }));
+        for key in keys {
+            self.note_version(NewVersion { key, version: author.timestamp, ttl: None });
+        }
         Ok(())
     }
 
     /// The first keys of a range that have a value, and the next such key after them. Tombstones do not count
     /// towards the limits, since replicas may have collected different ones.
-    fn live_keys(&self, range: &KeyRange, limit: u32) -> Result<(Vec<FoundKey>, Option<Key>), MachineError> {
+    fn live_keys(&self, range: &KeyRange, limit: u32) -> Result<LiveKeys, MachineError> {
         let mut found = Vec::new();
-        let mut bytes = 0;
+        let (mut bytes, mut tombstones) = (0, 0);
         for slot_range in self.row.slot_ranges_in(range) {
             let (start, end) = layout::family(slot_range.slot, Family::Newest, &slot_range.range);
             for pair in self.overlay.scan(&start, &end, false) {
                 let (place, record) = pair?;
                 if Header::of(&record)?.is_tombstone() {
+                    tombstones += 1;
                     continue;
                 }
                 let key = Key::from(KeyParts::of(&place)?.key);
                 if found.len() >= limit as usize || bytes > DELETE_RANGE_BYTES_MAX {
-                    return Ok((found, Some(key)));
+                    return Ok(LiveKeys { found, next: Some(key), tombstones });
                 }
                 bytes += place.len() + record.len();
                 found.push((slot_range.slot, key, place, record));
             }
         }
-        Ok((found, None))
+        Ok(LiveKeys { found, next: None, tombstones })
     }
 
     /// The outcome of an earlier attempt of this request, or `TooLateToKnow` if that outcome may have been
@@ -430,6 +434,14 @@ impl From<FailedCondition> for WriteOutcome {
 }
 
 type FoundKey = (Slot, Key, Vec<u8>, Vec<u8>);
+
+/// The keys that one step of a range deletion deletes.
+struct LiveKeys {
+    found: Vec<FoundKey>,
+    next: Option<Key>,
+    /// The deleted keys among them. Differs between replicas.
+    tombstones: usize,
+}
 
 /// Decodes a stored outcome: the timestamp of its command and the answer.
 pub fn decode_outcome(record: &[u8]) -> Result<(Timestamp, WriteOutcome), MachineError> {

@@ -16,10 +16,13 @@ use crate::machine::{
 use crate::mvcc::gc::Cursor;
 use crate::mvcc::{Floors, gc};
 use crate::shard::apply::{Applying, Changes, OtherReplicas};
+use crate::shard::apply_merge::AbsorbedReplica;
 use crate::shard::apply_write::decode_outcome;
+use crate::shard::gaps::Gaps;
 use crate::shard::holds::Holds;
 use crate::shard::quarantine::Quarantined;
 use crate::shard::read::ShardReader;
+use crate::shard::recent::NewVersion;
 use crate::shard::row::{Merge, Row, SlotRange};
 use crate::shard::slots::Slots;
 use crate::shard::snapshot::{Receiver, Source};
@@ -251,7 +254,9 @@ impl ShardMachine {
         let mut row = Row::decode(&row)?;
         row.undecided = Undecided::load(&*engine, &row.slot_ranges)?;
         let is_quarantined = quarantine::is_marked(engine.as_ref(), replica)?;
+        let gaps = slots.take_gaps(replica, row.last_timestamp).within(&row.descriptor.range);
         let reader = ShardReader::new(engine, slots, replica, row);
+        reader.recent_changes().gaps.join(gaps);
         if is_quarantined {
             reader.quarantine();
         }
@@ -279,12 +284,15 @@ impl ShardMachine {
     }
 
     fn commit(&mut self, applying: &mut Applying<'_>) -> Result<(), MachineError> {
-        let Changes { batch, row, rolling_hashes, changed, split, absorbed, unreadable } = applying.take();
+        let Changes { batch, row, rolling_hashes, changed, mut gaps, split, absorbed, unreadable } =
+            applying.take();
+        let before = self.reader.row();
         if let Some(why) = unreadable {
             // Before the changes are written: they lack a write that other replicas have.
             self.quarantine(&row, &why)?;
         }
         if let Some(absorbed) = &absorbed {
+            gaps.join(self.gaps_of_both(absorbed, &changed));
             // Before the changes are written: readers of the absorbed replica must fail from now on.
             self.reader.slots().end(absorbed.ended);
         }
@@ -298,6 +306,8 @@ impl ShardMachine {
         }
         self.reader.publish(row, rolling_hashes, absorbed.is_none().then_some(changed));
         drop(held);
+        self.reader.recent_changes().gaps.join(gaps);
+        self.maybe_keep_gaps(&before.descriptor.range, split.as_ref().and_then(|split| split.seeded));
         if split.is_some() || absorbed.is_some() {
             // After a split the pass would continue in the child's keys; after a merge it would miss the
             // absorbed keys.
@@ -311,6 +321,26 @@ impl ShardMachine {
             self.ended.push(absorbed.ended);
         }
         Ok(())
+    }
+
+    /// The gaps of this shard and of the one that it absorbs, after the changes that are not published yet.
+    fn gaps_of_both(&self, absorbed: &AbsorbedReplica, changed: &[NewVersion]) -> Gaps {
+        let row = self.reader.row();
+        // After a split, gaps can reach into the keys of the neighbour.
+        let mut gaps = self.reader.recent_changes().gaps.within(&row.descriptor.range);
+        changed.iter().for_each(|version| gaps.change(&version.key));
+        gaps.join(self.reader.slots().take_gaps(absorbed.ended, absorbed.last_timestamp));
+        gaps
+    }
+
+    /// Keeps the gaps for the child of a split, or for the left neighbour if this shard is frozen. A shard whose keys were
+    /// deleted is soon merged. `range` is that of the shard before the batch.
+    fn maybe_keep_gaps(&self, range: &KeyRange, child: Option<ReplicaId>) {
+        let row = self.reader.row();
+        if let Some(replica) = child.or(row.frozen().map(|_| self.replica)) {
+            let gaps = self.reader.recent_changes().gaps.within(range);
+            self.reader.slots().keep_gaps(replica, row.last_timestamp, gaps);
+        }
     }
 
     /// The replicas on this node of shards that were absorbed according to this row.

@@ -485,8 +485,8 @@ impl ShardReader {
             looks_max,
         };
         let (mut items, mut ttls) = (Vec::new(), BTreeMap::new());
-        for slot_range in slot_ranges {
-            if left.keys_max == 0 || (left.bytes_max == 0 && !items.is_empty()) {
+        for (searches, slot_range) in slot_ranges.into_iter().enumerate() {
+            if searches > looks_max || left.keys_max == 0 || (left.bytes_max == 0 && !items.is_empty()) {
                 let rest = Some(rest_of(scan, &slot_range.range));
                 return Ok(ScanPage { items, ttls, rest });
             }

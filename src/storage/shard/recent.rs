@@ -115,8 +115,11 @@ impl RecentChanges {
     /// Remembers what a scan at `since` has found, which began after the first `added` changes.
     pub(super) fn add_gap(&mut self, deleted: DeletedKeys, since: Timestamp, added: u64) {
         if let Some(changed) = self.keys_since(added) {
-            self.gaps.add(deleted, since);
-            changed.iter().for_each(|key| self.gaps.change(key));
+            // Apart from the known gaps, which would lose the keys that a range deletion has changed meanwhile.
+            let mut found = Gaps::default();
+            found.add(deleted, since);
+            changed.iter().for_each(|key| found.change(key));
+            self.gaps.join(found);
         }
     }
 

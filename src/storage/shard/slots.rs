@@ -17,9 +17,10 @@ use crate::engine::{Batch, Engine};
 use crate::machine::MachineError;
 use crate::mvcc::Floors;
 use crate::shard::clearing::Clearing;
+use crate::shard::gaps::Gaps;
 use crate::shard::recent::ListMemory;
 use crate::shard::row::SlotRange;
-use crate::types::{KeyRange, ReplicaId};
+use crate::types::{KeyRange, ReplicaId, Timestamp};
 
 const CLEAR_FORMAT: u8 = 1;
 
@@ -41,6 +42,8 @@ struct SlotsState {
     pins: BTreeMap<u64, (Vec<SlotRange>, Floors)>,
     /// For each replica opened here: whether it has ended since.
     ended: BTreeMap<ReplicaId, Arc<AtomicBool>>,
+    /// The gaps of new and of frozen replicas, with the last timestamp of the state that has them.
+    gaps: BTreeMap<ReplicaId, (Timestamp, Gaps)>,
 }
 
 impl SlotsState {
@@ -103,6 +106,18 @@ impl Slots {
     /// Makes all reads of the replica fail from now on, since its keys may be missing.
     pub(crate) fn end(&self, replica: ReplicaId) {
         self.ended(replica).store(true, Ordering::SeqCst);
+        self.lock().gaps.remove(&replica);
+    }
+
+    /// Keeps the gaps of a replica for the machine that gets its keys in a split or a merge.
+    pub(super) fn keep_gaps(&self, replica: ReplicaId, last_timestamp: Timestamp, gaps: Gaps) {
+        self.lock().gaps.insert(replica, (last_timestamp, gaps));
+    }
+
+    /// The gaps that were kept for a replica. Empty if the replica has applied a command since.
+    pub(super) fn take_gaps(&self, replica: ReplicaId, last_timestamp: Timestamp) -> Gaps {
+        let kept = self.lock().gaps.remove(&replica);
+        kept.filter(|(at, _)| *at == last_timestamp).map(|(_, gaps)| gaps).unwrap_or_default()
     }
 
     /// Prevents clearing of these slot ranges until the result is dropped.

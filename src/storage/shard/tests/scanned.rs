@@ -5,7 +5,8 @@ use std::sync::atomic::AtomicUsize;
 
 use super::*;
 use crate::shard::destroy;
-use crate::shard::tests::split::{Run, stored_in};
+use crate::shard::tests::gaps::scan_at;
+use crate::shard::tests::split::{Run, put, stored_in};
 
 /// Keeps each removal as a record, as the buffer and fjall do for some time, and counts the records that scans pass.
 #[derive(Default)]
@@ -68,8 +69,8 @@ fn filled(keys: usize) -> (Arc<CountingEngine>, Run) {
     let engine = Arc::new(CountingEngine::default());
     let mut run = Run::new(engine.clone());
     for first in (0..keys).step_by(100) {
-        let put = |number| Mutation::Put { key: numbered(number), value: Value::new() };
-        let operations = (first..first + 100).map(put).collect();
+        let empty = |number| Mutation::Put { key: numbered(number), value: Value::new() };
+        let operations = (first..first + 100).map(empty).collect();
         let write = run.leader.create_write(WriteKind::Keys { conditions: Vec::new(), operations });
         run.writes(REPLICA, write);
     }
@@ -109,4 +110,61 @@ fn a_record_that_is_stored_behind_the_clearing_is_removed_too() {
     engine.write(batch).unwrap();
     while run.node.slots.clear().unwrap() {}
     assert_eq!(stored_in(&*engine, &slot_ranges), 0);
+}
+
+/// Deletes the keys below a number in steps, as a client does.
+fn delete_below(run: &mut Run, end: usize) {
+    let mut next = Some(Key::new());
+    while let Some(start) = next.take() {
+        let replica = run.node.replica_of(&start);
+        let range = KeyRange { start, end: Some(numbered(end)) };
+        let write = run.leader.create_write(WriteKind::Range { range, limit: 100 });
+        match outcomes(&run.writes(replica, write).0).remove(0) {
+            WriteOutcome::Done { resume, .. } => next = resume,
+            other => panic!("not deleted: {other:?}"),
+        }
+    }
+}
+
+/// Checks that a scan of a shard finds its first key without passing deleted ones.
+fn check_first_key(engine: &CountingEngine, run: &Run, first: usize) {
+    let reader = run.node.machines[&run.node.replica_of(&numbered(first))].reader();
+    engine.take_passed();
+    let page = reader.scan(&scan_at(reader.descriptor().range, reader.last_timestamp(), 1, false)).unwrap();
+    assert_eq!(page.value.items[0].key, numbered(first));
+    let passed = engine.take_passed();
+    assert!(passed < 10, "{passed}");
+}
+
+#[test]
+fn a_deletion_takes_linear_work_and_the_first_scan_skips_its_keys() {
+    let [few, many] = [500, 5_000].map(|keys| {
+        let (engine, mut run) = filled(keys + 100);
+        delete_below(&mut run, keys);
+        let passed = engine.take_passed();
+        check_first_key(&engine, &run, keys);
+        passed
+    });
+    assert!(many <= 12 * few, "{few} and {many}");
+}
+
+#[test]
+fn scans_skip_deleted_keys_after_a_split_a_merge_and_collection() {
+    let (engine, mut run) = filled(2_100);
+    delete_below(&mut run, 2_000);
+    run.node.split(&mut run.leader, REPLICA, numbered(1_000));
+    check_first_key(&engine, &run, 2_000);
+
+    let (left, right) = run.neighbours(&numbered(0)).unwrap();
+    let attempt = run.prepare(left, right);
+    let absorb = run.freeze(right, attempt);
+    run.absorb(left, absorb);
+    assert_eq!(run.node.machines.len(), 1);
+    check_first_key(&engine, &run, 2_000);
+
+    run.leader.wall_ms += 10 * HISTORY_MS;
+    let write = run.leader.create_write(put(numbered(2_001), b"later"));
+    run.writes(left, write);
+    while run.node.machines.get_mut(&left).unwrap().collect().unwrap() {}
+    check_first_key(&engine, &run, 2_000);
 }
