@@ -10,10 +10,12 @@ use http::header::{CONTENT_TYPE, TE};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderValue, Method, Request, Uri};
 use prost::Message;
+use quorate::wire::status::from_status;
 use quorate::wire::tls::connect::handshake;
 use quorate::wire::tls::directory::{ClientTls, OutgoingTls};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tonic::Status;
 
 use crate::Failed;
 
@@ -83,7 +85,7 @@ impl Connection {
             };
         }
         let trailers = body.trailers().await?;
-        check(trailers.as_ref().unwrap_or(&head.headers)).map_err(|error| format!("{path}: {error}"))?;
+        check(trailers.as_ref().unwrap_or(&head.headers))?;
         decode(received)
     }
 
@@ -178,10 +180,14 @@ fn decode<S: Message + Default>(mut received: Bytes) -> Result<Vec<S>, Failed> {
     Ok(messages)
 }
 
+/// An error of Quorate's own API is a [`quorate::error::Error`].
 fn check(trailers: &HeaderMap) -> Result<(), Failed> {
     let value = |name: &str| trailers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     match value("grpc-status") {
         "0" => Ok(()),
-        status => Err(format!("status {status}: {}", value("grpc-message")).into()),
+        status => match Status::from_header_map(trailers).as_ref().and_then(from_status) {
+            Some(error) => Err(error.into()),
+            None => Err(format!("status {status}: {}", value("grpc-message")).into()),
+        },
     }
 }

@@ -2,6 +2,8 @@
 
 pub(crate) mod load;
 pub(crate) mod requests;
+pub(crate) mod fill;
+pub(crate) mod probe;
 pub(crate) mod turns;
 pub(crate) mod speed;
 pub(crate) mod chart;

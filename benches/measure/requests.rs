@@ -1,9 +1,6 @@
 //! The requests that all stores get, and the clients that send them.
 
-use std::future::pending;
-use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +9,7 @@ use futures::future::try_join_all;
 use quorate::client::Kv;
 use quorate::commands::measure::load::{Sequence, key};
 use quorate::types::Key;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::load::{self, Done, Worker};
 use crate::Failed;
@@ -22,14 +19,6 @@ use crate::stores::Routes;
 
 /// Clients with calls that share a connection. With the other ways, all clients share one for each node.
 const CLIENTS_PER_CONNECTION: usize = 32;
-/// Clients that store the keys before a measurement.
-const FILL_CLIENTS: usize = 16;
-/// Keys and bytes that one of their requests stores. etcd accepts 128 keys and 1.5 MiB.
-const FILL_KEYS: usize = 128;
-const FILL_BYTES: usize = 256 * 1024;
-/// Such a request is repeated so often, since shards are split meanwhile.
-const FILL_ATTEMPTS: u32 = 100;
-const FILL_PAUSE: Duration = Duration::from_millis(100);
 /// Keys that one scan reads.
 const SCAN_KEYS: u64 = 100;
 /// The size of a typical object of Kubernetes.
@@ -84,21 +73,6 @@ impl Data {
     /// The first keys of this many shards of the same size.
     pub(crate) fn first_keys(self, shards: u64) -> impl Iterator<Item = Key> {
         (0..shards).map(move |shard| Data::key((shard * self.keys).div_ceil(shards)))
-    }
-
-    /// Stores the keys with these numbers in ascending order. The result counts keys as requests.
-    pub(crate) async fn fill(self, routes: &Routes, numbers: Range<u64>) -> Result<Done, Failed> {
-        let (connections, next) = (Connections::open(routes).await?, Arc::new(AtomicU64::new(numbers.start)));
-        let fillers = connections.clients.iter().cycle().take(FILL_CLIENTS).map(|client| Filler {
-            client: client.clone(),
-            next: Arc::clone(&next),
-            end: numbers.end,
-            value_bytes: self.value_bytes,
-        });
-        let began = Instant::now();
-        let done = load::run(&mut fillers.collect(), Duration::ZERO, pending()).await?.without_errors()?;
-        let keys = numbers.end - numbers.start;
-        Ok(Done { requests: keys, per_second: keys as f64 / began.elapsed().as_secs_f64(), ..done })
     }
 }
 
@@ -170,7 +144,7 @@ impl Load {
 /// A connection to each node. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Connections {
-    clients: Vec<Client>,
+    pub(super) clients: Vec<Client>,
     routes: Arc<Routes>,
 }
 
@@ -270,37 +244,5 @@ impl Worker for Sender {
                 Ok(())
             }
         }
-    }
-}
-
-/// One of the clients that store all keys.
-struct Filler {
-    client: Client,
-    /// The first key that no client has taken yet.
-    next: Arc<AtomicU64>,
-    end: u64,
-    value_bytes: usize,
-}
-
-impl Worker for Filler {
-    fn has_ended(&self) -> bool {
-        self.next.load(Ordering::Relaxed) >= self.end
-    }
-
-    async fn request(&mut self) -> Result<(), Failed> {
-        let count = (FILL_BYTES / self.value_bytes.max(1)).clamp(1, FILL_KEYS);
-        let first = self.next.fetch_add(count as u64, Ordering::Relaxed);
-        let mut random = Sequence::new(first);
-        let numbers = (first..self.end).take(count);
-        let pairs: Vec<_> =
-            numbers.map(|number| (Data::key(number), random.value(self.value_bytes))).collect();
-        for _ in 1..FILL_ATTEMPTS {
-            if self.client.put_all(pairs.clone()).await.is_ok() {
-                return Ok(());
-            }
-            sleep(FILL_PAUSE).await;
-        }
-        // The other clients stop too.
-        self.client.put_all(pairs).await.inspect_err(|_| self.next.store(self.end, Ordering::Relaxed))
     }
 }

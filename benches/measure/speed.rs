@@ -10,7 +10,7 @@ use crate::stores::usage::cpu_seconds;
 use crate::stores::{Contestant, Routes, Store};
 
 /// The warm-up of a turn takes this part of its measured time.
-const WARM_UP_DIVISOR: u32 = 5;
+pub(crate) const WARM_UP_DIVISOR: u32 = 5;
 
 /// The turns of all stores with the same requests. The first store is the base of the second ratio.
 pub(crate) struct Comparison {
@@ -23,10 +23,17 @@ struct Row {
     turns: Vec<Turn>,
 }
 
-struct Turn {
+pub(crate) struct Turn {
     done: Done,
     used: Used,
     has_moved_leader: bool,
+}
+
+/// A turn that has begun.
+pub(crate) struct OpenTurn<'a> {
+    pub(crate) routes: Routes,
+    store: &'a Store,
+    before: Used,
 }
 
 /// Totals that rise with the requests.
@@ -58,22 +65,36 @@ impl Comparison {
         work: impl AsyncFn(&Routes, u64) -> Result<Done, Failed>,
     ) -> Result<Comparison, Failed> {
         let turn = async |contestant: &mut Contestant<'_>, round| {
-            let store = contestant.store;
-            let (routes, before) = (contestant.routes().await?, Used::of(store).await?);
-            let done = work(&routes, round).await?;
-            // Work that a store puts off counts as its processor time, and does not slow the next store down.
-            store.wait_idle().await?;
-            let used = Used::of(store).await?.since(&before);
-            let has_moved_leader = store.routes().await?.leaders != routes.leaders;
-            Ok::<Turn, Failed>(Turn { done, used, has_moved_leader })
+            let turn = OpenTurn::begin(*contestant).await?;
+            let done = work(&turn.routes, round).await?;
+            turn.end_when_idle(done).await
         };
         let results = turns.take(&mut contestants.to_vec(), turn).await?;
+        Ok(Comparison::of_turns(contestants, results))
+    }
+
+    /// `results` has the turns of each contestant.
+    pub(crate) fn of_turns(contestants: &[Contestant<'_>], results: Vec<Vec<Turn>>) -> Comparison {
         let rows = contestants.iter().zip(results).map(|(contestant, turns)| Row {
             store: contestant.name(),
             is_etcd: contestant.store.is_etcd(),
             turns,
         });
-        Ok(Comparison { rows: rows.collect() })
+        Comparison { rows: rows.collect() }
+    }
+
+    /// Compares states of one store. `results` has the turns in each state.
+    pub(crate) fn of_states(
+        contestant: Contestant<'_>,
+        states: &[&str],
+        results: Vec<Vec<Turn>>,
+    ) -> Comparison {
+        let rows = states.iter().zip(results).map(|(state, turns)| Row {
+            store: format!("{}, {state}", contestant.name()),
+            is_etcd: false,
+            turns,
+        });
+        Comparison { rows: rows.collect() }
     }
 
     /// `columns` are those that the caller of [`Comparison::print`] fills.
@@ -121,6 +142,25 @@ impl Comparison {
 
     pub(crate) fn ratio_to_first(&self, place: usize) -> Spread {
         Spread::of_ratios(&self.rows[place].speeds(), &self.rows[0].speeds())
+    }
+}
+
+impl<'a> OpenTurn<'a> {
+    pub(crate) async fn begin(contestant: Contestant<'a>) -> Result<OpenTurn<'a>, Failed> {
+        let (store, routes) = (contestant.store, contestant.routes().await?);
+        Ok(OpenTurn { routes, store, before: Used::of(store).await? })
+    }
+
+    /// Work that a store puts off counts as its processor time, and does not slow the next store down.
+    pub(crate) async fn end_when_idle(self, done: Done) -> Result<Turn, Failed> {
+        self.store.wait_idle().await?;
+        self.end(done).await
+    }
+
+    pub(crate) async fn end(self, done: Done) -> Result<Turn, Failed> {
+        let used = Used::of(self.store).await?.since(&self.before);
+        let has_moved_leader = self.store.routes().await?.leaders != self.routes.leaders;
+        Ok(Turn { done, used, has_moved_leader })
     }
 }
 

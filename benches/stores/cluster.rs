@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::client::Sender;
+use quorate::client::{Admin, Sender};
 use quorate::testkit::processes::{Nodes, Options, Processes, TOKEN, ready_status};
 use quorate::wire::request::{Channel as _, NodeStatus};
 use quorate::wire::tls::directory::ClientTls;
@@ -17,7 +17,29 @@ use crate::client::library;
 /// Time limit for starting a cluster and for all changes by placement.
 pub(crate) const CHANGE_MAX: Duration = Duration::from_secs(3_600);
 
+const STATUS_MAX: Duration = Duration::from_secs(10);
+
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
+
+/// When the nodes compare the stored data of their replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scrub {
+    /// The default of a node: a round soon after its start, and then one each hour.
+    Hourly,
+    Never,
+    /// One round follows the other, at the default rate.
+    Always,
+}
+
+impl Scrub {
+    fn argument(self) -> Option<&'static str> {
+        match self {
+            Scrub::Hourly => None,
+            Scrub::Never => Some("--scrub-bytes-per-second=0"),
+            Scrub::Always => Some("--scrub-interval=100ms"),
+        }
+    }
+}
 
 /// How a cluster is started. The default is three nodes of this build.
 pub(crate) struct Setup {
@@ -31,6 +53,9 @@ pub(crate) struct Setup {
     pub(crate) has_etcd_api: bool,
     /// The program is known to have the call `Kv.Requests`.
     pub(crate) has_stream: bool,
+    /// Each node reads a file with faults ten times a second.
+    pub(crate) has_faults_files: bool,
+    pub(crate) scrub: Scrub,
 }
 
 impl Default for Setup {
@@ -42,6 +67,8 @@ impl Default for Setup {
             has_tls: false,
             has_etcd_api: false,
             has_stream: true,
+            has_faults_files: false,
+            scrub: Scrub::Hourly,
         }
     }
 }
@@ -54,6 +81,10 @@ pub(crate) struct Cluster {
     pub(super) has_etcd_api: bool,
     pub(super) has_stream: bool,
     nodes: Nodes,
+    program: PathBuf,
+    /// The arguments in which the initial nodes differ.
+    own_arguments: Vec<Vec<String>>,
+    scrub: Scrub,
 }
 
 impl Cluster {
@@ -62,7 +93,10 @@ impl Cluster {
         let (binary, arguments) = (setup.program.clone(), setup.arguments.clone());
         let mut processes =
             Processes::new(Options { binary, nodes: setup.nodes, dir: directory.to_owned(), arguments })?;
-        let certs = directory.join("certs");
+        if setup.has_faults_files {
+            processes.use_faults_files();
+        }
+        let (certs, mut own_arguments) = (directory.join("certs"), Vec::new());
         for node in 0..setup.nodes {
             let name = format!("n{}", node + 1);
             let mut arguments = vec![format!("--labels=node={name}")];
@@ -72,13 +106,22 @@ impl Cluster {
             if setup.has_etcd_api {
                 arguments.push(format!("--listen-etcd={}", processes.etcd_address(node)));
             }
-            processes.set_arguments(node, &arguments.iter().map(String::as_str).collect::<Vec<_>>());
+            own_arguments.push(arguments);
         }
         let certificate = setup.has_tls.then(|| create_certificate(&certs, "client", "bench")).transpose()?;
         let tls = certificate.as_deref().map(ClientTls::new);
-        processes.start_all()?;
-        let (has_etcd_api, has_stream) = (setup.has_etcd_api, setup.has_stream);
-        let mut cluster = Cluster { processes, tls, has_etcd_api, has_stream, nodes: Nodes::new() };
+        let mut cluster = Cluster {
+            processes,
+            tls,
+            has_etcd_api: setup.has_etcd_api,
+            has_stream: setup.has_stream,
+            nodes: Nodes::new(),
+            program: setup.program.clone(),
+            own_arguments,
+            scrub: setup.scrub,
+        };
+        cluster.set_scrub(setup.scrub);
+        cluster.processes.start_all()?;
         cluster.ready().await?;
         Ok(cluster)
     }
@@ -87,9 +130,20 @@ impl Cluster {
     pub(crate) async fn join(&mut self, count: usize) -> Result<(), Failed> {
         for _ in 0..count {
             let node = self.processes.add(TOKEN)?;
+            self.set_arguments(node);
             self.processes.start(node)?;
         }
         self.ready().await
+    }
+
+    pub(crate) fn scrub(&self) -> Scrub {
+        self.scrub
+    }
+
+    /// Takes effect at the next start of each node.
+    pub(crate) fn set_scrub(&mut self, scrub: Scrub) {
+        self.scrub = scrub;
+        (0..self.processes.count()).for_each(|node| self.set_arguments(node));
     }
 
     /// The processes of the running nodes.
@@ -109,9 +163,14 @@ impl Cluster {
 
     /// The program with these arguments, as a client of this cluster.
     pub(crate) fn command(&self, arguments: &[&str]) -> tokio::process::Command {
-        let mut command = tokio::process::Command::new(PROGRAM);
+        let mut command = tokio::process::Command::new(&self.program);
         command.args(arguments).args(["--endpoints", &self.addresses().join(",")]);
         command
+    }
+
+    /// The status of a node, also while a group has no leader.
+    pub(crate) async fn status(&self, node: usize) -> Result<NodeStatus, Failed> {
+        Ok(Admin::new(self.sender()).status_of(&self.processes.client_address(node), STATUS_MAX).await?)
     }
 
     /// The status of a node, if it is ready and has a leader for every group.
@@ -126,6 +185,15 @@ impl Cluster {
         self.processes.start_all()?;
         self.ready().await?;
         Ok(began.elapsed())
+    }
+
+    fn set_arguments(&mut self, node: usize) {
+        let mut arguments: Vec<&str> =
+            self.own_arguments.get(node).into_iter().flatten().map(String::as_str).collect();
+        if let Some(argument) = self.scrub.argument() {
+            arguments.push(argument);
+        }
+        self.processes.set_arguments(node, &arguments);
     }
 
     async fn ready(&mut self) -> Result<(), Failed> {

@@ -1,10 +1,12 @@
 //! The shards of a cluster: creates them, waits for their balance, and finds their leaders.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate::client::Admin;
+use quorate::error::Error;
 use quorate::types::overview::{Arrangement, Overview, ShardOverview};
-use quorate::types::{Key, ShardId};
+use quorate::types::{GroupId, Key, NodeId, ShardId};
 use quorate::wire::request::OverviewQuery;
 use tokio::time::{Instant, sleep};
 
@@ -17,6 +19,8 @@ use crate::client::{Api, Way};
 const QUIET: Duration = Duration::from_secs(12);
 /// Time limit for an unbalanced cluster without an operator.
 const UNBALANCED_MAX: Duration = Duration::from_secs(240);
+/// Time limit for moving leaders.
+const TRANSFERS_MAX: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(500);
 
 impl Cluster {
@@ -71,8 +75,7 @@ impl Cluster {
         }
         let (overview, addresses) = (self.overview().await?, self.addresses());
         let leader_of = |shard: &ShardOverview| {
-            let leader = shard.report.as_ref()?.leader;
-            let node = shard.shard.replicas.iter().find(|replica| replica.id == leader)?.node;
+            let node = leading_node(shard)?;
             let member = &overview.nodes.iter().find(|known| known.member.id == node)?.member;
             addresses.iter().position(|address| *address == member.client_address)
         };
@@ -81,6 +84,40 @@ impl Cluster {
             shards.map(|shard| (shard.shard.range.start.clone(), leader_of(shard).unwrap_or_default()));
         let (tls, leaders) = (self.tls.clone(), leaders.collect());
         Ok(Routes { api: Api::Quorate, way: Way::Calls, tls, leaders, addresses })
+    }
+
+    /// The leaders that placement knows.
+    pub(crate) async fn leaders(&self) -> Result<BTreeMap<ShardId, NodeId>, Failed> {
+        let shards = self.overview().await?.shards;
+        Ok(shards.iter().filter_map(|shard| Some((shard.shard.id, leading_node(shard)?))).collect())
+    }
+
+    /// Makes these nodes the leaders, and waits until placement knows it. Placement must be paused.
+    pub(crate) async fn move_leaders(&self, wanted: &BTreeMap<ShardId, NodeId>) -> Result<(), Failed> {
+        let (admin, began) = (Admin::new(self.sender()), Instant::now());
+        while began.elapsed() < TRANSFERS_MAX {
+            let known = self.leaders().await?;
+            if wanted.iter().all(|(shard, node)| known.get(shard) == Some(node)) {
+                return Ok(());
+            }
+            for (shard, node) in wanted {
+                if known.get(shard).is_some_and(|leader| leader != node) {
+                    let group = GroupId::Shard(*shard);
+                    match admin.transfer_leader(group, Some(*node), Some(TRANSFERS_MAX)).await {
+                        // The node leads already, but placement does not know that yet.
+                        Ok(()) | Err(Error::Invalid { .. }) => {}
+                        Err(error) => return Err(error.into()),
+                    }
+                }
+            }
+            sleep(POLL).await;
+        }
+        Err(format!("the leaders are not {wanted:?} after {TRANSFERS_MAX:?}").into())
+    }
+
+    /// Pauses or resumes placement.
+    pub(crate) async fn set_paused(&self, is_paused: bool) -> Result<(), Failed> {
+        Ok(Admin::new(self.sender()).arrange(Arrangement::SetPaused(is_paused), None).await?)
     }
 
     pub(crate) async fn overview(&self) -> Result<Overview, Failed> {
@@ -95,8 +132,13 @@ impl Cluster {
 
     /// The number of log entries of all groups on the first node.
     pub(crate) async fn entries(&self) -> Result<u64, Failed> {
-        Ok(self.ready_status(0).await?.groups.iter().map(|group| group.last_index).sum())
+        Ok(self.status(0).await?.groups.iter().map(|group| group.last_index).sum())
     }
+}
+
+fn leading_node(shard: &ShardOverview) -> Option<NodeId> {
+    let leader = shard.report.as_ref()?.leader;
+    Some(shard.shard.replicas.iter().find(|replica| replica.id == leader)?.node)
 }
 
 /// Whether every node leads its share of the shards, within one shard or a tenth.

@@ -1,0 +1,131 @@
+//! The options, and the clusters and loads that they describe.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use clap::ValueEnum;
+
+use crate::Failed;
+use crate::client::Way;
+use crate::measure::load::{self, Done};
+use crate::measure::requests::{Data, Load, Operation, Target};
+use crate::measure::speed::WARM_UP_DIVISOR;
+use crate::measure::turns::Turns;
+use crate::stores::cluster::{PROGRAM, Scrub, Setup};
+use crate::stores::{Routes, Store};
+
+const CLIENTS: usize = 64;
+
+/// The requests that take turns, with their names.
+pub(super) const OPERATIONS: [(&str, Operation); 2] = [("gets", Operation::Get), ("puts", Operation::Put)];
+
+/// Each turn has other keys. Otherwise it would find those of the turn before in the cache of the same cluster.
+static NEXT_SEED: AtomicU64 = AtomicU64::new(0);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Part {
+    /// Gets and puts of random keys: with the stream to the leaders, and with calls to all nodes
+    Requests,
+    /// Gets and puts while each read of a file takes 1 ms more
+    SlowReads,
+    /// Puts while the stored data of the replicas is compared; it is not compared in other parts
+    Comparison,
+    /// The start after all nodes were killed under load
+    Restart,
+    /// A new replica of the largest shard on another node
+    Replica,
+    /// That new replica, and then its removal
+    Removal,
+    /// The deletion of a million keys, or of a fifth if that is less, and a scan behind them on each node
+    Deletion,
+    /// Disk space after half of the keys were deleted; waits for --history
+    Space,
+    /// A backup, and its restore into a new cluster
+    Restore,
+    /// The import of a file into a new cluster
+    Import,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Number of keys
+    #[arg(long, default_value_t = 5_000_000, value_parser = clap::value_parser!(u64).range(1_000..))]
+    pub(super) keys: u64,
+    /// Size of each value in bytes
+    #[arg(long, default_value_t = 256)]
+    pub(super) value_bytes: usize,
+    /// Number of nodes
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
+    pub(super) nodes: u8,
+    /// Engines of Quorate
+    #[arg(long, value_delimiter = ',', num_args = 0.., default_value = "sled,fjall")]
+    pub(super) engines: Vec<String>,
+    /// The etcd program; without it, etcd is left out
+    #[arg(long, value_name = "PATH")]
+    pub(super) etcd: Option<PathBuf>,
+    /// Measure another build of Quorate instead of this one
+    #[arg(long, value_name = "PATH")]
+    build: Option<PathBuf>,
+    /// What to measure after the keys are stored
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        num_args = 0..,
+        default_value = "requests,slow-reads,comparison,restart,replica,removal,deletion,restore,import"
+    )]
+    parts: Vec<Part>,
+    /// Measured time of one turn of puts or gets
+    #[arg(long, default_value = "3s", value_parser = humantime::parse_duration)]
+    turn: Duration,
+    #[command(flatten)]
+    pub(super) turns: Turns,
+    /// For import: the number of keys in the file
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) import_keys: u64,
+    /// For space: the time after which deleted keys are gone
+    #[arg(long, default_value = "20m", value_parser = humantime::parse_duration)]
+    pub(super) history: Duration,
+}
+
+impl Args {
+    pub(super) fn has(&self, part: Part) -> bool {
+        self.parts.contains(&part)
+    }
+
+    pub(super) fn data(&self) -> Data {
+        Data { keys: self.keys, value_bytes: self.value_bytes }
+    }
+
+    /// The nodes do not compare their stored data: with so many keys, the first round would last through most parts.
+    pub(super) async fn start(&self, engine: &str, directory: &Path) -> Result<Store, Failed> {
+        let setup = Setup {
+            program: self.build.clone().unwrap_or_else(|| PROGRAM.into()),
+            nodes: self.nodes.into(),
+            arguments: vec![format!("--engine={engine}")],
+            has_faults_files: self.has(Part::SlowReads),
+            scrub: Scrub::Never,
+            ..Setup::default()
+        };
+        Store::start_quorate(engine, directory, &setup).await
+    }
+
+    /// Sends the requests of one turn.
+    pub(super) async fn send(&self, operation: Operation, routes: &Routes) -> Result<Done, Failed> {
+        self.send_for(self.turn, operation, routes).await
+    }
+
+    /// The stream goes to the leaders, as with Quorate's libraries. Calls go to all nodes, as with the library of etcd.
+    pub(super) async fn send_for(
+        &self,
+        time: Duration,
+        operation: Operation,
+        routes: &Routes,
+    ) -> Result<Done, Failed> {
+        let target = if routes.way == Way::Calls { Target::Any } else { Target::Leader };
+        let requests = Load { operation, target, clients: CLIENTS, data: self.data() };
+        let seed = NEXT_SEED.fetch_add(1, Ordering::Relaxed);
+        requests.run(routes, seed, time / WARM_UP_DIVISOR, load::after(time)).await
+    }
+}

@@ -1,0 +1,98 @@
+//! Nodes with much data: both engines and etcd.
+//!
+//! The stores take turns while they are filled and while they answer requests. With slow reads and with the comparison of
+//! replicas, one store takes turns with itself. The other figures are of events that change a store, such as a deletion. Each
+//! is measured once, while the other stores are idle, and has no ratio.
+//!
+//! Ten million keys need about 30 GB below `TMPDIR`, and 20 GiB of memory for etcd.
+
+mod args;
+mod report;
+mod speeds;
+mod slow_reads;
+mod comparison;
+mod replicas;
+mod deletion;
+mod copies;
+
+use std::path::Path;
+use std::time::Duration;
+
+pub(crate) use self::args::Args;
+use self::args::Part;
+use self::report::{Failures, print_memory, print_time};
+use crate::Failed;
+use crate::measure::requests::{Data, Operation};
+use crate::stores::Store;
+
+/// The load just before the nodes are killed.
+const LAST_PUTS: Duration = Duration::from_secs(5);
+
+pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
+    let (mut stores, mut failures) = (Vec::new(), Failures::default());
+    for engine in &args.engines {
+        stores.push(args.start(engine, directory).await?);
+    }
+    stores.extend(Store::maybe_start_etcd(args.etcd.as_deref(), directory, args.nodes.into()).await?);
+    failures.note("load", speeds::fill(&stores, args).await?.check());
+    failures.note("rest after the load", speeds::rest(&stores, args).await);
+    if args.has(Part::Requests) {
+        failures.note("requests", speeds::requests(&stores, args).await);
+    }
+    // The last one first: etcd needs most of the memory.
+    while let Some(mut store) = stores.pop() {
+        if !store.is_etcd() {
+            Box::pin(measure_quorate(store, args, directory, &mut failures)).await?;
+        } else if args.has(Part::Restart) {
+            failures.note("restart of etcd", restart(&mut store, args).await);
+        }
+    }
+    failures.into_result()
+}
+
+/// The parts that change the cluster come after those that need it unchanged.
+async fn measure_quorate(
+    mut store: Store,
+    args: &Args,
+    directory: &Path,
+    failures: &mut Failures,
+) -> Result<(), Failed> {
+    let (engine, files) = (store.name.clone(), tempfile::tempdir_in(directory)?);
+    let backup = files.path().join("backup").display().to_string();
+    let mut note =
+        |part: &str, result: Result<(), Failed>| failures.note(&format!("{part} with {engine}"), result);
+    if args.has(Part::SlowReads) {
+        note("slow reads", slow_reads::measure(&store, args).await);
+    }
+    if args.has(Part::Comparison) {
+        note("comparison", comparison::measure(&mut store, args).await);
+    }
+    if args.has(Part::Restart) {
+        note("restart", restart(&mut store, args).await);
+    }
+    let has_backup = args.has(Part::Restore) && note("backup", copies::back_up(&store, &backup).await);
+    if args.has(Part::Replica) || args.has(Part::Removal) {
+        note("replica", replicas::measure(&mut store, args).await);
+    }
+    if args.has(Part::Deletion) {
+        note("deletion", deletion::measure(&store, args).await);
+    }
+    if args.has(Part::Space) {
+        note("space", deletion::returned_space(&mut store, args).await);
+    }
+    store.remove()?;
+    if args.has(Part::Import) {
+        note("import", copies::import(&engine, args, files.path()).await);
+    }
+    if has_backup {
+        note("restore", copies::restore(&engine, &backup, args, directory).await);
+    }
+    Ok(())
+}
+
+async fn restart(store: &mut Store, args: &Args) -> Result<(), Failed> {
+    args.send_for(LAST_PUTS, Operation::Put, &store.routes().await?).await?;
+    let time = store.restart(&Data::key(0)).await?;
+    print_time(store, "all nodes ready after kill -9", time);
+    print_memory(store, "after that start")
+}

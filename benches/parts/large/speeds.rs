@@ -1,0 +1,104 @@
+//! The parts in which all stores take turns: the load, and gets and puts.
+
+use futures::future::try_join_all;
+use quorate::commands::measure::load::Sequence;
+
+use super::args::{Args, OPERATIONS};
+use super::report::{begin_figures, begin_speeds, print, print_disk, print_memory};
+use crate::Failed;
+use crate::client::Way;
+use crate::measure::fill::Filling;
+use crate::measure::load::Latencies;
+use crate::measure::probe;
+use crate::measure::speed::{Comparison, OpenTurn, Turn};
+use crate::stores::{Contestant, Routes, Store};
+
+/// A store that is being filled.
+struct Loading<'a> {
+    contestant: Contestant<'a>,
+    filling: Filling,
+    gets: Latencies,
+}
+
+/// Fails if a key could not be stored. The result has the requests that failed on the way.
+pub(super) async fn fill(stores: &[Store], args: &Args) -> Result<Comparison, Failed> {
+    let contestants: Vec<_> = stores.iter().map(|store| Contestant::new(store, Way::Calls)).collect();
+    let mut loadings: Vec<_> = contestants.iter().map(|contestant| Loading::new(*contestant, args)).collect();
+    begin_figures();
+    let turn = async |loading: &mut Loading<'_>, round: u64| loading.take_turn(round, args).await;
+    let results = args.turns.take(&mut loadings, turn).await;
+    loadings.iter().for_each(Loading::print_waits);
+    let comparison = Comparison::of_turns(&contestants, results?);
+    begin_speeds();
+    comparison.print("keys stored");
+    Ok(comparison)
+}
+
+/// Waits until the stores are at rest after the load, and prints what they use.
+pub(super) async fn rest(stores: &[Store], args: &Args) -> Result<(), Failed> {
+    begin_figures();
+    stores.iter().try_for_each(|store| print_memory(store, "after the load"))?;
+    try_join_all(stores.iter().map(Store::wait_at_rest)).await?;
+    for store in stores {
+        print_disk(store, args, "at rest")?;
+        if let Ok(cluster) = store.cluster() {
+            print(store, "shards", cluster.overview().await?.shards.len());
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn requests(stores: &[Store], args: &Args) -> Result<(), Failed> {
+    let mut contestants = Vec::new();
+    for store in stores {
+        contestants.extend(store.has_stream().then(|| Contestant::new(store, Way::Stream)));
+        contestants.push(Contestant::new(store, Way::Calls));
+    }
+    begin_speeds();
+    let mut comparisons = Vec::new();
+    for (name, operation) in OPERATIONS {
+        let work = async |routes: &Routes, _: u64| args.send(operation, routes).await;
+        let comparison = Comparison::of(&contestants, args.turns, work).await?;
+        comparison.print(name);
+        comparisons.push(comparison);
+    }
+    begin_figures();
+    stores.iter().try_for_each(|store| print_memory(store, "after the requests"))?;
+    comparisons.iter().try_for_each(Comparison::check)
+}
+
+impl<'a> Loading<'a> {
+    fn new(contestant: Contestant<'a>, args: &Args) -> Loading<'a> {
+        Loading { contestant, filling: Filling::new(args.data()), gets: Latencies::default() }
+    }
+
+    async fn take_turn(&mut self, round: u64, args: &Args) -> Result<Turn, Failed> {
+        let (store, filling) = (self.contestant.store, &self.filling);
+        let [first, end] = [round, round + 1].map(|round| round * args.keys / args.turns.count);
+        let (turn, mut random) = (OpenTurn::begin(self.contestant).await?, Sequence::new(round));
+        let writes = filling.store(&turn.routes, first..end);
+        let stored = probe::beside(&turn.routes, || filling.stored_key(&mut random), writes).await;
+        let (done, gets) = stored.map_err(|error| {
+            let logs = store.cluster().map(|cluster| cluster.processes.logs()).unwrap_or_default();
+            format!("fill {}: {error}\n{logs}", store.name)
+        })?;
+        print(store, &format!("keys stored per second, up to {end}"), done.per_second.round());
+        self.gets.0.extend(gets.0);
+        turn.end_when_idle(done).await
+    }
+
+    fn print_waits(&self) {
+        let (store, filling) = (self.contestant.store, &self.filling);
+        if !store.is_etcd() {
+            print(store, "writes refused as OVERLOADED", filling.refusals.get());
+            print(store, "writes repeated for a split or a new leader", filling.redirections.get());
+        }
+        print(
+            store,
+            "slowest write, with its repetitions",
+            format!("{} ms", filling.slowest.get().as_millis()),
+        );
+        let [median, slowest] = [50, 100].map(|percent| self.gets.percentile_ms(percent));
+        print(store, "get during the load: median; slowest", format!("{median:.1} ms; {slowest:.0} ms"));
+    }
+}
