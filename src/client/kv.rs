@@ -184,6 +184,13 @@ impl Kv {
         Kv { session: Some(Arc::default()), ..self.clone() }
     }
 
+    /// A client whose time limits begin again after each [`Error::Overloaded`] of a node. For the commands that load many
+    /// keys. Any release can change it.
+    #[doc(hidden)]
+    pub fn outlasting_overload(&self) -> Kv {
+        Kv { sender: Arc::new(self.sender.outlasting_overload()), ..self.clone() }
+    }
+
     /// The consistency with which a read is sent.
     fn read_kind(&self, read: ReadKind) -> ReadKind {
         match (&self.session, read) {

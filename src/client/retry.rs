@@ -95,6 +95,14 @@ pub fn long_unavailable(error: &Error) -> Option<(&str, Duration)> {
     }
 }
 
+/// The wait before the next attempt of a request that outlasts any overload. `None`: the error is no overload.
+pub(super) fn overload_wait(error: &Error, situation: AttemptState) -> Option<Duration> {
+    match error {
+        Error::Overloaded { retry_after, .. } => Some(*retry_after + backoff(situation)),
+        _ => None,
+    }
+}
+
 /// The next attempt of a request that has waited for others.
 pub fn at_once(error: &Error) -> Next {
     Next::Again { target: target_after(error), after: Duration::ZERO }

@@ -78,6 +78,8 @@ pub struct Sender {
     places: Arc<Places>,
     /// Separate, so that watches never take the places of other requests.
     watch_places: Arc<Places>,
+    /// Whether the time limit of a request begins again after each refusal for overload.
+    outlasts_overload: bool,
 }
 
 type RouteSource = (String, Option<Key>);
@@ -113,6 +115,7 @@ impl Sender {
             probes: Arc::default(),
             places: Arc::default(),
             watch_places: Arc::default(),
+            outlasts_overload: false,
         })
     }
 
@@ -129,6 +132,11 @@ impl Sender {
     /// A clone whose requests do not wait behind those of this sender.
     pub(super) fn with_own_places(&self) -> Sender {
         Sender { places: Arc::default(), ..self.clone() }
+    }
+
+    /// A clone that repeats a request for as long as a node refuses it for overload.
+    pub(super) fn outlasting_overload(&self) -> Sender {
+        Sender { outlasts_overload: true, ..self.clone() }
     }
 
     /// The source of request ids.
@@ -182,15 +190,17 @@ impl Sender {
         deadline: Option<Duration>,
         mut new_id: Option<&mut RequestId>,
     ) -> Result<Response> {
-        let end = Instant::now() + deadline.unwrap_or(self.options.deadline);
+        let deadline = deadline.unwrap_or(self.options.deadline);
+        let mut end = Instant::now() + deadline;
         self.refresh(end).await;
         let is_about_placement = is_about_placement(&request);
         let (mut address, mut probe) = self.begin(&request, end).await?;
         let mut attempts = 0;
+        let mut overloads = 0;
         let mut tried_since_wait = 0;
         let mut may_be_applied = false;
         let mut earlier = None;
-        let mut tried = Attempts::new(deadline.unwrap_or(self.options.deadline));
+        let mut tried = Attempts::new(deadline);
         let mut patience = Patience::new(self.options.attempt, &request);
         loop {
             attempts += 1;
@@ -219,7 +229,7 @@ impl Sender {
             }
             may_be_applied |= retry::may_have_happened(&error);
             tried.note(&address, &error);
-            let may_replace = !may_be_applied && attempts < ATTEMPTS_FOR_TIME_MAX;
+            let may_replace = !may_be_applied && attempts - overloads < ATTEMPTS_FOR_TIME_MAX;
             if let Some(new_id) = new_id.as_deref_mut().filter(|_| may_replace)
                 && let Some(id) = retry::replacement(&error, *new_id)
             {
@@ -235,6 +245,11 @@ impl Sender {
                 left: end.saturating_duration_since(Instant::now()),
                 jitter: self.ids.jitter(),
             };
+            if let Some(wait) = retry::overload_wait(&error, situation).filter(|_| self.outlasts_overload) {
+                sleep(wait).await;
+                (end, overloads, tried_since_wait) = (Instant::now() + deadline, overloads + 1, 0);
+                continue;
+            }
             let Next::Again { target, after } =
                 self.next((&address, &request, &error), situation, end, &mut probe).await
             else {

@@ -6,6 +6,7 @@
 use crate::fake;
 mod backup;
 mod incremental;
+mod loads;
 mod placing;
 mod txn;
 mod users;

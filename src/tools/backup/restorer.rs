@@ -92,14 +92,7 @@ async fn store_batch(kv: &Kv, batch: &[KeyVersion]) -> Result<Outcome> {
         .collect();
     let operations = batch.iter().cloned().map(KeyVersion::into_operation).collect();
     let options = WriteOptions { id: None, deadline: Some(WAIT) };
-    let written = loop {
-        match kv.write(Vec::clone(&conditions), Vec::clone(&operations), options).await {
-            // The cluster is slower than the storage of the backup.
-            Err(Error::Overloaded { retry_after, .. }) => tokio::time::sleep(retry_after).await,
-            written => break written,
-        }
-    };
-    match written {
+    match kv.write(Vec::clone(&conditions), Vec::clone(&operations), options).await {
         // Another attempt with the same id returns its outcome, or completes it.
         Err(Error::Unknown { request, .. }) => {
             let options = WriteOptions { id: Some(request), ..options };

@@ -64,7 +64,7 @@ impl Target {
         }
         let was_closed = mark.is_some();
         Ok(Unused(Target {
-            kv,
+            kv: kv.outlasting_overload(),
             keyspace,
             mark: mark.map_or(Timestamp::ZERO, |mark| mark.version),
             was_closed,
@@ -180,18 +180,14 @@ impl Target {
         operations: Vec<Operation>,
     ) -> Result<Timestamp, CopyError> {
         let options = WriteOptions { id: None, deadline: Some(WAIT) };
-        loop {
-            let written = self.kv.write(conditions.clone(), operations.clone(), options).await;
-            match written.map(|written| written.outcome) {
-                Ok(Outcome::Done { version, .. }) => return Ok(version),
-                Ok(Outcome::ConditionFailed { .. }) => return Err(CopyError::Replaced),
-                // The cluster is slower than the source.
-                Err(Error::Overloaded { retry_after, .. }) => sleep(retry_after).await,
-                Err(Error::Invalid { .. }) if etcd::has_revisions(&self.kv, &self.keyspace).await? => {
-                    return Err(CopyError::Replaced);
-                }
-                Err(error) => return Err(error.into()),
+        let written = self.kv.write(conditions, operations, options).await;
+        match written.map(|written| written.outcome) {
+            Ok(Outcome::Done { version, .. }) => Ok(version),
+            Ok(Outcome::ConditionFailed { .. }) => Err(CopyError::Replaced),
+            Err(Error::Invalid { .. }) if etcd::has_revisions(&self.kv, &self.keyspace).await? => {
+                Err(CopyError::Replaced)
             }
+            Err(error) => Err(error.into()),
         }
     }
 }

@@ -69,6 +69,8 @@ struct Standby {
 impl Run {
     /// Takes over a standby of this source, or makes an empty cluster one.
     pub async fn start((source, cluster): (Source, ClusterId), mut target: Target) -> Result<Run> {
+        // After a failed round, a first copy begins again.
+        target.kv = target.kv.outlasting_overload();
         loop {
             let stored = target.stored().await?;
             let progress = match stored.progress.clone() {

@@ -18,7 +18,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use serde_json::json;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
+use tokio::time::{Instant, interval, sleep_until};
 
 use crate::client::Kv;
 use crate::client::batches::{Batch, Batches, Entry};
@@ -43,6 +43,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const RECORDS_WAITING_MAX: usize = 64;
 /// The rate limit applies to this period, since timers are too coarse for single records.
 const RATE_WINDOW: Duration = Duration::from_millis(50);
+/// How often the progress is shown while no write ends.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
@@ -57,8 +59,9 @@ keys are relative to the keyspace, as `export --keyspace` writes them.
 Keys of etcd clients are imported as by a restore: into a cluster whose etcd API was not used yet, and
 the API answers UNAVAILABLE until the end. --without-etcd leaves them out.
 
-Each request is retried for up to --timeout (60s). After an error, the command exits with 1, 2 or 3
-and prints the command that continues the import. Storing a record twice is harmless.
+Each request is retried for up to --timeout (60s), and for as long as the cluster is overloaded.
+After an error, the command exits with 1, 2 or 3 and prints the command that continues the import.
+Storing a record twice is harmless.
 
 Example:
   quorate import users.jsonl
@@ -105,7 +108,7 @@ enum Stop {
 
 pub async fn run(args: ImportArgs, context: &Context) -> Result<(), Failure> {
     let deadline = context.global.timeout.unwrap_or(TIMEOUT);
-    let kv = context.separate_kv(0, deadline)?;
+    let kv = context.separate_kv(0, deadline)?.outlasting_overload();
     let etcd = EtcdImport::new(kv.clone(), args.without_etcd);
     let mut record_mapper = RecordMapper::start(args.keyspace.as_ref(), etcd, context).await?;
     let within = record_mapper.within().cloned();
@@ -293,6 +296,7 @@ impl<'a> Import<'a> {
     /// Runs until all records are stored or, after an error, until all writes have ended.
     async fn run(&mut self, mut items: mpsc::Receiver<Item<Result<Record, Failure>>>) {
         let mut interrupt = Box::pin(tokio::signal::ctrl_c());
+        let mut ticks = interval(TICK_INTERVAL);
         let mut ended = false;
         loop {
             let goes_on = self.stop.is_none();
@@ -306,7 +310,7 @@ impl<'a> Import<'a> {
             }
             let slot = self.slot;
             let item = async {
-                tokio::time::sleep_until(slot).await;
+                sleep_until(slot).await;
                 items.recv().await
             };
             // Cancel-safe: a branch changes something only when it is selected.
@@ -318,6 +322,7 @@ impl<'a> Import<'a> {
                     Some(item) => self.take(item),
                     None => ended = true,
                 },
+                _ = ticks.tick(), if !self.writes.is_empty() => self.progress.advance(0, 0),
             }
         }
     }

@@ -117,7 +117,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     if args.dry_run {
         return print_plan(&store, &chain, &selection, &problems, context).await;
     }
-    let (kv, admin) = (context.kv()?, context.admin()?);
+    let (kv, admin) = (context.kv()?.outlasting_overload(), context.admin()?);
     for keyspace in selection.etcd_keyspaces() {
         if etcd::has_revisions(&kv, &keyspace).await? {
             return Err(etcd_is_in_use(&keyspace, "nothing was changed"));
