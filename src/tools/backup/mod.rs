@@ -24,5 +24,6 @@ pub mod copier;
 pub mod chain;
 pub mod reader;
 pub mod state;
+pub mod window;
 pub mod restorer;
 pub mod etcd;

@@ -8,7 +8,9 @@ use std::ops::AddAssign;
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use futures::stream::FuturesUnordered;
 
+use crate::backup::window::Window;
 use crate::client::Kv;
 use crate::client::kv::{Outcome, ScanOptions, WriteOptions};
 use crate::error::{Error, Result};
@@ -38,11 +40,22 @@ impl AddAssign for Stored {
     }
 }
 
-/// Stores the records whose keys are absent. The records must be in key order.
-pub async fn store_absent(kv: &Kv, records: Vec<KeyVersion>) -> Result<Stored> {
+/// Stores the records whose keys are absent, in concurrent writes. The records must be in key order.
+pub async fn store_absent(kv: &Kv, window: &Window, records: Vec<KeyVersion>) -> Result<Stored> {
     let total = records.len() as u64;
+    let batches = batches(kv, absent(kv, records).await?).into_iter();
+    let mut writes: FuturesUnordered<_> = batches.map(|batch| window.run(store(kv, batch))).collect();
     let mut stored = 0;
-    let mut waiting = VecDeque::from(batches(kv, absent(kv, records).await?));
+    while let Some(more) = writes.try_next().await? {
+        stored += more;
+    }
+    Ok(Stored { stored, skipped: total - stored })
+}
+
+/// Stores records that were found to be absent, usually in one write. Returns how many were still absent.
+async fn store(kv: &Kv, records: Vec<KeyVersion>) -> Result<u64> {
+    let mut stored = 0;
+    let mut waiting = VecDeque::from([records]);
     while let Some(mut batch) = waiting.pop_front() {
         match store_batch(kv, &batch).await {
             Ok(Outcome::Done { .. }) => stored += batch.len() as u64,
@@ -60,7 +73,7 @@ pub async fn store_absent(kv: &Kv, records: Vec<KeyVersion>) -> Result<Stored> {
             Err(error) => return Err(error),
         }
     }
-    Ok(Stored { stored, skipped: total - stored })
+    Ok(stored)
 }
 
 /// Divides records into writes that probably concern one shard each.

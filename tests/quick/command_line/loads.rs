@@ -23,3 +23,18 @@ async fn an_import_outlasts_overload_after_a_lost_answer() {
     let result = despite_overload(&cluster, run_with_stdin(&cluster, &["import", "-"], all.as_bytes())).await;
     assert_eq!((result.code, cluster.state().versions.len()), (0, 3), "{}", result.err);
 }
+
+#[tokio::test]
+async fn a_restore_writes_neighboring_keys_concurrently_despite_overload() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_str().unwrap();
+    let (cluster, restored) = (Cluster::new(), Cluster::new());
+    (0..5_000).for_each(|number| cluster.store(format!("k{number:04}"), "v"));
+    assert_eq!(run_command(&cluster, &["backup", "create", path]).await.code, 0);
+    restored.split("k1000");
+    tokio::time::pause();
+    let result = despite_overload(&restored, run_command(&restored, &["restore", path])).await;
+    assert!(result.out().starts_with("restored 5000 records"), "{}", result.err);
+    assert!(values(&restored) == values(&cluster));
+    assert!(restored.state().busiest >= 8);
+}

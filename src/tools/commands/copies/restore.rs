@@ -23,6 +23,7 @@ use crate::backup::reader::{ReadError, WantedKeys};
 use crate::backup::restorer::{Stored, store_absent};
 use crate::backup::state::PartReader;
 use crate::backup::store::Store;
+use crate::backup::window::Window;
 use crate::backup::{catalog, definitions, etcd, state};
 use crate::client::{Admin, Kv};
 use crate::commands::common::context::Context;
@@ -376,7 +377,7 @@ struct Restoring<'a, 'b> {
 impl Restoring<'_, '_> {
     /// Stores all records.
     async fn restore(&self, chain: &Chain, sections: &[Section<'_>]) -> Result<Stored, Failure> {
-        let mut all = Stored::default();
+        let (mut all, window) = (Stored::default(), Window::default());
         for section in sections {
             let changes = state::changes(self.store, chain, section).await?;
             for parts in section.parts.chunks(PARTS_AT_ONCE) {
@@ -385,7 +386,7 @@ impl Restoring<'_, '_> {
                     try_join_all(readers).await?.into_iter().zip(parts).flat_map(|(mut reader, part)| {
                         iter::from_fn(move || reader.batch().transpose()).map(move |batch| (part, batch))
                     });
-                let storing = batches.map(|(part, batch)| self.restore_batch(part, batch));
+                let storing = batches.map(|(part, batch)| self.restore_batch(&window, part, batch));
                 let mut storing = stream::iter(storing).buffer_unordered(BATCHES_AT_ONCE);
                 while let Some(stored) = storing.try_next().await? {
                     all += stored;
@@ -397,6 +398,7 @@ impl Restoring<'_, '_> {
 
     async fn restore_batch(
         &self,
+        window: &Window,
         part: &Part<'_>,
         batch: Result<Vec<KeyVersion>, ReadError>,
     ) -> Result<Stored, Failure> {
@@ -404,7 +406,7 @@ impl Restoring<'_, '_> {
         batch.retain(|record| self.selection.takes(record));
         let (file, records) = (part.full.1, batch.len() as u64);
         let stored = match self.kv {
-            Some(kv) => store_absent(kv, batch).await?,
+            Some(kv) => store_absent(kv, window, batch).await?,
             None => Stored::default(),
         };
         self.progress.locked().advance(records, file.bytes * records / file.records.max(1));
