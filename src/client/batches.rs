@@ -9,12 +9,12 @@ use crate::types::request::Operation;
 use crate::types::{Key, KeyRange, Ttl, Value};
 
 /// Maximum number of entries in one write.
-const BATCH_ENTRIES_MAX: usize = 128;
+const BATCH_ENTRIES_MAX: usize = 256;
 /// A batch with this many bytes takes no further entry.
 const BATCH_BYTES_MAX: u64 = 256 * 1024;
 /// Concurrent writes. Full: entries wait in batches.
 const WRITES_MAX: usize = 64;
-/// Concurrent writes to one shard: some are in transit while the shard applies others.
+/// Concurrent writes to one shard: some are in transit while the shard applies others. [`Batches::start_full`] exceeds it.
 const WRITES_OF_A_SHARD_MAX: usize = 4;
 /// Maximum size of all entries that wait or are being written. Full: the input waits.
 const BUSY_BYTES_MAX: u64 = 32 * 1024 * 1024;
@@ -53,9 +53,12 @@ pub struct Batch {
 }
 
 impl Batch {
+    fn is_full(&self) -> bool {
+        self.room_bytes == 0 || self.entries.len() >= BATCH_ENTRIES_MAX
+    }
+
     fn may_take(&self, key: &[u8]) -> bool {
-        let has_room = self.room_bytes > 0 && self.entries.len() < BATCH_ENTRIES_MAX;
-        has_room && self.range.as_ref().is_some_and(|range| range.contains(key))
+        !self.is_full() && self.range.as_ref().is_some_and(|range| range.contains(key))
     }
 }
 
@@ -111,10 +114,21 @@ impl Batches {
     /// Takes the oldest batch that may be sent now. Its write must end with [`Batches::finish`], [`Batches::divide`] or
     /// [`Batches::put_back`].
     pub fn start(&mut self) -> Option<Batch> {
+        let place = self.waiting.iter().position(|batch| self.writes_to(batch) < WRITES_OF_A_SHARD_MAX)?;
+        self.start_at(place)
+    }
+
+    /// Like [`Batches::start`], but takes the oldest batch that cannot grow, however busy its shard is. For a caller that
+    /// adapts the number of its writes to the speed of the cluster.
+    pub fn start_full(&mut self) -> Option<Batch> {
+        let place = self.waiting.iter().position(Batch::is_full)?;
+        self.start_at(place)
+    }
+
+    fn start_at(&mut self, place: usize) -> Option<Batch> {
         if self.writes >= WRITES_MAX {
             return None;
         }
-        let place = self.waiting.iter().position(|batch| self.writes_to(batch) < WRITES_OF_A_SHARD_MAX)?;
         let batch = self.waiting.remove(place);
         self.writes += 1;
         if let Some(range) = &batch.range {
@@ -233,6 +247,16 @@ mod tests {
         add(&mut batches, "f", 1);
         batches.finish(&started[0], shard_of);
         assert_eq!(shown(&start_all(&mut batches)), "e f");
+    }
+
+    #[test]
+    fn only_full_batches_can_exceed_the_writes_of_a_shard() {
+        let mut batches = Batches::default();
+        add(&mut batches, "a b c d e f", BATCH_BYTES_MAX);
+        add(&mut batches, "g", 1);
+        assert_eq!(shown(&start_all(&mut batches)), "a | b | c | d");
+        let full: Vec<Batch> = std::iter::from_fn(|| batches.start_full()).collect();
+        assert_eq!(shown(&full), "e | f");
     }
 
     #[test]

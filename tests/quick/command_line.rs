@@ -1086,24 +1086,25 @@ async fn an_import_writes_shard_by_shard_and_continues_after_a_split() {
     let writes = cluster.take_calls().matches("write").count();
     assert!(writes < 700, "{writes} writes for 1000 records");
 
-    // Batches for the former shard are rejected, and their records are then written one by one.
+    // Batches for the former shard are rejected, and are then written in halves.
     let splits = async {
-        for number in 1..10 {
-            while cluster.state().versions.len() < 1_000 + 100 * number {
-                tokio::task::yield_now().await;
-            }
-            // Split in the middle of the current batch.
-            cluster.split(format!("k{:04}", 100 * number + 64));
+        while !cluster.state().calls.iter().any(|call| call.ends_with("status")) {
+            tokio::task::yield_now().await;
         }
+        // The import has just got its routes.
+        (1..10).for_each(|number| cluster.split(format!("k{:04}", 100 * number + 64)));
         std::future::pending::<CommandResult>().await
     };
     let result = tokio::select! {
-        result = run_with_stdin(&cluster, &words, all.as_bytes()) => result,
+        biased;
         result = splits => result,
+        result = run_with_stdin(&cluster, &words, all.as_bytes()) => result,
     };
     assert_eq!(result.code, 0, "{}", result.err);
     assert_eq!(cluster.state().versions.len(), 2_000);
-    assert!(cluster.state().shards.len() > 5);
+    let writes = cluster.take_calls().matches("write").count();
+    assert!(writes < 500, "{writes} writes for 1000 records");
+    assert_eq!(cluster.state().shards.len(), 11);
 }
 
 #[tokio::test(start_paused = true)]

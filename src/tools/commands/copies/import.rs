@@ -10,6 +10,7 @@ use std::fs::File;
 use std::io;
 use std::io::Read;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -20,6 +21,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval, sleep_until};
 
+use crate::backup::window::Window;
 use crate::client::Kv;
 use crate::client::batches::{Batch, Batches, Entry};
 use crate::client::kv::WriteOptions;
@@ -39,8 +41,13 @@ use crate::types::keyspace::{Keyspace, KeyspaceName};
 
 /// Time limit of a write including retries. Longer than any failover.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Limit of records that are read but not sent. Full: reading waits.
+/// Groups of lines that are read but not mapped. Each has one line and at most 256 KiB more. Full: reading waits.
+const GROUPS_WAITING_MAX: usize = 4;
+/// Records that are mapped but not in a batch. Full: mapping waits.
 const RECORDS_WAITING_MAX: usize = 64;
+/// With a rate, the records of half a second are in progress, or this many. They arrive at once when a stalled cluster
+/// continues.
+const BURST_RECORDS_MIN: u64 = 256;
 /// The rate limit applies to this period, since timers are too coarse for single records.
 const RATE_WINDOW: Duration = Duration::from_millis(50);
 /// How often the progress is shown while no write ends.
@@ -78,7 +85,7 @@ pub struct ImportArgs {
     #[arg(long)]
     without_etcd: bool,
     /// Maximum number of records that are being stored at the same time
-    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=4096))]
+    #[arg(long, value_name = "N", default_value_t = 16_384, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     in_flight: u64,
     /// Maximum number of records per second
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -113,7 +120,7 @@ pub async fn run(args: ImportArgs, context: &Context) -> Result<(), Failure> {
     let mut record_mapper = RecordMapper::start(args.keyspace.as_ref(), etcd, context).await?;
     let within = record_mapper.within().cloned();
     let (source, bytes_total) = open(&args, &mut record_mapper, context).await?;
-    let (sender, lines) = mpsc::channel(RECORDS_WAITING_MAX);
+    let (sender, lines) = mpsc::channel(GROUPS_WAITING_MAX);
     let from_line = first_line(&args, within.as_ref());
     let reader = tokio::task::spawn_blocking(move || lines::read_items(source, from_line, &sender));
     let progress = Progress::start(&context.environment, "imported", bytes_total);
@@ -193,67 +200,40 @@ async fn open(
 /// Maps lines to records with their stored keys, until the end or the first error.
 async fn map_all(
     record_mapper: &mut RecordMapper,
-    mut lines: mpsc::Receiver<Item<Result<Line, String>>>,
+    mut groups: mpsc::Receiver<Vec<Item<Result<Line, String>>>>,
     records: mpsc::Sender<Item<Result<Record, Failure>>>,
     context: &Context,
 ) {
-    while let Some(item) = lines.recv().await {
-        let mapped = match item.content {
-            Ok(content) => record_mapper.place(content, context).await,
-            Err(reason) => Err(Failure::bad_input(reason)),
-        };
-        let Some(content) = mapped.transpose() else {
-            continue;
-        };
-        let is_bad = content.is_err();
-        let item = Item { line: item.line, bytes: item.bytes, content };
-        if records.send(item).await.is_err() || is_bad {
-            return;
+    while let Some(group) = groups.recv().await {
+        for item in group {
+            let mapped = match item.content {
+                Ok(content) => record_mapper.place(content, context).await,
+                Err(reason) => Err(Failure::bad_input(reason)),
+            };
+            let Some(content) = mapped.transpose() else {
+                continue;
+            };
+            let is_bad = content.is_err();
+            let item = Item { line: item.line, bytes: item.bytes, content };
+            if records.send(item).await.is_err() || is_bad {
+                return;
+            }
         }
     }
 }
 
-/// The result of a batch. Records after a refused one were not sent.
-struct Stored {
-    batch: Batch,
-    /// Number of stored records, from the first on.
-    stored: usize,
-    refused: Option<Error>,
+/// A batch with the result of its write.
+type Stored = (Batch, Result<(), Error>);
+
+async fn store(kv: Kv, window: Arc<Window>, batch: Batch) -> Stored {
+    let puts = batch.entries.iter().map(Entry::put).collect();
+    let written = window.run(kv.write(Vec::new(), puts, WriteOptions::default())).await;
+    (batch, written.map(drop))
 }
 
-/// Stores a batch in one write. If the keys belong to several shards, or a record is invalid, stores the
-/// records one by one instead.
-async fn store(kv: Kv, batch: Batch) -> Stored {
-    if batch.entries.len() > 1 {
-        let puts = batch.entries.iter().map(Entry::put);
-        let written = kv.write(Vec::new(), puts.collect(), WriteOptions::default());
-        match written.await {
-            Ok(_) => {
-                return Stored { stored: batch.entries.len(), refused: None, batch };
-            }
-            Err(error) if may_succeed_one_by_one(&error) => {}
-            Err(error) => {
-                return Stored { stored: 0, refused: Some(error), batch };
-            }
-        }
-    }
-    let (mut stored, mut refused) = (0, None);
-    for entry in &batch.entries {
-        match kv.write(Vec::new(), vec![entry.put()], WriteOptions::default()).await {
-            Ok(_) => stored += 1,
-            Err(error) => {
-                refused = Some(error);
-                break;
-            }
-        }
-    }
-    Stored { batch, stored, refused }
-}
-
-/// Whether a refused write may succeed record by record.
-fn may_succeed_one_by_one(error: &Error) -> bool {
-    let advice = error.advice();
-    error.effect() == Effect::None && matches!(advice, Advice::Fix | Advice::Redirect(_))
+/// Whether parts of a refused write may succeed, as when its keys belong to several shards, or one record is invalid.
+fn may_succeed_in_parts(error: &Error) -> bool {
+    error.effect() == Effect::None && matches!(error.advice(), Advice::Fix)
 }
 
 struct Import<'a> {
@@ -267,6 +247,7 @@ struct Import<'a> {
     slot: Instant,
     /// The records that are being stored, numbered by their lines.
     batches: Batches,
+    window: Arc<Window>,
     writes: FuturesUnordered<BoxFuture<'static, Stored>>,
     /// The first line that may not be stored.
     resume: Option<u64>,
@@ -278,13 +259,15 @@ struct Import<'a> {
 impl<'a> Import<'a> {
     fn new(kv: Kv, args: &ImportArgs, within: Option<Keyspace>, progress: Progress<'a>) -> Import<'a> {
         let step = args.rate.map(|rate| Duration::from_secs(1).div_f64(rate as f64));
+        let burst = args.rate.map_or(u64::MAX, |rate| (rate / 2).max(BURST_RECORDS_MIN));
         Import {
             kv,
             within,
-            records_max: usize::try_from(args.in_flight).unwrap_or(usize::MAX),
+            records_max: usize::try_from(args.in_flight.min(burst)).unwrap_or(usize::MAX),
             step: step.unwrap_or_default(),
             slot: Instant::now(),
             batches: Batches::default(),
+            window: Arc::default(),
             writes: FuturesUnordered::new(),
             resume: None,
             last_line: args.from_line - 1,
@@ -300,17 +283,21 @@ impl<'a> Import<'a> {
         let mut ended = false;
         loop {
             let goes_on = self.stop.is_none();
-            // Records before an invalid line are still stored.
-            if matches!(self.stop, None | Some(Stop::BadLine { .. })) {
+            // Records before an invalid line are still stored, until a write fails.
+            if self.resume.is_none() {
                 self.start_writes();
             }
-            let may_take = goes_on && !ended && self.batches.has_room(self.records_max);
+            // Without routes each record needs its own write, so none is taken in advance.
+            let has_room = self.batches.has_room(self.records_max) && !self.batches.lacks_route();
+            let may_take = goes_on && !ended && has_room;
             if self.writes.is_empty() && !may_take {
                 return;
             }
-            let slot = self.slot;
+            let slot = (!self.step.is_zero()).then_some(self.slot);
             let item = async {
-                sleep_until(slot).await;
+                if let Some(slot) = slot {
+                    sleep_until(slot).await;
+                }
                 items.recv().await
             };
             // Cancel-safe: a branch changes something only when it is selected.
@@ -343,19 +330,23 @@ impl<'a> Import<'a> {
     }
 
     fn start_writes(&mut self) {
-        while let Some(batch) = self.batches.start() {
-            self.writes.push(Box::pin(store(self.kv.clone(), batch)));
+        while self.writes.len() < self.window.size()
+            && let Some(batch) = self.batches.start().or_else(|| self.batches.start_full())
+        {
+            self.writes.push(Box::pin(store(self.kv.clone(), Arc::clone(&self.window), batch)));
         }
     }
 
-    fn finish_batch(&mut self, stored: Stored) {
-        let Stored { batch, stored, refused } = stored;
+    fn finish_batch(&mut self, (batch, written): Stored) {
+        if batch.entries.len() > 1 && written.as_ref().is_err_and(may_succeed_in_parts) {
+            self.batches.divide(batch);
+            return;
+        }
         self.batches.finish(&batch, |key| self.kv.shard_range(key));
-        let (done, left) = batch.entries.split_at(stored);
-        let bytes = done.iter().map(|entry| entry.bytes);
-        self.progress.advance(done.len() as u64, bytes.sum());
-        if let (Some(error), Some(entry)) = (refused, left.first()) {
-            self.refuse(entry, error);
+        let bytes = batch.entries.iter().map(|entry| entry.bytes);
+        match written {
+            Ok(()) => self.progress.advance(batch.entries.len() as u64, bytes.sum()),
+            Err(error) => self.refuse(&batch.entries[0], error),
         }
     }
 

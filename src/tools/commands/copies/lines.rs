@@ -16,6 +16,8 @@ use crate::standby_record::etcd_keyspace_of;
 use crate::types::keyspace::{Keyspace, KeyspaceName};
 
 const BAD_LINES_SHOWN_MAX: usize = 10;
+/// How far to look for the end of the next line. Longer lines gain little from being sent together.
+const LOOK_AHEAD_BYTES: usize = 4 * 1024;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// A line that is not blank.
@@ -78,15 +80,25 @@ pub fn check_file(path: &Path, from_line: u64, within: Option<&Keyspace>) -> io:
 
 /// Sends the lines of a source until its end, an invalid line, or a closed channel. Needs a thread of its
 /// own.
+///
+/// The lines of one read are sent together, since waking a thread costs more than parsing a line. No line waits for the
+/// next read, which can block or fail.
 pub fn read_items(
     source: impl Read + Send + 'static,
     from_line: u64,
-    sender: &mpsc::Sender<Item<Result<Line, String>>>,
+    sender: &mpsc::Sender<Vec<Item<Result<Line, String>>>>,
 ) -> io::Result<()> {
     let mut items = Items::new(source, from_line)?;
+    let mut group = Vec::new();
     while let Some(item) = items.next()? {
         let is_bad = item.content.is_err();
-        if sender.blocking_send(item).is_err() || is_bad {
+        // Before `from_line`, the next line may be skipped.
+        let has_next = item.line >= from_line && items.lines.has_buffered_object();
+        group.push(item);
+        if has_next && !is_bad {
+            continue;
+        }
+        if sender.blocking_send(std::mem::take(&mut group)).is_err() || is_bad {
             break;
         }
     }
@@ -166,6 +178,13 @@ impl<R: Read> Lines<R> {
         Ok(Some((self.line, length, self.text())))
     }
 
+    /// Whether a line that is not blank can be returned without reading the source.
+    fn has_buffered_object(&self) -> bool {
+        let buffered = self.source.buffer();
+        let ahead = buffered[..buffered.len().min(LOOK_AHEAD_BYTES)].trim_ascii_start();
+        ahead.starts_with(b"{") && ahead.contains(&b'\n')
+    }
+
     /// Each of several joined files can begin with a byte-order mark.
     fn text(&self) -> &[u8] {
         let mut text = self.buffer.as_slice();
@@ -225,6 +244,23 @@ mod tests {
             assert_eq!(texts(&["{}", "", "\u{feff}{ }", ""].join(end)), ["{}", "", "{ }"], "{end:?}");
         }
         assert_eq!(texts("{\"value\":5\r}\n{}"), ["{\"value\":5\r}", "{}"]);
+    }
+
+    #[test]
+    fn lines_are_sent_together_but_do_not_wait_for_the_next_read() {
+        struct Broken;
+        impl Read for Broken {
+            fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+                Err(io::ErrorKind::BrokenPipe.into())
+            }
+        }
+        let text = "{\"key\":\"a\",\"value\":\"b\"}\n\n".repeat(1_000) + "{";
+        let (sender, mut groups) = mpsc::channel(1_000);
+        let error = read_items(io::Cursor::new(text).chain(Broken), 1, &sender).unwrap_err();
+        let sizes: Vec<usize> =
+            std::iter::from_fn(|| groups.try_recv().ok()).map(|group| group.len()).collect();
+        assert_eq!((error.kind(), sizes.iter().sum::<usize>()), (io::ErrorKind::BrokenPipe, 1_000));
+        assert!(sizes.len() <= 2, "{sizes:?}");
     }
 
     #[test]
