@@ -25,7 +25,8 @@ pub async fn has_revisions(kv: &Kv, keyspace: &Keyspace) -> Result<bool> {
     has_keys(kv, keyspace.stored_range(&names::revisions_from(0))).await
 }
 
-async fn has_keys(kv: &Kv, range: KeyRange) -> Result<bool> {
+/// Whether a range has at least one key.
+pub async fn has_keys(kv: &Kv, range: KeyRange) -> Result<bool> {
     // From the end: the newest revision is always there, while millions of older ones may have been removed.
     let mut pages =
         kv.scan(ScanOptions { limit: Some(1), keys_only: true, reverse: true, ..ScanOptions::of(range) });

@@ -3,6 +3,7 @@
 //! A round first reads all changes and then stores them, so that the loss of the source leaves the standby at one
 //! timestamp. Only a round with many changes stores some before.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::{TryFutureExt, TryStreamExt};
@@ -10,6 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio::try_join;
 
+use crate::backup::etcd::has_keys;
 use crate::client::kv::ScanOptions;
 use crate::client::snapshot::Survey;
 use crate::error::{Error, Result};
@@ -18,12 +20,15 @@ use crate::standby::target::{Stored, Target};
 use crate::standby_record::{Progress, newest_of_clients};
 use crate::types::keyspace::{Definition, in_etcd_keyspace};
 use crate::types::request::KeyVersion;
-use crate::types::{ClusterId, KeyRange, Timestamp};
+use crate::types::{ClusterId, Key, KeyRange, Timestamp};
 
 /// From the start of one round to the start of the next.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes of changes that a round keeps in memory.
 const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The same for a round that compares keys. They are not of one timestamp anyway, and the source should not wait long for
+/// their reader.
+const COMPARED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A round that reads for longer saves that it continues, so that a promotion waits for it.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Pages that were read and are not stored yet. Full: reading waits.
@@ -151,7 +156,8 @@ impl Run {
         let ((), (pending, has_compared)) = collected?;
         self.source.speed_up();
         self.standby.record_deletions(&pending).await?;
-        self.standby.store(&self.source, pending).await?;
+        self.standby.prepare(&self.source).await?;
+        self.standby.target.store(pending).await?;
         let Standby { target, keyspaces, .. } = &mut self.standby;
         let is_deleted =
             |name: &_| keyspaces.iter().any(|known| known.retired && known.keyspace.name == *name);
@@ -209,24 +215,31 @@ impl Standby {
         mut found: mpsc::Receiver<Found>,
     ) -> Result<(Vec<KeyVersion>, bool)> {
         let (mut pending, mut bytes, mut has_compared, mut saved) = (Vec::new(), 0, false, Instant::now());
+        let mut empty_from = BTreeSet::new();
         while let Some(part) = found.recv().await {
-            let (Found::Changes(versions) | Found::All(_, versions)) = &part;
+            let (Found::Changes(versions) | Found::All(_, versions, _)) = &part;
             self.record_write(newest_of_clients(versions));
             let changes = match part {
                 Found::Changes(mut changes) => {
                     changes.dedup_by(|older, newer| older.key == newer.key);
                     changes
                 }
-                Found::All(range, all) => {
+                Found::All(range, all, rest) => {
                     has_compared = true;
-                    self.target.differences(range, all).await?
+                    match self.is_known_empty(&range, rest, &mut empty_from).await? {
+                        true => all,
+                        false => self.target.differences(range, all).await?,
+                    }
                 }
             };
             bytes += changes.iter().map(|change| size_of::<KeyVersion>() + change.bytes()).sum::<usize>();
             pending.extend(changes);
-            // Compared keys are not of one timestamp anyway, and the source should not wait long for their reader.
-            if bytes > PENDING_BYTES_MAX / if has_compared { 16 } else { 1 } {
-                self.store(source, std::mem::take(&mut pending)).await?;
+            if bytes > if has_compared { COMPARED_BYTES_MAX } else { PENDING_BYTES_MAX } {
+                self.prepare(source).await?;
+                match has_compared {
+                    true => self.target.store_in_background(std::mem::take(&mut pending)).await?,
+                    false => self.target.store(std::mem::take(&mut pending)).await?,
+                }
                 bytes = 0;
             }
             if saved.elapsed() > SILENCE_MAX {
@@ -236,6 +249,24 @@ impl Standby {
             }
         }
         Ok((pending, has_compared))
+    }
+
+    /// Whether the standby is known to have no key in the range of a page. A first copy so avoids a scan for each page,
+    /// which would wait for the writes in progress. `empty_from` has the start of each `rest` without keys.
+    async fn is_known_empty(
+        &self,
+        range: &KeyRange,
+        rest: Option<KeyRange>,
+        empty_from: &mut BTreeSet<Key>,
+    ) -> Result<bool> {
+        let is_empty = empty_from.remove(&range.start);
+        let is_first_copy = self.target.progress.complete == Timestamp::ZERO;
+        if let Some(rest) = rest.filter(|rest| is_first_copy && !rest.is_empty())
+            && (is_empty || !has_keys(&self.target.kv, rest.clone()).await?)
+        {
+            empty_from.insert(rest.start);
+        }
+        Ok(is_empty)
     }
 
     fn record_write(&mut self, version: Timestamp) {
@@ -260,14 +291,15 @@ impl Standby {
         Ok(())
     }
 
-    async fn store(&mut self, source: &Source, changes: Vec<KeyVersion>) -> Result<()> {
+    /// Called between reading changes and storing them.
+    async fn prepare(&mut self, source: &Source) -> Result<()> {
         // Asked after the keys were read: a hash keyspace cannot be created when its keys exist.
         let (keyspaces, recovery) = try_join!(source.keyspaces(), source.recovery())?;
         self.check_recovery(recovery)?;
         if keyspaces != self.keyspaces && self.target.define(&keyspaces).await? {
             self.keyspaces = keyspaces;
         }
-        self.target.store(changes).await
+        Ok(())
     }
 
     /// The source records a recovery before a recovered shard answers. So changes that were read before this check are older.

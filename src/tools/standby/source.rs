@@ -32,8 +32,9 @@ const SLOW_PACES: [(usize, Duration); 3] =
 pub enum Found {
     /// Versions of keys that have changed, deletions too. The newest version of a key comes first.
     Changes(Vec<KeyVersion>),
-    /// All keys of a range whose changes are not known. They can be newer than the round.
-    All(KeyRange, Vec<KeyVersion>),
+    /// All keys of a range whose changes are not known. They can be newer than the round. The last field is the range
+    /// that the following pages of the shard cover.
+    All(KeyRange, Vec<KeyVersion>, Option<KeyRange>),
 }
 
 /// The cluster that is copied.
@@ -172,7 +173,8 @@ impl Source {
             let end = page.rest.as_ref().map(|rest| rest.start.clone()).or(range.end.clone());
             let read =
                 KeyRange { start: std::mem::replace(&mut range.start, end.clone().unwrap_or_default()), end };
-            send(found, Found::All(read, page.take_versions())).await?;
+            let versions = page.take_versions();
+            send(found, Found::All(read, versions, page.rest)).await?;
         }
         Ok(())
     }

@@ -13,9 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryStreamExt, stream};
+use tokio::task::JoinSet;
 
 use crate::backup::etcd;
+use crate::backup::window::Window;
 use crate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
 use crate::client::{Admin, Kv, Sender};
 use crate::error::{Error, Result};
@@ -32,7 +35,12 @@ use crate::wire::request::OverviewQuery;
 const BATCH_KEYS_MAX: usize = 256;
 /// Most bytes of keys and values in one write, unless it has a single key.
 const BATCH_BYTES_MAX: usize = 512 * 1024;
-const WRITES_AT_ONCE: usize = 8;
+const RAISES_AT_ONCE: usize = 8;
+/// Parts of a round that are stored in the background. One fills the window while the other ends. Full: the next one waits.
+const PARTS_AT_ONCE: usize = 2;
+
+/// The key and version that a write requires, and its operations.
+type Batch = ((Key, Timestamp), Vec<Operation>);
 
 /// What a standby has stored about itself.
 #[derive(Debug, Clone, Default)]
@@ -58,6 +66,9 @@ pub struct Target {
     marks: BTreeMap<KeyspaceName, Timestamp>,
     /// The highest version that this process has written.
     written: Timestamp,
+    window: Arc<Window>,
+    /// The parts of this round from [`Target::store_in_background`]. Each returns its highest version.
+    parts: JoinSet<Result<Timestamp>>,
 }
 
 impl Target {
@@ -71,6 +82,8 @@ impl Target {
             claimed: Timestamp::MAX,
             marks: BTreeMap::new(),
             written: Timestamp::ZERO,
+            window: Arc::default(),
+            parts: JoinSet::new(),
         }
     }
 
@@ -125,6 +138,8 @@ impl Target {
     /// Saves `progress`, and ends all earlier writes except those to keys of etcd clients. Returns false if the standby has
     /// changed since it was read.
     pub async fn claim(&mut self, read: &Stored, progress: Progress) -> Result<bool> {
+        // Aborts what a failed round has left.
+        self.parts = JoinSet::new();
         let unchanged = Condition::Version { key: PROGRESS_KEY, version: read.version };
         let owner = Operation::Put { key: OWNER_KEY, value: self.id.clone() };
         let saved = Operation::Put { key: PROGRESS_KEY, value: progress.encode() };
@@ -158,7 +173,7 @@ impl Target {
         if self.kv.get(newest.key.clone(), ReadOptions::default()).await?.found.is_none() {
             operations.push(newest.into_operation());
         }
-        let marked = self.write(read, operations).await?;
+        let marked = write(&self.kv, (read, operations)).await?;
         self.written = self.written.max(marked);
         self.marks.insert(name.clone(), marked);
         Ok(())
@@ -173,7 +188,7 @@ impl Target {
 
     pub async fn save(&mut self) -> Result<()> {
         let saved = Operation::Put { key: PROGRESS_KEY, value: self.progress.encode() };
-        let version = self.write((OWNER_KEY, self.claimed), vec![saved]).await?;
+        let version = write(&self.kv, ((OWNER_KEY, self.claimed), vec![saved])).await?;
         self.written = self.written.max(version);
         Ok(())
     }
@@ -188,24 +203,59 @@ impl Target {
         self.save().await
     }
 
-    /// Stores changes of the source, at most one for each key.
-    pub async fn store(&mut self, mut changes: Vec<KeyVersion>) -> Result<()> {
+    /// Stores changes of the source, at most one for each key. Afterwards all earlier changes are stored too.
+    pub async fn store(&mut self, changes: Vec<KeyVersion>) -> Result<()> {
+        let batches = self.prepare(changes).await?;
+        let version = write_all(self.kv.clone(), Arc::clone(&self.window), batches).await?;
+        self.written = self.written.max(version);
+        self.wait_for_parts(0).await
+    }
+
+    /// Like [`Target::store`], but returns before the end, and a later call can report its error. No other changes of the
+    /// round may have the same keys, and the round must end with [`Target::store`].
+    pub async fn store_in_background(&mut self, changes: Vec<KeyVersion>) -> Result<()> {
+        let batches = self.prepare(changes).await?;
+        if !batches.is_empty() {
+            self.wait_for_parts(PARTS_AT_ONCE - 1).await?;
+            self.parts.spawn(write_all(self.kv.clone(), Arc::clone(&self.window), batches));
+        }
+        Ok(())
+    }
+
+    /// Waits until at most this many parts are being stored in the background.
+    async fn wait_for_parts(&mut self, left: usize) -> Result<()> {
+        while self.parts.len() > left
+            && let Some(ended) = self.parts.join_next().await
+        {
+            let version = ended.map_err(|error| Error::Internal(format!("store changes: {error}")))??;
+            self.written = self.written.max(version);
+        }
+        Ok(())
+    }
+
+    /// Saves what must be known before any of the changes is stored, and returns their writes.
+    async fn prepare(&mut self, mut changes: Vec<KeyVersion>) -> Result<Vec<Batch>> {
         let revised = self.record_revisions(&changes).await?;
+        if !revised.is_empty() {
+            // An earlier part can have an older record of the same revisions.
+            self.wait_for_parts(0).await?;
+        }
         changes.retain(|change| is_copied(&change.key));
         changes.extend(revised.iter().map(|name| self.source_revision(name)));
         if changes.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         changes.sort_unstable_by(|one, other| one.key.cmp(&other.key));
-        let batches = self.batches(changes);
+        let (batches, whole_at) = (self.batches(changes), self.progress.whole_at);
         self.keep_above_whole(batches.iter().map(|((guard, _), _)| guard.clone()).collect()).await?;
+        // An earlier part has saved the same, and this write could wait behind all writes of that part.
+        if !self.parts.is_empty() && self.progress.whole_at == whole_at {
+            return Ok(batches);
+        }
         self.progress.has_later = true;
         self.progress.steps += 1;
         self.save().await?;
-        let writes = stream::iter(batches).map(|(guard, operations)| self.write(guard, operations));
-        let versions: Vec<Timestamp> = writes.buffer_unordered(WRITES_AT_ONCE).try_collect().await?;
-        self.written = versions.into_iter().fold(self.written, Timestamp::max);
-        Ok(())
+        Ok(batches)
     }
 
     /// Claims the keyspaces of etcd clients that have changed. Returns those with revisions among the changes.
@@ -231,7 +281,7 @@ impl Target {
             return Ok(());
         };
         let raised = stream::iter(guards).map(|guard| self.admin.raise_timestamp(guard, at, None));
-        match raised.buffer_unordered(WRITES_AT_ONCE).map_ok(drop).try_collect::<()>().await {
+        match raised.buffer_unordered(RAISES_AT_ONCE).map_ok(drop).try_collect::<()>().await {
             // A wrong clock in the standby must not stop the copying.
             Err(Error::Invalid { .. }) => self.progress.whole_at = None,
             raised => raised?,
@@ -245,9 +295,9 @@ impl Target {
         Ok(page.is_some_and(|page| !page.items.is_empty() && page.ttls.is_empty()))
     }
 
-    /// Divides changes into writes that probably concern one shard each, with the key and version that each requires.
-    fn batches(&self, changes: Vec<KeyVersion>) -> Vec<((Key, Timestamp), Vec<Operation>)> {
-        let mut batches: Vec<((Key, Timestamp), Vec<Operation>)> = Vec::new();
+    /// Divides changes into writes that probably concern one shard each.
+    fn batches(&self, changes: Vec<KeyVersion>) -> Vec<Batch> {
+        let mut batches: Vec<Batch> = Vec::new();
         let (mut bytes, mut shard) = (0, None);
         for change in changes {
             let guard = match etcd_keyspace_of(&change.key) {
@@ -270,17 +320,6 @@ impl Target {
         batches
     }
 
-    async fn write(&self, (key, version): (Key, Timestamp), operations: Vec<Operation>) -> Result<Timestamp> {
-        let written =
-            self.kv.write(vec![Condition::Version { key, version }], operations, WriteOptions::default());
-        match written.await?.outcome {
-            Outcome::Done { version, .. } => Ok(version),
-            Outcome::ConditionFailed { .. } => {
-                Err(Error::unavailable("the standby", "another process has claimed it"))
-            }
-        }
-    }
-
     /// The changes after which a range has exactly these keys. Those that are not newer than the last round are right if
     /// they exist.
     pub async fn differences(&self, range: KeyRange, mut all: Vec<KeyVersion>) -> Result<Vec<KeyVersion>> {
@@ -298,6 +337,7 @@ impl Target {
     /// Creates and deletes keyspaces as in the source, except those of etcd clients. Returns false if one cannot be
     /// deleted yet: a node of an earlier release refuses that while it has keys.
     pub async fn define(&mut self, wanted: &[Definition]) -> Result<bool> {
+        self.wait_for_parts(0).await?;
         let known = self.admin.keyspaces(None).await?;
         let mut is_complete = true;
         for Definition { keyspace, retired } in wanted.iter().filter(|it| !it.keyspace.is_for_etcd()) {
@@ -334,6 +374,24 @@ impl Target {
         self.progress.defining = None;
         saved?;
         self.admin.arrange(arrangement, None).await
+    }
+}
+
+/// Returns the highest version of the writes.
+async fn write_all(kv: Kv, window: Arc<Window>, batches: Vec<Batch>) -> Result<Timestamp> {
+    let writes: FuturesUnordered<_> =
+        batches.into_iter().map(|batch| window.run(write(&kv, batch))).collect();
+    let versions: Vec<Timestamp> = writes.try_collect().await?;
+    Ok(versions.into_iter().fold(Timestamp::ZERO, Timestamp::max))
+}
+
+async fn write(kv: &Kv, ((key, version), operations): Batch) -> Result<Timestamp> {
+    let written = kv.write(vec![Condition::Version { key, version }], operations, WriteOptions::default());
+    match written.await?.outcome {
+        Outcome::Done { version, .. } => Ok(version),
+        Outcome::ConditionFailed { .. } => {
+            Err(Error::unavailable("the standby", "another process has claimed it"))
+        }
     }
 }
 

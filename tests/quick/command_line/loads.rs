@@ -2,6 +2,11 @@
 
 use super::*;
 
+use quorate::client::{Sender, sender};
+use quorate::standby::run::Run;
+use quorate::standby::source::Source;
+use quorate::standby::target::Target;
+use quorate::types::standby::is_internal_key;
 use tokio::time::sleep;
 
 /// Refuses all writes for longer than any time limit of a request, while the work runs. Needs paused time.
@@ -37,4 +42,41 @@ async fn a_restore_writes_neighboring_keys_concurrently_despite_overload() {
     assert!(result.out().starts_with("restored 5000 records"), "{}", result.err);
     assert!(values(&restored) == values(&cluster));
     assert!(restored.state().busiest >= 8);
+}
+
+fn sender_of(cluster: &Cluster) -> Arc<Sender> {
+    let (endpoints, options) = (vec!["n1:7400".to_owned()], sender::Options::default());
+    Arc::new(Sender::new(Arc::new(cluster.clone()), endpoints, Arc::new(ids()), options).unwrap())
+}
+
+/// Starts a run whose first copy has ten pages and several parts.
+async fn first_copy(source: &Cluster, standby: &Cluster) -> Run {
+    (0..10_000).for_each(|number| source.store(format!("k{number:04}"), vec![0_u8; 1_500]));
+    let source = (Source::new(sender_of(source)), fake::cluster_id());
+    Run::start(source, Target::new(sender_of(standby))).await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_copy_outlasts_overload_and_compares_pages_only_up_to_the_last_key() {
+    let (source, standby) = (Cluster::new(), Cluster::new());
+    let mut run = first_copy(&source, &standby).await;
+    standby.store("k1500 is surplus", "v");
+    standby.take_calls();
+    assert_eq!(despite_overload(&standby, run.next()).await, Ok(None));
+    assert_eq!(standby.take_calls().matches("scan").count(), 4, "two pages, and the rest after each");
+    let mut copied = values(&standby);
+    copied.retain(|key, _| !is_internal_key(key));
+    assert!(copied == values(&source));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_round_waits_for_a_delayed_write_of_an_earlier_part_while_later_parts_are_stored() {
+    let (source, standby) = (Cluster::new(), Cluster::new());
+    let mut run = first_copy(&source, &standby).await;
+    source.store("k0000", "delayed");
+    standby.state().hang_value = Some("delayed".into());
+    assert_eq!(run.next().await, Ok(None));
+    let state = standby.state();
+    let last = state.versions.iter().rfind(|(key, _)| key.starts_with(b"k")).unwrap();
+    assert!(state.data.contains_key(b"k0000".as_slice()) && last.0 < "k0256", "{last:?}");
 }
