@@ -12,6 +12,9 @@ use tokio::time::{Instant, sleep_until};
 
 /// Snapshots that a node sends at once. Further ones wait.
 const SENDING_MAX: usize = 4;
+/// Callers pass at once until they are this far ahead of the rate. A timer takes at least a millisecond, which is more than
+/// a chunk may take.
+const AHEAD_MAX: Duration = Duration::from_millis(20);
 
 /// Limits bytes per second. Callers pass in the order of their calls.
 #[derive(Debug)]
@@ -62,7 +65,9 @@ impl SnapshotThrottle {
             *next_free = Some(begins + takes);
             begins
         };
-        sleep_until(begins).await;
+        if begins > Instant::now() + AHEAD_MAX {
+            sleep_until(begins).await;
+        }
     }
 }
 
@@ -84,6 +89,15 @@ mod tests {
         assert!(snapshot_throttle.acquire().now_or_never().is_none());
         permits.pop();
         assert!(snapshot_throttle.acquire().now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sender_waits_only_when_it_is_far_ahead_of_the_rate() {
+        let snapshot_throttle = SnapshotThrottle::default();
+        snapshot_throttle.set(1_000);
+        let passes = |_: &u32| snapshot_throttle.wait_for(3).now_or_never().is_some();
+        // The seventh call is 18 ms ahead, and the eighth 21 ms.
+        assert_eq!((0..100).take_while(passes).count(), 7);
     }
 
     #[tokio::test(start_paused = true)]

@@ -73,7 +73,7 @@ impl Source {
     }
 
     fn pairs(&mut self) -> Result<Option<Bytes>, MachineError> {
-        let mut payload = Vec::new();
+        let mut payload = Vec::with_capacity(SNAPSHOT_CHUNK_BYTES_MAX);
         loop {
             let Some(pair) = self.ready.front() else {
                 match self.walk.next_batch()? {
