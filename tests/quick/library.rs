@@ -27,7 +27,7 @@ use network::Network;
 use quorate::env::files::{DiskFiles, Files};
 use quorate::env::rng::Seeded;
 use quorate::error::{Error, Result};
-use quorate::raft::{Leadership, Options};
+use quorate::raft::{Leadership, LogShare, Options};
 use quorate::testkit::disk::CrashDisk;
 use quorate::types::log::Vote;
 use quorate::types::node::Identity;
@@ -587,6 +587,37 @@ fn a_slow_follower_needs_only_one_snapshot() {
         assert!(number > 100, "{number} writes are too few to mean something");
         assert_eq!(test_group.network.snapshots_to(NodeId(3)), 1);
         assert_eq!(test_group.test_replica(3).installed(), 1);
+    });
+    assert_eq!(panics_here(), [""; 0]);
+}
+
+#[test]
+fn a_slow_snapshot_is_cancelled_when_its_log_endangers_the_disk() {
+    in_virtual_time(1706, async {
+        let mut test_group = TestGroup::of(3).await;
+        test_group.make_lead(1).await;
+        test_group.network.disconnect(&[3], &[1, 2]);
+        for number in 0..20 {
+            test_group.put(&[1, 2], &format!("long/{number:02}"), number, 60_000).await;
+        }
+        test_group.purge(&[1, 2]).await;
+        test_group.network.slow_snapshots(Duration::from_secs(5));
+        test_group.network.heal();
+        let network = Arc::clone(&test_group.network);
+        let begun = || network.snapshots_to(NodeId(3));
+        eventually("a snapshot", async || (begun() > 0).then_some(()).ok_or_else(String::new)).await;
+        let leader = test_group.test_replica(1).reach();
+        let share = LogShare { spare_disk_bytes: Some(100_000), ..LogShare::default() };
+        // The second entry exceeds the spare space.
+        for (number, snapshots) in [(1, 1), (2, 2)] {
+            test_group.put(&[1, 2], "meanwhile", number, 60_000).await;
+            leader.checkpoint_with(share).await;
+            sleep(Duration::from_secs(5)).await;
+            assert_eq!(begun(), snapshots);
+        }
+        test_group.purge(&[1]).await;
+        network.slow_snapshots(Duration::ZERO);
+        test_group.agree(&[1, 2, 3]).await;
     });
     assert_eq!(panics_here(), [""; 0]);
 }

@@ -383,7 +383,7 @@ impl Group {
         if let Some(matched) = self.lowest_matched().filter(|matched| *matched < spare) {
             spare = log.purgeable(lagging.0, lagging.1).clamp(matched, spare);
         }
-        let outgoing = self.inner.network.outgoing.purgeable();
+        let outgoing = self.purgeable_beside_snapshots(share);
         let upto = spare.min(outgoing.unwrap_or(u64::MAX));
         let purged = log.state().purged.map_or(0, |purged| purged.index);
         // Both calls fail only if the group has stopped; its supervisor handles that.
@@ -393,6 +393,18 @@ impl Group {
         if upto > purged {
             let _ = raft.trigger().purge_log(upto).await;
         }
+    }
+
+    /// The last entry that no outgoing snapshot needs; `None` when there is no limit. Cancels the snapshots whose log
+    /// endangers the disk.
+    fn purgeable_beside_snapshots(&self, share: LogShare) -> Option<u64> {
+        let outgoing = &self.inner.network.outgoing;
+        // Most groups send none, and need not count their log.
+        outgoing.purgeable()?;
+        if let Some(bytes_max) = share.snapshot_bytes_max(self.inner.kept) {
+            outgoing.cancel_before(self.inner.store.log().purgeable(u64::MAX, bytes_max));
+        }
+        outgoing.purgeable()
     }
 
     /// The last entry that all replicas are known to have; `None` if this replica does not lead.

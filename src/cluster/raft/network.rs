@@ -18,7 +18,8 @@ use openraft::raft::{
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use tracing::info;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
 
 use crate::env::sync::Locked;
 use crate::env::tasks::offload;
@@ -239,7 +240,7 @@ impl RaftNetworkV2<TypeConfig> for Sender {
             membership_position: applied.membership_position,
             membership: applied.membership,
         };
-        let _held = self.outgoing.hold(header.position);
+        let held = self.outgoing.hold(header.position);
         let sent = async {
             let _permit = self.snapshot_throttle.acquire().await;
             let (taken, last) = watch::channel(Taken { bytes: 0, at: Instant::now() });
@@ -253,6 +254,14 @@ impl RaftNetworkV2<TypeConfig> for Sender {
             biased;
             closed = cancel => return Err(closed.into()),
             answer = sent => answer,
+            () = held.cancelled.cancelled() => {
+                warn!(
+                    group = %self.route.group, to = %self.route.to,
+                    "snapshot cancelled and sent again, because the log written meanwhile would fill the disk; add \
+                     disk space, or raise snapshot_bytes_per_second"
+                );
+                Err(Error::unavailable(self.route.group, "too little disk space for the log after a snapshot"))
+            }
         };
         match answer {
             Ok(vote) => {
@@ -311,14 +320,23 @@ struct Held {
     index: u64,
     /// `None` while the snapshot is being sent.
     until: Option<Instant>,
+    cancel: CancellationToken,
 }
 
 impl OutgoingSnapshots {
     /// Keeps the log after `position` until the guard is dropped, and for [`OUTGOING_LINGER`] longer.
     fn hold(self: &Arc<Self>, position: Option<Position>) -> HeldOutgoing {
         let index = position.map_or(0, |position| position.index);
-        self.held.locked().push(Held { index, until: None });
-        HeldOutgoing { outgoing: Arc::clone(self), index }
+        let cancelled = CancellationToken::new();
+        self.held.locked().push(Held { index, until: None, cancel: cancelled.clone() });
+        HeldOutgoing { outgoing: Arc::clone(self), index, cancelled }
+    }
+
+    /// Cancels the snapshots that need the entry `index`, and releases their log at once.
+    pub(super) fn cancel_before(&self, index: u64) {
+        let mut held = self.held.locked();
+        held.iter().filter(|held| held.index < index).for_each(|held| held.cancel.cancel());
+        held.retain(|held| held.index >= index);
     }
 
     /// The last entry that may be purged; `None` when there is no limit.
@@ -332,6 +350,8 @@ impl OutgoingSnapshots {
 struct HeldOutgoing {
     outgoing: Arc<OutgoingSnapshots>,
     index: u64,
+    /// The log is no longer kept.
+    cancelled: CancellationToken,
 }
 
 impl Drop for HeldOutgoing {

@@ -82,6 +82,11 @@ impl Space {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
+    /// The free space above the reserve.
+    pub fn spare_bytes(&self) -> u64 {
+        self.free_bytes().saturating_sub(self.reserve_bytes)
+    }
+
     /// Records whether any other node is low on disk space.
     pub fn set_others_low(&self, lack: bool) {
         self.others_low.store(lack, Ordering::Relaxed);

@@ -40,7 +40,7 @@ pub(crate) fn watch(
     this_node: NodeId,
     tasks: &mut TaskSet,
 ) {
-    let (engine, wal) = (stores.engine(), stores.wal());
+    let (engine, wal, checkpoints) = (stores.engine(), stores.wal(), stores.checkpoints.clone());
     let registry = Arc::clone(&stores.registry);
     let (members, channel) = (Arc::clone(members), Arc::clone(channel));
     tasks.spawn("space", move |stop: CancellationToken| async move {
@@ -59,6 +59,7 @@ pub(crate) fn watch(
             let (free, set_aside, capacity) = offload(read_disk).await?;
             space.update(free, space.usable(set_aside, wal.can_grow(free)));
             space.set_capacity(capacity);
+            checkpoints.set_spare_disk_bytes(space.spare_bytes());
             metrics::free_space(space.free_bytes());
             let other_nodes = members.list().into_iter().map(|member| member.id);
             let other_nodes: Vec<_> = other_nodes.filter(|node| *node != this_node).collect();

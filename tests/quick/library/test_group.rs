@@ -312,9 +312,14 @@ pub struct ReplicaHandle {
 impl ReplicaHandle {
     /// Flushes the engine and allows the log to be compacted up to there, like the node's checkpoints.
     pub async fn checkpoint(&self) {
+        self.checkpoint_with(quorate::raft::LogShare::default()).await;
+    }
+
+    /// The same, with this share of the node's log.
+    pub async fn checkpoint_with(&self, share: quorate::raft::LogShare) {
         let applied = self.group.machine_applied();
         self.engine.flush().expect("an engine of a test is flushed");
-        self.group.checkpointed(applied, quorate::raft::LogShare::default()).await;
+        self.group.checkpointed(applied, share).await;
     }
 
     /// Reads the number stored under a key. The read is linearizable and fails unless this replica is the

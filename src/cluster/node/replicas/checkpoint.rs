@@ -39,6 +39,7 @@ type FlushWaiter = oneshot::Sender<()>;
 pub struct Checkpoints {
     waiters: mpsc::Sender<FlushWaiter>,
     last: watch::Sender<Instant>,
+    spare_disk_bytes: watch::Sender<Option<u64>>,
 }
 
 impl Checkpoints {
@@ -46,7 +47,12 @@ impl Checkpoints {
     pub fn new() -> (Checkpoints, mpsc::Receiver<FlushWaiter>) {
         let (waiters, waiting) = mpsc::channel(FLUSHES_WAITING_MAX);
         let last = watch::Sender::new(Instant::now());
-        (Checkpoints { waiters, last }, waiting)
+        (Checkpoints { waiters, last, spare_disk_bytes: watch::Sender::new(None) }, waiting)
+    }
+
+    /// Records the free disk space above the reserve. It limits the log that is kept for snapshots.
+    pub fn set_spare_disk_bytes(&self, bytes: u64) {
+        self.spare_disk_bytes.send_replace(Some(bytes));
     }
 
     /// Time since the end of the last checkpoint, or since the node's start if there was none.
@@ -117,8 +123,10 @@ impl Checkpointer {
         metrics::checkpoint_done(began.elapsed());
         self.checkpoints.last.send_replace(Instant::now());
         let groups = covered.len();
+        let spare_disk_bytes = *self.checkpoints.spare_disk_bytes.borrow();
         for (group, applied) in covered {
-            let share = LogShare { groups, shard_bytes: self.registry.bytes_of(group.id()) };
+            let share =
+                LogShare { groups, shard_bytes: self.registry.bytes_of(group.id()), spare_disk_bytes };
             if timeout(NOTIFY_MAX, group.checkpointed(applied, share)).await.is_err() {
                 debug!(group = %group.id(), "group busy; it gets the position of the next checkpoint");
             }
