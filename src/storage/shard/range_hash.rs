@@ -8,11 +8,8 @@
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::codec::layout;
-use crate::codec::layout::{Family, KeyParts};
 use crate::machine::MachineError;
 use crate::shard::read::{ReadError, ShardReader};
-use crate::shard::row::SlotRange;
 use crate::shard::walk::Walk;
 use crate::types::read::HashedRange;
 use crate::types::{Key, KeyRange, Timestamp};
@@ -29,10 +26,25 @@ pub struct RangeHash {
     pub bytes: u64,
 }
 
+/// A range with the records that were read to find its end. They are not read again: the cache of lsm-tree takes a block
+/// that is read twice for a hot one.
+pub struct NextRange {
+    /// What the other replicas are asked to hash.
+    pub requested: HashedRange,
+    walk: Walk,
+}
+
+impl NextRange {
+    /// The same hash as that of [`ShardReader::hash_range`].
+    pub fn hash(mut self) -> Result<RangeHash, MachineError> {
+        hash_all(&mut self.walk, Xxh3::new())
+    }
+}
+
 impl ShardReader {
     /// The next range to hash: it begins at `key`, has about `bytes_max` bytes, and is hashed at the
     /// replica's last timestamp. `None`: the shard has no keys from `key` on.
-    pub fn next_range(&self, key: &Key, bytes_max: u64) -> Result<Option<HashedRange>, ReadError> {
+    pub fn next_range(&self, key: &Key, bytes_max: u64) -> Result<Option<NextRange>, ReadError> {
         let row = self.row();
         let shard = &row.descriptor.range;
         let start = key.max(&shard.start).clone();
@@ -40,34 +52,19 @@ impl ShardReader {
         if range.is_empty() {
             return Ok(None);
         }
-        let end = self.end_of(row.slot_ranges_in(&range), bytes_max)?;
         // The other replicas have half of the retry window to hash the same range.
         let kept_ms = row.retry_window_ms / 2;
         let before = row.last_timestamp.wall_ms().saturating_sub(kept_ms);
-        Ok(Some(HashedRange {
-            range: KeyRange { end: end.or(range.end), ..range },
+        let rest = HashedRange {
+            range,
             as_of: row.last_timestamp,
             // A replica that has finished an intent must still have the version before it. A shard that a recovery has
             // created has no earlier history.
             floor: Timestamp::from_wall(before).min(row.undecided.history_needed()).max(row.horizon()),
-        }))
-    }
-
-    /// The first key beyond the limits.
-    fn end_of(&self, slot_ranges: Vec<SlotRange>, bytes_max: u64) -> Result<Option<Key>, MachineError> {
-        let (mut bytes, mut keys) = (0, 0);
-        for slot_range in slot_ranges {
-            let (start, end) = layout::family(slot_range.slot, Family::Newest, &slot_range.range);
-            for pair in self.engine().scan(&start, &end, false) {
-                let (place, record) = pair?;
-                if bytes >= bytes_max || keys >= KEYS_MAX {
-                    return Ok(Some(KeyParts::of(&place)?.key.into()));
-                }
-                bytes += (place.len() + record.len()) as u64;
-                keys += 1;
-            }
-        }
-        Ok(None)
+        };
+        let mut walk = Walk::over_range(self, &rest)?;
+        let range = walk.shorten(rest.range.clone(), KEYS_MAX, bytes_max)?;
+        Ok(Some(NextRange { requested: HashedRange { range, ..rest }, walk }))
     }
 
     /// Hashes a range. Does not block other reads and writes.

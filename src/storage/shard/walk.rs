@@ -27,7 +27,7 @@ use crate::types::{Key, KeyRange, Timestamp};
 /// Limits of the newest versions that are read together. Each such group searches all files with ended versions. The
 /// tests of this package have few keys, and need several groups too.
 const GROUP_KEYS_MAX: usize = if cfg!(test) { 256 } else { 4_096 };
-const GROUP_BYTES_MAX: usize = 1024 * 1024;
+const GROUP_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Bytes after which a batch ends. One version with its chunks may exceed the limit.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -43,7 +43,8 @@ pub(crate) struct Walk {
     /// The slot ranges whose versions are still to be read.
     keys: VecDeque<SlotRange>,
     outcomes: VecDeque<Outcomes>,
-    group: Option<Group>,
+    /// The groups that come before `keys`. More than one only after [`Walk::shorten`].
+    groups: VecDeque<Group>,
 }
 
 struct Outcomes {
@@ -62,6 +63,8 @@ impl Outcomes {
 struct Group {
     slot: Slot,
     newest: VecDeque<(Key, Vec<u8>)>,
+    /// Their stored size when they were read.
+    bytes: u64,
     history_from: Vec<u8>,
     history_end: Vec<u8>,
     run: VersionRun,
@@ -94,7 +97,7 @@ impl Walk {
                 engine: reader.engine().clone(),
                 keys: slot_ranges.iter().cloned().collect(),
                 outcomes: slot_ranges.iter().map(Outcomes::of).collect(),
-                group: None,
+                groups: VecDeque::new(),
                 row,
                 _pin: pin,
             };
@@ -126,6 +129,30 @@ impl Walk {
         Ok(walk)
     }
 
+    /// Reads the newest versions of a new walk over `range` up to these limits, and ends the walk there. Returns the
+    /// range that the walk then covers.
+    pub(crate) fn shorten(
+        &mut self,
+        mut range: KeyRange,
+        mut keys_max: usize,
+        mut bytes_max: u64,
+    ) -> Result<KeyRange, MachineError> {
+        while let Some(slot_range) = self.keys.pop_front() {
+            if keys_max == 0 || bytes_max == 0 {
+                range.end = Some(slot_range.range.start);
+                break;
+            }
+            if let Some(group) = self.next_group(slot_range, keys_max, bytes_max)? {
+                keys_max -= group.newest.len();
+                bytes_max = bytes_max.saturating_sub(group.bytes);
+                self.groups.push_back(group);
+            }
+        }
+        self.keys.clear();
+        self.outcomes = self.row.slot_ranges_in(&range).iter().map(Outcomes::of).collect();
+        Ok(range)
+    }
+
     /// The intents and commit records. Only valid while no entry is applied after the walk's position.
     pub(crate) fn undecided(&self) -> Result<Vec<Pair>, MachineError> {
         let mut out = Output::default();
@@ -151,11 +178,12 @@ impl Walk {
 
     /// The next records, with keys without the slot. May be empty. `None` at the end.
     pub(crate) fn next_batch(&mut self) -> Result<Option<Vec<Pair>>, MachineError> {
-        if let Some(group) = self.group.take() {
+        if let Some(group) = self.groups.pop_front() {
             return self.group_batch(group).map(Some);
         }
         if let Some(slot_range) = self.keys.pop_front() {
-            self.group = self.next_group(slot_range)?;
+            let group = self.next_group(slot_range, GROUP_KEYS_MAX, GROUP_BYTES_MAX)?;
+            self.groups.extend(group);
             return Ok(Some(Vec::new()));
         }
         match self.outcomes.pop_front() {
@@ -164,19 +192,24 @@ impl Walk {
         }
     }
 
-    fn next_group(&mut self, slot_range: SlotRange) -> Result<Option<Group>, MachineError> {
+    fn next_group(
+        &mut self,
+        slot_range: SlotRange,
+        keys_max: usize,
+        bytes_max: u64,
+    ) -> Result<Option<Group>, MachineError> {
         let (start, end) = layout::family(slot_range.slot, Family::Newest, &slot_range.range);
         let (mut newest, mut bytes) = (VecDeque::new(), 0);
         for pair in self.engine.scan(&start, &end, false) {
             let (place, record) = pair?;
             let key = Key::from(KeyParts::of(&place)?.key);
-            if newest.len() == GROUP_KEYS_MAX || bytes >= GROUP_BYTES_MAX {
+            if newest.len() == keys_max || bytes >= bytes_max {
                 let range = KeyRange { start: key, end: slot_range.range.end.clone() };
                 let slot = slot_range.slot;
                 self.keys.push_front(SlotRange { range, slot });
                 break;
             }
-            bytes += place.len() + record.len();
+            bytes += (place.len() + record.len()) as u64;
             newest.push_back((key, record));
         }
         let (Some((first, _)), Some((last, _))) = (newest.front(), newest.back()) else {
@@ -187,6 +220,7 @@ impl Walk {
         Ok(Some(Group {
             slot: slot_range.slot,
             newest,
+            bytes,
             history_from,
             history_end,
             run: VersionRun::default(),
@@ -202,14 +236,14 @@ impl Walk {
             let (place, record) = pair?;
             if records >= BATCH_RECORDS_MAX || out.bytes >= BATCH_BYTES {
                 group.history_from = place;
-                self.group = Some(group);
+                self.groups.push_front(group);
                 return Ok(out.pairs);
             }
             let key = KeyParts::of(&place)?.key;
             while group.front_is_before(Some(&key)) {
                 if out.bytes >= BATCH_BYTES {
                     group.history_from = place;
-                    self.group = Some(group);
+                    self.groups.push_front(group);
                     return Ok(out.pairs);
                 }
                 self.finish_front(&mut group, &mut out)?;
@@ -222,7 +256,7 @@ impl Walk {
         while group.front_is_before(None) {
             if out.bytes >= BATCH_BYTES {
                 group.history_from = group.history_end.clone();
-                self.group = Some(group);
+                self.groups.push_front(group);
                 return Ok(out.pairs);
             }
             self.finish_front(&mut group, &mut out)?;

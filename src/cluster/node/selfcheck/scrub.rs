@@ -16,7 +16,7 @@ use crate::node::selfcheck::comparison;
 use crate::node::selfcheck::comparison::ComparisonResult;
 use crate::node::selfcheck::rounds;
 use crate::node::selfcheck::rounds::{NextScrub, ScrubRounds};
-use crate::shard::ReadError;
+use crate::shard::{RangeHash, ReadError, ShardReader};
 use crate::telemetry::metrics;
 use crate::types::{Key, KeyRange, ReplicaId, shard};
 use crate::wire::request::{Check, CheckResult, HashedRange};
@@ -54,6 +54,19 @@ fn has_no_difference(found: &Result<Option<Compared>, ReadError>) -> bool {
         Ok(None) => true,
         Err(_) => false,
     }
+}
+
+/// The page that begins at `from`, and its hash if this replica can read it. Blocks.
+fn hash_page(
+    reader: &ShardReader,
+    from: &Key,
+) -> Result<Option<(HashedRange, Option<RangeHash>)>, ReadError> {
+    let Some(next) = reader.next_range(from, PAGE_BYTES)? else {
+        return Ok(None);
+    };
+    let page = next.requested.clone();
+    let hashed = next.hash().inspect_err(|error| error!(%error, "stored data cannot be read"));
+    Ok(Some((page, hashed.ok())))
 }
 
 impl SelfCheck {
@@ -170,20 +183,7 @@ impl SelfCheck {
 
     async fn compare_page(&self, replica: &Replica, from: &Key) -> Result<Option<Compared>, ReadError> {
         let (reader, from) = (replica.reader().clone(), from.clone());
-        let read = background(move || {
-            let Some(page) = reader.next_range(&from, PAGE_BYTES)? else {
-                return Ok(None);
-            };
-            let hashed = match reader.hash_range(&page) {
-                Ok(hashed) => Some(hashed),
-                Err(ReadError::Machine(error)) => {
-                    error!(%error, "stored data cannot be read");
-                    None
-                }
-                Err(error) => return Err(error),
-            };
-            Ok(Some((page, hashed)))
-        });
+        let read = background(move || hash_page(&reader, &from));
         let Some((page, hashed)) = read.await? else {
             return Ok(None);
         };

@@ -130,14 +130,16 @@ fn a_snapshot_replaces_the_rolling_hashes() {
 fn hashes_per_range(asked: &ShardMachine, other_replicas: &[&ShardMachine]) -> Vec<Vec<Result<u64, String>>> {
     let mut from = Key::new();
     let mut found = Vec::new();
-    while let Some(batch_size) = asked.reader().next_range(&from, 2_000).unwrap() {
+    while let Some(next) = asked.reader().next_range(&from, 2_000).unwrap() {
+        let requested = next.requested.clone();
+        assert_eq!(next.hash().ok(), asked.reader().hash_range(&requested).ok());
         let machines = [&[asked], other_replicas].concat();
         let hashes = machines.iter().map(|machine| {
-            let hashed = machine.reader().hash_range(&batch_size);
+            let hashed = machine.reader().hash_range(&requested);
             hashed.map(|hashed| hashed.hash).map_err(|error| error.to_string())
         });
         found.push(hashes.collect());
-        match batch_size.range.end {
+        match requested.range.end {
             Some(end) => from = end,
             None => break,
         }

@@ -55,5 +55,5 @@ fn a_new_shard_has_its_part_of_the_keys_and_no_history() {
     let watched = reader.next_versions(&KeyRange::of_key(&key(1)), leader.last.plus(1), Search::Allowed);
     assert!(matches!(watched, Err(ReadError::TooOld { .. })), "{watched:?}");
     let compared = reader.next_range(&Key::new(), u64::MAX).unwrap().unwrap();
-    reader.hash_range(&compared).expect("replicas can be compared before the first write");
+    reader.hash_range(&compared.requested).expect("replicas can be compared before the first write");
 }
