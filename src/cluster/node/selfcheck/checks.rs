@@ -1,22 +1,27 @@
 //! Answers checks of the replicas on this node, and quarantines them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tracing::error;
 
 use crate::codec::layout;
 use crate::engine::{Batch, Engine};
-use crate::env::tasks::{background, offload};
+use crate::env::tasks::offload;
 use crate::error::{Error, Result};
 use crate::machine::MachineError;
 use crate::node::replicas::boot::Stores;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
+use crate::node::selfcheck::pace::Pace;
 use crate::raft::Flush;
 use crate::shard::{Quarantined, ReadError, quarantine};
 use crate::telemetry::metrics;
 use crate::types::{GroupId, Key, ReplicaId};
-use crate::wire::request::{Check, CheckResult, ReplicaName};
+use crate::wire::request::{Check, CheckResult, HashedRange, ReplicaName};
+
+/// The pause before a replica is asked again for the hash of a page.
+pub(super) const PAGE_PAUSE: Duration = Duration::from_millis(200);
 
 /// Checks the replicas on this node. Clones share the state.
 #[derive(Clone)]
@@ -24,6 +29,7 @@ pub struct Checks {
     registry: Arc<Registry>,
     engine: Arc<dyn Engine>,
     flush: Flush,
+    pub(super) pace: Pace,
 }
 
 impl Checks {
@@ -33,6 +39,7 @@ impl Checks {
             registry: Arc::clone(&stores.registry),
             engine: stores.engine(),
             flush: stores.checkpoints.as_flush(),
+            pace: Pace::default(),
         }
     }
 
@@ -40,37 +47,54 @@ impl Checks {
     ///
     /// # Errors
     /// `NotFound` if the replica is not on this node; `Unavailable` if it cannot answer for the requested
-    /// position.
+    /// position; `Overloaded` if the node cannot hash a page soon.
     pub async fn check(&self, name: ReplicaName, check: Check) -> Result<CheckResult> {
+        let Some(replica) = self.serving(name)? else {
+            return Ok(CheckResult::Quarantined);
+        };
+        match check {
+            Check::RollingHashes => Ok(CheckResult::RollingHashes(replica.reader().rolling_hashes())),
+            Check::RangeHash(page) => self.hash(name, page).await,
+            Check::Quarantine => {
+                self.quarantine(&replica).await?;
+                Ok(CheckResult::Quarantined)
+            }
+        }
+    }
+
+    /// The replica with this name; `None` if it is quarantined.
+    fn serving(&self, name: ReplicaName) -> Result<Option<Replica>> {
         let replica = self.registry.shard(name.shard)?;
         if replica.group().replica() != name.replica {
             return Err(Error::NotFound { what: format!("{} of {}", name.replica, name.shard) });
         }
         if replica.reader().is_quarantined() {
-            return Ok(CheckResult::Quarantined);
+            return Ok(None);
         }
         if !replica.is_filled() {
             let group = GroupId::Shard(name.shard);
             return Err(Error::unavailable(group, "the replica is still being filled"));
         }
-        match check {
-            Check::RollingHashes => Ok(CheckResult::RollingHashes(replica.reader().rolling_hashes())),
-            Check::RangeHash(page) => {
-                let (reader, group) = (replica.reader().clone(), GroupId::Shard(name.shard));
-                let hashed = background(move || reader.hash_range(&page)).await;
-                match hashed {
-                    Ok(hashed) => Ok(CheckResult::RangeHash(hashed.hash)),
-                    Err(ReadError::Machine(error)) => {
-                        error!(shard = %name.shard, replica = %name.replica, %error, "stored data cannot be read");
-                        Ok(CheckResult::Unreadable)
-                    }
-                    Err(error) => Err(Error::unavailable(group, error)),
-                }
+        Ok(Some(replica))
+    }
+
+    async fn hash(&self, name: ReplicaName, page: HashedRange) -> Result<CheckResult> {
+        let turn = self.pace.maybe_turn().await.ok_or_else(|| Error::Overloaded {
+            queue: "pages waiting to be compared".to_owned(),
+            retry_after: PAGE_PAUSE,
+        })?;
+        // The replica may have been removed meanwhile, and its keys with it.
+        let Some(replica) = self.serving(name)? else {
+            return Ok(CheckResult::Quarantined);
+        };
+        let reader = replica.reader().clone();
+        match turn.run(move || reader.hash_range(&page)).await {
+            Ok(hashed) => Ok(CheckResult::RangeHash(hashed.hash)),
+            Err(ReadError::Machine(error)) => {
+                error!(shard = %name.shard, replica = %name.replica, %error, "stored data cannot be read");
+                Ok(CheckResult::Unreadable)
             }
-            Check::Quarantine => {
-                self.quarantine(&replica).await?;
-                Ok(CheckResult::Quarantined)
-            }
+            Err(error) => Err(Error::unavailable(GroupId::Shard(name.shard), error)),
         }
     }
 

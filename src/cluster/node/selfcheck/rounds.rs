@@ -2,7 +2,8 @@
 //!
 //! A round compares all keys, one page after the other, and a new round begins every hour. A page with an
 //! unresolved difference cannot wait that long, since a diverged replica may still be serving. Such a page is
-//! compared again every few seconds, also in the middle of a round, until the difference is resolved.
+//! compared again every few seconds, also in the middle of a round, until the difference is resolved. The round still
+//! continues if such pages are many or slow.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -28,6 +29,8 @@ pub struct ScrubRounds {
     open: VecDeque<(Duration, KeyRange)>,
     /// The page that is compared again now, before the round continues.
     again: Option<KeyRange>,
+    /// Since when such pages have kept the round from continuing.
+    held_since: Option<Duration>,
 }
 
 /// The next action.
@@ -48,6 +51,7 @@ impl ScrubRounds {
             next_key: (!saved.is_empty()).then_some(saved),
             open: VecDeque::new(),
             again: None,
+            held_since: None,
         }
     }
 
@@ -58,8 +62,11 @@ impl ScrubRounds {
 
     /// The next action. It stays the same until [`ScrubRounds::compared`] is called.
     pub fn next(&mut self, now: Duration) -> NextScrub {
-        if self.again.is_none() && self.open.front().is_some_and(|(due, _)| *due <= now) {
+        let is_round_due = self.next_key.is_some() || self.due <= now;
+        let is_round_first = self.held_since.is_some_and(|since| since + PAUSE <= now);
+        if self.again.is_none() && !is_round_first && self.open.front().is_some_and(|(due, _)| *due <= now) {
             self.again = self.open.pop_front().map(|(_, range)| range);
+            self.held_since = self.held_since.or(is_round_due.then_some(now));
         }
         if let Some(range) = &self.again {
             return NextScrub::Compare(range.clone());
@@ -86,7 +93,7 @@ impl ScrubRounds {
         };
         match is_again {
             true => self.again = rest,
-            false => self.next_key = rest.map(|rest| rest.start),
+            false => (self.next_key, self.held_since) = (rest.map(|rest| rest.start), None),
         }
         if !is_settled && self.open.len() < OPEN_MAX {
             self.open.push_back((now + PAUSE, page));
@@ -144,6 +151,19 @@ mod tests {
         assert_eq!(rounds.next(at(23)), compare("b", "c"));
         rounds.compared(Some(key("c")), true, at(24));
         assert_eq!(rounds.next(at(24)), NextScrub::Wait(at(3_576)));
+    }
+
+    #[test]
+    fn slow_pages_with_a_difference_do_not_stop_the_round() {
+        let mut rounds = ScrubRounds::new(Key::default(), HOUR);
+        assert_eq!(rounds.next(at(0)), compare("", ""));
+        rounds.compared(Some(key("c")), false, at(1));
+        rounds.compared(Some(key("m")), false, at(2));
+        assert_eq!(rounds.next(at(11)), compare("", "c"));
+        rounds.compared(Some(key("c")), false, at(21));
+        assert_eq!(rounds.next(at(21)), compare("m", ""));
+        rounds.compared(Some(key("x")), true, at(31));
+        assert_eq!(rounds.next(at(31)), compare("c", "m"));
     }
 
     #[test]

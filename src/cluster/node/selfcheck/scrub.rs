@@ -7,11 +7,12 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use crate::env::tasks::{TaskResult, background};
+use crate::env::tasks::TaskResult;
 use crate::error::{Error, Result};
 use crate::machine::MachineError;
 use crate::node::replicas::read_error::read_failed;
 use crate::node::replicas::replica::Replica;
+use crate::node::selfcheck::checks::PAGE_PAUSE;
 use crate::node::selfcheck::comparison;
 use crate::node::selfcheck::comparison::ComparisonResult;
 use crate::node::selfcheck::rounds;
@@ -25,9 +26,10 @@ use crate::node::selfcheck::driver::SelfCheck;
 
 /// Bytes of newest versions in one page.
 const PAGE_BYTES: u64 = 512 * 1024;
-/// How often a follower that lags behind the leader is asked again, and the pause in between.
+/// How often a follower that lags behind the leader is asked again.
 const PAGE_ATTEMPTS: usize = 5;
-const PAGE_PAUSE: Duration = Duration::from_millis(200);
+/// How long a busy follower is asked again. It keeps the history of a page for half of the retry window, 150 s.
+const BUSY_MAX: Duration = Duration::from_secs(120);
 /// How often the reached key is saved. Rarely, so that an idle engine stays idle.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -37,6 +39,18 @@ struct Compared {
     bytes: u64,
     read: comparison::ReadResults<u64>,
     result: ComparisonResult<u64>,
+    /// Whether a replica was left out because its node was busy.
+    is_postponed: bool,
+}
+
+/// What a follower says about a page.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Answer {
+    /// The hash; `None` if it cannot read its data.
+    Read(Option<u64>),
+    /// Its node was too busy.
+    Postponed,
+    Missing,
 }
 
 /// A compared page.
@@ -137,11 +151,12 @@ impl SelfCheck {
             found = self.compare_page(replica, from).await;
         }
         // The next comparison shows whether the difference is gone.
-        let is_settled = has_no_difference(&found);
+        let is_equal = has_no_difference(&found);
         match found {
             Ok(None) => Ok(None),
             Ok(Some(compared)) => {
-                let Compared { page, bytes, read, result } = compared;
+                let Compared { page, bytes, read, result, is_postponed } = compared;
+                let is_settled = is_equal && !is_postponed;
                 self.handle_unreadable(replica, read).await;
                 self.handle_result(replica, "stored data", result).await;
                 Ok(Some(Scrubbed { upto: page.range.end, bytes, is_settled }))
@@ -182,37 +197,47 @@ impl SelfCheck {
     }
 
     async fn compare_page(&self, replica: &Replica, from: &Key) -> Result<Option<Compared>, ReadError> {
+        // The page gets its timestamp after this wait, so that the others still have its history.
+        let turn = self.checks.pace.turn().await;
+        // The replica may have been removed meanwhile, and its keys with it.
+        if !self.registry.is_open(replica.group().replica()) {
+            return Ok(None);
+        }
         let (reader, from) = (replica.reader().clone(), from.clone());
-        let read = background(move || hash_page(&reader, &from));
+        let read = turn.run(move || hash_page(&reader, &from));
         let Some((page, hashed)) = read.await? else {
             return Ok(None);
         };
         let others = self.others(replica);
-        let asked = others.iter().map(|other| async {
-            let hash = self.hash_of(replica, *other, &page).await?;
-            Some((other.id, hash))
+        let answers = join_all(others.iter().map(|other| self.hash_of(replica, *other, &page))).await;
+        let is_postponed = answers.contains(&Answer::Postponed);
+        let hashes = others.iter().zip(answers).filter_map(|(other, answer)| match answer {
+            Answer::Read(hash) => Some((other.id, hash)),
+            Answer::Postponed | Answer::Missing => None,
         });
-        let answers = join_all(asked).await;
-        let mut found: Vec<(ReplicaId, Option<u64>)> = answers.into_iter().flatten().collect();
+        let mut found: Vec<(ReplicaId, Option<u64>)> = hashes.collect();
         found.push((replica.group().replica(), hashed.map(|hashed| hashed.hash)));
         let bytes = hashed.map_or(PAGE_BYTES, |hashed| hashed.bytes);
         metrics::scrubbed(bytes);
         let read = comparison::read(&found);
         let result = comparison::compare(&read.values, others.len() + 1);
-        Ok(Some(Compared { page, bytes, read, result }))
+        Ok(Some(Compared { page, bytes, read, result, is_postponed }))
     }
 
-    /// Retries if the replica has not applied enough yet. `None`: it does not answer. `Some(None)`: it cannot
-    /// read its data.
-    async fn hash_of(&self, of: &Replica, peer: shard::Replica, page: &HashedRange) -> Option<Option<u64>> {
-        for _ in 0..PAGE_ATTEMPTS {
+    /// Retries if the replica has not applied enough yet, or if its node is busy.
+    async fn hash_of(&self, of: &Replica, peer: shard::Replica, page: &HashedRange) -> Answer {
+        let began = Instant::now();
+        let (mut failures, mut without_hash) = (0, Answer::Missing);
+        while failures < PAGE_ATTEMPTS && began.elapsed() < BUSY_MAX {
             match self.ask(of, peer, Check::RangeHash(page.clone())).await {
-                Ok(CheckResult::RangeHash(hash)) => return Some(Some(hash)),
-                Ok(CheckResult::Unreadable) => return Some(None),
-                Ok(CheckResult::RollingHashes(_) | CheckResult::Quarantined) => return None,
-                Err(_) => sleep(PAGE_PAUSE).await,
+                Ok(CheckResult::RangeHash(hash)) => return Answer::Read(Some(hash)),
+                Ok(CheckResult::Unreadable) => return Answer::Read(None),
+                Ok(CheckResult::RollingHashes(_) | CheckResult::Quarantined) => return Answer::Missing,
+                Err(Error::Overloaded { .. }) => without_hash = Answer::Postponed,
+                Err(_) => failures += 1,
             }
+            sleep(PAGE_PAUSE).await;
         }
-        None
+        without_hash
     }
 }
