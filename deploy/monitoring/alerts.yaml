@@ -115,6 +115,16 @@ groups:
           summary: A replica differed from the others of its shard
           description: It is rebuilt automatically. Check the disk of the node that the log names.
 
+      - alert: QuorateScrubOverdue
+        expr: quorate_scrub_age_seconds > 7 * 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has not compared all its stored data for {{ $value | humanizeDuration }}"
+          description: >-
+            Damaged data is found late. If the processors are busy, add processors or nodes. Otherwise raise
+            `--scrub-bytes-per-second`.
+
       - alert: QuorateReplicaQuarantined
         expr: quorate_replicas_quarantined > 0
         for: 1h

@@ -9,6 +9,7 @@
 //! | `01 05` | replica | marks a quarantined replica, which must be rebuilt |
 //! | `01 06` | | key up to which stored state has been compared |
 //! | `01 07` | | how far the files of the engine's buffer were emptied |
+//! | `01 08` | | time at which all stored state was last compared |
 //! | `02` | replica | row of a shard's replica |
 //! | `03` | replica | row of a replica of placement |
 //! | `04` | replica, number | part of placement's state |
@@ -52,6 +53,7 @@ const NODE_DESTROYED: u8 = 0x04;
 const NODE_QUARANTINE: u8 = 0x05;
 const NODE_SCRUB_POSITION: u8 = 0x06;
 const NODE_EMPTIED_FILES: u8 = 0x07;
+const NODE_SCRUB_TIME: u8 = 0x08;
 
 /// Number of an area of the engine that contains a replica's data. Never used twice in one engine.
 #[derive(
@@ -135,6 +137,11 @@ pub fn destroyed_replica_of(key: &[u8]) -> Result<ReplicaId, OrderedError> {
 /// Key of the position at which the comparison of stored state continues.
 pub fn scrub_position() -> Vec<u8> {
     vec![NODE, NODE_SCRUB_POSITION]
+}
+
+/// Key of the time at which the last comparison of all stored state has ended.
+pub fn scrub_time() -> Vec<u8> {
+    vec![NODE, NODE_SCRUB_TIME]
 }
 
 /// Key of two numbers that say how far the files of the engine's buffer were emptied.

@@ -201,6 +201,11 @@ pub fn scrubbed(bytes: u64) {
     handles.scrubbed.increment(bytes);
 }
 
+/// Sets the time since the last comparison of all stored data.
+pub fn scrub_age(age: Duration) {
+    metrics::gauge!(SCRUB_AGE).set(age);
+}
+
 /// Sets the time since the last checkpoint.
 pub fn checkpoint_age(age: Duration) {
     metrics::gauge!(CHECKPOINT_AGE).set(age);

@@ -202,6 +202,8 @@ impl Assembly {
             channel: Arc::clone(&channel),
             nodes,
             has_disk_space: Arc::new(move || checked_space.disk_space() == DiskSpace::Enough),
+            clock: writer_clock.clone(),
+            scrubbed_ms: Arc::default(),
         };
         let checks = selfcheck.checks.clone();
         let (compared, scrubbed) = (selfcheck.clone(), selfcheck.clone());

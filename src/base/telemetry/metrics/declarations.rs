@@ -32,6 +32,7 @@ pub(super) const REPLICAS_QUARANTINED: Renamed =
 pub(super) const QUARANTINES: &str = "quorate_quarantines_total";
 pub(super) const REBUILDS_STUCK: Renamed = Renamed("quorate_rebuilds_stuck", "quorate_rebuilds_stuck_count");
 pub(super) const SCRUBBED: &str = "quorate_scrubbed_bytes_total";
+pub(super) const SCRUB_AGE: &str = "quorate_scrub_age_seconds";
 pub(super) const FREE_SPACE: &str = "quorate_free_space_bytes";
 pub(super) const CONNECTIONS: &str = "quorate_connections";
 pub(super) const CONNECTIONS_REFUSED: &str = "quorate_connections_refused_total";
@@ -216,6 +217,13 @@ pub(super) const DECLARED: &[Declared] = &[
         Kind::Counter,
         Unit::Bytes,
         "Bytes of stored data that this node has read to compare replicas.",
+    ),
+    Declared(
+        SCRUB_AGE,
+        Kind::Gauge,
+        Unit::Seconds,
+        "Time since this node last completed a comparison of the stored data of all shards that it leads, or since \
+         it began the first one. 0 if it leads none.",
     ),
     Declared(
         FREE_SPACE,

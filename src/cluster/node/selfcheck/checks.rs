@@ -14,10 +14,11 @@ use crate::node::replicas::boot::Stores;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
 use crate::node::selfcheck::pace::Pace;
+use crate::node::selfcheck::rounds::ScrubProgress;
 use crate::raft::Flush;
 use crate::shard::{Quarantined, ReadError, quarantine};
 use crate::telemetry::metrics;
-use crate::types::{GroupId, Key, ReplicaId};
+use crate::types::{GroupId, ReplicaId};
 use crate::wire::request::{Check, CheckResult, HashedRange, ReplicaName};
 
 /// The pause before a replica is asked again for the hash of a page.
@@ -128,18 +129,24 @@ impl Checks {
         (self.flush)().await;
     }
 
-    /// The key from which scrubbing continues.
-    pub async fn scrub_position(&self) -> Result<Key, MachineError> {
+    /// How far scrubbing has come. Without a saved time, the first round begins at `now_ms`.
+    pub async fn scrub_progress(&self, now_ms: u64) -> Result<ScrubProgress, MachineError> {
         let engine = Arc::clone(&self.engine);
-        let saved = offload(move || engine.get(&layout::scrub_position())).await?;
-        Ok(saved.unwrap_or_default().into())
+        let read = move || (engine.get(&layout::scrub_position()), engine.get(&layout::scrub_time()));
+        let (position, time) = offload(read).await;
+        let time = time?.and_then(|time| <[u8; 8]>::try_from(time).ok());
+        Ok(ScrubProgress {
+            next_key: position?.unwrap_or_default().into(),
+            completed_ms: time.map_or(now_ms, u64::from_be_bytes),
+        })
     }
 
-    /// Saves that key without a flush: after a crash some keys are compared again.
-    pub async fn save_scrub_position(&self, upto: Key) -> Result<(), MachineError> {
+    /// Saves it without a flush: after a crash some keys are compared again.
+    pub async fn save_scrub_progress(&self, progress: &ScrubProgress) -> Result<(), MachineError> {
         let engine = Arc::clone(&self.engine);
         let mut batch = Batch::default();
-        batch.put(layout::scrub_position(), upto.to_vec());
+        batch.put(layout::scrub_position(), progress.next_key.to_vec());
+        batch.put(layout::scrub_time(), progress.completed_ms.to_be_bytes().to_vec());
         Ok(offload(move || engine.write(batch)).await?)
     }
 

@@ -1,7 +1,7 @@
 //! Compares the rolling hashes of all replicas of the shards that this node leads, and quarantines diverged
 //! replicas.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -9,6 +9,8 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
+use crate::env::clock::Clock;
+use crate::env::sync::Locked;
 use crate::env::tasks::TaskResult;
 use crate::error::Result;
 use crate::node::cluster::members::Nodes;
@@ -55,6 +57,9 @@ pub struct SelfCheck {
     pub nodes: Nodes,
     /// Whether this node's disk has enough free space for another replica.
     pub has_disk_space: Arc<dyn Fn() -> bool + Send + Sync>,
+    pub clock: Clock,
+    /// The wall time at which the last scrub round ended; `None` while scrubbing does not run.
+    pub scrubbed_ms: Arc<Mutex<Option<u64>>>,
 }
 
 impl SelfCheck {
@@ -63,6 +68,8 @@ impl SelfCheck {
         let mut ticks = interval(self.options.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+            // Here, because scrubbing can wait for a long time.
+            self.report_scrub_age();
             for replicas in self.led().chunks(COMPARED_AT_ONCE) {
                 let compared = join_all(replicas.iter().map(|replica| self.compare_rolling_hashes(replica)));
                 if stop.run_until_cancelled(compared).await.is_none() {
@@ -71,6 +78,14 @@ impl SelfCheck {
             }
         }
         Ok(())
+    }
+
+    pub(super) fn report_scrub_age(&self) {
+        let Some(scrubbed_ms) = *self.scrubbed_ms.locked() else {
+            return;
+        };
+        let age = Duration::from_millis(self.clock.wall_ms().saturating_sub(scrubbed_ms));
+        metrics::scrub_age(if self.led().is_empty() { Duration::ZERO } else { age });
     }
 
     /// The replicas on this node that are leaders and not quarantined.

@@ -16,6 +16,28 @@ pub const PAUSE: Duration = Duration::from_secs(10);
 /// Pages with a difference. Full: further ones wait for the next round.
 const OPEN_MAX: usize = 1_024;
 
+/// How often the reached key is saved. Rarely, so that an idle engine stays idle.
+const SAVE_INTERVAL: Duration = Duration::from_secs(30);
+/// How much older the saved end of a round may be than the last one, in milliseconds.
+const UNSAVED_MS_MAX: u64 = 10 * 60 * 1000;
+
+/// What a node remembers across a restart.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScrubProgress {
+    /// The key from which the round continues.
+    pub next_key: Key,
+    /// The wall time at which the last round ended, or at which the first one began.
+    pub completed_ms: u64,
+}
+
+impl ScrubProgress {
+    /// Whether this should replace what was saved `age` ago.
+    pub fn is_worth_saving(&self, saved: &ScrubProgress, age: Duration) -> bool {
+        let has_moved = self.next_key != saved.next_key && age >= SAVE_INTERVAL;
+        has_moved || self.completed_ms.abs_diff(saved.completed_ms) >= UNSAVED_MS_MAX
+    }
+}
+
 /// The schedule. Times are durations since some fixed moment.
 #[derive(Debug)]
 pub struct ScrubRounds {
@@ -82,8 +104,8 @@ impl ScrubRounds {
     }
 
     /// The keys up to `reached` were compared, or all if it is `None`. `is_settled`: without an unresolved
-    /// difference.
-    pub fn compared(&mut self, reached: Option<Key>, is_settled: bool, now: Duration) {
+    /// difference. Returns whether that has completed a round.
+    pub fn compared(&mut self, reached: Option<Key>, is_settled: bool, now: Duration) -> bool {
         let again = self.again.take();
         let is_again = again.is_some();
         let range = again.unwrap_or_else(|| KeyRange { start: self.next_key(), end: None });
@@ -98,6 +120,7 @@ impl ScrubRounds {
         if !is_settled && self.open.len() < OPEN_MAX {
             self.open.push_back((now + PAUSE, page));
         }
+        !is_again && self.next_key.is_none()
     }
 }
 
@@ -124,10 +147,10 @@ mod tests {
     fn a_round_covers_all_keys_and_rounds_start_at_the_interval() {
         let mut rounds = ScrubRounds::new(Key::default(), HOUR);
         assert_eq!(rounds.next(at(5)), compare("", ""));
-        rounds.compared(Some(key("m")), true, at(60));
+        assert!(!rounds.compared(Some(key("m")), true, at(60)));
         assert_eq!(rounds.next(at(60)), compare("m", ""));
         assert_eq!(rounds.next_key(), key("m"));
-        rounds.compared(None, true, at(605));
+        assert!(rounds.compared(None, true, at(605)));
         assert_eq!(rounds.next_key(), Key::default());
         assert_eq!(rounds.next(at(605)), NextScrub::Wait(at(3_000)));
         assert_eq!(rounds.next(at(3_605)), compare("", ""));
@@ -149,7 +172,7 @@ mod tests {
         rounds.compared(None, true, at(14));
         assert_eq!(rounds.next(at(14)), NextScrub::Wait(at(9)));
         assert_eq!(rounds.next(at(23)), compare("b", "c"));
-        rounds.compared(Some(key("c")), true, at(24));
+        assert!(!rounds.compared(Some(key("c")), true, at(24)), "a repeated page completes no round");
         assert_eq!(rounds.next(at(24)), NextScrub::Wait(at(3_576)));
     }
 
@@ -164,6 +187,16 @@ mod tests {
         assert_eq!(rounds.next(at(21)), compare("m", ""));
         rounds.compared(Some(key("x")), true, at(31));
         assert_eq!(rounds.next(at(31)), compare("c", "m"));
+    }
+
+    #[test]
+    fn the_end_of_an_hourly_round_is_saved_even_if_the_round_was_short() {
+        let progress = |next_key, completed_ms| ScrubProgress { next_key: key(next_key), completed_ms };
+        let saved = progress("", 0);
+        assert!(progress("", 3_600_000).is_worth_saving(&saved, at(1)));
+        assert!(!progress("", 1_000).is_worth_saving(&saved, HOUR));
+        assert!(progress("m", 0).is_worth_saving(&saved, at(30)));
+        assert!(!progress("m", 0).is_worth_saving(&saved, at(29)));
     }
 
     #[test]

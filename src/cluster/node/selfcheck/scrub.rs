@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
+use crate::env::sync::Locked;
 use crate::env::tasks::TaskResult;
 use crate::error::{Error, Result};
 use crate::machine::MachineError;
@@ -30,8 +31,6 @@ const PAGE_BYTES: u64 = 512 * 1024;
 const PAGE_ATTEMPTS: usize = 5;
 /// How long a busy follower is asked again. It keeps the history of a page for half of the retry window, 150 s.
 const BUSY_MAX: Duration = Duration::from_secs(120);
-/// How often the reached key is saved. Rarely, so that an idle engine stays idle.
-const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The result of comparing one page.
 struct Compared {
@@ -90,8 +89,10 @@ impl SelfCheck {
         if rate == 0 {
             return Ok(());
         }
-        let mut saved = (self.checks.scrub_position().await?, Instant::now());
-        let mut rounds = ScrubRounds::new(saved.0.clone(), self.options.scrub_interval);
+        let mut progress = self.checks.scrub_progress(self.clock.wall_ms()).await?;
+        self.record_round(progress.completed_ms);
+        let mut saved = (progress.clone(), Instant::now());
+        let mut rounds = ScrubRounds::new(progress.next_key.clone(), self.options.scrub_interval);
         let began = Instant::now();
         loop {
             let led = self.led();
@@ -103,19 +104,27 @@ impl SelfCheck {
                     let Some((reached, is_settled)) = stop.run_until_cancelled(scrubbed).await else {
                         return Ok(());
                     };
-                    rounds.compared(reached, is_settled, began.elapsed());
+                    if rounds.compared(reached, is_settled, began.elapsed()) {
+                        progress.completed_ms = self.clock.wall_ms();
+                        self.record_round(progress.completed_ms);
+                    }
                     Duration::ZERO
                 }
             };
-            let next_key = rounds.next_key();
-            if next_key != saved.0 && saved.1.elapsed() >= SAVE_INTERVAL {
-                self.checks.save_scrub_position(next_key.clone()).await?;
-                saved = (next_key, Instant::now());
+            progress.next_key = rounds.next_key();
+            if progress.is_worth_saving(&saved.0, saved.1.elapsed()) {
+                self.checks.save_scrub_progress(&progress).await?;
+                saved = (progress.clone(), Instant::now());
             }
             if stop.run_until_cancelled(sleep(pause)).await.is_none() {
                 return Ok(());
             }
         }
+    }
+
+    fn record_round(&self, completed_ms: u64) {
+        *self.scrubbed_ms.locked() = Some(completed_ms);
+        self.report_scrub_age();
     }
 
     /// Compares the first page of these keys that belongs to a led shard. Returns the key to continue from,
