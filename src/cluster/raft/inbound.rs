@@ -18,6 +18,9 @@ use crate::wire::request::{
     AppendRequest, AppendResponse, BecomeLeader, SnapshotHeader, VoteRequest, VoteResponse,
 };
 
+/// Chunks of a snapshot that share the way to a thread for blocking work, if they have arrived already.
+const CHUNKS_AT_ONCE: usize = 8;
+
 impl Group {
     /// Handles a vote request.
     pub async fn vote(&self, request: VoteRequest) -> Result<VoteResponse> {
@@ -90,15 +93,17 @@ impl Group {
     pub async fn install(
         &self,
         header: SnapshotHeader,
-        mut chunks: BoxStream<'static, Result<Bytes>>,
+        chunks: BoxStream<'static, Result<Bytes>>,
     ) -> Result<Vote> {
         let machine_error = |error: MachineError| Error::Internal(format!("receive a snapshot: {error}"));
         let hosted = Arc::clone(&self.inner.hosted);
         let mut sink: Box<dyn SnapshotSink> =
             offload(move || hosted.receiver().begin()).await.map_err(machine_error)?;
-        while let Some(chunk) = chunks.next().await {
-            let chunk = chunk?;
-            let (taken, back) = offload(move || (sink.chunk(chunk), sink)).await;
+        let mut chunks = chunks.ready_chunks(CHUNKS_AT_ONCE);
+        while let Some(arrived) = chunks.next().await {
+            let arrived = arrived.into_iter().collect::<Result<Vec<Bytes>>>()?;
+            let store = move || (arrived.into_iter().try_for_each(|chunk| sink.chunk(chunk)), sink);
+            let (taken, back) = offload(store).await;
             // The leader sends no entries until the snapshot is installed, so each chunk counts as a message
             // of the leader.
             self.inner.record_leader_message();
