@@ -25,6 +25,8 @@ use crate::env::sync::Locked as _;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Between two compactions, so that a flush that waits for the lock gets it.
 const PAUSE: Duration = Duration::from_millis(1);
+/// How often a flush that pauses looks whether the compaction has ended.
+const PAUSE_STEP: Duration = Duration::from_millis(20);
 
 impl Shared {
     pub(super) fn compact_until_closed(&self) {
@@ -39,8 +41,13 @@ impl Shared {
         }
     }
 
-    /// Compacts on this thread while the first level has too many runs.
+    /// Pauses while the first level has many runs, and compacts on this thread while it has too many.
     pub(super) fn wait_for_compactions(&self) -> Result<(), EngineError> {
+        let mut paused = Duration::ZERO;
+        while paused < plan::flush_pause(self.tree.l0_run_count()) {
+            thread::park_timeout(PAUSE_STEP);
+            paused += PAUSE_STEP;
+        }
         while self.tree.l0_run_count() >= RUNS_WAITED_FOR && self.compact_once()? {}
         match self.tree.l0_run_count() >= RUNS_LIMIT {
             true => {

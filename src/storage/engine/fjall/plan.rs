@@ -3,6 +3,8 @@
 //! Each flush adds a **run** of tables to the first level, and each read checks all runs. The other levels have one run
 //! each, and the last one has most of the data. The library chooses the tables of a compaction.
 
+use std::time::Duration;
+
 const MIB: u64 = 1024 * 1024;
 /// The size of a table.
 pub(super) const TABLE_BYTES: u64 = 32 * MIB;
@@ -12,8 +14,12 @@ pub(super) const SECOND_LEVEL_TABLES: u8 = 4;
 const FIRST_LEVEL_BYTES: u64 = 96 * MIB;
 /// With this many runs, a smaller first level is merged into one run.
 const RUNS_MAX: usize = 12;
-/// With this many runs, flushes wait for compactions.
-pub(super) const RUNS_WAITED_FOR: usize = 48;
+/// Each run above this number lets a flush pause longer, up to the maximum.
+const RUNS_WITHOUT_PAUSE: usize = 20;
+const PAUSE_PER_RUN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// With this many runs, flushes wait until a compaction has ended.
+pub(super) const RUNS_WAITED_FOR: usize = 200;
 /// The library cannot store more than 255 runs.
 pub(super) const RUNS_LIMIT: usize = 250;
 /// A compaction reads at most 50 tables of the lower level, and fewer of the upper one.
@@ -69,6 +75,12 @@ pub(super) fn next(shape: Shape, unfinished: Unfinished, free_bytes: u64) -> Opt
     }
 }
 
+/// How long a flush pauses, so that compactions keep up with a load. A large compaction takes many seconds: waiting for its
+/// end would let writes time out.
+pub(super) fn flush_pause(runs: usize) -> Duration {
+    (PAUSE_PER_RUN * runs.saturating_sub(RUNS_WITHOUT_PAUSE) as u32).min(PAUSE_MAX)
+}
+
 /// The first two neighbors among the levels with data that one compaction can merge as a whole.
 pub(super) fn levels_to_merge(level_bytes: &[u64]) -> Option<(u8, u8)> {
     let used: Vec<(u8, u64)> =
@@ -99,6 +111,12 @@ mod tests {
         assert_eq!(next(Shape { deletions: 199_999, ..large }, 4_000), None);
         assert_eq!(next(Shape { deletions: 200_000, ..large }, 4_000), Some(Compaction::Drain));
         assert_eq!(next(Shape { deletions: 200_000, ..large }, 3_000), None);
+    }
+
+    #[test]
+    fn flushes_become_slower_long_before_they_wait_for_a_compaction() {
+        let pauses_ms = [RUNS_MAX, 21, 30, 40, RUNS_WAITED_FOR].map(|runs| flush_pause(runs).as_millis());
+        assert_eq!(pauses_ms, [0, 100, 1_000, 2_000, 2_000]);
     }
 
     #[test]
