@@ -169,7 +169,7 @@ impl Writer {
         operations: Vec<Mutation>,
     ) -> Result<Timestamp> {
         let kind = WriteKind::Keys { conditions, operations };
-        match replica.write(&self.keys.stored_write(kind)?, None).await?.0 {
+        match replica.write(&self.keys.stored_write(kind)?, None, None).await?.0 {
             WriteAnswer::Done { version, .. } => Ok(version),
             failed @ WriteAnswer::ConditionFailed { .. } => {
                 Err(self.keys.unavailable(format!("another node writes: {failed:?}")))

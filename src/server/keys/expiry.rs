@@ -148,5 +148,5 @@ async fn delete(host: &Host, replica: &Replica, key: &Key, version: Timestamp) -
     let kind = WriteKind::Keys { conditions, operations: vec![Mutation::Delete { key: key.clone() }] };
     let write = Write { id: RequestId::new(now.wall_ms().saturating_sub(1), Randomness.bytes()), kind };
     host.check_space(replica, &write)?;
-    replica.write(&write, None).await.map(drop)
+    replica.write(&write, None, None).await.map(drop)
 }

@@ -236,11 +236,11 @@ async fn answer_here(
             host.check_supported(write)?;
             let applied = replica.reader().last_timestamp();
             let (answer, answered) = match transactions::extent(host, replica, write) {
-                Extent::OneShard(bounds) => replica.write(write, bounds).await?,
+                Extent::OneShard(bounds) => replica.write(write, bounds, Some(until)).await?,
                 Extent::SeveralShards => host.transactions.write(write.clone(), until).await?,
                 Extent::NotKnownYet => return Err(not_supported("a write to several shards")),
                 // The shard with the first key may know the result of an earlier attempt.
-                Extent::Refused => replica.write(write, None).await?,
+                Extent::Refused => replica.write(write, None, Some(until)).await?,
             };
             if is_of_other_write(replica, write, &answer, applied).await {
                 return Err(Error::reused_request_id());

@@ -244,7 +244,7 @@ mod tests {
         let operations = vec![Mutation::Delete { key: Key::from_static(b"k") }];
         let kind = WriteKind::Keys { conditions: Vec::new(), operations };
         let write = Write { id, kind };
-        while replica.write(&write, None).await.is_err() {
+        while replica.write(&write, None, None).await.is_err() {
             yield_now().await;
         }
     }

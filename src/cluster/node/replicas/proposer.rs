@@ -57,6 +57,9 @@ const FORGET_WAIT: Duration = Duration::from_millis(100);
 const ENTRY_WRITES_MAX: usize = 256;
 /// Bytes of keys and values after which an entry is full.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
+const LARGE_WRITE_BYTES: usize = 16 * 1024;
+/// A full queue of small writes is done sooner. So they cannot keep out a large write whose attempts have short time limits.
+const LARGE_WRITE_WAIT_MIN: Duration = Duration::from_secs(4);
 /// A request id further ahead of the clock than this is rejected. A smaller difference waits.
 const AHEAD_MS_MAX: u64 = 1_000;
 
@@ -65,6 +68,8 @@ pub struct PendingWrite {
     pub write: Write,
     /// The bounds epoch for which the caller has found all keys in the shard.
     pub bounds: Option<u64>,
+    /// If the write still waits for its entry at this time, it is rejected as Overloaded.
+    pub too_late: Option<Instant>,
     /// Receives the outcome.
     pub outcome: oneshot::Sender<Result<WriteOutcome>>,
 }
@@ -343,6 +348,9 @@ impl Proposer {
             let refusal = self.not_leader();
             return pending.answer(Err(refusal));
         }
+        if is_due(pending.too_late) {
+            return pending.answer(Err(writes_overloaded()));
+        }
         let (now, due) = (self.now_ms(), pending.write.id.wall_ms());
         if due > now + AHEAD_MS_MAX {
             return pending.answer(Err(Error::ClockAhead { wait: Duration::from_millis(due - now) }));
@@ -551,6 +559,22 @@ impl Proposer {
         let body = Body::Writes(writes);
         (callers, Command { header, body }.encode())
     }
+}
+
+/// The error for a write that finds too many others before it.
+pub(super) fn writes_overloaded() -> Error {
+    Error::Overloaded {
+        queue: "writes waiting to be proposed".to_string(),
+        retry_after: Duration::from_millis(100),
+    }
+}
+
+/// When a write has waited too long for its entry, if its caller waits until `until`. A few hundred large writes are more
+/// work than a shard does within their time limit. A refusal has no effect, but a timeout leaves the outcome unknown.
+pub(super) fn too_late(write: &Write, until: Instant) -> Option<Instant> {
+    let is_large = write.bytes() + ITEM_BYTES * write.operations().len() >= LARGE_WRITE_BYTES;
+    let refusal = |now: Instant| now + (until.saturating_duration_since(now) / 2).max(LARGE_WRITE_WAIT_MIN);
+    is_large.then(|| refusal(Instant::now()))
 }
 
 /// How long after the last entry the next one is sent. `None`: not before an entry in flight is done.

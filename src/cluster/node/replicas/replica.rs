@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use crate::env::disk_reads::DiskReads;
@@ -19,7 +19,8 @@ use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::freshness::Freshness;
 use crate::node::replicas::load_counter::LoadCounter;
 use crate::node::replicas::proposer::{
-    CHANGES_WAITING_MAX, PendingChange, PendingWrite, Proposer, WRITES_WAITING_MAX,
+    CHANGES_WAITING_MAX, PendingChange, PendingWrite, Proposer, WRITES_WAITING_MAX, too_late,
+    writes_overloaded,
 };
 use crate::node::replicas::read_error::read_failed;
 use crate::node::replicas::reservations::{Claim, Reservations};
@@ -143,15 +144,21 @@ impl Replica {
     }
 
     /// Writes, if this replica is the leader. Waits for other writes that use the keys and are not decided yet. `bounds`
-    /// is the bounds epoch for which the caller has found all keys in the shard. In another one, the write is refused. Not
-    /// cancel-safe: a dropped call may have taken effect.
-    pub async fn write(&self, write: &Write, bounds: Option<u64>) -> Result<(WriteAnswer, Answered)> {
+    /// is the bounds epoch for which the caller has found all keys in the shard. In another one, the write is refused. A large
+    /// write is also refused if other writes take half of its time `until` a deadline. Not cancel-safe: a dropped call may have
+    /// taken effect.
+    pub async fn write(
+        &self,
+        write: &Write,
+        bounds: Option<u64>,
+        until: Option<Instant>,
+    ) -> Result<(WriteAnswer, Answered)> {
         if !self.reservations().is_empty() {
             Box::pin(self.wait_for_reads(write)).await;
         }
         let mut _reserved = None;
         loop {
-            match self.try_write(write.clone(), bounds).await? {
+            match self.try_write(write.clone(), bounds, until).await? {
                 WriteOutcome::Blocked => {
                     let claim = Claim::of_write(write);
                     _reserved = self.maybe_reserve(&claim);
@@ -162,18 +169,22 @@ impl Replica {
         }
     }
 
-    async fn try_write(&self, write: Write, bounds: Option<u64>) -> Result<WriteOutcome> {
+    async fn try_write(
+        &self,
+        write: Write,
+        bounds: Option<u64>,
+        until: Option<Instant>,
+    ) -> Result<WriteOutcome> {
         self.check_serves()?;
         let request = write.id;
         self.load_counter().count(write.first_key(), write.bytes());
         let _span = Span::child("replicate and apply", Kind::Internal);
         let (outcome, answer) = oneshot::channel();
-        self.inner.writes.try_send(PendingWrite { write, bounds, outcome }).map_err(|_| {
-            Error::Overloaded {
-                queue: "writes waiting to be proposed".to_string(),
-                retry_after: Duration::from_millis(100),
-            }
-        })?;
+        let too_late = until.and_then(|until| too_late(&write, until));
+        self.inner
+            .writes
+            .try_send(PendingWrite { write, bounds, too_late, outcome })
+            .map_err(|_| writes_overloaded())?;
         let lost = || Error::Unknown { request, reason: "the node is stopping".to_string() };
         answer.await.map_err(|_| lost())?
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::task::yield_now;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::engine::buffer::Options;
 use crate::engine::{Batch, BufferedEngine, Engine, EngineError, MemoryEngine, Pair};
@@ -15,6 +15,7 @@ use crate::env::disk_reads::READS_MAX;
 use crate::env::files::DiskFiles;
 use crate::env::sync::Locked;
 use crate::env::tasks::{TaskSet, offload, spawn};
+use crate::error::Error;
 use crate::node::replicas::opener::tests::{REPLICA, first_origin, first_shard, opener};
 use crate::node::replicas::replica::Replica;
 use crate::types::request::{Mutation, ReadKind, Write, WriteKind};
@@ -115,13 +116,14 @@ fn cold_keys() -> Vec<Key> {
     (0..2 * READS_MAX).map(|number| Key::from(format!("cold/{number}"))).collect()
 }
 
-async fn put(replica: Replica, keys: Vec<Key>) -> bool {
-    let operations = keys.into_iter().map(|key| Mutation::put(key, Value::from("value"), None)).collect();
+fn write_of(keys: Vec<Key>, value: &Value) -> Write {
+    let operations = keys.into_iter().map(|key| Mutation::put(key, value.clone(), None)).collect();
     let id = RequestId::new(Clock::system().wall_ms(), [1; 10]);
-    replica
-        .write(&Write { id, kind: WriteKind::Keys { conditions: Vec::new(), operations } }, None)
-        .await
-        .is_ok()
+    Write { id, kind: WriteKind::Keys { conditions: Vec::new(), operations } }
+}
+
+async fn put(replica: Replica, keys: Vec<Key>) -> bool {
+    replica.write(&write_of(keys, &Value::from("value")), None, None).await.is_ok()
 }
 
 async fn get(replica: Replica, key: Key) -> Option<Value> {
@@ -165,4 +167,24 @@ async fn puts_wait_for_the_disk_together() {
     check_reads_at_once(&replica, &disk).await;
     assert!(written.await.unwrap());
     assert_eq!(get(replica, Key::from("cold/7")).await, Some(Value::from("value")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_writes_that_have_waited_for_half_of_their_time_are_refused() {
+    let (directory, disk, mut tasks) = (tempfile::tempdir().unwrap(), Arc::default(), TaskSet::new());
+    let replica = leader(directory.path(), &disk, &mut tasks).await;
+    let (value, until) = (Value::from(vec![0; 1_000_000]), Instant::now() + Duration::from_secs(5));
+    let write = |number| write_of(vec![Key::from(format!("cold/{number}"))], &value);
+    let mut writes: Vec<Write> = (0..16).map(write).collect();
+    writes.push(write_of(vec![Key::from("small")], &Value::from("value")));
+    let answers = join_all(writes.iter().map(|write| replica.write(write, None, Some(until))));
+    let (answers, _) = tokio::join!(answers, async {
+        sleep_until(until).await;
+        disk.release()
+    });
+    assert!(matches!(answers[15], Err(Error::Overloaded { .. })), "{:?}", answers[15]);
+    for (write, answer) in writes.iter().zip(&answers) {
+        assert_eq!(get(replica.clone(), write.first_key().clone()).await.is_some(), answer.is_ok());
+    }
+    assert!(answers[16].is_ok(), "{:?}", answers[16]);
 }

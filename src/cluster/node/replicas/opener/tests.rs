@@ -35,7 +35,7 @@ impl Channel for NoNetwork {
 }
 
 pub(in crate::node) fn opener(directory: &std::path::Path, engine: &Arc<dyn Engine>) -> Opener {
-    let options = crate::wal::Options { segment_bytes: crate::wal::SEGMENT_BYTES_MIN, ..Default::default() };
+    let options = crate::wal::Options { segment_bytes: 2 * 1024 * 1024, ..Default::default() };
     let (wal, writer) = Wal::open(Arc::new(DiskFiles), directory, options).unwrap();
     writer.spawn(&wal).unwrap();
     let flushed = Arc::clone(engine);
