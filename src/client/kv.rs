@@ -184,8 +184,8 @@ impl Kv {
         Kv { session: Some(Arc::default()), ..self.clone() }
     }
 
-    /// A client whose time limits begin again after each [`Error::Overloaded`] of a node. For the commands that load many
-    /// keys. Any release can change it.
+    /// A client whose time limits begin again after each [`Error::Overloaded`] of a node, for some minutes. For the commands that
+    /// load many keys. Any release can change it.
     #[doc(hidden)]
     pub fn outlasting_overload(&self) -> Kv {
         Kv { sender: Arc::new(self.sender.outlasting_overload()), ..self.clone() }

@@ -19,6 +19,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 const WAIT_LONG: Duration = Duration::from_secs(1);
 /// With a shorter wait, a node has a turn for the request. With this one, it has given away all turns.
 const WAIT_OVERBOOKED: Duration = Duration::from_secs(5);
+/// A longer overload needs an administrator, who must get an error. It is also shorter than the retry window.
+const OVERLOAD_MAX: Duration = Duration::from_secs(4 * 60);
 
 /// The state of a request after a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -95,10 +97,15 @@ pub fn long_unavailable(error: &Error) -> Option<(&str, Duration)> {
     }
 }
 
-/// The wait before the next attempt of a request that outlasts any overload. `None`: the error is no overload.
-pub(super) fn overload_wait(error: &Error, situation: AttemptState) -> Option<Duration> {
+/// The wait before the next attempt of a request that outlasts overload, and has this age. `None`: the error is no overload, or
+/// that has lasted too long.
+pub(super) fn overload_wait(error: &Error, situation: AttemptState, age: Duration) -> Option<Duration> {
     match error {
-        Error::Overloaded { retry_after, .. } => Some(*retry_after + backoff(situation)),
+        // A port does not get free places because this client waits. Nodes name that limit only in this text.
+        Error::Overloaded { queue, .. } if queue.contains("client connections") => None,
+        Error::Overloaded { retry_after, .. } if age < OVERLOAD_MAX => {
+            Some(*retry_after + backoff(situation))
+        }
         _ => None,
     }
 }
@@ -354,5 +361,15 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_load_outlasts_neither_a_long_overload_nor_a_full_port() {
+        let state = AttemptState { attempts: 1, untried: false, left: Duration::ZERO, jitter: 0.0 };
+        assert!(overload_wait(&overloaded(100), state, OVERLOAD_MAX / 2).is_some());
+        assert_eq!(overload_wait(&overloaded(100), state, OVERLOAD_MAX), None);
+        let queue = "the node's limit of 8 client connections".into();
+        let full_port = Error::Overloaded { queue, retry_after: Duration::from_millis(100) };
+        assert_eq!(overload_wait(&full_port, state, Duration::ZERO), None);
     }
 }

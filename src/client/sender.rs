@@ -134,7 +134,7 @@ impl Sender {
         Sender { places: Arc::default(), ..self.clone() }
     }
 
-    /// A clone that repeats a request for as long as a node refuses it for overload.
+    /// A clone that repeats a request for some minutes while nodes refuse it for overload.
     pub(super) fn outlasting_overload(&self) -> Sender {
         Sender { outlasts_overload: true, ..self.clone() }
     }
@@ -191,7 +191,8 @@ impl Sender {
         mut new_id: Option<&mut RequestId>,
     ) -> Result<Response> {
         let deadline = deadline.unwrap_or(self.options.deadline);
-        let mut end = Instant::now() + deadline;
+        let began = Instant::now();
+        let mut end = began + deadline;
         self.refresh(end).await;
         let is_about_placement = is_about_placement(&request);
         let (mut address, mut probe) = self.begin(&request, end).await?;
@@ -245,7 +246,9 @@ impl Sender {
                 left: end.saturating_duration_since(Instant::now()),
                 jitter: self.ids.jitter(),
             };
-            if let Some(wait) = retry::overload_wait(&error, situation).filter(|_| self.outlasts_overload) {
+            if self.outlasts_overload
+                && let Some(wait) = retry::overload_wait(&error, situation, began.elapsed())
+            {
                 sleep(wait).await;
                 (end, overloads, tried_since_wait) = (Instant::now() + deadline, overloads + 1, 0);
                 continue;

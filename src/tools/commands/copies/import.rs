@@ -303,7 +303,7 @@ impl<'a> Import<'a> {
             // Cancel-safe: a branch changes something only when it is selected.
             tokio::select! {
                 biased;
-                Ok(()) = &mut interrupt, if goes_on => self.interrupt(),
+                Ok(()) = &mut interrupt, if !matches!(self.stop, Some(Stop::Interrupted)) => self.interrupt(),
                 Some(stored) = self.writes.next(), if !self.writes.is_empty() => self.finish_batch(stored),
                 item = item, if may_take => match item {
                     Some(item) => self.take(item),
