@@ -483,7 +483,7 @@ async fn clients_above_the_limit_get_an_error_and_health_checks_succeed() {
     let get = v1::GetRequest { key: Bytes::from_static(b"honest"), ..Default::default() };
     let refused = further.get(get.clone()).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
-    let limit = "limit of 20 client connections (--client-connections-max)";
+    let limit = "limit of 20 client connections (--client-connections-max, ulimit -n)";
     assert!(refused.message().contains(limit), "{refused}");
     let channel = Channel::from_shared(address).unwrap().connect().await;
     let mut probe = HealthClient::new(channel.unwrap());

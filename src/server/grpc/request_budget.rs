@@ -252,7 +252,9 @@ fn limit_over<B>(request: &Request<B>) -> Option<String> {
     let connections = limit.connections;
     (!PROBES.contains(&request.uri().path())).then(|| match limit.port {
         Port::Clients => {
-            format!("the node's limit of {connections} client connections (--client-connections-max)")
+            format!(
+                "the node's limit of {connections} client connections (--client-connections-max, ulimit -n)"
+            )
         }
         Port::Nodes | Port::Http => {
             format!("the node's limit of {connections} connections of other nodes")

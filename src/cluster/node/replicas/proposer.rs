@@ -564,7 +564,7 @@ impl Proposer {
 /// The error for a write that finds too many others before it.
 pub(super) fn writes_overloaded() -> Error {
     Error::Overloaded {
-        queue: "writes waiting to be proposed".to_string(),
+        queue: "the shard's queue of writes".to_string(),
         retry_after: Duration::from_millis(100),
     }
 }
