@@ -1289,7 +1289,7 @@ async fn interrupted_commands_report_how_much_is_done() {
     let served = ClusterWithPorts::start().await;
     served.cluster.store("a", "1");
     served.cluster.state().scans_hang = true;
-    let interrupted = async |words: &[&str], call: &str| {
+    let interrupted = async |words: &[&str], call: &str, calls: usize| {
         served.cluster.take_calls();
         let command = Command::new(env!("CARGO_BIN_EXE_quorate"))
             .args(words)
@@ -1298,7 +1298,7 @@ async fn interrupted_commands_report_how_much_is_done() {
             .stderr(std::process::Stdio::piped())
             .spawn()
             .unwrap();
-        while !served.cluster.state().calls.iter().any(|seen| seen.ends_with(call)) {
+        while served.cluster.state().calls.iter().filter(|seen| seen.ends_with(call)).count() < calls {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let id = command.id().unwrap().to_string();
@@ -1307,13 +1307,14 @@ async fn interrupted_commands_report_how_much_is_done() {
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (output.status.code(), text(output.stdout), text(output.stderr))
     };
-    let (code, _, err) = interrupted(&["export"], "scan").await;
+    let (code, _, err) = interrupted(&["export"], "scan", 1).await;
     assert_eq!((code, err.as_str()), (Some(1), "error: after 0 records: interrupted; repeat the command\n"));
+    // The third write of two clients follows an answer. Without one, the command has nothing to report.
     let (code, out, err) =
-        interrupted(&["bench", "put", "--clients", "2", "--duration", "60s"], "write").await;
+        interrupted(&["bench", "put", "--clients", "2", "--duration", "60s"], "write", 3).await;
     assert!(code == Some(0) && out.contains("P99 MS"), "{out}{err}");
     served.cluster.state().every_write = Some(Fault::Hang);
-    let (code, _, err) = interrupted(&["delete", "--all"], "write").await;
+    let (code, _, err) = interrupted(&["delete", "--all"], "write", 1).await;
     assert!(code == Some(1) && err.starts_with("error: after 0 keys were deleted"), "{err}");
     served.end().await;
 }
