@@ -19,7 +19,7 @@ use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
-use crate::engine::{BufferedEngine, Engine, buffer, disk};
+use crate::engine::{BufferedEngine, EndedRange, Engine, buffer, disk};
 use crate::env::files::Files;
 use crate::env::read_only::ReadOnlyFiles;
 use crate::machine::{MachineError, StateMachine};
@@ -32,7 +32,7 @@ use crate::node::selfcheck::audit::{EngineReplica, REPLACE_NODE_ADVICE};
 use crate::placement::machine as placement;
 use crate::placement::machine::PlacementMachine;
 use crate::shard::Slots;
-use crate::types::ReplicaId;
+use crate::types::{ReplicaId, Timestamp};
 use crate::wal::WalError;
 use crate::{shard, wal};
 
@@ -281,10 +281,19 @@ fn check_engine(
     })
 }
 
+/// Neither the start of the engine nor a scan reads the files that are kept only for ended versions. The first search for
+/// such a version checks all of them as a whole.
+fn check_ended_versions(engine: &dyn Engine) -> Result<(), MachineError> {
+    let all = EndedRange { start: Vec::new(), end: vec![u8::MAX], after: Timestamp::ZERO, is_one_key: false };
+    engine.scan_ended(&all).next().transpose()?;
+    Ok(())
+}
+
 fn check_stored(
     engine: Arc<dyn Engine>,
     progress: &mut Progress<'_>,
 ) -> Result<(StoredReplicas, Part), MachineError> {
+    check_ended_versions(&*engine)?;
     let slots = Slots::open(Arc::clone(&engine))?;
     let clear_list = slots.clear_list()?;
     let mut advance = |bytes| progress.advance(1, bytes);
