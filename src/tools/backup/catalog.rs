@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::UNIX_EPOCH;
 
-use crate::backup::manifest::MANIFEST;
+use crate::backup::manifest::{MANIFEST, Manifest};
 use crate::types::{ClusterId, KeyRange, Timestamp};
 
 /// An unfinished backup is deleted when a later complete one is this much newer, unless it shows that it still runs.
-const UNFINISHED_MS_MIN: u64 = 3_600_000;
+pub(super) const UNFINISHED_MS_MIN: u64 = 3_600_000;
 /// Joins the name of an earlier backup and the usual name.
 const AFTER: char = '_';
 
@@ -127,6 +127,19 @@ pub struct Content {
     pub is_complete: bool,
     /// Whether it can be restored without an earlier one.
     pub is_full: bool,
+    /// Length of its data files.
+    pub bytes: u64,
+}
+
+impl Content {
+    pub fn of(manifest: &Manifest) -> Content {
+        Content {
+            range: manifest.range(),
+            is_complete: manifest.is_complete(),
+            is_full: manifest.changes_since().is_none(),
+            bytes: manifest.bytes(),
+        }
+    }
 }
 
 /// The backups of a cluster that may be deleted, oldest first, if the newest `keep` complete full ones of each key range
@@ -216,7 +229,7 @@ mod tests {
                     files: Vec::new(),
                     is_finished: kind != 'u',
                 },
-                content: "fip".contains(kind).then_some(Content { range, is_complete, is_full }),
+                content: "fip".contains(kind).then_some(Content { range, is_complete, is_full, bytes: 0 }),
             }
         });
         backups.collect()

@@ -4,21 +4,32 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::backup::catalog::Folder;
 use crate::backup::definitions;
+use crate::backup::keys::BackupKey;
 use crate::backup::manifest::{FileEntry, Manifest};
 use crate::types::overview::Arrangement;
 use crate::types::{Key, KeyRange, Timestamp};
 
-/// Size of the files with changes that are read together, unless a single part needs more. The newest version of each of
-/// their keys is kept in memory.
-const CHANGES_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// Most files that are read at the same time.
+const TOGETHER_FILES_MAX: usize = 8;
+/// Their size, unless it is a single file.
+const TOGETHER_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// A backup and its content.
 #[derive(Debug, Clone)]
 pub struct Backup {
     /// Its files.
     pub folder: Folder,
-    /// What they contain.
+    /// What they contain. Only the clear part if the backup [lacks its key](Backup::lacking_key).
     pub manifest: Manifest,
+    /// The key that decrypts them.
+    pub key: Option<BackupKey>,
+}
+
+impl Backup {
+    /// The id of the key, if the backup is encrypted with one that the reader does not have.
+    pub fn lacking_key(&self) -> Option<&str> {
+        self.manifest.key.as_deref().filter(|_| self.key.is_none())
+    }
 }
 
 /// Backups that have the state at a moment together.
@@ -32,7 +43,7 @@ pub struct Chain {
 
 pub type FileOf<'a> = (&'a Backup, &'a FileEntry);
 /// The number of a backup in its chain, and the name of its file.
-pub type FileName<'a> = (usize, &'a str);
+type FileName<'a> = (usize, &'a str);
 
 /// A range of keys, with the full file that has them all.
 #[derive(Debug, Clone)]
@@ -42,13 +53,36 @@ pub struct Part<'a> {
     pub full: FileOf<'a>,
 }
 
-/// Parts in the order of their keys, and all changes that were made to them since their full files.
-#[derive(Debug, Clone, Default)]
-pub struct Section<'a> {
-    /// The parts. At least one.
+/// The files that have the keys of a range.
+#[derive(Debug, Clone)]
+pub struct Files<'a> {
+    /// The parts in the order of their keys.
     pub parts: Vec<Part<'a>>,
-    pub changes: BTreeMap<FileName<'a>, FileOf<'a>>,
-    changes_bytes: u64,
+    /// The changes that were made to them since their full files.
+    pub changes: Vec<FileOf<'a>>,
+}
+
+impl<'a> Files<'a> {
+    /// Size of the full files. One with several parts is read, and counted, for each.
+    pub fn full_bytes(&self) -> u64 {
+        self.parts.iter().map(|part| part.full.1.bytes).sum()
+    }
+
+    /// Every file once.
+    pub fn all(&self) -> Vec<FileOf<'a>> {
+        let files = self.parts.iter().map(|part| part.full).chain(self.changes.iter().copied());
+        let named = files.map(|(backup, file)| ((&backup.folder.name, &file.name), (backup, file)));
+        named.collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+}
+
+/// How many of these files may be read at the same time, from the first one on.
+pub fn read_together<'a>(files: impl Iterator<Item = FileOf<'a>>) -> usize {
+    let sums = files.take(TOGETHER_FILES_MAX).scan(0, |sum: &mut u64, (_, file)| {
+        *sum = sum.saturating_add(file.bytes);
+        Some(*sum)
+    });
+    sums.enumerate().take_while(|&(number, sum)| number == 0 || sum <= TOGETHER_BYTES_MAX).count()
 }
 
 impl Chain {
@@ -102,24 +136,15 @@ impl Chain {
     }
 
     /// The files with the keys of a range. Ranges without a full file are left out.
-    pub fn sections(&self, range: &KeyRange) -> Vec<Section<'_>> {
-        let mut sections: Vec<Section<'_>> = Vec::new();
+    pub fn files(&self, range: &KeyRange) -> Files<'_> {
+        let (mut parts, mut changes) = (Vec::new(), BTreeMap::new());
         for range in self.ranges(range) {
-            let Some((number, full)) = self.newest_full_file(&range) else {
-                continue;
-            };
-            let part = Part { range, full };
-            let changes = self.changes_after(number, &part.range);
-            match sections.last_mut().filter(|section| section.bytes_with(&changes) <= CHANGES_BYTES_MAX) {
-                Some(section) => section.add(part, changes),
-                None => {
-                    let mut section = Section::default();
-                    section.add(part, changes);
-                    sections.push(section);
-                }
+            if let Some((number, full)) = self.newest_full_file(&range) {
+                changes.extend(self.changes_after(number, &range));
+                parts.push(Part { range, full });
             }
         }
-        sections
+        Files { parts, changes: changes.into_values().collect() }
     }
 
     /// Divides a range where a full file begins or ends.
@@ -152,19 +177,6 @@ impl Chain {
     }
 }
 
-impl<'a> Section<'a> {
-    fn bytes_with(&self, more: &[(FileName<'a>, FileOf<'a>)]) -> u64 {
-        let more = more.iter().filter(|(name, _)| !self.changes.contains_key(name));
-        self.changes_bytes + more.map(|(_, (_, file))| file.bytes).sum::<u64>()
-    }
-
-    fn add(&mut self, part: Part<'a>, changes: Vec<(FileName<'a>, FileOf<'a>)>) {
-        self.changes_bytes = self.bytes_with(&changes);
-        self.changes.extend(changes);
-        self.parts.push(part);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -191,6 +203,7 @@ mod tests {
             format: FORMAT,
             needs: Vec::new(),
             program: String::new(),
+            key: None,
             cluster: String::new(),
             recovery: None,
             timestamp: Timestamp(9),
@@ -207,44 +220,41 @@ mod tests {
         };
         let folder =
             Folder { cluster: String::new(), name: name.to_owned(), files: Vec::new(), is_finished: true };
-        Backup { folder, manifest }
+        Backup { folder, manifest, key: None }
     }
 
-    /// Each section on one line: its parts with their full files, and the files with changes.
+    /// Compares the parts with their full files, and the files with changes.
     #[track_caller]
-    fn check(bytes: u64, range: (&str, Option<&str>), backups: &[&str], expected: &[&str]) {
+    fn check(range: (&str, Option<&str>), backups: &[&str], expected: &str) {
         let names = ["A", "B", "C", "D"];
-        let backups = names.iter().zip(backups).map(|(name, files)| backup(name, files, bytes));
+        let backups = names.iter().zip(backups).map(|(name, files)| backup(name, files, 1));
         let chain = Chain { backups: backups.collect(), at: Timestamp(9) };
         let key = |text: &str| Key::copy_from_slice(text.as_bytes());
-        let range = KeyRange { start: key(range.0), end: range.1.map(key) };
+        let files = chain.files(&KeyRange { start: key(range.0), end: range.1.map(key) });
         let shown = |(backup, file): &FileOf<'_>| format!("{}{}", backup.folder.name, file.name);
-        let sections = chain.sections(&range).into_iter().map(|section| {
-            let parts = section.parts.iter();
-            let parts =
-                parts.map(|part| format!("{}:{}", part.range.start.escape_ascii(), shown(&part.full)));
-            let changes = section.changes.values().map(shown);
-            format!("{} + {}", parts.collect::<Vec<_>>().join(" "), changes.collect::<Vec<_>>().join(" "))
-        });
-        assert_eq!(sections.collect::<Vec<_>>(), expected);
+        let parts = files.parts.iter();
+        let parts = parts.map(|part| format!("{}:{}", part.range.start.escape_ascii(), shown(&part.full)));
+        let changes: Vec<String> = files.changes.iter().map(shown).collect();
+        assert_eq!(format!("{} + {}", parts.collect::<Vec<_>>().join(" "), changes.join(" ")), expected);
     }
 
     #[test]
     fn changes_are_added_to_the_newest_full_file() {
         let all = ("", None);
-        check(1, all, &["..f f.."], &[":A1 f:A2 + "]);
-        check(1, all, &["..f f..", "+..k +k..", "+.."], &[":A1 f:A2 + B1 B2 C1"]);
+        check(all, &["..f f.."], ":A1 f:A2 + ");
+        check(all, &["..f f..", "+..k +k..", "+.."], ":A1 f:A2 + B1 B2 C1");
         // A part of the second backup is a full copy, which replaces all files before it.
-        check(1, all, &["..f f..", "+..c c..k +k..", "+.."], &[":A1 c:B2 f:B2 k:A2 + B1 B3 C1"]);
-        check(1, ("g", Some("h")), &["..f f..", "+..k +k..", "+.."], &["g:A2 + B1 C1"]);
+        check(all, &["..f f..", "+..c c..k +k..", "+.."], ":A1 c:B2 f:B2 k:A2 + B1 B3 C1");
+        check(("g", Some("h")), &["..f f..", "+..k +k..", "+.."], "g:A2 + B1 C1");
         // No replica could be read.
-        check(1, all, &["..f k.."], &[":A1 k:A2 + "]);
+        check(all, &["..f k.."], ":A1 k:A2 + ");
     }
 
     #[test]
-    fn many_changes_are_divided() {
-        let half = CHANGES_BYTES_MAX / 2;
-        let files = ["..c c..f f..k k..", "+..c +c..k +k.."];
-        check(half, ("", None), &files, &[":A1 c:A2 f:A3 + B1 B2", "k:A4 + B3"]);
+    fn small_files_are_read_together_and_large_ones_alone() {
+        for (bytes, expected) in [(1, 3), (TOGETHER_BYTES_MAX / 2, 2), (2 * TOGETHER_BYTES_MAX, 1)] {
+            let backup = backup("A", "..c c..f f..", bytes);
+            assert_eq!(read_together(backup.manifest.files.iter().map(|file| (&backup, file))), expected);
+        }
     }
 }

@@ -39,6 +39,8 @@ const REPLICA_WAIT: Duration = Duration::from_secs(2);
 const GROUPS_MAX: usize = 64;
 /// Ranges that are copied at the same time from each node.
 const GROUPS_OF_A_NODE: usize = 2;
+/// The same for all nodes together. Each range has a file in memory, and one thread compresses them all.
+const GROUPS_AT_ONCE_MAX: usize = 6;
 
 /// Connections that begin at one node.
 pub struct Node {
@@ -58,7 +60,7 @@ pub struct Copier<'a> {
     pub survey: Survey,
     /// Copies only the changes since this timestamp; `ZERO`: all keys.
     pub after: Timestamp,
-    /// The storage.
+    /// The storage. Its newest key encrypts the files.
     pub store: &'a Store,
     /// The id of the cluster and the name of the backup.
     pub folder: (String, String),
@@ -109,7 +111,8 @@ impl Copier<'_> {
             let node = &self.nodes[number % self.nodes.len()];
             Group { copier: self, node, copied: Copied::default(), draft: None }.copy(group)
         });
-        let copies = stream::iter(copies).buffered(GROUPS_OF_A_NODE * self.nodes.len());
+        let copies =
+            stream::iter(copies).buffered(GROUPS_AT_ONCE_MAX.min(GROUPS_OF_A_NODE * self.nodes.len()));
         copies
             .try_fold(Copied::default(), async |mut all, group| {
                 all.files.extend(group.files);
@@ -167,7 +170,13 @@ struct Draft {
 
 impl Draft {
     fn new(start: Key, from: Timestamp, at: Timestamp) -> Draft {
-        Draft { writer: FileWriter::new(start.clone(), at), start, from, at, last_key: None }
+        Draft {
+            writer: FileWriter::new(start.clone(), at, from != Timestamp::ZERO),
+            start,
+            from,
+            at,
+            last_key: None,
+        }
     }
 }
 
@@ -333,7 +342,7 @@ impl Group<'_> {
         let Some(draft) = self.draft.take() else {
             return Ok(());
         };
-        let file = draft.writer.finish();
+        let file = draft.writer.finish(self.copier.store.keys().newest());
         let number = self.copier.last_file.fetch_add(1, Ordering::Relaxed) + 1;
         let name = format!("{number:05}.data");
         let (cluster, backup) = &self.copier.folder;

@@ -1,18 +1,20 @@
-//! Data files of a backup: the records of one part of the key space. Pure.
+//! Data files of a backup: the records of one part of the key space.
 //!
 //! A *full* file has all keys at one timestamp. A file with *changes* has all versions that were made in a span of time,
 //! deletions too, and the newest version of a key comes first.
 //!
 //! A file is a sequence of frames with checksums ([`crate::codec::frame`]): a head, batches of records that are
-//! compressed with LZ4, and the number of records. The manifest has the SHA-256 of the whole file.
+//! compressed with LZ4, and the number of records. The manifest has the SHA-256 of the whole file, after its
+//! encryption.
 //!
 //! `extra` of a record is empty, or has its time to live. A reader refuses anything else and unknown flags, so new kinds of
 //! records also need a word in [`crate::backup::manifest::Manifest::needs`].
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::backup::keys::BackupKey;
 use crate::codec::frame::{FRAME_BYTES, FrameKind, FrameReader, FrameWriter};
 use crate::codec::value;
 use crate::types::key::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -24,11 +26,13 @@ const FORMAT: u8 = 1;
 /// Flag of a record: the key was deleted. Only in files with changes.
 const DELETED: u8 = 1;
 /// Size of the records after which a batch ends.
-const BATCH_BYTES: usize = 1024 * 1024;
+pub(super) const BATCH_BYTES: usize = 1024 * 1024;
 /// Counted for each record besides key and value. More than the encoding needs.
-const RECORD_BYTES: usize = 32;
-/// Size of the compressed batches after which a file ends, so that it fits into memory.
-pub const FILE_BYTES: usize = 32 * 1024 * 1024;
+pub(super) const RECORD_BYTES: usize = 32;
+/// Size of the compressed batches after which a full file ends. Several files are in memory at once.
+const FULL_FILE_BYTES: usize = 16 * 1024 * 1024;
+/// The same for a file with changes, which a restore may have to read several times.
+const CHANGES_FILE_BYTES: usize = 4 * 1024 * 1024;
 /// Longest batch: full but for one byte, then the longest value of a client. A record of the etcd API may be longer and
 /// then has a batch of its own.
 const BATCH_BYTES_MAX: usize = BATCH_BYTES + KEY_BYTES_MAX + VALUE_BYTES_MAX + RECORD_BYTES;
@@ -78,7 +82,8 @@ pub fn sha256(bytes: &[u8]) -> String {
 /// Collects the records of a file.
 pub struct FileWriter {
     frames: FrameWriter,
-    out: BytesMut,
+    out: Vec<u8>,
+    file_bytes: usize,
     batch: Vec<Record>,
     batch_bytes: usize,
     records: u64,
@@ -86,13 +91,14 @@ pub struct FileWriter {
 }
 
 impl FileWriter {
-    /// Begins a file for the keys from `start` on.
-    pub fn new(start: Key, at: Timestamp) -> FileWriter {
+    /// Begins a file for the keys from `start` on. `has_changes` is false for a full file.
+    pub fn new(start: Key, at: Timestamp, has_changes: bool) -> FileWriter {
         let mut frames = FrameWriter::default();
         let head = frames.frame(FrameKind::Head, &value::encode(FORMAT, &Head { start, at }));
         FileWriter {
             frames,
-            out: BytesMut::from(&head[..]),
+            out: head.to_vec(),
+            file_bytes: if has_changes { CHANGES_FILE_BYTES } else { FULL_FILE_BYTES },
             batch: Vec::new(),
             batch_bytes: 0,
             records: 0,
@@ -117,13 +123,15 @@ impl FileWriter {
         self.batch_bytes += bytes;
         self.batch.push(Record { flags, key, value, version, extra });
         if self.batch_bytes >= BATCH_BYTES {
+            // A buffer that grows step by step would need twice the memory.
+            self.out.reserve_exact((self.file_bytes + 2 * BATCH_BYTES_MAX).saturating_sub(self.out.len()));
             self.end_batch();
         }
     }
 
     /// Whether the next record should be in another file.
     pub fn is_full(&self) -> bool {
-        self.out.len() >= FILE_BYTES
+        self.out.len() >= self.file_bytes
     }
 
     fn end_batch(&mut self) {
@@ -133,13 +141,17 @@ impl FileWriter {
         self.batch_bytes = 0;
     }
 
-    /// Ends the file.
-    pub fn finish(mut self) -> DataFile {
+    /// Ends the file, and encrypts it if there is a key.
+    pub fn finish(mut self, key: Option<&BackupKey>) -> DataFile {
         if !self.batch.is_empty() {
             self.end_batch();
         }
         self.out.extend_from_slice(&self.frames.frame(FrameKind::End, &self.records.to_be_bytes()));
-        DataFile { bytes: self.out.freeze(), records: self.records, longest_key: self.longest_key }
+        let bytes = match key {
+            Some(key) => key.seal(self.out, b""),
+            None => self.out,
+        };
+        DataFile { bytes: bytes.into(), records: self.records, longest_key: self.longest_key }
     }
 }
 
@@ -170,6 +182,11 @@ impl FileReader {
         let head: Head = value::decode("the head", FORMAT, &payload).map_err(|error| error.to_string())?;
         let is_expected = kind == FrameKind::Head && head == Head { start: reader.range.start.clone(), at };
         is_expected.then_some(reader).ok_or_else(|| "it is the file of another part or timestamp".to_owned())
+    }
+
+    /// The number of bytes that were not read yet.
+    pub fn bytes_left(&self) -> usize {
+        self.bytes.len()
     }
 
     fn frame(&mut self) -> Result<(FrameKind, Bytes), String> {
@@ -253,9 +270,9 @@ mod tests {
     }
 
     fn file(records: &[KeyVersion]) -> DataFile {
-        let mut writer = FileWriter::new(Key::from_static(b"a"), AT);
+        let mut writer = FileWriter::new(Key::from_static(b"a"), AT, false);
         records.iter().cloned().for_each(|record| writer.add(record));
-        writer.finish()
+        writer.finish(None)
     }
 
     fn read_with(bytes: Bytes, has_changes: bool) -> Result<Vec<KeyVersion>, String> {

@@ -32,6 +32,8 @@ pub const NEEDS_CHANGES: &str = "changes";
 pub const NEEDS_TENANTS: &str = "etcd-tenants";
 /// Some records have a time to live.
 pub const NEEDS_TTL: &str = "ttl";
+/// The files are encrypted, and the manifest is in an [`crate::backup::envelope`].
+pub const NEEDS_ENCRYPTION: &str = "encrypted";
 
 /// The content of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +44,9 @@ pub struct Manifest {
     pub needs: Vec<String>,
     /// The version of the program that wrote it.
     pub program: String,
+    /// The id of the key with which the backup is encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
     pub cluster: String,
     /// The last recovery of the cluster. `None`: placement was unavailable, or an earlier program has written the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -132,6 +137,11 @@ pub struct Outside {
     pub may_miss_writes: bool,
 }
 
+/// Ends the text of a manifest with the SHA-256 of its other fields.
+pub(super) fn with_checksum(fields: &str) -> Bytes {
+    Bytes::from(format!("{fields}{}", last_field(fields)))
+}
+
 /// The last field and the end of the object.
 fn last_field(fields: impl AsRef<[u8]>) -> String {
     format!(",\n  \"sha256\": \"{}\"\n}}\n", sha256(fields.as_ref()))
@@ -156,9 +166,13 @@ impl FileEntry {
 impl Manifest {
     /// Encodes the manifest. Its last field is the SHA-256 of the text before it.
     pub fn encode(&self) -> Bytes {
+        with_checksum(&self.fields())
+    }
+
+    /// The JSON text without the end of the object.
+    pub(super) fn fields(&self) -> String {
         let text = serde_json::to_string_pretty(self).expect("the fields are plain values");
-        let fields = text.trim_end_matches("\n}");
-        Bytes::from(format!("{fields}{}", last_field(fields)))
+        text.trim_end_matches("\n}").to_owned()
     }
 
     /// Decodes a manifest and checks that this program can read the backup. The error is a message for the
@@ -177,7 +191,8 @@ impl Manifest {
             return Err(format!("{MANIFEST} is damaged: its checksum is wrong"));
         }
         let Version { format, mut needs, program } = serde_json::from_slice(bytes).map_err(damaged)?;
-        needs.retain(|need| ![NEEDS_ETCD, NEEDS_TENANTS, NEEDS_CHANGES, NEEDS_TTL].contains(&need.as_str()));
+        let known = [NEEDS_ETCD, NEEDS_TENANTS, NEEDS_CHANGES, NEEDS_TTL, NEEDS_ENCRYPTION];
+        needs.retain(|need| !known.contains(&need.as_str()));
         if format > FORMAT || !needs.is_empty() {
             let needs = [vec![format!("format {format}")], needs].concat().join(", ");
             return Err(format!("Quorate {program} wrote it; use a program that supports {needs}"));
@@ -320,6 +335,7 @@ mod tests {
             format: FORMAT,
             needs: Vec::new(),
             program: "0.1.0".to_owned(),
+            key: None,
             cluster: "07".to_owned(),
             recovery: None,
             timestamp: at,

@@ -9,11 +9,16 @@
 //!
 //! An incremental backup has the changes since another one. Together they are a [`chain`], from which [`state`] reads the
 //! keys at any moment in between.
+//!
+//! With [`keys`], each data file is encrypted as a whole, and the manifest is in an [`envelope`].
 
 pub mod file;
+pub mod keys;
 pub mod recovery;
 pub mod manifest;
+pub mod envelope;
 pub mod catalog;
+pub mod schedule;
 mod directory;
 pub mod s3;
 pub mod store;
@@ -23,7 +28,9 @@ pub mod hold;
 pub mod copier;
 pub mod chain;
 pub mod reader;
+mod changes;
 pub mod state;
+pub mod proof;
 pub mod window;
 pub mod restorer;
 pub mod etcd;

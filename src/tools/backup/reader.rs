@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use futures::future::ready;
 use futures::stream;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
@@ -10,10 +11,11 @@ use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use crate::backup::catalog::{Candidate, Content, Folder};
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::file::{FileReader, sha256};
+use crate::backup::keys::BackupKey;
 use crate::backup::manifest::{FileEntry, MANIFEST, Manifest};
 use crate::backup::recovery::Recovery;
 use crate::backup::store::{Store, StoreError};
-use crate::backup::{catalog, definitions};
+use crate::backup::{catalog, definitions, envelope};
 use crate::client::snapshot::Survey;
 use crate::types::keyspace::KeyspaceName;
 use crate::types::{ClusterId, KeyRange, Timestamp};
@@ -36,6 +38,13 @@ pub enum ReadError {
         backup: String,
         /// What is wrong.
         reason: String,
+    },
+    /// The backup is encrypted with a key that the reader does not have.
+    #[error("backup {backup} needs key {key}")]
+    NeedsKey {
+        backup: String,
+        /// The id of the key.
+        key: String,
     },
     /// The storage failed.
     #[error("read the backups: {0}")]
@@ -64,7 +73,7 @@ pub enum WantedKeys {
     Keyspace(KeyspaceName),
 }
 
-/// Opens a backup, with the earlier ones that it needs.
+/// Opens a backup, with the earlier ones that it needs. They may [lack their keys](Backup::lacking_key).
 pub async fn open(store: &Store, wanted: &Wanted) -> Result<Chain, ReadError> {
     let folders = of_one_cluster(catalog::folders(store.list().await?), wanted)?;
     let is_named = |folder: &&Folder| wanted.name.as_ref().is_none_or(|name| folder.name == *name);
@@ -77,12 +86,12 @@ pub async fn open(store: &Store, wanted: &Wanted) -> Result<Chain, ReadError> {
     if let Some(at) = wanted.at {
         return open_at(store, &folders, &range, at).await;
     }
-    let mut manifests = manifests(store, newest_first);
-    while let Some((folder, manifest)) = manifests.next().await {
-        let manifest = manifest?;
-        if manifest.range().covers(&range) {
-            let at = manifest.timestamp;
-            return chain(store, &folders, Backup { folder: folder.clone(), manifest }, at).await;
+    let mut backups = backups(store, newest_first);
+    while let Some((_, backup)) = backups.next().await {
+        let backup = backup?;
+        if backup.manifest.range().covers(&range) {
+            let at = backup.manifest.timestamp;
+            return chain(store, &folders, backup, at).await;
         }
     }
     Err(ReadError::NotFound(match &wanted.name {
@@ -128,7 +137,7 @@ fn of_one_cluster(mut folders: Vec<Folder>, wanted: &Wanted) -> Result<Vec<Folde
 async fn widest_range(store: &Store, newest_first: &[&Folder]) -> Result<KeyRange, ReadError> {
     let mut newest_of: Vec<(KeyRange, String)> = Vec::new();
     let mut backups = readable(store, newest_first.to_vec());
-    while let Some(Backup { folder, manifest }) = backups.try_next().await? {
+    while let Some(Backup { folder, manifest, .. }) = backups.try_next().await? {
         let range = manifest.range();
         if range == KeyRange::ALL {
             return Ok(range);
@@ -160,6 +169,7 @@ async fn range_of_keyspace(
 ) -> Result<KeyRange, ReadError> {
     let mut backups = readable(store, newest_first.to_vec());
     while let Some(backup) = backups.try_next().await? {
+        backup.check_key()?;
         let defined = definitions::decode(&backup.manifest.definitions).unwrap_or_default();
         let keyspaces = definitions::keyspaces(&defined).into_iter();
         if let Some(found) = keyspaces.map(|known| known.keyspace).find(|keyspace| keyspace.name == *name) {
@@ -212,7 +222,7 @@ async fn first_complete(
     range: &KeyRange,
 ) -> Result<Option<String>, ReadError> {
     let mut backups = readable(store, folders);
-    while let Some(Backup { folder, manifest }) = backups.try_next().await? {
+    while let Some(Backup { folder, manifest, .. }) = backups.try_next().await? {
         if manifest.is_complete() && manifest.range().covers(range) {
             return Ok(Some(folder.name));
         }
@@ -227,9 +237,9 @@ async fn chain(store: &Store, folders: &[Folder], last: Backup, at: Timestamp) -
     let mut chain = Chain { backups: vec![last], at };
     while chain.changes_since().is_some() {
         if !earlier.try_next().await?.is_some_and(|earlier| chain.add(earlier)) {
-            let Backup { folder, manifest } = &chain.backups[0];
+            let Backup { folder, manifest, .. } = &chain.backups[0];
             let previous = manifest.previous.as_deref().unwrap_or_default();
-            let reason = format!("backup {previous}, which it continues, is missing");
+            let reason = format!("backup {previous}, which it continues, is missing or damaged");
             return Err(ReadError::Damaged { backup: folder.name.clone(), reason });
         }
     }
@@ -237,55 +247,73 @@ async fn chain(store: &Store, folders: &[Folder], last: Backup, at: Timestamp) -
 }
 
 /// Reads the manifests of backups in the given order.
-pub fn manifests<'a>(
+pub fn backups<'a>(
     store: &'a Store,
     folders: Vec<&'a Folder>,
-) -> BoxStream<'a, (&'a Folder, Result<Manifest, ReadError>)> {
-    let manifests =
-        stream::iter(folders).map(move |folder| async move { (folder, manifest(store, folder).await) });
-    manifests.buffered(MANIFESTS_AT_ONCE).boxed()
+) -> BoxStream<'a, (&'a Folder, Result<Backup, ReadError>)> {
+    let backups =
+        stream::iter(folders).map(move |folder| async move { (folder, backup(store, folder).await) });
+    backups.buffered(MANIFESTS_AT_ONCE).boxed()
 }
 
 /// Leaves out those that are damaged.
 fn readable<'a>(store: &'a Store, folders: Vec<&'a Folder>) -> BoxStream<'a, Result<Backup, ReadError>> {
-    let backups = manifests(store, folders).filter_map(|(folder, manifest)| {
-        ready(match manifest {
-            Ok(manifest) => Some(Ok(Backup { folder: folder.clone(), manifest })),
-            Err(ReadError::Damaged { .. }) => None,
-            Err(error) => Some(Err(error)),
-        })
+    let backups = backups(store, folders).filter_map(|(_, backup)| {
+        ready(Some(backup).filter(|backup| !matches!(backup, Err(ReadError::Damaged { .. }))))
     });
     backups.boxed()
 }
 
-async fn manifest(store: &Store, folder: &Folder) -> Result<Manifest, ReadError> {
+async fn backup(store: &Store, folder: &Folder) -> Result<Backup, ReadError> {
     let damaged = |reason| ReadError::Damaged { backup: folder.name.clone(), reason };
     if !folder.is_finished {
         return Err(damaged("it is unfinished".to_owned()));
     }
     let content = store.read(&folder.path(MANIFEST)).await?;
     let content = content.ok_or_else(|| damaged(format!("{MANIFEST} is missing")))?;
-    Manifest::decode(&content).map_err(damaged)
+    let (manifest, key) = envelope::decode(&content, store.keys()).map_err(damaged)?;
+    Ok(Backup { folder: folder.clone(), manifest, key })
 }
 
-/// What `prune` must know of the backups in a storage.
-pub async fn candidates(store: &Store) -> Result<Vec<Candidate>, ReadError> {
-    let folders = catalog::folders(store.list().await?);
-    let mut manifests = manifests(store, folders.iter().collect());
-    let mut candidates = Vec::new();
-    while let Some((folder, manifest)) = manifests.next().await {
-        let content = match manifest {
-            Ok(manifest) => Some(Content {
-                range: manifest.range(),
-                is_complete: manifest.is_complete(),
-                is_full: manifest.changes_since().is_none(),
-            }),
-            Err(ReadError::Damaged { .. }) => None,
-            Err(error) => return Err(error),
+/// What `prune` must know of these backups. Manifests never change, so those in `known` are not read again. Both are in the
+/// order of their names.
+pub async fn candidates(
+    store: &Store,
+    folders: Vec<Folder>,
+    known: &[Candidate],
+) -> Result<Vec<Candidate>, ReadError> {
+    let candidates = stream::iter(folders).map(|folder| async move {
+        let found = known.binary_search_by_key(&(&folder.name, &folder.cluster), |known| {
+            (&known.folder.name, &known.folder.cluster)
+        });
+        let content = match found.ok().and_then(|at| known[at].content.clone()) {
+            Some(content) if folder.is_finished => Some(content),
+            Some(_) | None => match backup(store, &folder).await {
+                Ok(backup) => Some(Content::of(&backup.manifest)),
+                Err(ReadError::Damaged { .. }) => None,
+                Err(error) => return Err(error),
+            },
         };
-        candidates.push(Candidate { folder: folder.clone(), content });
+        Ok(Candidate { folder, content })
+    });
+    candidates.buffered(MANIFESTS_AT_ONCE).try_collect().await
+}
+
+/// The key of the newest backup of a range, among the backups of one cluster. If the range has none yet, any key of another
+/// range. `None`: a new backup without encryption is no surprise.
+pub async fn key_in_use(
+    store: &Store,
+    folders: &[Folder],
+    range: &KeyRange,
+) -> Result<Option<String>, ReadError> {
+    let (mut backups, mut key) = (readable(store, folders.iter().rev().collect()), None);
+    while let Some(Backup { manifest, .. }) = backups.try_next().await? {
+        if manifest.range() == *range {
+            return Ok(manifest.key);
+        }
+        key = key.or(manifest.key);
     }
-    Ok(candidates)
+    Ok(key)
 }
 
 /// The backups of a cluster, oldest first.
@@ -304,7 +332,7 @@ pub async fn next_name(
 ) -> Result<String, ReadError> {
     let higher: Vec<&Folder> = folders.iter().filter(|folder| folder.name > name).collect();
     let higher: Vec<Backup> = readable(store, higher).try_collect().await?;
-    let higher = higher.iter().map(|Backup { folder, manifest }| {
+    let higher = higher.iter().map(|Backup { folder, manifest, .. }| {
         (folder.name.as_str(), recovery.is_some_and(|last| !last.continues(manifest.recovery.as_ref())))
     });
     Ok(catalog::name_after_recovery(name, &higher.collect::<Vec<_>>()))
@@ -321,6 +349,8 @@ pub enum NotContinued {
     MaybeRecovered(String),
     #[error("placement did not say whether the cluster was recovered since the last backup")]
     UnknownRecovery,
+    #[error("backup {0} has another encryption")]
+    OtherKey(String),
 }
 
 /// The backup at which the changes of the next incremental one begin, among the backups of the cluster. That is the newest
@@ -355,6 +385,11 @@ pub async fn to_continue(
                 None => NotContinued::MaybeRecovered(backup.folder.name),
             }));
         }
+        // An old key is needed only for the moments before the first backup with the new one.
+        let has_other_key = backup.manifest.key.as_deref() != store.keys().newest().map(BackupKey::id);
+        if backup.lacking_key().is_some() || has_other_key && found.is_none() {
+            return Ok(found.ok_or(NotContinued::OtherKey(backup.folder.name)));
+        }
         if timestamp >= survey.at {
             continue;
         }
@@ -377,12 +412,29 @@ impl Backup {
         ReadError::Damaged { backup: self.folder.name.clone(), reason }
     }
 
-    /// Reads a file and compares it with the manifest.
-    pub async fn file(&self, store: &Store, file: &FileEntry) -> Result<FileReader, ReadError> {
+    /// Fails if the backup lacks its key.
+    pub fn check_key(&self) -> Result<(), ReadError> {
+        let needs = |key: &str| ReadError::NeedsKey { backup: self.folder.name.clone(), key: key.to_owned() };
+        self.lacking_key().map(needs).map_or(Ok(()), Err)
+    }
+
+    /// Reads a file as it is stored, and compares it with the manifest. Needs no key.
+    pub async fn stored_file(&self, store: &Store, file: &FileEntry) -> Result<Bytes, ReadError> {
         let content = store.read(&self.folder.path(&file.name)).await?;
         let content = content.ok_or_else(|| self.damaged(file, "is missing"))?;
         if content.len() as u64 != file.bytes || sha256(&content) != file.sha256 {
             return Err(self.damaged(file, "differs from the manifest"));
+        }
+        Ok(content)
+    }
+
+    /// Reads a file, compares it with the manifest, and decrypts it.
+    pub async fn file(&self, store: &Store, file: &FileEntry) -> Result<FileReader, ReadError> {
+        self.check_key()?;
+        let mut content = self.stored_file(store, file).await?;
+        if let Some(key) = &self.key {
+            let opened = key.open(content.into(), b"");
+            content = opened.ok_or_else(|| self.damaged(file, "cannot be decrypted"))?.into();
         }
         let reader = FileReader::open(content, file.range(), file.to, !file.is_full());
         reader.map_err(|reason| self.damaged(file, reason))
@@ -431,6 +483,7 @@ mod tests {
             format: FORMAT,
             needs: Vec::new(),
             program: String::new(),
+            key: None,
             cluster,
             definitions_complete: recovery.is_some(),
             recovery,
@@ -470,7 +523,8 @@ mod tests {
         assert_eq!(opened(&store, Some(25)).await.unwrap(), [20, 30].map(at));
         assert_eq!(opened(&store, Some(15)).await.unwrap(), [10, 50].map(at));
 
-        let all = candidates(&store).await.unwrap();
+        let all =
+            candidates(&store, folders_of(&store, &CLUSTER.to_string()).await.unwrap(), &[]).await.unwrap();
         let deleted = catalog::deletable(&all, CLUSTER, 1).into_iter().map(|folder| folder.name.clone());
         assert_eq!(deleted.collect::<Vec<_>>(), [10, 50].map(|second| catalog::name_of(at(second), 1)));
     }

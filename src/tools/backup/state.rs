@@ -1,108 +1,233 @@
-//! Reads the keys of a chain of backups at one moment, in key order.
+//! Reads the keys of a chain of backups at one moment, in key order. The memory for this does not depend on the number of
+//! keys or changes.
 
-use std::collections::BTreeMap;
-use std::iter::Peekable;
-use std::ops::Bound;
-use std::vec;
+use std::collections::VecDeque;
+use std::{mem, vec};
 
-use futures::stream;
-use futures::stream::{StreamExt, TryStreamExt};
+use futures::future::try_join_all;
+use futures::{Stream, stream};
 
-use crate::backup::chain::{Chain, FileOf, Part, Section};
-use crate::backup::file::FileReader;
+use crate::backup::chain::{Chain, Part, read_together};
+use crate::backup::changes::Changes;
+use crate::backup::file::{BATCH_BYTES, FileReader, RECORD_BYTES};
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
+use crate::types::KeyRange;
 use crate::types::request::KeyVersion;
-use crate::types::{Key, KeyRange};
 
-/// Files with changes that are read at the same time.
-const FILES_AT_ONCE: usize = 8;
-
-/// The newest change of each key in a section, up to the moment of the chain.
-pub type Changes = BTreeMap<Key, KeyVersion>;
-
-/// Reads all files with changes of a section.
-pub async fn changes(store: &Store, chain: &Chain, section: &Section<'_>) -> Result<Changes, ReadError> {
-    let (Some(first), Some(last)) = (section.parts.first(), section.parts.last()) else {
-        return Ok(Changes::new());
-    };
-    let range = KeyRange { start: first.range.start.clone(), end: last.range.end.clone() };
-    let files = section.changes.values().map(|file| changes_in(store, chain, file, &range));
-    let files = stream::iter(files).buffer_unordered(FILES_AT_ONCE);
-    files
-        .try_fold(Changes::new(), async |mut all, file| {
-            file.into_values().for_each(|change| keep_newest(&mut all, change));
-            Ok(all)
-        })
-        .await
+/// Consecutive keys.
+#[derive(Debug, Default)]
+pub struct Batch {
+    /// About 1 MiB of them.
+    pub records: Vec<KeyVersion>,
+    /// The progress since the batch before, as a part of [`crate::backup::chain::Files::full_bytes`].
+    pub file_bytes: u64,
+    bytes: usize,
 }
 
-async fn changes_in(
-    store: &Store,
-    chain: &Chain,
-    (backup, file): &FileOf<'_>,
+/// The keys in a range. Ranges without a full file are left out. After an error the stream ends.
+pub fn read<'a>(
+    store: &'a Store,
+    chain: &'a Chain,
     range: &KeyRange,
-) -> Result<Changes, ReadError> {
-    let mut reader = backup.file(store, file).await?;
-    let mut newest = Changes::new();
-    while let Some(batch) = reader.batch().map_err(|reason| backup.damaged(file, reason))? {
-        let wanted = |change: &KeyVersion| change.version <= chain.at && range.contains(&change.key);
-        batch.into_iter().filter(wanted).for_each(|change| keep_newest(&mut newest, change));
-    }
-    Ok(newest)
+) -> impl Stream<Item = Result<Batch, ReadError>> + Unpin + use<'a> {
+    let files = chain.files(range);
+    let reader = StateReader {
+        store,
+        closed: files.parts.into(),
+        open: VecDeque::new(),
+        changes: Changes::new(store, &files.changes, range.clone(), chain.at),
+        batch: Batch::default(),
+    };
+    Box::pin(stream::try_unfold(reader, |mut reader| async move {
+        Ok(reader.next_batch().await?.map(|batch| (batch, reader)))
+    }))
 }
 
-fn keep_newest(changes: &mut Changes, change: KeyVersion) {
-    if changes.get(&change.key).is_none_or(|known| known.version < change.version) {
-        changes.insert(change.key.clone(), change);
+struct StateReader<'a> {
+    store: &'a Store,
+    /// The current part, and the next ones whose files are in memory.
+    open: VecDeque<PartReader<'a>>,
+    /// The parts after these.
+    closed: VecDeque<Part<'a>>,
+    changes: Changes<'a>,
+    batch: Batch,
+}
+
+impl StateReader<'_> {
+    async fn next_batch(&mut self) -> Result<Option<Batch>, ReadError> {
+        // Decoding a file must not delay the other work of the task.
+        tokio::task::yield_now().await;
+        while self.batch.bytes < BATCH_BYTES && !(self.open.is_empty() && self.closed.is_empty()) {
+            match self.open.front_mut() {
+                None => self.open_files().await?,
+                Some(part) => {
+                    if !part.add_next(&mut self.changes, &mut self.batch).await? {
+                        self.open.pop_front();
+                    }
+                }
+            }
+        }
+        let batch = mem::take(&mut self.batch);
+        Ok((!batch.records.is_empty() || batch.file_bytes > 0).then_some(batch))
+    }
+
+    async fn open_files(&mut self) -> Result<(), ReadError> {
+        let (count, store) = (read_together(self.closed.iter().map(|part| part.full)), self.store);
+        let opening = self.closed.drain(..count).map(|part| async move {
+            let file = part.full.0.file(store, part.full.1).await?;
+            Ok::<_, ReadError>(PartReader { part, file, records: Vec::new().into_iter(), counted_bytes: 0 })
+        });
+        self.open = try_join_all(opening).await?.into();
+        Ok(())
     }
 }
 
 /// Reads the keys of one part.
-pub struct PartReader<'a> {
-    part: &'a Part<'a>,
-    full: FileReader,
-    changes: Peekable<vec::IntoIter<&'a KeyVersion>>,
+struct PartReader<'a> {
+    part: Part<'a>,
+    file: FileReader,
+    /// The next records of the full file.
+    records: vec::IntoIter<KeyVersion>,
+    /// The bytes of the file that were reported as progress.
+    counted_bytes: u64,
 }
 
-impl<'a> PartReader<'a> {
-    /// Opens the full file. `changes` are the changes in the section.
-    pub async fn open(
-        store: &Store,
-        part: &'a Part<'a>,
-        changes: &'a Changes,
-    ) -> Result<PartReader<'a>, ReadError> {
-        let (backup, file) = part.full;
-        let KeyRange { start, end } = &part.range;
-        let end = end.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-        let changes = changes.range::<Key, _>((Bound::Included(start), end)).map(|(_, change)| change);
-        // The full file has the earlier ones.
-        let changes: Vec<&KeyVersion> = changes.filter(|change| change.version > file.to).collect();
-        let full = backup.file(store, file).await?;
-        Ok(PartReader { part, full, changes: changes.into_iter().peekable() })
-    }
-
-    /// The next keys; `None` at the end.
-    pub fn batch(&mut self) -> Result<Option<Vec<KeyVersion>>, ReadError> {
-        let (backup, file) = self.part.full;
-        let mut found = Vec::new();
-        let Some(batch) = self.full.batch().map_err(|reason| backup.damaged(file, reason))? else {
-            let is_end = self.changes.peek().is_none();
-            found.extend(self.changes.by_ref().cloned().filter_map(existing));
-            return Ok((!is_end).then_some(found));
-        };
-        for record in batch.into_iter().filter(|record| self.part.range.contains(&record.key)) {
-            while let Some(change) = self.changes.next_if(|change| change.key < record.key) {
-                found.extend(existing(change.clone()));
+impl PartReader<'_> {
+    /// Adds the next key to the batch, unless it is deleted. Returns false at the end of the part.
+    async fn add_next(&mut self, changes: &mut Changes<'_>, batch: &mut Batch) -> Result<bool, ReadError> {
+        self.decode(batch)?;
+        let Part { range, full: (_, file) } = &self.part;
+        let next = self.records.as_slice().first();
+        let change = changes.next_if(|key| match next {
+            Some(record) => *key <= record.key,
+            None => range.end.as_ref().is_none_or(|end| key < end),
+        });
+        let version = match change.await? {
+            // The full file has the earlier changes.
+            Some(change) if change.version <= file.to || !range.contains(&change.key) => return Ok(true),
+            Some(change) => {
+                if next.is_some_and(|record| record.key == change.key) {
+                    self.records.next();
+                }
+                Some(change)
             }
-            let change = self.changes.next_if(|change| change.key == record.key);
-            found.extend(existing(change.cloned().unwrap_or(record)));
+            None => self.records.next(),
+        };
+        let Some(version) = version else {
+            return Ok(false);
+        };
+        if version.value.is_some() {
+            batch.bytes += version.bytes() + RECORD_BYTES;
+            batch.records.push(version);
         }
-        Ok(Some(found))
+        Ok(true)
+    }
+
+    /// Makes sure that `records` is empty only at the end of the file.
+    fn decode(&mut self, batch: &mut Batch) -> Result<(), ReadError> {
+        let (backup, file) = self.part.full;
+        while self.records.as_slice().is_empty() {
+            let records = self.file.batch().map_err(|reason| backup.damaged(file, reason))?;
+            let read_bytes = file.bytes - self.file.bytes_left() as u64;
+            batch.file_bytes += read_bytes - mem::replace(&mut self.counted_bytes, read_bytes);
+            let Some(mut records) = records else {
+                break;
+            };
+            records.retain(|record| self.part.range.contains(&record.key));
+            self.records = records.into_iter();
+        }
+        Ok(())
     }
 }
 
-/// The version, unless it is a deletion.
-fn existing(version: KeyVersion) -> Option<KeyVersion> {
-    version.value.is_some().then_some(version)
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use futures::TryStreamExt;
+
+    use super::*;
+    use crate::backup::catalog::Folder;
+    use crate::backup::chain::Backup;
+    use crate::backup::file::FileWriter;
+    use crate::backup::manifest::{FileEntry, Manifest};
+    use crate::env::rng::Seeded;
+    use crate::types::{Key, Timestamp, Value};
+
+    const KEYS: u64 = 200;
+    /// The number of changes between two backups. Each has its own timestamp.
+    const CHANGES: u64 = 100;
+
+    fn key(number: u64) -> Key {
+        Key::from(format!("{number:03}"))
+    }
+
+    fn state_at(history: &[KeyVersion], range: &KeyRange, at: Timestamp) -> Vec<KeyVersion> {
+        let changes = history.iter().filter(|change| change.version <= at && range.contains(&change.key));
+        let newest: BTreeMap<&Key, &KeyVersion> = changes.map(|change| (&change.key, change)).collect();
+        newest.into_values().filter(|change| change.value.is_some()).cloned().collect()
+    }
+
+    /// Writes backup number `number` in three files with random bounds. Some files of later backups are full too.
+    async fn back_up(store: &Store, history: &[KeyVersion], number: u64, random: &mut Seeded) -> Backup {
+        let to = Timestamp(number * CHANGES);
+        let folder = Folder {
+            cluster: "c".to_owned(),
+            name: number.to_string(),
+            files: Vec::new(),
+            is_finished: true,
+        };
+        let bounds = [key(1 + random.below(KEYS / 2)), key(KEYS / 2 + 1 + random.below(KEYS / 2))];
+        let starts = [Key::new()].into_iter().chain(bounds.clone());
+        let mut files = Vec::new();
+        for (start, end) in starts.zip(bounds.into_iter().map(Some).chain([None])) {
+            let range = KeyRange { start, end };
+            let is_full = number == 1 || number < 4 && random.below(4) == 0;
+            let from = Timestamp(if is_full { 0 } else { to.0 - CHANGES });
+            let mut records = state_at(history, &range, to);
+            if !is_full {
+                records = history[from.0 as usize..to.0 as usize].iter().rev().cloned().collect();
+                records.retain(|change| range.contains(&change.key));
+                records.sort_by(|one, other| one.key.cmp(&other.key));
+            }
+            let mut writer = FileWriter::new(range.start.clone(), to, !is_full);
+            records.into_iter().for_each(|record| writer.add(record));
+            let (file, name) = (writer.finish(None), files.len().to_string());
+            store.write(&folder.path(&name), file.bytes.clone()).await.unwrap();
+            let (bytes, sha256, KeyRange { start, end }) = (file.bytes.len() as u64, file.sha256(), range);
+            files.push(FileEntry { name, start, end, from, to, records: 0, bytes, longest_key: 0, sha256 });
+        }
+        let manifest = Manifest::decode(include_bytes!("manifest_1.json")).unwrap();
+        Backup { folder, manifest: Manifest { files, timestamp: to, ..manifest }, key: None }
+    }
+
+    #[tokio::test]
+    async fn the_state_is_right_when_the_changes_do_not_fit_into_memory() {
+        for seed in 0..10 {
+            let (place, mut random) = (tempfile::tempdir().unwrap(), Seeded::new(seed));
+            let store = Store::open(place.path().to_str().unwrap(), &|_| None).unwrap();
+            let history = (1..=4 * CHANGES).map(|time| KeyVersion {
+                // Keys rise with the time in half of the runs.
+                key: key(if seed % 2 == 0 { random.below(KEYS) } else { time * KEYS / (4 * CHANGES) }),
+                value: (random.below(4) > 0).then(|| Value::from(time.to_string())),
+                version: Timestamp(time),
+                ttl: None,
+            });
+            let history: Vec<KeyVersion> = history.collect();
+            let mut backups = Vec::new();
+            for number in 1..=4 {
+                backups.push(back_up(&store, &history, number, &mut random).await);
+            }
+            let chain = Chain { backups, at: Timestamp(4 * CHANGES - random.below(CHANGES)) };
+            let part = KeyRange { start: key(random.below(100)), end: Some(key(100 + random.below(100))) };
+            for range in [KeyRange::ALL, part] {
+                let batches: Vec<Batch> = read(&store, &chain, &range).try_collect().await.unwrap();
+                let file_bytes: u64 = batches.iter().map(|batch| batch.file_bytes).sum();
+                let records: Vec<KeyVersion> = batches.into_iter().flat_map(|batch| batch.records).collect();
+                assert_eq!(records, state_at(&history, &range, chain.at), "seed {seed}, keys {range}");
+                assert_eq!(file_bytes, chain.files(&range).full_bytes());
+            }
+        }
+    }
 }

@@ -5,13 +5,19 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
+use crate::backup::catalog::Folder;
 use crate::backup::directory::Directory;
+use crate::backup::keys::Keys;
+use crate::backup::manifest::MANIFEST;
 use crate::backup::s3::{Bucket, BucketError};
 use crate::error::Error;
 
-/// The storage at a URL.
+/// The storage at a URL, with the keys for its backups. It reads and writes files as they are.
 #[derive(Debug)]
-pub struct Store(Kind);
+pub struct Store {
+    kind: Kind,
+    keys: Keys,
+}
 
 #[derive(Debug)]
 enum Kind {
@@ -50,28 +56,44 @@ impl Store {
     /// The storage at a path or an `s3://` URL. `variable` returns the value of an environment variable. Reads and
     /// writes no data yet. The error is a message for the user.
     pub fn open(url: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<Store, String> {
-        match url.split_once("://") {
+        let kind = match url.split_once("://") {
             None if url.is_empty() => Err("the path is empty".to_owned()),
             None if url.starts_with("s3:") => Err("use s3://BUCKET/PATH for a bucket".to_owned()),
-            None => Ok(Store(Kind::Directory(Directory::new(PathBuf::from(url))))),
-            Some(("s3", place)) => Ok(Store(Kind::Bucket(Box::new(Bucket::open(place, variable)?)))),
+            None => Ok(Kind::Directory(Directory::new(PathBuf::from(url)))),
+            Some(("s3", place)) => Ok(Kind::Bucket(Box::new(Bucket::open(place, variable)?))),
             Some((scheme, _)) => Err(format!(
                 "{scheme}:// is not supported; backups can be stored in a directory or at s3://BUCKET/PATH"
             )),
+        };
+        Ok(Store { kind: kind?, keys: Keys::default() })
+    }
+
+    /// The same storage for encrypted backups.
+    pub fn with_keys(self, keys: Keys) -> Store {
+        Store { keys, ..self }
+    }
+
+    pub fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    /// Creates the directory if it is missing. A bucket must exist.
+    pub async fn create(&self) -> Result<(), StoreError> {
+        match &self.kind {
+            Kind::Directory(directory) => Ok(directory.create().await?),
+            Kind::Bucket(_) => Ok(()),
         }
     }
 
-    /// Prepares the storage for a new backup: creates the directory if it is missing, or checks that the bucket answers.
+    /// Prepares the storage for a new backup, and checks that it answers.
     pub async fn prepare(&self) -> Result<(), StoreError> {
-        if let Kind::Directory(directory) = &self.0 {
-            directory.create().await?;
-        }
+        self.create().await?;
         self.list().await.map(drop)
     }
 
     /// What the user should know after a backup was written.
     pub fn warning(&self) -> Option<String> {
-        match &self.0 {
+        match &self.kind {
             Kind::Directory(directory) => directory.exposure(),
             Kind::Bucket(_) => None,
         }
@@ -79,7 +101,7 @@ impl Store {
 
     /// The names of all files of backups, sorted.
     pub async fn list(&self) -> Result<Vec<String>, StoreError> {
-        let mut names = match &self.0 {
+        let mut names = match &self.kind {
             Kind::Directory(directory) => directory.list().await?,
             Kind::Bucket(bucket) => bucket.list().await?,
         };
@@ -101,7 +123,7 @@ impl Store {
 
     /// The content of a file; `None` if it does not exist.
     pub async fn read(&self, name: &str) -> Result<Option<Bytes>, StoreError> {
-        match &self.0 {
+        match &self.kind {
             Kind::Directory(directory) => Ok(directory.read(name).await?),
             Kind::Bucket(bucket) => Ok(bucket.read(name).await?),
         }
@@ -109,7 +131,7 @@ impl Store {
 
     /// Writes a file. It is complete and durable on return, or does not exist under its name.
     pub async fn write(&self, name: &str, content: Bytes) -> Result<(), StoreError> {
-        match &self.0 {
+        match &self.kind {
             Kind::Directory(directory) => Ok(directory.write(name, content).await?),
             Kind::Bucket(bucket) => Ok(bucket.write(name, content).await?),
         }
@@ -117,9 +139,19 @@ impl Store {
 
     /// Deletes a file. In a directory, also deletes its folder if that is empty then.
     pub async fn delete(&self, name: &str) -> Result<(), StoreError> {
-        match &self.0 {
+        match &self.kind {
             Kind::Directory(directory) => Ok(directory.delete(name).await?),
             Kind::Bucket(bucket) => Ok(bucket.delete(name).await?),
         }
+    }
+
+    /// Deletes all files of a backup. The error has the name of the file at which that has failed.
+    pub async fn delete_backup(&self, folder: &Folder) -> Result<(), (String, StoreError)> {
+        // Without its manifest, a backup that is half deleted cannot be taken for a complete one.
+        let manifest = folder.path(MANIFEST);
+        for file in [&manifest].into_iter().chain(folder.files.iter().filter(|file| **file != manifest)) {
+            self.delete(file).await.map_err(|error| (file.clone(), error))?;
+        }
+        Ok(())
     }
 }

@@ -7,8 +7,8 @@ pub mod data;
 pub mod admin;
 pub mod shards;
 pub mod members;
-pub mod copies;
 pub mod security;
+pub mod copies;
 pub mod measure;
 
 use clap::Subcommand;
@@ -50,10 +50,10 @@ pub enum Command {
     Import(import::ImportArgs),
     /// Export all records, or a range of them, as JSON Lines
     Export(export::ExportArgs),
-    /// Create, list, check and delete backups of the whole cluster
+    /// Schedule, create, list, check and delete backups of the whole cluster
     #[command(
         subcommand,
-        after_help = "Example:\n  quorate backup create /backups\n  quorate backup verify /backups"
+        after_help = "Example:\n  quorate backup run /backups --keep 7d\n  quorate backup create /backups\n  quorate backup verify /backups"
     )]
     Backup(backup::BackupCommand),
     /// Restore a backup into a new or a running cluster, without overwriting newer data

@@ -1,25 +1,32 @@
 //! What the commands for backups and restores share: the storage, its failures, progress and messages.
 
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use tokio::time::sleep;
 
 use crate::backup::catalog;
+use crate::backup::chain::{FileOf, read_together};
 use crate::backup::manifest::Manifest;
 use crate::backup::reader::ReadError;
 use crate::backup::store::{Store, StoreError};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::progress::Progress;
+use crate::commands::copies::backup_keys;
 use crate::types::KeyRange;
 use crate::types::keyspace::{Definition, Layout};
 
 const TICK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Opens the storage of backups.
-pub fn open_store(place: &str) -> Result<Store, Failure> {
+/// Opens the storage of backups, with the keys in a file.
+pub fn open_store(place: &str, key_file: Option<&Path>) -> Result<Store, Failure> {
     let store = Store::open(place, &|name| std::env::var(name).ok());
-    store.map_err(|reason| Failure::bad_input(format!("{place}: {reason}; nothing was changed")))
+    let store =
+        store.map_err(|reason| Failure::bad_input(format!("{place}: {reason}; nothing was changed")))?;
+    Ok(store.with_keys(backup_keys::read(key_file)?))
 }
 
 impl From<StoreError> for Failure {
@@ -40,6 +47,10 @@ impl From<ReadError> for Failure {
             ReadError::NotFound(reason) => Failure::not_found(reason),
             ReadError::Ambiguous(reason) => Failure::bad_input(reason).with_kind("SEVERAL_BACKUPS"),
             ReadError::Damaged { .. } => Failure::error(error.to_string()),
+            ReadError::NeedsKey { .. } => {
+                Failure::bad_input(format!("{error}; use a --key-file that has it; nothing was changed"))
+                    .with_kind("NEEDS_KEY")
+            }
             ReadError::Storage(error) => Failure::from(error).with_context("read the backups"),
         }
     }
@@ -59,6 +70,24 @@ pub async fn with_ticks<T>(work: impl Future<Output = T>, mut tick: impl FnMut()
         result = work => result,
         never = ticks => never,
     }
+}
+
+/// Reads files and compares them with their manifests. Needs no key.
+pub async fn check_files(store: &Store, files: &[FileOf<'_>], context: &Context) -> Result<(), ReadError> {
+    let bytes = files.iter().map(|(_, file)| file.bytes).sum();
+    let (mut progress, mut rest) = (Progress::start(&context.environment, "checked", Some(bytes)), files);
+    let checked = async {
+        while !rest.is_empty() {
+            let files;
+            (files, rest) = rest.split_at(read_together(rest.iter().copied()));
+            try_join_all(files.iter().map(|(backup, file)| backup.stored_file(store, file))).await?;
+            files.iter().for_each(|(_, file)| progress.advance(file.records, file.bytes));
+        }
+        Ok(())
+    };
+    let checked = checked.await;
+    progress.clear();
+    checked
 }
 
 /// In a hash keyspace, the bucket comes before the key. So a `--prefix` with the beginning of a key does not find it.

@@ -1,12 +1,9 @@
 //! `quorate backup create`: copies all shards at one timestamp, and writes the manifest last.
 
 use std::collections::BTreeSet;
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
-use std::{fs, io};
 
 use clap::Args;
 use indicatif::HumanBytes;
@@ -17,13 +14,14 @@ use crate::backup::catalog::Folder;
 use crate::backup::chain::Backup;
 use crate::backup::copier::{Copied, Copier, Node};
 use crate::backup::manifest::{
-    FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL, Outside,
+    FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ENCRYPTION, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL,
+    Outside,
 };
 use crate::backup::reader::{NotContinued, ReadError};
 use crate::backup::recovery::Recovery;
 use crate::backup::store::Store;
-use crate::backup::{catalog, definitions, reader, running};
-use crate::client::snapshot::Survey;
+use crate::backup::{catalog, definitions, envelope, reader, running};
+use crate::client::snapshot::{Survey, reason_ahead};
 use crate::client::{Admin, Snapshots};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_PARTIAL, Failure};
@@ -31,8 +29,10 @@ use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::copies::backup_common::{open_store, problems, warn_of_hash_keyspace, with_ticks};
+use crate::commands::copies::backup_keys::EncryptionArgs;
+use crate::commands::copies::gauges;
 use crate::env::clock::Clock;
-use crate::env::files::{DiskFiles, Files, keep_new_files_private};
+use crate::env::files::keep_new_files_private;
 use crate::env::sync::Locked;
 use crate::env::throttle::SnapshotThrottle;
 use crate::error::Error;
@@ -47,6 +47,8 @@ use crate::wire::request::OverviewQuery;
 /// Time limit for the status of a node.
 const STATUS_WAIT: Duration = Duration::from_secs(2);
 const REPEAT: &str = "the backup is unfinished and cannot be restored; repeat the command";
+/// The kind of failure if [`Kind::Changes`] finds no backup to continue.
+pub(super) const NOT_CONTINUED: &str = "NOT_CONTINUED";
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -63,8 +65,8 @@ Shards keep the values that are replaced during the backup, which needs disk spa
 With --incremental, the backup continues the last ones of the same keys. It has all versions that
 were made since then, so that every moment in between can be restored. If the last one began more
 than 9 minutes ago and ended more than 4 minutes ago, it can be a full copy again. The first backup
-after `quorate recover` is always a full copy. If another full copy of the same keys is running in
-these cases, the command exits with 1 instead.
+after `quorate recover` or with a new key is always a full copy. If another full copy of the same keys
+is running in these cases, the command exits with 1 instead.
 
 Exits with 0 if the backup is complete. Exits with 6 if it was written, but lacks something: for
 example, a shard without a majority is copied as far as a replica has it, and is listed.
@@ -73,6 +75,7 @@ Example:
   quorate backup create /backups
   quorate backup create s3://backups/quorate
   quorate backup create /backups --incremental
+  quorate backup create /backups --key-file backup.keys
   quorate backup create /backups --prefix user/")]
 pub struct CreateArgs {
     /// Directory or s3://BUCKET/PATH for the backups of one or more clusters
@@ -83,6 +86,8 @@ pub struct CreateArgs {
     /// Copy only what has changed since the newest backup
     #[arg(long)]
     incremental: bool,
+    #[command(flatten)]
+    encryption: EncryptionArgs,
     /// Maximum rate of reading from each node, per second; 0 for no limit
     #[arg(long, value_name = "SIZE", default_value = "64MiB")]
     rate: Bytes,
@@ -93,6 +98,37 @@ pub struct CreateArgs {
     /// collector of Prometheus' node_exporter
     #[arg(long, value_name = "FILE")]
     metrics_file: Option<PathBuf>,
+}
+
+/// What is copied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Full,
+    /// All keys if no backup can be continued.
+    ChangesOrFull,
+    /// Fails if no backup can be continued.
+    Changes,
+}
+
+/// The backup that a command wants.
+pub(super) struct Order {
+    pub(super) range: KeyRange,
+    pub(super) kind: Kind,
+    /// For each node, per second.
+    pub(super) rate: Bytes,
+    /// Fail instead of writing a backup that lacks something.
+    pub(super) must_be_complete: bool,
+    /// A backup without a key may follow an encrypted one.
+    pub(super) is_clear_text_wanted: bool,
+    /// Show no progress.
+    pub(super) is_quiet: bool,
+}
+
+/// A finished backup.
+pub(super) struct Created {
+    pub(super) name: String,
+    pub(super) manifest: Manifest,
+    pub(super) took: Duration,
 }
 
 /// What is known about a backup before its keys are copied.
@@ -112,41 +148,83 @@ struct Plan {
 
 pub async fn run(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     keep_new_files_private();
-    let started = Instant::now();
-    let store = open_store(&args.place)?;
+    let store = open_store(&args.place, args.encryption.key_file.as_deref())?;
     store.prepare().await?;
-    let (cluster, nodes) = nodes(context).await?;
-    let admin = nodes[0].admin.clone();
-    let (plan, survey) = plan(&args, &store, cluster.to_string(), &nodes[0], context).await?;
-    let (name, mark) = (plan.name.clone(), plan.path(running::MARK));
-    let (full_copy_of, clock) = (plan.previous.is_none().then(|| plan.range.clone()), Clock::system());
-    let backup = Box::pin(async {
-        let copied = copy(&args, &store, &plan, nodes, survey, context).await?;
-        notify_of_full_copies(&copied, context);
-        finish(&store, plan, copied, &admin).await
-    });
-    let manifest = running::during(&store, &mark, full_copy_of.as_ref(), &clock, backup).await?;
-    if manifest.is_complete() && manifest.range() == KeyRange::ALL {
-        record_in_cluster(&admin, manifest.timestamp).await;
-    }
+    let order = Order {
+        range: args.prefix.map_or(KeyRange::ALL, |prefix| KeyRange::of_prefix(prefix.as_bytes())),
+        kind: if args.incremental { Kind::ChangesOrFull } else { Kind::Full },
+        rate: args.rate,
+        must_be_complete: false,
+        is_clear_text_wanted: args.encryption.unencrypted,
+        is_quiet: args.quiet,
+    };
+    let created = create(&store, &order, context).await?;
+    let Created { manifest, took, .. } = &created;
     // It concerns the place, not this backup.
     if let Some(warning) = store.warning().filter(|_| !args.quiet) {
         context.environment.notify(warning);
     }
     if let Some(file) = args.metrics_file.filter(|_| manifest.is_complete()) {
-        let written = write_metrics(&file, &manifest, started.elapsed());
+        let written =
+            gauges::write(&file, &gauges::of_backup(manifest.timestamp.wall_ms(), manifest.bytes(), *took));
         written.map_err(|error| {
             Failure::error(format!("the backup is complete, but {}: {error}", file.display()))
         })?;
     }
     if !args.quiet {
-        print_created(&name, &manifest, started.elapsed(), context)?;
+        created.print(context)?;
     }
-    if manifest.is_complete() {
-        return Ok(());
+    created.check_complete()
+}
+
+/// Makes one backup. After a failure, its files are removed as far as the storage allows.
+pub(super) async fn create(store: &Store, order: &Order, context: &Context) -> Result<Created, Failure> {
+    let started = Instant::now();
+    let (cluster, nodes) = nodes(context).await?;
+    let admin = nodes[0].admin.clone();
+    let (plan, survey) = plan(order, store, cluster.to_string(), &nodes[0], context).await?;
+    let (name, mark, path) = (plan.name.clone(), plan.path(running::MARK), plan.path(MANIFEST));
+    let (full_copy_of, clock) = (plan.previous.is_none().then(|| plan.range.clone()), Clock::system());
+    let backup = Box::pin(async {
+        let copied = copy(order, store, &plan, nodes, survey, context).await?;
+        notify_of_full_copies(&copied, context);
+        let manifest = finish(store, plan, copied, &admin).await?;
+        if order.must_be_complete && !manifest.is_complete() {
+            return Err(would_be_incomplete(format!("\n{}", problems(&manifest).join("\n"))));
+        }
+        let written = store.write(&path, envelope::encode(&manifest, store.keys().newest())).await;
+        match written
+            .map_err(|error| (error.is_temporary(), unfinished(error.of_copy(&format!("write {path}")))))
+        {
+            // The manifest may still arrive, and must find its files.
+            Err((true, failure)) => Ok(Err(failure)),
+            Err((false, failure)) => Err(failure),
+            Ok(()) => Ok(Ok(manifest)),
+        }
+    });
+    let manifest = match running::during(store, &mark, full_copy_of.as_ref(), &clock, backup).await {
+        Ok(manifest) => manifest?,
+        Err(failure) => {
+            remove_unfinished(store, &cluster.to_string(), &name).await;
+            return Err(failure);
+        }
+    };
+    if manifest.is_complete() && manifest.range() == KeyRange::ALL {
+        record_in_cluster(&admin, manifest.timestamp).await;
     }
-    let problems = problems(&manifest).join("\n");
-    Err(Failure::new(EXIT_PARTIAL, format!("the backup was written, but it is not complete:\n{problems}")))
+    Ok(Created { name, manifest, took: started.elapsed() })
+}
+
+/// Otherwise a full place would stay full. What remains is left to `prune`.
+async fn remove_unfinished(store: &Store, cluster: &str, name: &str) {
+    let folders = reader::folders_of(store, cluster).await.unwrap_or_default();
+    if let Some(folder) = folders.iter().find(|folder| folder.name == name && !folder.is_finished) {
+        let _ = store.delete_backup(folder).await;
+    }
+}
+
+fn would_be_incomplete(reason: impl ToString) -> Failure {
+    Failure::error(format!("no backup was made, because it would not be complete: {}", reason.to_string()))
 }
 
 impl Plan {
@@ -158,13 +236,13 @@ impl Plan {
 
 /// Selects the timestamp and the name, and the backup to continue. Writes nothing.
 async fn plan(
-    args: &CreateArgs,
+    order: &Order,
     store: &Store,
     cluster: String,
     node: &Node,
     context: &Context,
 ) -> Result<(Plan, Survey), Failure> {
-    let range = args.prefix.as_ref().map_or(KeyRange::ALL, |prefix| KeyRange::of_prefix(prefix.as_bytes()));
+    let range = order.range.clone();
     let recovery = Recovery::last(&node.admin, None).await;
     let mut survey = Snapshots::new(node.kv.clone(), node.admin.clone()).survey(&range).await?;
     // A shard without a quorum is copied as it is, but not one that the caller may not read.
@@ -177,6 +255,9 @@ async fn plan(
         Ok(recovery) => (Some(recovery), definitions_of(&node.admin, &range).await),
         Err(error) => (None, Err(error)),
     };
+    if order.must_be_complete {
+        check_complete(&survey, mixed.as_ref(), defined.as_ref().err())?;
+    }
     match &defined {
         Ok(defined) => warn_of_hash_keyspace(&range, &defined.keyspaces, context),
         Err(error) => {
@@ -184,10 +265,16 @@ async fn plan(
         }
     }
     let folders = reader::folders_of(store, &cluster).await.map_err(ReadError::from)?;
+    if store.keys().newest().is_none() && !order.is_clear_text_wanted {
+        check_not_encrypted(store, &folders, &range).await?;
+    }
     let mut previous = None;
-    if args.incremental {
+    if order.kind != Kind::Full {
         match reader::to_continue(store, &folders, &range, &survey, recovery.as_ref()).await? {
             Ok(found) => previous = Some(found),
+            Err(reason) if order.kind == Kind::Changes => {
+                return Err(Failure::error(reason.to_string()).with_kind(NOT_CONTINUED));
+            }
             Err(reason) => begin_full_copy(store, &folders, &range, reason, context).await?,
         }
     }
@@ -196,6 +283,30 @@ async fn plan(
     let at = survey.at;
     let name = reader::next_name(store, &folders, catalog::name_of(at, random), recovery.as_ref()).await?;
     Ok((Plan { cluster, name, range, at, recovery, defined: defined.ok(), previous, mixed }, survey))
+}
+
+/// Fails if it is known before the copy that it would lack something.
+fn check_complete(
+    survey: &Survey,
+    mixed: Option<&Outside>,
+    of_placement: Option<&Error>,
+) -> Result<(), Failure> {
+    let silent = survey.silent.first().map(|(_, error)| error).or(of_placement).map(Error::to_string);
+    let ahead =
+        survey.ahead.first().map(|shard| format!("{}: {}", shard.shard.id, reason_ahead(shard, survey.at)));
+    let reason = silent.or(ahead).or(mixed.map(|mixed| mixed.reason.clone()));
+    reason.map(would_be_incomplete).map_or(Ok(()), Err)
+}
+
+/// A job that has lost its `--key-file` must not write clear text unnoticed.
+async fn check_not_encrypted(store: &Store, folders: &[Folder], range: &KeyRange) -> Result<(), Failure> {
+    let Some(key) = reader::key_in_use(store, folders, range).await? else {
+        return Ok(());
+    };
+    let reason = format!(
+        "the last backup is encrypted with key {key}; nothing was written; use --key-file, or --unencrypted to write clear text"
+    );
+    Err(Failure::bad_input(reason).with_kind("NEEDS_KEY"))
 }
 
 /// Says why an incremental backup is a full copy. Fails while another one runs: a job of every minute would start many.
@@ -218,19 +329,19 @@ async fn begin_full_copy(
 
 /// Writes the data files, and shows the progress.
 async fn copy(
-    args: &CreateArgs,
+    order: &Order,
     store: &Store,
     plan: &Plan,
     nodes: Vec<Node>,
     survey: Survey,
     context: &Context,
 ) -> Result<Copied, Failure> {
-    let rate = args.rate.0.saturating_mul(nodes.len() as u64);
+    let rate = order.rate.0.saturating_mul(nodes.len() as u64);
     let throttle = SnapshotThrottle::default();
     throttle.set(rate);
     let bytes_expected =
         plan.defined.as_ref().map(|defined| defined.bytes).filter(|_| plan.previous.is_none());
-    let progress = (!args.quiet).then(|| Progress::start(&context.environment, "copied", bytes_expected));
+    let progress = (!order.is_quiet).then(|| Progress::start(&context.environment, "copied", bytes_expected));
     let progress = Mutex::new(progress);
     let report = |records, bytes| {
         if let Some(progress) = &mut *progress.locked() {
@@ -249,7 +360,7 @@ async fn copy(
     };
     let mut note = Some(format!(
         "the backup waits for --rate, which allows {}/s from each node",
-        HumanBytes(args.rate.0)
+        HumanBytes(order.rate.0)
     ));
     let tick = || {
         if let Some(progress) = &mut *progress.locked() {
@@ -271,7 +382,7 @@ fn is_at_limit(bytes: u64, elapsed: Duration, rate: u64) -> bool {
     rate > 0 && bytes as f64 >= 0.9 * rate as f64 * elapsed.as_secs_f64()
 }
 
-/// Checks that the files still exist and belong together, and writes the manifest.
+/// Checks that the files still exist and belong together, and describes them.
 async fn finish(
     store: &Store,
     mut plan: Plan,
@@ -289,11 +400,7 @@ async fn finish(
     if let Some(file) = missing.map_err(|error| unfinished(error.of_copy("list the files")))? {
         return Err(Failure::error(format!("{file} was deleted during the backup; {REPEAT}")));
     }
-    let path = plan.path(MANIFEST);
-    let manifest = manifest(plan, copied);
-    let written = store.write(&path, manifest.encode()).await;
-    written.map_err(|error| unfinished(error.of_copy(&format!("write {path}"))))?;
-    Ok(manifest)
+    Ok(manifest(plan, copied, store.keys().newest().map(|key| key.id().to_owned())))
 }
 
 /// Fails if the cluster was recovered during the backup. Returns the problem if that is not known.
@@ -347,7 +454,7 @@ fn notify_of_full_copies(copied: &Copied, context: &Context) {
 }
 
 /// Describes what was copied.
-fn manifest(plan: Plan, copied: Copied) -> Manifest {
+fn manifest(plan: Plan, copied: Copied, key: Option<String>) -> Manifest {
     let Plan { cluster, range, at, recovery, defined, previous, .. } = plan;
     // If everything was copied in full, older programs can restore it too.
     let previous = previous.filter(|_| copied.files.iter().any(|file| !file.is_full()));
@@ -358,10 +465,12 @@ fn manifest(plan: Plan, copied: Copied) -> Manifest {
     let mut needs = needs_of(&etcd_keyspaces);
     needs.extend(previous.is_some().then(|| NEEDS_CHANGES.to_owned()));
     needs.extend(copied.has_ttls.then(|| NEEDS_TTL.to_owned()));
+    needs.extend(key.is_some().then(|| NEEDS_ENCRYPTION.to_owned()));
     Manifest {
         format: FORMAT,
         needs,
         program: env!("CARGO_PKG_VERSION").to_owned(),
+        key,
         cluster,
         recovery,
         timestamp: at,
@@ -385,30 +494,6 @@ fn needs_of(etcd_keyspaces: &BTreeSet<String>) -> Vec<String> {
         _of_tenant => NEEDS_TENANTS,
     });
     needs.collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
-}
-
-fn write_metrics(file: &Path, manifest: &Manifest, took: Duration) -> io::Result<()> {
-    let metrics = [
-        (
-            "backup_timestamp_seconds",
-            "Time of the newest complete backup",
-            manifest.timestamp.wall_ms() as f64 / 1_000.0,
-        ),
-        ("backup_size_bytes", "Size of the newest complete backup", manifest.bytes() as f64),
-        ("backup_duration_seconds", "Duration of the newest complete backup", took.as_secs_f64()),
-    ];
-    write_gauges(file, &metrics)
-}
-
-/// Writes names, help texts and values for Prometheus. Replaces the file at once, since it can be read at any time. The
-/// reader is another user.
-pub(crate) fn write_gauges(file: &Path, gauges: &[(&str, &str, f64)]) -> io::Result<()> {
-    let lines = gauges.iter().map(|(name, help, value)| {
-        let name = format!("quorate_{name}");
-        format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n")
-    });
-    DiskFiles.write_atomically(file, lines.collect::<String>().as_bytes())?;
-    fs::set_permissions(file, Permissions::from_mode(0o644))
 }
 
 fn unfinished(error: Error) -> Failure {
@@ -463,25 +548,40 @@ async fn definitions_of(admin: &Admin, range: &KeyRange) -> crate::error::Result
     Ok(Defined { calls: definitions::encode(keyspaces.clone(), overview), keyspaces, bytes })
 }
 
-fn print_created(name: &str, manifest: &Manifest, took: Duration, context: &Context) -> Result<(), Failure> {
-    let (records, size) = (manifest.records(), manifest.bytes());
-    let timestamp = text::timestamp(manifest.timestamp);
-    let is_complete = manifest.is_complete();
-    let object = json!({
-        "backup": name, "complete": is_complete, "timestamp": timestamp, "records": records, "bytes": size,
-        "seconds": took.as_secs_f64(), "previous": manifest.previous,
-    });
-    let state = if is_complete { "complete" } else { "not complete" };
-    let records = match manifest.changes_since() {
-        Some(since) => format!("{} since {}", counted(records, "change"), catalog::time_of(since)),
-        None => counted(records, "record"),
-    };
-    let line = format!(
-        "backup {name} is {state}: {records}, {} in {:.1} s, at timestamp {timestamp}",
-        HumanBytes(size),
-        took.as_secs_f64()
-    );
-    context.print_result(object, &line)
+impl Created {
+    pub(super) fn check_complete(&self) -> Result<(), Failure> {
+        if self.manifest.is_complete() {
+            return Ok(());
+        }
+        let problems = problems(&self.manifest).join("\n");
+        Err(Failure::new(
+            EXIT_PARTIAL,
+            format!("the backup was written, but it is not complete:\n{problems}"),
+        ))
+    }
+
+    pub(super) fn print(&self, context: &Context) -> Result<(), Failure> {
+        let Created { name, manifest, took } = self;
+        let (records, size) = (manifest.records(), manifest.bytes());
+        let timestamp = text::timestamp(manifest.timestamp);
+        let is_complete = manifest.is_complete();
+        let object = json!({
+            "backup": name, "complete": is_complete, "timestamp": timestamp, "records": records, "bytes": size,
+            "seconds": took.as_secs_f64(), "previous": manifest.previous, "key": manifest.key,
+        });
+        let state = if is_complete { "complete" } else { "not complete" };
+        let records = match manifest.changes_since() {
+            Some(since) => format!("{} since {}", counted(records, "change"), catalog::time_of(since)),
+            None => counted(records, "record"),
+        };
+        let key = manifest.key.as_ref().map(|id| format!(", encrypted with key {id}")).unwrap_or_default();
+        let line = format!(
+            "backup {name} is {state}: {records}, {} in {:.1} s, at timestamp {timestamp}{key}",
+            HumanBytes(size),
+            took.as_secs_f64()
+        );
+        context.print_result(object, &line)
+    }
 }
 
 #[cfg(test)]

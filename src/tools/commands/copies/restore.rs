@@ -5,46 +5,38 @@
 //! since a keyspace can be above its limit. The keys of etcd clients get their keyspace at the end, see
 //! [`crate::backup::etcd`].
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::iter;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use clap::Args;
-use futures::future::try_join_all;
-use futures::stream;
 use futures::stream::{StreamExt, TryStreamExt};
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use crate::backup::chain::{Backup, Chain, Part, Section};
+use crate::backup::chain::{Backup, Chain};
 use crate::backup::reader::{ReadError, WantedKeys};
 use crate::backup::restorer::{Stored, store_absent};
-use crate::backup::state::PartReader;
+use crate::backup::state::Batch;
 use crate::backup::store::Store;
 use crate::backup::window::Window;
 use crate::backup::{catalog, definitions, etcd, state};
 use crate::client::{Admin, Kv};
-use crate::commands::common::context::Context;
+use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
-use crate::commands::copies::backup::BackupArgs;
-use crate::commands::copies::backup_common::{open_store, problems, warn_of_hash_keyspace, with_ticks};
+use crate::commands::copies::backup_choice::BackupArgs;
+use crate::commands::copies::backup_common::{check_files, problems, warn_of_hash_keyspace, with_ticks};
+use crate::commands::copies::restore_as::Renaming;
+use crate::commands::copies::restore_selection::Selection;
 use crate::env::sync::Locked;
-use crate::etcd::names;
-use crate::standby_record::revisions_in;
-use crate::types::keyspace::{Keyspace, KeyspaceName, in_etcd_keyspace};
+use crate::types::command::shell_word;
+use crate::types::keyspace::{Keyspace, KeyspaceName};
 use crate::types::overview::Arrangement;
-use crate::types::request::KeyVersion;
-use crate::types::standby::is_internal_key;
-use crate::types::{KeyRange, Timestamp};
+use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::OverviewQuery;
 
-/// Parts of the keys that are read at the same time. Each is in a file of its own.
-const PARTS_AT_ONCE: usize = 8;
 /// Batches of about 1 MiB that are stored at the same time. They are neighbors, because engines store ascending keys faster.
 const BATCHES_AT_ONCE: usize = 8;
 /// A clock that is behind the backup is waited for, but not longer than this.
@@ -63,13 +55,18 @@ could be repeated.
 Keys of etcd clients are restored into a cluster whose etcd API was not used yet. The API answers
 UNAVAILABLE until the end. Clients then read all keys again, since earlier revisions are compacted.
 
-With --to, the keys get the values that they had at that time.
+With --to, the keys get the values that they had at that time. With --as, a keyspace is restored
+into a new one, which gets its layout and its placement rules, but not its limits or roles.
+
+All needed files are checked before anything is changed.
 
 Example:
   quorate restore /backups
   quorate restore s3://backups/quorate
   quorate restore /backups --dry-run
   quorate restore /backups --to 2026-12-20T01:59:30Z
+  quorate restore /backups --key-file backup.keys
+  quorate restore /backups --keyspace orders --as orders-old --to 2026-12-20T01:59:30Z
   quorate restore /backups --backup 20261220T020003.120Z-1597676574 --prefix user/")]
 pub struct RestoreArgs {
     /// Directory or s3://BUCKET/PATH with the backups
@@ -82,6 +79,12 @@ pub struct RestoreArgs {
     /// Restore only this keyspace
     #[arg(long, value_name = "NAME")]
     keyspace: Option<KeyspaceName>,
+    /// Restore the keyspace into a new one with this name, beside the original
+    #[arg(long = "as", value_name = "NAME", requires = "keyspace", conflicts_with = "prefix")]
+    new_name: Option<KeyspaceName>,
+    /// With --as: continue an interrupted restore. Needs its --to or --backup
+    #[arg(long, requires = "new_name")]
+    resume: bool,
     /// Leave out the keys of etcd clients
     #[arg(long)]
     without_etcd: bool,
@@ -93,72 +96,303 @@ pub struct RestoreArgs {
     dry_run: bool,
 }
 
+impl RestoreArgs {
+    fn wanted_keys(&self) -> WantedKeys {
+        match (&self.keyspace, &self.prefix) {
+            (Some(name), _) => WantedKeys::Keyspace(name.clone()),
+            (None, Some(prefix)) => WantedKeys::Range(KeyRange::of_prefix(prefix.as_bytes())),
+            (None, None) => WantedKeys::All,
+        }
+    }
+
+    /// How to continue after an interruption.
+    fn next_step(&self, chain: &Chain, context: &Context) -> String {
+        let (Some(keyspace), Some(new_name)) = (&self.keyspace, &self.new_name) else {
+            return "to continue, repeat the command when the cause is gone".to_owned();
+        };
+        let (unencrypted, backup) = self.backup.repeated(chain);
+        let incomplete = if self.accept_incomplete { " --accept-incomplete" } else { "" };
+        let words = format!("restore {} --resume{unencrypted}{incomplete}", shell_word(&self.place));
+        let flags = [vec![("keyspace", keyspace.to_string()), ("as", new_name.to_string())], backup].concat();
+        format!("to continue: {}", context.command(&words, &flags))
+    }
+}
+
 pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
-    let store = open_store(&args.place)?;
-    let keys = match (&args.keyspace, &args.prefix) {
-        (Some(name), _) => WantedKeys::Keyspace(name.clone()),
-        (None, Some(prefix)) => WantedKeys::Range(KeyRange::of_prefix(prefix.as_bytes())),
-        (None, None) => WantedKeys::All,
-    };
-    let chain = args.backup.open(&args.place, &store, keys).await?;
-    let backup = chain.last();
-    let name = &backup.folder.name;
-    let problems = problems(&backup.manifest);
+    if args.resume && !args.backup.is_fixed() {
+        let reason = "--resume needs the --to or --backup of the interrupted restore; nothing was changed";
+        return Err(Failure::bad_input(reason));
+    }
+    let (store, chain) = args.backup.open(&args.place, args.wanted_keys()).await?;
+    chain.backups.iter().try_for_each(Backup::check_key)?;
+    let problems = problems(&chain.last().manifest);
     if !problems.is_empty() && !args.accept_incomplete && !args.dry_run {
         return Err(Failure::bad_input(format!(
-            "backup {name} is not complete:\n{}\nnothing was changed; to restore the rest: --accept-incomplete",
+            "backup {} is not complete:\n{}\nnothing was changed; to restore the rest: --accept-incomplete",
+            chain.last().folder.name,
             problems.join("\n")
         )));
     }
-    let damaged = |reason| Failure::error(format!("backup {name}: {reason}; nothing was changed"));
-    let definitions = chain.definitions().map_err(damaged)?;
-    let selection = Selection::new(&args, &chain, &definitions)?;
-    warn_of_hash_keyspace(&selection.range, &definitions::keyspaces(&definitions), context);
-    let sections = chain.sections(&selection.range);
+    let restore = Restore::of_args(&args, &store, &chain, context)?;
+    warn_of_hash_keyspace(&restore.selection.range, &definitions::keyspaces(&restore.definitions), context);
     if args.dry_run {
-        return print_plan(&store, &chain, &selection, &problems, context).await;
+        return restore.print_plan(&problems).await;
     }
+    let (kv, admin, started) = (context.kv()?.outlasting_overload(), context.admin()?, Instant::now());
+    restore.check_cluster(args.resume, &kv, &admin).await?;
+    restore.check_files().await?;
+    let next_step = args.next_step(&chain, context);
+    if restore.renaming.is_some() {
+        // A killed command cannot say it.
+        context.environment.notify(format!("if this restore is interrupted, {next_step}"));
+    }
+    let age = restore.prepare(&kv, &admin).await?;
+    let stored = until_interrupted(restore.store_all(age, &kv, &admin)).await;
+    print_result(
+        &chain,
+        stored.map_err(|failure| interrupted(failure, &next_step))?,
+        started.elapsed(),
+        context,
+    )
+}
+
+/// Restores a whole backup, whose files were checked, into an empty cluster.
+pub(super) async fn all(store: &Store, chain: &Chain, context: &Context) -> Result<(), Failure> {
+    let definitions = definitions_of(chain)?;
+    let selection = Selection::new(KeyRange::ALL, false, chain, &definitions)?;
+    let restore = Restore { store, chain, definitions, selection, renaming: None, context };
     let (kv, admin) = (context.kv()?.outlasting_overload(), context.admin()?);
-    for keyspace in selection.etcd_keyspaces() {
-        if etcd::has_revisions(&kv, &keyspace).await? {
-            return Err(etcd_is_in_use(&keyspace, "nothing was changed"));
+    let age = restore.prepare(&kv, &admin).await?;
+    restore.store_all(age, &kv, &admin).await.map(drop)
+}
+
+/// A restore of some keys of a backup.
+struct Restore<'a> {
+    store: &'a Store,
+    chain: &'a Chain,
+    definitions: Vec<Arrangement>,
+    selection: Selection,
+    /// With `--as`.
+    renaming: Option<Renaming>,
+    context: &'a Context,
+}
+
+impl<'a> Restore<'a> {
+    fn of_args(
+        args: &RestoreArgs,
+        store: &'a Store,
+        chain: &'a Chain,
+        context: &'a Context,
+    ) -> Result<Restore<'a>, Failure> {
+        let definitions = definitions_of(chain)?;
+        let keyspace = args.keyspace.as_ref().map(|name| keyspace_in(&definitions, name)).transpose()?;
+        let prefix = args.prefix.as_deref().unwrap_or_default();
+        let range = keyspace.as_ref().map_or_else(|| KeyRange::of_prefix(prefix.as_bytes()), Keyspace::range);
+        let renaming =
+            keyspace.zip(args.new_name.clone()).map(|(original, name)| Renaming::new(original, name));
+        let selection = Selection::new(range, args.without_etcd, chain, &definitions)?;
+        Ok(Restore { store, chain, definitions, selection, renaming: renaming.transpose()?, context })
+    }
+
+    /// Checks that the cluster can take the keys. Changes nothing.
+    async fn check_cluster(&self, is_resumed: bool, kv: &Kv, admin: &Admin) -> Result<(), Failure> {
+        for keyspace in self.selection.etcd_keyspaces() {
+            if etcd::has_revisions(kv, &keyspace).await? {
+                return Err(etcd_is_in_use(&keyspace, "nothing was changed"));
+            }
+        }
+        match &self.renaming {
+            Some(renaming) => renaming.check(is_resumed, kv, admin).await,
+            None => Ok(()),
         }
     }
-    let age = wait_for_clock(&admin, &chain).await?;
-    let (limits, first): (Vec<_>, Vec<_>) = definitions.into_iter().partition(definitions::is_limit);
-    define(first, &selection, &admin, context).await?;
-    for keyspace in selection.etcd_keyspaces() {
-        if !etcd::begin(&kv, &keyspace).await.map_err(|error| interrupted(error.into()))? {
-            return Err(etcd_is_in_use(&keyspace, "no key was restored"));
+
+    /// Reads all needed files once, so that a damaged one does not leave half a restore. That is far faster than storing them.
+    async fn check_files(&self) -> Result<(), Failure> {
+        let files = self.chain.files(&self.selection.range);
+        check_files(self.store, &files.all(), self.context).await.map_err(|error| {
+            let failure = Failure::from(error);
+            Failure {
+                message: failure.message.map(|message| format!("{message}; nothing was changed")),
+                ..failure
+            }
+        })?;
+        if self.renaming.as_ref().is_some_and(|renaming| renaming.may_have_long_keys(&files)) {
+            self.records(None).await?;
         }
+        Ok(())
     }
-    let progress = Mutex::new(Progress::start(&context.environment, "restored", Some(bytes_of(&sections))));
-    let restored = async {
-        let restoring =
-            Restoring { store: &store, selection: &selection, progress: &progress, kv: Some(&kv) };
-        let tick = || progress.locked().advance(0, 0);
-        let stored = with_ticks(restoring.restore(&chain, &sections), tick).await?;
-        for keyspace in selection.etcd_keyspaces() {
+
+    /// Creates what must exist before the records. Returns the age of the restored state.
+    async fn prepare(&self, kv: &Kv, admin: &Admin) -> Result<Duration, Failure> {
+        if let Some(renaming) = &self.renaming {
+            let age = wait_for_clock(admin, renaming.copy.prefix.clone(), self.chain.at).await?;
+            let defined = renaming.define(&self.definitions, admin, self.context).await;
+            return defined
+                .map(|()| age)
+                .map_err(|failure| failure.with_context(format!("create keyspace {}", renaming.copy.name)));
+        }
+        let age = wait_for_clock(admin, self.chain.last().manifest.start.clone(), self.chain.at).await?;
+        self.define(|definition| !definitions::is_limit(definition), admin).await?;
+        for keyspace in self.selection.etcd_keyspaces() {
+            let begun = etcd::begin(kv, &keyspace).await;
+            if !begun.map_err(|error| interrupted(error.into(), "repeat the command"))? {
+                return Err(etcd_is_in_use(&keyspace, "no key was restored"));
+            }
+        }
+        Ok(age)
+    }
+
+    /// Stores the records, and what must come after them.
+    async fn store_all(&self, age: Duration, kv: &Kv, admin: &Admin) -> Result<Stored, Failure> {
+        let (stored, _) = self.records(Some(kv)).await?;
+        for keyspace in self.selection.etcd_keyspaces() {
             let created = admin.arrange(Arrangement::CreateKeyspace(keyspace.clone()), None).await;
             // Otherwise the first request of an etcd client creates it.
             if keyspace.is_of_tenant() {
                 created?;
             }
         }
-        define(limits, &selection, &admin, context).await?;
+        self.define(definitions::is_limit, admin).await?;
         // Last and without a pause, since a keyspace with a revision is not restored again.
-        for keyspace in selection.etcd_keyspaces() {
-            if !etcd::finish(&kv, &keyspace, selection.newest_revision(&keyspace), age).await? {
-                context.environment.notify(etcd::stays_closed(&keyspace.name));
+        for keyspace in self.selection.etcd_keyspaces() {
+            if !etcd::finish(kv, &keyspace, self.selection.newest_revision(&keyspace), age).await? {
+                self.context.environment.notify(etcd::stays_closed(&keyspace.name));
             }
         }
-        Ok::<Stored, Failure>(stored)
-    };
-    let restored = restored.await;
-    let progress = progress.into_inner().expect("nothing panics under this lock");
-    progress.clear();
-    let Stored { stored, skipped } = restored.map_err(interrupted)?;
-    let seconds = progress.elapsed().as_secs_f64();
+        Ok(stored)
+    }
+
+    /// Reads the selected records, and stores them unless `kv` is `None`.
+    async fn records(&self, kv: Option<&Kv>) -> Result<(Stored, Progress<'a>), Failure> {
+        let (action, range) = (if kv.is_some() { "restored" } else { "read" }, &self.selection.range);
+        let bytes = self.chain.files(range).full_bytes();
+        let progress = Mutex::new(Progress::start(&self.context.environment, action, Some(bytes)));
+        let window = Window::default();
+        let batches = state::read(self.store, self.chain, range).map(|batch| self.batch(batch, kv, &window));
+        let stored =
+            batches.buffer_unordered(BATCHES_AT_ONCE).try_fold(Stored::default(), async |mut all, done| {
+                let (stored, records, file_bytes) = done;
+                progress.locked().advance(records, file_bytes);
+                all += stored;
+                Ok(all)
+            });
+        let stored = with_ticks(stored, || progress.locked().advance(0, 0)).await;
+        let progress = progress.into_inner().expect("nothing panics under this lock");
+        progress.clear();
+        Ok((stored?, progress))
+    }
+
+    /// Also returns the number of selected records, and the progress in bytes.
+    async fn batch(
+        &self,
+        batch: Result<Batch, ReadError>,
+        kv: Option<&Kv>,
+        window: &Window,
+    ) -> Result<(Stored, u64, u64), Failure> {
+        let Batch { mut records, file_bytes, .. } = batch?;
+        records.retain(|record| self.selection.takes(record));
+        if let Some(renaming) = &self.renaming {
+            for record in &mut records {
+                record.key = renaming.key(&record.key)?;
+            }
+        }
+        let count = records.len() as u64;
+        let stored = match kv {
+            Some(kv) => store_absent(kv, window, records).await?,
+            None => Stored::default(),
+        };
+        Ok((stored, count, file_bytes))
+    }
+
+    /// Creates those of the selected keyspaces, rules and settings that are due and that the cluster lacks.
+    async fn define(&self, is_due: fn(&Arrangement) -> bool, admin: &Admin) -> Result<(), Failure> {
+        let definitions = self.definitions.iter().filter(|it| is_due(it) && self.selection.defines(it));
+        let definitions: Vec<Arrangement> = definitions.cloned().collect();
+        if definitions.is_empty() {
+            return Ok(());
+        }
+        let keyspaces = admin.keyspaces(None).await?;
+        let overview = admin.overview(OverviewQuery::default(), None).await?;
+        let missing = definitions::missing(definitions, &keyspaces, &overview);
+        let missing =
+            missing.map_err(|reason| Failure::bad_input(format!("{reason}; nothing was changed")))?;
+        for arrangement in missing.into_iter().filter(|definition| !is_of_etcd(definition)) {
+            let name = match &arrangement {
+                Arrangement::CreateKeyspace(keyspace) => format!("keyspace {}", keyspace.name),
+                Arrangement::SetRule(rule) => {
+                    format!("the placement rule for {}", rule.prefix.escape_ascii())
+                }
+                Arrangement::SetSetting { name, .. } => format!("the setting {name}"),
+                other => format!("{other:?}"),
+            };
+            let created = admin.arrange(arrangement, None).await;
+            created.map_err(|error| Failure::from(error).with_context(format!("create {name}")))?;
+            self.context.environment.notify(format!("created {name}"));
+        }
+        Ok(())
+    }
+
+    /// Reads the selected keys, and prints what would be restored.
+    async fn print_plan(&self, problems: &[String]) -> Result<(), Failure> {
+        let (_, progress) = self.records(None).await?;
+        let Backup { folder, manifest, .. } = self.chain.last();
+        let (name, time, records) = (&folder.name, catalog::time_of(self.chain.at), progress.records());
+        let object = json!({
+            "backup": name, "cluster": manifest.cluster, "time": time, "records": records, "bytes": progress.bytes(),
+            "complete": problems.is_empty(),
+        });
+        let line = format!(
+            "backup {name} of cluster {} has {} as of {time}; nothing was changed",
+            manifest.cluster,
+            counted(records, "record")
+        );
+        self.context.print_result(object, &[&[line][..], problems].concat().join("\n"))
+    }
+}
+
+fn definitions_of(chain: &Chain) -> Result<Vec<Arrangement>, Failure> {
+    let name = &chain.last().folder.name;
+    chain
+        .definitions()
+        .map_err(|reason| Failure::error(format!("backup {name}: {reason}; nothing was changed")))
+}
+
+fn keyspace_in(definitions: &[Arrangement], name: &KeyspaceName) -> Result<Keyspace, Failure> {
+    let mut keyspaces = definitions::keyspaces(definitions).into_iter().map(|known| known.keyspace);
+    let missing = || Failure::not_found(format!("the backup has no keyspace {name}; nothing was changed"));
+    keyspaces.find(|keyspace| keyspace.name == *name).ok_or_else(missing)
+}
+
+/// Whether it creates a keyspace for etcd clients.
+fn is_of_etcd(definition: &Arrangement) -> bool {
+    matches!(definition, Arrangement::CreateKeyspace(keyspace) if keyspace.is_for_etcd())
+}
+
+/// Versions must not go back: clients may have seen the versions in the backup. Returns the age of the restored
+/// state, by the clock of the shard with this key.
+async fn wait_for_clock(admin: &Admin, key: Key, at: Timestamp) -> Result<Duration, Failure> {
+    let clock = admin.raise_timestamp(key, Timestamp::ZERO, None).await?;
+    let time_ms = at.wall_ms();
+    let behind_ms = time_ms.saturating_sub(clock.clock_ms);
+    let behind = Duration::from_millis(behind_ms);
+    if behind > CLOCK_BEHIND_MAX {
+        return Err(Failure::error(format!(
+            "the clock of the cluster is {} s behind the time of the backup; nothing was changed; correct the clocks",
+            behind.as_secs()
+        )));
+    }
+    sleep(behind).await;
+    Ok(Duration::from_millis(clock.clock_ms.saturating_sub(time_ms)))
+}
+
+fn print_result(
+    chain: &Chain,
+    Stored { stored, skipped }: Stored,
+    took: Duration,
+    context: &Context,
+) -> Result<(), Failure> {
+    let (name, seconds) = (&chain.last().folder.name, took.as_secs_f64());
     let (records, time) = (counted(stored, "record"), catalog::time_of(chain.at));
     let line = format!(
         "restored {records} as of {time} from backup {name} in {seconds:.1} s; {skipped} existed and were kept"
@@ -172,11 +406,11 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
 }
 
 /// The failure of a restore that has begun. Even if the last request changed nothing, earlier ones may have.
-fn interrupted(failure: Failure) -> Failure {
+fn interrupted(failure: Failure, next_step: &str) -> Failure {
     let failure = failure.of_several_requests();
     let message = failure.message.map(|message| {
         let cause = message.replace("; nothing was changed", "");
-        format!("{cause}; the restore is unfinished; to continue, repeat the command when the cause is gone")
+        format!("{cause}; the restore is unfinished; {next_step}")
     });
     Failure { message, ..failure }
 }
@@ -188,228 +422,4 @@ fn etcd_is_in_use(keyspace: &Keyspace, effect: &str) -> Failure {
          keyspaces with --keyspace",
         keyspace.name
     ))
-}
-
-/// The restored revision would hide from etcd clients that keys are missing, and the rest could not be restored later.
-fn etcd_is_divided() -> Failure {
-    Failure::bad_input(
-        "these are only a part of the keys of etcd clients, which can be restored only together; nothing was changed; \
-         restore all of them, or leave them out with --without-etcd",
-    )
-    .with_kind("PART_OF_ETCD_KEYS")
-}
-
-/// The keys to restore.
-struct Selection {
-    range: KeyRange,
-    /// The time of the restored state.
-    at: Timestamp,
-    /// The keyspaces of etcd clients by name, with their newest revisions in the files that were read.
-    etcd: BTreeMap<String, AtomicI64>,
-}
-
-impl Selection {
-    fn new(args: &RestoreArgs, chain: &Chain, definitions: &[Arrangement]) -> Result<Selection, Failure> {
-        let range = selected_range(args, definitions)?;
-        let manifest = &chain.last().manifest;
-        let defined = definitions::keyspaces(definitions).into_iter().map(|known| known.keyspace);
-        let defined = defined.filter(Keyspace::is_for_etcd).map(|keyspace| keyspace.name.to_string());
-        let names: BTreeSet<String> = manifest.all_etcd_keyspaces().into_iter().chain(defined).collect();
-        // The backup itself can have a part of the keys only.
-        let restored = range.intersect(&manifest.range());
-        let mut etcd = BTreeMap::new();
-        for keyspace in names.into_iter().filter_map(|name| name.parse().ok()).map(Keyspace::for_etcd) {
-            let keys = keyspace.range();
-            if args.without_etcd || !restored.overlaps(&keys) {
-                continue;
-            }
-            if !restored.covers(&keys) {
-                return Err(etcd_is_divided());
-            }
-            etcd.insert(keyspace.name.to_string(), AtomicI64::default());
-        }
-        Ok(Selection { range, at: chain.at, etcd })
-    }
-
-    /// The keyspaces of etcd clients.
-    fn etcd_keyspaces(&self) -> Vec<Keyspace> {
-        let names = self.etcd.keys().filter_map(|name| name.parse().ok());
-        names.map(Keyspace::for_etcd).collect()
-    }
-
-    fn newest_revision(&self, keyspace: &Keyspace) -> i64 {
-        self.etcd.get(keyspace.name.as_str()).map_or(0, |newest| newest.load(Ordering::Relaxed))
-    }
-
-    /// Whether a record is restored. Also records the revisions of the backup.
-    fn takes(&self, KeyVersion { key, value, version, .. }: &KeyVersion) -> bool {
-        let age = Duration::from_millis(self.at.wall_ms().saturating_sub(version.wall_ms()));
-        let value = value.as_deref().unwrap_or_default();
-        // A standby records 0 for a keyspace without a revision. Its age must not turn that into one.
-        let recorded = revisions_in(key, value, Duration::ZERO).into_iter().map(|(_, revision)| revision);
-        for ((name, revision), recorded) in revisions_in(key, value, age).into_iter().zip(recorded) {
-            if let Some(newest) = self.etcd.get(name.as_str()).filter(|_| recorded > 0) {
-                newest.fetch_max(revision, Ordering::Relaxed);
-            }
-        }
-        let Some((name, stored)) = in_etcd_keyspace(key) else {
-            return self.range.contains(key) && !is_internal_key(key);
-        };
-        let is_selected = std::str::from_utf8(name).is_ok_and(|name| self.etcd.contains_key(name));
-        is_selected && self.range.contains(key) && names::is_restored(stored)
-    }
-}
-
-/// Whether it creates a keyspace for etcd clients.
-fn is_of_etcd(definition: &Arrangement) -> bool {
-    matches!(definition, Arrangement::CreateKeyspace(keyspace) if keyspace.is_for_etcd())
-}
-
-fn selected_range(args: &RestoreArgs, definitions: &[Arrangement]) -> Result<KeyRange, Failure> {
-    let Some(name) = &args.keyspace else {
-        let prefix = args.prefix.as_deref().unwrap_or_default();
-        return Ok(KeyRange::of_prefix(prefix.as_bytes()));
-    };
-    let keyspaces = definitions::keyspaces(definitions).into_iter();
-    let mut named = keyspaces.filter(|known| known.keyspace.name == *name);
-    let keyspace = named.next().map(|known| known.keyspace);
-    let missing = || Failure::not_found(format!("the backup has no keyspace {name}; nothing was changed"));
-    Ok(keyspace.ok_or_else(missing)?.range())
-}
-
-/// Size of the files that are read.
-fn bytes_of(sections: &[Section<'_>]) -> u64 {
-    sections.iter().flat_map(|section| &section.parts).map(|part| part.full.1.bytes).sum()
-}
-
-/// Reads the selected keys, and prints what would be restored.
-async fn print_plan(
-    store: &Store,
-    chain: &Chain,
-    selection: &Selection,
-    problems: &[String],
-    context: &Context,
-) -> Result<(), Failure> {
-    let sections = chain.sections(&selection.range);
-    let progress = Mutex::new(Progress::start(&context.environment, "read", Some(bytes_of(&sections))));
-    let read = Restoring { store, selection, progress: &progress, kv: None }.restore(chain, &sections).await;
-    let progress = progress.into_inner().expect("nothing panics under this lock");
-    progress.clear();
-    read?;
-    let Backup { folder, manifest } = chain.last();
-    let (name, time, records) = (&folder.name, catalog::time_of(chain.at), progress.records());
-    let object = json!({
-        "backup": name, "cluster": manifest.cluster, "time": time, "records": records, "bytes": progress.bytes(),
-        "complete": problems.is_empty(),
-    });
-    let line = format!(
-        "backup {name} of cluster {} has {} as of {time}; nothing was changed",
-        manifest.cluster,
-        counted(records, "record")
-    );
-    context.print_result(object, &[&[line][..], problems].concat().join("\n"))
-}
-
-/// Versions must not go back: clients may have seen the versions in the backup. Returns the age of the restored
-/// state.
-async fn wait_for_clock(admin: &Admin, chain: &Chain) -> Result<Duration, Failure> {
-    let start = chain.last().manifest.start.clone();
-    let clock = admin.raise_timestamp(start, Timestamp::ZERO, None).await?;
-    let time_ms = chain.at.wall_ms();
-    let behind_ms = time_ms.saturating_sub(clock.clock_ms);
-    let behind = Duration::from_millis(behind_ms);
-    if behind > CLOCK_BEHIND_MAX {
-        return Err(Failure::error(format!(
-            "the clock of the cluster is {} s behind the time of the backup; nothing was changed; correct the clocks",
-            behind.as_secs()
-        )));
-    }
-    sleep(behind).await;
-    Ok(Duration::from_millis(clock.clock_ms.saturating_sub(time_ms)))
-}
-
-/// Creates the keyspaces, rules and settings that the cluster lacks. For a part of the keys, only the keyspaces
-/// in it.
-async fn define(
-    mut definitions: Vec<Arrangement>,
-    selection: &Selection,
-    admin: &Admin,
-    context: &Context,
-) -> Result<(), Failure> {
-    let Selection { range, etcd, .. } = selection;
-    definitions.retain(|definition| match definition {
-        Arrangement::CreateKeyspace(keyspace) if keyspace.is_for_etcd() => {
-            etcd.contains_key(keyspace.name.as_str())
-        }
-        Arrangement::CreateKeyspace(keyspace) => keyspace.reaches_into(range),
-        _ => *range == KeyRange::ALL,
-    });
-    if definitions.is_empty() {
-        return Ok(());
-    }
-    let keyspaces = admin.keyspaces(None).await?;
-    let overview = admin.overview(OverviewQuery::default(), None).await?;
-    let missing = definitions::missing(definitions, &keyspaces, &overview);
-    let missing = missing.map_err(|reason| Failure::bad_input(format!("{reason}; nothing was changed")))?;
-    for arrangement in missing.into_iter().filter(|definition| !is_of_etcd(definition)) {
-        let name = match &arrangement {
-            Arrangement::CreateKeyspace(keyspace) => format!("keyspace {}", keyspace.name),
-            Arrangement::SetRule(rule) => format!("the placement rule for {}", rule.prefix.escape_ascii()),
-            Arrangement::SetSetting { name, .. } => format!("the setting {name}"),
-            other => format!("{other:?}"),
-        };
-        let created = admin.arrange(arrangement, None).await;
-        created.map_err(|error| Failure::from(error).with_context(format!("create {name}")))?;
-        context.environment.notify(format!("created {name}"));
-    }
-    Ok(())
-}
-
-/// Stores records in a cluster.
-struct Restoring<'a, 'b> {
-    store: &'a Store,
-    selection: &'a Selection,
-    progress: &'a Mutex<Progress<'b>>,
-    /// `None`: the records are only counted.
-    kv: Option<&'a Kv>,
-}
-
-impl Restoring<'_, '_> {
-    /// Stores all records.
-    async fn restore(&self, chain: &Chain, sections: &[Section<'_>]) -> Result<Stored, Failure> {
-        let (mut all, window) = (Stored::default(), Window::default());
-        for section in sections {
-            let changes = state::changes(self.store, chain, section).await?;
-            for parts in section.parts.chunks(PARTS_AT_ONCE) {
-                let readers = parts.iter().map(|part| PartReader::open(self.store, part, &changes));
-                let batches =
-                    try_join_all(readers).await?.into_iter().zip(parts).flat_map(|(mut reader, part)| {
-                        iter::from_fn(move || reader.batch().transpose()).map(move |batch| (part, batch))
-                    });
-                let storing = batches.map(|(part, batch)| self.restore_batch(&window, part, batch));
-                let mut storing = stream::iter(storing).buffer_unordered(BATCHES_AT_ONCE);
-                while let Some(stored) = storing.try_next().await? {
-                    all += stored;
-                }
-            }
-        }
-        Ok(all)
-    }
-
-    async fn restore_batch(
-        &self,
-        window: &Window,
-        part: &Part<'_>,
-        batch: Result<Vec<KeyVersion>, ReadError>,
-    ) -> Result<Stored, Failure> {
-        let mut batch = batch?;
-        batch.retain(|record| self.selection.takes(record));
-        let (file, records) = (part.full.1, batch.len() as u64);
-        let stored = match self.kv {
-            Some(kv) => store_absent(kv, window, batch).await?,
-            None => Stored::default(),
-        };
-        self.progress.locked().advance(records, file.bytes * records / file.records.max(1));
-        Ok(stored)
-    }
 }

@@ -16,7 +16,7 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_time;
 use crate::commands::common::token::Token;
 use crate::commands::common::{text, token};
-use crate::commands::copies::backup_create::write_gauges;
+use crate::commands::copies::gauges;
 use crate::error::Error;
 use crate::standby::promote;
 use crate::standby::run::{Ended, Run};
@@ -175,7 +175,7 @@ fn write_metrics(args: &RunArgs, progress: &Progress) -> Result<(), String> {
     };
     let time = progress.complete.wall_ms() as f64 / 1_000.0;
     let gauge = ("standby_timestamp_seconds", "Time up to which the standby has all writes", time);
-    write_gauges(file, &[gauge]).map_err(|error| format!("write {}: {error}", file.display()))
+    gauges::write(file, &[gauge]).map_err(|error| format!("write {}: {error}", file.display()))
 }
 
 async fn status(target: &Target, context: &Context) -> Result<(), Failure> {

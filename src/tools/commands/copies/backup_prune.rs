@@ -1,0 +1,82 @@
+//! `quorate backup prune`: deletes old backups of one cluster.
+
+use clap::Args;
+use serde_json::json;
+
+use crate::backup::catalog::Folder;
+use crate::backup::reader::ReadError;
+use crate::backup::store::Store;
+use crate::backup::{catalog, reader, running};
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::render::counted;
+use crate::commands::copies::backup_common::open_store;
+use crate::env::clock::Clock;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Keeps the newest complete backups, whatever their age, and everything that is newer than the oldest
+of them. Incremental backups do not count. Backups of different key ranges are counted separately.
+Deletes unfinished backups when a complete one is an hour newer, unless they have run within the last
+hour. Backups of other clusters in the same place are not touched.
+
+Example:
+  quorate backup prune /backups --keep 14")]
+pub struct PruneArgs {
+    /// Directory or s3://BUCKET/PATH with the backups
+    place: String,
+    /// Number of complete full backups to keep of each key range
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    keep: u32,
+    /// Print what would be deleted, and delete nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Print only errors, for cron
+    #[arg(long, short, conflicts_with = "dry_run")]
+    quiet: bool,
+}
+
+pub async fn run(args: PruneArgs, context: &Context) -> Result<(), Failure> {
+    let store = open_store(&args.place, None)?;
+    let cluster = match context.global.cluster {
+        Some(cluster) => cluster,
+        None => context.admin()?.status(None).await?.cluster,
+    };
+    let folders = reader::folders_of(&store, &cluster.to_string()).await.map_err(ReadError::from)?;
+    let candidates = reader::candidates(&store, folders, &[]).await?;
+    let deletable = not_running(&store, catalog::deletable(&candidates, cluster, args.keep as usize)).await?;
+    if !args.dry_run {
+        delete(&store, &deletable).await?;
+    }
+    if args.quiet { Ok(()) } else { print(&deletable, args.dry_run, context) }
+}
+
+/// Leaves out the backups that may still be running.
+pub(super) async fn not_running<'a>(
+    store: &Store,
+    folders: Vec<&'a Folder>,
+) -> Result<Vec<&'a Folder>, Failure> {
+    let (mut ended, now_ms) = (Vec::new(), Clock::system().wall_ms());
+    for folder in folders {
+        if !running::may_be_running(store, folder, now_ms).await? {
+            ended.push(folder);
+        }
+    }
+    Ok(ended)
+}
+
+pub(super) async fn delete(store: &Store, folders: &[&Folder]) -> Result<(), Failure> {
+    for folder in folders {
+        let deleted = store.delete_backup(folder).await;
+        deleted.map_err(|(file, error)| Failure::from(error).with_context(format!("delete {file}")))?;
+    }
+    Ok(())
+}
+
+pub(super) fn print(folders: &[&Folder], is_dry_run: bool, context: &Context) -> Result<(), Failure> {
+    let names: Vec<&str> = folders.iter().map(|folder| folder.name.as_str()).collect();
+    let action = if is_dry_run { "would delete" } else { "deleted" };
+    let lines: String = names.iter().map(|name| format!("\n  {name}")).collect();
+    let text = format!("{action} {}{lines}", counted(names.len(), "backup"));
+    context.print_result(json!({ "deleted": names, "dry_run": is_dry_run }), &text)
+}

@@ -1,0 +1,390 @@
+//! The four jobs of `backup run`: full backups, incremental ones, deletions and proofs.
+//!
+//! They run side by side in one task, because each can take longer than the interval of incremental backups. A job never ends.
+//! Each of its rounds looks at the place, does what is due, and returns the time of the next round.
+
+use std::cell::{Cell, RefCell};
+use std::ops::RangeInclusive;
+use std::rc::Rc;
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::backup::catalog::Folder;
+use crate::backup::proof::Proof;
+use crate::backup::reader::{ReadError, Wanted, WantedKeys};
+use crate::backup::schedule::{Retention, Stock};
+use crate::backup::store::Store;
+use crate::backup::{catalog, reader, running};
+use crate::client::Snapshots;
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::render::counted;
+use crate::commands::copies::backup_common::open_store;
+use crate::commands::copies::backup_create::{Created, Kind, NOT_CONTINUED, Order};
+use crate::commands::copies::backup_run::metrics::{Metrics, Values};
+use crate::commands::copies::backup_run::prove::WRONG_BACKUP;
+use crate::commands::copies::backup_run::{RunArgs, node, prove};
+use crate::commands::copies::{backup_create, backup_prune};
+use crate::env::clock::Clock;
+use crate::env::rng::Randomness;
+use crate::env::tasks::offload;
+use crate::types::KeyRange;
+
+/// The pause after a failure.
+const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// The same failure is printed again after this time.
+const REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
+/// A backup is late by a random time up to this, so that the later one of two runs finds it done.
+const SPREAD_MAX: Duration = Duration::from_secs(5);
+/// The interval of looks at a folder of a proof that another process uses.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(super) struct Jobs<'a> {
+    args: &'a RunArgs,
+    context: &'a Context,
+    metrics: &'a Metrics,
+    /// The result of the last look. Its manifests are not read again.
+    known: RefCell<Option<Rc<Stock>>>,
+    /// One permit: for the job that may copy all keys.
+    full_copy: Semaphore,
+    /// The name of the last backup that this run has made, and whether it is a full one.
+    made: watch::Sender<(String, bool)>,
+    /// The backups that a proof is reading.
+    proving: RefCell<Option<RangeInclusive<String>>>,
+    /// A proof has found the chain wrong, so the next backup must begin a new one.
+    is_chain_wrong: Cell<bool>,
+    chain_is_wrong: Notify,
+}
+
+/// What a look has found.
+struct Seen {
+    store: Store,
+    stock: Rc<Stock>,
+    /// The newest proof.
+    proof: Option<Proof>,
+}
+
+impl<'a> Jobs<'a> {
+    pub(super) fn new(args: &'a RunArgs, metrics: &'a Metrics, context: &'a Context) -> Jobs<'a> {
+        Jobs {
+            args,
+            context,
+            metrics,
+            known: RefCell::default(),
+            full_copy: Semaphore::new(1),
+            made: watch::Sender::default(),
+            proving: RefCell::default(),
+            is_chain_wrong: Cell::new(false),
+            chain_is_wrong: Notify::new(),
+        }
+    }
+
+    /// Never returns.
+    pub(super) async fn run(&self) {
+        tokio::join!(
+            self.full_backups(),
+            self.incremental_backups(),
+            self.deletions(),
+            self.proofs(),
+            self.sweep()
+        );
+    }
+
+    async fn full_backups(&self) {
+        let mut reporter = Reporter::new("full backup", self.context);
+        loop {
+            let pause = reporter.pause_after(self.maybe_back_up_all().await);
+            let _ = timeout(pause + spread(self.args.every), self.chain_is_wrong.notified()).await;
+        }
+    }
+
+    async fn maybe_back_up_all(&self) -> Result<Duration, Failure> {
+        let (every, _permit) = (self.args.every, self.full_copy.acquire().await);
+        let Seen { store, stock, .. } = self.look().await?;
+        let wait = stock.until_full(every);
+        if !wait.is_zero() && !self.is_chain_wrong.get() {
+            return Ok(wait);
+        }
+        let unfinished =
+            stock.backups.iter().map(|backup| &backup.folder).filter(|folder| !folder.is_finished);
+        let (unfinished, now_ms): (Vec<Folder>, _) =
+            (unfinished.cloned().collect(), Clock::system().wall_ms());
+        if let Some(other) = running::full_copy_of(&store, &unfinished, &KeyRange::ALL, now_ms).await? {
+            self.context
+                .environment
+                .notify(format!("waiting for the full backup {other}, which runs or was just stopped"));
+            return Ok(RETRY_PAUSE.min(every));
+        }
+        self.back_up(&store, Kind::Full, !stock.accepts_incomplete(every), every).await
+    }
+
+    async fn incremental_backups(&self) {
+        let Some(interval) = self.args.changes_every.0.filter(|interval| *interval < self.args.every) else {
+            return;
+        };
+        let mut reporter = Reporter::new("incremental backup", self.context);
+        loop {
+            sleep(reporter.pause_after(self.maybe_back_up_changes(interval).await) + spread(interval)).await;
+        }
+    }
+
+    async fn maybe_back_up_changes(&self, interval: Duration) -> Result<Duration, Failure> {
+        let (Seen { store, stock, .. }, soon) = (self.look().await?, RETRY_PAUSE.min(interval));
+        let wait = stock.until_changes(interval).unwrap_or(soon);
+        if !wait.is_zero() {
+            return Ok(wait);
+        }
+        let permit = self.full_copy.try_acquire();
+        let kind = if permit.is_ok() { Kind::ChangesOrFull } else { Kind::Changes };
+        match self.back_up(&store, kind, true, interval).await {
+            // The full backup that runs will be continued.
+            Err(failure) if failure.kind == NOT_CONTINUED => Ok(soon),
+            result => result,
+        }
+    }
+
+    /// Returns the time until the next backup of this interval.
+    async fn back_up(
+        &self,
+        store: &Store,
+        kind: Kind,
+        must_be_complete: bool,
+        interval: Duration,
+    ) -> Result<Duration, Failure> {
+        let RunArgs { rate, encryption, .. } = self.args;
+        let order = Order {
+            range: KeyRange::ALL,
+            kind,
+            rate: *rate,
+            must_be_complete,
+            is_clear_text_wanted: encryption.unencrypted,
+            is_quiet: true,
+        };
+        let created = backup_create::create(store, &order, self.context).await?;
+        self.print(|| created.print(self.context));
+        created.check_complete()?;
+        let Created { name, manifest, took } = created;
+        let (backup_ms, bytes) = (manifest.timestamp.wall_ms(), manifest.bytes());
+        self.publish(|values| {
+            // Incremental backups go on during a full one, and are newer.
+            if backup_ms >= values.backup_ms {
+                (values.backup_ms, values.bytes, values.took) = (backup_ms, bytes, took);
+            }
+        });
+        let is_full = manifest.changes_since().is_none();
+        self.is_chain_wrong.set(self.is_chain_wrong.get() && !is_full);
+        self.made.send_replace((name, is_full));
+        Ok(interval.saturating_sub(took))
+    }
+
+    async fn deletions(&self) {
+        let (mut reporter, mut made) = (Reporter::new("deletion", self.context), self.made.subscribe());
+        loop {
+            // Backups that fail leave files too.
+            let pause = reporter.pause_after(self.delete().await.map(|()| Duration::from_secs(3_600)));
+            let _ = timeout(pause, made.changed()).await;
+        }
+    }
+
+    async fn delete(&self) -> Result<(), Failure> {
+        let Seen { store, stock, proof } = self.look().await?;
+        let retention = self.args.keep.map(|keep| Retention { keep, every: self.args.every });
+        let spared: Vec<_> = proof.iter().map(Proof::chain).chain(self.proving.borrow().clone()).collect();
+        let folders = backup_prune::not_running(&store, stock.deletable(retention, &spared)).await?;
+        if !folders.is_empty() {
+            backup_prune::delete(&store, &folders).await?;
+            self.print(|| backup_prune::print(&folders, false, self.context));
+        }
+        Ok(())
+    }
+
+    async fn proofs(&self) {
+        let Some(interval) = self.args.prove.0 else {
+            return;
+        };
+        let (mut reporter, mut made) = (Reporter::new("proof", self.context), self.made.subscribe());
+        let mut was_wrong = false;
+        while made.changed().await.is_ok() {
+            let ((name, is_full), started) = (made.borrow_and_update().clone(), Instant::now());
+            let result = Box::pin(self.maybe_prove(name, is_full, interval)).await;
+            self.proving.take();
+            let is_wrong = result.as_ref().is_err_and(|failure| failure.kind == WRONG_BACKUP);
+            // Only once: if the new chain is wrong too, more copies would only fill the place.
+            if is_wrong && !was_wrong {
+                self.is_chain_wrong.set(true);
+                self.chain_is_wrong.notify_one();
+            }
+            was_wrong = is_wrong || was_wrong && result.as_ref().is_ok_and(Option::is_none);
+            // Proofs that keep failing use at most half of the time.
+            let rest = if result.is_err() { started.elapsed() } else { Duration::ZERO };
+            let pause = reporter.pause_after(result.map(Option::unwrap_or_default)).max(rest);
+            if !pause.is_zero() {
+                sleep(pause).await;
+                // The history of an earlier backup may be gone.
+                made.mark_unchanged();
+            }
+        }
+    }
+
+    /// Returns the time until the next proof is due; `None` if it waits for another backup.
+    async fn maybe_prove(
+        &self,
+        name: String,
+        is_full: bool,
+        interval: Duration,
+    ) -> Result<Option<Duration>, Failure> {
+        let (Seen { store, stock, proof }, started) = (self.look().await?, Instant::now());
+        if let Some(proof) = proof {
+            let wait = stock.until_after(&proof.backup, interval);
+            // An incremental backup proves its whole chain.
+            let has_changes = self.args.changes_every.0.is_some_and(|changes| changes < self.args.every);
+            if !wait.is_zero()
+                || is_full
+                    && has_changes
+                    && !stock.until_after(&proof.backup, interval + self.args.every).is_zero()
+            {
+                return Ok(Some(wait).filter(|wait| !wait.is_zero()));
+            }
+        }
+        let wanted = Wanted {
+            cluster: Some(stock.cluster),
+            name: Some(name.clone()),
+            at: None,
+            keys: WantedKeys::All,
+        };
+        let proved = async {
+            let chain = reader::open(&store, &wanted).await.map_err(prove::unreadable)?;
+            self.proving.replace(Some(chain.backups[0].folder.name.clone()..=name.clone()));
+            self.remove_abandoned().await;
+            prove::prove(
+                (&store, &chain),
+                stock.cluster,
+                &self.args.prove_dir(),
+                self.args.rate.0,
+                self.context,
+            )
+            .await
+        };
+        let proof = proved.await.map_err(|failure| failure.with_context(format!("backup {name}")))?;
+        self.publish(|values| values.proof_ms = catalog::time_in(&name).unwrap_or_default());
+        self.print(|| print_proof(&proof, self.context));
+        Ok(Some(stock.until_after(&name, interval).saturating_sub(started.elapsed())))
+    }
+
+    /// Removes the data that a killed run has left. Its node may need some time to end.
+    async fn sweep(&self) {
+        let until = Instant::now() + 2 * RETRY_PAUSE;
+        while self.remove_abandoned().await && Instant::now() < until {
+            sleep(SWEEP_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether a folder of a proof is still in use.
+    async fn remove_abandoned(&self) -> bool {
+        let dir = self.args.prove_dir();
+        let removed = offload(move || node::remove_abandoned(&dir)).await;
+        removed
+            .inspect_err(|reason| self.context.environment.notify(format!("warning: {reason}")))
+            .unwrap_or(false)
+    }
+
+    /// Reads the key file, the time of the cluster and the backups, and publishes what it has found.
+    async fn look(&self) -> Result<Seen, Failure> {
+        let seen = self.find().await;
+        self.publish(|values| {
+            if let Ok(Seen { stock, proof, .. }) = &seen {
+                let time_ms = |name: &str| catalog::time_in(name).unwrap_or_default();
+                let newest = stock.newest().map(|(folder, content)| (time_ms(&folder.name), content.bytes));
+                (values.backup_ms, values.bytes) = newest.unwrap_or_default();
+                values.proof_ms = proof.as_ref().map_or(0, |proof| time_ms(&proof.backup));
+            }
+        });
+        seen
+    }
+
+    async fn find(&self) -> Result<Seen, Failure> {
+        let store = open_store(&self.args.place, self.args.encryption.key_file.as_deref())?;
+        let cluster = self.context.admin()?.status(None).await?.cluster;
+        let (kv, admin) = self.context.clients_of(cluster, self.context.endpoints())?;
+        let now_ms = Snapshots::new(kv, admin).survey(&KeyRange::ALL).await?.at.wall_ms();
+        store.create().await?;
+        let folders = reader::folders_of(&store, &cluster.to_string()).await.map_err(ReadError::from)?;
+        let known = self.known.borrow().clone();
+        let backups =
+            reader::candidates(&store, folders, known.as_ref().map_or(&[], |known| &known.backups)).await?;
+        let stock = Rc::new(Stock { cluster, now_ms, backups });
+        self.known.replace(Some(Rc::clone(&stock)));
+        let mut proof = None;
+        for backup in stock.backups.iter().rev().filter(|_| self.args.prove.0.is_some()) {
+            proof = Proof::read(&store, &backup.folder).await?;
+            if proof.is_some() {
+                break;
+            }
+        }
+        Ok(Seen { store, stock, proof })
+    }
+
+    fn publish(&self, change: impl FnOnce(&mut Values)) {
+        if let Err(reason) = self.metrics.update(change) {
+            self.context.environment.notify(format!("warning: {reason}"));
+        }
+    }
+
+    /// Backups go on without a reader of the output.
+    fn print(&self, print: impl FnOnce() -> Result<(), Failure>) {
+        let _ = print().and_then(|()| self.context.environment.flush());
+    }
+}
+
+/// Prints the failures of a job, without repeating the same one every 30 seconds.
+struct Reporter<'a> {
+    job: &'static str,
+    context: &'a Context,
+    last: Option<(Failure, Instant)>,
+}
+
+impl<'a> Reporter<'a> {
+    fn new(job: &'static str, context: &'a Context) -> Reporter<'a> {
+        Reporter { job, context, last: None }
+    }
+
+    /// The time until the next round.
+    fn pause_after(&mut self, round: Result<Duration, Failure>) -> Duration {
+        let failure = match round {
+            Ok(pause) => {
+                self.last = None;
+                return pause;
+            }
+            Err(failure) => failure.with_context(format!("the {} has failed and will be repeated", self.job)),
+        };
+        if self.last.as_ref().is_none_or(|(last, at)| *last != failure || at.elapsed() >= REPORT_INTERVAL) {
+            self.context.print_failure(&failure);
+            self.last = Some((failure, Instant::now()));
+        }
+        RETRY_PAUSE
+    }
+}
+
+fn spread(interval: Duration) -> Duration {
+    SPREAD_MAX.min(interval / 20).mul_f64(Randomness.below(1_000) as f64 / 1_000.0)
+}
+
+fn print_proof(proof: &Proof, context: &Context) -> Result<(), Failure> {
+    let Proof { backup, records, records_in_files_only, seconds, .. } = proof;
+    let object = json!({
+        "proved": backup, "records": records, "records_in_files_only": records_in_files_only, "seconds": seconds,
+    });
+    let mut line = format!(
+        "proved {backup}: the cluster and the restored copy have the same {}",
+        counted(records, "record")
+    );
+    if *records_in_files_only > 0 {
+        line += &format!(
+            "; {records_in_files_only} more that expire or belong to etcd clients were compared in the files only"
+        );
+    }
+    context.print_result(object, &line)
+}

@@ -1,0 +1,203 @@
+//! `quorate restore --as`: restores a keyspace under another name, beside the original.
+//!
+//! The bucket of a key does not depend on the prefix, so both layouts need only the prefix replaced.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::backup::chain::Files;
+use crate::backup::etcd::has_keys;
+use crate::client::{Admin, Kv};
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::waiting::{POLL_INTERVAL, with_progress};
+use crate::types::key::KEY_BYTES_MAX;
+use crate::types::keyspace::{Definition, Keyspace, KeyspaceName};
+use crate::types::overview::{Arrangement, Overview};
+use crate::types::rule::{Rule, bounds_inside, rule_of};
+use crate::types::{Key, KeyRange};
+use crate::wire::request::OverviewQuery;
+
+/// Time limit for moving the empty shards of the new keyspace to the nodes that its rules allow.
+const PLACEMENT_WAIT: Duration = Duration::from_secs(60);
+
+/// A keyspace of a backup, and the new one for its keys.
+pub(super) struct Renaming {
+    original: Keyspace,
+    pub(super) copy: Keyspace,
+}
+
+impl Renaming {
+    pub(super) fn new(original: Keyspace, name: KeyspaceName) -> Result<Renaming, Failure> {
+        if original.stays_whole() {
+            return Err(refused(format!(
+                "keyspace {} belongs to etcd clients, whose revisions and leases cannot get another name; restore it into another cluster",
+                original.name
+            )));
+        }
+        if name == original.name {
+            return Err(refused("--as needs another name than --keyspace".to_owned()));
+        }
+        Ok(Renaming { copy: Keyspace::new(name, None, original.layout).map_err(refused)?, original })
+    }
+
+    /// The stored key in the copy, for one in the original.
+    pub(super) fn key(&self, original: &Key) -> Result<Key, Failure> {
+        let key = self.copy.with_prefix(&original[self.original.prefix.len()..]);
+        match key.len().checked_sub(KEY_BYTES_MAX).filter(|surplus| *surplus > 0) {
+            None => Ok(key),
+            Some(surplus) => Err(refused(format!(
+                "a key would be too long in keyspace {}; choose a name that is at least {surplus} shorter",
+                self.copy.name
+            ))),
+        }
+    }
+
+    /// Whether only reading the files can show that all keys fit.
+    pub(super) fn may_have_long_keys(&self, files: &Files<'_>) -> bool {
+        let longest = files.all().iter().map(|(_, file)| file.longest_key).max().unwrap_or_default();
+        longest + self.copy.prefix.len() > KEY_BYTES_MAX + self.original.prefix.len()
+    }
+
+    /// Checks that the keys of two moments cannot mix. Changes nothing.
+    pub(super) async fn check(&self, is_resumed: bool, kv: &Kv, admin: &Admin) -> Result<(), Failure> {
+        let Keyspace { name, prefix, .. } = &self.copy;
+        let (known, has_keys) = (admin.keyspaces(None).await?, has_keys(kv, self.copy.range()).await?);
+        match known.iter().find(|known| known.keyspace.name == *name) {
+            Some(Definition { retired: true, .. }) => Err(refused(format!(
+                "keyspace {name} was deleted, and its name is not used again; choose another one"
+            ))),
+            Some(Definition { keyspace, .. }) if is_resumed && *keyspace == self.copy => Ok(()),
+            Some(_) if is_resumed => {
+                Err(refused(format!("keyspace {name} exists with another prefix or layout")))
+            }
+            Some(_) => Err(refused(format!(
+                "keyspace {name} exists; choose another name, or continue an interrupted restore with its --to and --resume"
+            ))),
+            None if has_keys => Err(refused(format!(
+                "keys with the prefix {} exist; choose another name",
+                prefix.escape_ascii()
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Creates the keyspace with the placement rules of the original: its current ones, or those in `definitions` if the cluster
+    /// does not have it. Then waits until its shards are where they may be.
+    pub(super) async fn define(
+        &self,
+        definitions: &[Arrangement],
+        admin: &Admin,
+        context: &Context,
+    ) -> Result<(), Failure> {
+        let known = admin.keyspaces(None).await?;
+        let has =
+            |keyspace: &Keyspace| known.iter().any(|known| known.keyspace == *keyspace && !known.retired);
+        if !has(&self.copy) {
+            admin.arrange(Arrangement::CreateKeyspace(self.copy.clone()), None).await?;
+            context.environment.notify(format!("created keyspace {}", self.copy.name));
+        }
+        let current = admin.overview(OverviewQuery::default(), None).await?.rules;
+        let of_backup = definitions.iter().filter_map(|definition| match definition {
+            Arrangement::SetRule(rule) => Some(rule.clone()),
+            _ => None,
+        });
+        let original: Vec<Rule> = if has(&self.original) { current.clone() } else { of_backup.collect() };
+        for rule in self.missing_rules(&original, &current) {
+            let line = format!("created the placement rule for {}", rule.prefix.escape_ascii());
+            admin.arrange(Arrangement::SetRule(rule), None).await?;
+            context.environment.notify(line);
+        }
+        let line = || format!("waiting until the shards of {} are on the nodes of its rules", self.copy.name);
+        with_progress(self.wait_for_placement(admin, context), line, context).await
+    }
+
+    /// The rules that the copy needs besides the `current` ones.
+    fn missing_rules(&self, original: &[Rule], current: &[Rule]) -> Vec<Rule> {
+        let default = Rule::default();
+        let for_all = |rules, keyspace: &Keyspace| Rule {
+            prefix: self.copy.prefix.clone(),
+            ..rule_of(rules, &default, &keyspace.range()).clone()
+        };
+        let outer =
+            Some(for_all(original, &self.original)).filter(|rule| *rule != for_all(current, &self.copy));
+        let inner = original.iter().filter_map(|rule| {
+            let rest = self.original.strip_prefix(&rule.prefix).filter(|rest| !rest.is_empty())?;
+            Some(Rule { prefix: self.copy.with_prefix(&rest), ..rule.clone() })
+        });
+        let is_missing = |rule: &Rule| current.iter().all(|known| known.prefix != rule.prefix);
+        outer.into_iter().chain(inner).filter(is_missing).collect()
+    }
+
+    async fn wait_for_placement(&self, admin: &Admin, context: &Context) -> Result<(), Failure> {
+        let (range, until) = (self.copy.range(), Instant::now() + PLACEMENT_WAIT);
+        while is_misplaced(&admin.overview(OverviewQuery { shards: true }, None).await?, &range) {
+            if Instant::now() >= until {
+                context.environment.notify(format!(
+                    "warning: some keys of {} are stored on nodes that its placement rules do not allow; see `quorate shard explain`",
+                    self.copy.name
+                ));
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+/// Whether a key of the range would be stored on a node that its rule refuses, although other nodes are allowed.
+fn is_misplaced(overview: &Overview, range: &KeyRange) -> bool {
+    let (Overview { rules, nodes, shards, .. }, default) = (overview, Rule::default());
+    let reports = || nodes.iter().filter_map(|node| node.report.as_ref());
+    shards.iter().map(|known| &known.shard).filter(|shard| shard.range.overlaps(range)).any(|shard| {
+        let part = shard.range.intersect(range);
+        bounds_inside(rules, &part).chain([part.start.clone()]).any(|key| {
+            let rule = rule_of(rules, &default, &KeyRange::of_key(&key));
+            let (allowed, refused): (Vec<_>, Vec<_>) =
+                reports().partition(|report| rule.refusal(&report.labels).is_none());
+            !allowed.is_empty() && refused.iter().any(|report| shard.replica_on(report.node).is_some())
+        })
+    })
+}
+
+fn refused(reason: String) -> Failure {
+    Failure::bad_input(format!("{reason}; nothing was changed"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::keyspace::Layout;
+
+    fn renaming() -> Renaming {
+        let original =
+            Keyspace::new("orders".parse().unwrap(), Some("eu/o/".into()), Layout::Ordered).unwrap();
+        Renaming::new(original, "old-1".parse().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn the_copy_gets_the_rules_that_apply_to_the_original() {
+        let rules = |rules: &[(&'static str, usize)]| -> Vec<Rule> {
+            rules
+                .iter()
+                .map(|&(prefix, replicas)| Rule { prefix: prefix.into(), replicas, ..Rule::default() })
+                .collect()
+        };
+        let missing = |current: &[Rule]| renaming().missing_rules(current, current);
+        assert_eq!(missing(&rules(&[("", 5), ("us/", 1)])), []);
+        assert_eq!(
+            missing(&rules(&[("eu/", 5), ("eu/o/big", 7)])),
+            rules(&[("old-1/", 5), ("old-1/big", 7)])
+        );
+        assert_eq!(missing(&rules(&[("o", 1)])), rules(&[("old-1/", 3)]));
+        assert_eq!(missing(&rules(&[("eu/", 5), ("old-1/", 1)])), []);
+    }
+
+    #[test]
+    fn a_key_that_becomes_too_long_is_refused() {
+        let key = |bytes: usize| Key::from([&b"eu/o/"[..], &vec![b'k'; bytes - 5]].concat());
+        assert_eq!(renaming().key(&key(KEY_BYTES_MAX - 1)).unwrap().len(), KEY_BYTES_MAX);
+        assert!(renaming().key(&key(KEY_BYTES_MAX)).unwrap_err().to_string().contains("at least 1 shorter"));
+    }
+}
