@@ -11,7 +11,9 @@ mod parts;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use parts::{backup, growth, idle, large, linear, neighbors, nodes, plan, requests, sustained, watches};
+use parts::{
+    backup, encryption, growth, idle, large, linear, neighbors, nodes, plan, requests, sustained, watches,
+};
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
 
@@ -42,6 +44,8 @@ enum Part {
     Idle(idle::Args),
     /// Compare the speed of a backup and its effect on clients with etcd
     Backup(backup::Args),
+    /// Compare backups and restores with and without encryption
+    Encryption(encryption::Args),
     /// Compare the speed of one user alone and beside a user that floods the cluster
     Neighbors(neighbors::Args),
     /// Measure write latencies while a cluster grows
@@ -76,6 +80,7 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::Nodes(args) => nodes::run(&args, directory).await?,
         Part::Idle(args) => idle::run(&args, directory).await?,
         Part::Backup(args) => backup::run(&args, directory).await?,
+        Part::Encryption(args) => encryption::run(&args, directory).await?,
         Part::Neighbors(args) => neighbors::run(&args, directory).await?,
         Part::Growth(args) => growth::run(&args, directory).await?,
         Part::Plan => plan::run(),

@@ -7,6 +7,7 @@ pub(crate) mod large;
 pub(crate) mod nodes;
 pub(crate) mod idle;
 pub(crate) mod backup;
+pub(crate) mod encryption;
 pub(crate) mod neighbors;
 pub(crate) mod growth;
 pub(crate) mod plan;
