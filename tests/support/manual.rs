@@ -1,6 +1,6 @@
 //! Runs the examples of README.md and docs/ and compares what they print.
 //!
-//! In `console` blocks, a command follows `$ ` and its output comes next. Numbers and the width of columns may differ.
+//! In `console` blocks, a command follows `$ ` and its output comes next. Numbers, ids and the width of columns may differ.
 //! Standard error is compared only for commands that fail, since progress messages depend on timing. `UPDATE_DOCS=1` writes
 //! the actual output into the pages.
 
@@ -12,6 +12,8 @@ use tempfile::TempDir;
 
 /// The beginning of the example that needs a cluster without a majority.
 pub const RECOVERY: &str = "$ quorate recover";
+/// Ends an example that waits for a line which never comes.
+const COMMAND_TIME_MAX: &str = "10m";
 
 pub fn read(page: &str) -> String {
     fs::read_to_string(root().join(page)).unwrap()
@@ -92,8 +94,8 @@ impl Shell {
         let mut path = vec![binary.parent().unwrap().to_owned()];
         path.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap()));
         let command = self.with_real_addresses(command);
-        let output = Command::new("sh")
-            .args(["-c", &command])
+        let output = Command::new("timeout")
+            .args(["--foreground", COMMAND_TIME_MAX, "sh", "-c", &command])
             .current_dir(self.directory.path())
             .env("PATH", std::env::join_paths(path).unwrap())
             .env("PYTHONPATH", root().join("clients/python/src"))
@@ -102,6 +104,7 @@ impl Shell {
             .env("QUORATE_ENDPOINTS", &self.addresses[0].1)
             .output()
             .unwrap();
+        assert_ne!(output.status.code(), Some(124), "`{command}` did not end within {COMMAND_TIME_MAX}");
         let mut shown = String::from_utf8(output.stdout).unwrap();
         if !output.status.success() {
             shown += &String::from_utf8_lossy(&output.stderr);
@@ -116,12 +119,18 @@ impl Shell {
     }
 }
 
-/// Replaces numbers by `#` and white space within a line by one blank: ids, versions and columns differ
+/// Replaces numbers and hexadecimal ids by `#`, and white space within a line by one blank: they differ
 /// between runs.
 pub fn without_numbers(text: &str) -> String {
-    let is_id = |word: &str| word.len() == 32 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let text =
-        text.split('"').map(|word| if is_id(word) { "#" } else { word }).collect::<Vec<_>>().join("\"");
+    // The ids of backup keys have 8 digits, those of clusters and requests 32.
+    let is_id =
+        |word: &str| matches!(word.len(), 8 | 32) && word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_separator = |letter: char| !letter.is_ascii_alphanumeric();
+    let words = text.split_inclusive(is_separator).map(|part| match part.trim_end_matches(is_separator) {
+        word if is_id(word) => part.replacen(word, "#", 1),
+        _ => part.to_owned(),
+    });
+    let text: String = words.collect();
     let mut shown = String::new();
     for letter in text.chars() {
         let letter = match letter {
