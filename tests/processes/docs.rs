@@ -130,7 +130,7 @@ fn shell_of(rig: &Rig) -> Shell {
         let ports = ports.into_iter().enumerate().chain([(4, support::api_address(nodes, node))]);
         ports.map(move |(port, real)| (format!("127.0.0.1:74{node}{port}"), real))
     });
-    Shell::new(addresses.chain([7500, 7600].into_iter().flat_map(drill_addresses)).collect())
+    Shell::new(addresses.chain(drill_addresses(7600)).collect())
 }
 
 /// The free ports for a cluster that an example starts at this port.
@@ -157,6 +157,8 @@ fn run_python(shell: &Shell) {
 }
 
 #[test]
-fn numbers_and_columns_may_differ() {
+fn numbers_ids_and_columns_may_differ() {
     assert_eq!(without_numbers("s17   user  17.0 \n"), "s# user #.#\n");
+    assert_eq!(without_numbers("added key 7f3a91c2; needed: b20d7e26"), "added key #; needed: #");
+    assert_eq!(without_numbers("\"bb4849b43d231494486a79fcbc37e9d2\" complete"), "\"#\" complete");
 }
