@@ -179,7 +179,7 @@ async fn a_copy_has_all_acknowledged_writes_despite_writers_a_split_and_kills() 
 }
 
 /// Puts and deletes keys until it is aborted.
-fn start_changes(sender: &Arc<Sender>) -> Vec<JoinHandle<()>> {
+pub(crate) fn start_changes(sender: &Arc<Sender>) -> Vec<JoinHandle<()>> {
     let client = |number: usize| {
         let kv = Kv::new(Arc::clone(sender));
         tokio::spawn(async move {

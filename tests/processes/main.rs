@@ -10,6 +10,7 @@ mod simulation;
 
 mod auto_join;
 mod backup;
+mod backup_run;
 mod chaos;
 mod cluster;
 mod console;

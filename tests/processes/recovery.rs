@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Streaming;
 
+use crate::backup_run::BackupRun;
 use crate::etcd;
 use crate::support::{self, READY, Rig, run, try_run, until};
 
@@ -129,7 +130,7 @@ async fn single_node(directory: &Path) -> Processes {
 }
 
 /// Returns the revision.
-async fn etcd_put(address: &str) -> i64 {
+pub(crate) async fn etcd_put(address: &str) -> i64 {
     let mut client = KvClient::new(etcd::connect(address).await);
     let mut revision = None;
     until("etcd clients can write", async || {
@@ -175,6 +176,9 @@ async fn watches_backups_and_a_standby_notice_the_writes_that_the_survivor_has_m
     let lost_version = run(&others, "put k lost").await.replace("version ", "");
     let lost_revision = etcd_put(&rig.processes.etcd_address(1)).await;
     run(&others, &backup).await;
+    let scheduled = directory.path().join("scheduled").display().to_string();
+    let mut backup_run = BackupRun::start(&all, &format!("{scheduled} --prove never"));
+    backup_run.next_full_backup().await;
     until("the standby has the last write", async || on_standby().await.starts_with("lost")).await;
     rig.processes.kill_these(&[1, 2]).unwrap();
     rig.processes.start(0).unwrap();
@@ -199,6 +203,15 @@ async fn watches_backups_and_a_standby_notice_the_writes_that_the_survivor_has_m
     let copy = format!("{copy} --accept-recovery");
     let _copying = support::command(&standby, &copy).stderr(Stdio::null()).spawn().unwrap();
     until("the standby follows the source", async || on_standby().await.starts_with("kept")).await;
+
+    // The run has been going on since before the recovery.
+    backup_run.next_full_backup().await;
+    backup_run.next_backup().await;
+    backup_run.terminate().await;
+    let restored_node = single_node(&directory.path().join("restored")).await;
+    let restored = restored_node.client_address(0);
+    run(&restored, &format!("restore {scheduled}")).await;
+    assert_eq!(run(&restored, "get k").await.trim(), "kept");
 }
 
 #[tokio::test(flavor = "multi_thread")]
