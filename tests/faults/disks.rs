@@ -32,6 +32,11 @@ impl Disks {
         Ok(disks)
     }
 
+    /// The directory at which a disk is mounted.
+    pub(crate) fn path(&self, disk: usize) -> &Path {
+        &self.mounted[disk]
+    }
+
     /// Fills a disk completely, like a file of another program.
     pub(crate) fn fill(&self, disk: usize) {
         let mut ballast = File::options().create(true).append(true).open(self.ballast(disk)).unwrap();

@@ -3,6 +3,8 @@
 //! Without a majority of nodes with free disk space, writes are rejected with that reason, while reads and
 //! deletes still work. No node ends. Once there is free space, writes continue, and no acknowledged write is
 //! missing.
+//!
+//! One further test has too little space for backups and their proofs.
 
 #![allow(clippy::unwrap_used)]
 
@@ -12,12 +14,13 @@ use crate::disks;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use disks::Disks;
+use quorate::backup::store::Store;
 use quorate::error::Error;
 use quorate::testkit::mix;
 use quorate::testkit::processes::{Nodes, ready_status};
@@ -25,7 +28,7 @@ use quorate::types::RequestId;
 use quorate::types::request::{Mutation, ReadKind, Write, WriteAnswer, WriteKind};
 use quorate::wire::request::{Call, Get, KeyRequest, KeyResponse, NodeStatus, Request, Response, Service};
 use support::workload::Workload;
-use support::{READY, Rig};
+use support::{READY, Rig, run};
 use tokio::time::{Instant, sleep};
 
 const REQUIRED: &str = "QUORATE_REQUIRE_NAMESPACES";
@@ -302,6 +305,62 @@ async fn a_node_with_a_full_disk_reports_it_and_starts_once_there_is_space(mut s
     println!("{started} of {starts} starts on a full disk went well");
     support::stop_and_verify(writers, &small_disks.rig.nodes).await;
     wait_caught_up(&mut small_disks.rig).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_run_reports_a_full_place_and_a_small_prove_dir_and_continues() {
+    let directory = tempfile::tempdir().unwrap();
+    let disks = match Disks::new(directory.path(), 2) {
+        Ok(disks) => disks,
+        Err(error) => {
+            support::skip(REQUIRED, "full_disk", &format!("no disks: {error}"));
+            return;
+        }
+    };
+    // A proof needs more space than a whole disk has.
+    let (place, prove_dir) = (disks.path(0).join("backups").display().to_string(), disks.path(1));
+    let rig = Rig::start_nodes(1, &[]).await;
+    let (node, store) = (rig.endpoints(), Store::open(&place, &|_| None).unwrap());
+    run(&node, &format!("backup create {place}")).await;
+    run(&node, "put a 1").await;
+    let before = store.list().await.unwrap();
+    // One page stays free. The data file takes it, so the backup fails at its manifest and has a file to remove.
+    let page = disks.path(0).join("page");
+    fs::write(&page, "1").unwrap();
+    disks.fill(0);
+    fs::remove_file(page).unwrap();
+
+    let output = directory.path().join("output");
+    let file = fs::File::create(&output).unwrap();
+    let words = format!("backup run {place} --changes-every 1s --prove-dir {}", prove_dir.display());
+    let _backups =
+        support::command(&node, &words).stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap();
+    let error = wait_line(&output, "", "backup has failed").await;
+    assert!(error.contains("manifest.json: No space left on device"), "{error}");
+    assert_eq!(store.list().await.unwrap(), before);
+
+    disks.free_space(0);
+    let backup = wait_line(&output, "backup has failed", "is complete").await;
+    assert!(backup.contains("1 change since"), "{backup}");
+    let error = wait_line(&output, "is complete", "proof has failed").await;
+    assert!(error.contains("too little disk space") && error.contains("--prove-dir"), "{error}");
+    wait_line(&output, "proof has failed", "is complete").await;
+    assert_eq!(fs::read_dir(prove_dir).unwrap().count(), 0);
+}
+
+/// Waits until a file has a whole line with `wanted` after the text `earlier`, and returns that line.
+async fn wait_line(file: &Path, earlier: &str, wanted: &str) -> String {
+    // `backup run` pauses for 30 seconds after a failure.
+    let deadline = Instant::now() + 2 * READY;
+    loop {
+        let text = fs::read_to_string(file).unwrap();
+        let mut lines = text.split_once(earlier).unwrap_or_default().1.split_inclusive('\n');
+        if let Some(line) = lines.find(|line| line.contains(wanted) && line.ends_with('\n')) {
+            return line.to_owned();
+        }
+        assert!(Instant::now() < deadline, "`{wanted}` does not follow `{earlier}`:\n{text}");
+        sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Waits until all nodes have applied the same entries. All must still run.
