@@ -91,7 +91,7 @@ pub struct CreateArgs {
     /// Maximum rate of reading from each node, per second; 0 for no limit
     #[arg(long, value_name = "SIZE", default_value = "64MiB")]
     rate: Bytes,
-    /// Print only warnings and errors, for cron
+    /// Print only warnings and errors
     #[arg(long, short)]
     quiet: bool,
     /// Write time, size and duration of the backup to this file, if it is complete. For the textfile

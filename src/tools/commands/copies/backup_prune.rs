@@ -31,7 +31,7 @@ pub struct PruneArgs {
     /// Print what would be deleted, and delete nothing
     #[arg(long)]
     dry_run: bool,
-    /// Print only errors, for cron
+    /// Print only errors
     #[arg(long, short, conflicts_with = "dry_run")]
     quiet: bool,
 }

@@ -293,9 +293,13 @@ impl<'a> Jobs<'a> {
 
     /// Reads the key file, the time of the cluster and the backups, and publishes what it has found.
     async fn look(&self) -> Result<Seen, Failure> {
+        let before = self.metrics.values();
         let seen = self.find().await;
         self.publish(|values| {
-            if let Ok(Seen { stock, proof, .. }) = &seen {
+            // Otherwise another job has published something newer than the listing.
+            if *values == before
+                && let Ok(Seen { stock, proof, .. }) = &seen
+            {
                 let time_ms = |name: &str| catalog::time_in(name).unwrap_or_default();
                 let newest = stock.newest().map(|(folder, content)| (time_ms(&folder.name), content.bytes));
                 (values.backup_ms, values.bytes) = newest.unwrap_or_default();

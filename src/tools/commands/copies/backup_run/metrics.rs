@@ -90,10 +90,14 @@ impl Metrics {
         Ok(Metrics { values, written: Mutex::default(), file: args.metrics_file.clone(), _server: server })
     }
 
+    pub(super) fn values(&self) -> Values {
+        *self.values.locked()
+    }
+
     /// Changes the values. The error says why the file does not have them.
     pub(super) fn update(&self, change: impl FnOnce(&mut Values)) -> Result<(), String> {
         change(&mut self.values.locked());
-        let values = *self.values.locked();
+        let values = self.values();
         if let Some(file) = self.file.as_ref().filter(|_| *self.written.locked() != Some(values)) {
             gauges::write(file, &values.gauges())
                 .map_err(|error| format!("write {}: {error}", file.display()))?;

@@ -13,7 +13,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -30,6 +30,7 @@ use crate::commands::security::cert::now_s;
 use crate::commands::security::cert::store::Store;
 use crate::env::clock::Clock;
 use crate::env::rng::Randomness;
+use crate::env::sync::Locked;
 use crate::env::tasks::offload;
 use crate::wire::channel::GrpcChannel;
 use crate::wire::tls::directory::ClientTls;
@@ -107,9 +108,12 @@ impl TemporaryNode {
         ))
     }
 
-    /// Like dropping it, but on another thread: large files take long to delete.
+    /// Like dropping it, but on another thread: large files take long to delete. If the call is dropped, that waits for the
+    /// deletion, since the process may be about to end.
     pub(super) async fn remove(self) {
-        offload(move || drop(self)).await;
+        let removal = Removal(Arc::new(Mutex::new(Some(self))));
+        let _at_the_latest = removal.clone();
+        offload(move || drop(removal)).await;
     }
 
     fn context(&self, global: Global) -> Context {
@@ -133,6 +137,16 @@ impl Drop for TemporaryNode {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+    }
+}
+
+/// The first clone that is dropped drops the node, and the others wait for that.
+#[derive(Clone)]
+struct Removal(Arc<Mutex<Option<TemporaryNode>>>);
+
+impl Drop for Removal {
+    fn drop(&mut self) {
+        *self.0.locked() = None;
     }
 }
 
