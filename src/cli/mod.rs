@@ -107,6 +107,7 @@ pub fn parse(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     let mut root = command.clone();
     root.build();
     let arguments = arguments::separate_values(&root, arguments);
+    usage::refuse_backup_keys(&root, &arguments)?;
     let matches = command.try_get_matches_from(&arguments);
     let matches = matches.map_err(|error| usage::clarify(error, &root, &arguments))?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
 
+use crate::backup::keys::KEY_PREFIX;
 use crate::cli::arguments;
 
 /// Lets clap break the lines of all help texts at the width of the terminal. In the source they have line breaks.
@@ -31,6 +32,20 @@ fn flowing(text: &str) -> String {
         before = line;
     }
     flowing
+}
+
+/// Errors repeat arguments, so none of a command for backups may be a key.
+pub fn refuse_backup_keys(root: &Command, words: &[OsString]) -> Result<(), Error> {
+    let name = arguments::command_of(root, words).and_then(|(command, _)| command.get_bin_name());
+    let is_for_backups =
+        name.is_some_and(|name| name.split(' ').any(|word| word == "backup" || word == "restore"));
+    match is_for_backups && words.iter().any(|word| word.to_string_lossy().contains(KEY_PREFIX)) {
+        true => Err(Error::raw(
+            ErrorKind::ValueValidation,
+            "an argument is a key; give the name of a key file instead\n",
+        )),
+        false => Ok(()),
+    }
 }
 
 /// Names the commands that other stores call `set` and `list`, and leaves options of the environment out of the usage.
@@ -84,6 +99,22 @@ mod tests {
     fn only_paragraphs_flow() {
         let text = "A sentence of\ntwo lines.\n\nExample:\n  quorate get a\n  quorate get b";
         assert_eq!(flowing(text), text.replacen("of\n", "of ", 1));
+    }
+
+    #[test]
+    fn a_backup_key_among_the_arguments_is_not_repeated() {
+        let parse = |typed: &str| {
+            let line = format!("quorate {typed} {KEY_PREFIX}secret");
+            crate::cli::parse(line.split(' ').map(OsString::from).collect())
+                .map_err(|error| error.to_string())
+        };
+        for typed in ["backup verify", "backup verify b", "backup new-key", "restore b --key-file"] {
+            assert_eq!(
+                parse(typed).unwrap_err(),
+                "error: an argument is a key; give the name of a key file instead\n"
+            );
+        }
+        assert_eq!(parse("put backup").err(), None);
     }
 
     #[test]

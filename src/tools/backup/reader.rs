@@ -167,16 +167,22 @@ async fn range_of_keyspace(
     newest_first: &[&Folder],
     name: &KeyspaceName,
 ) -> Result<KeyRange, ReadError> {
-    let mut backups = readable(store, newest_first.to_vec());
-    while let Some(backup) = backups.try_next().await? {
-        backup.check_key()?;
+    let (mut backups, mut unreadable) = (backups(store, newest_first.to_vec()), None);
+    while let Some((_, backup)) = backups.next().await {
+        let backup = match backup.and_then(|backup| backup.check_key().map(|()| backup)) {
+            Err(error @ (ReadError::Damaged { .. } | ReadError::NeedsKey { .. })) => {
+                unreadable.get_or_insert(error);
+                continue;
+            }
+            backup => backup?,
+        };
         let defined = definitions::decode(&backup.manifest.definitions).unwrap_or_default();
         let keyspaces = definitions::keyspaces(&defined).into_iter();
         if let Some(found) = keyspaces.map(|known| known.keyspace).find(|keyspace| keyspace.name == *name) {
             return Ok(found.range());
         }
     }
-    Err(ReadError::NotFound(format!("no backup has the keyspace {name}")))
+    Err(unreadable.unwrap_or_else(|| ReadError::NotFound(format!("no backup has the keyspace {name}"))))
 }
 
 /// Opens the backups that have the state at a moment: a backup of this moment, or a later one with all changes since an

@@ -265,9 +265,7 @@ async fn plan(
         }
     }
     let folders = reader::folders_of(store, &cluster).await.map_err(ReadError::from)?;
-    if store.keys().newest().is_none() && !order.is_clear_text_wanted {
-        check_not_encrypted(store, &folders, &range).await?;
-    }
+    check_encryption(store, &folders, &range, order.is_clear_text_wanted).await?;
     let mut previous = None;
     if order.kind != Kind::Full {
         match reader::to_continue(store, &folders, &range, &survey, recovery.as_ref()).await? {
@@ -299,7 +297,15 @@ fn check_complete(
 }
 
 /// A job that has lost its `--key-file` must not write clear text unnoticed.
-async fn check_not_encrypted(store: &Store, folders: &[Folder], range: &KeyRange) -> Result<(), Failure> {
+pub(super) async fn check_encryption(
+    store: &Store,
+    folders: &[Folder],
+    range: &KeyRange,
+    is_clear_text_wanted: bool,
+) -> Result<(), Failure> {
+    if store.keys().newest().is_some() || is_clear_text_wanted {
+        return Ok(());
+    }
     let Some(key) = reader::key_in_use(store, folders, range).await? else {
         return Ok(());
     };

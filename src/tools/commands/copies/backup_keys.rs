@@ -5,12 +5,13 @@
 use std::fs::File;
 use std::io;
 use std::io::{Read as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
 
-use crate::backup::keys::{KEY_PREFIX, Keys};
+use crate::backup::keys::Keys;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::input;
@@ -48,7 +49,6 @@ pub fn read(file: Option<&Path>) -> Result<Keys, Failure> {
     let Some(file) = file else {
         return Ok(Keys::default());
     };
-    check_is_no_key(file)?;
     let text = input::read_file(file).map_err(|error| unusable(file, error))?;
     let keys = Keys::parse(&text).map_err(|reason| unusable(file, reason))?;
     match keys.newest() {
@@ -60,7 +60,6 @@ pub fn read(file: Option<&Path>) -> Result<Keys, Failure> {
 /// Appends, so that the file keeps its owner and its rights, and no other key can be lost.
 pub fn add(NewKeyArgs { file: path }: NewKeyArgs, context: &Context) -> Result<(), Failure> {
     keep_new_files_private();
-    check_is_no_key(&path)?;
     let (mut file, content) = open_locked(&path).map_err(|error| unusable(&path, error))?;
     let text = std::str::from_utf8(&content).ok().filter(|text| !text.contains('\0'));
     let text =
@@ -71,6 +70,9 @@ pub fn add(NewKeyArgs { file: path }: NewKeyArgs, context: &Context) -> Result<(
     if let Err(error) = append(&mut file, &path, &format!("{line_end}{}\n", key.line())) {
         let _ = file.set_len(content.len() as u64);
         return Err(Failure::error(format!("key file {}: {error}; no key was added", path.display())));
+    }
+    if file.metadata().is_ok_and(|found| found.mode() & 0o004 != 0) {
+        context.environment.notify(format!("warning: all users of this machine may read {}", path.display()));
     }
     let id = key.id();
     let line = format!("added key {id}; keep a copy elsewhere: without it, nobody can restore these backups");
@@ -92,14 +94,6 @@ fn append(file: &mut File, path: &Path, text: &str) -> io::Result<()> {
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     path.canonicalize()?.parent().map_or(Ok(()), |folder| DiskFiles.sync_dir(folder))
-}
-
-/// Errors name the file, so its name must not be a key.
-fn check_is_no_key(file: &Path) -> Result<(), Failure> {
-    match file.to_string_lossy().contains(KEY_PREFIX) {
-        true => Err(Failure::bad_input("give the name of the key file, not a key; nothing was changed")),
-        false => Ok(()),
-    }
 }
 
 fn unusable(file: &Path, reason: impl ToString) -> Failure {

@@ -141,6 +141,9 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     let (kv, admin, started) = (context.kv()?.outlasting_overload(), context.admin()?, Instant::now());
     restore.check_cluster(args.resume, &kv, &admin).await?;
     restore.check_files().await?;
+    if let Some(renaming) = restore.renaming.as_ref().filter(|_| args.resume) {
+        renaming.check_is_begun(&store, &chain, &kv).await?;
+    }
     let next_step = args.next_step(&chain, context);
     if restore.renaming.is_some() {
         // A killed command cannot say it.
@@ -378,7 +381,7 @@ async fn wait_for_clock(admin: &Admin, key: Key, at: Timestamp) -> Result<Durati
     let behind = Duration::from_millis(behind_ms);
     if behind > CLOCK_BEHIND_MAX {
         return Err(Failure::error(format!(
-            "the clock of the cluster is {} s behind the time of the backup; nothing was changed; correct the clocks",
+            "the clock of the target is {} s behind the time of the backup; nothing was changed; correct the clocks",
             behind.as_secs()
         )));
     }

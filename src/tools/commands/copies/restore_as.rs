@@ -4,19 +4,25 @@
 
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
-use crate::backup::chain::Files;
+use crate::backup::chain::{Chain, Files};
 use crate::backup::etcd::has_keys;
+use crate::backup::state;
+use crate::backup::store::Store;
+use crate::client::kv::{ScanOptions, WriteOptions};
 use crate::client::{Admin, Kv};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::render::counted;
 use crate::commands::common::waiting::{POLL_INTERVAL, with_progress};
 use crate::types::key::KEY_BYTES_MAX;
 use crate::types::keyspace::{Definition, Keyspace, KeyspaceName};
 use crate::types::overview::{Arrangement, Overview};
+use crate::types::request::{Condition, KeyValue, KeyVersion, Operation};
 use crate::types::rule::{Rule, bounds_inside, rule_of};
-use crate::types::{Key, KeyRange};
+use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::OverviewQuery;
 
 /// Time limit for moving the empty shards of the new keyspace to the nodes that its rules allow.
@@ -48,8 +54,9 @@ impl Renaming {
         match key.len().checked_sub(KEY_BYTES_MAX).filter(|surplus| *surplus > 0) {
             None => Ok(key),
             Some(surplus) => Err(refused(format!(
-                "a key would be too long in keyspace {}; choose a name that is at least {surplus} shorter",
-                self.copy.name
+                "a key would be too long in keyspace {}; choose a name that is at least {} shorter",
+                self.copy.name,
+                counted(surplus, "character")
             ))),
         }
     }
@@ -64,6 +71,10 @@ impl Renaming {
     pub(super) async fn check(&self, is_resumed: bool, kv: &Kv, admin: &Admin) -> Result<(), Failure> {
         let Keyspace { name, prefix, .. } = &self.copy;
         let (known, has_keys) = (admin.keyspaces(None).await?, has_keys(kv, self.copy.range()).await?);
+        // The condition never holds. So this only fails without the right to write, or in a standby.
+        let never = Condition::Version { key: prefix.clone(), version: Timestamp::MAX };
+        kv.write(vec![never], vec![Operation::Delete { key: prefix.clone() }], WriteOptions::default())
+            .await?;
         match known.iter().find(|known| known.keyspace.name == *name) {
             Some(Definition { retired: true, .. }) => Err(refused(format!(
                 "keyspace {name} was deleted, and its name is not used again; choose another one"
@@ -79,8 +90,41 @@ impl Renaming {
                 "keys with the prefix {} exist; choose another name",
                 prefix.escape_ascii()
             ))),
-            None => Ok(()),
+            None => match known.iter().find(|known| known.keyspace.overlaps(&self.copy)) {
+                Some(other) => Err(refused(format!(
+                    "the prefix {} overlaps that of keyspace {}; choose another name",
+                    prefix.escape_ascii(),
+                    other.keyspace.name
+                ))),
+                None => Ok(()),
+            },
         }
+    }
+
+    /// Checks that the copy has only records of this backup, as after an interrupted restore of it. Changes nothing.
+    pub(super) async fn check_is_begun(&self, store: &Store, chain: &Chain, kv: &Kv) -> Result<(), Failure> {
+        let mut batches = state::read(store, chain, &self.original.range());
+        let mut records = Vec::new().into_iter();
+        let mut pages = kv.scan(ScanOptions::of(self.copy.range()));
+        while let Some(page) = pages.try_next().await? {
+            for KeyValue { key, versioned } in page.items {
+                let key = self.original.with_prefix(&key[self.copy.prefix.len()..]);
+                let mut found = records.find(|record: &KeyVersion| record.key >= key);
+                while found.is_none()
+                    && let Some(batch) = batches.try_next().await?
+                {
+                    records = batch.records.into_iter();
+                    found = records.find(|record| record.key >= key);
+                }
+                if found.is_none_or(|record| record.key != key || record.value != Some(versioned.value)) {
+                    return Err(refused(format!(
+                        "keyspace {} has records that are not from this moment, so its restore cannot be continued",
+                        self.copy.name
+                    )));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Creates the keyspace with the placement rules of the original: its current ones, or those in `definitions` if the cluster
@@ -105,9 +149,15 @@ impl Renaming {
         });
         let original: Vec<Rule> = if has(&self.original) { current.clone() } else { of_backup.collect() };
         for rule in self.missing_rules(&original, &current) {
-            let line = format!("created the placement rule for {}", rule.prefix.escape_ascii());
+            let prefix = rule.prefix.escape_ascii().to_string();
+            if current.iter().any(|known| known.prefix == rule.prefix) {
+                context.environment.notify(format!(
+                    "warning: {prefix} keeps its placement rule, which differs from that of the original"
+                ));
+                continue;
+            }
             admin.arrange(Arrangement::SetRule(rule), None).await?;
-            context.environment.notify(line);
+            context.environment.notify(format!("created the placement rule for {prefix}"));
         }
         let line = || format!("waiting until the shards of {} are on the nodes of its rules", self.copy.name);
         with_progress(self.wait_for_placement(admin, context), line, context).await
@@ -126,8 +176,7 @@ impl Renaming {
             let rest = self.original.strip_prefix(&rule.prefix).filter(|rest| !rest.is_empty())?;
             Some(Rule { prefix: self.copy.with_prefix(&rest), ..rule.clone() })
         });
-        let is_missing = |rule: &Rule| current.iter().all(|known| known.prefix != rule.prefix);
-        outer.into_iter().chain(inner).filter(is_missing).collect()
+        outer.into_iter().chain(inner).filter(|rule| !current.contains(rule)).collect()
     }
 
     async fn wait_for_placement(&self, admin: &Admin, context: &Context) -> Result<(), Failure> {
@@ -191,13 +240,19 @@ mod tests {
             rules(&[("old-1/", 5), ("old-1/big", 7)])
         );
         assert_eq!(missing(&rules(&[("o", 1)])), rules(&[("old-1/", 3)]));
-        assert_eq!(missing(&rules(&[("eu/", 5), ("old-1/", 1)])), []);
+        assert_eq!(missing(&rules(&[("eu/", 5), ("old-1/", 5)])), []);
     }
 
     #[test]
     fn a_key_that_becomes_too_long_is_refused() {
         let key = |bytes: usize| Key::from([&b"eu/o/"[..], &vec![b'k'; bytes - 5]].concat());
         assert_eq!(renaming().key(&key(KEY_BYTES_MAX - 1)).unwrap().len(), KEY_BYTES_MAX);
-        assert!(renaming().key(&key(KEY_BYTES_MAX)).unwrap_err().to_string().contains("at least 1 shorter"));
+        assert!(
+            renaming()
+                .key(&key(KEY_BYTES_MAX))
+                .unwrap_err()
+                .to_string()
+                .contains("at least 1 character shorter")
+        );
     }
 }

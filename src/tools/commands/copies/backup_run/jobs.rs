@@ -104,15 +104,16 @@ impl<'a> Jobs<'a> {
     async fn maybe_back_up_all(&self) -> Result<Duration, Failure> {
         let (every, _permit) = (self.args.every, self.full_copy.acquire().await);
         let Seen { store, stock, .. } = self.look().await?;
+        let folders: Vec<Folder> = stock.backups.iter().map(|backup| backup.folder.clone()).collect();
+        // At the start, and not only when a backup is due.
+        backup_create::check_encryption(&store, &folders, &KeyRange::ALL, self.args.encryption.unencrypted)
+            .await?;
         let wait = stock.until_full(every);
         if !wait.is_zero() && !self.is_chain_wrong.get() {
             return Ok(wait);
         }
-        let unfinished =
-            stock.backups.iter().map(|backup| &backup.folder).filter(|folder| !folder.is_finished);
-        let (unfinished, now_ms): (Vec<Folder>, _) =
-            (unfinished.cloned().collect(), Clock::system().wall_ms());
-        if let Some(other) = running::full_copy_of(&store, &unfinished, &KeyRange::ALL, now_ms).await? {
+        let now_ms = Clock::system().wall_ms();
+        if let Some(other) = running::full_copy_of(&store, &folders, &KeyRange::ALL, now_ms).await? {
             self.context
                 .environment
                 .notify(format!("waiting for the full backup {other}, which runs or was just stopped"));
@@ -363,6 +364,10 @@ impl<'a> Reporter<'a> {
                 return pause;
             }
             Err(failure) => failure.with_context(format!("the {} has failed and will be repeated", self.job)),
+        };
+        let failure = Failure {
+            message: failure.message.map(|text| text.replace("; repeat the command", "")),
+            ..failure
         };
         if self.last.as_ref().is_none_or(|(last, at)| *last != failure || at.elapsed() >= REPORT_INTERVAL) {
             self.context.print_failure(&failure);

@@ -112,6 +112,12 @@ impl RunArgs {
 pub async fn run(args: RunArgs, context: &Context) -> Result<(), Failure> {
     keep_new_files_private();
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    if let Some(file) = args.encryption.key_file.as_ref().filter(|file| file.exists() && !file.is_file()) {
+        let file = file.display();
+        return Err(Failure::bad_input(format!(
+            "key file {file}: must be a regular file, since it is read for each backup"
+        )));
+    }
     open_store(&args.place, args.encryption.key_file.as_deref())?;
     context.admin()?;
     if args.prove.0.is_some() {
@@ -145,6 +151,9 @@ fn parse_interval(text: &str) -> Result<Interval, String> {
         "hourly" => "1h",
         "daily" => "1d",
         "weekly" => "7d",
+        time if time.starts_with(char::is_alphabetic) => {
+            return Err("must be hourly, daily, weekly, never, or a time such as 12h".to_owned());
+        }
         time => time,
     };
     parse_duration(time).map(Some).map(Interval)

@@ -158,6 +158,9 @@ struct LockedFolder {
 
 impl LockedFolder {
     fn create(dir: &Path) -> io::Result<LockedFolder> {
+        if dir.is_file() {
+            return Err(io::ErrorKind::NotADirectory.into());
+        }
         fs::create_dir_all(dir)?;
         let path = dir.join(format!("{FOLDER_PREFIX}{:020}", Randomness.number()));
         fs::create_dir(&path)?;
