@@ -9,6 +9,8 @@ use tokio::time::Instant;
 
 /// The client port inside a container.
 const CLIENT_PORT: &str = "7400";
+/// The service of `deploy/compose.yaml` that is not a node. docker-compose 1 lists it even if its profile is off.
+const BACKUP_SERVICE: &str = "backup";
 /// How long a node may take to shut down, in seconds.
 const STOP_WITHIN_S: &str = "30";
 /// Interval between checks for restarted containers. Each check runs a command.
@@ -32,7 +34,7 @@ struct Container {
 }
 
 impl Containers {
-    /// Finds the running containers of all services of the file.
+    /// Finds the running containers of all services of the file, except `backup`.
     ///
     /// # Errors
     /// If docker is missing, the file is invalid, or a service has no running container.
@@ -40,6 +42,7 @@ impl Containers {
         let compose = Compose::find(file)?;
         let services = compose.run(&["config", "--services"])?;
         let mut services: Vec<&str> = services.split_whitespace().collect();
+        services.retain(|service| *service != BACKUP_SERVICE);
         services.sort_unstable();
         let nodes = services.into_iter().map(|service| compose.container(service));
         Ok(Containers { nodes: nodes.collect::<io::Result<_>>()?, looked: None })
