@@ -14,7 +14,9 @@ RUN RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --profile ima
 
 FROM scratch
 COPY --from=build /quorate /quorate
-# New volumes inherit the permissions of this directory, so that a node can run as any user.
+# New volumes inherit the permissions of these directories, so that nodes and backups can run as any user.
 RUN ["/quorate", "make-data-directory", "/data"]
+RUN ["/quorate", "make-data-directory", "/backups"]
+RUN ["/quorate", "make-data-directory", "/keys"]
 ENTRYPOINT ["/quorate"]
 CMD ["serve"]

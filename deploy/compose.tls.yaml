@@ -8,7 +8,7 @@
 # shows how to copy it.
 
 services:
-  certs:
+  certs: &certs
     image: quorate:${QUORATE_TAG:-latest}
     build:
       context: ..
@@ -18,7 +18,7 @@ services:
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    volumes: ["ca:/certs", "n1-tls:/certs/n1", "n2-tls:/certs/n2", "n3-tls:/certs/n3"]
+    volumes: ["ca:/certs", "n1-tls:/certs/n1", "n2-tls:/certs/n2", "n3-tls:/certs/n3", "backup-tls:/certs/backup"]
 
   n1: &node
     environment:
@@ -35,8 +35,22 @@ services:
     <<: *node
     volumes: ["n3-tls:/tls:ro"]
 
+  # After `quorate user delete certified`, this certificate needs a user with the rights of a backup.
+  backup-cert:
+    <<: *certs
+    profiles: [backup]
+    command: [cert, client, --dir, /certs, backup]
+    depends_on: {certs: {condition: service_completed_successfully}}
+
+  backup:
+    environment:
+      QUORATE_TLS_DIR: /tls
+    depends_on: {backup-cert: {condition: service_completed_successfully}}
+    volumes: ["backup-tls:/tls:ro"]
+
 volumes:
   ca:
   n1-tls:
   n2-tls:
   n3-tls:
+  backup-tls:

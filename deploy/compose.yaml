@@ -3,7 +3,7 @@
 # Docker.
 #
 # Connections are not encrypted: the nodes use a private network, and clients can connect from this machine
-# only. compose.tls.yaml adds TLS.
+# only. compose.tls.yaml adds TLS. COMPOSE_PROFILES=backup adds the service `backup`.
 
 x-environment: &environment
   QUORATE_DATA_DIR: /data
@@ -23,18 +23,21 @@ x-environment: &environment
     ${COMPOSE_PROJECT_NAME:-quorate}_n1_1, ${COMPOSE_PROJECT_NAME:-quorate}_n2_1, ${COMPOSE_PROJECT_NAME:-quorate}_n3_1,
     host.docker.internal, host.containers.internal, ${QUORATE_ALLOWED_HOSTS:-}
 
-x-node: &node
+x-container: &container
   image: quorate:${QUORATE_TAG:-latest}
   build:
     context: ..
     dockerfile: ${QUORATE_DOCKERFILE:-deploy/Dockerfile}
   networks: [quorate]
   restart: unless-stopped
-  # Before a node exits, it transfers leadership and syncs its log.
-  stop_grace_period: 30s
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+
+x-node: &node
+  <<: *container
+  # Before a node exits, it transfers leadership and syncs its log.
+  stop_grace_period: 30s
   healthcheck:
     test: ["CMD", "/quorate", "health"]
     interval: 2s
@@ -86,6 +89,24 @@ services:
       - "127.0.0.1:${QUORATE_API_PORT_3:-7424}:7404"
     volumes: ["n3:/data"]
 
+  # Makes backups, proves them, and keeps them for 7 days. QUORATE_BACKUP_OPTIONS replaces `--keep 7d`. To encrypt them,
+  # create a key, and keep a copy of it elsewhere:
+  #
+  #   docker compose -f deploy/compose.yaml run --name new-key backup backup new-key /keys/backup.keys
+  #   docker cp new-key:/keys/backup.keys . && docker rm new-key
+  #   COMPOSE_PROFILES=backup QUORATE_BACKUP_OPTIONS="--keep 7d --key-file /keys/backup.keys" deploy/up
+  #
+  # Other commands run in the same way: `run --rm backup restore /backups`. A restore into a new cluster needs
+  # `--from-cluster` once that cluster has a backup too.
+  backup:
+    <<: *container
+    profiles: [backup]
+    command: backup run /backups --prove-dir /data --listen-metrics 0.0.0.0:7402 ${QUORATE_BACKUP_OPTIONS:---keep 7d}
+    environment:
+      QUORATE_ENDPOINTS: n1:7400,n2:7400,n3:7400
+    ports: ["127.0.0.1:${QUORATE_BACKUP_PORT:-7432}:7402"]
+    volumes: ["backups:/backups", "backup-keys:/keys", "proofs:/data"]
+
 networks:
   quorate:
     driver: bridge
@@ -94,3 +115,8 @@ volumes:
   n1:
   n2:
   n3:
+  # `deploy/down --volumes` keeps these two. `docker compose down --volumes` does not.
+  backups:
+  backup-keys:
+  # The temporary node of a proof. Its data is not encrypted.
+  proofs:

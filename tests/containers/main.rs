@@ -3,14 +3,14 @@
 //! One test imports the machine's package index into 16 shards, while the container that leads most of them
 //! is killed repeatedly, and compares the export with the input. One pauses the leader's container,
 //! disconnects its network and fills its volume while clients write. One starts the containers with TLS, as the
-//! manual describes it, and kills the leader's container while clients write.
+//! manual describes it, and kills the leader's container while clients write. It also has the service `backup`.
 
 #![allow(clippy::unwrap_used)]
 
 #[path = "../support/mod.rs"]
 mod support;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -35,6 +35,8 @@ const KILLS_WITH_TLS: usize = 3;
 /// two minutes.
 const RECORDS_PER_SECOND: &str = "450";
 const IMPORT_MAX: Duration = Duration::from_secs(480);
+/// A proof that meets a killed node is repeated after 30 seconds.
+const PROOF_MAX: Duration = Duration::from_secs(180);
 /// Other ports than those of `deploy/up`, which may be in use.
 const PORTS: [u16; 3] = [17_400, 17_410, 17_420];
 
@@ -133,7 +135,7 @@ async fn a_cluster_with_tls_loses_no_write_when_its_leader_is_killed() {
         support::skip("QUORATE_REQUIRE_DOCKER", "compose", &why);
         return;
     }
-    let mut containers = Containers::up_on(Path::new("deploy/compose.tls.yaml"));
+    let mut containers = Containers::up_with_profile(Path::new("deploy/compose.tls.yaml"), "backup");
     docker(&["exec", &containers.id(0), "/quorate", "put", "greeting", "hello"]);
     let directory = tempfile::tempdir().unwrap();
     let certificate = containers.create_certificate(directory.path());
@@ -145,6 +147,29 @@ async fn a_cluster_with_tls_loses_no_write_when_its_leader_is_killed() {
         containers.kill_and_restart_leader().await;
     }
     support::stop_and_verify(writers, &containers.nodes).await;
+    check_backups(&containers).await;
+}
+
+/// The service makes a backup and proves it. The backup outlasts the cluster.
+async fn check_backups(containers: &Containers) {
+    let deadline = tokio::time::Instant::now() + PROOF_MAX;
+    loop {
+        let log = output_text(&containers.compose(&["--profile", "backup", "logs", "--no-color", "backup"]));
+        if log.contains(" is complete: ") && log.contains("| proved ") {
+            break;
+        }
+        assert!(tokio::time::Instant::now() < deadline, "no proof after {PROOF_MAX:?}: {log}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    containers.down_and_keep_backups();
+    let left = |kind: &str| {
+        let of_project = "label=com.docker.compose.project=quorate-test";
+        let listed = Command::new("docker").args([kind, "ls", "--quiet", "--filter", of_project]).output();
+        String::from_utf8(listed.unwrap().stdout).unwrap()
+    };
+    assert_eq!(left("container"), "");
+    let volumes = left("volume");
+    assert_eq!(volumes.lines().collect::<BTreeSet<&str>>(), BTreeSet::from(BACKUP_VOLUMES));
 }
 
 /// Waits until a node without free disk space leads no shard.
@@ -166,6 +191,8 @@ async fn leads(nodes: &Nodes, node: usize) -> bool {
 
 /// The network that compose creates.
 const NETWORK: &str = "quorate-test_quorate";
+/// The volumes that `deploy/down --volumes` keeps.
+const BACKUP_VOLUMES: [&str; 2] = ["quorate-test_backups", "quorate-test_backup-keys"];
 
 /// Runs a node as a user other than root, with a new volume.
 const OTHER_USER: &str = r#"
@@ -389,6 +416,11 @@ struct Containers {
 impl Containers {
     /// Starts the containers of deploy/compose.yaml, with the overrides in `extra`.
     fn up_on(extra: &Path) -> Containers {
+        Containers::up_with_profile(extra, "")
+    }
+
+    /// Like [`Containers::up_on`], and also starts the services of a profile.
+    fn up_with_profile(extra: &Path, profile: &str) -> Containers {
         // Created first, so that dropping it cleans up after a failed start.
         let containers = Containers {
             nodes: support::connect::connect(&addresses()),
@@ -396,7 +428,7 @@ impl Containers {
             _alone: support::machine::take_all_places(),
         };
         containers.down();
-        let up = containers.command("deploy/up").output().unwrap();
+        let up = containers.command("deploy/up").env("COMPOSE_PROFILES", profile).output().unwrap();
         assert!(up.status.success(), "deploy/up: {}", output_text(&up));
         println!("{}", output_text(&up));
         containers
@@ -476,6 +508,15 @@ impl Containers {
     }
 
     fn down(&self) {
+        self.down_and_keep_backups();
+        let removed = Command::new("docker").args(["volume", "rm", "--force"]).args(BACKUP_VOLUMES).output();
+        let removed = removed.unwrap();
+        if !removed.status.success() {
+            eprintln!("docker volume rm: {}", output_text(&removed));
+        }
+    }
+
+    fn down_and_keep_backups(&self) {
         let down = self.command("deploy/down").arg("--volumes").output().unwrap();
         if !down.status.success() {
             eprintln!("deploy/down: {}", output_text(&down));
@@ -490,6 +531,7 @@ impl Containers {
             .current_dir(env!("CARGO_MANIFEST_DIR"))
             .env("COMPOSE_PROJECT_NAME", "quorate-test")
             .env("QUORATE_COMPOSE_EXTRA", &self.extra)
+            .env("QUORATE_BACKUP_PORT", "17432")
             .env("QUORATE_TAG", "test")
             .env("QUORATE_TOKEN", "compose-test")
             .env("QUORATE_PROFILE", profile);
