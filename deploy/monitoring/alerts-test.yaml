@@ -1,5 +1,5 @@
 # promtool test rules deploy/monitoring/alerts-test.yaml
-rule_files: [alerts.yaml]
+rule_files: [alerts.yaml, backup-alerts.yaml]
 evaluation_interval: 10s
 
 tests:
@@ -128,3 +128,95 @@ tests:
               description: >-
                 Stop no further node. `quorate placement status` shows repairs in progress, and `quorate shard explain` why a
                 shard is not repaired. It may need another node.
+
+  - name: backups are missing after two intervals, but not earlier than after 10 minutes
+    interval: 1m
+    input_series:
+      - series: quorate_backup_interval_seconds{cluster="works"}
+        values: 300x180
+      - series: quorate_backup_timestamp_seconds{cluster="works"}
+        values: 0+60x180
+      - series: quorate_backup_interval_seconds{cluster="frequent"}
+        values: 10x180
+      - series: quorate_backup_timestamp_seconds{cluster="frequent"}
+        values: -120+60x180
+      - series: quorate_backup_interval_seconds{cluster="fails"}
+        values: 3600x180
+      - series: quorate_backup_timestamp_seconds{cluster="fails"}
+        values: 0x180
+    alert_rule_test:
+      - eval_time: 2h9m
+        alertname: QuorateBackupMissing
+      - eval_time: 2h11m
+        alertname: QuorateBackupMissing
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: fails }
+            exp_annotations: &missing
+              summary: There is no recent backup
+              description: The log of `quorate backup run` says why. If it has no error, check the targets of Prometheus.
+
+  - name: backups are missing when their metrics end, but not when another pod continues them
+    interval: 1m
+    input_series:
+      - series: quorate_backup_interval_seconds{cluster="restarts", instance="old"}
+        values: 300 stale
+      - series: quorate_backup_timestamp_seconds{cluster="restarts", instance="old"}
+        values: 0 stale
+      - series: quorate_backup_interval_seconds{cluster="restarts", instance="new"}
+        values: _x5 300x20
+      - series: quorate_backup_timestamp_seconds{cluster="restarts", instance="new"}
+        values: _x5 300+60x20
+      - series: quorate_backup_interval_seconds{cluster="gone"}
+        values: 86400 stale
+      - series: quorate_backup_timestamp_seconds{cluster="gone"}
+        values: 0 stale
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: QuorateBackupMissing
+      - eval_time: 15m
+        alertname: QuorateBackupMissing
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: gone }
+            exp_annotations: *missing
+
+  - name: a proof is missing after two of its intervals, while backups continue
+    interval: 1m
+    input_series:
+      - series: quorate_backup_interval_seconds{cluster="fails"}
+        values: 300x200
+      - series: quorate_backup_timestamp_seconds{cluster="fails"}
+        values: 0+60x200
+      - series: quorate_backup_proof_interval_seconds{cluster="fails"}
+        values: 3600x200
+      - series: quorate_backup_proof_timestamp_seconds{cluster="fails"}
+        values: 0x200
+      - series: quorate_backup_proof_interval_seconds{cluster="frequent"}
+        values: 10x200
+      - series: quorate_backup_proof_timestamp_seconds{cluster="frequent"}
+        values: -120+60x200
+    alert_rule_test:
+      - eval_time: 2h59m
+        alertname: QuorateBackupUnproved
+      - eval_time: 3h1m
+        alertname: QuorateBackupMissing
+      - eval_time: 3h1m
+        alertname: QuorateBackupUnproved
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: fails }
+            exp_annotations: &unproved
+              summary: No recent backup was proved to be restorable
+              description: The log of `quorate backup run` says why. Check the free space in its `--prove-dir`.
+
+  - name: backups and proofs are missing when Prometheus has never seen their metrics
+    interval: 1m
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: QuorateBackupMissing
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations: *missing
+      - eval_time: 61m
+        alertname: QuorateBackupUnproved
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations: *unproved

@@ -1,5 +1,6 @@
 # Alert rules for Prometheus. Each description says what to do. The scrape job is expected to be named `quorate`.
 # Alerts about a whole cluster tell clusters apart by the labels `namespace` and `cluster`, if the targets have them.
+# backup-alerts.yaml has the rules for `quorate backup run`.
 groups:
   - name: quorate
     rules:

@@ -8,6 +8,7 @@ use std::fs;
 use std::path::Path;
 
 use quorate::client::Kv;
+use quorate::commands::copies::backup_run::metrics::NAMES as BACKUP_METRICS;
 use quorate::testkit::processes::free_ports;
 use support::Rig;
 use support::manual::{RECOVERY, Shell, blocks, read, root, without_numbers};
@@ -105,8 +106,22 @@ fn links_paths_and_metrics_exist() {
             assert!(!is_path || root().join(word).exists(), "{page}: {word}");
             let is_metric = word.starts_with("quorate_") && !word.contains("::");
             let is_declared = metrics.contains(&format!("\"{word}\""))
+                || BACKUP_METRICS.contains(&word)
                 || of_standby.contains(&format!("\"{}\"", word.trim_start_matches("quorate_")));
             assert!(!is_metric || is_declared, "{page}: {word}");
+        }
+    }
+}
+
+#[test]
+fn alerts_for_backups_use_metrics_that_exist() {
+    for file in ["backup-alerts.yaml", "alerts-test.yaml"] {
+        let text = read(&format!("deploy/monitoring/{file}"));
+        let words = text.split(|letter: char| !letter.is_ascii_lowercase() && letter != '_');
+        let used: Vec<&str> = words.filter(|word| word.starts_with("quorate_backup_")).collect();
+        assert!(!used.is_empty(), "{file}");
+        for word in used {
+            assert!(BACKUP_METRICS.contains(&word), "{file}: {word}");
         }
     }
 }

@@ -331,7 +331,10 @@ mod tests {
             for word in words.filter(|word| word.starts_with("quorate_") || word.starts_with("process_")) {
                 let name = word.strip_suffix("_bucket").unwrap_or(word);
                 let is_declared = DECLARED.iter().any(|Declared(declared, ..)| *declared == name);
-                assert!(is_declared || process.contains(&format!("\n{name} ")), "{file}: {word}");
+                // A later package declares these, so `tests/processes/docs.rs` checks them.
+                let is_of_backups = name.starts_with("quorate_backup_");
+                let is_of_process = process.contains(&format!("\n{name} "));
+                assert!(is_declared || is_of_backups || is_of_process, "{file}: {word}");
                 used += 1;
             }
             assert!(used > 2, "{file}");
