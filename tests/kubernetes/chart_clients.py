@@ -13,7 +13,7 @@ import threading
 import time
 from pathlib import Path
 
-from chart_control_plane import Api
+from chart_control_plane import Api, Json
 from chart_rendering import ROOT
 from kubelet_network import DOMAIN, SLICES, addresses_of
 
@@ -28,10 +28,11 @@ exec {kubectl} "$@"
 
 
 class Administrator:
-    def __init__(self, tools: Path, work: Path, kubeconfig: Path) -> None:
+    def __init__(self, binary: Path, tools: Path, work: Path, kubeconfig: Path) -> None:
         self.home = work / "home"
         self.home.mkdir()
         (self.home / "deploy").symlink_to(ROOT / "deploy")
+        (self.home / "quorate").symlink_to(binary)
         kubectl = KUBECTL.format(work=shlex.quote(str(work)), kubectl=shlex.quote(str(tools / "kubectl")))
         (self.home / "kubectl").touch(0o755)
         (self.home / "kubectl").write_text(kubectl)
@@ -126,3 +127,13 @@ def put(connection: http.client.HTTPConnection, key: str) -> tuple[int, str]:
     connection.request("PUT", f"/v1/keys/{key}?timeout_ms=2000", key)
     response = connection.getresponse()
     return response.status, response.read().decode()
+
+
+def gauges(pod: Json) -> dict[str, float]:
+    """The metrics of the pod that makes backups."""
+    [port] = pod["spec"]["containers"][0]["ports"]
+    connection = http.client.HTTPConnection(pod["status"]["podIP"], port["containerPort"], timeout=30)
+    connection.request("GET", "/metrics")
+    text = connection.getresponse().read().decode()
+    connection.close()
+    return {name: float(value) for name, value in re.findall(r"(?m)^(\w+) (\S+)$", text)}

@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 
-from chart_clients import Administrator, Application, blocks, put
+from chart_clients import Administrator, Application, blocks, gauges, put
 from chart_control_plane import ApiError, ControlPlane, Json, until
 from kubelet import Kubelet
 from kubelet_network import DNS_CACHE_S, Dns, Network
@@ -61,7 +61,7 @@ class LifeCycle:
         Dns(self.api)
         self.machine = Machine(self.api, network, binary, work)
         Kubelet(self.machine)
-        self.admin = Administrator(tools, work, control_plane.kubeconfig)
+        self.admin = Administrator(binary, tools, work, control_plane.kubeconfig)
         self.report("the control plane runs")
         self.install()
         self.application = Application(self.api, work)
@@ -74,7 +74,8 @@ class LifeCycle:
         self.step(self.replace_all_volumes)
         self.step(self.upgrade)
         self.step(self.enlarge_volumes)
-        self.step(self.back_up_and_restore)
+        self.step(self.back_up_with_a_cron_job)
+        self.step(self.back_up_prove_and_restore)
         self.step(self.evict_one_pod_and_repair_all, pause_max_s=DNS_CACHE_S + 60)
         self.step(self.grow_with_the_volumes_of_removed_nodes)
         self.step(self.shrink_and_grow_at_once)
@@ -152,12 +153,24 @@ class LifeCycle:
         self.admin.follow("Enlarge volumes")
         assert self.pods() == before, "a pod was restarted"
 
-    def back_up_and_restore(self) -> None:
-        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-        self.api.call("POST", "persistentvolumeclaims", {"metadata": {"name": "backups"}, "spec": spec})
+    def back_up_with_a_cron_job(self) -> None:
+        """This also creates the user, so that the next step does not wait for a retry."""
+        self.create_claim("nightly")
         self.admin.follow("Back up and restore", 0)
-        self.admin.quorate("delete greeting")
+        self.admin.run(
+            f"{UPGRADE} --set backup.enabled=true,backup.claim=nightly,backup.keySecret=backup-keys"
+        )
+        self.admin.run("kubectl create job nightly --from cronjob/db-backup")
+        self.admin.run("kubectl wait job nightly --for condition=Complete --timeout 2m")
+        self.admin.run(f"{UPGRADE} --set backup.enabled=false,backup.keySecret= --no-hooks")
+
+    def back_up_prove_and_restore(self) -> None:
+        self.create_claim("backups")
         self.admin.follow("Back up and restore", 1)
+        [pod] = self.api.items("pods?labelSelector=app.kubernetes.io/component=backup")
+        until("a backup is proved", lambda: gauges(pod)["quorate_backup_proof_timestamp_seconds"] > 0)
+        self.admin.quorate("delete greeting")
+        self.admin.follow("Back up and restore", 2)
         assert self.admin.quorate("get greeting").strip() == "hello"
 
     def evict_one_pod_and_repair_all(self) -> None:
@@ -182,6 +195,10 @@ class LifeCycle:
         self.admin.run(f"{UPGRADE} --set replicas=4 && {UPGRADE} --set replicas=5")
         until("all pods are ready", lambda: self.ready_pods() == 5)
         assert self.nodes()["db-4"]["duty"] == "serve"
+
+    def create_claim(self, name: str) -> None:
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        self.api.call("POST", "persistentvolumeclaims", {"metadata": {"name": name}, "spec": spec})
 
     def evict(self, pod: str) -> bool:
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}

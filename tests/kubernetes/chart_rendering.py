@@ -4,7 +4,9 @@ import difflib
 import json
 import os
 import re
+import shutil
 import subprocess
+import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -20,6 +22,9 @@ INVALID = {
     "users.orders.prefix=orders/": "users.orders: set read or write",
     "users.orders.level=view,tls.mode=none": "users need TLS",
     "backup.enabled=true": "exactly one of backup.claim and backup.bucket",
+    "backup.run.enabled=true": "exactly one of backup.claim and backup.bucket",
+    "backup.run.enabled=true,backup.enabled=true,backup.claim=backups": "set backup.enabled=false",
+    "backup.run.keep=14": "keep",
     "config.data_dir=/other": "config.data_dir: the chart sets this option",
 }
 
@@ -33,6 +38,8 @@ def check(helm: Path) -> None:
         result = run(helm, "template", "db", CHART, "--set", setting)
         assert result.returncode != 0 and message in result.stderr, f"{setting}: {result.stderr}"
     check_monitoring(helm)
+    check_alerts_for_backups(helm)
+    check_reused_values(helm)
     print("the renderings are as expected", flush=True)
 
 
@@ -77,3 +84,27 @@ def check_monitoring(helm: Path) -> None:
     assert json.loads(json.loads(dashboard)) == json.loads(
         (ROOT / "deploy/monitoring/dashboard.json").read_text()
     )
+
+
+def check_alerts_for_backups(helm: Path) -> None:
+    """An alert without its metric would always fire."""
+    settings = "monitoring.rules=true,backup.run.enabled=true,backup.claim=backups,backup.run.prove=never"
+    rendered = succeed(run(helm, "template", "db", CHART, "--set", settings))
+    assert re.findall(r"alert: (QuorateBackup\w+)", rendered) == ["QuorateBackupMissing"]
+    assert "proofs" not in rendered
+
+
+def check_reused_values(helm: Path) -> None:
+    """With `--reuse-values`, Helm takes the defaults of the earlier chart, which has no `backup.run`."""
+    with tempfile.TemporaryDirectory() as folder:
+        chart = Path(shutil.copytree(CHART, f"{folder}/quorate"))
+        values, count = re.subn(
+            r"(?m)^  (run|keySecret):.*\n(    .*\n)*", "", (CHART / "values.yaml").read_text()
+        )
+        assert count == 2
+        (chart / "values.yaml").write_text(values)
+        full = succeed(run(helm, "template", "db", chart, "--values", GOLDEN / "full.values.yaml"))
+        assert without_variable_parts(full) == (GOLDEN / "full.yaml").read_text()
+        settings = "monitoring.rules=true,backup.run.enabled=true,backup.claim=backups"
+        rendered = succeed(run(helm, "template", "db", chart, "--set", settings))
+        assert '["backup","run","/backups","--prove-dir=/proofs","--listen-metrics=' in rendered

@@ -96,6 +96,8 @@ class Pod:
             path.mkdir()
             if "secret" in volume:
                 self.write_secret(volume["secret"], path)
+            elif "ephemeral" in volume:
+                self.bind(self.claimed(f"{self.name}-{volume['name']}"), mount["mountPath"])
             else:
                 self.bind(self.claimed(volume["persistentVolumeClaim"]["claimName"]), mount["mountPath"])
 
@@ -149,12 +151,12 @@ class Pod:
             while process.poll() is None and not self.deleted.wait(0.1):
                 pass
             return
-        readiness, liveness = container["readinessProbe"], container["livenessProbe"]
+        readiness, liveness = container["readinessProbe"], container.get("livenessProbe")
         alive_at, failures = time.monotonic(), readiness["failureThreshold"]
         while process.poll() is None:
             failures = 0 if self.probe(readiness, container) else failures + 1
             self.report("Running", is_ready=failures < readiness["failureThreshold"])
-            if self.probe(liveness, container):
+            if not liveness or self.probe(liveness, container):
                 alive_at = time.monotonic()
             elif time.monotonic() - alive_at > liveness["periodSeconds"] * liveness["failureThreshold"]:
                 return

@@ -53,7 +53,26 @@ tls:
 users: {}
 
 backup:
-  enabled: false
+  # A Deployment with `quorate backup run`.
+  run:
+    enabled: false
+    # The interval of full backups.
+    every: 24h
+    # The interval of incremental backups: at most 8m, or never.
+    changesEvery: 5m
+    # How long backups are kept, such as 14d. Empty: no finished backup is deleted.
+    keep: ""
+    # How often a backup is restored into a temporary node and compared: hourly, daily, weekly, never, or a time.
+    prove: daily
+    # The volume of that node, which is deleted with the pod. Its data is not encrypted. It needs three times the size of
+    # all keys and values, plus 1 GiB. Empty: the same as in `storage`.
+    proveStorage:
+      size: ""
+      className: ""
+    # Further options, such as --rate=32MiB or --unencrypted.
+    options: []
+    # Empty: the pod requests 0.1 processors and 512 MiB. Its limit is 2 GiB, which a proof with much data needs.
+    resources: {}
   # Where the backups are: the name of an existing PersistentVolumeClaim, or s3://BUCKET/PATH.
   claim: ""
   bucket: ""
@@ -61,8 +80,15 @@ backup:
   region: ""
   # A Secret with variables for the bucket, such as AWS_ACCESS_KEY_ID.
   envSecret: ""
-  # An existing ServiceAccount for the Jobs, to use its role at AWS in place of keys.
+  # An existing ServiceAccount for backups and restores, to use its role at AWS in place of keys.
   serviceAccount: ""
+  # A Secret with the file of `quorate backup new-key` under the name backup.keys. Empty: backups are not encrypted.
+  keySecret: ""
+  # Options of `quorate restore` in the suspended CronJob RELEASE-restore, such as --from-cluster=ID.
+  restoreOptions: []
+
+  # CronJobs in place of `run`. They prove no backup. The remaining values apply only to them.
+  enabled: false
   schedule: "0 2 * * *"
   # Empty: no incremental backups. They must be less than 9 minutes apart.
   incrementalSchedule: ""
@@ -70,8 +96,6 @@ backup:
   keep: 14
   # With monitoring.rules: the age of the last full backup that raises an alert.
   alertAfterHours: 26
-  # Options of `quorate restore` in the suspended CronJob RELEASE-restore, such as --from-cluster=ID.
-  restoreOptions: []
 
 monitoring:
   # For the Prometheus Operator.
@@ -97,7 +121,7 @@ openShift: false
 minReadySeconds: 30
 # Turn it off only for experiments: the loss of one machine can then lose data.
 onePodPerMachine: true
-# These also apply to the pods of Jobs.
+# These also apply to the pods of Jobs and of backups.
 nodeSelector: {}
 tolerations: []
 # These apply only to the pods of nodes. Without constraints, the pods are spread over zones where possible.

@@ -7,6 +7,13 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/component: node
 {{- end }}
 
+{{/* The same for the pod of `quorate backup run`. */}}
+{{- define "quorate.backupSelector" -}}
+app.kubernetes.io/name: quorate
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/component: backup
+{{- end }}
+
 {{- define "quorate.labels" -}}
 app.kubernetes.io/name: quorate
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -52,7 +59,7 @@ etcd: 2379
 {{- define "quorate.users" -}}
 {{- $users := deepCopy .Values.users }}
 {{- if ne .Values.tls.mode "none" }}
-{{- if .Values.backup.enabled }}
+{{- if or .Values.backup.enabled (.Values.backup.run).enabled }}
 {{- $_ := set $users "backup" (dict "allKeys" true "read" true "level" "operate") }}
 {{- end }}
 {{- if .Values.monitoring.serviceMonitor }}

@@ -47,3 +47,12 @@
 {{- $_ := set $options "labels" (list "zone=$(ZONE)" .Values.config.labels | compact | join ",") }}
 {{- toJson $options }}
 {{- end }}
+
+{{/* The place of the backups, and the option for their keys. */}}
+{{- define "quorate.backupArguments" -}}
+{{- $arguments := list (.Values.backup.bucket | default "/backups") }}
+{{- if .Values.backup.keySecret }}
+{{- $arguments = append $arguments "--key-file=/keys/backup.keys" }}
+{{- end }}
+{{- toJson $arguments }}
+{{- end }}

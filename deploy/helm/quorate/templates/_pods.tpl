@@ -1,4 +1,4 @@
-{{/* What the pods of nodes and of Jobs share. They meet the Pod Security Standard `restricted`. */}}
+{{/* What the pods of nodes, of Jobs and of backups share. They meet the Pod Security Standard `restricted`. */}}
 
 {{- define "quorate.pod" -}}
 automountServiceAccountToken: false
@@ -37,56 +37,82 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/*
-The specification of a Job. The image has no shell, so each command is a container, and all but the last are init containers.
-  root        the root context
-  commands    a list of [name of the container, arguments]
-  secret      the end of the name of the Secret with the certificate
-  hasBackups  whether the commands get the place of the backups
-*/}}
+{{/* The specification of a Job. Takes the argument of quorate.clientPod. */}}
 {{- define "quorate.job" -}}
-{{- $root := .root -}}
 backoffLimit: 4
 template:
   metadata:
     labels:
-      {{- include "quorate.labels" $root | nindent 6 }}
+      {{- include "quorate.labels" .root | nindent 6 }}
       app.kubernetes.io/component: job
   spec:
     restartPolicy: Never
-    {{- with and .hasBackups $root.Values.backup.serviceAccount }}
-    serviceAccountName: {{ quote . }}
-    {{- end }}
-    {{- include "quorate.pod" $root | nindent 4 }}
-    {{- with initial .commands }}
-    initContainers:
-      {{- range . }}
-      {{- include "quorate.command" (list $ .) | nindent 6 }}
-      {{- end }}
-    {{- end }}
-    containers:
-      {{- include "quorate.command" (list . (last .commands)) | nindent 6 }}
-    {{- $hasTls := ne $root.Values.tls.mode "none" }}
-    {{- $claim := and .hasBackups $root.Values.backup.claim }}
-    {{- if or $hasTls $claim }}
-    volumes:
-      {{- if $hasTls }}
-      - name: tls
-        secret: {secretName: {{ $root.Release.Name }}-{{ .secret }}, defaultMode: 288}
-      {{- end }}
-      {{- if $claim }}
-      - name: backups
-        persistentVolumeClaim: {claimName: {{ quote $claim }}}
-      {{- end }}
-    {{- end }}
+    {{- include "quorate.clientPod" . | trim | nindent 4 }}
 {{- end }}
 
-{{/* Takes the argument of quorate.job, and one of its commands. */}}
-{{- define "quorate.command" -}}
-{{- $job := index . 0 }}
-{{- $root := $job.root }}
+{{/*
+The specification of a pod that runs commands. The image has no shell, so each command is a container, and all but the last
+are init containers.
+  root          the root context
+  commands      a list of [name of the container, arguments]
+  secret        the end of the name of the Secret with the certificate
+  hasBackups    whether the commands get the place and the keys of the backups
+  affinity      optional
+  resources     optional; replaces jobResources
+  proofClaim    optional; the specification of a claim for /proofs
+  hasMetrics    optional; whether the command serves metrics
+*/}}
+{{- define "quorate.clientPod" -}}
+{{- $root := .root }}
+{{- with and .hasBackups $root.Values.backup.serviceAccount }}
+serviceAccountName: {{ quote . }}
+{{- end }}
+{{ include "quorate.pod" $root }}
+{{- with .affinity }}
+affinity: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with initial .commands }}
+initContainers:
+  {{- range . }}
+  {{- include "quorate.command" (list $ .) | nindent 2 }}
+  {{- end }}
+{{- end }}
+containers:
+  {{- include "quorate.command" (list . (last .commands)) | nindent 2 }}
 {{- $hasTls := ne $root.Values.tls.mode "none" }}
-{{- $claim := and $job.hasBackups $root.Values.backup.claim }}
+{{- $claim := and .hasBackups $root.Values.backup.claim }}
+{{- $keys := and .hasBackups $root.Values.backup.keySecret }}
+{{- if or $hasTls $claim $keys .proofClaim }}
+volumes:
+  {{- if $hasTls }}
+  - name: tls
+    secret: {secretName: {{ $root.Release.Name }}-{{ .secret }}, defaultMode: 288}
+  {{- end }}
+  {{- if $claim }}
+  - name: backups
+    persistentVolumeClaim: {claimName: {{ quote $claim }}}
+  {{- end }}
+  {{- if $keys }}
+  - name: keys
+    secret: {secretName: {{ quote $keys }}, defaultMode: 288}
+  {{- end }}
+  {{- with .proofClaim }}
+  {{- /* In an emptyDir, a proof would see the free space of the machine, and exceeding the limit would evict the pod. */}}
+  - name: proofs
+    ephemeral:
+      volumeClaimTemplate:
+        spec: {{- toYaml . | nindent 10 }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Takes the argument of quorate.clientPod, and one of its commands. */}}
+{{- define "quorate.command" -}}
+{{- $pod := index . 0 }}
+{{- $root := $pod.root }}
+{{- $hasTls := ne $root.Values.tls.mode "none" }}
+{{- $claim := and $pod.hasBackups $root.Values.backup.claim }}
+{{- $keys := and $pod.hasBackups $root.Values.backup.keySecret }}
 {{- $endpoints := list }}
 {{- range include "quorate.initialPods" $root | fromJsonArray }}
 {{- $endpoints = append $endpoints (printf "%s.%s:7400" . (include "quorate.domain" $root)) }}
@@ -95,7 +121,7 @@ template:
   args: {{ index . 1 1 | toJson }}
   {{- include "quorate.container" $root | nindent 2 }}
   resources:
-    {{- with $root.Values.jobResources }}
+    {{- with $pod.resources | default $root.Values.jobResources }}
     {{- toYaml . | nindent 4 }}
     {{- else }}
     requests: {cpu: 100m, memory: 128Mi}
@@ -106,20 +132,36 @@ template:
     - {name: QUORATE_TLS_DIR, value: /tls}
     {{- end }}
     {{- /* EKS adds its own region unless `env` has one. It does not look at `envFrom`. */}}
-    {{- with and $job.hasBackups $root.Values.backup.region }}
+    {{- with and $pod.hasBackups $root.Values.backup.region }}
     - {name: AWS_REGION, value: {{ quote . }}}
     {{- end }}
-  {{- if and $job.hasBackups $root.Values.backup.envSecret }}
+  {{- if and $pod.hasBackups $root.Values.backup.envSecret }}
   envFrom:
     - secretRef: {name: {{ quote $root.Values.backup.envSecret }}}
   {{- end }}
-  {{- if or $hasTls $claim }}
+  {{- if $pod.hasMetrics }}
+  ports:
+    - {name: metrics, containerPort: 7402}
+  {{- /* Lets `helm --wait` notice an invalid option or key file. Failed backups do not make the pod unready. */}}
+  readinessProbe:
+    httpGet: {path: /metrics, port: metrics}
+    periodSeconds: 5
+    timeoutSeconds: 5
+  {{- end }}
+  {{- if or $hasTls $claim $keys $pod.proofClaim }}
   volumeMounts:
     {{- if $hasTls }}
     - {name: tls, mountPath: /tls, readOnly: true}
     {{- end }}
     {{- if $claim }}
     - {name: backups, mountPath: /backups}
+    {{- end }}
+    {{- if $keys }}
+    {{- /* Without subPath, so that a running command sees a new key. */}}
+    - {name: keys, mountPath: /keys, readOnly: true}
+    {{- end }}
+    {{- if $pod.proofClaim }}
+    - {name: proofs, mountPath: /proofs}
     {{- end }}
   {{- end }}
 {{- end }}

@@ -1,5 +1,15 @@
 {{- if .Values.monitoring.rules }}
 {{- $groups := (.Files.Get "files/alerts.yaml" | fromYaml).groups }}
+{{- if (.Values.backup.run).enabled }}
+{{- $group := first (.Files.Get "files/backup-alerts.yaml" | fromYaml).groups }}
+{{- $rules := list }}
+{{- range $group.rules }}
+{{- if or (ne .alert "QuorateBackupUnproved") (ne (get $.Values.backup.run "prove") "never") }}
+{{- $rules = append $rules . }}
+{{- end }}
+{{- end }}
+{{- $groups = append $groups (set $group "rules" $rules) }}
+{{- end }}
 {{- /* Limit each metric to this release. Otherwise two releases would raise every alert twice. */}}
 {{- $own := printf "${1}{namespace=%q,cluster=%q}" .Release.Namespace .Release.Name }}
 {{- range $groups }}

@@ -26,4 +26,33 @@ spec:
         - {action: replace, targetLabel: job, replacement: quorate}
         - {action: replace, targetLabel: cluster, replacement: {{ quote .Release.Name }}}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+{{- if (.Values.backup.run).enabled }}
+---
+apiVersion: v1
+kind: Service
+{{ include "quorate.metadata" (list . "backup") }}
+    app.kubernetes.io/component: backup
+spec:
+  clusterIP: None
+  selector: {{- include "quorate.backupSelector" . | nindent 4 }}
+  ports:
+    - {name: metrics, port: 7402, targetPort: metrics}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+{{ include "quorate.metadata" (list . "backup") }}
+    {{- with .Values.monitoring.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  selector:
+    matchLabels: {{- include "quorate.backupSelector" . | nindent 6 }}
+  endpoints:
+    - port: metrics
+      relabelings:
+        {{- /* In the job of the nodes, this pod would count as a node that is up, and hide QuorateClusterDown. */}}
+        - {action: replace, targetLabel: job, replacement: quorate-backup}
+        - {action: replace, targetLabel: cluster, replacement: {{ quote .Release.Name }}}
+        - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+{{- end }}
 {{- end }}

@@ -1,0 +1,1 @@
+../../../monitoring/backup-alerts.yaml
