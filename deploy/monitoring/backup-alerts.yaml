@@ -2,7 +2,8 @@
 # With `--prove never`, remove QuorateBackupUnproved.
 #
 # Each rule fires for a job that had the metrics within 6 hours, unless its time is at most two intervals old. The limit
-# is at least 10 minutes, because the last scrape can be older than a short interval.
+# is at least 10 minutes, because the last scrape can be older than a short interval. A time in the future comes from a
+# wrong clock, and must not silence the rule.
 groups:
   - name: quorate-backup
     rules:
@@ -10,7 +11,7 @@ groups:
         expr: >-
           (
           group by (job, namespace, cluster) (last_over_time(quorate_backup_interval_seconds[6h]))
-          unless time() - max by (job, namespace, cluster) (quorate_backup_timestamp_seconds)
+          unless abs(time() - max by (job, namespace, cluster) (quorate_backup_timestamp_seconds))
           <= clamp_min(2 * max by (job, namespace, cluster) (quorate_backup_interval_seconds), 600)
           )
           or absent_over_time(quorate_backup_interval_seconds[6h])
@@ -25,7 +26,7 @@ groups:
         expr: >-
           (
           group by (job, namespace, cluster) (last_over_time(quorate_backup_proof_interval_seconds[6h]))
-          unless time() - max by (job, namespace, cluster) (quorate_backup_proof_timestamp_seconds)
+          unless abs(time() - max by (job, namespace, cluster) (quorate_backup_proof_timestamp_seconds))
           <= clamp_min(2 * max by (job, namespace, cluster) (quorate_backup_proof_interval_seconds), 600)
           )
           or absent_over_time(quorate_backup_proof_interval_seconds[6h])

@@ -178,7 +178,7 @@ class LifeCycle:
         before = self.pods()
         self.machine.missing_images.add(self.node_pods()[0]["spec"]["containers"][0]["image"])
         assert (self.evict("db-0"), self.evict("db-1")) == (True, False)
-        self.admin.run("kubectl delete pod db-1 db-2")
+        self.admin.run("kubectl delete pod db-1 db-2 --wait=false")
         until("all pods are replaced", lambda: len(self.pods().items() - before.items()) == 3)
         assert self.ready_pods() == 0
         self.admin.follow("If no pod can start")

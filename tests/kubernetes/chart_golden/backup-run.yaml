@@ -411,7 +411,7 @@ spec:
             the targets of Prometheus.
           summary: There is no recent backup
         expr: ( group by (job, namespace, cluster) (last_over_time(quorate_backup_interval_seconds{namespace="shop",cluster="db"}[6h]))
-          unless time() - max by (job, namespace, cluster) (quorate_backup_timestamp_seconds{namespace="shop",cluster="db"})
+          unless abs(time() - max by (job, namespace, cluster) (quorate_backup_timestamp_seconds{namespace="shop",cluster="db"}))
           <= clamp_min(2 * max by (job, namespace, cluster) (quorate_backup_interval_seconds{namespace="shop",cluster="db"}),
           600) ) or absent_over_time(quorate_backup_interval_seconds{namespace="shop",cluster="db"}[6h])
         for: 10m
@@ -423,7 +423,7 @@ spec:
             in its `--prove-dir`.
           summary: No recent backup was proved to be restorable
         expr: ( group by (job, namespace, cluster) (last_over_time(quorate_backup_proof_interval_seconds{namespace="shop",cluster="db"}[6h]))
-          unless time() - max by (job, namespace, cluster) (quorate_backup_proof_timestamp_seconds{namespace="shop",cluster="db"})
+          unless abs(time() - max by (job, namespace, cluster) (quorate_backup_proof_timestamp_seconds{namespace="shop",cluster="db"}))
           <= clamp_min(2 * max by (job, namespace, cluster) (quorate_backup_proof_interval_seconds{namespace="shop",cluster="db"}),
           600) ) or absent_over_time(quorate_backup_proof_interval_seconds{namespace="shop",cluster="db"}[6h])
         for: 1h
