@@ -16,6 +16,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt};
 pub(crate) use placement::Placement;
+use quorate::env::clock::Clock;
 use quorate::error::{Error, Result};
 use quorate::types::access::{AccessOverview, AccessTable};
 use quorate::types::key::Anchor;
@@ -39,6 +40,9 @@ use quorate::wire::request::{
 
 /// The cluster's time at the start.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
+
+/// How long the history is kept in a cluster with a clock.
+const HISTORY_MS: u64 = 600_000;
 
 /// The nodes with a replica of placement's group.
 const PLACEMENT: RangeInclusive<u64> = 1..=3;
@@ -71,9 +75,13 @@ pub(crate) struct State {
     pub(crate) oldest: Timestamp,
     outcomes: HashMap<RequestId, WriteAnswer>,
     pub(crate) timestamp: Timestamp,
+    /// Timestamps follow it. Without one, only their counter rises.
+    pub(crate) clock: Option<Clock>,
     /// Leads every shard that has no leader of its own.
     pub(crate) leader: Option<u64>,
     pub(crate) leaders: HashMap<u64, u64>,
+    /// This shard can be neither read nor written.
+    pub(crate) without_majority: Option<ShardId>,
     /// Ordered by key, without gaps.
     pub(crate) shards: Vec<ShardDescriptor>,
     /// Splits shards at these keys before the page with this number (from 0) is read.
@@ -121,8 +129,10 @@ impl Cluster {
             oldest: Timestamp::ZERO,
             outcomes: HashMap::new(),
             timestamp: Timestamp::from_wall(START_MS),
+            clock: None,
             leader: Some(1),
             leaders: HashMap::new(),
+            without_majority: None,
             names: Vec::new(),
             shards: vec![descriptor(1, KeyRange::ALL, 1)],
             cuts: BTreeMap::new(),
@@ -341,7 +351,7 @@ impl State {
         if matches!(call.request, Request::Admin(AdminRequest::Status(_))) {
             return Ok(Response::Admin(AdminResponse::Status(Box::new(self.status(node)))));
         }
-        self.timestamp = self.timestamp.plus(1);
+        self.tick();
         match call.request {
             Request::Keys(KeyRequest::Get(get)) => {
                 check_key(&get.key)?;
@@ -402,8 +412,9 @@ impl State {
             Request::Keys(KeyRequest::RaiseTimestamp(raise)) => {
                 let last = self.timestamp.max(raise.at_least);
                 let shard = self.shards[self.shard_at(Anchor::At(&raise.key))].clone();
-                let (history_ms, clock_ms) = (600_000, self.timestamp.wall_ms());
-                let readable = ReadableShard { shard, last, oldest: Timestamp::ZERO, history_ms, clock_ms };
+                self.check_majority(shard.id)?;
+                let (oldest, clock_ms) = (self.collected(), self.timestamp.wall_ms());
+                let readable = ReadableShard { shard, last, oldest, history_ms: HISTORY_MS, clock_ms };
                 Ok(Response::Keys(KeyResponse::RaiseTimestamp(Box::new(readable))))
             }
             Request::Keys(KeyRequest::ReadChanges(wanted)) => {
@@ -443,6 +454,24 @@ impl State {
         }
     }
 
+    fn tick(&mut self) {
+        let now = self.clock.as_ref().map_or(Timestamp::ZERO, |clock| Timestamp::from_wall(clock.wall_ms()));
+        self.timestamp = self.timestamp.plus(1).max(now);
+    }
+
+    /// The history before this timestamp is too old to be kept.
+    fn collected(&self) -> Timestamp {
+        let clock = self.clock.as_ref();
+        clock.map_or(Timestamp::ZERO, |clock| Timestamp::from_wall(clock.wall_ms() - HISTORY_MS))
+    }
+
+    fn check_majority(&self, shard: ShardId) -> Result<()> {
+        if self.without_majority == Some(shard) {
+            return Err(Error::unavailable(shard, "it has no majority"));
+        }
+        Ok(())
+    }
+
     fn shard_at(&self, anchor: Anchor<'_>) -> usize {
         let mut shards = self.shards.iter();
         let found = shards.position(|shard| shard.range.contains(&anchor.key()));
@@ -460,6 +489,7 @@ impl State {
 
     fn answered_by(&self, at: usize) -> Result<Answered> {
         let shard = self.shards[at].id;
+        self.check_majority(shard)?;
         let Some(leader) = self.leader_of(shard) else {
             return Err(Error::unavailable(shard, "it has no leader"));
         };
@@ -505,7 +535,7 @@ impl State {
         if let Some(outcome) = self.outcomes.get(&write.id) {
             return outcome.clone();
         }
-        self.timestamp = self.timestamp.plus(1);
+        self.tick();
         let outcome = match &write.kind {
             WriteKind::Keys { conditions, operations } => self.apply_keys(write.id, conditions, operations),
             WriteKind::Range { range, limit } => self.delete_range(range, *limit),
@@ -633,7 +663,7 @@ impl State {
 
     /// Pages of two versions.
     fn read_changes(&self, wanted: &ReadChanges) -> Result<ChangesPage> {
-        if wanted.after < self.oldest {
+        if wanted.after < self.oldest.max(self.collected()) {
             return Err(Error::invalid("as_of", "may have been deleted"));
         }
         let shard = &self.shards[self.shard_at(Anchor::At(&wanted.range.start))].range;
