@@ -5,8 +5,10 @@
 
 use crate::fake;
 mod backup;
+mod encrypted;
 mod incremental;
 mod loads;
+mod place;
 mod placing;
 mod txn;
 mod users;
@@ -58,6 +60,12 @@ impl CommandResult {
 #[derive(Clone, Default)]
 struct Shared(Arc<Mutex<Vec<u8>>>);
 
+impl Shared {
+    fn text(&self) -> String {
+        String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
+    }
+}
+
 impl Write for Shared {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0.lock().unwrap().extend(bytes);
@@ -88,19 +96,28 @@ async fn run_with(
     stdin: impl Read + Send + 'static,
     stdout: impl Write + Send + 'static,
 ) -> (u8, String) {
+    run_with_stderr(cluster, words, stdin, stdout, Shared::default()).await
+}
+
+/// Standard error can be read in `err` while the command runs.
+async fn run_with_stderr(
+    cluster: &Cluster,
+    words: &[&str],
+    stdin: impl Read + Send + 'static,
+    stdout: impl Write + Send + 'static,
+    err: Shared,
+) -> (u8, String) {
     let quorate = ["quorate", "--endpoints", "n1:7400,n2:7400,n3:7400"];
     let line = quorate.iter().chain(words).map(Into::into);
     let cli = match cli::parse(line.collect()) {
         Ok(cli) => cli,
         Err(error) => return (cli::usage_exit_code(&error), error.to_string()),
     };
-    let err = Shared::default();
     let cluster = cluster.clone();
     let channel = move || Arc::new(cluster.clone()) as _;
     let environment = Environment::new(channel, ids, stdin, stdout, err.clone());
     let code = cli::run(cli, environment).await.map_or_else(|failure| failure.exit_code, |()| 0);
-    let err = String::from_utf8(err.0.lock().unwrap().clone()).unwrap();
-    (code, err)
+    (code, err.text())
 }
 
 async fn run_with_stdin(cluster: &Cluster, words: &[&str], stdin: &[u8]) -> CommandResult {

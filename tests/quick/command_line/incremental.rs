@@ -1,75 +1,9 @@
 //! Backups that continue others, the state at moments between them, and the choice of the backup.
 
+use super::place::{Place, Values, change};
 use super::*;
 
-use quorate::types::{ClusterId, Timestamp};
-
-type Values = BTreeMap<Vec<u8>, Vec<u8>>;
-
-/// A directory for backups.
-struct Place(tempfile::TempDir);
-
-impl Place {
-    fn new() -> Place {
-        Place(tempfile::tempdir().unwrap())
-    }
-
-    fn path(&self) -> &str {
-        self.0.path().to_str().unwrap()
-    }
-
-    async fn run(&self, cluster: &Cluster, words: &[&str]) -> CommandResult {
-        let words = [words, &["-o", "json"]].concat();
-        let words = words.into_iter().map(|word| if word == "PLACE" { self.path() } else { word });
-        run_command(cluster, &words.collect::<Vec<_>>()).await
-    }
-
-    /// Creates a backup. Returns its name and the one that it continues.
-    async fn create(&self, cluster: &Cluster, more: &[&str]) -> (String, Option<String>) {
-        let created = self.run(cluster, &[&["backup", "create", "PLACE"], more].concat()).await;
-        assert_eq!(created.code, 0, "{}", created.err);
-        let text = |name: &str| created.json()[name].as_str().map(str::to_owned);
-        (text("backup").unwrap(), text("previous"))
-    }
-
-    async fn restored(&self, more: &[&str]) -> Values {
-        let restored = Cluster::new();
-        let result = self.run(&restored, &[&["restore", "PLACE"], more].concat()).await;
-        assert_eq!(result.code, 0, "{}", result.err);
-        values(&restored)
-    }
-
-    /// The message of a restore that is refused and changes nothing.
-    async fn refused(&self, more: &[&str], code: u8) -> String {
-        let restored = Cluster::new();
-        let result = self.run(&restored, &[&["restore", "PLACE"], more].concat()).await;
-        assert_eq!(result.code, code, "{}", result.err);
-        assert!(values(&restored).is_empty());
-        result.err
-    }
-
-    async fn states(&self, cluster: &Cluster) -> Vec<String> {
-        let listed = self.run(cluster, &["backup", "list", "PLACE"]).await.json();
-        let backups = listed["backups"].as_array().unwrap().iter();
-        backups.map(|backup| backup["state"].as_str().unwrap().to_owned()).collect()
-    }
-}
-
-/// Changes keys in several shards. Returns the state after each change.
-async fn change(cluster: &Cluster, round: u64) -> Vec<(Timestamp, Values)> {
-    let mut moments = Vec::new();
-    for step in 0..5 {
-        let key = ["a", "b", "n", "x", "x"][step];
-        match (round + step as u64) % 4 {
-            0 => drop(run_command(cluster, &["delete", key]).await),
-            _ => cluster.store(key, format!("{round}.{step}")),
-        }
-        cluster.store(format!("k{round}{step}"), "new");
-        let timestamp = cluster.state().timestamp;
-        moments.push((timestamp, values(cluster)));
-    }
-    moments
-}
+use quorate::types::ClusterId;
 
 #[tokio::test]
 async fn the_state_at_every_moment_between_backups_can_be_restored() {
