@@ -5,6 +5,7 @@
 
 use crate::fake;
 mod backup;
+mod beside;
 mod encrypted;
 mod incremental;
 mod loads;
