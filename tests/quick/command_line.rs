@@ -11,6 +11,7 @@ mod incremental;
 mod loads;
 mod place;
 mod placing;
+mod scheduled;
 mod txn;
 mod users;
 mod watching;
