@@ -10,6 +10,7 @@ use futures::TryStreamExt;
 use quorate::backup::catalog;
 use quorate::backup::copier::{Copier, Node};
 use quorate::backup::file::FileReader;
+use quorate::backup::keys::Keys;
 use quorate::backup::manifest::FileEntry;
 use quorate::backup::recovery::Recovery;
 use quorate::backup::store::Store;
@@ -46,10 +47,11 @@ pub struct Copies {
 }
 
 impl Copies {
-    /// Starts with the first copy.
-    pub fn start(target: &Target) -> Copies {
+    /// Starts with the first copy. The backups are encrypted if there are keys.
+    pub fn start(target: &Target, backup_keys: &Keys) -> Copies {
         let finished = Arc::<Mutex<Finished>>::default();
-        let readers = (0..target.addresses.len()).map(|first| reader(target, first)).collect();
+        let with_keys = |first| Reader { backup_keys: backup_keys.clone(), ..reader(target, first) };
+        let readers = (0..target.addresses.len()).map(with_keys).collect();
         let task = tokio::spawn(copy_repeatedly(target.clone(), readers, Arc::clone(&finished)));
         Copies { finished, task }
     }
@@ -66,6 +68,12 @@ pub struct Reader {
     pub snapshots: Snapshots,
     address: String,
     sender: Arc<Sender>,
+    backup_keys: Keys,
+}
+
+/// A new key for backups. The seed determines it, and the salts of the files.
+pub fn new_key() -> Keys {
+    Keys::parse(&Keys::default().another().line()).expect("the line has a key")
 }
 
 /// A client that begins at the node with this index.
@@ -77,11 +85,11 @@ pub fn sender(target: &Target, first: usize) -> Arc<Sender> {
     Arc::new(sender.expect("there are addresses"))
 }
 
-/// Begins at the node with this index.
+/// Begins at the node with this index. Its backups are not encrypted.
 pub fn reader(target: &Target, first: usize) -> Reader {
     let sender = sender(target, first);
     let snapshots = Snapshots::new(Kv::new(Arc::clone(&sender)), Admin::new(Arc::clone(&sender)));
-    Reader { snapshots, address: target.addresses[first].clone(), sender }
+    Reader { snapshots, address: target.addresses[first].clone(), sender, backup_keys: Keys::default() }
 }
 
 async fn copy_repeatedly(target: Target, readers: Vec<Reader>, finished: Arc<Mutex<Finished>>) {
@@ -169,6 +177,7 @@ impl Reader {
         let after = continued.map_or(Timestamp::ZERO, |(_, at)| at);
         let directory = tempfile::tempdir().expect("there is a directory for temporary files");
         let store = Store::open(&directory.path().to_string_lossy(), &|_| None).expect("it is a path");
+        let store = store.with_keys(self.backup_keys.clone());
         let (kv, admin) = (Kv::new(Arc::clone(&self.sender)), Admin::new(Arc::clone(&self.sender)));
         let copier = Copier {
             nodes: vec![Node { address: self.address.clone(), kv, admin }],
@@ -188,7 +197,10 @@ impl Reader {
         let mut files = Vec::new();
         for file in copied.files {
             let bytes = store.read(&catalog::path("cluster", "backup", &file.name)).await;
-            let bytes = bytes.ok().flatten().expect("the file was written");
+            let mut bytes = bytes.ok().flatten().expect("the file was written");
+            if let Some(key) = self.backup_keys.newest() {
+                bytes = key.open(bytes.into(), b"").expect("the file is encrypted with the key").into();
+            }
             let mut reader =
                 FileReader::open(bytes, file.range(), file.to, !file.is_full()).expect("it is whole");
             let batches = std::iter::from_fn(|| reader.batch().expect("it is whole"));

@@ -40,7 +40,7 @@ use super::bank::Bank;
 use super::changes::ChangeReaders;
 use super::claims;
 use super::cluster::{Cluster, EPOCH_MS, Opened};
-use super::copies::Copies;
+use super::copies::{Copies, new_key};
 use super::counters::{self, Counters};
 use super::crowds::Crowds;
 use super::fault::{Crash, Fault, KEYS, Plan, Scenario, What};
@@ -186,7 +186,7 @@ impl Run {
         };
         let watcher = Watcher::start(&target).await;
         let mix = Mix::start(&target, &options).expect("there are addresses");
-        let (copies, bank) = (Copies::start(&target), Bank::start(&target));
+        let (copies, bank) = (Copies::start(&target, &new_key()), Bank::start(&target));
         let (locks, weak_reads) = (Locks::start(&target), WeakReads::start(&target));
         let (counters, crowds) = (Counters::start(&target), Crowds::start(&target));
         let standby = Standby::start(&target, plan);

@@ -1,5 +1,6 @@
 //! A short run in which the bank has the only clients, and the faults concern its shards.
 
+use quorate::backup::keys::Keys;
 use quorate::client::Kv;
 use quorate::client::kv::ReadOptions;
 
@@ -18,7 +19,7 @@ impl Run {
         }
         self.split_accounts().await;
         let target = self.target();
-        let (copies, bank) = (Copies::start(&target), Bank::start(&target));
+        let (copies, bank) = (Copies::start(&target, &Keys::default()), Bank::start(&target));
         self.inject_faults(plan).await;
         let (mut copies, _) = copies.stop();
         self.cluster.heal();
