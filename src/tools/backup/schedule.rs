@@ -35,9 +35,15 @@ impl Stock {
         self.newest_first(|content| content.is_complete).next()
     }
 
-    /// The time until the next backup of any kind is due; `None` while there is none to continue.
+    /// The time until the next incremental backup is due; `None` while there is none to continue.
+    ///
+    /// A full backup has only its own moment. So the incremental one after it begins at the one before it, and must come while
+    /// shards have those changes. Of two full backups in a row the later one counts, or failures could cause one after the other.
     pub fn until_changes(&self, interval: Duration) -> Option<Duration> {
-        self.newest().map(|(folder, _)| self.until_after(&folder.name, interval))
+        let mut last_two = self.newest_first(|content| content.is_complete).take(2).peekable();
+        let newest = *last_two.peek()?;
+        let (folder, _) = last_two.find(|(_, content)| !content.is_full).unwrap_or(newest);
+        Some(self.until_after(&folder.name, interval))
     }
 
     /// The time until the next full backup is due.
@@ -143,6 +149,8 @@ mod tests {
         let waits = |hours| (stock(hours).until_full(4 * HOUR), stock(hours).until_changes(2 * HOUR));
         assert_eq!(waits("puk"), (Duration::ZERO, None));
         assert_eq!(waits("fi."), (2 * HOUR, Some(HOUR)));
+        assert_eq!(waits("fif"), (4 * HOUR, Some(HOUR)));
+        assert_eq!(waits("fiff"), (4 * HOUR, Some(2 * HOUR)));
         assert_eq!(waits("fipuk"), (Duration::ZERO, Some(Duration::ZERO)));
         assert_eq!(Stock { now_ms: 0, ..stock("f") }.until_full(HOUR), Duration::ZERO);
     }

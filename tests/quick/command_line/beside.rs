@@ -71,7 +71,7 @@ async fn a_copy_that_cannot_be_exact_is_refused_before_any_change() {
         (&["--keyspace", "orders", "--as", "taken"], "keys with the prefix taken/ exist"),
         (&["--keyspace", "orders", "--as", "old", "--resume"], "--resume needs the --to"),
         (&["--keyspace", "acme", "--as", "old"], "belongs to etcd clients"),
-        (&["--keyspace", "users", "--as", "users-old"], "at least 4 shorter"),
+        (&["--keyspace", "users", "--as", "users-old"], "at least 4 characters shorter"),
     ];
     for (more, reason) in refusals {
         let refused = place.refused_by(&cluster, more, 3).await;
@@ -108,6 +108,17 @@ async fn the_printed_command_continues_an_interrupted_copy_of_the_same_moment() 
     cluster.store("users/later", "now");
     place.create(&cluster, WITH_KEY).await;
     assert!(place.refused_by(&cluster, &more, 3).await.contains("keyspace old exists"));
+    // Neither another keyspace nor the same one of another moment can be continued.
+    let then_at = printed[1].split_once("--to ").unwrap().1.split(' ').next().unwrap();
+    cluster.store("users/k000", "now");
+    place.create(&cluster, WITH_KEY).await;
+    let now_at = place.listed(&cluster).await.last().unwrap()["timestamp"].as_str().unwrap().to_owned();
+    run_command(&cluster, &["keyspace", "create", "live"]).await;
+    cluster.store("live/mine", "1");
+    for (name, at) in [("live", then_at), ("old", &now_at)] {
+        let other = ["--keyspace", "users", "--as", name, "--resume", "--to", at, "--key-file", "KEYS"];
+        assert!(place.refused_by(&cluster, &other, 3).await.contains("not from this moment"), "{name}");
+    }
     let resumed = run_command(&cluster, &printed[1].split(' ').collect::<Vec<_>>()).await;
     assert_eq!(resumed.code, 0, "{}", resumed.err);
     assert_eq!(run_in(&cluster, "old", &["export"]).await, then);

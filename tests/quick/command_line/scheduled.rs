@@ -205,13 +205,13 @@ async fn a_full_copy_follows_an_outage_that_outlasts_the_history() {
 
     site.cluster.state().down.clear();
     pass(&mut run, 2 * MINUTE).await;
-    assert_eq!(site.kinds(), "FiiF", "{}", site.err.text());
+    assert_eq!(site.kinds(), "FiiFi", "{}", site.err.text());
     for _ in 0..2 {
         site.write();
         pass(&mut run, 5 * MINUTE).await;
     }
-    assert_eq!(site.kinds(), "FiiFii", "{}", site.err.text());
-    assert_gauges_show(&site.made()[5]);
+    assert_eq!(site.kinds(), "FiiFiii", "{}", site.err.text());
+    assert_gauges_show(&site.made()[6]);
     assert_eq!(site.place.restored(&[]).await, values(&site.cluster));
 }
 
@@ -226,34 +226,40 @@ async fn the_key_file_is_read_for_each_backup() {
         site.write();
         pass(&mut run, 5 * MINUTE).await;
     }
-    assert_eq!(site.kinds(), "FiFi", "{}", site.err.text());
+    assert_eq!(site.kinds(), "FiFii", "{}", site.err.text());
     let made = site.made();
     let keys: Vec<&str> = made.iter().map(|backup| backup["key"].as_str().unwrap()).collect();
-    assert_eq!(keys, [&old, &old, &new, &new].map(String::as_str));
-    site.assert_restores(timestamp_of(&made[3]), &["--key-file", &site.place.file_with_key(&new)]).await;
+    assert_eq!(keys, [&old, &old, &new, &new, &new].map(String::as_str));
+    // A moment between the two keys.
+    site.assert_restores(site.history[1].0, WITH_KEY).await;
+    site.assert_restores(timestamp_of(&made[4]), &["--key-file", &site.place.file_with_key(&new)]).await;
 
     std::fs::remove_file(site.place.file("keys")).unwrap();
     pass(&mut run, 5 * MINUTE).await;
-    assert_eq!(site.place.listed(&site.cluster).await.len(), 4, "no backup is written without the key");
+    assert_eq!(site.place.listed(&site.cluster).await.len(), 5, "no backup is written without the key");
     assert!(site.err.text().contains("key file"), "{}", site.err.text());
 }
 
 #[tokio::test(start_paused = true)]
 async fn two_runs_on_one_place_share_the_work() {
     let mut site = Site::new();
-    let options = ["--every", "30m", "--keep", "1h"];
+    let options = ["--every", "29m30s", "--keep", "1h"];
     let mut both = select(site.start(&options), site.start(&options));
-    pass(&mut both, 3 * MINUTE).await;
+    pass(&mut both, 7 * MINUTE).await;
     for _ in 0..12 {
         site.write();
         pass(&mut both, 10 * MINUTE).await;
     }
-    // One run alone makes 25 backups in this time.
+    // One run alone makes 30 backups in this time.
     let (kinds, listed) = (site.kinds(), site.place.listed(&site.cluster).await);
-    assert!((25..=32).contains(&kinds.len()), "{kinds}: {}", site.err.text());
+    assert!((30..=36).contains(&kinds.len()), "{kinds}: {}", site.err.text());
     assert!((13..kinds.len()).contains(&listed.len()), "{} of {kinds} are kept", listed.len());
     for backup in &listed {
         assert_eq!(backup["state"], "complete", "{backup}");
         site.assert_restores(timestamp_of(backup), &[]).await;
+    }
+    // Some of these moments are just before a full backup.
+    for (at, _) in &site.history[7..] {
+        site.assert_restores(*at, &[]).await;
     }
 }

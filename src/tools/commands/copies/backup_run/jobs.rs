@@ -143,6 +143,8 @@ impl<'a> Jobs<'a> {
         match self.back_up(&store, kind, true, interval).await {
             // The full backup that runs will be continued.
             Err(failure) if failure.kind == NOT_CONTINUED => Ok(soon),
+            // See [`Stock::until_changes`].
+            Ok(_) if self.made.borrow().1 => Ok(soon),
             result => result,
         }
     }
