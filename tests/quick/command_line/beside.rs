@@ -110,7 +110,7 @@ async fn the_printed_command_continues_an_interrupted_copy_of_the_same_moment() 
     assert!(place.refused_by(&cluster, &more, 3).await.contains("keyspace old exists"));
     // Neither another keyspace nor the same one of another moment can be continued.
     let then_at = printed[1].split_once("--to ").unwrap().1.split(' ').next().unwrap();
-    cluster.store("users/k000", "now");
+    (0..600).for_each(|number| cluster.store(format!("users/k{number:03}"), "now"));
     place.create(&cluster, WITH_KEY).await;
     let now_at = place.listed(&cluster).await.last().unwrap()["timestamp"].as_str().unwrap().to_owned();
     run_command(&cluster, &["keyspace", "create", "live"]).await;
