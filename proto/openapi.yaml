@@ -335,7 +335,11 @@ components:
       required: [operations]
       additionalProperties: false
       properties:
-        conditions: { type: array, maxItems: 1000, items: { $ref: "#/components/schemas/Condition" } }
+        conditions:
+          description: Up to 1,000 conditions on keys, and up to 16 on ranges.
+          type: array
+          maxItems: 1016
+          items: { oneOf: [{ $ref: "#/components/schemas/Condition" }, { $ref: "#/components/schemas/RangeCondition" }] }
         operations: { type: array, minItems: 1, maxItems: 1000, items: { $ref: "#/components/schemas/Operation" } }
     Operation:
       type: object
@@ -360,6 +364,24 @@ components:
         value_base64: { type: string, format: byte }
         version: { $ref: "#/components/schemas/Timestamp" }
         exists: { type: boolean }
+    RangeCondition:
+      description: >-
+        The range has no key except those that other conditions of the write name. Give a prefix, or one or both of start
+        and end; each as text or as base64. Needs the right to read the whole range. Not for hash keyspaces or keys of etcd
+        clients. If it fails, the `version` of the error is that of another key in the range.
+      type: object
+      additionalProperties: false
+      required: [no_other_keys]
+      minProperties: 2
+      maxProperties: 3
+      properties:
+        prefix: { type: string }
+        prefix_base64: { type: string, format: byte }
+        start: { type: string, description: The first key of the range. }
+        start_base64: { type: string, format: byte }
+        end: { type: string, description: The end of the range; this key is not included. }
+        end_base64: { type: string, format: byte }
+        no_other_keys: { type: boolean, enum: [true] }
     Put:
       description: Stores a value.
       type: object

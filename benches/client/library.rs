@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
+use futures::future::try_join_all;
 use quorate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions, Written};
-use quorate::client::{Kv, RequestIds, Sender, sender};
+use quorate::client::transaction::FunctionError;
+use quorate::client::{Kv, RequestIds, Sender, Transaction, sender};
 use quorate::env::clock::Clock;
 use quorate::env::rng::Randomness;
 use quorate::types::node::Member;
@@ -81,6 +83,34 @@ pub(super) async fn scan(kv: &Kv, range: KeyRange, limit: u64) -> Result<usize, 
         found += page.items.len();
     }
     Ok(found)
+}
+
+/// What a transaction reads before it changes the first of its keys.
+#[derive(Clone, Default)]
+pub(crate) struct Reads {
+    pub(crate) keys: Vec<Bytes>,
+    /// The ranges that contain exactly these keys. Without any, the keys are read with one batch get.
+    pub(crate) ranges: Vec<KeyRange>,
+}
+
+pub(super) async fn transact(kv: &Kv, reads: &Reads, value: &Bytes) -> Result<(), Failed> {
+    kv.transact(|txn| read_and_put(txn, reads, value)).await?;
+    Ok(())
+}
+
+async fn read_and_put(txn: Transaction, reads: &Reads, value: &Bytes) -> Result<(), FunctionError> {
+    let found: usize = if reads.ranges.is_empty() {
+        txn.get_many(reads.keys.clone()).await?.iter().flatten().count()
+    } else {
+        let scans: Vec<_> =
+            reads.ranges.iter().map(|range| txn.scan(ScanOptions::of(range.clone()))).collect();
+        try_join_all(scans).await?.iter().map(Vec::len).sum()
+    };
+    if found != reads.keys.len() {
+        return Err(format!("a transaction found {found} of {} keys", reads.keys.len()).into());
+    }
+    txn.put(&reads.keys[0], value.clone());
+    Ok(())
 }
 
 fn version_of(written: Written) -> Result<u64, Failed> {

@@ -188,6 +188,14 @@ impl Client {
         }
     }
 
+    /// Reads keys and stores a value in the first one, in a transaction of the client library.
+    pub(crate) async fn transact(&mut self, reads: &library::Reads, value: &Bytes) -> Result<(), Failed> {
+        match &self.transport {
+            Transport::Library(kv) => Box::pin(library::transact(kv, reads, value)).await,
+            Transport::Stream(_) | Transport::Calls => Err("a transaction needs the client library".into()),
+        }
+    }
+
     /// Stores several values in one request, which is always a call.
     pub(crate) async fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), Failed> {
         match self.api {

@@ -8,11 +8,12 @@ use clap::ValueEnum;
 use futures::future::try_join_all;
 use quorate::client::Kv;
 use quorate::commands::measure::load::{Sequence, key};
-use quorate::types::Key;
+use quorate::types::{Key, KeyRange};
 use tokio::time::Instant;
 
 use super::load::{self, Done, Worker};
 use crate::Failed;
+use crate::client::library::Reads;
 use crate::client::watch::PrefixWatch;
 use crate::client::{Client, Way, library};
 use crate::stores::Routes;
@@ -21,6 +22,8 @@ use crate::stores::Routes;
 const CLIENTS_PER_CONNECTION: usize = 32;
 /// Keys that one scan reads.
 const SCAN_KEYS: u64 = 100;
+/// Keys that one transaction reads.
+pub(crate) const TRANSACTION_KEYS: u64 = 10;
 /// The size of a typical object of Kubernetes.
 const OBJECT_BYTES: usize = 2 * 1024;
 /// The prefix of keys that only one client changes.
@@ -45,6 +48,26 @@ pub(crate) enum Operation {
     Transfer,
     /// Reads 100 keys
     Scan,
+    /// A transaction that scans 10 adjacent keys and changes one of them; always with the library, and not for etcd
+    TransactionScan,
+    /// The same with two ranges of 5 keys that are half of all keys apart, so in two shards with --shards 2
+    TransactionScanTwo,
+    /// Like transaction-scan, with a batch get instead of the scan
+    TransactionGet,
+    /// Like transaction-scan-two, with a batch get instead of the scans
+    TransactionGetTwo,
+}
+
+impl Operation {
+    pub(crate) fn is_transaction(self) -> bool {
+        matches!(
+            self,
+            Operation::TransactionScan
+                | Operation::TransactionScanTwo
+                | Operation::TransactionGet
+                | Operation::TransactionGetTwo
+        )
+    }
 }
 
 /// The nodes that receive the requests.
@@ -134,10 +157,36 @@ impl Load {
                 let first = client * half / self.clients as u64;
                 vec![Data::key(first), Data::key(first + half)]
             }
-            Operation::Put | Operation::Get | Operation::FollowerGet | Operation::Half | Operation::Scan => {
-                Vec::new()
+            Operation::Put
+            | Operation::Get
+            | Operation::FollowerGet
+            | Operation::Half
+            | Operation::Scan
+            | Operation::TransactionScan
+            | Operation::TransactionScanTwo
+            | Operation::TransactionGet
+            | Operation::TransactionGetTwo => Vec::new(),
+        }
+    }
+
+    /// What the transactions of a client read. No other client uses these keys, so there are no conflicts.
+    fn reads(self, client: u64) -> Reads {
+        let mut reads = Reads::default();
+        if !self.operation.is_transaction() {
+            return reads;
+        }
+        let scans = matches!(self.operation, Operation::TransactionScan | Operation::TransactionScanTwo);
+        let has_two = matches!(self.operation, Operation::TransactionScanTwo | Operation::TransactionGetTwo);
+        let (parts, half) = (1 + u64::from(has_two), self.data.keys / 2);
+        for part in 0..parts {
+            let start = client * half / self.clients as u64 + part * self.data.keys.div_ceil(2);
+            let end = start + TRANSACTION_KEYS / parts;
+            reads.keys.extend((start..end).map(Data::key));
+            if scans {
+                reads.ranges.push(KeyRange { start: Data::key(start), end: Some(Data::key(end)) });
             }
         }
+        reads
     }
 }
 
@@ -185,6 +234,7 @@ struct Sender {
     count: u64,
     /// The keys whose versions it compares, with these versions.
     own: Vec<(Key, u64)>,
+    reads: Reads,
 }
 
 impl Sender {
@@ -194,7 +244,8 @@ impl Sender {
         number: u64,
         random: Sequence,
     ) -> Result<Sender, Failed> {
-        let mut sender = Sender { load, connections, random, count: number, own: Vec::new() };
+        let mut sender =
+            Sender { load, connections, random, count: number, own: Vec::new(), reads: load.reads(number) };
         for key in load.own_keys(number) {
             let value = sender.value();
             let version = sender.connections.leader_of(&key).put(key.clone(), value).await?;
@@ -242,6 +293,13 @@ impl Worker for Sender {
                 let version = self.connections.clients[node].compare_and_set(&self.own, &value).await?;
                 self.own.iter_mut().for_each(|(_, current)| *current = version);
                 Ok(())
+            }
+            Operation::TransactionScan
+            | Operation::TransactionScanTwo
+            | Operation::TransactionGet
+            | Operation::TransactionGetTwo => {
+                let value = self.value();
+                self.connections.clients[node].transact(&self.reads, &value).await
             }
         }
     }

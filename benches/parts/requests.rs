@@ -12,7 +12,7 @@ use futures::future::try_join_all;
 use crate::Failed;
 use crate::client::{Api, Way};
 use crate::measure::chart::{Chart, Series};
-use crate::measure::requests::{Data, Load, Operation, Target};
+use crate::measure::requests::{Data, Load, Operation, TRANSACTION_KEYS, Target};
 use crate::measure::speed::Comparison;
 use crate::measure::turns::Turns;
 use crate::stores::cluster::Setup;
@@ -92,6 +92,7 @@ impl Args {
     /// The ways in which this build gets a load, each once.
     fn ways_of(&self, load: Load) -> BTreeSet<Way> {
         let used = |way: &Way| match way {
+            _ if load.operation.is_transaction() => (load.target == Target::Leader).then_some(Way::Library),
             Way::Stream | Way::Library if self.etcd_api => Some(Way::Calls),
             Way::Stream if load.operation == Operation::Scan => Some(Way::Calls),
             Way::Library if load.target == Target::Any => None,
@@ -104,8 +105,19 @@ impl Args {
         if self.operations.contains(&Operation::WatchedUpdate) && !self.etcd_api {
             return Err("watched-update needs --etcd-api".into());
         }
-        let most =
-            self.clients.iter().map(|clients| 2 * u64::from(*clients)).chain(self.shards.clone()).max();
+        let has_transactions = self.operations.iter().any(|operation| operation.is_transaction());
+        if has_transactions && (self.etcd_api || !self.targets.contains(&Target::Leader)) {
+            return Err(
+                "transactions use the client library: they need the target leader, and no --etcd-api".into(),
+            );
+        }
+        let per_client = if has_transactions { 2 * TRANSACTION_KEYS } else { 2 };
+        let most = self
+            .clients
+            .iter()
+            .map(|clients| per_client * u64::from(*clients))
+            .chain(self.shards.clone())
+            .max();
         match most.filter(|most| *most > self.keys) {
             Some(most) => Err(format!("--keys must be at least {most} for these clients and shards").into()),
             None => Ok(()),
@@ -130,7 +142,9 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
     for load in args.loads() {
         let is_plain = (load.operation, load.target) == (Operation::Put, Target::Leader);
         let ways = args.ways_of(load);
-        let contestants = contestants_of(stores.iter().chain(is_plain.then_some(&echo)), &ways);
+        // Stores without the stream do not get the library either.
+        let able = stores.iter().filter(|store| store.has_stream() || !load.operation.is_transaction());
+        let contestants = contestants_of(able.chain(is_plain.then_some(&echo)), &ways);
         let comparison = Comparison::of_load(&contestants, load, args.turns, args.turn).await?;
         comparison
             .print(&format!("{:?} | {:?} | {}", load.operation, load.target, load.clients).to_lowercase());

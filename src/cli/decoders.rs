@@ -368,7 +368,7 @@ fn engine_samples(engine: &dyn Engine) -> io::Result<Vec<(&'static str, Vec<u8>)
             match place.family {
                 Family::Newest | Family::History | Family::Ended => samples.push(("version", value)),
                 Family::Outcome => samples.push(("outcome", value)),
-                Family::Intent | Family::SharedLock | Family::Commit | Family::Chunk | Family::Expiring => {}
+                Family::Intent | Family::RangeIntent | Family::Commit | Family::Chunk | Family::Expiring => {}
             }
         } else if key.first() == Some(&2) {
             samples.push(("row", value));

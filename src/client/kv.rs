@@ -12,9 +12,11 @@ use tokio::time::Instant;
 use crate::error::{Error, Result};
 use crate::retry;
 use crate::sender::Sender;
+use crate::types::key::KEY_BYTES_MAX;
 use crate::types::keyspace::KeyspaceName;
 use crate::types::request::{
-    Answered, Condition, Mutation, Operation, ReadKind, StoredValue, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, Mutation, Operation, ReadKind, Requirement, StoredValue, Versioned, Write,
+    WriteAnswer, WriteKind,
 };
 use crate::types::shard::Epoch;
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
@@ -405,22 +407,33 @@ impl Kv {
         operations: Vec<Operation>,
         options: WriteOptions,
     ) -> Result<(Written, Vec<i64>)> {
-        self.mutate(conditions, operations.into_iter().map(Mutation::from).collect(), options).await
+        let requirements = conditions.into_iter().map(Requirement::Key).collect();
+        self.mutate(requirements, operations.into_iter().map(Mutation::from).collect(), options).await
     }
 
     /// The general form of a write, for the commands. Any release can change it.
     #[doc(hidden)]
     pub async fn mutate(
         &self,
-        conditions: Vec<Condition>,
+        requirements: Vec<Requirement>,
         operations: Vec<Mutation>,
         options: WriteOptions,
     ) -> Result<(Written, Vec<i64>)> {
         if operations.is_empty() {
             return Err(Error::invalid("operations", "a write needs at least one"));
         }
-        let kind = WriteKind::Keys { conditions, operations };
-        let (id, outcome, answered) = self.send_write(kind, None, options).await?;
+        let is_key = |key: &Key| (1..=KEY_BYTES_MAX).contains(&key.len());
+        let has_only_keys = requirements.iter().filter_map(Requirement::condition).all(|it| is_key(it.key()));
+        let kind = WriteKind::of(requirements, operations);
+        let has_ranges = matches!(kind, WriteKind::WithRanges { .. });
+        let (id, outcome, answered) = match self.send_write(kind, None, options).await {
+            // An earlier release takes a range for a condition without a key.
+            Err(Error::Invalid { field, .. }) if has_ranges && has_only_keys && field == "conditions.key" => {
+                let reason = "a node of the cluster does not support conditions on ranges; upgrade all nodes";
+                return Err(Error::invalid("conditions.no_other_keys", reason));
+            }
+            written => written?,
+        };
         let (outcome, numbers) = match outcome {
             WriteAnswer::Done { version, deleted, numbers, .. } => {
                 (Outcome::Done { version, deleted }, numbers)

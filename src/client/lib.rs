@@ -33,6 +33,7 @@ pub mod watch;
 pub mod kv;
 pub mod put_many;
 mod put_many_driver;
+mod read_set;
 pub mod transaction;
 pub mod lock;
 pub mod admin;

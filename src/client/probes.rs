@@ -190,7 +190,7 @@ fn only_key(request: &Request) -> Option<&Key> {
             WriteKind::Keys { conditions, operations } if conditions.is_empty() && operations.len() == 1 => {
                 Some(write.first_key())
             }
-            WriteKind::Keys { .. } | WriteKind::Range { .. } => None,
+            WriteKind::Keys { .. } | WriteKind::Range { .. } | WriteKind::WithRanges { .. } => None,
         },
         _ => None,
     }

@@ -1,22 +1,24 @@
 //! Transactions: a function reads keys and changes them, as if no other write happened in between.
 //!
-//! A transaction takes no locks. The versions that it has read become conditions of one write. If one of them is no
+//! A transaction takes no locks. The versions that it has read, and the ranges that it has scanned, become conditions of one write. If one of them is no
 //! longer current, the function runs again. So a client that disappears blocks no key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::TryStreamExt as _;
 use tokio::time::{Instant, sleep};
 
 use crate::env::sync::Locked;
 use crate::error::{Error, Result};
 use crate::kv::Kv;
-use crate::kv::{Outcome, ReadOptions, WriteOptions};
+use crate::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
+use crate::read_set::ReadSet;
 use crate::types::number::NoSum;
-use crate::types::request::{Condition, Operation, Versioned};
-use crate::types::{Key, Timestamp, Ttl, Value, number};
+use crate::types::request::{KeyValue, Mutation, Operation, ReadKind, Versioned};
+use crate::types::{Key, KeyRange, Timestamp, Ttl, Value, number};
 
 /// The longest pause before the second run of a function.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
@@ -59,9 +61,7 @@ pub struct Transaction {
 /// What a function has done so far.
 #[derive(Default)]
 struct Run {
-    read: BTreeMap<Key, Option<Versioned>>,
-    /// The number of consistent snapshots that were read.
-    snapshots: usize,
+    read: ReadSet,
     changes: BTreeMap<Key, Operation>,
     /// A read has failed, so the function could not do its work.
     has_failed: bool,
@@ -71,8 +71,8 @@ struct Run {
 enum Ended {
     /// It was applied, with this version and these new numbers.
     Done(Timestamp, BTreeMap<Key, i64>),
-    /// Another write has changed this key since it was read. Nothing was changed.
-    Outdated(Key),
+    /// Another write has changed this key or range since it was read. Nothing was changed.
+    Outdated(String),
 }
 
 impl Transaction {
@@ -97,14 +97,62 @@ impl Transaction {
             let mut run = self.run.locked();
             run.has_failed |= found.is_err();
             let found = found?;
-            run.snapshots += found.answered.len();
+            found.answered.iter().for_each(|answered| run.read.add_snapshot(answered.as_of));
             for (key, found) in unread.into_iter().zip(found.found) {
-                // A concurrent read of the same key may have been first.
-                run.read.entry(key).or_insert(found);
+                run.read.add_key(key, found);
             }
         }
         let run = self.run.locked();
         keys.iter().map(|key| run.value(key)).collect()
+    }
+
+    /// Reads the keys of a range and their values, in order. Sees the changes of this transaction. If another write adds,
+    /// changes or deletes a key in the range, the function runs again.
+    ///
+    /// A scan with a limit depends on the range only up to its last key. So taking the first job of a queue is not disturbed by
+    /// new jobs at its end. [`ScanOptions::options`] are ignored.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] in a hash keyspace, and if the transaction would have read more than 1,000 keys or 16 separate ranges.
+    pub async fn scan(&self, scan: ScanOptions) -> Result<Vec<(Key, Value)>> {
+        let limit = scan.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
+        loop {
+            let (gap, wanted) = {
+                let run = self.run.locked();
+                let gap = run.read.gap(&scan.range, scan.reverse);
+                let keys = run.keys_in(&before(&scan, gap.as_ref()), scan.reverse, limit);
+                match gap.filter(|_| keys.len() < limit) {
+                    Some(gap) => (gap.clone(), run.read.room_in(&gap).min(limit - keys.len())),
+                    None => return keys.into_iter().map(|key| run.pair(key, scan.keys_only)).collect(),
+                }
+            };
+            let read = self.read_range(ScanOptions { range: gap, ..scan.clone() }, wanted).await;
+            self.run.locked().has_failed |= read.is_err();
+            read?;
+        }
+    }
+
+    /// Reads up to `wanted` keys of a range that was not read yet. Always with values, which a later get may need.
+    async fn read_range(&self, scan: ScanOptions, wanted: usize) -> Result<()> {
+        let (mut covered, reverse, options) = (scan.range.clone(), scan.reverse, reading_until(self.until));
+        let mut pages =
+            self.kv.scan(ScanOptions { limit: Some(wanted as u64), keys_only: false, options, ..scan });
+        let mut items: Vec<KeyValue> = Vec::new();
+        while let Some(page) = pages.try_next().await? {
+            if page.unordered.is_some() {
+                let reason =
+                    "a transaction cannot scan a hash keyspace; read single keys, or use an ordered keyspace";
+                return Err(Error::invalid("range", reason));
+            }
+            self.run.locked().read.add_snapshot(page.as_of);
+            items.extend(page.items);
+        }
+        match items.last().filter(|_| items.len() >= wanted) {
+            Some(last) if reverse => covered.start = last.key.clone(),
+            Some(last) => covered.end = KeyRange::of_key(&last.key).end,
+            None => {}
+        }
+        self.run.locked().read.add_range(covered, items)
     }
 
     /// Stores a value at the end of the transaction.
@@ -160,17 +208,49 @@ impl Transaction {
 impl Run {
     fn is_known(&self, key: &Key) -> bool {
         let is_replaced = |change: &Operation| !matches!(change, Operation::Add { .. });
-        self.changes.get(key).is_some_and(is_replaced) || self.read.contains_key(key)
+        self.changes.get(key).is_some_and(is_replaced) || self.read.has(key)
     }
 
     fn value(&self, key: &Key) -> Result<Option<Value>> {
-        let read = self.read.get(key).and_then(|found| found.as_ref()).map(|found| &found.value);
+        let read = self.read.value(key);
         Ok(match self.changes.get(key) {
             Some(Operation::Put { value, .. } | Operation::PutWithTtl { value, .. }) => Some(value.clone()),
             Some(Operation::Delete { .. }) => None,
             Some(Operation::Add { amount, .. }) => Some(sum(key, read, *amount)?),
             None => read.cloned(),
         })
+    }
+
+    /// The first keys that exist for the function, in a range that was read.
+    fn keys_in(&self, range: &KeyRange, reverse: bool, limit: usize) -> Vec<&Key> {
+        let exists = |key: &&Key| {
+            self.changes.get(*key).map_or(self.read.value(key).is_some(), Operation::leaves_value)
+        };
+        let keys = self.read.keys().chain(self.changes.keys()).filter(|key| range.contains(key));
+        let keys = keys.filter(exists).collect::<BTreeSet<_>>().into_iter();
+        if reverse { keys.rev().take(limit).collect() } else { keys.take(limit).collect() }
+    }
+
+    fn pair(&self, key: &Key, keys_only: bool) -> Result<(Key, Value)> {
+        Ok((key.clone(), if keys_only { None } else { self.value(key)? }.unwrap_or_default()))
+    }
+
+    /// Ends a run with what its function has returned. The inner error names what another write has changed meanwhile.
+    async fn end<T>(
+        self,
+        returned: Result<T, FunctionError>,
+        kv: &Kv,
+        until: Instant,
+    ) -> Result<Result<Committed<T>, String>, TransactionError> {
+        match returned {
+            Ok(returned) => Ok(match self.commit(kv, until).await? {
+                Ended::Done(version, numbers) => Ok(Committed { returned, version, numbers }),
+                Ended::Outdated(subject) => Err(subject),
+            }),
+            Err(error) if self.has_failed => Err(error_of(error)),
+            // An outdated value may have caused the error.
+            Err(error) => self.first_outdated(kv, until).await?.map(Err).ok_or_else(|| error_of(error)),
+        }
     }
 
     /// Applies the changes if everything that was read is current.
@@ -180,37 +260,69 @@ impl Run {
             let unchanged = Ended::Done(Timestamp::ZERO, BTreeMap::new());
             return Ok(outdated.map_or(unchanged, Ended::Outdated));
         }
-        let conditions = self.read.iter().map(|(key, found)| {
-            let (key, version) = (key.clone(), version_of(found));
-            Condition::Version { key, version }
-        });
         let left = until.saturating_duration_since(Instant::now());
         let options = WriteOptions { id: None, deadline: Some(left.max(WRITE_TIME_MIN)) };
         // Sorted by key, so that competing transactions begin in the same shard and one of them succeeds.
-        let operations: Vec<Operation> = self.changes.into_values().collect();
-        let added = operations.iter().filter(|change| matches!(change, Operation::Add { .. }));
+        let operations: Vec<Mutation> = self.changes.into_values().map(Mutation::from).collect();
+        let added = operations.iter().filter(|change| change.adds());
         let added: Vec<Key> = added.map(|change| change.key().clone()).collect();
-        let (written, numbers) = kv.write_with_numbers(conditions.collect(), operations, options).await?;
+        let (written, numbers) = kv.mutate(self.read.requirements(), operations, options).await?;
         match written.outcome {
             Outcome::Done { version, .. } => {
                 Ok(Ended::Done(version, added.into_iter().zip(numbers).collect()))
             }
             Outcome::ConditionFailed { condition, .. } => {
-                let key = self.read.into_keys().nth(condition as usize);
-                Ok(Ended::Outdated(key.unwrap_or_default()))
+                Ok(Ended::Outdated(self.read.subject(condition as usize)))
             }
         }
     }
 
-    /// A key that another write has changed since it was read. One consistent snapshot needs no check.
-    async fn first_outdated(&self, kv: &Kv, until: Instant) -> Result<Option<Key>> {
-        if self.snapshots <= 1 {
+    /// What another write has changed since it was read. One consistent snapshot needs no check.
+    async fn first_outdated(&self, kv: &Kv, until: Instant) -> Result<Option<String>> {
+        if self.read.snapshots <= 1 {
             return Ok(None);
         }
-        let current = kv.batch_get(self.read.keys().cloned().collect(), reading_until(until)).await?;
-        let mut read = self.read.iter().zip(&current.found);
-        let outdated = read.find(|((_, found), current)| version_of(found) != version_of(current));
-        Ok(outdated.map(|((key, _), _)| key.clone()))
+        // A read of keys is atomic, but a scan reads each shard at another moment unless it has a timestamp.
+        let read = if self.read.ranges().is_empty() {
+            ReadKind::Linearizable
+        } else {
+            ReadKind::At(self.read.newest)
+        };
+        match self.read_again(kv, ReadOptions { read, ..reading_until(until) }).await {
+            Ok(current) => Ok(self.read.outdated(&current)),
+            // All shards were idle for so long that the next write has ended the history of that timestamp.
+            Err(Error::Invalid { field, .. }) if field == "as_of" => Ok(Some("a shard".to_owned())),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The existing keys among all that was read. Ends early in a range that has more keys than before.
+    async fn read_again(&self, kv: &Kv, options: ReadOptions) -> Result<BTreeMap<Key, Versioned>> {
+        let (keys, mut current) = (self.read.single_keys(), BTreeMap::new());
+        if !keys.is_empty() {
+            let found = kv.batch_get(keys.clone(), options).await?.found;
+            current.extend(keys.into_iter().zip(found).filter_map(|(key, found)| Some((key, found?))));
+        }
+        for range in self.read.ranges() {
+            let limit = Some(self.read.keys().filter(|key| range.contains(key)).count() as u64 + 1);
+            let mut pages =
+                kv.scan(ScanOptions { limit, keys_only: true, options, ..ScanOptions::of(range.clone()) });
+            while let Some(page) = pages.try_next().await? {
+                current.extend(page.items.into_iter().map(|item| (item.key, item.versioned)));
+            }
+        }
+        Ok(current)
+    }
+}
+
+/// The part of a scan's range that comes before a gap.
+fn before(scan: &ScanOptions, gap: Option<&KeyRange>) -> KeyRange {
+    let KeyRange { start, end } = scan.range.clone();
+    match gap {
+        None => KeyRange { start, end },
+        Some(gap) if !scan.reverse => KeyRange { start, end: Some(gap.start.clone()) },
+        Some(KeyRange { end: Some(behind), .. }) => KeyRange { start: behind.clone(), end },
+        Some(_) => KeyRange { end: Some(start.clone()), start },
     }
 }
 
@@ -229,7 +341,7 @@ impl Kv {
     ///
     /// The function can run several times, so it must have no other effects. While it runs, it can see values of
     /// different moments, and must not panic because of them. It borrows what it needs, so it is not `async move`.
-    /// A transaction reads up to 1,000 keys, and changes up to 1,000. To read a key that others may change meanwhile,
+    /// A transaction reads up to 1,000 keys, also with scans, and changes up to 1,000. To read a key that others may change meanwhile,
     /// use [`Kv::get`] inside the function.
     ///
     /// # Errors
@@ -245,31 +357,28 @@ impl Kv {
         F: Future<Output = Result<T, FunctionError>>,
     {
         let until = Instant::now() + self.sender().deadline();
-        let mut runs = 0;
+        let (mut runs, mut last_conflict) = (0, None);
         loop {
-            let run = Arc::default();
+            let (run, is_short) = (Arc::default(), Instant::now() + WRITE_TIME_MIN > until);
             let returned = function(Transaction { kv: self.clone(), until, run: Arc::clone(&run) }).await;
             let run = std::mem::take(&mut *run.locked());
-            let outdated = match returned {
-                Ok(returned) => match run.commit(self, until).await? {
-                    Ended::Done(version, numbers) => return Ok(Committed { returned, version, numbers }),
-                    Ended::Outdated(key) => key,
-                },
-                Err(error) if run.has_failed => return Err(error_of(error)),
-                // An outdated value may have caused the error.
-                Err(error) => match run.first_outdated(self, until).await? {
-                    None => return Err(error_of(error)),
-                    Some(key) => key,
-                },
+            let outdated = match (run.end(returned, self, until).await, last_conflict) {
+                (Ok(Ok(committed)), _) => return Ok(committed),
+                (Ok(Err(outdated)), _) => outdated,
+                // The conflicts have left this run too little time.
+                (Err(TransactionError::Request(Error::Timeout { .. })), Some(conflict)) if is_short => {
+                    return Err(TransactionError::Request(conflict));
+                }
+                (Err(error), _) => return Err(error),
             };
             runs += 1;
-            let pause = pause_after(runs, self.sender().ids().jitter());
+            let reason = format!("other writes have changed it in each of {runs} runs; nothing was changed");
+            let (conflict, pause) =
+                (Error::unavailable(outdated, reason), pause_after(runs, self.sender().ids().jitter()));
             if Instant::now() + pause >= until {
-                let key = format!("key {}", outdated.escape_ascii());
-                let reason =
-                    format!("other writes have changed it in each of {runs} runs; nothing was changed");
-                return Err(Error::unavailable(key, reason).into());
+                return Err(conflict.into());
             }
+            last_conflict = Some(conflict);
             sleep(pause).await;
         }
     }
@@ -298,8 +407,4 @@ fn sum(key: &Key, value: Option<&Value>, amount: i64) -> Result<Value> {
 fn reading_until(until: Instant) -> ReadOptions {
     let deadline = Some(until.saturating_duration_since(Instant::now()));
     ReadOptions { deadline, ..ReadOptions::default() }
-}
-
-fn version_of(found: &Option<Versioned>) -> Timestamp {
-    found.as_ref().map_or(Timestamp::ZERO, |found| found.version)
 }

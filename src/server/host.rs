@@ -116,7 +116,9 @@ impl Host {
     /// Called on the shard's leader.
     pub fn check_space(&self, replica: &Replica, write: &Write) -> Result<()> {
         match &write.kind {
-            WriteKind::Keys { operations, .. } => self.check_space_of(replica, needed_by(operations)),
+            WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => {
+                self.check_space_of(replica, needed_by(operations))
+            }
             WriteKind::Range { .. } => self.check_space_of(replica, DiskSpace::Low),
         }
     }
@@ -127,7 +129,7 @@ impl Host {
             Step::Prepare(Prepare { part, .. }) | Step::PrepareKeepingHistory(Prepare { part, .. }) => {
                 needed_by(&part.operations)
             }
-            Step::Commit(_) | Step::Finish(_) | Step::Forget(_) => DiskSpace::Low,
+            Step::Commit(_) | Step::Finish(_) | Step::Forget(_) | Step::Protect(_) => DiskSpace::Low,
         };
         self.check_space_of(replica, needed)
     }

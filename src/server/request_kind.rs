@@ -24,7 +24,9 @@ fn kind_of_keys(request: &KeyRequest) -> RequestKind {
         KeyRequest::Get(_) => RequestKind::Get,
         KeyRequest::BatchGet(_) => RequestKind::BatchGet,
         KeyRequest::Scan(_) => RequestKind::Scan,
-        KeyRequest::Write(Write { kind: WriteKind::Keys { .. }, .. }) => RequestKind::Write,
+        KeyRequest::Write(Write { kind: WriteKind::Keys { .. } | WriteKind::WithRanges { .. }, .. }) => {
+            RequestKind::Write
+        }
         KeyRequest::Write(Write { kind: WriteKind::Range { .. }, .. }) => RequestKind::DeleteRange,
         KeyRequest::ReadChanges(_)
         | KeyRequest::WatchShard(_)

@@ -5,7 +5,9 @@
 
 use bytes::Bytes;
 
-use crate::types::request::{Answered, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer};
+use crate::types::request::{
+    Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer,
+};
 use crate::types::{Key, KeyRange, Value};
 
 /// Microseconds since the start of the run. All clients use the same clock.
@@ -79,6 +81,17 @@ pub fn value_left(operation: &Mutation) -> Option<&Value> {
         Mutation::Delete { .. } => None,
         Mutation::Add { .. } | Mutation::AddWithTtl { .. } => unreachable!("no workload adds to numbers"),
     }
+}
+
+/// The condition with this number. `None` if that is a range, or the write has fewer requirements.
+pub fn condition_at(write: &Write, number: u32) -> Option<&Condition> {
+    write.conditions().find(|(own, _)| *own == number).map(|(_, condition)| condition)
+}
+
+/// The number of the first range of a write that requires this key to be absent.
+pub fn range_against(write: &Write, key: &Key) -> Option<u32> {
+    let (number, _) = write.ranges().find(|(_, range)| range.contains(key))?;
+    write.conditions().all(|(_, condition)| condition.key() != key).then_some(number)
 }
 
 /// A key or value as text, shortened.

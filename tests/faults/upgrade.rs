@@ -1,5 +1,6 @@
 //! Rolling upgrade: the nodes of a cluster with an earlier release are replaced one by one, while clients
-//! write and shards are split. The clients use this library, and the commands of the earlier release work afterwards.
+//! write, run transactions, and shards are split. Transactions that scan are refused until the last node is upgraded.
+//! The clients use this library, and the commands of the earlier release work afterwards.
 //! This release restores the backups of the earlier one, which refuses encrypted backups.
 //!
 //! `tests/upgrade` builds the earlier release and sets `QUORATE_EARLIER` to its path.
@@ -7,19 +8,28 @@
 use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::client::{Admin, Kv};
+use quorate::client::kv::{ReadOptions, ScanOptions};
+use quorate::client::transaction::FunctionError;
+use quorate::client::{Admin, Kv, RequestIds, Sender, Transaction, sender};
+use quorate::env::clock::Clock;
+use quorate::env::rng::Randomness;
 use quorate::testkit::processes::{Options, Processes};
-use quorate::types::ShardId;
+use quorate::types::{KeyRange, ShardId, Value};
+use quorate::wire::channel::GrpcChannel;
 use serde_json::Value as Json;
 use tokio::process::Command;
+use tokio_util::sync::CancellationToken;
 
 use crate::placement::Load;
 use crate::support;
-use crate::support::{READY, Rig, run};
+use crate::support::{READY, Rig, run, until};
 
 const ALL: [usize; 3] = [0, 1, 2];
+/// The first split puts them into different shards.
+const ACCOUNTS: [&str; 2] = ["account", "wallet"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_upgraded_node_by_node_during_writes() {
@@ -34,11 +44,14 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
     let client = rig.client(&ALL);
     let admin = Admin::new(Arc::clone(&client));
     let keys = (b'a'..=b'z').map(|letter| Bytes::from(vec![letter; 3]));
-    let clients = Load::writing(&Kv::new(client), keys.collect());
+    let (kv, stop) = (Kv::new(client), CancellationToken::new());
+    let clients = Load::writing(&kv, keys.collect());
+    let transfers = tokio::spawn(transfer_until(kv.clone(), stop.clone()));
     rig.processes.use_binary(Path::new(env!("CARGO_BIN_EXE_quorate")));
     let mut last = ShardId(1);
     for (node, at) in ALL.into_iter().zip(["g", "n", "v"]) {
         support::wait_acknowledged(&writers, 100, "before the stop").await;
+        check_scan_refused(&rig).await;
         let ended = rig.processes.terminate(node, READY).await.unwrap();
         assert_eq!(ended.code(), Some(0), "n{}", node + 1);
         support::wait_acknowledged(&writers, 100, "with one node stopped").await;
@@ -49,11 +62,19 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
         last = split.unwrap().1.id;
     }
     support::wait_acknowledged(&writers, 100, "after the upgrade").await;
+    assert_eq!(kv.transact(book).await.unwrap().returned, 0, "a refused transaction has booked a seat");
+    assert_eq!(kv.transact(book).await.unwrap().returned, 1);
+    stop.cancel();
+    let transfers = transfers.await.unwrap();
+    let balances = kv.batch_get(ACCOUNTS.map(Bytes::from).to_vec(), ReadOptions::default()).await.unwrap();
+    let balances: Vec<i64> =
+        balances.found.iter().map(|found| number(&found.as_ref().unwrap().value)).collect();
+    assert_eq!(balances, [-transfers, transfers]);
     let puts = clients.end().await;
     check_commands(&earlier, &rig.endpoints()).await;
     let nodes = rig.nodes.clone();
     let history = support::stop_and_verify(writers, &nodes).await;
-    println!("{puts} puts of clients, none failed; {history}");
+    println!("{puts} puts and {transfers} transfers of clients, none failed; {history}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,6 +115,50 @@ async fn earlier_backups_are_restored_and_the_earlier_release_refuses_encrypted_
         let names_the_need = error.contains("use a program that supports format 1, encrypted");
         assert!(!refused.status.success() && names_the_need && !error.contains("damaged"), "{refused:?}");
     }
+}
+
+/// Moves 1 between the accounts, again and again. Returns how often.
+async fn transfer_until(kv: Kv, stop: CancellationToken) -> i64 {
+    let mut transfers = 0;
+    while !stop.is_cancelled() {
+        kv.transact(transfer).await.unwrap();
+        transfers += 1;
+    }
+    transfers
+}
+
+async fn transfer(txn: Transaction) -> Result<(), FunctionError> {
+    let balances = txn.get_many(ACCOUNTS).await?;
+    for (place, amount) in [(0, -1), (1, 1)] {
+        txn.put(ACCOUNTS[place], (balances[place].as_ref().map_or(0, number) + amount).to_string());
+    }
+    Ok(())
+}
+
+fn number(value: &Value) -> i64 {
+    String::from_utf8_lossy(value).parse().unwrap()
+}
+
+/// Adds a seat. Returns the number of seats before.
+async fn book(txn: Transaction) -> Result<usize, FunctionError> {
+    let booked = txn.scan(ScanOptions::of(KeyRange::of_prefix(b"seat/"))).await?.len();
+    txn.put(format!("seat/{booked}"), "booked");
+    Ok(booked)
+}
+
+/// Checks that a transaction with a scan gets an error that says to upgrade.
+async fn check_scan_refused(rig: &Rig) {
+    // A client repeats the write until its deadline if only upgraded nodes answer.
+    let options = sender::Options { deadline: Duration::from_secs(3), ..sender::Options::default() };
+    let ids = Arc::new(RequestIds::new(|| Clock::system().wall_ms(), || Randomness.bytes()));
+    let addresses = ALL.map(|node| rig.processes.client_address(node)).to_vec();
+    let kv =
+        Kv::new(Arc::new(Sender::new(Arc::new(GrpcChannel::of_client()), addresses, ids, options).unwrap()));
+    // On a busy machine, the short deadline can pass before a node has answered.
+    until("a transaction with a scan is told to upgrade", async || {
+        kv.transact(book).await.unwrap_err().to_string().contains("upgrade")
+    })
+    .await;
 }
 
 /// `None` if the test is skipped.

@@ -6,18 +6,21 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate::backup::copier::{Copier, Node};
 use quorate::backup::store::Store;
-use quorate::client::kv::{Outcome, ReadOptions, WriteOptions};
+use quorate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
+use quorate::client::transaction::TransactionError;
 use quorate::client::{Admin, Kv, RequestIds, Sender, Snapshots, sender};
 use quorate::env::clock::Clock;
 use quorate::env::rng::Randomness;
 use quorate::env::throttle::SnapshotThrottle;
+use quorate::error::Error;
 use quorate::node::replicas::replica::Replica;
 use quorate::types::overview::Arrangement;
-use quorate::types::request::{Condition, Mutation, Operation};
+use quorate::types::request::{Condition, Mutation, Operation, Requirement};
 use quorate::types::transaction::{Attempt, Part, Prepare, Step, StepOutcome};
 use quorate::types::{Key, KeyRange, NodeId, RequestId, ShardId, Timestamp};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use crate::levels::simulated;
 use crate::simulation::cluster::{Cluster, EPOCH_MS};
@@ -27,7 +30,7 @@ use crate::simulation::net::{CLIENTS, Slow};
 /// One key in each shard of [`three_shards`].
 const KEYS: [&str; 3] = ["a", "m", "z"];
 /// In this time all nodes know the feature level and the routes.
-const SETTLED: Duration = Duration::from_secs(5);
+pub(crate) const SETTLED: Duration = Duration::from_secs(5);
 
 /// Splits the keys into three shards that stay as they are. Returns a clock with the true time.
 pub(crate) async fn three_shards(cluster: &Cluster) -> Clock {
@@ -155,6 +158,78 @@ fn a_read_of_several_shards_ends_while_its_keys_change_all_the_time() {
             before = now;
         }
         assert!(writing.try_join_next().is_none(), "a write has failed");
+    });
+}
+
+/// The keys in [`busy_range`], which lies in two shards.
+const BUSY_KEYS: [&str; 3] = ["a", "b", "m"];
+
+fn busy_range() -> KeyRange {
+    KeyRange { start: "a".into(), end: Some("n".into()) }
+}
+
+/// Starts 32 clients that overwrite [`BUSY_KEYS`] all the time, until the token is cancelled.
+async fn overwrite_range(cluster: &Cluster, clock: &Clock) -> (JoinSet<()>, CancellationToken) {
+    count(&kv(cluster, clock), &[], BUSY_KEYS).await;
+    slow_down(cluster, 10);
+    let (mut writing, stop) = (JoinSet::new(), CancellationToken::new());
+    for keys in [&["a"][..], &["b"], &["m"], &["m", "a"]].repeat(8) {
+        let (kv, stop) = (kv(cluster, clock), stop.clone());
+        writing.spawn(async move {
+            while !stop.is_cancelled() {
+                count(&kv, &[], keys.to_vec()).await;
+            }
+        });
+    }
+    sleep(Duration::from_millis(200)).await;
+    (writing, stop)
+}
+
+/// Stops these clients. Panics if one of their writes has failed.
+async fn check_writers((writing, stop): (JoinSet<()>, CancellationToken)) {
+    stop.cancel();
+    writing.join_all().await;
+}
+
+#[test]
+fn a_transaction_that_scans_a_busy_range_ends_by_its_deadline_and_no_writer_fails() {
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        let (scanning, writing) = (kv(cluster, &clock), overwrite_range(cluster, &clock).await);
+        let began = Instant::now();
+        let ended = scanning.transact(|txn| async move {
+            let found = txn.scan(ScanOptions::of(busy_range())).await?;
+            txn.put("z", found.len().to_string());
+            Ok(())
+        });
+        let expected = match ended.await {
+            Ok(_) => Some(BUSY_KEYS.len().to_string()),
+            Err(TransactionError::Request(Error::Unavailable { .. })) => None,
+            Err(error) => panic!("{error}"),
+        };
+        // The last write gets a second even at the deadline.
+        let limit = sender::Options::default().deadline + Duration::from_secs(1);
+        assert!(began.elapsed() <= limit, "{:?}", began.elapsed());
+        let stored = scanning.get("z".into(), ReadOptions::default()).await.unwrap().found;
+        assert_eq!(stored.map(|found| String::from_utf8_lossy(&found.value).into_owned()), expected);
+        check_writers(writing).await;
+    });
+}
+
+#[test]
+fn a_write_with_a_range_commits_while_others_overwrite_the_keys_that_it_names() {
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        let (checking, writing) = (kv(cluster, &clock), overwrite_range(cluster, &clock).await);
+        // The first shard is outside of the range, and then each of its two shards.
+        for key in ["z", "a", "m"] {
+            let exist = BUSY_KEYS.map(|key| Requirement::Key(Condition::Exists { key: key.into() }));
+            let requirements = exist.into_iter().chain([Requirement::NoOtherKeys(busy_range())]).collect();
+            let add = vec![Mutation::Add { key: key.into(), amount: 1 }];
+            let (written, _) = checking.mutate(requirements, add, WriteOptions::default()).await.unwrap();
+            assert!(matches!(written.outcome, Outcome::Done { .. }), "{key}: {written:?}");
+        }
+        check_writers(writing).await;
     });
 }
 

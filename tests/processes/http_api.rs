@@ -152,6 +152,47 @@ async fn curl_uses_keys_and_bad_requests_change_nothing() {
     assert_eq!(keys.concat(), "0123456");
 }
 
+/// The write that books a seat if a scan would still return the same.
+async fn booking(curl: &Curl, name: &str) -> String {
+    let scanned = curl.json(200, "GET scan?prefix=seat/", &[], "").await;
+    let seats = scanned["items"].as_array().unwrap().iter();
+    let mut conditions: Vec<Json> =
+        seats.map(|seat| json!({"key": seat["key"], "version": seat["version"]})).collect();
+    conditions.push(json!({"prefix": "seat/", "no_other_keys": true}));
+    let put = json!({"put": {"key": format!("seat/{name}"), "value": "booked"}});
+    json!({"conditions": conditions, "operations": [put]}).to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_two_bookings_after_the_same_scan_only_the_first_is_applied() {
+    let rig = start_with_api(3).await;
+    let nodes = &rig.endpoints();
+    run(nodes, "shard split s1 --at seat/m").await;
+    let curl = Curl { url: format!("http://{}", api_address(&rig.processes, 1)), options: Vec::new() };
+    let (ann, id) = (booking(&curl, "ann").await, format!("Idempotency-Key: {}", uuid::Uuid::now_v7()));
+    support::until("all nodes are known to support ranges", async || {
+        curl.send("POST write", &[&id], ann.as_bytes()).await.0 != 503
+    })
+    .await;
+    // A repeated write does not fail on its own key.
+    curl.json(200, "POST write", &[&id], &ann).await;
+
+    let (zoe, bob) = (booking(&curl, "zoe").await, booking(&curl, "bob").await);
+    let done = curl.json(200, "POST write", &[], &zoe).await;
+    let refused = curl.json(412, "POST write", &[], &bob).await;
+    assert_eq!((&refused["condition"], &refused["version"]), (&json!(1), &done["version"]));
+    let why = "range [seat/, seat0) has a key that no condition names";
+    assert!(refused["error"].as_str().unwrap().starts_with(why), "{refused}");
+    assert_eq!(curl.keys("prefix=seat/").await, ["seat/ann", "seat/zoe"]);
+    curl.json(200, "POST write", &[], &booking(&curl, "bob").await).await;
+    assert_eq!(curl.keys("prefix=seat/").await, ["seat/ann", "seat/bob", "seat/zoe"]);
+
+    run(nodes, "keyspace create hashed --hash --parts 2").await;
+    let refused = curl.json(400, "POST write?keyspace=hashed", &[], &ann).await;
+    assert!(refused["error"].as_str().unwrap().contains("use an ordered keyspace"), "{refused}");
+    assert_eq!(curl.keys("keyspace=hashed").await, Vec::<String>::new());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn with_tls_a_token_gives_the_rights_of_its_user() {
     let dir = tempfile::tempdir().unwrap();

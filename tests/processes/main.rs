@@ -38,6 +38,7 @@ mod members;
 mod moves;
 mod numbers;
 mod proxy;
+mod ranges;
 mod readiness;
 mod reads;
 mod recovery;

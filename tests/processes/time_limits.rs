@@ -23,20 +23,20 @@ use crate::simulation::cluster::Cluster;
 use crate::simulation::fault::Crash;
 
 /// The longest time that a key may be unavailable after the loss of one node.
-const FAILOVER_MAX: Duration = Duration::from_secs(2);
+pub(crate) const FAILOVER_MAX: Duration = Duration::from_secs(2);
 /// The same for a key of the right shard of a merge.
 const FROZEN_MAX: Duration = Duration::from_secs(1);
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 /// Until all nodes refuse a deleted user.
 const DELETION_MAX: Duration = Duration::from_secs(2);
 /// For conditions without a promised time.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// One key in each of the three shards.
 const KEYS: [&str; 3] = ["a", "m", "z"];
-const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 /// Whether a merge has reached a step.
-type IsReached = fn(&Cluster) -> bool;
+pub(crate) type IsReached = fn(&Cluster) -> bool;
 
 #[test]
 fn the_keys_of_a_killed_coordinator_are_soon_free() {
@@ -145,13 +145,13 @@ fn all_nodes_soon_refuse_a_deleted_user() {
     });
 }
 
-fn clients(cluster: &Cluster, clock: &Clock) -> (Kv, Admin) {
+pub(crate) fn clients(cluster: &Cluster, clock: &Clock) -> (Kv, Admin) {
     let sender = || client(&NODES, cluster, clock);
     (Kv::new(sender()), Admin::new(sender()))
 }
 
 /// Makes a node the leader of the shard of a key.
-async fn let_lead(cluster: &Cluster, admin: &Admin, key: &'static str, node: NodeId) {
+pub(crate) async fn let_lead(cluster: &Cluster, admin: &Admin, key: &'static str, node: NodeId) {
     let (leader, replica) = leader_of(cluster, key);
     if leader != node {
         admin.transfer_leader(replica.group().id(), Some(node), None).await.unwrap();
@@ -180,7 +180,7 @@ async fn put(kv: &Kv, keys: &[&'static str]) {
     assert!(matches!(written.outcome, Outcome::Done { .. }), "{written:?}");
 }
 
-async fn wait(limit: Duration, holds: impl Fn() -> bool) {
+pub(crate) async fn wait(limit: Duration, holds: impl Fn() -> bool) {
     let began = Instant::now();
     while !holds() {
         assert!(began.elapsed() < limit, "the condition does not hold after {limit:?}");
@@ -188,7 +188,7 @@ async fn wait(limit: Duration, holds: impl Fn() -> bool) {
     }
 }
 
-fn kill(cluster: &mut Cluster, node: NodeId) {
+pub(crate) fn kill(cluster: &mut Cluster, node: NodeId) {
     cluster.crash(&[node], Crash::Kill { kept: u64::MAX }, None, PATIENCE);
     assert_eq!(cluster.collect_ended().nodes, [node]);
 }

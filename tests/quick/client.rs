@@ -8,6 +8,7 @@ mod put_many;
 mod released;
 mod released_types;
 mod transaction;
+mod transaction_scans;
 mod tunnel;
 mod waiting;
 

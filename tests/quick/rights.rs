@@ -14,7 +14,7 @@ use quorate::types::caller::Credentials;
 use quorate::types::key::Anchor;
 use quorate::types::node::Member;
 use quorate::types::overview::Arrangement;
-use quorate::types::request::{Condition, Mutation, ReadKind, Write, WriteKind};
+use quorate::types::request::{Condition, Mutation, ReadKind, Requirement, Write, WriteKind};
 use quorate::types::rights::Rights;
 use quorate::types::shard::{Epoch, ShardDescriptor};
 use quorate::types::{
@@ -140,6 +140,12 @@ fn keys_written(conditions: Vec<Condition>, operations: Vec<Mutation>) -> KeyReq
     KeyRequest::Write(Write { id: RequestId([1; 16]), kind: WriteKind::Keys { conditions, operations } })
 }
 
+fn range_checked(range: KeyRange, key: &'static str, operation: Mutation) -> KeyRequest {
+    let requirements =
+        vec![Requirement::NoOtherKeys(range), Requirement::Key(Condition::Exists { key: key.into() })];
+    KeyRequest::Write(Write { id: RequestId([1; 16]), kind: WriteKind::of(requirements, vec![operation]) })
+}
+
 fn delete_range(range: KeyRange) -> KeyRequest {
     KeyRequest::Write(Write { id: RequestId([1; 16]), kind: WriteKind::Range { range, limit: 1 } })
 }
@@ -200,6 +206,7 @@ fn every_key_of_a_request_needs_a_right() {
         batch_get(&["r/1", "r/2"]),
         scan(KeyRange::of_prefix(b"r/")),
         keys_written(exists("r/1"), vec![put("w/1"), put("w/2")]),
+        range_checked(KeyRange::of_prefix(b"r/"), "r/1", put("w/1")),
         delete_range(KeyRange::of_prefix(b"w/")),
         read_changes(KeyRange::of_prefix(b"r/")),
         follow(KeyRange::of_prefix(b"r/")),
@@ -215,6 +222,10 @@ fn every_key_of_a_request_needs_a_right() {
         scan(KeyRange { start: "r/5".into(), end: Some("s".into()) }),
         keys_written(Vec::new(), vec![put("w/1"), put("r/1")]),
         keys_written(exists("w/1"), vec![put("w/1")]),
+        range_checked(KeyRange { start: "r/5".into(), end: Some("s".into()) }, "r/1", put("w/1")),
+        range_checked(KeyRange::of_prefix(b"w/"), "r/1", put("w/1")),
+        range_checked(KeyRange::of_prefix(b"r/"), "w/1", put("w/1")),
+        range_checked(KeyRange::of_prefix(b"r/"), "r/1", put("r/1")),
         delete_range(KeyRange::of_prefix(b"r/")),
         delete_range(KeyRange::of_prefix(b"w")),
         read_changes(KeyRange::of_prefix(b"w/")),

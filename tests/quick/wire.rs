@@ -32,7 +32,8 @@ use quorate::types::log::{LogEntry, Payload, Vote};
 use quorate::types::node::{Identity, JoiningNode, Member};
 use quorate::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
 use quorate::types::request::{
-    Answered, Condition, KeyValue, KeyVersion, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, KeyValue, KeyVersion, Mutation, ReadKind, Requirement, Versioned, Write,
+    WriteAnswer, WriteKind,
 };
 use quorate::types::shard::{Epoch, HashAtPosition, Replica, RollingHash, ShardDescriptor};
 use quorate::types::{
@@ -174,8 +175,14 @@ impl RecordingNode {
     }
 
     fn write(&self, write: &Write) -> Result<WriteAnswer> {
-        let WriteKind::Keys { conditions, operations } = &write.kind else {
-            return Ok(WriteAnswer::done(Timestamp(8), 3, Some(Bytes::from_static(b"more"))));
+        let (conditions, operations) = match &write.kind {
+            WriteKind::Keys { conditions, operations } => (conditions, operations),
+            WriteKind::Range { .. } => {
+                return Ok(WriteAnswer::done(Timestamp(8), 3, Some(Bytes::from_static(b"more"))));
+            }
+            WriteKind::WithRanges { .. } => {
+                return Ok(WriteAnswer::ConditionFailed { condition: 1, actual: Timestamp(6) });
+            }
         };
         match operations[0].key().as_ref() {
             b"no space" => return Err(Error::NoSpace { free_bytes: 12 }),
@@ -784,6 +791,11 @@ fn one_of_each_request() -> Vec<Request> {
         Mutation::Put { key: key(), value: Bytes::from_static(b"v2") },
         Mutation::Delete { key: Bytes::from_static(b"k2") },
     ];
+    let requirements = vec![
+        Requirement::NoOtherKeys(KeyRange::of_prefix(b"k")),
+        Requirement::NoOtherKeys(KeyRange::ALL),
+        Requirement::Key(Condition::Exists { key: key() }),
+    ];
     let range = KeyRange { start: Bytes::from_static(b"a"), end: None };
     let scan = Scan {
         range: range.clone(),
@@ -833,6 +845,7 @@ fn one_of_each_request() -> Vec<Request> {
             read: ReadKind::Follower,
         })),
         Request::Keys(KeyRequest::Scan(scan)),
+        write(WriteKind::WithRanges { requirements, operations: operations.clone() }),
         write(WriteKind::Keys { conditions, operations }),
         write(WriteKind::Range { range, limit: 10 }),
         Request::Admin(AdminRequest::Status(StatusQuery { state_hash: true })),

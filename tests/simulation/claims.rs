@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate::testkit::observed::{Answer, Asked, Moment, Observed, show};
-use quorate::types::request::{KeyVersion, WriteAnswer, WriteKind};
+use quorate::types::request::{KeyVersion, WriteAnswer};
 use quorate::types::{Key, KeyRange, Timestamp};
 
 /// What a reader has returned, and for which keys and times it has called that complete.
@@ -65,9 +65,6 @@ fn puts_of(observed: &Observed) -> Vec<Put<'_>> {
     else {
         return Vec::new();
     };
-    let WriteKind::Keys { operations, .. } = &write.kind else {
-        return Vec::new();
-    };
-    let puts = operations.iter().filter(|operation| operation.leaves_value());
+    let puts = write.operations().iter().filter(|operation| operation.leaves_value());
     puts.map(|put| Put { key: put.key(), version: *version, began: observed.began }).collect()
 }

@@ -2,7 +2,7 @@
 //! engine that lose unsynced data. Nodes can be stopped at any moment and restarted with the remaining data.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use quorate::engine::{BufferedEngine, Engine, MemoryEngine, buffer};
@@ -97,6 +97,8 @@ struct Node {
 #[derive(Clone)]
 pub struct Opened {
     pub registry: Arc<Registry>,
+    /// Weak, so that the engine ends with its node.
+    pub engine: Weak<dyn Engine>,
     pub members: Arc<Members>,
     pub placement: PlacementClient,
     #[allow(dead_code, reason = "the program `processes` also contains this file, and reads the field")]
@@ -181,11 +183,13 @@ impl Cluster {
                 }
                 tasks.spawn("introductions", |stop| introductions.run(Arc::clone(&assembly.boot.fail), stop));
             }
+            let engine = Arc::downgrade(&assembly.boot.engine);
             let why = match assembly.open(&handler, &mut tasks).await {
                 Ok(stores) => {
                     let host = handler.get().expect("it is open");
                     *lock(&opened) = Some(Opened {
                         registry: Arc::clone(&stores.registry),
+                        engine,
                         members: Arc::clone(&host.members),
                         placement: host.placement.clone(),
                         access: Arc::clone(&host.access),

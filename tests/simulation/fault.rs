@@ -7,6 +7,7 @@ use quorate::types::node::Duty;
 use quorate::wal::SEGMENT_BYTES_MIN;
 
 use super::bank::ACCOUNTS;
+use super::seats::SEATS;
 
 /// The plan of one run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -144,6 +145,8 @@ pub enum Crash {
 
 /// Number of keys that a plan can name. The accounts of the bank follow.
 pub const KEYS: u64 = 64;
+/// The seats follow the accounts.
+pub const FIRST_SEAT: u64 = KEYS + ACCOUNTS;
 /// One run in this number only tests merges during which a node ends.
 const MERGES: u64 = 8;
 /// Time between two merges, in which the effects of a lost node end.
@@ -156,6 +159,8 @@ pub const FIRST_OF_RECOVERY: u64 = 2_000_000;
 pub const FIRST_OF_ABSENCE: u64 = 3_000_000;
 /// The time in which each node of the bank ends once.
 const BANK_MS: u64 = 2_400;
+/// With a clock that is wrong by more, the shards may have no common timestamp.
+const CLOCK_ERROR_MS_MAX: u64 = 5_000;
 const HOUR_MS: i64 = 3_600_000;
 /// The shortest pause of all nodes. Intents are then older than the part of the history that replicas compare.
 const OUTAGE_MS: u64 = 160_000;
@@ -168,8 +173,11 @@ impl Plan {
             _ if seed >= FIRST_OF_ABSENCE => Plan::absence(seed, &mut randomness),
             _ if seed >= FIRST_OF_RECOVERY => Plan::recovery(&mut randomness),
             _ if seed >= FIRST_OF_BANK => Plan::bank(&mut randomness).with_faults_of_time(&mut randomness),
-            0 => Plan::merges(&mut randomness),
-            _ => Plan::any(&mut randomness).with_faults_of_time(&mut randomness),
+            0 => Plan::merges(&mut randomness).with_split_of_seats(),
+            _ => Plan::any(&mut randomness)
+                .with_faults_of_time(&mut randomness)
+                .with_changes_of_seats(&mut randomness)
+                .with_split_of_seats(),
         }
     }
 
@@ -192,6 +200,37 @@ impl Plan {
         }
         self.faults.sort_by_key(|fault| fault.at_ms);
         self
+    }
+
+    /// Splits, merges or moves a shard of the seats just before some of the other faults.
+    fn with_changes_of_seats(mut self, randomness: &mut Seeded) -> Plan {
+        let others = self.faults.len() as u64;
+        for _ in 0..4 {
+            let other_ms = self.faults[randomness.below(others) as usize].at_ms;
+            let (key, to) = (FIRST_SEAT + randomness.below(SEATS), 1 + randomness.below(self.nodes));
+            let what = match randomness.below(5) {
+                0 | 1 => What::Split { key },
+                2 | 3 => What::Merge { key },
+                _ => What::Order { key, to },
+            };
+            self.faults.push(Fault { at_ms: other_ms.saturating_sub(randomness.below(100)), what });
+        }
+        self.faults.sort_by_key(|fault| fault.at_ms);
+        self
+    }
+
+    /// Puts the seats into two shards, soon after the accounts were split.
+    fn with_split_of_seats(mut self) -> Plan {
+        self.faults.push(Fault { at_ms: 300, what: What::Split { key: FIRST_SEAT + SEATS / 2 } });
+        self.faults.sort_by_key(|fault| fault.at_ms);
+        self
+    }
+
+    /// Whether a clock stays so wrong that requests for several shards may never succeed.
+    pub fn has_wrong_clocks(&self) -> bool {
+        self.faults.iter().any(
+            |fault| matches!(fault.what, What::ClockStep { by_ms, .. } if by_ms.unsigned_abs() > CLOCK_ERROR_MS_MAX),
+        )
     }
 
     /// Whether the clock of at most one node is ever set. Then no timestamp may be far ahead of the true time.

@@ -13,6 +13,7 @@ pub mod ledger;
 pub mod locks;
 pub mod net;
 pub mod run;
+pub mod seats;
 pub mod seeds;
 pub mod standby;
 #[path = "../steps/cluster/steps.rs"]

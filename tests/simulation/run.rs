@@ -43,9 +43,10 @@ use super::cluster::{Cluster, EPOCH_MS, Opened};
 use super::copies::{Copies, new_key};
 use super::counters::{self, Counters};
 use super::crowds::Crowds;
-use super::fault::{Crash, Fault, KEYS, Plan, Scenario, What};
+use super::fault::{Crash, FIRST_SEAT, Fault, KEYS, Plan, Scenario, What};
 use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
+use super::seats::{self, Seats};
 use super::seeds;
 use super::standby::Standby;
 use super::trace::Trace;
@@ -189,6 +190,7 @@ impl Run {
         let (copies, bank) = (Copies::start(&target, &new_key()), Bank::start(&target));
         let (locks, weak_reads) = (Locks::start(&target), WeakReads::start(&target));
         let (counters, crowds) = (Counters::start(&target), Crowds::start(&target));
+        let seats = Seats::start(&target);
         let standby = Standby::start(&target, plan);
         let change_readers = ChangeReaders::start(&target, plan);
         bank::borders().into_iter().for_each(|border| self.split_at(border));
@@ -202,6 +204,7 @@ impl Run {
         self.wait_for("every node is open and every group led", PATIENCE, Run::settled_roughly).await;
         self.cluster.must_not_fail();
         self.watch.require_availability();
+        let healed = Instant::now();
         let nodes = self.cluster.ids().into_iter();
         let serving = nodes.map(|node| Arrangement::SetDuty { node, duty: Duty::Serve });
         self.arrange(serving.collect());
@@ -226,6 +229,13 @@ impl Run {
         self.wait_for("a lock is taken again", PATIENCE, reached).await;
         let healthy = Instant::now();
         self.wait_for("the standby catches up", PATIENCE, |_| standby.has_caught_up(healthy)).await;
+        if !plan.has_wrong_clocks() {
+            self.wait_for("every client of the seats progresses", PATIENCE, |_| {
+                seats.have_progressed(healed)
+            })
+            .await;
+        }
+        seats.stop().await.into_iter().for_each(|violation| self.watch.report(violation));
         standby.stop().await.into_iter().for_each(|violation| self.watch.report(violation));
         locks.stop().into_iter().chain(weak_reads.stop()).for_each(|violation| self.watch.report(violation));
         counters.stop().into_iter().chain(crowds.stop()).for_each(|violation| self.watch.report(violation));
@@ -240,7 +250,8 @@ impl Run {
             copy.keys.remove(&locks::KEY);
             copy.keys.remove(&counters::KEY);
             copy.keys.remove(&weak_reads::KEY);
-            let violation = bank::take_accounts(&mut copy.keys)?;
+            let overbooked = seats::take_seats(&mut copy.keys);
+            let violation = bank::take_accounts(&mut copy.keys).or(overbooked)?;
             Some(format!("copy at {}: {violation}", copy.at))
         });
         sums.chain(copied).for_each(|violation| self.watch.report(violation));
@@ -452,6 +463,9 @@ impl Run {
         self.watch.leaders(registries);
         for (id, opened) in open {
             self.watch.node(id, &opened.registry, deep);
+            if let Some(engine) = opened.engine.upgrade() {
+                self.watch.range_intents(id, &opened.registry, &*engine);
+            }
             if let Some(placement) = opened.registry.placement() {
                 self.watch.placement(&placement.state());
             }
@@ -521,7 +535,7 @@ impl Run {
         Ok(())
     }
 
-    /// Intents and commit records remain nowhere.
+    /// Intents of keys or ranges and commit records remain nowhere.
     fn decided(&self) -> Result<(), String> {
         for (node, opened) in self.cluster.open() {
             for replica in opened.registry.shards() {
@@ -863,8 +877,11 @@ fn pairs(links: &[(u64, u64)]) -> Vec<(NodeId, NodeId)> {
     links.iter().map(|(from, to)| (NodeId(*from), NodeId(*to))).collect()
 }
 
-/// A key of the mixed workload.
+/// A key of the mixed workload, an account or a seat.
 pub(super) fn key_of(number: u64) -> Key {
+    if let Some(seat) = number.checked_sub(FIRST_SEAT) {
+        return seats::seat(seat);
+    }
     if let Some(account) = number.checked_sub(KEYS) {
         return bank::account(account);
     }

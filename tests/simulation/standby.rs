@@ -25,11 +25,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::cluster::Cluster;
-use super::fault::{Plan, What};
+use super::fault::Plan;
 use super::net::{CLIENTS, Net};
 use super::trace::Trace;
 use super::watch::Watch;
-use super::{bank, copies};
+use super::{bank, copies, seats};
 
 const NODE: NodeId = NodeId(1);
 /// Least and most time of a run after its first round.
@@ -37,8 +37,6 @@ const RUN_MS_MIN: u64 = 2_000;
 const RUN_MS_MAX: u64 = 10_000;
 /// Pause after an error, and when there is nothing to check.
 const PAUSE: Duration = Duration::from_millis(100);
-/// With a clock that is wrong by more, the shards may have no common timestamp.
-const CLOCK_ERROR_MS_MAX: u64 = 5_000;
 
 /// A running standby.
 pub struct Standby {
@@ -79,10 +77,7 @@ impl Standby {
         let (mut tasks, found) = (JoinSet::new(), Arc::<Mutex<Found>>::default());
         tasks.spawn(copy(source.clone(), standby, Arc::clone(&found)));
         tasks.spawn(compare_all(copies::sender(source, 0), Arc::clone(&found)));
-        let has_wrong_clocks = plan.faults.iter().any(
-            |fault| matches!(fault.what, What::ClockStep { by_ms, .. } if by_ms.unsigned_abs() > CLOCK_ERROR_MS_MAX),
-        );
-        Standby { tasks, found, has_wrong_clocks, _cluster: cluster }
+        Standby { tasks, found, has_wrong_clocks: plan.has_wrong_clocks(), _cluster: cluster }
     }
 
     /// Checks that the standby has finished a whole round since a moment, and that all states until then were compared.
@@ -182,7 +177,8 @@ impl Observer {
             Some(Versioned { value: value?, version })
         };
         let balances: Vec<_> = bank::accounts().iter().map(balance).collect();
-        let half = bank::violation(&balances).filter(|_| !has_later);
+        let half =
+            bank::violation(&balances).or_else(|| seats::violation(keys.keys())).filter(|_| !has_later);
         found.violations.extend(half.map(|half| format!("standby at {complete}, read as {kind:?}: {half}")));
         found.states.push_back(Reported { read: Instant::now(), complete, has_later, keys });
         Ok(())

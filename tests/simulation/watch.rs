@@ -11,11 +11,12 @@ use crate::simulation::invariants::states::States;
 use crate::simulation::invariants::voters::Voters;
 use crate::simulation::invariants::votes::Votes;
 use crate::simulation::invariants::{Violation, ranges};
+use quorate::engine::Engine;
 use quorate::error::Result;
 use quorate::node::replicas::registry::Registry;
 use quorate::placement::PlacementState;
 use quorate::raft::{Group, Leadership};
-use quorate::shard::Row;
+use quorate::shard::{Row, Undecided};
 use quorate::testkit::mix::copies;
 use quorate::testkit::mix::copies::KeysAt;
 use quorate::testkit::mix::layout::Layout;
@@ -219,6 +220,29 @@ impl Watch {
                 }
                 Err(error) => self.check(|_| Err(format!("the state of {id} on {node}: {error}"))),
             }
+        }
+    }
+
+    /// Checks that each stored range intent ends within its shard. Otherwise the next shard would lack its part after a
+    /// restart. Clients notice that only if the restart comes between the look of a write and its commit.
+    pub fn range_intents(&self, node: NodeId, registry: &Registry, engine: &dyn Engine) {
+        for replica in registry.shards().iter().filter(|replica| replica.is_filled()) {
+            let row = replica.reader().row();
+            // The keys of a frozen shard may already belong to its neighbor.
+            if row.undecided.ranges().next().is_none() || row.frozen().is_some() {
+                continue;
+            }
+            let (shard, bounds) = (row.descriptor.id, &row.descriptor.range);
+            let violation = match Undecided::load(engine, &row.slot_ranges) {
+                Ok(stored) => {
+                    let outside = stored.ranges().find(|(range, _)| !bounds.covers(range));
+                    outside.map(|(range, _)| {
+                        format!("{shard} on {node} has the keys {bounds}, but stores an intent for {range}")
+                    })
+                }
+                Err(error) => Some(format!("the intents of {shard} on {node}: {error}")),
+            };
+            violation.into_iter().for_each(|violation| self.report(violation));
         }
     }
 

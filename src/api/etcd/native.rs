@@ -13,7 +13,7 @@ pub struct ChangesEtcdKeys(pub Vec<Keyspace>);
 /// Whether a write may touch such a keyspace. Fast, since every native write is asked.
 pub fn may_touch(kind: &WriteKind) -> bool {
     match kind {
-        WriteKind::Keys { operations, .. } => {
+        WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => {
             operations.iter().any(|operation| in_etcd_keyspace(operation.key()).is_some())
         }
         WriteKind::Range { .. } => true,
@@ -33,13 +33,13 @@ pub fn stop_before(kind: &mut WriteKind, keyspaces: &[Keyspace]) -> Result<Optio
             let end = range.end.replace(keyspace.start);
             Ok(keyspace.end.filter(|behind| end.as_ref().is_none_or(|end| behind < end)))
         }
-        WriteKind::Range { .. } | WriteKind::Keys { .. } => Err(inside),
+        WriteKind::Range { .. } | WriteKind::Keys { .. } | WriteKind::WithRanges { .. } => Err(inside),
     }
 }
 
 fn touches(kind: &WriteKind, keyspace: &Keyspace) -> bool {
     match kind {
-        WriteKind::Keys { operations, .. } => {
+        WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => {
             operations.iter().any(|operation| operation.key().starts_with(&keyspace.prefix))
         }
         WriteKind::Range { range, .. } => keyspace.reaches_into(range),

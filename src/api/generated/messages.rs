@@ -270,11 +270,11 @@ pub struct DeleteRangeResponse {
 /// A condition of a write. It is checked against the state before the write.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Condition {
-    /// The key to check; 1 to 2,048 bytes.
+    /// The key to check; 1 to 2,048 bytes. Empty with no_other_keys.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// The condition. Exactly one field must be set.
-    #[prost(oneof = "condition::Must", tags = "2, 3, 4")]
+    #[prost(oneof = "condition::Must", tags = "2, 3, 4, 5")]
     pub must: ::core::option::Option<condition::Must>,
 }
 /// Nested message and enum types in `Condition`.
@@ -291,6 +291,12 @@ pub mod condition {
         /// The key exists. Must be true; to require an absent key, use version 0.
         #[prost(bool, tag = "4")]
         Exists(bool),
+        /// The range has no key except those that other conditions of the write name. With the versions of all keys that a scan
+        /// has returned, this says that the scan would still return the same. If it fails, the actual version is that of another
+        /// key in the range. Needs the right to read the whole range. Not for hash keyspaces or keys of etcd clients.
+        /// UNAVAILABLE until all nodes have a version that supports it; an earlier node refuses the empty key.
+        #[prost(message, tag = "5")]
+        NoOtherKeys(super::KeyRange),
     }
 }
 /// A change of one key.
@@ -385,7 +391,7 @@ pub mod operation {
 /// Changes several keys atomically.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WriteRequest {
-    /// Up to 1,000 conditions. If one does not hold, nothing is changed.
+    /// Up to 1,000 conditions on keys, and up to 16 on ranges. If one does not hold, nothing is changed.
     #[prost(message, repeated, tag = "1")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
     /// 1 to 1,000 operations; at most one for each key. Writes of the same keys in several shards disturb each other

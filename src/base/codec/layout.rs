@@ -17,7 +17,7 @@
 //! | `10` | slot, `20`, key, timestamp (newest first) | an older version |
 //! | `10` | slot, `21`, key, timestamp (newest first), end | an ended version |
 //! | `10` | slot, `30`, key, attempt, number | part of an intent |
-//! | `10` | slot, `40`, key | reserved |
+//! | `10` | slot, `40`, first key of a range, attempt, number | part of a range intent |
 //! | `10` | slot, `50`, key, attempt, number | part of a commit record |
 //! | `10` | slot, `60`, key, request id | stored result of a write |
 //! | `10` | slot, `70`, key, timestamp (newest first), number | chunk of a long value |
@@ -72,8 +72,8 @@ pub enum Family {
     Ended = 0x21,
     /// Undecided changes of writes to several shards.
     Intent = 0x30,
-    /// Reserved.
-    SharedLock = 0x40,
+    /// Ranges that undecided writes protect.
+    RangeIntent = 0x40,
     /// Committed writes whose changes in other shards are not finished.
     Commit = 0x50,
     /// Results of writes that cannot be derived from versions.
@@ -92,7 +92,7 @@ impl Family {
         Family::History,
         Family::Ended,
         Family::Intent,
-        Family::SharedLock,
+        Family::RangeIntent,
         Family::Commit,
         Family::Outcome,
         Family::Chunk,
@@ -313,6 +313,11 @@ pub fn chunk(slot: Slot, key: &[u8], timestamp: Timestamp, number: u32) -> Vec<u
 /// Key of a part of an intent.
 pub fn intent(slot: Slot, key: &[u8], attempt: Attempt, part: u32) -> Vec<u8> {
     of_attempt(slot, Family::Intent, key, attempt, part)
+}
+
+/// Key of a part of a range intent; `key` is the start of its range.
+pub fn range_intent(slot: Slot, key: &[u8], attempt: Attempt, part: u32) -> Vec<u8> {
+    of_attempt(slot, Family::RangeIntent, key, attempt, part)
 }
 
 /// Key of a part of a commit record; `key` is the first key of the write.

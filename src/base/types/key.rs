@@ -101,6 +101,20 @@ impl KeyRange {
     }
 }
 
+/// The same keys in as few ranges as possible, in order.
+pub fn merged(ranges: impl IntoIterator<Item = KeyRange>) -> Vec<KeyRange> {
+    let mut ranges: Vec<KeyRange> = ranges.into_iter().filter(|range| !range.is_empty()).collect();
+    ranges.sort_by(|one, other| one.start.cmp(&other.start));
+    ranges.dedup_by(|next, last| {
+        let is_joined = last.end.as_ref().is_none_or(|end| next.start <= *end);
+        if is_joined && end_at_most(&last.end, &next.end) {
+            last.end = next.end.take();
+        }
+        is_joined
+    });
+    ranges
+}
+
 /// How to find a shard by key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Anchor<'a> {

@@ -48,7 +48,7 @@ pub struct NodeReport {
 }
 
 /// The feature level of this program.
-pub const FEATURE_LEVEL: u32 = 7;
+pub const FEATURE_LEVEL: u32 = 8;
 /// The first feature level with users and roles.
 pub const ACCESS_FEATURE_LEVEL: u32 = 1;
 /// The first feature level with passwords.
@@ -76,6 +76,8 @@ pub const PAST_READ_FEATURE_LEVEL: u32 = 5;
 pub const HOLD_FEATURE_LEVEL: u32 = 7;
 /// The first feature level that enforces rights on a part of the keys of etcd clients.
 pub const ETCD_RANGES_FEATURE_LEVEL: u32 = 7;
+/// The first feature level with range intents.
+pub const RANGE_FEATURE_LEVEL: u32 = 8;
 
 /// The state of a shard, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -63,6 +63,35 @@ impl Condition {
     }
 }
 
+/// A condition of any kind. [`Condition`] cannot grow, because programs match its cases.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Requirement {
+    Key(Condition),
+    /// The range has no key except those that other conditions of the write name.
+    NoOtherKeys(KeyRange),
+}
+
+/// Most requirements on ranges in one write.
+pub const RANGES_MAX: usize = 16;
+
+impl Requirement {
+    pub fn condition(&self) -> Option<&Condition> {
+        if let Requirement::Key(condition) = self { Some(condition) } else { None }
+    }
+
+    pub fn range(&self) -> Option<&KeyRange> {
+        if let Requirement::NoOtherKeys(range) = self { Some(range) } else { None }
+    }
+
+    /// Bytes of its keys and its value.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Requirement::Key(condition) => condition.bytes(),
+            Requirement::NoOtherKeys(range) => range.start.len() + range.end.as_ref().map_or(0, Key::len),
+        }
+    }
+}
+
 /// A change of one key. A request changes a key at most once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
@@ -210,6 +239,24 @@ pub enum WriteKind {
         /// Most keys to delete, 1 to [`DELETE_RANGE_KEYS_MAX`].
         limit: u32,
     },
+    /// Like [`WriteKind::Keys`], with at least one requirement on a range. It always gets a coordinator, which divides it into
+    /// steps. So it never reaches a log.
+    #[serde(skip)]
+    WithRanges { requirements: Vec<Requirement>, operations: Vec<Mutation> },
+}
+
+impl WriteKind {
+    /// Changes keys atomically if all requirements hold.
+    pub fn of(requirements: Vec<Requirement>, operations: Vec<Mutation>) -> WriteKind {
+        if requirements.iter().any(|requirement| requirement.range().is_some()) {
+            return WriteKind::WithRanges { requirements, operations };
+        }
+        let conditions = requirements.into_iter().filter_map(|requirement| match requirement {
+            Requirement::Key(condition) => Some(condition),
+            Requirement::NoOtherKeys(_) => None,
+        });
+        WriteKind::Keys { conditions: conditions.collect(), operations }
+    }
 }
 
 /// Most keys that one range deletion deletes. It limits the work of one log entry.
@@ -231,15 +278,49 @@ impl Write {
                 conditions.chain(operations.iter().map(Mutation::bytes)).sum()
             }
             WriteKind::Range { range, .. } => range.start.len(),
+            WriteKind::WithRanges { requirements, operations } => requirements
+                .iter()
+                .map(Requirement::bytes)
+                .chain(operations.iter().map(Mutation::bytes))
+                .sum(),
         }
     }
 
     /// The changes of single keys.
     pub fn operations(&self) -> &[Mutation] {
         match &self.kind {
-            WriteKind::Keys { operations, .. } => operations,
+            WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => operations,
             WriteKind::Range { .. } => &[],
         }
+    }
+
+    /// The conditions on single keys, each with its number among all requirements.
+    pub fn conditions(&self) -> impl Iterator<Item = (u32, &Condition)> {
+        let plain: &[Condition] =
+            if let WriteKind::Keys { conditions, .. } = &self.kind { conditions } else { &[] };
+        let mixed = (0..).zip(self.requirements()).filter_map(|(number, it)| Some((number, it.condition()?)));
+        (0..).zip(plain).chain(mixed)
+    }
+
+    /// The ranges that must have no other keys, each with its number among all requirements.
+    pub fn ranges(&self) -> impl Iterator<Item = (u32, &KeyRange)> {
+        (0..).zip(self.requirements()).filter_map(|(number, it)| Some((number, it.range()?)))
+    }
+
+    pub fn has_ranges(&self) -> bool {
+        matches!(self.kind, WriteKind::WithRanges { .. })
+    }
+
+    fn requirements(&self) -> &[Requirement] {
+        if let WriteKind::WithRanges { requirements, .. } = &self.kind { requirements } else { &[] }
+    }
+
+    /// The keys of the operations, and then those of the conditions.
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.operations()
+            .iter()
+            .map(Mutation::key)
+            .chain(self.conditions().map(|(_, condition)| condition.key()))
     }
 
     /// The keys whose numbers the write adds to, in the order of the operations.
@@ -250,7 +331,9 @@ impl Write {
     /// The key under which a shard searches for an earlier attempt.
     pub fn first_key(&self) -> &Key {
         match &self.kind {
-            WriteKind::Keys { operations, .. } => operations[0].key(),
+            WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => {
+                operations[0].key()
+            }
             WriteKind::Range { range, .. } => &range.start,
         }
     }

@@ -2,7 +2,8 @@
 //!
 //! The *first shard* has the key of the first operation. The other shards store *intents*: undecided changes, and keys
 //! that a condition *protects*. Then one log entry in the first shard decides, and the intents become versions or are
-//! removed. `server/keys/transactions` sends the steps, and `shard/apply_transaction.rs` applies them.
+//! removed. A write with conditions on ranges first stores *range intents*, in the first shard too.
+//! `server/keys/transactions` sends the steps, and `shard/apply_transaction.rs` applies them.
 
 use std::fmt;
 
@@ -72,6 +73,8 @@ pub enum Step {
     /// Like [`Step::Prepare`], but the shard keeps its history from the intents on until they are finished. So their
     /// versions get the timestamp of the commit, however long that takes.
     PrepareKeepingHistory(Prepare),
+    /// In any shard, before all other steps: keeps other writes from changing a range until the attempt is decided.
+    Protect(Protect),
 }
 
 impl Step {
@@ -80,12 +83,15 @@ impl Step {
         match self {
             Step::Prepare(prepare) | Step::PrepareKeepingHistory(prepare) => Some(&prepare.part),
             Step::Commit(commit) => Some(&commit.part),
-            Step::Finish(_) | Step::Forget(_) => None,
+            Step::Finish(_) | Step::Forget(_) | Step::Protect(_) => None,
         }
     }
 
     /// Bytes of all keys and values.
     pub fn bytes(&self) -> usize {
+        if let Step::Protect(Protect { first_key, range, .. }) = self {
+            return first_key.len() + range.start.len() + range.end.as_ref().map_or(0, Key::len);
+        }
         self.part().map_or(0, Part::bytes)
     }
 
@@ -106,7 +112,9 @@ impl Step {
                 }
             }
             Step::Finish(finish) => finish.committed.unwrap_or_default(),
-            Step::Prepare(_) | Step::PrepareKeepingHistory(_) | Step::Forget(_) => Timestamp::ZERO,
+            Step::Prepare(_) | Step::PrepareKeepingHistory(_) | Step::Forget(_) | Step::Protect(_) => {
+                Timestamp::ZERO
+            }
         }
     }
 }
@@ -121,6 +129,18 @@ pub struct Prepare {
     pub request: RequestId,
     /// What concerns this shard.
     pub part: Part,
+}
+
+/// See [`Step::Protect`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Protect {
+    pub attempt: Attempt,
+    /// The key of the first operation, by which the first shard is found.
+    pub first_key: Key,
+    /// The id of the write.
+    pub request: RequestId,
+    /// The shard with its start protects the part that it has. The ranges of one attempt must not overlap.
+    pub range: KeyRange,
 }
 
 /// See [`Step::Commit`].
@@ -211,6 +231,12 @@ pub enum StepOutcome {
     Frozen,
     /// This replica cannot read its stored data of one of the keys. Other replicas may have applied the step.
     Unreadable,
+    /// The range intent is stored.
+    Protected {
+        timestamp: Timestamp,
+        /// The end of the protected part, if the range continues behind it.
+        rest: Option<Key>,
+    },
 }
 
 /// What the leader of the first shard knows about an attempt.

@@ -139,8 +139,9 @@ pub fn check_keys(subject: &Subject, request: &KeyRequest) -> Result<()> {
         KeyRequest::WatchShard(follow) => check_range(subject, KeyAccess::Read, &follow.keys()),
         KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) => check_level(subject, Level::Operate),
         KeyRequest::Write(write) => match &write.kind {
-            WriteKind::Keys { conditions, operations } => {
-                conditions.iter().try_for_each(|condition| read(condition.key()))?;
+            WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => {
+                write.conditions().try_for_each(|(_, condition)| read(condition.key()))?;
+                write.ranges().try_for_each(|(_, range)| check_range(subject, KeyAccess::Read, range))?;
                 // The answer has the new numbers.
                 write.added_keys().try_for_each(|key| read(key))?;
                 let mut operations = operations.iter();

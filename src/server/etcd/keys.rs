@@ -162,6 +162,9 @@ impl StoredKeys {
             WriteKind::Keys { conditions, operations } => {
                 KeyMapper(keyspace).write(conditions, operations)?
             }
+            WriteKind::WithRanges { requirements, operations } => {
+                KeyMapper(keyspace).with_ranges(requirements, operations)?
+            }
             WriteKind::Range { range, limit } => {
                 WriteKind::Range { range: keyspace.stored_range(&range), limit }
             }

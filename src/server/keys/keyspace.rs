@@ -7,7 +7,7 @@ use crate::types::bucket_scan::BucketScan;
 use crate::types::key::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::types::keyspace::{Keyspace, Layout};
 use crate::types::read::{WatchShard, WatchedShard};
-use crate::types::request::{Answered, Condition, KeyValue, KeyVersion, Mutation, WriteKind};
+use crate::types::request::{Answered, Condition, KeyValue, KeyVersion, Mutation, Requirement, WriteKind};
 use crate::types::{Key, KeyRange, Timestamp, Ttl};
 use crate::wire::request::{BatchGet, Get, Page, Scan, Unordered};
 
@@ -35,6 +35,34 @@ impl KeyMapper<'_> {
         let sizes = conditions.iter().map(Condition::bytes);
         check_size(sizes.chain(operations.iter().map(Mutation::bytes)).sum())?;
         Ok(WriteKind::Keys { conditions, operations })
+    }
+
+    pub(crate) fn with_ranges(
+        &self,
+        requirements: Vec<Requirement>,
+        operations: Vec<Mutation>,
+    ) -> Result<WriteKind> {
+        if self.0.layout != Layout::Ordered {
+            let reason = format!(
+                "the keys of a range are in all buckets of the hash keyspace {}; check single keys, or use an ordered keyspace",
+                self.0.name
+            );
+            return Err(Error::invalid("conditions.no_other_keys", reason));
+        }
+        let requirements = requirements.into_iter().map(|requirement| match requirement {
+            Requirement::Key(condition) => self.condition(condition).map(Requirement::Key),
+            Requirement::NoOtherKeys(range) => {
+                // The prefix itself can be a stored key, but is no key of the keyspace.
+                let range = KeyRange { start: range.start.max(Key::from_static(&[0])), end: range.end };
+                self.check_range(&range).map(|()| Requirement::NoOtherKeys(self.0.stored_range(&range)))
+            }
+        });
+        let requirements = requirements.collect::<Result<Vec<_>>>()?;
+        let operations = operations.into_iter().map(|it| self.operation(it)).collect::<Result<Vec<_>>>()?;
+        check_size(
+            requirements.iter().map(Requirement::bytes).chain(operations.iter().map(Mutation::bytes)).sum(),
+        )?;
+        Ok(WriteKind::WithRanges { requirements, operations })
     }
 
     fn condition(&self, condition: Condition) -> Result<Condition> {

@@ -71,7 +71,9 @@ fn check_whole_ranges(keyspace: &Keyspace, request: &KeyRequest, subject: &Subje
         KeyRequest::Scan(_) | KeyRequest::ReadChanges(_) | KeyRequest::WatchShard(_) => {
             (KeyAccess::Read, true)
         }
-        KeyRequest::Write(Write { kind: WriteKind::Keys { .. }, .. }) => (KeyAccess::Write, false),
+        KeyRequest::Write(Write { kind: WriteKind::Keys { .. } | WriteKind::WithRanges { .. }, .. }) => {
+            (KeyAccess::Write, false)
+        }
         KeyRequest::Write(Write { kind: WriteKind::Range { .. }, .. }) => (KeyAccess::Write, true),
     };
     let is_whole = match keyspace.layout {
@@ -115,17 +117,14 @@ pub(crate) async fn keep_out(host: &Host, request: &mut KeyRequest, until: Insta
 }
 
 /// Refuses a native write that no read in a hash keyspace would find.
-pub(crate) fn check_places(host: &Host, kind: &WriteKind) -> Result<()> {
-    let WriteKind::Keys { conditions, operations } = kind else {
-        return Ok(());
-    };
-    for key in operations.iter().filter(|it| it.leaves_value()).map(Mutation::key) {
+pub(crate) fn check_places(host: &Host, write: &Write) -> Result<()> {
+    for key in write.operations().iter().filter(|it| it.leaves_value()).map(Mutation::key) {
         let Some(keyspace) = host.keyspaces.misplacing(key) else {
             continue;
         };
         // Backups of earlier releases can contain such keys, and a restore must not fail because of them.
         let absent = Condition::Version { key: key.clone(), version: Timestamp::ZERO };
-        if !conditions.contains(&absent) {
+        if write.conditions().all(|(_, condition)| *condition != absent) {
             return Err(misplaced(&keyspace, key));
         }
     }
@@ -162,6 +161,10 @@ async fn write_keys(
     let (range, limit) = match kind {
         WriteKind::Keys { conditions, operations } => {
             let kind = mapper.write(conditions, operations)?;
+            return send_write(host, Write { id, kind }, context).await;
+        }
+        WriteKind::WithRanges { requirements, operations } => {
+            let kind = mapper.with_ranges(requirements, operations)?;
             return send_write(host, Write { id, kind }, context).await;
         }
         WriteKind::Range { range, limit } => (range, limit),

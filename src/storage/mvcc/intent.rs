@@ -57,6 +57,19 @@ impl Change {
     }
 }
 
+/// The protection of a range. It is stored under the start of the range.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RangeIntent {
+    /// The timestamp of the step that stored it.
+    pub timestamp: Timestamp,
+    /// The first key of the write, by which the first shard is found.
+    pub first_key: Key,
+    /// The id of the write.
+    pub request: RequestId,
+    /// The end of the range.
+    pub end: Option<Key>,
+}
+
 /// A committed write whose changes in other shards are not finished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitRecord {
@@ -81,6 +94,11 @@ impl<'k> RecordAddress<'k> {
         RecordAddress { slot, key, attempt, at: layout::intent }
     }
 
+    /// The place of a range intent that begins at `key`.
+    pub fn of_range(slot: Slot, key: &'k [u8], attempt: Attempt) -> RecordAddress<'k> {
+        RecordAddress { slot, key, attempt, at: layout::range_intent }
+    }
+
     /// The place of the commit record of a write with this first key.
     pub fn of_commit(slot: Slot, key: &'k [u8], attempt: Attempt) -> RecordAddress<'k> {
         RecordAddress { slot, key, attempt, at: layout::commit }
@@ -93,6 +111,11 @@ impl<'k> RecordAddress<'k> {
     /// Stores an intent.
     pub fn put_intent(&self, overlay: &mut Overlay<'_>, intent: &Intent) {
         self.put(overlay, &value::encode(if intent.keeps_history { KEEPING_FORMAT } else { FORMAT }, intent));
+    }
+
+    /// Stores a range intent.
+    pub fn put_range(&self, overlay: &mut Overlay<'_>, intent: &RangeIntent) {
+        self.put(overlay, &value::encode(FORMAT, intent));
     }
 
     /// Stores a commit record.
@@ -113,6 +136,11 @@ impl<'k> RecordAddress<'k> {
         let keeps_history = record.first() == Some(&KEEPING_FORMAT);
         let format = if keeps_history { KEEPING_FORMAT } else { FORMAT };
         Ok(Intent { keeps_history, ..value::decode::<Intent>("an intent", format, &record)? })
+    }
+
+    /// Reads a range intent. It is an error if there is none.
+    pub fn read_range(&self, view: &(impl View + ?Sized)) -> Result<RangeIntent, MachineError> {
+        Ok(value::decode("a range intent", FORMAT, &self.read(view)?)?)
     }
 
     /// Reads a commit record. It is an error if there is none.

@@ -286,8 +286,9 @@ impl<'e> Applying<'e> {
             left: halves.left.descriptor.clone(),
             right: halves.right.descriptor.clone(),
         };
-        self.row = halves.left;
+        let whole = std::mem::replace(&mut self.row, halves.left);
         let split_child = self.create_child(halves.child, &halves.right)?;
+        self.cut_ranges(&whole, split_child.seeded.map(|_| &halves.right))?;
         for slot_range in &split_child.unused {
             let (place, entry) = slots::clear_entry(slot_range);
             self.overlay.put(place, entry);

@@ -31,7 +31,7 @@ use crate::types::shard::Size;
 use crate::types::transaction::{
     Attempt, Commit, Elsewhere, Finish, Forget, Part, Prepare, Step, StepOutcome,
 };
-use crate::types::{Key, Timestamp};
+use crate::types::{Key, KeyRange, Timestamp};
 
 impl Applying<'_> {
     /// Skips a step that finds an undecodable record, as for writes.
@@ -39,7 +39,13 @@ impl Applying<'_> {
         let outcome = match step {
             Step::Prepare(prepare) => self.prepare_write(prepare, timestamp, false),
             Step::PrepareKeepingHistory(prepare) => self.prepare_write(prepare, timestamp, true),
-            Step::Commit(commit) => self.commit_write(commit, timestamp, term),
+            Step::Protect(protect) => self.protect(protect, timestamp),
+            Step::Commit(commit) => self.commit_write(commit, timestamp, term).and_then(|outcome| {
+                if matches!(outcome, StepOutcome::Decided { .. }) {
+                    self.release_ranges(commit.attempt, &KeyRange::ALL)?;
+                }
+                Ok(outcome)
+            }),
             Step::Finish(finish) => self.finish_write(finish, timestamp),
             Step::Forget(forget) => self.forget_write(forget),
         };
@@ -216,6 +222,7 @@ impl Applying<'_> {
             RecordAddress::of_intent(self.slot(key)?, key, *attempt).remove(&mut self.overlay)?;
             self.row.undecided.remove_intent(key, *attempt);
         }
+        self.release_ranges(*attempt, range)?;
         let end = self.row.descriptor.range.end.as_ref();
         Ok(StepOutcome::Finished { rest: end.filter(|end| range.has_inside(end)).cloned() })
     }

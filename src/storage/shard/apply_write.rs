@@ -49,6 +49,9 @@ impl Applying<'_> {
                 self.write_keys(write.id, timestamp, conditions, operations)
             }
             WriteKind::Range { range, limit } => self.delete_range(write.id, timestamp, range, *limit),
+            WriteKind::WithRanges { .. } => {
+                Err(MachineError("a write with ranges cannot be decoded from a log".to_owned()))
+            }
         }
     }
 
@@ -230,7 +233,7 @@ impl Applying<'_> {
         }
         let author = Author { timestamp, command: timestamp, request: id };
         // The deletion ends before a key that another write uses.
-        let border = self.row.undecided.intents(range).next().map(|(key, _)| key.clone());
+        let border = self.row.undecided.first_used(range);
         if border.as_ref() == Some(&range.start) {
             return Ok(WriteOutcome::Blocked);
         }

@@ -108,18 +108,21 @@ impl Audit {
             Family::Outcome => check_timestamp(decode_outcome(&record)?.0, last),
             Family::Chunk => check_timestamp(place.timestamp()?, last),
             // A record in several parts is checked with its first one.
-            Family::Intent | Family::Commit if place.attempt()?.1 > 0 => Ok(()),
+            Family::Intent | Family::RangeIntent | Family::Commit if place.attempt()?.1 > 0 => Ok(()),
             Family::Intent => {
                 let intent =
                     RecordAddress::of_intent(slot, &place.key, place.attempt()?.0).read_intent(engine)?;
                 check_timestamp(intent.timestamp, last)
+            }
+            Family::RangeIntent => {
+                let place = RecordAddress::of_range(slot, &place.key, place.attempt()?.0);
+                check_timestamp(place.read_range(engine)?.timestamp, last)
             }
             Family::Commit => {
                 let place = RecordAddress::of_commit(slot, &place.key, place.attempt()?.0);
                 check_timestamp(place.read_commit(engine)?.timestamp, last)
             }
             Family::Expiring => Ok(()),
-            Family::SharedLock => Err(MachineError("unexpected kind of record".to_owned())),
         }
     }
 }

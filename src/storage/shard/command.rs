@@ -49,6 +49,8 @@ pub mod kind {
     pub const EXPIRING_STEPS: u8 = 16;
     /// Steps with any operations, of which some are `Step::PrepareKeepingHistory`.
     pub const HISTORY_KEEPING_STEPS: u8 = 17;
+    /// Any steps, of which some are `Step::Protect`.
+    pub const PROTECTING_STEPS: u8 = 18;
 }
 
 const FORMAT: u8 = 1;
@@ -124,6 +126,9 @@ impl Body {
         let counts = |operation: &Mutation| matches!(operation, Mutation::AddWithTtl { .. });
         match self {
             // Only an unknown kind makes an earlier release ask for an upgrade.
+            Body::Steps(steps) if steps.iter().any(|step| matches!(step, Step::Protect(_))) => {
+                kind::PROTECTING_STEPS
+            }
             Body::Steps(steps) if steps.iter().any(|step| matches!(step, Step::PrepareKeepingHistory(_))) => {
                 kind::HISTORY_KEEPING_STEPS
             }
@@ -232,7 +237,11 @@ impl Command {
             }
             (
                 FORMAT,
-                kind::STEPS | kind::EXPIRING_STEPS | kind::COUNTING_STEPS | kind::HISTORY_KEEPING_STEPS,
+                kind::STEPS
+                | kind::EXPIRING_STEPS
+                | kind::COUNTING_STEPS
+                | kind::HISTORY_KEEPING_STEPS
+                | kind::PROTECTING_STEPS,
             ) => Body::Steps(value::decode_fields("the steps of a command", body)?),
             (FORMAT, kind::SPLIT) => Body::Split(value::decode_fields("a split", body)?),
             (FORMAT, kind::CORRECT_SIZE) => {
@@ -279,7 +288,7 @@ fn of_newer_program(format: u8, kind: u8) -> MachineError {
         kind::WRITE,
         kind::COUNTING_STEPS,
         kind::SPLIT,
-        kind::HISTORY_KEEPING_STEPS
+        kind::PROTECTING_STEPS
     ))
 }
 

@@ -6,7 +6,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`apply`], [`apply_write`], [`apply_transaction`], [`apply_merge`] | turns committed entries into batches |
+//! | [`apply`], [`apply_write`], [`apply_transaction`], [`apply_ranges`], [`apply_merge`] | turns committed entries into batches |
 //! | [`undecided`] | lists the writes to several shards that are not finished |
 //! | [`holds`] | keeps the history longer for backups |
 //! | [`split`], [`merge`] | compute the rows after a split or a merge |
@@ -43,6 +43,7 @@ pub mod merge;
 pub mod transaction;
 pub mod apply;
 pub mod apply_write;
+pub mod apply_ranges;
 pub mod apply_transaction;
 pub mod apply_merge;
 pub mod read;

@@ -12,11 +12,13 @@ use crate::types::{Key, KeyRange, Timestamp, number};
 
 /// Whether this write cannot have had this answer, whatever the shard stores.
 pub fn is_impossible(write: &Write, answer: &WriteAnswer) -> bool {
-    let WriteKind::Keys { conditions, operations } = &write.kind else {
-        return matches!(answer, WriteAnswer::ConditionFailed { .. });
+    let (conditions, operations) = match &write.kind {
+        WriteKind::Keys { conditions, operations } => (conditions.len(), operations),
+        WriteKind::WithRanges { requirements, operations } => (requirements.len(), operations),
+        WriteKind::Range { .. } => return matches!(answer, WriteAnswer::ConditionFailed { .. }),
     };
     match answer {
-        WriteAnswer::ConditionFailed { condition, .. } => *condition as usize >= conditions.len(),
+        WriteAnswer::ConditionFailed { condition, .. } => *condition as usize >= conditions,
         WriteAnswer::Done { version, deleted, resume, .. } => {
             let deletions = operations.iter().filter(|operation| !operation.leaves_value()).count();
             let stores = last_operation_per_key(operations).into_iter().any(Mutation::leaves_value);

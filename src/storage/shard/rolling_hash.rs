@@ -76,7 +76,7 @@ pub(crate) fn hashed_key(key: &[u8]) -> Option<&[u8]> {
         Family::Newest | Family::Outcome | Family::Chunk if layout::is_in_slot(key) => Some(place),
         Family::Newest | Family::Outcome | Family::Chunk => None,
         Family::History | Family::Ended => None,
-        Family::Intent | Family::SharedLock | Family::Commit | Family::Expiring => None,
+        Family::Intent | Family::RangeIntent | Family::Commit | Family::Expiring => None,
     }
 }
 

@@ -9,7 +9,7 @@ use crate::mvcc::Seen;
 use crate::shard::command::{Body, Command};
 use crate::shard::read::{ReadAt, ReadError, Scope, ShardReader, get_at};
 use crate::types::log::{LogEntry, Payload};
-use crate::types::request::{Condition, Mutation, Write, WriteKind};
+use crate::types::request::Write;
 use crate::types::transaction::{Part, Step};
 use crate::types::{Key, Timestamp};
 
@@ -63,16 +63,8 @@ impl ShardReader {
 
 fn keys_of(body: &Body) -> Vec<&Key> {
     match body {
-        Body::Writes(writes) => writes.iter().flat_map(keys_of_write).collect(),
+        Body::Writes(writes) => writes.iter().flat_map(Write::keys).collect(),
         Body::Steps(steps) => steps.iter().filter_map(Step::part).flat_map(Part::keys).collect(),
         Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) | Body::HoldHistory(_) => Vec::new(),
     }
-}
-
-fn keys_of_write(write: &Write) -> impl Iterator<Item = &Key> {
-    let conditions: &[Condition] = match &write.kind {
-        WriteKind::Keys { conditions, .. } => conditions,
-        WriteKind::Range { .. } => &[],
-    };
-    write.operations().iter().map(Mutation::key).chain(conditions.iter().map(Condition::key))
 }

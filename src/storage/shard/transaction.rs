@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::request::{Condition, Mutation};
+use crate::types::request::Write;
 use crate::types::transaction::{Elsewhere, Part, StepOutcome};
 use crate::types::{Key, KeyRange, Timestamp};
 
@@ -19,29 +19,24 @@ pub struct Divided {
 impl Divided {
     /// Divides a write. `first` is the range of the first shard. `range_of` returns the range of another shard with a
     /// key, as far as it is known; a wrong range makes a prepare fail.
-    pub fn of(
-        conditions: &[Condition],
-        operations: &[Mutation],
-        first: &KeyRange,
-        range_of: impl Fn(&Key) -> KeyRange,
-    ) -> Divided {
+    pub fn of(write: &Write, first: &KeyRange, range_of: impl Fn(&Key) -> KeyRange) -> Divided {
         let (mut first_part, mut others) = (Part::default(), BTreeMap::new());
         let mut add = |key: &Key, add_to: &dyn Fn(&mut Part)| match first.contains(key) {
             true => add_to(&mut first_part),
             false => add_to(others.entry(range_of(key).start).or_default()),
         };
-        for operation in operations {
+        for operation in write.operations() {
             add(operation.key(), &|part| part.operations.push(operation.clone()));
         }
-        for (number, condition) in (0..).zip(conditions) {
+        for (number, condition) in write.conditions() {
             add(condition.key(), &|part| part.conditions.push((number, condition.clone())));
         }
         Divided { first: first_part, others: others.into_values().collect() }
     }
 
     /// What the first shard learns after all other shards have answered. `None`: another write is in the way, so this
-    /// attempt must end.
-    pub fn elsewhere(&self, answers: &[StepOutcome]) -> Option<Elsewhere> {
+    /// attempt must end. `protected` is the highest timestamp of the attempt's range intents.
+    pub fn elsewhere(&self, answers: &[StepOutcome], protected: Timestamp) -> Option<Elsewhere> {
         let refused = answers.iter().find_map(|answer| match answer {
             StepOutcome::Refused(outcome) => Some(Elsewhere::Refused(outcome.clone())),
             _ => None,
@@ -49,7 +44,7 @@ impl Divided {
         if refused.is_some() {
             return refused;
         }
-        let (mut above, mut deleted, mut changed) = (Timestamp::ZERO, 0, Vec::new());
+        let (mut above, mut deleted, mut changed) = (protected, 0, Vec::new());
         for (part, answer) in self.others.iter().zip(answers) {
             let StepOutcome::Prepared { timestamp, deleted: more, changes } = answer else {
                 return None;
@@ -72,7 +67,8 @@ pub fn range_of(part: &Part) -> KeyRange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::request::WriteOutcome;
+    use crate::types::RequestId;
+    use crate::types::request::{Condition, Mutation, WriteKind, WriteOutcome};
 
     fn put(key: &'static str) -> Mutation {
         Mutation::Put { key: key.into(), value: "1".into() }
@@ -87,7 +83,9 @@ mod tests {
     fn a_write_is_divided_by_shard_and_conditions_keep_their_numbers() {
         let conditions = ["b", "x"].map(|key| Condition::Exists { key: key.into() });
         let operations = [put("z"), put("a"), put("y")];
-        let divided = Divided::of(&conditions, &operations, &shard_of(&"z".into()), shard_of);
+        let kind = WriteKind::Keys { conditions: conditions.to_vec(), operations: operations.to_vec() };
+        let divided =
+            Divided::of(&Write { id: RequestId::default(), kind }, &shard_of(&"z".into()), shard_of);
         assert_eq!(divided.first.operations, [put("z"), put("y")]);
         assert_eq!(divided.first.conditions, [(1, conditions[1].clone())]);
         assert_eq!(divided.others.len(), 1);
@@ -101,11 +99,11 @@ mod tests {
         let divided = Divided { others: vec![Part::default(), Part::default()], ..Divided::default() };
         let prepared = |at, changes| StepOutcome::Prepared { timestamp: Timestamp(at), deleted: 1, changes };
         let failed = WriteOutcome::ConditionFailed { condition: 3, actual: Timestamp(4) };
-        assert_eq!(divided.elsewhere(&[prepared(1, true), StepOutcome::Blocked]), None);
+        assert_eq!(divided.elsewhere(&[prepared(1, true), StepOutcome::Blocked], Timestamp::ZERO), None);
         let answers = [StepOutcome::Blocked, StepOutcome::Refused(failed.clone())];
-        assert_eq!(divided.elsewhere(&answers), Some(Elsewhere::Refused(failed)));
+        assert_eq!(divided.elsewhere(&answers, Timestamp::ZERO), Some(Elsewhere::Refused(failed)));
         let Some(Elsewhere::Prepared { above, deleted, changed }) =
-            divided.elsewhere(&[prepared(7, true), prepared(5, false)])
+            divided.elsewhere(&[prepared(7, true), prepared(5, false)], Timestamp(6))
         else {
             panic!("both are prepared")
         };

@@ -11,10 +11,15 @@ use crate::codec::layout;
 use crate::codec::layout::{Family, KeyParts};
 use crate::engine::overlay::View;
 use crate::machine::MachineError;
-use crate::mvcc::intent::{Change, CommitRecord, Intent, RecordAddress};
+use crate::mvcc::intent::{Change, CommitRecord, Intent, RangeIntent, RecordAddress};
 use crate::shard::row::SlotRange;
 use crate::types::transaction::Attempt;
 use crate::types::{Key, KeyRange, RequestId, Timestamp};
+
+/// The families of their records.
+pub(super) const FAMILIES: [Family; 3] = [Family::Intent, Family::RangeIntent, Family::Commit];
+/// Most range intents in a shard, since every change is compared with all of them. Full: further ones wait.
+const RANGE_INTENTS_MAX: usize = 256;
 
 /// The intents and commit records of a shard. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -26,11 +31,12 @@ pub struct Undecided(
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct Lists {
     intents: BTreeMap<Key, Vec<KeyIntent>>,
+    ranges: Vec<(KeyRange, KeyIntent)>,
     /// By the first key of the write.
     commits: BTreeMap<(Key, Attempt), Arc<CommitRecord>>,
 }
 
-/// What is known about an intent without reading it.
+/// What is known about an intent of a key or a range without reading it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyIntent {
     pub attempt: Attempt,
@@ -58,6 +64,12 @@ impl KeyIntent {
             keeps_history: intent.keeps_history,
         }
     }
+
+    /// Describes a range intent of an attempt.
+    pub fn of_range(attempt: Attempt, intent: &RangeIntent) -> KeyIntent {
+        let RangeIntent { timestamp, first_key, request, .. } = intent.clone();
+        KeyIntent { attempt, timestamp, first_key, is_change: false, request, keeps_history: false }
+    }
 }
 
 impl Undecided {
@@ -65,7 +77,7 @@ impl Undecided {
     pub fn load(view: &(impl View + ?Sized), slot_ranges: &[SlotRange]) -> Result<Undecided, MachineError> {
         let mut loaded = Undecided::default();
         for SlotRange { range, slot } in slot_ranges {
-            for family in [Family::Intent, Family::Commit] {
+            for family in FAMILIES {
                 let (start, end) = layout::family(*slot, family, range);
                 for pair in view.scan(&start, &end, false) {
                     let place = KeyParts::of(&pair?.0)?;
@@ -75,6 +87,11 @@ impl Undecided {
                         (Family::Intent, 0) => {
                             let intent = RecordAddress::of_intent(*slot, &key, attempt).read_intent(view)?;
                             loaded.add_intent(key, KeyIntent::of(attempt, &intent));
+                        }
+                        (Family::RangeIntent, 0) => {
+                            let intent = RecordAddress::of_range(*slot, &key, attempt).read_range(view)?;
+                            let range = KeyRange { start: key, end: intent.end.clone() };
+                            loaded.add_range(range, KeyIntent::of_range(attempt, &intent));
                         }
                         (_, 0) => {
                             let record = RecordAddress::of_commit(*slot, &key, attempt).read_commit(view)?;
@@ -106,6 +123,10 @@ impl Undecided {
         let mut part = self.clone();
         part.change(|lists| {
             lists.intents.retain(|key, _| range.contains(key));
+            lists.ranges.retain_mut(|(protected, _)| {
+                *protected = protected.intersect(range);
+                !protected.is_empty()
+            });
             lists.commits.retain(|(key, _), _| range.contains(key));
         });
         part
@@ -128,6 +149,17 @@ impl Undecided {
         });
     }
 
+    pub(super) fn add_range(&mut self, range: KeyRange, intent: KeyIntent) {
+        self.0.get_or_insert_default();
+        self.change(|lists| lists.ranges.push((range, intent)));
+    }
+
+    pub(super) fn remove_range(&mut self, start: &Key, attempt: Attempt) {
+        self.change(|lists| {
+            lists.ranges.retain(|(range, it)| (&range.start, it.attempt) != (start, attempt))
+        });
+    }
+
     pub(super) fn add_commit(&mut self, first_key: Key, attempt: Attempt, record: CommitRecord) {
         self.0.get_or_insert_default();
         self.change(|lists| _ = lists.commits.insert((first_key, attempt), Arc::new(record)));
@@ -143,7 +175,11 @@ impl Undecided {
         };
         let lists = Arc::make_mut(lists);
         change(lists);
-        if lists.intents.is_empty() && lists.commits.is_empty() {
+        // In the order of their records, so that a replica has the same list after a restart.
+        lists.ranges.sort_by(|(one, first), (other, second)| {
+            (&one.start, first.attempt).cmp(&(&other.start, second.attempt))
+        });
+        if lists.intents.is_empty() && lists.ranges.is_empty() && lists.commits.is_empty() {
             self.0 = None;
         }
     }
@@ -159,6 +195,33 @@ impl Undecided {
         let keys = self.0.iter().flat_map(move |lists| lists.intents.range::<Key, _>(bounds));
         let keys = keys.take_while(|(key, _)| range.contains(key));
         keys.flat_map(|(key, intents)| intents.iter().map(move |intent| (key, intent)))
+    }
+
+    /// The range intents, in the order of their starts.
+    pub fn ranges(&self) -> impl Iterator<Item = &(KeyRange, KeyIntent)> {
+        self.0.iter().flat_map(|lists| &lists.ranges)
+    }
+
+    /// The range intent of an attempt that begins at a key.
+    pub fn range_at(&self, start: &Key, attempt: Attempt) -> Option<&(KeyRange, KeyIntent)> {
+        self.ranges().find(|(range, intent)| range.start == *start && intent.attempt == attempt)
+    }
+
+    pub fn has_room_for_range(&self) -> bool {
+        self.ranges().count() < RANGE_INTENTS_MAX
+    }
+
+    /// The intents that prevent a change of a key: its own ones, and those of ranges with it.
+    pub fn against_change<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = &'a KeyIntent> {
+        let ranges = self.ranges().filter(|(range, _)| range.contains(key));
+        self.of_key(key).iter().chain(ranges.map(|(_, intent)| intent))
+    }
+
+    /// The first key of a range that must not be changed now.
+    pub fn first_used(&self, range: &KeyRange) -> Option<Key> {
+        let ranges = self.ranges().map(|(protected, _)| protected.intersect(range));
+        let starts = ranges.filter(|part| !part.is_empty()).map(|part| part.start);
+        starts.chain(self.intents(range).next().map(|(key, _)| key.clone())).min()
     }
 
     /// The commit records, by the first keys of the writes and their attempts.
@@ -181,7 +244,7 @@ impl Undecided {
     ) -> bool {
         let is_other = |intent: &&KeyIntent| Some(intent.attempt) != own;
         !self.is_empty()
-            && (changed.into_iter().any(|key| self.of_key(key).iter().any(|intent| is_other(&intent)))
+            && (changed.into_iter().any(|key| self.against_change(key).any(|intent| is_other(&intent)))
                 || checked
                     .into_iter()
                     .any(|key| self.of_key(key).iter().filter(is_other).any(|intent| intent.is_change)))

@@ -21,6 +21,7 @@ use crate::shard::apply_write::decode_outcome;
 use crate::shard::read::{ReadError, ShardReader};
 use crate::shard::row::{Row, SlotRange};
 use crate::shard::slots::Pin;
+use crate::shard::undecided;
 use crate::types::read::HashedRange;
 use crate::types::{Key, KeyRange, Timestamp};
 
@@ -160,7 +161,7 @@ impl Walk {
             return Ok(out.pairs);
         }
         for SlotRange { range, slot } in &self.row.slot_ranges {
-            for family in [Family::Intent, Family::Commit] {
+            for family in undecided::FAMILIES {
                 let (start, end) = layout::family(*slot, family, range);
                 for pair in self.engine.scan(&start, &end, false) {
                     let (place, record) = pair?;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use crate::linear::call::{Call, Count, Effect, NEVER, Names, Need, RangeDelete};
 use crate::linear::groups::split;
 use crate::linear::part::Part;
-use crate::observed::{Answer, Asked, Observed, value_left};
+use crate::observed::{Answer, Asked, Observed, condition_at, range_against, value_left};
 use crate::types::request::{
     Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
@@ -132,14 +132,17 @@ impl Compiler {
         }
         match (&write.kind, outcome) {
             (_, Effective::Nothing) => false,
-            (WriteKind::Keys { conditions, operations }, Effective::Unknown) => {
-                self.hold(call, conditions);
-                self.operate(call, operations, None);
+            (WriteKind::Keys { .. } | WriteKind::WithRanges { .. }, Effective::Unknown) => {
+                self.hold_all(call, write);
+                self.operate(call, write.operations(), None);
                 true
             }
-            (WriteKind::Keys { conditions, operations }, Effective::Done { version, deleted, .. }) => {
-                self.hold(call, conditions);
-                self.operate(call, operations, Some(*version));
+            (
+                WriteKind::Keys { .. } | WriteKind::WithRanges { .. },
+                Effective::Done { version, deleted, .. },
+            ) => {
+                self.hold_all(call, write);
+                self.operate(call, write.operations(), Some(*version));
                 self.deleted(call, *deleted);
                 call.hint = *version;
                 true
@@ -153,6 +156,14 @@ impl Compiler {
                 self.hold(call, &conditions[..number]);
                 self.failed(call, failed, *actual);
                 call.needs.sort_by_key(|(key, _)| *key);
+                true
+            }
+            (WriteKind::WithRanges { .. }, Effective::Failed { condition, actual }) => {
+                call.hint = *actual;
+                let Some(failed) = condition_at(write, *condition) else {
+                    return false;
+                };
+                self.failed(call, failed, *actual);
                 true
             }
             (WriteKind::Range { range, limit }, Effective::Unknown) => {
@@ -172,7 +183,15 @@ impl Compiler {
         }
     }
 
-    fn hold(&mut self, call: &mut Call, conditions: &[Condition]) {
+    /// Adds that all requirements of a write hold.
+    fn hold_all(&mut self, call: &mut Call, write: &Write) {
+        let inside: BTreeSet<usize> = write.ranges().flat_map(|(_, range)| self.keys_in(range)).collect();
+        let others = inside.into_iter().filter(|key| range_against(write, &self.names.keys[*key]).is_some());
+        call.needs.extend(others.map(|key| (key, Need::Absent)));
+        self.hold(call, write.conditions().map(|(_, condition)| condition));
+    }
+
+    fn hold<'c>(&mut self, call: &mut Call, conditions: impl IntoIterator<Item = &'c Condition>) {
         for condition in conditions {
             let key = self.key(condition.key());
             let need = match condition {
@@ -272,11 +291,10 @@ fn named(observed: &Observed) -> Vec<&Key> {
     let mut keys: Vec<&Key> = match &observed.asked {
         Asked::Get { key, .. } => vec![key],
         Asked::Scan { .. } => Vec::new(),
-        Asked::Write(Write { kind: WriteKind::Keys { conditions, operations }, .. }) => {
-            let operated = operations.iter().map(Mutation::key);
-            operated.chain(conditions.iter().map(Condition::key)).collect()
-        }
-        Asked::Write(Write { kind: WriteKind::Range { range, .. }, .. }) => vec![&range.start],
+        Asked::Write(write) => match &write.kind {
+            WriteKind::Keys { .. } | WriteKind::WithRanges { .. } => write.keys().collect(),
+            WriteKind::Range { range, .. } => vec![&range.start],
+        },
     };
     if let Answer::Scanned { entries, .. } = &observed.answer {
         keys.extend(entries.iter().map(|entry| &entry.key));

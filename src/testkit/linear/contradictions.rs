@@ -7,8 +7,10 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::linear::compile::{Effective, effective, last_of_each_key};
 use crate::linear::show;
-use crate::observed::{Answer, Asked, Moment, Observed, value_left};
-use crate::types::request::{Condition, KeyValue, Mutation, ReadKind, Versioned, WriteAnswer, WriteKind};
+use crate::observed::{Answer, Asked, Moment, Observed, condition_at, value_left};
+use crate::types::request::{
+    Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+};
 use crate::types::{Key, KeyRange, RequestId, Timestamp, Value};
 
 /// Merges requests with the same request id, which are attempts of the same write. The first final answer
@@ -81,7 +83,7 @@ pub(super) fn alone(observed: &Observed) -> Option<&'static str> {
         (Asked::Scan { range, limit, reverse, .. }, Answer::Scanned { entries, covered, .. }) => {
             scan(range, *limit, *reverse, entries, covered)
         }
-        (Asked::Write(write), Answer::Wrote(outcome, _)) => wrote(&write.kind, outcome),
+        (Asked::Write(write), Answer::Wrote(outcome, _)) => wrote(write, outcome),
         (Asked::Get { .. } | Asked::Scan { .. } | Asked::Write(_), _) => {
             Some("the answer does not match the request")
         }
@@ -117,10 +119,13 @@ fn scan(
     }
 }
 
-fn wrote(kind: &WriteKind, outcome: &WriteAnswer) -> Option<&'static str> {
-    match (kind, outcome) {
-        (WriteKind::Keys { operations, .. }, WriteAnswer::Done { version, deleted, .. }) => {
-            let last = last_of_each_key(operations);
+fn wrote(write: &Write, outcome: &WriteAnswer) -> Option<&'static str> {
+    match (&write.kind, outcome) {
+        (
+            WriteKind::Keys { .. } | WriteKind::WithRanges { .. },
+            WriteAnswer::Done { version, deleted, .. },
+        ) => {
+            let last = last_of_each_key(write.operations());
             let deletes = last.values().filter(|last| matches!(last, Mutation::Delete { .. }));
             let deletes = deletes.count();
             let changed = deletes < last.len() || *deleted > 0;
@@ -141,12 +146,16 @@ fn wrote(kind: &WriteKind, outcome: &WriteAnswer) -> Option<&'static str> {
                 None
             }
         }
-        (WriteKind::Keys { conditions, .. }, WriteAnswer::ConditionFailed { condition, actual }) => {
-            match conditions.get(*condition as usize) {
-                None => Some("the reported condition does not exist"),
-                Some(failed) => held(failed, *actual),
+        (
+            WriteKind::Keys { .. } | WriteKind::WithRanges { .. },
+            WriteAnswer::ConditionFailed { condition, actual },
+        ) => match condition_at(write, *condition) {
+            None if write.ranges().any(|(number, _)| number == *condition) => {
+                (*actual == Timestamp::ZERO).then_some("a range failed without the version of a key")
             }
-        }
+            None => Some("the reported condition does not exist"),
+            Some(failed) => held(failed, *actual),
+        },
         (WriteKind::Range { .. }, WriteAnswer::ConditionFailed { .. }) => {
             Some("a range delete has no condition that could fail")
         }
@@ -166,10 +175,7 @@ fn held(condition: &Condition, actual: Timestamp) -> Option<&'static str> {
 /// The keys and values that a write puts.
 pub(super) fn puts(observed: &Observed) -> impl Iterator<Item = (&Key, &Value)> {
     let operations = match &observed.asked {
-        Asked::Write(write) => match &write.kind {
-            WriteKind::Keys { operations, .. } => operations.as_slice(),
-            WriteKind::Range { .. } => &[],
-        },
+        Asked::Write(write) => write.operations(),
         Asked::Get { .. } | Asked::Scan { .. } => &[],
     };
     let last = last_of_each_key(operations).into_values();
@@ -186,10 +192,7 @@ fn check_unique_versions(history: &[Observed], contradictions: &mut Vec<String>)
         let Asked::Write(write) = &observed.asked else {
             continue;
         };
-        let WriteKind::Keys { operations, .. } = &write.kind else {
-            continue;
-        };
-        for key in operations.iter().map(Mutation::key) {
+        for key in write.operations().iter().map(Mutation::key) {
             let before = made.insert((key, version), observed);
             if let Some(before) = before.filter(|before| !std::ptr::eq(*before, observed)) {
                 contradictions
@@ -322,19 +325,16 @@ fn observed_versions(observed: &Observed) -> Vec<(&Key, Timestamp, bool)> {
     let Asked::Write(write) = &observed.asked else {
         return found;
     };
-    let WriteKind::Keys { conditions, operations } = &write.kind else {
-        return found;
-    };
     match effective(&observed.answer) {
         Effective::Done { version, .. } if version != Timestamp::ZERO => {
             let puts = puts(observed).map(|(key, _)| (key, version, true));
             found.extend(puts);
-            if let [Mutation::Delete { key }] = operations.as_slice() {
+            if let [Mutation::Delete { key }] = write.operations() {
                 found.push((key, version, true));
             }
         }
         Effective::Failed { condition, actual } if actual != Timestamp::ZERO => {
-            let failed = conditions.get(condition as usize);
+            let failed = condition_at(write, condition);
             found.extend(failed.map(|failed| (failed.key(), actual, false)));
         }
         Effective::Done { .. } | Effective::Failed { .. } | Effective::Nothing | Effective::Unknown => {}

@@ -10,7 +10,7 @@ use crate::linear::compile::{Effective, effective};
 use crate::linear::contradictions::{Writers, seen};
 use crate::linear::show;
 use crate::observed::{Asked, Observed};
-use crate::types::request::{Mutation, ReadKind, WriteKind};
+use crate::types::request::{Mutation, ReadKind};
 use crate::types::{Key, Timestamp};
 
 /// Returns the violations found.
@@ -54,10 +54,7 @@ fn keys_put(observed: &Observed) -> Vec<&Key> {
     let Asked::Write(write) = &observed.asked else {
         return Vec::new();
     };
-    let WriteKind::Keys { operations, .. } = &write.kind else {
-        return Vec::new();
-    };
-    let puts = operations.iter();
+    let puts = write.operations().iter();
     puts.filter(|operation| matches!(operation, Mutation::Put { .. })).map(Mutation::key).collect()
 }
 

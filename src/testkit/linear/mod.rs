@@ -9,6 +9,10 @@
 //! A rejected write never takes effect. A write whose condition failed is a read: the conditions before the
 //! failed one held, this one did not, and the key had the reported version.
 //!
+//! A write that requires a range to have no other keys reads each key of the range that none of its conditions
+//! names, and finds it absent. If a write with ranges fails, the conditions before the failed one need not hold.
+//! A failed range implies nothing, because the answer does not say which key was there.
+//!
 //! Versions are part of the data: reads return them, conditions compare them, and the version reported for a
 //! write belongs to that write. But versions do not determine the order. They only decide what the search
 //! tries first, so that it orders a linearizable history almost without backtracking. Rising versions of a

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::env::rng::Seeded;
-use crate::observed::{Answer, Asked, Moment, Observed, value_left};
+use crate::observed::{Answer, Asked, Moment, Observed, range_against, value_left};
 use crate::types::request::{
-    Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, KeyValue, Mutation, ReadKind, Requirement, Versioned, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{Key, KeyRange, ReplicaId, RequestId, ShardId, Timestamp, Value};
 
@@ -28,7 +28,7 @@ pub struct Shape {
     pub values: u64,
     /// Share of requests without an answer.
     pub unknown: u64,
-    /// Share of writes of two or three keys.
+    /// Share of writes of two or three keys. With few keys, some of them require that a range has no other keys.
     pub wide: u64,
     /// Share of scans.
     pub scans: u64,
@@ -81,6 +81,8 @@ struct Sampler<'s> {
 
 /// Maximum time from the start of a request to its effect, and from there to its end, in microseconds.
 const DELAY_MAX: u64 = 1_000;
+/// With more keys, writes get no ranges, because almost none would hold.
+const FEW_KEYS_MAX: usize = 8;
 
 impl Sampler<'_> {
     fn at(&mut self, now: u64, event: Event) {
@@ -165,7 +167,12 @@ impl Sampler<'_> {
             };
             conditions.push(self.condition(key));
         }
-        self.write(WriteKind::Keys { conditions, operations })
+        let mut requirements: Vec<Requirement> = conditions.into_iter().map(Requirement::Key).collect();
+        if is_wide && shape.keys <= FEW_KEYS_MAX && self.one_in(3) {
+            let place = self.randomness.below(requirements.len() as u64 + 1) as usize;
+            requirements.insert(place, Requirement::NoOtherKeys(self.range()));
+        }
+        self.write(WriteKind::of(requirements, operations))
     }
 
     fn write(&mut self, kind: WriteKind) -> Asked {
@@ -227,7 +234,7 @@ impl Sampler<'_> {
             Asked::Write(write) => {
                 self.timestamp += 1;
                 let outcome = match &write.kind {
-                    WriteKind::Keys { conditions, operations } => self.write_keys(conditions, operations),
+                    WriteKind::Keys { .. } | WriteKind::WithRanges { .. } => self.write_keys(write),
                     WriteKind::Range { range, limit } => self.delete_range(range, *limit as usize),
                 };
                 Answer::Wrote(outcome, self.answered())
@@ -267,8 +274,13 @@ impl Sampler<'_> {
         Answer::Scanned { entries, covered, answered: self.answered() }
     }
 
-    fn write_keys(&mut self, conditions: &[Condition], operations: &[Mutation]) -> WriteAnswer {
-        for (number, condition) in (0..).zip(conditions) {
+    fn write_keys(&mut self, write: &Write) -> WriteAnswer {
+        for (key, held) in &self.held {
+            if let Some(condition) = range_against(write, key) {
+                return WriteAnswer::ConditionFailed { condition, actual: held.version };
+            }
+        }
+        for (number, condition) in write.conditions() {
             let held = self.held.get(condition.key());
             let holds = match condition {
                 Condition::Version { version, .. } => {
@@ -284,7 +296,7 @@ impl Sampler<'_> {
                 };
             }
         }
-        let last: BTreeMap<&Key, &Mutation> = operations.iter().map(|o| (o.key(), o)).collect();
+        let last: BTreeMap<&Key, &Mutation> = write.operations().iter().map(|o| (o.key(), o)).collect();
         let version = Timestamp(self.timestamp);
         let (mut deleted, mut changed) = (0, false);
         for operation in last.into_values() {

@@ -6,7 +6,7 @@ use crate::linear::part::Part;
 use crate::linear::search::DeadEnd;
 use crate::observed::{Answer, Asked, Moment, Observed, show};
 use crate::types::Timestamp;
-use crate::types::request::{Condition, Mutation, ReadKind, Versioned, WriteAnswer, WriteKind};
+use crate::types::request::{Condition, Mutation, ReadKind, Requirement, Versioned, WriteAnswer, WriteKind};
 
 /// Maximum number of entries or operations shown per request.
 const SHOWN_MAX: usize = 6;
@@ -71,6 +71,10 @@ pub(super) fn asked(asked: &Asked) -> String {
                     false => format!("{operations} if {}", list(conditions.iter().map(condition))),
                 }
             }
+            WriteKind::WithRanges { requirements, operations } => {
+                let operations = list(operations.iter().map(operation));
+                format!("{operations} if {}", list(requirements.iter().map(requirement)))
+            }
         },
     }
 }
@@ -84,6 +88,13 @@ fn operation(operation: &Mutation) -> String {
         Mutation::Add { key, amount } | Mutation::AddWithTtl { key, amount, .. } => {
             format!("add {amount} to {}", show(key))
         }
+    }
+}
+
+fn requirement(requirement: &Requirement) -> String {
+    match requirement {
+        Requirement::Key(of_key) => condition(of_key),
+        Requirement::NoOtherKeys(range) => format!("{range} has no other keys"),
     }
 }
 

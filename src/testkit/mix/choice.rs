@@ -33,6 +33,8 @@ pub struct Ratios {
     pub span_scan: u32,
     /// Deletes of ranges of such keys.
     pub delete_range: u32,
+    /// Scans of such keys, followed by a write that requires them to be unchanged.
+    pub scan_and_write: u32,
 }
 
 impl Default for Ratios {
@@ -51,6 +53,7 @@ impl Default for Ratios {
             span_write: 8,
             span_scan: 6,
             delete_range: 1,
+            scan_and_write: 3,
         }
     }
 }
@@ -122,6 +125,14 @@ pub enum Action {
     },
     /// Deletes up to this number of keys from the start of a range.
     DeleteRange(KeyRange, u32),
+    /// Scans a range. Then changes a key if the range still has exactly the scanned versions.
+    ScanAndWrite {
+        range: KeyRange,
+        /// A key of the same group, in the range or outside of it.
+        key: Key,
+        /// Whether the key is deleted instead of written.
+        delete: bool,
+    },
 }
 
 /// Draws the parameters of an action.
@@ -173,7 +184,7 @@ impl Choice {
     }
 
     /// Actions with their weights. An action without keys has the weight 0.
-    fn table(&self) -> [(u32, Make); 13] {
+    fn table(&self) -> [(u32, Make); 14] {
         let Ratios {
             get,
             follower_get,
@@ -188,6 +199,7 @@ impl Choice {
             span_write,
             span_scan,
             delete_range,
+            scan_and_write,
         } = self.ratios;
         let Counts { registers, counters, lists, sets, pairs, spans } = self.counts;
         let given = |ratio: u32, keys: u64| if keys > 0 { ratio } else { 0 };
@@ -205,6 +217,7 @@ impl Choice {
             (given(span_write, spans), Choice::span_write),
             (given(span_scan, spans), Choice::span_scan),
             (given(delete_range, spans), Choice::delete_range),
+            (given(scan_and_write, spans), Choice::scan_and_write),
         ]
     }
 
@@ -304,8 +317,20 @@ impl Choice {
         Action::DeleteRange(range, limit)
     }
 
+    fn scan_and_write(&mut self) -> Action {
+        let cluster = self.below(self.counts.spans);
+        let number = self.below(SPAN_KEYS);
+        let key = self.layout.span(cluster, number);
+        // Many deletes, because only an absent key can appear in the range of another write.
+        Action::ScanAndWrite { range: self.part_of(cluster), key, delete: self.one_in(2) }
+    }
+
     fn part_of_span(&mut self) -> KeyRange {
         let cluster = self.below(self.counts.spans);
+        self.part_of(cluster)
+    }
+
+    fn part_of(&mut self, cluster: u64) -> KeyRange {
         let first = self.below(SPAN_KEYS);
         let end = first + 1 + self.below(SPAN_KEYS - first);
         self.layout.span_range(cluster, first, end)
@@ -340,7 +365,9 @@ mod tests {
             let action = choice.next_action();
             let keys = match &action {
                 Action::BatchGet(keys) | Action::Together { keys, .. } => keys.clone(),
-                Action::Scan { range, .. } | Action::DeleteRange(range, _) => {
+                Action::Scan { range, .. }
+                | Action::DeleteRange(range, _)
+                | Action::ScanAndWrite { range, .. } => {
                     assert!(!range.is_empty());
                     Vec::new()
                 }
@@ -351,7 +378,7 @@ mod tests {
             let name = format!("{action:?}");
             kinds.insert(name.split(['(', ' ']).next().unwrap_or_default().to_owned());
         }
-        assert_eq!(kinds.len(), 11, "{kinds:?}");
+        assert_eq!(kinds.len(), 12, "{kinds:?}");
     }
 
     #[test]
@@ -365,6 +392,7 @@ mod tests {
                 | Action::Append(..)
                 | Action::Together { .. }
                 | Action::Scan { .. }
+                | Action::ScanAndWrite { .. }
                 | Action::DeleteRange(..) => panic!("there is one register"),
                 Action::Get(..)
                 | Action::FollowerGet(_)

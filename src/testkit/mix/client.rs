@@ -9,14 +9,15 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use crate::client::kv::ReadOptions;
-use crate::client::{Kv, Sender};
+use crate::client::{Kv, Sender, retry};
 use crate::error::{Effect, Result};
 use crate::mix::choice::{Action, Choice, Entry, Precondition};
 use crate::mix::layout::{ELEMENTS_MAX, Kind, Layout, counter_value, elements, number_in, with_element};
 use crate::mix::{Options, Progress, Target};
 use crate::observed::{Answer, Asked, Moment, Observed, value_left};
 use crate::types::request::{
-    Answered, Condition, Mutation, ReadKind, StoredValue, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, Mutation, ReadKind, Requirement, StoredValue, Versioned, Write, WriteAnswer,
+    WriteKind,
 };
 use crate::types::{Key, KeyRange, Timestamp, Value};
 use crate::wire::request::{Get, KeyRequest, Page, Scan, TypedRequest};
@@ -25,6 +26,8 @@ use crate::wire::request::{Get, KeyRequest, Page, Scan, TypedRequest};
 const SCAN_BYTES_MAX: u32 = 1024 * 1024;
 /// Maximum number of pages of one scan.
 const PAGES_MAX: usize = 8;
+/// A page with this limit holds a whole group of keys.
+const KEYS_OF_PAGE_MAX: u32 = 100;
 
 pub(super) struct Client {
     number: u32,
@@ -42,6 +45,8 @@ pub(super) struct Client {
     filling: BTreeMap<(bool, u64), u64>,
     /// Number of writes so far. Part of each value, so that all values differ.
     written: u64,
+    /// Whether a write with a range had a result, so that all nodes support such writes.
+    are_ranges_supported: bool,
     history: Vec<Observed>,
 }
 
@@ -68,6 +73,7 @@ impl Client {
             seen: BTreeMap::new(),
             filling: BTreeMap::new(),
             written: 0,
+            are_ranges_supported: false,
             history: Vec::new(),
         }
     }
@@ -102,7 +108,10 @@ impl Client {
             Action::Together { keys, condition, delete } => {
                 self.write_together(keys, condition, delete).await
             }
-            Action::Scan { range, page, reverse } => self.scan(range, page, reverse).await,
+            Action::Scan { range, page, reverse } => {
+                self.scan(range, page, reverse).await;
+            }
+            Action::ScanAndWrite { range, key, delete } => self.scan_and_write(range, key, delete).await,
             Action::DeleteRange(range, limit) => {
                 self.write(WriteKind::Range { range, limit }).await;
             }
@@ -129,13 +138,17 @@ impl Client {
     /// Sends a read to one random node, without retries at other nodes.
     async fn get_from_random_node(&mut self, key: &Key, read: ReadKind) {
         let get = KeyRequest::get(Get { key: key.clone(), read });
-        let addresses = self.sender.addresses();
-        let drawn = self.choice.below(addresses.len() as u64);
-        let address = &addresses[usize::try_from(drawn).unwrap_or_default()];
+        let address = self.random_address();
         let began = self.target.moment();
-        let asked = self.sender.ask(address, get, self.options.attempt);
+        let asked = self.sender.ask(&address, get, self.options.attempt);
         let answer = until_stopped(&mut self.stopped, asked).await;
         self.record_get(key, read, began, answer);
+    }
+
+    fn random_address(&mut self) -> String {
+        let addresses = self.sender.addresses();
+        let drawn = self.choice.below(addresses.len() as u64);
+        addresses[usize::try_from(drawn).unwrap_or_default()].clone()
     }
 
     fn record_get(
@@ -257,6 +270,20 @@ impl Client {
         self.write_keys(conditions, operations).await;
     }
 
+    async fn scan_and_write(&mut self, range: KeyRange, key: Key, delete: bool) {
+        let Answer::Scanned { entries, .. } = self.scan(range.clone(), KEYS_OF_PAGE_MAX, false).await else {
+            return;
+        };
+        // A scan ends with its shard. The write requires the whole range, so it must fail if a later shard has a key there.
+        let versions = entries.into_iter().map(|entry| {
+            Requirement::Key(Condition::Version { key: entry.key, version: entry.versioned.version })
+        });
+        let requirements = versions.chain([Requirement::NoOtherKeys(range)]).collect();
+        let operation =
+            if delete { Mutation::Delete { key } } else { Mutation::Put { key, value: self.next_value() } };
+        self.write(WriteKind::of(requirements, vec![operation])).await;
+    }
+
     async fn write_keys(&mut self, conditions: Vec<Condition>, operations: Vec<Mutation>) {
         self.write(WriteKind::Keys { conditions, operations }).await;
     }
@@ -265,13 +292,23 @@ impl Client {
         let mut write = Write { id: self.sender.ids().next(), kind };
         let began = self.target.moment();
         let request = KeyRequest::write(write.clone());
-        let sent = self.sender.send_new(request, &mut write.id, Some(self.options.request_timeout));
-        let sent = until_stopped(&mut self.stopped, sent).await;
+        // A cluster with an older node refuses ranges as unavailable. Retries would stop this client until its timeout.
+        let is_sent_once = write.has_ranges() && !self.are_ranges_supported;
+        let sent = if is_sent_once {
+            let address = self.random_address();
+            let sent = self.sender.ask(&address, request, self.options.attempt);
+            until_stopped(&mut self.stopped, sent).await
+        } else {
+            let sent = self.sender.send_new(request, &mut write.id, Some(self.options.request_timeout));
+            until_stopped(&mut self.stopped, sent).await
+        };
         let answer = match sent {
             Some(Ok((outcome, answered))) => {
+                self.are_ranges_supported |= write.has_ranges();
                 self.remember_write(&write, &outcome);
                 Answer::Wrote(outcome, answered)
             }
+            Some(Err(error)) if is_sent_once && retry::may_have_happened(&error) => Answer::Unknown,
             Some(Err(error)) if error.effect() == Effect::None => Answer::Refused,
             Some(Err(_)) | None => {
                 self.forget(&write);
@@ -282,13 +319,10 @@ impl Client {
     }
 
     fn remember_write(&mut self, write: &Write, outcome: &WriteAnswer) {
-        let WriteKind::Keys { operations, .. } = &write.kind else {
-            return;
-        };
         let WriteAnswer::Done { version, .. } = outcome else {
             return self.forget(write);
         };
-        for operation in operations {
+        for operation in write.operations() {
             let value = value_left(operation).cloned();
             let seen = value.map(|value| Versioned { value, version: *version });
             self.seen.insert(operation.key().clone(), seen);
@@ -297,17 +331,14 @@ impl Client {
 
     /// Removes the observed values, which are no longer useful as conditions.
     fn forget(&mut self, write: &Write) {
-        let WriteKind::Keys { operations, .. } = &write.kind else {
-            return;
-        };
-        for operation in operations {
+        for operation in write.operations() {
             self.seen.remove(operation.key());
         }
     }
 
     /// Reads all pages of one consistent snapshot and records them as one scan. The scan ends at the end of
     /// the shard, since the snapshot covers only one shard.
-    async fn scan(&mut self, range: KeyRange, page: u32, reverse: bool) {
+    async fn scan(&mut self, range: KeyRange, page: u32, reverse: bool) -> Answer {
         let began = self.target.moment();
         let mut scan = Scan {
             range: range.clone(),
@@ -329,7 +360,8 @@ impl Client {
         }
         self.remember_scan(&answer);
         let asked = Asked::Scan { range, limit: u32::MAX, reverse, read: ReadKind::Linearizable };
-        self.record(asked, began, answer);
+        self.record(asked, began, answer.clone());
+        answer
     }
 
     fn remember_scan(&mut self, answer: &Answer) {

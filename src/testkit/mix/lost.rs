@@ -89,7 +89,9 @@ impl Writes {
                 continue;
             };
             match &write.kind {
-                WriteKind::Keys { operations, .. } => writes.take_keys(operations, &observed.answer),
+                WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => {
+                    writes.take_keys(operations, &observed.answer)
+                }
                 WriteKind::Range { range, .. } => writes.take_range(range, &observed.answer),
             }
         }

@@ -5,6 +5,9 @@
 //! at a time. A write without a final answer is resent to other nodes under its request id until the request
 //! times out. Then its outcome stays unknown and the client continues.
 //!
+//! Some writes require that a scanned range has no other keys. A cluster with an older node refuses them, so a client
+//! sends each of them only once until one had a result.
+//!
 //! [`layout`] lists the kinds of keys: registers, counters, lists, sets, groups of keys that are written
 //! together, and groups that are scanned and deleted by range. [`final_reads`] reads the data after the run.
 //! [`lost`] counts acknowledged writes that are missing, and [`copies`] checks reads of all keys at one timestamp;
@@ -37,7 +40,7 @@ use crate::mix::client::Client;
 use crate::mix::layout::{Counts, Layout};
 use crate::observed::{Answer, Asked, Moment, Observed};
 use crate::types::Key;
-use crate::types::request::{ReadKind, WriteKind};
+use crate::types::request::ReadKind;
 use crate::wire::request::{Channel, Get, KeyRequest};
 
 /// The cluster that the clients use, and the clocks.
@@ -226,12 +229,9 @@ fn keys_of(history: &[Observed]) -> BTreeSet<Key> {
             Asked::Get { key, .. } => {
                 keys.insert(key.clone());
             }
-            Asked::Write(write) => match &write.kind {
-                WriteKind::Keys { operations, .. } => {
-                    keys.extend(operations.iter().map(|operation| operation.key().clone()));
-                }
-                WriteKind::Range { .. } => {}
-            },
+            Asked::Write(write) => {
+                keys.extend(write.operations().iter().map(|operation| operation.key().clone()));
+            }
             Asked::Scan { .. } => {}
         }
         match &observed.answer {
@@ -254,7 +254,7 @@ mod tests {
     use super::*;
     use crate::mix::lost::lost;
     use crate::mix::model::{Model, StoreFault};
-    use crate::types::request::WriteAnswer;
+    use crate::types::request::{WriteAnswer, WriteKind};
 
     /// Runs the workload on a store with this fault. Returns its history and the final reads.
     async fn run(store_fault: StoreFault, seed: u64) -> (Vec<Observed>, Vec<Observed>) {
@@ -305,7 +305,22 @@ mod tests {
         for count in [found, absent, scanned, refused, ranges] {
             assert!(count > 10, "{found} {absent} {scanned} {refused} {ranges}");
         }
+        let with_ranges =
+            history.iter().filter(|seen| matches!(&seen.asked, Asked::Write(write) if write.has_ranges()));
+        let done =
+            with_ranges.filter(|seen| matches!(seen.answer, Answer::Wrote(WriteAnswer::Done { .. }, _)));
+        assert!(done.count() > 10);
         assert!(finals.iter().all(|read| matches!(read.answer, Answer::Found(..))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cluster_that_refuses_ranges_delays_no_client() {
+        let (history, finals) = run(StoreFault::RefusesRanges, 4).await;
+        let has_ranges = |seen: &&Observed| matches!(&seen.asked, Asked::Write(write) if write.has_ranges());
+        let with_ranges: Vec<&Observed> = history.iter().filter(has_ranges).collect();
+        assert!(with_ranges.iter().filter(|seen| seen.answer == Answer::Refused).count() > 10);
+        assert!(with_ranges.iter().all(|seen| seen.ended.0 - seen.began.0 < 20_000));
+        assert_eq!(lost(&history, &finals, &Layout::new("")).details, Vec::<String>::new());
     }
 
     #[tokio::test(start_paused = true)]

@@ -14,11 +14,11 @@ use crate::env::rng::Seeded;
 use crate::env::sync::Locked;
 use crate::error::{Error, Result};
 use crate::mix::Target;
-use crate::observed::value_left;
+use crate::observed::{range_against, value_left};
 use crate::types::log::Vote;
 use crate::types::node::Member;
 use crate::types::request::{
-    Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, KeyValue, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{Key, NodeId, ReplicaId, RequestId, ShardId, Timestamp, Value};
 use crate::wire::request::{
@@ -45,6 +45,8 @@ pub enum StoreFault {
     LosesWrites,
     /// Returns the previous value in one read in twenty.
     ReadsStale,
+    /// Refuses writes with ranges, as a cluster with an older node does.
+    RefusesRanges,
 }
 
 /// A cluster with a single map. It serves every address.
@@ -86,6 +88,11 @@ impl Model {
         let mut state = self.state.locked();
         let is_faulty = self.store_fault != StoreFault::None && state.randomness.below(20) == 0;
         match request {
+            Request::Keys(KeyRequest::Write(write))
+                if write.has_ranges() && self.store_fault == StoreFault::RefusesRanges =>
+            {
+                Err(Error::unavailable("model", "does not support ranges"))
+            }
             Request::Keys(KeyRequest::Write(write)) => {
                 state.answer_write(&write, self.store_fault, is_faulty)
             }
@@ -144,12 +151,9 @@ impl State {
         self.clock += 1;
         let version = Timestamp(self.clock);
         let outcome = match &write.kind {
-            WriteKind::Keys { conditions, operations } => self.write_keys(
-                version,
-                conditions,
-                operations,
-                is_faulty && store_fault == StoreFault::LosesWrites,
-            ),
+            WriteKind::Keys { .. } | WriteKind::WithRanges { .. } => {
+                self.write_keys(version, write, is_faulty && store_fault == StoreFault::LosesWrites)
+            }
             WriteKind::Range { range, limit } => {
                 let inside = self.keys.keys().filter(|key| range.contains(key));
                 let there = inside.filter(|key| self.newest(key, Timestamp::MAX, 0).is_some());
@@ -166,14 +170,18 @@ impl State {
         outcome
     }
 
-    fn write_keys(
-        &mut self,
-        version: Timestamp,
-        conditions: &[Condition],
-        operations: &[Mutation],
-        loses: bool,
-    ) -> WriteAnswer {
-        for (place, condition) in conditions.iter().enumerate() {
+    fn write_keys(&mut self, version: Timestamp, write: &Write, loses: bool) -> WriteAnswer {
+        let other = self.keys.keys().find_map(|key| {
+            let condition = range_against(write, key)?;
+            Some(WriteAnswer::ConditionFailed {
+                condition,
+                actual: self.newest(key, Timestamp::MAX, 0)?.version,
+            })
+        });
+        if let Some(failed) = other {
+            return failed;
+        }
+        for (number, condition) in write.conditions() {
             let found = self.newest(condition.key(), Timestamp::MAX, 0);
             let actual = found.as_ref().map_or(Timestamp::ZERO, |found| found.version);
             let holds = match condition {
@@ -182,13 +190,12 @@ impl State {
                 Condition::Exists { .. } => found.is_some(),
             };
             if !holds {
-                let condition = place as u32;
-                return WriteAnswer::ConditionFailed { condition, actual };
+                return WriteAnswer::ConditionFailed { condition: number, actual };
             }
         }
         let mut changed = false;
         let mut deleted = 0;
-        for operation in operations {
+        for operation in write.operations() {
             let key = operation.key().clone();
             let there = self.newest(&key, Timestamp::MAX, 0).is_some();
             let value = value_left(operation).cloned();

@@ -29,6 +29,30 @@ async fn all_lines_are_applied_or_none() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_range_may_have_only_the_keys_that_conditions_name() {
+    let cluster = Cluster::new();
+    cluster.store("seat/ann", "booked");
+    let version = cluster.state().data[&b"seat/ann"[..]].version.0;
+    let book = async |range: &str, name: &str| {
+        let lines = format!("expect-version seat/ann {version}\n{range}\nput seat/{name} booked\n");
+        let done = run_with_stdin(&cluster, &["txn"], lines.as_bytes()).await;
+        (done.code, done.err.trim_end().to_owned())
+    };
+    assert_eq!(book("expect-no-other seat/", "bob").await, (0, String::new()));
+    let why = "error: standard input: line 2: range [seat/, seat0) has a key that no condition names";
+    assert_eq!(
+        book("expect-no-other seat/", "eve").await,
+        (1, format!("{why}: seat/bob; nothing was changed"))
+    );
+    cluster.state().scans_hang = true;
+    assert_eq!(book("expect-no-other seat/", "eve").await, (1, format!("{why}; nothing was changed")));
+    cluster.state().scans_hang = false;
+    assert_eq!(book("expect-no-other-between seat/bob seat/c", "eve").await.0, 1);
+    assert_eq!(cluster.state().data.len(), 2);
+    assert_eq!(book("expect-no-other-between seat/ seat/bob", "eve").await.0, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unknown_outcome_can_be_resolved_with_the_request_id() {
     let cluster = Cluster::new();
     let lines = b"expect-absent lock\nput lock me\n";

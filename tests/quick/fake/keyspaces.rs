@@ -3,7 +3,7 @@
 use quorate::error::{Error, Result};
 use quorate::types::KeyRange;
 use quorate::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
-use quorate::types::request::{Condition, KeyValue, Mutation, WriteKind};
+use quorate::types::request::{Condition, KeyValue, Mutation, Requirement, WriteKind};
 use quorate::wire::request::{
     Get, KeyRequest, KeyResponse, KeyspaceRequest, Page, Request, Response, Scan, Unordered,
 };
@@ -45,6 +45,19 @@ impl State {
             Layout::Ordered => keyspace.stored_range(range),
             Layout::Hash(_) => keyspace.range(),
         };
+        let store_operation = |operation: &mut Mutation| {
+            let (Mutation::Put { key, .. }
+            | Mutation::PutWithTtl { key, .. }
+            | Mutation::Delete { key }
+            | Mutation::Add { key, .. }
+            | Mutation::AddWithTtl { key, .. }) = operation;
+            *key = stored(key);
+        };
+        let store_condition = |condition: &mut Condition| {
+            let (Condition::Version { key, .. } | Condition::Value { key, .. } | Condition::Exists { key }) =
+                condition;
+            *key = stored(key);
+        };
         Ok(match within.request.clone() {
             KeyRequest::Get(get) => Request::Keys(KeyRequest::Get(Get { key: stored(&get.key), ..get })),
             KeyRequest::Scan(scan) => {
@@ -54,19 +67,19 @@ impl State {
                 match &mut write.kind {
                     WriteKind::Range { range, .. } => *range = all(range),
                     WriteKind::Keys { conditions, operations } => {
-                        for operation in operations {
-                            let (Mutation::Put { key, .. }
-                            | Mutation::PutWithTtl { key, .. }
-                            | Mutation::Delete { key }
-                            | Mutation::Add { key, .. }
-                            | Mutation::AddWithTtl { key, .. }) = operation;
-                            *key = stored(key);
-                        }
-                        for condition in conditions {
-                            let (Condition::Version { key, .. }
-                            | Condition::Value { key, .. }
-                            | Condition::Exists { key }) = condition;
-                            *key = stored(key);
+                        operations.iter_mut().for_each(store_operation);
+                        conditions.iter_mut().for_each(store_condition);
+                    }
+                    WriteKind::WithRanges { .. } if keyspace.layout != Layout::Ordered => {
+                        return Err(Error::invalid("conditions.no_other_keys", "not in a hash keyspace"));
+                    }
+                    WriteKind::WithRanges { requirements, operations } => {
+                        operations.iter_mut().for_each(store_operation);
+                        for requirement in requirements {
+                            match requirement {
+                                Requirement::Key(condition) => store_condition(condition),
+                                Requirement::NoOtherKeys(range) => *range = all(range),
+                            }
                         }
                     }
                 }

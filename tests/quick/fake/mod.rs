@@ -7,6 +7,7 @@
 mod keyspaces;
 mod placement;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -25,7 +26,7 @@ use quorate::types::limits::KeyspaceUsage;
 use quorate::types::log::Vote;
 use quorate::types::node::Member;
 use quorate::types::request::{
-    Answered, Condition, KeyValue, KeyVersion, Mutation, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, KeyValue, KeyVersion, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor};
 use quorate::types::{
@@ -86,6 +87,8 @@ pub(crate) struct State {
     pub(crate) shards: Vec<ShardDescriptor>,
     /// Splits shards at these keys before the page with this number (from 0) is read.
     pub(crate) cuts: BTreeMap<u64, Vec<Key>>,
+    /// Applies these changes before the page with this number is read.
+    pub(crate) changes_before_page: BTreeMap<u64, Vec<Mutation>>,
     pub(crate) down: HashSet<u64>,
     pub(crate) not_ready: HashSet<u64>,
     /// Faults for the next requests, by node.
@@ -136,6 +139,7 @@ impl Cluster {
             names: Vec::new(),
             shards: vec![descriptor(1, KeyRange::ALL, 1)],
             cuts: BTreeMap::new(),
+            changes_before_page: BTreeMap::new(),
             down: HashSet::new(),
             not_ready: HashSet::new(),
             faults: HashMap::new(),
@@ -164,13 +168,7 @@ impl Cluster {
     }
 
     pub(crate) fn store(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        let mut state = self.state();
-        let id = RequestId([0; 16]);
-        let kind = WriteKind::Keys {
-            conditions: Vec::new(),
-            operations: vec![Mutation::Put { key: key.into(), value: value.into() }],
-        };
-        state.apply(&Write { id, kind });
+        self.state().change(vec![Mutation::Put { key: key.into(), value: value.into() }]);
     }
 
     /// Splits a shard at `at`. The new shard gets the next id.
@@ -363,25 +361,30 @@ impl State {
                 )))
             }
             Request::Keys(KeyRequest::BatchGet(get)) => {
-                let found = get.keys.iter().map(|key| self.data.get(key).cloned().map(Into::into));
+                let data = self.data_for(get.read);
+                let found = get.keys.iter().map(|key| data.get(key).cloned().map(Into::into));
                 let found = found.collect();
                 let shards = get.keys.iter().map(|key| self.shard_at(Anchor::At(key)));
                 let shards: BTreeSet<usize> = shards.collect();
                 let answered = shards.into_iter().map(|at| self.answered_by(at));
                 let answered: Vec<Answered> = answered.collect::<Result<_>>()?;
                 let answered = answered.into_iter().map(|it| self.read_by(node, it));
+                let answered = answered.map(|it| Answered { as_of: get.read.at().unwrap_or(it.as_of), ..it });
                 Ok(Response::Keys(KeyResponse::BatchGet(found, answered.collect())))
             }
             Request::Keys(KeyRequest::Scan(scan)) => {
                 for at in self.cuts.remove(&self.pages).unwrap_or_default() {
                     let _ = self.split(at);
                 }
+                if let Some(operations) = self.changes_before_page.remove(&self.pages) {
+                    self.change(operations);
+                }
                 Ok(Response::Keys(KeyResponse::Scan(self.scan(&scan)?)))
             }
             Request::Keys(KeyRequest::Write(write)) => {
                 let answered = self.answered(Anchor::At(write.first_key()))?;
+                write.operations().iter().try_for_each(|operation| check_key(operation.key()))?;
                 if let WriteKind::Keys { operations, .. } = &write.kind {
-                    operations.iter().try_for_each(|operation| check_key(operation.key()))?;
                     self.check_one_shard(write.id, operations)?;
                 }
                 Ok(Response::Keys(KeyResponse::Write(self.apply(&write), answered)))
@@ -531,13 +534,35 @@ impl State {
         Ok((left, right))
     }
 
+    /// The keys that a read of this kind sees.
+    fn data_for(&self, read: ReadKind) -> Cow<'_, BTreeMap<Key, Versioned>> {
+        let Some(at) = read.at() else {
+            return Cow::Borrowed(&self.data);
+        };
+        let mut data = BTreeMap::new();
+        for KeyVersion { key, value, version, .. } in
+            self.history.iter().filter(|one| one.version <= at).cloned()
+        {
+            match value {
+                Some(value) => data.insert(key, Versioned { value, version }),
+                None => data.remove(&key),
+            };
+        }
+        Cow::Owned(data)
+    }
+
+    /// A write of another client.
+    fn change(&mut self, operations: Vec<Mutation>) {
+        self.apply(&Write { id: RequestId([0; 16]), kind: WriteKind::of(Vec::new(), operations) });
+    }
+
     fn apply(&mut self, write: &Write) -> WriteAnswer {
         if let Some(outcome) = self.outcomes.get(&write.id) {
             return outcome.clone();
         }
         self.tick();
         let outcome = match &write.kind {
-            WriteKind::Keys { conditions, operations } => self.apply_keys(write.id, conditions, operations),
+            WriteKind::Keys { .. } | WriteKind::WithRanges { .. } => self.apply_keys(write),
             WriteKind::Range { range, limit } => self.delete_range(range, *limit),
         };
         if write.id != RequestId([0; 16]) {
@@ -546,13 +571,16 @@ impl State {
         outcome
     }
 
-    fn apply_keys(
-        &mut self,
-        id: RequestId,
-        conditions: &[Condition],
-        operations: &[Mutation],
-    ) -> WriteAnswer {
-        for (number, condition) in conditions.iter().enumerate() {
+    fn apply_keys(&mut self, write: &Write) -> WriteAnswer {
+        let named: BTreeSet<&Key> = write.conditions().map(|(_, condition)| condition.key()).collect();
+        for (condition, range) in write.ranges() {
+            if let Some((_, other)) =
+                self.data.iter().find(|(key, _)| range.contains(key) && !named.contains(key))
+            {
+                return WriteAnswer::ConditionFailed { condition, actual: other.version };
+            }
+        }
+        for (number, condition) in write.conditions() {
             let found = self.data.get(condition.key());
             let actual = found.map_or(Timestamp::ZERO, |found| found.version);
             let holds = match condition {
@@ -561,14 +589,14 @@ impl State {
                 Condition::Exists { .. } => found.is_some(),
             };
             if !holds {
-                return WriteAnswer::ConditionFailed { condition: number as u32, actual };
+                return WriteAnswer::ConditionFailed { condition: number, actual };
             }
         }
         let version = self.timestamp;
         let mut deleted = 0;
         let mut changed = false;
         let mut numbers = Vec::new();
-        for operation in operations {
+        for operation in write.operations() {
             let key = operation.key();
             let value = match operation {
                 Mutation::Put { value, .. } | Mutation::PutWithTtl { value, .. } => Some(value.clone()),
@@ -583,7 +611,7 @@ impl State {
             match value {
                 Some(value) => {
                     self.data.insert(key.clone(), Versioned { value, version });
-                    self.versions.push((key.clone(), id));
+                    self.versions.push((key.clone(), write.id));
                     changed = true;
                 }
                 None => {
@@ -621,7 +649,8 @@ impl State {
         let at = self.shard_at(scan.anchor());
         let answered = self.answered_by(at)?;
         let part = scan.range.intersect(&self.shards[at].range);
-        let inside = self.data.iter().filter(|(key, _)| part.contains(key));
+        let data = self.data_for(scan.read);
+        let inside = data.iter().filter(|(key, _)| part.contains(key));
         let mut inside: Vec<KeyValue> = inside
             .map(|(key, versioned)| KeyValue { key: key.clone(), versioned: versioned.clone() })
             .collect();
@@ -649,7 +678,10 @@ impl State {
                 item.versioned.value = Bytes::new();
             }
         }
-        let as_of = scan.snapshot.as_ref().map_or(self.timestamp, |snapshot| snapshot.as_of);
+        let as_of = scan
+            .snapshot
+            .as_ref()
+            .map_or(scan.read.at().unwrap_or(self.timestamp), |snapshot| snapshot.as_of);
         Ok(Page {
             ttls: Default::default(),
             items: inside,
@@ -761,18 +793,18 @@ fn descriptor(id: u64, range: KeyRange, bounds: u64) -> ShardDescriptor {
 
 fn puts_in(write: &Write) -> u64 {
     match &write.kind {
-        WriteKind::Keys { operations, .. } => operations.len() as u64,
+        WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => {
+            operations.len() as u64
+        }
         WriteKind::Range { .. } => 1,
     }
 }
 
 fn stores(write: &Write, wanted: &Bytes) -> bool {
-    match &write.kind {
-        WriteKind::Keys { operations, .. } => operations
-            .iter()
-            .any(|operation| matches!(operation, Mutation::Put { value, .. } if value == wanted)),
-        WriteKind::Range { .. } => false,
-    }
+    write
+        .operations()
+        .iter()
+        .any(|operation| matches!(operation, Mutation::Put { value, .. } if value == wanted))
 }
 
 fn check_key(key: &[u8]) -> Result<()> {

@@ -178,7 +178,9 @@ fn has_kind_in_stream(request: &Request) -> bool {
     };
     match request {
         KeyRequest::Get(_) | KeyRequest::BatchGet(_) | KeyRequest::WatchShard(_) => true,
-        KeyRequest::Write(write) => matches!(write.kind, WriteKind::Keys { .. }),
+        KeyRequest::Write(write) => {
+            matches!(write.kind, WriteKind::Keys { .. } | WriteKind::WithRanges { .. })
+        }
         _ => false,
     }
 }

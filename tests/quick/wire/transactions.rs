@@ -1,6 +1,6 @@
 //! Requests between nodes for writes to several shards.
 
-use quorate::types::transaction::{Attempt, AttemptState, Finish, Step, StepOutcome};
+use quorate::types::transaction::{Attempt, AttemptState, Finish, Protect, Step, StepOutcome};
 use quorate::types::{KeyRange, RequestId, ShardId, Timestamp};
 use quorate::wire::request::{
     AttemptQuestion, HoldKeys, InternalRequest, InternalResponse, Request, StepRequest,
@@ -10,9 +10,16 @@ const ATTEMPT: Attempt = Attempt { shard: ShardId(5), term: 3, number: 7 };
 
 pub(super) fn requests() -> Vec<Request> {
     let finish = Finish { attempt: ATTEMPT, range: KeyRange::of_prefix(b"k"), committed: Some(Timestamp(9)) };
+    let protect = Protect {
+        attempt: ATTEMPT,
+        first_key: "a".into(),
+        request: RequestId([3; 16]),
+        range: KeyRange::of_prefix(b"k"),
+    };
     let question = |key: &'static str| AttemptQuestion { attempt: ATTEMPT, first_key: key.into() };
     let requests = [
         InternalRequest::ApplyStep(Box::new(StepRequest { step: Step::Finish(finish), may_wait: true })),
+        InternalRequest::ApplyStep(Box::new(StepRequest { step: Step::Protect(protect), may_wait: true })),
         InternalRequest::AttemptState(question("running")),
         InternalRequest::AttemptState(question("committed")),
         InternalRequest::AttemptState(question("ended")),
@@ -30,6 +37,9 @@ pub(super) fn requests() -> Vec<Request> {
 
 pub(super) fn outcome(request: &StepRequest) -> InternalResponse {
     let rest = request.may_wait.then(|| "k5".into());
+    if matches!(request.step, Step::Protect(_)) {
+        return InternalResponse::ApplyStep(StepOutcome::Protected { timestamp: Timestamp(7), rest });
+    }
     InternalResponse::ApplyStep(StepOutcome::Finished { rest })
 }
 

@@ -97,7 +97,7 @@ impl WriteHistory {
                 _ => continue,
             };
             match &write.kind {
-                WriteKind::Keys { operations, .. } => {
+                WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => {
                     for operation in operations {
                         let versions = all.entry(operation.key().clone()).or_default();
                         versions.push((version, value_of(operation)));

@@ -6,18 +6,20 @@ use proptest::option;
 use proptest::prelude::*;
 use prost::Message;
 
+use crate::error::Error;
 use crate::types::keyspace::{Buckets, Definition, Keyspace, Layout};
 use crate::types::log::{LogEntry, Payload, Vote};
 use crate::types::node::DiskSpace;
 use crate::types::placement::PlacementCommand;
 use crate::types::request::{
-    Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, KeyValue, Mutation, RANGES_MAX, ReadKind, Requirement, Versioned, Write,
+    WriteAnswer, WriteKind,
 };
 use crate::types::shard::{Epoch, Replica, ShardDescriptor};
 use crate::types::{
     ClusterId, GroupId, Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp,
 };
-use crate::wire::convert::{admin, cluster, kv, placement, transport};
+use crate::wire::convert::{KEYS_MAX, admin, cluster, kv, placement, transport};
 use crate::wire::decode_any;
 use crate::wire::request::{
     AppendRequest, AppendResponse, BatchGet, ConsistentSnapshot, Get, Page, Route, Scan, SplitShard,
@@ -103,8 +105,9 @@ fn operations() -> impl Strategy<Value = Vec<Mutation>> {
 }
 
 fn write() -> impl Strategy<Value = Write> {
-    let keys = (vec(condition(), 0..4), operations())
-        .prop_map(|(conditions, operations)| WriteKind::Keys { conditions, operations });
+    let requirement = prop_oneof![3 => condition().prop_map(Requirement::Key), 1 => range().prop_map(Requirement::NoOtherKeys)];
+    let keys = (vec(requirement, 0..4), operations())
+        .prop_map(|(requirements, operations)| WriteKind::of(requirements, operations));
     let ranged = (range(), 1_u32..=10_000);
     let ranged = ranged.prop_map(|(range, limit)| WriteKind::Range { range, limit });
     (id(), prop_oneof![keys, ranged]).prop_map(|(id, kind)| Write { id, kind })
@@ -342,5 +345,31 @@ proptest! {
             }
             decode_any::everything(&bytes);
         }
+    }
+}
+
+#[test]
+fn ranges_have_their_own_limit_and_no_key() {
+    let id = RequestId::new(1, [1; 10]);
+    let message = |keys: usize, ranges: usize| {
+        let mut requirements = vec![Requirement::Key(Condition::Exists { key: "k".into() }); keys];
+        requirements.extend(vec![Requirement::NoOtherKeys(KeyRange::of_prefix(b"k")); ranges]);
+        let kind = WriteKind::of(requirements, vec![Mutation::Delete { key: "k".into() }]);
+        let kv::WriteOut::Keys(request) = kv::write_out(Write { id, kind }, None) else {
+            panic!("it deletes no range")
+        };
+        request
+    };
+    let (most, _) = kv::write_of(message(KEYS_MAX, RANGES_MAX), id).unwrap();
+    assert_eq!((most.conditions().count(), most.ranges().count()), (KEYS_MAX, RANGES_MAX));
+
+    let mut with_key = message(0, 1);
+    with_key.conditions[0].key = "k".into();
+    for (request, field, reason) in [
+        (message(0, RANGES_MAX + 1), "conditions", "17 ranges exceed the limit of 16"),
+        (message(KEYS_MAX + 1, 1), "conditions", "1001 conditions exceed the limit of 1000"),
+        (with_key, "conditions.key", "must be empty with no_other_keys, which has its own range"),
+    ] {
+        assert_eq!(kv::write_of(request, id), Err(Error::invalid(field, reason)));
     }
 }

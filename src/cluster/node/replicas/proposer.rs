@@ -91,7 +91,7 @@ impl PendingWrite {
                 self.write.bytes() + ITEM_BYTES * (conditions.len() + operations.len())
             }
             // As much work as a full entry, so it gets its own entry.
-            WriteKind::Range { .. } => ENTRY_BYTES_MAX,
+            WriteKind::Range { .. } | WriteKind::WithRanges { .. } => ENTRY_BYTES_MAX,
         }
     }
 

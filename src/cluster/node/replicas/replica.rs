@@ -176,6 +176,9 @@ impl Replica {
         until: Option<Instant>,
     ) -> Result<WriteOutcome> {
         self.check_serves()?;
+        if write.has_ranges() {
+            return Err(Error::Internal("a write with ranges needs a coordinator".to_owned()));
+        }
         let request = write.id;
         self.load_counter().count(write.first_key(), write.bytes());
         let _span = Span::child("replicate and apply", Kind::Internal);

@@ -5,6 +5,8 @@
 //! way, it removes its intents and begins again with the same id. So no requests wait for each other in a circle, and every
 //! request becomes the oldest one. No write removes the intents of another.
 //!
+//! A range that must have no other keys counts as if all its keys were checked.
+//!
 //! A read of keys in several shards can *hold* them. That reservation delays later writes of any kind.
 //!
 //! Reservations exist only in the memory of the leader. No result depends on them: intents keep writes apart.
@@ -20,13 +22,15 @@ use crate::env::sync::Locked;
 use crate::env::tasks::spawn;
 use crate::shard::undecided::{KeyIntent, Undecided};
 use crate::types::request::{Condition, Mutation, Write, WriteKind};
-use crate::types::transaction::Prepare;
-use crate::types::{Key, RequestId};
+use crate::types::transaction::{Prepare, Protect};
+use crate::types::{Key, KeyRange, RequestId};
 
 /// The keys that a request needs.
 pub struct Claim {
     pub(super) request: RequestId,
     keys: BTreeMap<Key, KeyUse>,
+    /// The ranges that it checks.
+    ranges: Vec<KeyRange>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,12 +43,18 @@ enum KeyUse {
 impl Claim {
     /// The keys of a write. A range deletion needs only its first key, since it ends before any other that is in use.
     pub fn of_write(write: &Write) -> Claim {
-        match &write.kind {
-            WriteKind::Keys { conditions, operations } => Claim::of(write.id, conditions.iter(), operations),
-            WriteKind::Range { range, .. } => {
-                Claim { request: write.id, keys: [(range.start.clone(), KeyUse::Change)].into() }
-            }
+        let mut claim =
+            Claim::of(write.id, write.conditions().map(|(_, condition)| condition), write.operations());
+        claim.ranges.extend(write.ranges().map(|(_, range)| range.clone()));
+        if let WriteKind::Range { range, .. } = &write.kind {
+            claim.keys.insert(range.start.clone(), KeyUse::Change);
         }
+        claim
+    }
+
+    /// The range that a step protects.
+    pub(super) fn of_protect(Protect { request, range, .. }: &Protect) -> Claim {
+        Claim { request: *request, keys: BTreeMap::new(), ranges: vec![range.clone()] }
     }
 
     /// The keys of a part of a write.
@@ -54,7 +64,7 @@ impl Claim {
 
     /// The keys of a read.
     pub(super) fn of_read(request: RequestId, keys: Vec<Key>) -> Claim {
-        Claim { request, keys: keys.into_iter().map(|key| (key, KeyUse::Hold)).collect() }
+        Claim { request, keys: keys.into_iter().map(|key| (key, KeyUse::Hold)).collect(), ranges: Vec::new() }
     }
 
     fn of<'c>(
@@ -65,14 +75,21 @@ impl Claim {
         let mut keys: BTreeMap<Key, KeyUse> =
             conditions.map(|it| (it.key().clone(), KeyUse::Check)).collect();
         keys.extend(operations.iter().map(|operation| (operation.key().clone(), KeyUse::Change)));
-        Claim { request, keys }
+        Claim { request, keys, ranges: Vec::new() }
     }
 
     /// The intents that prevent this use of the keys.
     pub(super) fn rivals<'a>(&'a self, undecided: &'a Undecided) -> impl Iterator<Item = &'a KeyIntent> {
-        self.keys.iter().flat_map(move |(key, usage)| {
-            undecided.of_key(key).iter().filter(move |intent| intent.is_change || *usage == KeyUse::Change)
-        })
+        let changed = self.keys_for(KeyUse::Change).flat_map(|key| undecided.against_change(key));
+        let others = self.keys.iter().filter(|(_, usage)| **usage != KeyUse::Change);
+        let in_ranges =
+            self.ranges.iter().flat_map(|range| undecided.intents(range)).map(|(_, intent)| intent);
+        let read = others.flat_map(|(key, _)| undecided.of_key(key)).chain(in_ranges);
+        changed.chain(read.filter(|intent| intent.is_change))
+    }
+
+    fn keys_for(&self, usage: KeyUse) -> impl Iterator<Item = &Key> {
+        self.keys.iter().filter(move |(_, own)| **own == usage).map(|(key, _)| key)
     }
 }
 
@@ -88,6 +105,8 @@ struct Table {
     last_number: u64,
     /// With the number of the reservation. A later one of the same request replaces it.
     keys: BTreeMap<Key, BTreeMap<RequestId, (KeyUse, u64)>>,
+    /// The same for checked ranges.
+    ranges: Vec<(KeyRange, RequestId, u64)>,
 }
 
 /// The keys are reserved until this is dropped, or the same request reserves them again.
@@ -106,6 +125,10 @@ impl Reservations {
         for (key, usage) in &claim.keys {
             table.keys.entry(key.clone()).or_default().insert(request, (*usage, number));
         }
+        for range in &claim.ranges {
+            table.ranges.retain(|(other, owner, _)| (other, *owner) != (range, request));
+            table.ranges.push((range.clone(), request, number));
+        }
         Reserved {
             reservations: Arc::clone(self),
             request,
@@ -114,6 +137,7 @@ impl Reservations {
         }
     }
 
+    /// Whether no single key is reserved.
     pub(super) fn is_empty(&self) -> bool {
         self.table.locked().keys.is_empty()
     }
@@ -121,6 +145,20 @@ impl Reservations {
     /// Whether an older request has reserved one of the keys, and one of the two changes it.
     pub(super) fn has_older(&self, claim: &Claim) -> bool {
         self.any_before(claim, claim.request, |own, other| own == KeyUse::Change || other == KeyUse::Change)
+            || self.has_older_in_range(claim)
+    }
+
+    /// The same where one of the two has a range with the key.
+    fn has_older_in_range(&self, claim: &Claim) -> bool {
+        let table = self.table.locked();
+        let mut checked = table.ranges.iter().filter(|(_, request, _)| *request < claim.request);
+        let is_changed_by_older = |range: &KeyRange| {
+            let keys = table.keys.range(range.start.clone()..).take_while(|(key, _)| range.contains(key));
+            keys.flat_map(|(_, requests)| requests.range(..claim.request))
+                .any(|(_, (usage, _))| *usage == KeyUse::Change)
+        };
+        checked.any(|(range, ..)| claim.keys_for(KeyUse::Change).any(|key| range.contains(key)))
+            || claim.ranges.iter().any(is_changed_by_older)
     }
 
     /// Whether a read with an id below `before` holds a key that the claim changes.
@@ -164,6 +202,7 @@ impl Drop for Reserved {
                 table.keys.remove(key);
             }
         }
+        table.ranges.retain(|(.., number)| *number != self.number);
         drop(table);
         self.reservations.released.send_replace(());
     }
@@ -174,7 +213,30 @@ mod tests {
     use super::*;
 
     fn claim(wall_ms: u64, usage: KeyUse) -> Claim {
-        Claim { request: RequestId::new(wall_ms, [0; 10]), keys: [(Key::from("k"), usage)].into() }
+        Claim {
+            request: RequestId::new(wall_ms, [0; 10]),
+            keys: [(Key::from("k"), usage)].into(),
+            ranges: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_range_is_reserved_like_checks_of_all_its_keys() {
+        let scan = |wall_ms, prefix: &str| Claim {
+            keys: BTreeMap::new(),
+            ranges: vec![KeyRange::of_prefix(prefix.as_bytes())],
+            ..claim(wall_ms, KeyUse::Check)
+        };
+        let reservations = Arc::<Reservations>::default();
+        let scanning = reservations.reserve(&scan(5, "k"));
+        let others =
+            [claim(6, KeyUse::Change), claim(6, KeyUse::Check), claim(4, KeyUse::Change), scan(6, "k")];
+        assert_eq!(others.map(|other| reservations.has_older(&other)), [true, false, false, false]);
+        drop(scanning);
+        let _changing = reservations.reserve(&claim(5, KeyUse::Change));
+        assert!(!reservations.has_older(&claim(5, KeyUse::Change)));
+        let others = [scan(6, "k"), scan(6, "l"), scan(4, "k")];
+        assert_eq!(others.map(|other| reservations.has_older(&other)), [true, false, false]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::node::replicas::decided::DECISION_MAX;
 use crate::node::replicas::replica::{Replica, undecided};
 use crate::node::replicas::reservations::{Claim, Reserved};
 use crate::types::request::Write;
-use crate::types::transaction::{Prepare, Step, StepOutcome};
+use crate::types::transaction::{Attempt, Part, Protect, Step, StepOutcome};
 use crate::types::{Key, RequestId};
 
 /// How long a part of a write waits for other writes. Then its coordinator repeats it.
@@ -58,22 +58,23 @@ impl Replica {
         self.wait_until(DECISION_MAX.min(half_left(until)), is_turn).await
     }
 
-    /// Stores the intents of a part of a write when it is its turn. With `may_wait`, the attempt has no intents elsewhere
-    /// and waits for older requests too. `step` contains `prepare`. Not cancel-safe: a dropped call may have taken effect.
-    pub async fn prepare(
-        &self,
-        (step, prepare): (&Step, &Prepare),
-        may_wait: bool,
-        until: Instant,
-    ) -> Result<StepOutcome> {
-        let claim = Claim::of_prepare(prepare);
+    /// Applies a step. One that stores intents waits until it is its turn. With `may_wait`, the attempt has no intents elsewhere
+    /// and waits for older requests too. Not cancel-safe: a dropped call may have taken effect.
+    pub async fn step_in_turn(&self, step: Step, may_wait: bool, until: Instant) -> Result<StepOutcome> {
+        let (claim, attempt) = match &step {
+            Step::Prepare(prepare) | Step::PrepareKeepingHistory(prepare) => {
+                (Claim::of_prepare(prepare), prepare.attempt)
+            }
+            Step::Protect(protect) => (Claim::of_protect(protect), protect.attempt),
+            Step::Commit(_) | Step::Finish(_) | Step::Forget(_) => return self.step(step).await,
+        };
         let Some(reserved) = self.maybe_reserve(&claim) else {
             return Err(undecided(self.group()));
         };
         let until = Instant::now() + PREPARE_WAIT.min(half_left(until));
         let must_wait = |obstacle| obstacle == Obstacle::Younger || may_wait;
         loop {
-            match self.obstacle(&claim, prepare) {
+            match self.obstacle(&claim, &step, attempt) {
                 None => match self.step(step.clone()).await? {
                     // Another prepare was on its way through the log.
                     StepOutcome::Blocked if Instant::now() < until => continue,
@@ -83,7 +84,7 @@ impl Replica {
                 Some(obstacle) if must_wait(obstacle) => {}
                 Some(_) => return Ok(StepOutcome::Blocked),
             }
-            let is_over = || !self.obstacle(&claim, prepare).is_some_and(must_wait);
+            let is_over = || !self.obstacle(&claim, &step, attempt).is_some_and(must_wait);
             if self.wait_until(until.saturating_duration_since(Instant::now()), is_over).await.is_err() {
                 break;
             }
@@ -114,14 +115,20 @@ impl Replica {
         claim.rivals(&row.undecided).next().is_none()
     }
 
-    fn obstacle(&self, claim: &Claim, Prepare { attempt, part, .. }: &Prepare) -> Option<Obstacle> {
-        let has_older = self.reservations().has_older(claim);
+    fn obstacle(&self, claim: &Claim, step: &Step, attempt: Attempt) -> Option<Obstacle> {
+        let mut has_older = self.reservations().has_older(claim);
         let row = self.reader().row();
-        let has_own = |key: &Key| row.undecided.of_key(key).iter().any(|intent| intent.attempt == *attempt);
-        if part.keys().all(has_own) {
+        let has_own = |key: &Key| row.undecided.of_key(key).iter().any(|intent| intent.attempt == attempt);
+        let is_repeated = if let Step::Protect(Protect { range, .. }) = step {
+            has_older |= !row.undecided.has_room_for_range();
+            row.undecided.range_at(&range.start, attempt).is_some()
+        } else {
+            step.part().into_iter().flat_map(Part::keys).all(has_own)
+        };
+        if is_repeated {
             return None;
         }
-        let rivals = claim.rivals(&row.undecided).filter(|intent| intent.attempt != *attempt);
+        let rivals = claim.rivals(&row.undecided).filter(|intent| intent.attempt != attempt);
         let oldest = rivals.map(|intent| intent.request).min();
         match has_older || oldest.is_some_and(|oldest| oldest <= claim.request) {
             true => Some(Obstacle::Older),

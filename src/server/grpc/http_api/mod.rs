@@ -5,8 +5,8 @@
 
 mod refusal;
 mod query;
-mod write_body;
 mod scan;
+mod write_body;
 mod watch_lines;
 mod routes;
 mod connections;

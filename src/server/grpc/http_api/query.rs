@@ -29,6 +29,21 @@ pub(super) fn number_in(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
 }
 
+/// The range of a prefix, or between two bounds. `None`: no range is given.
+pub(super) fn range_of(
+    prefix: Option<Key>,
+    start: Option<Key>,
+    end: Option<Key>,
+) -> Result<Option<KeyRange>> {
+    let range = match (prefix, start, end) {
+        (None, None, None) => return Ok(None),
+        (Some(prefix), None, None) => KeyRange::of_prefix(&prefix),
+        (Some(_), ..) => return Err(Error::invalid("prefix", "cannot be combined with start or end")),
+        (None, start, end) => KeyRange { start: start.unwrap_or_default(), end },
+    };
+    if range.is_empty() { Err(Error::invalid("end", "must be after start")) } else { Ok(Some(range)) }
+}
+
 impl Query {
     pub(super) fn parse(query: &str) -> Result<Query> {
         let mut left = BTreeMap::new();
@@ -83,13 +98,7 @@ impl Query {
 
     /// `None`: no range is given.
     pub(super) fn range(&mut self) -> Result<Option<KeyRange>> {
-        let range = match (self.bytes("prefix"), self.bytes("start"), self.bytes("end")) {
-            (None, None, None) => return Ok(None),
-            (Some(prefix), None, None) => KeyRange::of_prefix(&prefix),
-            (Some(_), ..) => return Err(Error::invalid("prefix", "cannot be combined with start or end")),
-            (None, start, end) => KeyRange { start: start.unwrap_or_default(), end },
-        };
-        if range.is_empty() { Err(Error::invalid("end", "must be after start")) } else { Ok(Some(range)) }
+        range_of(self.bytes("prefix"), self.bytes("start"), self.bytes("end"))
     }
 
     /// The fields `read` and `freshness` of a message.

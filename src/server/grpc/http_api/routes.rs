@@ -186,7 +186,7 @@ impl<'a> Call<'a> {
         conditions: Vec<v1::Condition>,
         operations: Vec<v1::Operation>,
     ) -> Result<(v1::write_response::Done, Json), Refusal> {
-        let keys: Vec<Key> = conditions.iter().map(|condition| condition.key.clone()).collect();
+        let checked = conditions.clone();
         let (request_id, keyspace, cluster_id) =
             (request_id(&self.headers)?, self.keyspace.clone(), self.cluster_id.clone());
         let has_id = !request_id.is_empty();
@@ -200,8 +200,9 @@ impl<'a> Call<'a> {
                 Ok((done, object))
             }
             Outcome::ConditionFailed(failed) => {
-                let key = keys.get(failed.condition as usize).ok_or_else(Error::reused_request_id)?;
-                Err(not_as_expected(key, failed, has_id))
+                let condition =
+                    checked.get(failed.condition as usize).ok_or_else(Error::reused_request_id)?;
+                Err(not_as_expected(condition, failed, has_id))
             }
         }
     }
@@ -335,17 +336,26 @@ fn request_id(headers: &HeaderMap) -> Result<Bytes> {
     }
 }
 
-fn not_as_expected(key: &Key, failed: v1::write_response::ConditionFailed, has_id: bool) -> Refusal {
-    let state = match failed.actual {
-        0 => "it does not exist".to_owned(),
-        version => format!("its version is {version}"),
+fn not_as_expected(
+    condition: &v1::Condition,
+    failed: v1::write_response::ConditionFailed,
+    has_id: bool,
+) -> Refusal {
+    let key = condition.key.escape_ascii();
+    let state = match (&condition.must, failed.actual) {
+        (Some(Must::NoOtherKeys(v1::KeyRange { start, end })), version) => {
+            let range = KeyRange { start: start.clone(), end: (!end.is_empty()).then(|| end.clone()) };
+            format!("range {range} has a key that no condition names, with the version {version}")
+        }
+        (_, 0) => format!("key {key} is not as expected: it does not exist"),
+        (_, version) => format!("key {key} is not as expected: its version is {version}"),
     };
     // Without an id of the client, the node cannot tell whether a proxy has repeated a write that was applied.
     let effect = match has_id {
         true => "nothing was changed",
         false => "this attempt changed nothing, but an earlier one may have if the request was repeated",
     };
-    let message = format!("key {} is not as expected: {state}; {effect}", key.escape_ascii());
+    let message = format!("{state}; {effect}");
     let mut refusal = Refusal::with_message(StatusCode::PRECONDITION_FAILED, "CONDITION_FAILED", &message);
     refusal.object.insert("condition".to_owned(), failed.condition.into());
     refusal.object.insert("version".to_owned(), failed.actual.to_string().into());

@@ -13,7 +13,10 @@ use serde::de::{Error as _, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use crate::error::{Error, Result};
-use crate::types::Ttl;
+use crate::grpc::http_api::query::range_of;
+use crate::grpc::http_api::scan::range_message;
+use crate::types::request::RANGES_MAX;
+use crate::types::{KeyRange, Ttl};
 use crate::wire::convert::KEYS_MAX;
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::condition::Must;
@@ -25,14 +28,17 @@ const REASON_LETTERS_MAX: usize = 300;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with conditions and operations")]
 struct Write {
-    #[serde(default, deserialize_with = "bounded")]
+    #[serde(default, deserialize_with = "bounded_conditions")]
     conditions: Vec<Condition>,
-    #[serde(deserialize_with = "bounded")]
+    #[serde(deserialize_with = "bounded_operations")]
     operations: Vec<Operation>,
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = "an object with a key and its version, its value or exists")]
+#[serde(
+    deny_unknown_fields,
+    expecting = "an object with a key and its version, its value or exists, or with a range and no_other_keys"
+)]
 struct Condition {
     key: Option<String>,
     key_base64: Option<String>,
@@ -40,6 +46,13 @@ struct Condition {
     value_base64: Option<String>,
     version: Option<String>,
     exists: Option<bool>,
+    prefix: Option<String>,
+    prefix_base64: Option<String>,
+    start: Option<String>,
+    start_base64: Option<String>,
+    end: Option<String>,
+    end_base64: Option<String>,
+    no_other_keys: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -88,12 +101,23 @@ pub(super) fn put(key: Bytes, value: Bytes, ttl_s: Option<u32>) -> v1::Operation
 }
 
 fn condition_of(condition: Condition) -> Result<v1::Condition> {
-    let key = required("key", condition.key, condition.key_base64)?;
-    let must = match (
-        optional("value", condition.value, condition.value_base64)?,
-        condition.version,
-        condition.exists,
-    ) {
+    let key = optional("key", condition.key, condition.key_base64)?;
+    let value = optional("value", condition.value, condition.value_base64)?;
+    let range = range_of(
+        optional("prefix", condition.prefix, condition.prefix_base64)?,
+        optional("start", condition.start, condition.start_base64)?,
+        optional("end", condition.end, condition.end_base64)?,
+    )?;
+    if range.is_some() || condition.no_other_keys.is_some() {
+        if key.is_some() || value.is_some() || condition.version.is_some() || condition.exists.is_some() {
+            let reason = "key, version, value and exists cannot be combined with prefix, start, end or no_other_keys; \
+                write one condition for the key and one for the range";
+            return Err(Error::invalid("conditions", reason));
+        }
+        return range_condition(range, condition.no_other_keys);
+    }
+    let key = key.ok_or_else(|| missing("key"))?;
+    let must = match (value, condition.version, condition.exists) {
         (Some(value), None, None) => Must::Value(value),
         (None, Some(version), None) => Must::Version(
             version.parse().map_err(|_| Error::invalid("version", "must be a string with a version"))?,
@@ -103,6 +127,14 @@ fn condition_of(condition: Condition) -> Result<v1::Condition> {
         _ => return Err(Error::invalid("conditions", "each needs exactly one of version, value and exists")),
     };
     Ok(v1::Condition { key, must: Some(must) })
+}
+
+fn range_condition(range: Option<KeyRange>, no_other_keys: Option<bool>) -> Result<v1::Condition> {
+    if no_other_keys != Some(true) {
+        return Err(Error::invalid("no_other_keys", "must be true in a condition on a range"));
+    }
+    let range = range.ok_or_else(|| Error::invalid("no_other_keys", "needs prefix, or start or end"))?;
+    Ok(v1::Condition { key: Bytes::new(), must: Some(Must::NoOtherKeys(range_message(&range))) })
 }
 
 fn operation_of(operation: Operation) -> Result<v1::Operation> {
@@ -126,8 +158,11 @@ fn operation_of(operation: Operation) -> Result<v1::Operation> {
 }
 
 fn required(name: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes> {
-    optional(name, text, base64)?
-        .ok_or_else(|| Error::invalid(name, format!("is missing, and so is {name}_base64")))
+    optional(name, text, base64)?.ok_or_else(|| missing(name))
+}
+
+fn missing(name: &str) -> Error {
+    Error::invalid(name, format!("is missing, and so is {name}_base64"))
 }
 
 fn optional(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Bytes>> {
@@ -141,8 +176,22 @@ fn optional(name: &str, text: Option<String>, base64: Option<String>) -> Result<
     }
 }
 
-fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
-    struct List<T>(PhantomData<T>);
+fn bounded_conditions<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Condition>, D::Error> {
+    bounded(deserializer, KEYS_MAX + RANGES_MAX)
+}
+
+fn bounded_operations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Operation>, D::Error> {
+    bounded(deserializer, KEYS_MAX)
+}
+
+fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+    most: usize,
+) -> Result<Vec<T>, D::Error> {
+    struct List<T> {
+        most: usize,
+        element: PhantomData<T>,
+    }
     impl<'de, T: Deserialize<'de>> Visitor<'de> for List<T> {
         type Value = Vec<T>;
 
@@ -153,15 +202,15 @@ fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> R
         fn visit_seq<S: SeqAccess<'de>>(self, mut elements: S) -> Result<Vec<T>, S::Error> {
             let mut list = Vec::new();
             while let Some(element) = elements.next_element()? {
-                if list.len() == KEYS_MAX {
-                    return Err(S::Error::custom(format!("an array has more than {KEYS_MAX} elements")));
+                if list.len() == self.most {
+                    return Err(S::Error::custom(format!("an array has more than {} elements", self.most)));
                 }
                 list.push(element);
             }
             Ok(list)
         }
     }
-    deserializer.deserialize_seq(List(PhantomData))
+    deserializer.deserialize_seq(List { most, element: PhantomData })
 }
 
 impl<'de> Deserialize<'de> for Amount {
@@ -216,5 +265,43 @@ mod tests {
             parse("\u{feff}{\"operations\":[{\"add\":{\"key\":\"a\",\"amount\":\"-7\"}}]}".as_bytes())
                 .unwrap();
         assert_eq!(operations[0].kind, Some(Kind::Add(Add { key: "a".into(), amount: -7 })));
+    }
+
+    fn conditions(list: &str) -> Result<Vec<v1::Condition>> {
+        Ok(parse(format!(r#"{{"conditions":[{list}],"operations":[]}}"#).as_bytes())?.0)
+    }
+
+    #[test]
+    fn a_range_is_a_prefix_or_has_bounds() {
+        for (fields, start, end) in [
+            (r#""prefix":"seat/""#, "seat/", "seat0"),
+            (r#""prefix_base64":"YQ==""#, "a", "b"),
+            (r#""start":"a","end_base64":"Yw==""#, "a", "c"),
+            (r#""start_base64":"YQ==""#, "a", ""),
+            (r#""end":"c""#, "", "c"),
+        ] {
+            let must = Some(Must::NoOtherKeys(v1::KeyRange { start: start.into(), end: end.into() }));
+            let parsed = conditions(&format!(r#"{{{fields},"no_other_keys":true}}"#));
+            assert_eq!(parsed, Ok(vec![v1::Condition { key: Bytes::new(), must }]), "{fields}");
+        }
+        let mut most = vec![r#"{"key":"a","exists":true}"#; KEYS_MAX];
+        most.extend([r#"{"prefix":"a","no_other_keys":true}"#; RANGES_MAX]);
+        assert_eq!(conditions(&most.join(",")).unwrap().len(), KEYS_MAX + RANGES_MAX);
+    }
+
+    #[test]
+    fn incomplete_and_mixed_conditions_on_ranges_are_refused() {
+        for (condition, cause) in [
+            (r#"{"prefix":"a"}"#, "no_other_keys: must be true"),
+            (r#"{"prefix":"a","no_other_keys":false}"#, "no_other_keys: must be true"),
+            (r#"{"no_other_keys":true}"#, "needs prefix"),
+            (r#"{"key":"a","no_other_keys":true}"#, "one for the range"),
+            (r#"{"prefix":"a","exists":false}"#, "one for the range"),
+            (r#"{"prefix":"a","end":"b","no_other_keys":true}"#, "cannot be combined with start or end"),
+            (r#"{"start":"a","end":"","no_other_keys":true}"#, "end: must be after start"),
+        ] {
+            let error = conditions(condition).unwrap_err().to_string();
+            assert!(error.contains(cause), "{condition}: {error}");
+        }
     }
 }

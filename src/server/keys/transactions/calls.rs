@@ -67,12 +67,7 @@ async fn apply_here(
     let StepRequest { step, may_wait } = request;
     replica.group().leading()?;
     host.check_space_for_step(replica, &step)?;
-    match &step {
-        Step::Prepare(prepare) | Step::PrepareKeepingHistory(prepare) => {
-            replica.prepare((&step, prepare), may_wait, until).await
-        }
-        Step::Commit(_) | Step::Finish(_) | Step::Forget(_) => replica.step(step).await,
-    }
+    replica.step_in_turn(step, may_wait, until).await
 }
 
 async fn state_here(host: &Host, replica: &Replica, question: &AttemptQuestion) -> Result<AttemptState> {
@@ -100,6 +95,7 @@ fn key_of(step: &Step) -> Key {
             prepare.part.keys().min().cloned().unwrap_or_default()
         }
         Step::Commit(commit) => commit.part.keys().next().cloned().unwrap_or_default(),
+        Step::Protect(protect) => protect.range.start.clone(),
         Step::Finish(finish) => finish.range.start.clone(),
         Step::Forget(forget) => forget.first_key.clone(),
     }

@@ -4,6 +4,8 @@
 //! writes that are in the way. For an older one, it removes its intents and begins again after a random time. Its keys in
 //! the first shard stay reserved meanwhile. [`crate::node::replicas::reservations`] explains why every write ends.
 //!
+//! A write with conditions on ranges protects them and looks at them before that, see `ranges.rs`.
+//!
 //! The client gets its answer after the commit. Afterwards the intents become versions. If that fails, `recovery.rs` does
 //! it.
 
@@ -19,13 +21,18 @@ use crate::hlc::OBSERVE_AHEAD_MS_MAX;
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::transactions::calls::send_step;
+use crate::keys::transactions::ranges;
 use crate::node::replicas::replica::Replica;
 use crate::node::replicas::reservations::{Claim, Reserved};
 use crate::shard::transaction::{Divided, range_of};
 use crate::transaction_jobs::{PendingWrite, RunningAttempt};
+use crate::types::key::KEY_BYTES_MAX;
 use crate::types::report::KEPT_HISTORY_FEATURE_LEVEL;
-use crate::types::request::{Answered, Write, WriteAnswer, WriteKind, WriteOutcome};
-use crate::types::transaction::{Attempt, Commit, Finish, Forget, Part, Prepare, Step, StepOutcome};
+use crate::types::request::{Answered, Write, WriteAnswer, WriteOutcome};
+use crate::types::shard::ShardDescriptor;
+use crate::types::transaction::{
+    Attempt, Commit, Elsewhere, Finish, Forget, Part, Prepare, Protect, Step, StepOutcome,
+};
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::StepRequest;
 
@@ -77,6 +84,22 @@ enum Ended {
     Refused(Error),
 }
 
+/// An attempt that has begun.
+struct Begun {
+    attempt: Attempt,
+    /// The first shard at that time.
+    first: ShardDescriptor,
+    divided: Divided,
+    /// The parts of its ranges.
+    ranges: Vec<KeyRange>,
+}
+
+impl From<(Error, Key)> for Ended {
+    fn from((error, key): (Error, Key)) -> Ended {
+        Ended::Failed(error, key)
+    }
+}
+
 impl Coordinator<'_> {
     async fn run(&self, is_abandoned: impl Fn() -> bool) -> (WriteResult, Option<Unfinished>) {
         let mut pause_max = PAUSE_FIRST;
@@ -122,32 +145,22 @@ impl Coordinator<'_> {
     }
 
     async fn attempt_in(&self, replica: Replica, suspect: Option<Key>) -> Ended {
-        let (running, bounds, divided) = match self.begin(&replica) {
+        let (running, begun) = match self.begin(&replica) {
             Ok(begun) => begun,
             Err(error) => return Ended::Refused(error),
         };
-        let attempt = running.attempt;
-        let parts = &divided.others;
-        let unfinished = |running, committed| Unfinished::of(running, committed, self.write, parts);
-        let answers = match self.prepare(attempt, parts, suspect).await {
-            Ok(answers) => answers,
-            Err((error, key)) => {
-                unfinished(running, None).finish(self.host).await;
-                return Ended::Failed(error, key);
+        let unfinished = |running, committed, ranges| Unfinished::of(running, committed, self.write, ranges);
+        let mut used = Vec::new();
+        let elsewhere = match self.store_intents(&replica, &begun, suspect, &mut used).await {
+            Ok(elsewhere) => elsewhere,
+            Err(ended) => {
+                unfinished(running, None, used).finish(self.host).await;
+                return ended;
             }
         };
-        let Some(elsewhere) = divided.elsewhere(&answers) else {
-            let prepared = parts.iter().zip(&answers).filter(|(_, answer)| **answer != StepOutcome::Blocked);
-            let prepared: Vec<Part> = prepared.map(|(part, _)| part.clone()).collect();
-            Unfinished::of(running, None, self.write, &prepared).finish(self.host).await;
-            return Ended::Blocked;
-        };
-        if let Err(error) = check_clocks(&replica, &answers) {
-            unfinished(running, None).finish(self.host).await;
-            return Ended::Refused(error);
-        }
-        let (request, part) = (self.write.id, divided.first.clone());
-        let commit = Commit { attempt, bounds, request, part, elsewhere };
+        let Begun { attempt, first, divided, .. } = begun;
+        let (request, bounds) = (self.write.id, first.epoch.bounds);
+        let commit = Commit { attempt, bounds, request, part: divided.first, elsewhere };
         match replica.step(Step::Commit(commit)).await {
             Ok(StepOutcome::Decided { outcome, committed }) => {
                 let version = match outcome {
@@ -156,14 +169,16 @@ impl Coordinator<'_> {
                     }
                     _ => None,
                 };
-                Ended::Decided(replica.answer_to(request, outcome), unfinished(running, version))
+                // The commit has removed the range intents in its own shard.
+                used.retain(|range| !first.range.covers(range));
+                Ended::Decided(replica.answer_to(request, outcome), unfinished(running, version, used))
             }
             Ok(_) => {
-                unfinished(running, None).finish(self.host).await;
+                unfinished(running, None, used).finish(self.host).await;
                 Ended::Blocked
             }
             Err(error) if error.effect() == Effect::None => {
-                unfinished(running, None).finish(self.host).await;
+                unfinished(running, None, used).finish(self.host).await;
                 Ended::Refused(error)
             }
             Err(error) => {
@@ -171,6 +186,72 @@ impl Coordinator<'_> {
                 Ended::Refused(Error::Unknown { request, reason: error.to_string() })
             }
         }
+    }
+
+    /// Does all steps before the commit. Adds the ranges in which the attempt may have intents to `used`.
+    async fn store_intents(
+        &self,
+        replica: &Replica,
+        begun: &Begun,
+        suspect: Option<Key>,
+        used: &mut Vec<KeyRange>,
+    ) -> Result<Elsewhere, Ended> {
+        let mut timestamps = Vec::new();
+        if self.write.has_ranges() {
+            timestamps = Box::pin(self.protect(begun, suspect.as_ref(), used)).await?;
+            match Box::pin(ranges::look(self.host, self.write, &begun.ranges, self.until)).await {
+                Ok(None) => {}
+                Ok(Some(failed)) => return Ok(Elsewhere::Refused(failed)),
+                Err((error @ Error::Invalid { .. }, _)) => return Err(Ended::Refused(error)),
+                Err(failure) => return Err(failure.into()),
+            }
+        }
+        let (parts, protected) =
+            (&begun.divided.others, timestamps.iter().copied().max().unwrap_or_default());
+        let answers = self.prepare(begun.attempt, parts, suspect).await;
+        let is_blocked =
+            |number: usize| answers.as_ref().is_ok_and(|all| all[number] == StepOutcome::Blocked);
+        used.extend(
+            (0..parts.len()).filter(|number| !is_blocked(*number)).map(|number| range_of(&parts[number])),
+        );
+        let answers = answers?;
+        let elsewhere = begun.divided.elsewhere(&answers, protected).ok_or(Ended::Blocked)?;
+        timestamps.extend(answers.iter().filter_map(|answer| match answer {
+            StepOutcome::Prepared { timestamp, .. } => Some(*timestamp),
+            _ => None,
+        }));
+        check_clocks(replica, &timestamps).map_err(Ended::Refused)?;
+        Ok(elsewhere)
+    }
+
+    /// Stores the range intents in parallel. Returns their timestamps.
+    async fn protect(
+        &self,
+        begun: &Begun,
+        suspect: Option<&Key>,
+        used: &mut Vec<KeyRange>,
+    ) -> Result<Vec<Timestamp>, Ended> {
+        let until = self.steps_until();
+        if let Some(key) = suspect {
+            // The start of a range can be longer than a key.
+            let range = KeyRange::of_key(&key[..key.len().min(KEY_BYTES_MAX)]);
+            let asked = ranges::first_keys(self.host, range, 1, until).await;
+            asked.map_err(|error| (error, key.clone()))?;
+        }
+        used.extend(begun.ranges.iter().cloned());
+        let protected = begun.ranges.iter().map(|range| async move {
+            let (first_key, request) = (self.write.first_key().clone(), self.write.id);
+            let protect = Protect { attempt: begun.attempt, first_key, request, range: range.clone() };
+            let protected = ranges::protect(self.host, protect, begun.ranges.len() == 1, until).await;
+            protected.map_err(|error| (error, range.start.clone()))
+        });
+        let timestamps = join_all(protected).await.into_iter().collect::<Result<Vec<_>, _>>()?;
+        timestamps.into_iter().collect::<Option<_>>().ok_or(Ended::Blocked)
+    }
+
+    /// The end of the time for storing intents.
+    fn steps_until(&self) -> Instant {
+        Instant::now() + PREPARE_MAX.min(self.until.saturating_duration_since(Instant::now()) / 2)
     }
 
     /// Looks up the first shard, and waits until its clock has reached the time in the request id.
@@ -190,22 +271,21 @@ impl Coordinator<'_> {
     }
 
     /// Looks up the shards of all keys.
-    fn begin(&self, replica: &Replica) -> Result<(RunningAttempt, u64, Divided)> {
-        let WriteKind::Keys { conditions, operations } = &self.write.kind else {
-            return Err(Error::Internal("a range is deleted in one shard".to_owned()));
-        };
+    fn begin(&self, replica: &Replica) -> Result<(RunningAttempt, Begun)> {
         let first_key = self.write.first_key();
         let (term, shard) = (replica.group().leading()?, replica.reader().descriptor());
         let range_of = |key: &Key| {
             let known = self.host.locate_shard(key).map(|shard| shard.range);
             known.unwrap_or_else(|| KeyRange::of_key(key))
         };
-        let divided = Divided::of(conditions, operations, &shard.range, range_of);
-        if divided.others.is_empty() || !shard.range.contains(first_key) {
+        let divided = Divided::of(self.write, &shard.range, range_of);
+        if divided.others.is_empty() && !self.write.has_ranges() || !shard.range.contains(first_key) {
             return Err(Error::StaleEpoch { group: shard.id.group(), current: vec![shard] });
         }
+        let ranges = ranges::parts_of(self.host, self.write)?;
         let running = self.host.transactions.begin(shard.id, term);
-        Ok((running, shard.epoch.bounds, divided))
+        let attempt = running.attempt;
+        Ok((running, Begun { attempt, first: shard, divided, ranges }))
     }
 
     /// Stores the intents in all other shards. Returns the first error and the key of its shard.
@@ -215,10 +295,9 @@ impl Coordinator<'_> {
         parts: &[Part],
         suspect: Option<Key>,
     ) -> Result<Vec<StepOutcome>, (Error, Key)> {
-        let left = self.until.saturating_duration_since(Instant::now());
-        let until = Instant::now() + PREPARE_MAX.min(left / 2);
+        let until = self.steps_until();
         // Without intents elsewhere, the attempt may wait for older writes too.
-        let may_wait = parts.len() == 1;
+        let may_wait = parts.len() == 1 && !self.write.has_ranges();
         let is_suspect = |part: &&Part| suspect.as_ref().is_some_and(|key| part.keys().any(|own| own == key));
         if let Some(part) = parts.iter().find(is_suspect) {
             // It is repeated below, which changes nothing.
@@ -248,13 +327,9 @@ impl Coordinator<'_> {
 
 /// The versions get a timestamp above those of all intents, and later steps one above that. A wrong clock must not spread
 /// in this way.
-fn check_clocks(replica: &Replica, answers: &[StepOutcome]) -> Result<()> {
+fn check_clocks(replica: &Replica, of_intents: &[Timestamp]) -> Result<()> {
     let now_ms = replica.answered(Timestamp::ZERO).timestamp.wall_ms();
-    let apart_ms = answers.iter().map(|answer| match answer {
-        StepOutcome::Prepared { timestamp, .. } => timestamp.wall_ms().abs_diff(now_ms),
-        _ => 0,
-    });
-    let apart_ms = apart_ms.max().unwrap_or(0);
+    let apart_ms = of_intents.iter().map(|timestamp| timestamp.wall_ms().abs_diff(now_ms)).max().unwrap_or(0);
     if apart_ms <= OBSERVE_AHEAD_MS_MAX {
         return Ok(());
     }
@@ -275,15 +350,17 @@ impl Unfinished {
         running: RunningAttempt,
         committed: Option<Timestamp>,
         write: &Write,
-        parts: &[Part],
+        ranges: Vec<KeyRange>,
     ) -> Unfinished {
-        let ranges = parts.iter().map(range_of).collect();
         Unfinished { running, committed, first_key: write.first_key().clone(), ranges }
     }
 
     /// Turns the intents into versions, or removes them.
     async fn finish(self, host: &Host) {
         let Unfinished { running, committed, first_key, ranges } = self;
+        if ranges.is_empty() {
+            return;
+        }
         let attempt = running.attempt;
         // Without a commit, other nodes may remove the intents too.
         let _finishing = committed.map(|_| running);

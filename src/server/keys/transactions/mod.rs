@@ -24,10 +24,12 @@
 //! | file | purpose |
 //! |---|---|
 //! | `coordinator.rs` | runs the steps of one write |
+//! | `ranges.rs` | checks conditions on ranges, before the prepares |
 //! | `calls.rs` | sends steps and questions to the leaders of shards, and answers those of other nodes |
 //! | `recovery.rs` | finishes writes that have lost their coordinator |
 
 mod calls;
+mod ranges;
 mod coordinator;
 mod recovery;
 
@@ -38,6 +40,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use calls::{apply_step, attempt_state, hold};
+pub(crate) use ranges::check_ranges;
 pub(crate) use recovery::recover;
 
 use crate::env::tasks::{TaskResult, spawn};
@@ -76,7 +79,7 @@ pub(crate) async fn run(
 pub(crate) enum Extent {
     /// All are in the first shard, as long as its bounds epoch does not change. `None`: the write has one key.
     OneShard(Option<u64>),
-    /// Some are in other shards, and the cluster supports such writes.
+    /// Some are in other shards, and the cluster supports such writes. A write with ranges always counts as such.
     SeveralShards,
     /// Some are in other shards, and the write is refused.
     Refused,
@@ -86,6 +89,9 @@ pub(crate) enum Extent {
 
 /// Finds out whether a write has keys in other shards.
 pub(crate) fn extent(host: &Host, replica: &Replica, write: &Write) -> Extent {
+    if write.has_ranges() {
+        return Extent::SeveralShards;
+    }
     let WriteKind::Keys { conditions, operations } = &write.kind else {
         return Extent::OneShard(None);
     };

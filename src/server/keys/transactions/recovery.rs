@@ -69,9 +69,10 @@ async fn search(host: &Host, met: &BTreeSet<Attempt>, sweep: &mut Sweep) -> BTre
                 work.push((*attempt, finished.boxed()));
             }
         }
-        let intents = row.undecided.intents(&row.descriptor.range);
+        let of_keys = row.undecided.intents(&row.descriptor.range).map(|(_, intent)| intent);
+        let intents = of_keys.chain(row.undecided.ranges().map(|(_, intent)| intent));
         let intents: BTreeMap<_, _> =
-            intents.map(|(_, intent)| (intent.attempt, intent.first_key.clone())).collect();
+            intents.map(|intent| (intent.attempt, intent.first_key.clone())).collect();
         for (attempt, first_key) in intents {
             now.insert(attempt);
             if met.contains(&attempt) {
@@ -109,7 +110,7 @@ async fn resolve(host: &Host, replica: Replica, question: AttemptQuestion, until
     replica.step(Step::Finish(Finish { attempt: question.attempt, range, committed })).await.map(drop)
 }
 
-/// No commit record waits for a shard whose keys were only checked, so an attempt that has ended may have committed. Later
+/// No commit record waits for a shard whose keys or ranges were only checked, so an attempt that has ended may have committed. Later
 /// writes of these keys need timestamps above that commit, or a backup could have them without it.
 async fn pass_possible_commit(
     host: &Host,

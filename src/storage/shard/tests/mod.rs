@@ -7,6 +7,7 @@ mod limits;
 mod merge;
 mod model;
 mod random_runs;
+mod ranges;
 mod readers;
 mod rolling_hash;
 mod scanned;

@@ -100,6 +100,7 @@ impl Model {
                 let beyond = if here.covers(range) { &None } else { &here.end };
                 (deleted, deleted > 0, later.first().or(beyond.as_ref()).cloned())
             }
+            WriteKind::WithRanges { .. } => unreachable!("a write with ranges never reaches a log"),
         };
         WriteOutcome::Done { version: if changed { timestamp } else { Timestamp::ZERO }, deleted, resume }
     }

@@ -126,10 +126,9 @@ impl Bank {
             self.requests.push(write);
         }
         let write = &self.requests[request];
-        let WriteKind::Keys { conditions, operations } = &write.kind else { unreachable!() };
         let first = self.row_of(write.first_key());
         let range_of = |key: &Key| self.row_of(key).descriptor.range.clone();
-        let divided = Divided::of(conditions, operations, &first.descriptor.range, range_of);
+        let divided = Divided::of(write, &first.descriptor.range, range_of);
         let term = first.applied.position.unwrap().term;
         let attempt = Attempt { shard: first.descriptor.id, term, number: self.attempts.len() as u64 };
         let (answers, bounds) = (vec![None; divided.others.len()], first.descriptor.epoch.bounds);
@@ -160,7 +159,7 @@ impl Bank {
         let running = &self.attempts[attempt];
         let answers: Option<Vec<StepOutcome>> = running.answers.iter().cloned().collect();
         let (Some(answers), None) = (answers, running.decided) else { return Ok(()) };
-        let Some(elsewhere) = running.divided.elsewhere(&answers) else {
+        let Some(elsewhere) = running.divided.elsewhere(&answers, Timestamp::ZERO) else {
             self.end(attempt, None);
             return Ok(());
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::observed::{Answer, Asked, Observed, value_left};
-use crate::types::request::{Condition, Mutation, WriteAnswer, WriteKind};
+use crate::types::request::{Condition, Mutation, Requirement, Write, WriteAnswer, WriteKind};
 use crate::types::{Key, Timestamp, Value};
 
 /// A version: reported by an answer, or the version of the unknown write with this index.
@@ -63,9 +63,12 @@ fn after(history: &[Observed], number: usize, map: &Map) -> Vec<Map> {
                 })
         }
         (Asked::Write(write), Answer::Wrote(outcome, _)) => match (&write.kind, outcome) {
-            (WriteKind::Keys { conditions, operations }, WriteAnswer::Done { version, deleted, .. }) => {
-                conditions.iter().all(|c| condition_holds(history, &mut map, c))
-                    && operate(&mut map, operations, Version::Reported(*version)) == *deleted
+            (
+                WriteKind::Keys { .. } | WriteKind::WithRanges { .. },
+                WriteAnswer::Done { version, deleted, .. },
+            ) => {
+                all_hold(history, &mut map, write)
+                    && operate(&mut map, write.operations(), Version::Reported(*version)) == *deleted
             }
             (WriteKind::Keys { conditions, .. }, WriteAnswer::ConditionFailed { condition, actual }) => {
                 let number = *condition as usize;
@@ -75,6 +78,16 @@ fn after(history: &[Observed], number: usize, map: &Map) -> Vec<Map> {
                     && is_at(history, &mut map, failed.key(), *actual)
                     && !condition_holds(history, &mut map, failed)
             }
+            (
+                WriteKind::WithRanges { requirements, .. },
+                WriteAnswer::ConditionFailed { condition, actual },
+            ) => match &requirements[*condition as usize] {
+                Requirement::Key(failed) => {
+                    is_at(history, &mut map, failed.key(), *actual)
+                        && !condition_holds(history, &mut map, failed)
+                }
+                Requirement::NoOtherKeys(_) => true,
+            },
             (WriteKind::Range { range, .. }, WriteAnswer::Done { deleted, resume, .. }) => {
                 let before = map.len();
                 map.retain(|key, _| {
@@ -95,8 +108,8 @@ fn after_unknown(history: &[Observed], number: usize, map: &Map) -> Vec<Map> {
     };
     let mut map = map.clone();
     match &write.kind {
-        WriteKind::Keys { conditions, operations } => {
-            if !conditions.iter().all(|c| condition_holds(history, &mut map, c)) {
+        WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => {
+            if !all_hold(history, &mut map, write) {
                 return Vec::new();
             }
             operate(&mut map, operations, Version::OfUnknownWrite(number));
@@ -141,15 +154,17 @@ fn is_at(history: &[Observed], map: &mut Map, key: &Key, version: Timestamp) -> 
 fn was_told(history: &[Observed], key: &Key, version: Timestamp) -> bool {
     history.iter().any(|observed| match (&observed.asked, &observed.answer) {
         (Asked::Write(write), Answer::Wrote(WriteAnswer::Done { version: reported, .. }, _)) => {
-            let puts = match &write.kind {
-                WriteKind::Keys { operations, .. } => operations.as_slice(),
-                WriteKind::Range { .. } => &[],
-            };
-            let last = puts.iter().rfind(|operation| operation.key() == key);
+            let last = write.operations().iter().rfind(|operation| operation.key() == key);
             *reported == version && matches!(last, Some(Mutation::Put { .. }))
         }
         _ => false,
     })
+}
+
+fn all_hold(history: &[Observed], map: &mut Map, write: &Write) -> bool {
+    let is_named = |key: &Key| write.conditions().any(|(_, condition)| condition.key() == key);
+    write.ranges().all(|(_, range)| map.keys().all(|key| !range.contains(key) || is_named(key)))
+        && write.conditions().all(|(_, condition)| condition_holds(history, map, condition))
 }
 
 fn condition_holds(history: &[Observed], map: &mut Map, condition: &Condition) -> bool {

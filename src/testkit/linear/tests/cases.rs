@@ -541,6 +541,73 @@ fn followers_may_be_behind_but_return_only_written_values() {
     contradicts(torn, "only a part of a write");
 }
 
+/// Checks that there is no order, although no answers contradict each other.
+#[track_caller]
+fn has_no_order(text: &str) {
+    let CheckResult::Violated(violation) = result(text) else {
+        panic!("no violation found: {text}");
+    };
+    assert_eq!((violation.unordered_parts, violation.contradictions.len()), (1, 0), "{text}\n{violation}");
+}
+
+#[test]
+fn a_phantom_is_detected() {
+    let text = "1 0-10 put a=x if a..d → 5
+                2 0-10 put b=y if a..d → 6";
+    violated(text, &[1, 2]);
+    assert!(result(text).to_string().contains("put a=x if [a, d) has no other keys"));
+    violated(
+        "1 0-10 put a=x if c..e → 5
+         2 0-10 put c=y if a..c → 6",
+        &[1, 2],
+    );
+}
+
+#[test]
+fn two_insertions_are_accepted_if_one_can_follow_the_other() {
+    for second in [
+        "put b=y if a..d → failed 0 at 5",
+        "put b=y if a..d → refused",
+        "put b=y if a..d → ?",
+        "put b=y if a@5 a..d → 6",
+        "put b=y if b..d → 6",
+        "put d=y if a..d → 4",
+        "put b=y → 6",
+    ] {
+        linearizable(&format!("1 0-10 put a=x if a..d → 5\n2 0-10 {second}"));
+    }
+}
+
+#[test]
+fn a_range_allows_only_the_keys_that_conditions_name() {
+    let before = "1 0-10 put a=x → 5\n";
+    linearizable(&format!("{before}2 20-30 put a=y if a a..d → 6"));
+    linearizable(&format!("{before}1 11-12 delete a → 6 deleted 1\n2 20-30 put b=y if a..d → 7"));
+    linearizable(&format!("{before}1 11-12 delete a → ?\n2 20-30 put b=y if a..d → 7"));
+    violated(&format!("{before}2 20-30 put a=y if a..d → 6"), &[1, 2]);
+    violated(&format!("{before}2 20-30 put e=y if c..d a..b → 6"), &[1, 2]);
+}
+
+#[test]
+fn an_unknown_write_takes_effect_only_if_its_range_holds() {
+    has_no_order(
+        "1 0-10 put a=x → 5
+         2 20-30 put b=y if a..d → ?
+         1 40-50 get b → y@6",
+    );
+}
+
+#[test]
+fn a_failed_write_with_a_range_implies_only_its_failed_condition() {
+    let before = "1 0-10 put a=x b=x → 5\n";
+    linearizable(&format!("{before}2 20-30 put c=y if a@4 a..d → failed 1 at 5"));
+    linearizable(&format!("{before}2 20-30 put c=y if a@4 b@4 c..d → failed 1 at 5"));
+    has_no_order(&format!("{before}2 20-30 put c=y if c..d a@5 → failed 1 at 0"));
+    contradicts(&format!("{before}2 20-30 put c=y if c..d a@5 → failed 1 at 5"), "the condition held");
+    contradicts("1 0-10 put c=y if a..d → failed 0 at 0", "a range failed without");
+    contradicts("1 0-10 put c=y if a..d → failed 1 at 5", "does not exist");
+}
+
 #[test]
 fn a_search_that_reaches_its_limit_is_inconclusive() {
     let text = "1 0-10 put a=x → 5

@@ -7,18 +7,18 @@
 //! follower get a        → x@5 | none | ?
 //! scan a..d             → a=x@5 b=y@6 | nothing | ?        prefixes: `limit 2`, `reverse`, `follower`
 //!                         suffix `to c`: the scan covers the range only up to there
-//! put a=x delete b if a@5 b=y c
+//! put a=x delete b if a@5 b=y c a..d
 //!                       → 5 | 5 deleted 1 | failed 0 at 7 | ? | refused
 //! clear a..d limit 2    → 5 deleted 2 resume c | ?
 //! ```
-//! The condition `a@0` means that `a` is absent, `c` that it exists. `#7` after the times sets the request
-//! id.
+//! The condition `a@0` means that `a` is absent, `c` that it exists, and `a..d` that the range has no other
+//! keys. `#7` after the times sets the request id.
 
 use bytes::Bytes;
 
 use crate::observed::{Answer, Asked, Moment, Observed};
 use crate::types::request::{
-    Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, Condition, KeyValue, Mutation, ReadKind, Requirement, Versioned, Write, WriteAnswer, WriteKind,
 };
 use crate::types::{KeyRange, ReplicaId, RequestId, ShardId, Timestamp};
 
@@ -111,7 +111,14 @@ fn keys_written(text_format: &[&str]) -> WriteKind {
             (word, None) => panic!("what is {word}?"),
         }
     }
-    WriteKind::Keys { conditions: conditions.iter().map(|word| condition(word)).collect(), operations }
+    WriteKind::of(conditions.iter().map(|word| requirement(word)).collect(), operations)
+}
+
+fn requirement(word: &str) -> Requirement {
+    match word.contains("..") {
+        true => Requirement::NoOtherKeys(range(word)),
+        false => Requirement::Key(condition(word)),
+    }
 }
 
 fn condition(word: &str) -> Condition {

@@ -1,34 +1,42 @@
 //! `quorate txn`: applies several changes together, if all conditions hold.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::io::Read;
 use std::iter::{Peekable, from_fn};
 use std::str::Chars;
+use std::time::Duration;
 
 use clap::Args;
+use futures::TryStreamExt as _;
 use serde_json::json;
+use tokio::time::timeout;
 
-use crate::client::kv::Outcome;
+use crate::client::Kv;
+use crate::client::kv::{Outcome, ScanOptions};
 use crate::commands::common::context::Context;
-use crate::commands::common::failure::Failure;
+use crate::commands::common::failure::{Failure, Retry};
 use crate::commands::common::{input, text};
 use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs, RetryArgs};
 use crate::commands::data::{add, keys};
-use crate::error::Error;
-use crate::types::Timestamp;
-use crate::types::request::{Condition, Mutation};
+use crate::error::{Effect, Error};
+use crate::types::request::{Condition, Mutation, Requirement};
+use crate::types::{Key, KeyRange, Timestamp};
 
 /// Longest input. A write has at most 4 MiB, which are 8 MiB as hexadecimal text.
 const INPUT_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// Time limit for finding the key that has failed a condition on a range.
+const SEARCH_MAX: Duration = Duration::from_secs(1);
 
 /// The lines that a transaction can have.
-const FORMS: [(&str, &str); 9] = [
+const FORMS: [(&str, &str); 11] = [
     ("expect", "KEY VALUE"),
     ("expect-version", "KEY VERSION"),
     ("expect-absent", "KEY"),
     ("expect-present", "KEY"),
+    ("expect-no-other", "PREFIX"),
+    ("expect-no-other-between", "START END"),
     ("put", "KEY VALUE"),
     ("delete", "KEY"),
     ("add", "KEY AMOUNT"),
@@ -43,6 +51,9 @@ Each line is a condition or a change:
   expect-version KEY VERSION  the key has this version, as printed by `get -o json`
   expect-absent KEY           the key does not exist
   expect-present KEY          the key exists
+  expect-no-other PREFIX      no key has this prefix, except those that other conditions name
+  expect-no-other-between START END
+                              the same for the keys from START up to, but not including, END
   put KEY VALUE               store a value
   put-ttl KEY VALUE TIME      store a value with a time to live, such as 30s
   add-ttl KEY AMOUNT TIME     add to a counter, as `quorate add --ttl`
@@ -80,11 +91,11 @@ pub async fn run(args: TxnArgs, context: &Context) -> Result<(), Failure> {
     let decode = |argument: &str| args.encoding.decode("argument", argument).map_err(|it| it.to_string());
     let script = Script::parse(&content, decode)
         .map_err(|reason| Failure::bad_input(format!("{name}: {reason}; nothing was changed")))?;
-    let Script { conditions, condition_lines, operations } = script;
+    let Script { requirements, condition_lines, operations } = script;
     let kv = args.keyspace.kv(context)?;
     let added = operations.iter().filter(|operation| operation.adds());
     let added: Vec<String> = added.map(|operation| text::shown(operation.key())).collect();
-    let written = kv.mutate(conditions.clone(), operations, args.retry.options()).await;
+    let written = kv.mutate(requirements.clone(), operations, args.retry.options()).await;
     let (written, numbers) = match written {
         Ok(written) => written,
         Err(error) => return Err(add::failure_of_addition(error, &kv).await),
@@ -95,10 +106,16 @@ pub async fn run(args: TxnArgs, context: &Context) -> Result<(), Failure> {
         Outcome::ConditionFailed { condition, actual } => {
             let at = condition as usize;
             // A node of an earlier version returns the result of another write with the same id.
-            let (Some(condition), Some(line)) = (conditions.get(at), condition_lines.get(at)) else {
+            let (Some(requirement), Some(line)) = (requirements.get(at), condition_lines.get(at)) else {
                 return Err(Error::reused_request_id().into());
             };
-            let failure = keys::failure_of_condition(condition, actual, &kv).await;
+            let failure = match requirement {
+                Requirement::Key(condition) => keys::failure_of_condition(condition, actual, &kv).await,
+                Requirement::NoOtherKeys(range) => {
+                    let other = timeout(SEARCH_MAX, other_key(range, &requirements, actual, &kv)).await;
+                    failure_of_range(range, other.ok().flatten())
+                }
+            };
             let message = failure.message.map(|message| format!("{name}: line {line}: {message}"));
             return Err(Failure { message, ..failure });
         }
@@ -117,6 +134,37 @@ pub async fn run(args: TxnArgs, context: &Context) -> Result<(), Failure> {
         lines += &format!("\n{key}\t{number}");
     }
     context.print_result(object, &lines)
+}
+
+/// The key of a range that has this version and that no condition names. `None` if it has changed again, or cannot be read.
+async fn other_key(
+    range: &KeyRange,
+    requirements: &[Requirement],
+    version: Timestamp,
+    kv: &Kv,
+) -> Option<Key> {
+    let named: BTreeSet<&Key> =
+        requirements.iter().filter_map(Requirement::condition).map(Condition::key).collect();
+    let limit = Some(named.len() as u64 + 1);
+    let mut pages = kv.scan(ScanOptions { limit, keys_only: true, ..ScanOptions::of(range.clone()) });
+    loop {
+        let mut items = pages.try_next().await.ok()??.items.into_iter();
+        if let Some(other) =
+            items.find(|item| item.versioned.version == version && !named.contains(&item.key))
+        {
+            return Some(other.key);
+        }
+    }
+}
+
+fn failure_of_range(range: &KeyRange, other: Option<Key>) -> Failure {
+    let other = other.map_or_else(String::new, |key| format!(": {}", text::shown(&key)));
+    let message = format!("range {range} has a key that no condition names{other}; nothing was changed");
+    Failure {
+        effect: Some(Effect::None),
+        retry: Some(Retry::AfterChange),
+        ..Failure::error(message).with_kind("CONDITION_FAILED")
+    }
 }
 
 fn read(source: Box<dyn Read + Send>) -> io::Result<String> {
@@ -139,14 +187,14 @@ fn unreadable(name: &str, error: &io::Error) -> Failure {
 /// The content of a file with conditions and changes.
 #[derive(Debug, Default, PartialEq)]
 pub struct Script {
-    conditions: Vec<Condition>,
-    /// The line of each condition, from 1.
+    requirements: Vec<Requirement>,
+    /// The line of each requirement, from 1.
     condition_lines: Vec<usize>,
     operations: Vec<Mutation>,
 }
 
 enum Line {
-    Condition(Condition),
+    Condition(Requirement),
     Operation(Mutation),
 }
 
@@ -165,8 +213,8 @@ impl Script {
                 continue;
             };
             match parse_line(first, arguments, &decode).map_err(at_line)? {
-                Line::Condition(condition) => {
-                    script.conditions.push(condition);
+                Line::Condition(requirement) => {
+                    script.requirements.push(requirement);
                     script.condition_lines.push(number);
                 }
                 Line::Operation(operation) => {
@@ -225,6 +273,16 @@ fn parse_line(
             let (key, amount, ttl) = (decode(key)?, amount_of(amount)?, ttl_of(time)?);
             return Ok(Line::Operation(Mutation::AddWithTtl { key, amount, ttl }));
         }
+        ("expect-no-other", [prefix]) => {
+            return Ok(Line::Condition(Requirement::NoOtherKeys(KeyRange::of_prefix(&decode(prefix)?))));
+        }
+        ("expect-no-other-between", [start, end]) => {
+            let range = KeyRange { start: decode(start)?, end: Some(decode(end)?) };
+            if range.is_empty() {
+                return Err("the end of the range must be after its start".to_owned());
+            }
+            return Ok(Line::Condition(Requirement::NoOtherKeys(range)));
+        }
         ("expect", [key, value]) => Condition::Value { key: decode(key)?, value: decode(value)? },
         ("expect-version", [key, version]) => {
             let version = version.parse().map_err(|_| format!("{version:?} is not a version"))?;
@@ -234,7 +292,7 @@ fn parse_line(
         ("expect-present", [key]) => Condition::Exists { key: decode(key)? },
         _ => return Err(misspelt(first, arguments.len())),
     };
-    Ok(Line::Condition(condition))
+    Ok(Line::Condition(Requirement::Key(condition)))
 }
 
 fn misspelt(first: &str, arguments: usize) -> String {
@@ -346,6 +404,8 @@ mod tests {
                 "put a 1\n# end\u{feff}expect b 2\nput b 1",
                 "line 2: a comment has a byte-order mark; put a line end between joined files",
             ),
+            ("expect-no-other", "line 1: write expect-no-other PREFIX"),
+            ("expect-no-other-between a ''", "line 1: the end of the range must be after its start"),
             ("expect-version a b", "line 1: \"b\" is not a version"),
             ("expect a b", "there is no change; write a line with put, put-ttl, delete, add or add-ttl"),
         ] {

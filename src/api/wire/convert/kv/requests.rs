@@ -8,7 +8,9 @@ use bytes::Bytes;
 use crate::error::{Error, Result};
 use crate::types::key::KEY_BYTES_MAX;
 use crate::types::keyspace::KeyspaceName;
-use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Mutation, ReadKind, Write, WriteKind};
+use crate::types::request::{
+    Condition, DELETE_RANGE_KEYS_MAX, Mutation, RANGES_MAX, ReadKind, Requirement, Write, WriteKind,
+};
 use crate::types::{ClusterId, Key, KeyRange, RequestId, Timestamp, Ttl};
 use crate::wire::convert::{
     KEYS_MAX, Size, at_most, check_bound, cluster_bytes, cluster_of, range_of, range_out, required, sixteen,
@@ -91,7 +93,10 @@ pub fn write_of(request: v1::WriteRequest, id: RequestId) -> Result<ForCluster<W
         return Err(Error::invalid("operations", "at least one operation is needed"));
     }
     at_most("operations", "operations", request.operations.len(), KEYS_MAX)?;
-    at_most("conditions", "conditions", request.conditions.len(), KEYS_MAX)?;
+    let is_range = |it: &&v1::Condition| matches!(it.must, Some(v1::condition::Must::NoOtherKeys(_)));
+    let ranges = request.conditions.iter().filter(is_range).count();
+    at_most("conditions", "conditions", request.conditions.len() - ranges, KEYS_MAX)?;
+    at_most("conditions", "ranges", ranges, RANGES_MAX)?;
     let mut size = Size::default();
     let conditions = request.conditions.into_iter();
     let conditions = conditions.map(|condition| condition_of(condition, &mut size));
@@ -100,8 +105,7 @@ pub fn write_of(request: v1::WriteRequest, id: RequestId) -> Result<ForCluster<W
     let operations = operations.map(|operation| operation_of(operation, &mut size));
     let operations = operations.collect::<Result<Vec<_>>>()?;
     check_each_key_once(&operations)?;
-    let kind = WriteKind::Keys { conditions, operations };
-    Ok((Write { id, kind }, cluster))
+    Ok((Write { id, kind: WriteKind::of(conditions, operations) }, cluster))
 }
 
 /// A checked scan. The server reads it in pages.
@@ -171,21 +175,32 @@ fn read_of(number: i32, freshness: Option<v1::Freshness>) -> Result<ReadKind> {
     }
 }
 
-fn condition_of(condition: v1::Condition, size: &mut Size) -> Result<Condition> {
+fn condition_of(v1::Condition { key, must }: v1::Condition, size: &mut Size) -> Result<Requirement> {
     use v1::condition::Must;
-    let key = size.key("conditions.key", condition.key)?;
-    match required("conditions.must", condition.must)? {
-        Must::Version(version) => Ok(Condition::Version { key, version: Timestamp(version) }),
-        Must::Value(value) => {
-            let value = size.value("conditions.value", &key, value)?;
-            Ok(Condition::Value { key, value })
-        }
-        Must::Exists(true) => Ok(Condition::Exists { key }),
+    let key = match must {
+        Some(Must::NoOtherKeys(_)) => key,
+        Some(_) | None => size.key("conditions.key", key)?,
+    };
+    let condition = match required("conditions.must", must)? {
+        Must::Version(version) => Condition::Version { key, version: Timestamp(version) },
+        Must::Value(value) => Condition::Value { value: size.value("conditions.value", &key, value)?, key },
+        Must::Exists(true) => Condition::Exists { key },
         Must::Exists(false) => {
             let reason = "must be true; to require an absent key, use version 0";
-            Err(Error::invalid("conditions.exists", reason))
+            return Err(Error::invalid("conditions.exists", reason));
         }
-    }
+        Must::NoOtherKeys(_) if !key.is_empty() => {
+            return Err(Error::invalid(
+                "conditions.key",
+                "must be empty with no_other_keys, which has its own range",
+            ));
+        }
+        Must::NoOtherKeys(range) => {
+            let requirement = Requirement::NoOtherKeys(range_of("conditions.no_other_keys", range)?);
+            return size.add(requirement.bytes()).map(|()| requirement);
+        }
+    };
+    Ok(Requirement::Key(condition))
 }
 
 fn operation_of(operation: v1::Operation, size: &mut Size) -> Result<Mutation> {
@@ -289,23 +304,32 @@ pub enum WriteOut {
 pub fn write_out(write: Write, cluster: Option<ClusterId>) -> WriteOut {
     let request_id = sixteen_bytes(write.id.0);
     let cluster_id = cluster_bytes(cluster);
-    match write.kind {
-        WriteKind::Keys { conditions, operations } => WriteOut::Keys(v1::WriteRequest {
-            conditions: conditions.into_iter().map(condition_out).collect(),
-            operations: operations.into_iter().map(operation_out).collect(),
-            request_id,
-            cluster_id,
-            keyspace: String::new(),
-        }),
-        WriteKind::Range { range, limit } => WriteOut::Range(v1::DeleteRangeRequest {
-            range: Some(range_out(range)),
-            limit,
-            request_id,
-            cluster_id,
-            keyspace: String::new(),
-            resume_key: Key::new(),
-        }),
-    }
+    let (conditions, operations) = match write.kind {
+        WriteKind::Keys { conditions, operations } => {
+            (conditions.into_iter().map(condition_out).collect(), operations)
+        }
+        WriteKind::WithRanges { requirements, operations } => {
+            (requirements.into_iter().map(requirement_out).collect(), operations)
+        }
+        WriteKind::Range { range, limit } => {
+            return WriteOut::Range(v1::DeleteRangeRequest {
+                range: Some(range_out(range)),
+                limit,
+                request_id,
+                cluster_id,
+                keyspace: String::new(),
+                resume_key: Key::new(),
+            });
+        }
+    };
+    let operations = operations.into_iter().map(operation_out).collect();
+    WriteOut::Keys(v1::WriteRequest {
+        conditions,
+        operations,
+        request_id,
+        cluster_id,
+        keyspace: String::new(),
+    })
 }
 
 /// A node of an earlier release ignores the freshness, and then answers with the stronger guarantee.
@@ -324,6 +348,15 @@ fn freshness_out(read: ReadKind) -> Option<v1::Freshness> {
         ReadKind::At(at) => Bound::At(at.0),
     };
     Some(v1::Freshness { bound: Some(bound) })
+}
+
+fn requirement_out(requirement: Requirement) -> v1::Condition {
+    match requirement {
+        Requirement::Key(condition) => condition_out(condition),
+        Requirement::NoOtherKeys(range) => {
+            v1::Condition { key: Key::new(), must: Some(v1::condition::Must::NoOtherKeys(range_out(range))) }
+        }
+    }
 }
 
 fn condition_out(condition: Condition) -> v1::Condition {

@@ -1,0 +1,187 @@
+//! What a transaction has read, and the conditions under which that is still current. Pure.
+//!
+//! **A transaction reads each key once.** A key that a scan has covered and not found stays absent for all later reads.
+//! Otherwise a later read would name it in a condition, and the check of the range would accept it.
+
+use std::collections::BTreeMap;
+
+use crate::error::{Error, Result};
+use crate::types::key::merged;
+use crate::types::request::{Condition, KeyValue, RANGES_MAX, Requirement, Versioned};
+use crate::types::{Key, KeyRange, Timestamp, Value};
+
+/// Most conditions on keys in one write.
+const KEYS_MAX: usize = 1_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct ReadSet {
+    /// The first result for each key that a get has asked for or a scan has found.
+    keys: BTreeMap<Key, Option<Versioned>>,
+    /// What scans have covered, in order. No two of them touch.
+    ranges: Vec<KeyRange>,
+    /// The number of consistent snapshots that were read.
+    pub(crate) snapshots: usize,
+    /// The highest of their timestamps.
+    pub(crate) newest: Timestamp,
+}
+
+impl ReadSet {
+    /// Whether the key needs no further read.
+    pub(crate) fn has(&self, key: &Key) -> bool {
+        self.keys.contains_key(key) || self.is_covered(key)
+    }
+
+    fn is_covered(&self, key: &Key) -> bool {
+        self.ranges.iter().any(|range| range.contains(key))
+    }
+
+    pub(crate) fn value(&self, key: &Key) -> Option<&Value> {
+        self.keys.get(key)?.as_ref().map(|found| &found.value)
+    }
+
+    /// All keys that were asked for or found, in order.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.keys.keys()
+    }
+
+    /// Those of them that no scan has covered.
+    pub(crate) fn single_keys(&self) -> Vec<Key> {
+        self.keys().filter(|key| !self.is_covered(key)).cloned().collect()
+    }
+
+    pub(crate) fn ranges(&self) -> &[KeyRange] {
+        &self.ranges
+    }
+
+    /// The first part of a range that no scan has covered; with `reverse`, the last one.
+    pub(crate) fn gap(&self, range: &KeyRange, reverse: bool) -> Option<KeyRange> {
+        let whole = Vec::from_iter((!range.is_empty()).then(|| range.clone()));
+        let gaps = self
+            .ranges
+            .iter()
+            .fold(whole, |gaps, covered| gaps.iter().flat_map(|gap| gap.without(covered)).collect());
+        if reverse { gaps.last().cloned() } else { gaps.first().cloned() }
+    }
+
+    /// Most keys that a scan of a range must read to notice that they are too many.
+    pub(crate) fn room_in(&self, range: &KeyRange) -> usize {
+        KEYS_MAX.saturating_sub(self.keys().filter(|key| !range.contains(key)).count()) + 1
+    }
+
+    pub(crate) fn add_snapshot(&mut self, as_of: Timestamp) {
+        self.snapshots += 1;
+        self.newest = self.newest.max(as_of);
+    }
+
+    /// Adds the result of a read, unless a concurrent one was first.
+    pub(crate) fn add_key(&mut self, key: Key, found: Option<Versioned>) {
+        if !self.has(&key) {
+            self.keys.insert(key, found);
+        }
+    }
+
+    /// Adds all keys of a range. Fails, and adds nothing, if no write could check them.
+    pub(crate) fn add_range(&mut self, range: KeyRange, mut items: Vec<KeyValue>) -> Result<()> {
+        items.retain(|item| !self.has(&item.key));
+        let ranges = merged(self.ranges.iter().cloned().chain([range]));
+        let too_many = |most: String| {
+            let advice =
+                "give the scan a limit or a smaller range, or keep a counter instead of counting keys";
+            Err(Error::invalid("range", format!("a transaction can read at most {most}; {advice}")))
+        };
+        if self.keys.len() + items.len() > KEYS_MAX {
+            return too_many(format!("{KEYS_MAX} keys"));
+        }
+        if ranges.len() > RANGES_MAX {
+            return too_many(format!("{RANGES_MAX} separate ranges"));
+        }
+        self.keys.extend(items.into_iter().map(|item| (item.key, Some(item.versioned))));
+        self.ranges = ranges;
+        Ok(())
+    }
+
+    /// The versions detect changes and deletions, and the ranges detect additions.
+    pub(crate) fn requirements(&self) -> Vec<Requirement> {
+        let keys = self.keys.iter().map(|(key, found)| {
+            Requirement::Key(Condition::Version { key: key.clone(), version: version_of(found.as_ref()) })
+        });
+        keys.chain(self.ranges.iter().cloned().map(Requirement::NoOtherKeys)).collect()
+    }
+
+    /// The subject of the requirement with this number, for a message.
+    pub(crate) fn subject(&self, number: usize) -> String {
+        match self.keys().nth(number) {
+            Some(key) => subject_of(key),
+            None => self
+                .ranges
+                .get(number - self.keys.len())
+                .map_or_else(String::new, |range| format!("range {range}")),
+        }
+    }
+
+    /// A key that differs from what was read, for a message. `current` has all keys that a second read has found.
+    pub(crate) fn outdated(&self, current: &BTreeMap<Key, Versioned>) -> Option<String> {
+        let read = |key: &Key| version_of(self.keys.get(key).and_then(Option::as_ref));
+        self.keys()
+            .chain(current.keys())
+            .find(|key| read(key) != version_of(current.get(*key)))
+            .map(subject_of)
+    }
+}
+
+fn subject_of(key: &Key) -> String {
+    format!("key {}", key.escape_ascii())
+}
+
+fn version_of(found: Option<&Versioned>) -> Timestamp {
+    found.map_or(Timestamp::ZERO, |found| found.version)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(start: &'static str, end: &'static str) -> KeyRange {
+        KeyRange { start: start.into(), end: Some(end.into()) }
+    }
+
+    fn item(key: impl Into<Key>) -> KeyValue {
+        KeyValue { key: key.into(), versioned: Versioned { value: "v".into(), version: Timestamp(5) } }
+    }
+
+    #[test]
+    fn a_key_that_appears_in_a_covered_range_is_never_named() {
+        let mut read = ReadSet::default();
+        read.add_range(range("a", "d"), vec![item("b")]).unwrap();
+        read.add_key("c".into(), Some(item("c").versioned));
+        read.add_range(range("c", "f"), vec![item("c"), item("e")]).unwrap();
+        assert_eq!(read.keys().collect::<Vec<_>>(), ["b", "e"]);
+        assert_eq!(
+            (read.ranges(), read.subject(2)),
+            (&[range("a", "f")][..], format!("range {}", range("a", "f")))
+        );
+    }
+
+    #[test]
+    fn gaps_are_found_from_both_ends() {
+        let mut read = ReadSet::default();
+        read.add_range(range("c", "e"), Vec::new()).unwrap();
+        let gaps = [false, true].map(|reverse| read.gap(&range("a", "g"), reverse));
+        assert_eq!(gaps, [Some(range("a", "c")), Some(range("e", "g"))]);
+        assert_eq!(read.gap(&range("c", "d"), false), None);
+    }
+
+    #[test]
+    fn too_many_keys_or_ranges_are_refused_and_not_added() {
+        let mut read = ReadSet::default();
+        let items = (0..=KEYS_MAX).map(|number| item(format!("k{number}"))).collect();
+        assert!(
+            read.add_range(range("k", "l"), items).unwrap_err().to_string().contains("at most 1000 keys")
+        );
+        for number in 0..=RANGES_MAX {
+            let added = read.add_range(KeyRange::of_prefix(format!("{number}/a").as_bytes()), Vec::new());
+            assert_eq!(added.is_ok(), number < RANGES_MAX);
+        }
+        assert_eq!(read.requirements().len(), RANGES_MAX);
+    }
+}

@@ -1,0 +1,171 @@
+//! Checks that ranges have no other keys than those that a write names: protects them, and then looks.
+//!
+//! From its protection until the decision, no other write changes a range. So what the scan has seen still holds at the commit.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::try_join_all;
+use tokio::time::{Instant, timeout_at};
+
+use crate::context::Context;
+use crate::error::{Error, Result};
+use crate::host::{Host, not_supported};
+use crate::keys::scan_part;
+use crate::keys::transactions::calls::send_step;
+use crate::node::replicas::replica::Replica;
+use crate::repeat::{Repeatable, repeat};
+use crate::types::key::merged;
+use crate::types::keyspace::in_etcd_keyspace;
+use crate::types::report::RANGE_FEATURE_LEVEL;
+use crate::types::request::{KeyValue, ReadKind, Write, WriteOutcome};
+use crate::types::transaction::{Protect, Step, StepOutcome};
+use crate::types::{Key, KeyRange, Timestamp};
+use crate::wire::request::{KeyRequest, Page, Scan, StepRequest};
+
+/// Most parts of the ranges of one write, each in one shard. Each costs two log entries.
+const PARTS_MAX: usize = 64;
+/// Time limit for looking at the ranges. Meanwhile, writes to them wait.
+const LOOK_MAX: Duration = Duration::from_secs(1);
+
+/// Refuses a write with ranges that the cluster cannot check.
+pub(crate) fn check_ranges(host: &Host, write: &Write) -> Result<()> {
+    if !host.members.all_support(RANGE_FEATURE_LEVEL) {
+        return Err(not_supported("a condition on a range of keys"));
+    }
+    let mut of_etcd = host.keyspaces.for_etcd().into_iter().filter(|known| !known.retired);
+    let has_range_of_etcd =
+        of_etcd.any(|known| write.ranges().any(|(_, range)| known.keyspace.reaches_into(range)));
+    if has_range_of_etcd || write.keys().any(|key| in_etcd_keyspace(key).is_some()) {
+        let reason = "a write with a range must not include keys of etcd clients; use a prefix, or a transaction of the etcd API";
+        return Err(Error::invalid("conditions.no_other_keys", reason));
+    }
+    Ok(())
+}
+
+/// Divides the ranges of a write at the bounds of the shards, as far as they are known. No two parts overlap.
+pub(super) fn parts_of(host: &Host, write: &Write) -> Result<Vec<KeyRange>> {
+    let mut parts = Vec::new();
+    for mut rest in merged(write.ranges().map(|(_, range)| range.clone())) {
+        let end_of_shard = |key: &Key| host.locate_shard(key)?.range.end;
+        while let Some((part, behind)) = end_of_shard(&rest.start).and_then(|end| rest.split_at(end)) {
+            parts.push(part);
+            rest = behind;
+        }
+        parts.push(rest);
+    }
+    if parts.len() > PARTS_MAX {
+        let reason = format!(
+            "the ranges have {} parts in shards, and at most {PARTS_MAX} are allowed; use smaller ranges",
+            parts.len()
+        );
+        return Err(Error::invalid("conditions.no_other_keys", reason));
+    }
+    Ok(parts)
+}
+
+/// Stores range intents in all shards of a range. Returns their highest timestamp; `None` if another write is in the way.
+pub(super) async fn protect(
+    host: &Host,
+    mut protect: Protect,
+    mut may_wait: bool,
+    until: Instant,
+) -> Result<Option<Timestamp>> {
+    let mut highest = Timestamp::ZERO;
+    loop {
+        let step = Step::Protect(protect.clone());
+        let (timestamp, rest) = match send_step(host, StepRequest { step, may_wait }, until).await? {
+            StepOutcome::Protected { timestamp, rest } => (timestamp, rest),
+            StepOutcome::Blocked => return Ok(None),
+            other => return Err(Error::Internal(format!("unexpected outcome of a step: {other:?}"))),
+        };
+        highest = highest.max(timestamp);
+        match rest {
+            Some(rest) => (protect.range.start, may_wait) = (rest, false),
+            None => return Ok(Some(highest)),
+        }
+    }
+}
+
+/// The result of the write if one of the protected `parts` of its ranges has a key that it does not name. The error comes with a key of the shard
+/// that has not answered.
+pub(super) async fn look(
+    host: &Host,
+    write: &Write,
+    parts: &[KeyRange],
+    until: Instant,
+) -> Result<Option<WriteOutcome>, (Error, Key)> {
+    let named: BTreeSet<&Key> = write.conditions().map(|(_, condition)| condition.key()).collect();
+    let time = LOOK_MAX.min(until.saturating_duration_since(Instant::now()) / 2);
+    let looks: Vec<_> = parts.iter().map(|part| other_key(host, part.clone(), &named, time)).collect();
+    let others: Vec<KeyValue> = try_join_all(looks).await?.into_iter().flatten().collect();
+    Ok(write.ranges().find_map(|(condition, range)| {
+        let other = others.iter().find(|other| range.contains(&other.key))?;
+        Some(WriteOutcome::ConditionFailed { condition, actual: other.versioned.version })
+    }))
+}
+
+/// The first key in a range that is not named.
+async fn other_key(
+    host: &Host,
+    range: KeyRange,
+    named: &BTreeSet<&Key>,
+    time: Duration,
+) -> Result<Option<KeyValue>, (Error, Key)> {
+    let (mut rest, mut has_many_deleted, until) = (Some(range), false, Instant::now() + time);
+    while let Some(range) = rest.filter(|range| !range.is_empty()) {
+        let (start, keys_max) =
+            (range.start.clone(), named.iter().filter(|key| range.contains(key)).count() + 1);
+        let page = match first_keys(host, range, keys_max, until).await {
+            Ok(page) => page,
+            Err(_) if has_many_deleted && time == LOOK_MAX && Instant::now() >= until => {
+                return Err((too_many_deleted(), start));
+            }
+            Err(error) => return Err((error, start)),
+        };
+        if let Some(other) = page.items.into_iter().find(|item| !named.contains(&item.key)) {
+            return Ok(Some(other));
+        }
+        // The page has ended within its shard, although it is not full.
+        has_many_deleted = page.rest_snapshot.is_some();
+        rest = page.rest;
+    }
+    Ok(None)
+}
+
+fn too_many_deleted() -> Error {
+    let reason = "the range has too many recently deleted keys to be checked in time; use a smaller range, or wait 10 minutes";
+    Error::invalid("conditions.no_other_keys", reason)
+}
+
+/// Reads one page of keys at the leader of their shard.
+pub(super) async fn first_keys(
+    host: &Host,
+    range: KeyRange,
+    keys_max: usize,
+    until: Instant,
+) -> Result<Page> {
+    let scan = Scan {
+        range,
+        keys_max: u32::try_from(keys_max).unwrap_or(u32::MAX),
+        bytes_max: u32::MAX,
+        reverse: false,
+        keys_only: true,
+        read: ReadKind::Linearizable,
+        snapshot: None,
+    };
+    let (scan, context) = (&scan, Context::of_node(&host.access, until));
+    let here = |replica: Replica| async move {
+        replica.group().leading()?;
+        let shard = scan_part::range_with(replica.reader().descriptor(), &scan.range.start)?;
+        let part = scan_part::part_in_shard(scan, &shard);
+        let page = replica.scan(part.clone()).await?;
+        Ok(scan_part::combined_page(scan, &part, page))
+    };
+    let attempt = || host.answer(&scan.range.start, || KeyRequest::scan(scan.clone()), context, here);
+    let asked = repeat(Repeatable::Read, context, pending(), attempt).boxed();
+    let late = |_| Err(Error::unavailable("a shard of the write", "it has not answered a scan in time"));
+    timeout_at(until, asked).await.unwrap_or_else(late)
+}
