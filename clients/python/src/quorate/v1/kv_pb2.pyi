@@ -205,16 +205,18 @@ class DeleteRangeResponse(_message.Message):
     def __init__(self, version: _Optional[int] = ..., deleted: _Optional[int] = ..., resume_key: _Optional[bytes] = ..., answered: _Optional[_Union[Answered, _Mapping]] = ...) -> None: ...
 
 class Condition(_message.Message):
-    __slots__ = ("key", "version", "value", "exists")
+    __slots__ = ("key", "version", "value", "exists", "no_other_keys")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     EXISTS_FIELD_NUMBER: _ClassVar[int]
+    NO_OTHER_KEYS_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     version: int
     value: bytes
     exists: bool
-    def __init__(self, key: _Optional[bytes] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ..., exists: bool = ...) -> None: ...
+    no_other_keys: KeyRange
+    def __init__(self, key: _Optional[bytes] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ..., exists: bool = ..., no_other_keys: _Optional[_Union[KeyRange, _Mapping]] = ...) -> None: ...
 
 class Operation(_message.Message):
     __slots__ = ("put", "delete", "add", "put_with_ttl", "add_with_ttl")
