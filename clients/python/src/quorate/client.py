@@ -211,6 +211,23 @@ class Transaction(BaseTransaction[Driver]):
         """The values of several keys, read with one request."""
         return self._driver.run(self._run.get_many(keys))
 
+    def scan(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> list[tuple[bytes, bytes]]:
+        """The keys with a prefix, or from `start` to before `end`, each with its value.
+
+        If another write adds, changes or deletes a key in the range, the function runs again. A scan with a
+        limit depends on the range only up to its last key. Raises `Invalid` in a hash keyspace, and if the
+        transaction would have read more than 1,000 keys or 16 separate ranges.
+        """
+        return self._driver.run(self._run.scan(arguments.key_range(prefix, start, end), limit, reverse))
+
     def ttl(self, key: Data) -> int | None:
         """The time to live with which a key was stored, in seconds. `put` removes it unless it gets it."""
         return self._driver.run(self._run.ttl(key))

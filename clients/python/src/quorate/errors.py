@@ -22,21 +22,27 @@ class QuorateError(Exception):
 
 
 class ConditionFailed(QuorateError):
-    """`key` is not as a condition requires. Its version is `version`, or 0 if it is absent."""
+    """`key` is not as a condition requires. Its version is `version`, or 0 if it is absent.
+
+    For `ops.no_other_keys`, `key` is empty, and `version` is that of another key in the range.
+    """
 
     reason = "CONDITION_FAILED"
 
     def __init__(self, key: bytes, version: int, index: int) -> None:
         actual = f"its version is {version}" if version else "it is absent"
-        super().__init__(f"key {key!r} is not as expected: {actual}; nothing was changed")
+        subject = (
+            f"key {key!r} is not as expected" if key else f"the range of condition {index} has another key"
+        )
+        super().__init__(f"{subject}: {actual}; nothing was changed")
         self.key = key
         self.version = version
         self.index = index
-        """The position of the first failed condition, from 0."""
+        """The position of the first failed condition, from 0. Ranges are checked before keys."""
 
 
 class Conflict(QuorateError):
-    """Other writes changed the keys that a transaction read, in each run until its deadline."""
+    """Other writes changed the keys or ranges that a transaction read, in each run until its deadline."""
 
     reason = "CONFLICT"
 

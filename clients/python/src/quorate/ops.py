@@ -4,7 +4,18 @@ from quorate._rules import arguments
 from quorate.types import Data, Time
 from quorate.v1.kv_pb2 import Condition, Operation
 
-__all__ = ["Condition", "Operation", "absent", "add", "delete", "has_value", "has_version", "present", "put"]
+__all__ = [
+    "Condition",
+    "Operation",
+    "absent",
+    "add",
+    "delete",
+    "has_value",
+    "has_version",
+    "no_other_keys",
+    "present",
+    "put",
+]
 
 
 def put(key: Data, value: Data, *, ttl: Time | None = None) -> Operation:
@@ -46,3 +57,10 @@ def absent(key: Data) -> Condition:
 def present(key: Data) -> Condition:
     """Requires that the key exists."""
     return Condition(key=arguments.key(key), exists=True)
+
+
+def no_other_keys(
+    *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None
+) -> Condition:
+    """Requires that a range has no key except those that other conditions of the write name."""
+    return Condition(no_other_keys=arguments.key_range(prefix, start, end))

@@ -56,6 +56,12 @@ def cluster(shared_cluster):
 
 
 @pytest.fixture(scope="session")
+def hashed(shared_cluster):
+    shared_cluster.run("keyspace", "create", "zhashed", "--hash", "--buckets", "4", "--parts", "2")
+    return "zhashed"
+
+
+@pytest.fixture(scope="session")
 def loop():
     loop = clients.Loop()
     yield loop

@@ -13,12 +13,6 @@ from quorate import Delete, Entry, Put, Resolved, ops
 from .cluster import PATIENCE, free_addresses, wait_until
 
 
-@pytest.fixture(scope="module")
-def hashed(shared_cluster):
-    shared_cluster.run("keyspace", "create", "zhashed", "--hash", "--buckets", "4", "--parts", "2")
-    return "zhashed"
-
-
 def next_change(watch):
     return next(event for event in watch if not isinstance(event, Resolved))
 

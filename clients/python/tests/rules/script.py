@@ -43,7 +43,8 @@ def status_of(kind, retry_ms=None, effect=EFFECT_NONE, **fields):
 
 def refusal(kind, *advice, **fields):
     """The failure for such a status."""
-    return failures.of_status("a", f"the node says {kind}", status_of(kind, *advice, **fields))
+    text = f"the node says {kind}" + (f": {fields['reason']}" if "reason" in fields else "")
+    return failures.of_status("a", text, status_of(kind, *advice, **fields))
 
 
 UNKNOWN = refusal("unknown", 50, EFFECT_UNKNOWN)

@@ -4,13 +4,14 @@ Only `ErrorDetail` comes from a node. The gRPC code and the text may come from t
 and do not say what the node did.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from google.protobuf.message import DecodeError
 from google.rpc.status_pb2 import Status
 
 from quorate.errors import Denied, Full, HistoryLost, Invalid, QuorateError, Unavailable
 from quorate.v1.error_pb2 import EFFECT_NONE, ErrorDetail
+from quorate.v1.kv_pb2 import DeleteRangeRequest, WriteRequest
 
 RETRY_SOON = 0.05
 
@@ -87,6 +88,20 @@ def of_status(address: str, text: str, trailer: bytes) -> Failure:
         subject=detail.unavailable.what or detail.overloaded.queue or detail.invalid.field,
         clock_error_ms=_clock_error_ms(detail),
     )
+
+
+def of_write(request: WriteRequest | DeleteRangeRequest, failure: Failure) -> Failure:
+    """Explains the refusal of an earlier release, which takes a range for a condition with an empty key."""
+    # The same field is refused for a key that is too long, and that limit depends on the keyspace.
+    is_empty_key = failure.subject == "conditions.key" and "at least 1 byte" in failure.message
+    if not is_empty_key or not isinstance(request, WriteRequest):
+        return failure
+    without_key = [condition for condition in request.conditions if not condition.key]
+    if not without_key or not all(condition.HasField("no_other_keys") for condition in without_key):
+        return failure
+    field = "conditions.no_other_keys"
+    reason = "a node of the cluster does not support conditions on ranges; upgrade all nodes"
+    return replace(failure, message=f"invalid {field}: {reason}", subject=field)
 
 
 def _find_detail(trailer: bytes) -> ErrorDetail | None:

@@ -142,13 +142,21 @@ class Keys:
         return _entry(request.key, response)
 
     def get_many(self, keys: Iterable[Data], mode: ReadMode = LINEARIZABLE) -> Steps[list[Entry | None]]:
+        entries, _ = yield from self.snapshot(keys, mode)
+        return entries
+
+    def snapshot(
+        self, keys: Iterable[Data], mode: ReadMode = LINEARIZABLE
+    ) -> Steps[tuple[list[Entry | None], int]]:
+        """The keys at one moment, and the highest timestamp of their shards."""
         request = kv_pb2.BatchGetRequest(keys=arguments.keys(keys), **self.read_fields(mode))
         if not request.keys:
-            return []
+            return [], 0
         response = yield from self.sender.read(BATCH_GET, request, self.deadline())
         for answered in response.answered:
             self.observe(answered, answered.as_of, mode)
-        return [_entry(key, item) for key, item in zip(request.keys, response.items, strict=True)]
+        entries = [_entry(key, item) for key, item in zip(request.keys, response.items, strict=True)]
+        return entries, max((answered.as_of for answered in response.answered), default=0)
 
     def now(self, keys: KeyRange) -> Steps[int]:
         """A timestamp at which the range has every write that was acknowledged before."""

@@ -24,12 +24,17 @@ class Scan:
             range=span, reverse=reverse, keys_only=keys_only, limit_bytes=PAGE_BYTES, one_cut=True
         )
         self.is_complete = self._left == 0
+        self.is_unordered = False
+        """Whether a page has come from a hash keyspace."""
+        self.timestamps: list[int] = []
+        """Those of the snapshots from which the last call of `next_page` has read."""
 
     def next_page(self) -> Steps[list[Entry]]:
         """The next keys. A page can be empty although the scan is not complete."""
         request = ScanRequest(limit=min(self._left, PAGE_KEYS), **self._keys.read_fields(self._mode))
         request.MergeFrom(self._rest)
         pages = yield from self._keys.sender.read(SCAN, request, self._keys.deadline())
+        self.timestamps = [page.as_of for page in pages]
         for page in pages:
             self._keys.observe(page.answered, page.as_of, self._mode)
             self._continue_after(page)
@@ -38,6 +43,7 @@ class Scan:
 
     def _continue_after(self, page: ScanResponse) -> None:
         self._left -= len(page.items)
+        self.is_unordered |= page.unordered
         self.is_complete = self._left <= 0 or not page.HasField("resume")
         self._rest.range.CopyFrom(page.resume)
         self._rest.as_of = page.resume_as_of

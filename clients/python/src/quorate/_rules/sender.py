@@ -12,7 +12,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from quorate._rules import retries
 from quorate._rules.effects import HEALTH, STATUS, Call, Environment, Method, Sleep, Steps, Wait
-from quorate._rules.failures import NO_TURN, Failure
+from quorate._rules.failures import NO_TURN, Failure, of_write
 from quorate._rules.ids import PendingWrite, RequestIds
 from quorate._rules.retries import ATTEMPT_FIRST, SMALL_BYTES_MAX
 from quorate._rules.routes import Routes
@@ -91,7 +91,7 @@ class Sender:
 
         outcome = yield from self.repeat(attempt, deadline, lane, size, is_write=True)
         if isinstance(outcome, Failure):
-            raise write.error(outcome)
+            raise write.error(of_write(request, outcome))
         return outcome
 
     def repeat(

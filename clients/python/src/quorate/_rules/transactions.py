@@ -1,12 +1,13 @@
 """Transactions: a function reads keys and changes them, as if no other write happened in between.
 
-A transaction takes no locks. The versions that it has read become the conditions of one write. If one of them
-is no longer current, the function runs again.
+A transaction takes no locks. The versions that it has read, and the ranges that it has scanned, become the
+conditions of one write. If one of them is no longer current, the function runs again.
 """
 
 import math
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,11 +15,14 @@ from quorate import ops
 from quorate._rules import arguments, turns
 from quorate._rules.effects import Invoke, Sleep, Steps, Wait
 from quorate._rules.ids import PendingWrite
-from quorate._rules.keys import Keys
+from quorate._rules.keys import LINEARIZABLE, Keys, read_mode
 from quorate._rules.locks import Lease
+from quorate._rules.read_set import ReadSet, Span, span_of
 from quorate._rules.retries import doubled
-from quorate.errors import ConditionFailed, Conflict, Invalid, QuorateError, UnknownOutcome
+from quorate._rules.scans import Scan
+from quorate.errors import ConditionFailed, Conflict, HistoryLost, Invalid, QuorateError, UnknownOutcome
 from quorate.types import Data, Entry, Time
+from quorate.v1.kv_pb2 import KeyRange
 
 PAUSE_FIRST = 0.005
 PAUSE_MAX = 0.05
@@ -40,9 +44,9 @@ class _Add:
 
 @dataclass(frozen=True)
 class _Outdated:
-    """Another write has changed this key since the run read it. Nothing was changed."""
+    """Another write has changed a key or range since the run read it. Nothing was changed."""
 
-    key: bytes
+    subject: str
 
 
 @dataclass(frozen=True)
@@ -61,9 +65,8 @@ class Run:
         self._keys = keys
         self._deadline = deadline
         self._lease = lease
-        self._read: dict[bytes, Entry | None] = {}
+        self._read = ReadSet()
         self._changes: dict[bytes, _Replace | _Add] = {}
-        self._snapshots = 0
         self._has_failed_read = False
         self._has_ended = False
 
@@ -71,16 +74,23 @@ class Run:
         self._check_running()
         keys = arguments.keys(given)
         if unread := [key for key in dict.fromkeys(keys) if not self._is_known(key)]:
-            try:
-                found = yield from self._in_time().get_many(unread)
-            except QuorateError:
-                self._has_failed_read = True
-                raise
-            self._snapshots += 1
+            with self._reading():
+                found, as_of = yield from self._in_time().snapshot(unread)
+            self._read.add_snapshot(as_of)
             for key, entry in zip(unread, found, strict=True):
-                # A concurrent read of the same key may have been first.
-                self._read.setdefault(key, entry)
+                self._read.add_key(key, entry)
         return [self._value(key) for key in keys]
+
+    def scan(self, keys: KeyRange, limit: int | None, reverse: bool) -> Steps[list[tuple[bytes, bytes]]]:
+        self._check_running()
+        span, most = span_of(keys), 2**64 if limit is None else arguments.unsigned("limit", limit)
+        while True:
+            gap = self._read.gap(span, reverse)
+            pairs = self._pairs(span if gap is None else span.before(gap, reverse), most, reverse)
+            if gap is None or len(pairs) == most:
+                return pairs
+            with self._reading():
+                yield from self._read_range(gap, min(most - len(pairs), self._read.room_in(gap)), reverse)
 
     def ttl(self, given: Data) -> Steps[int | None]:
         key = arguments.key(given)
@@ -130,27 +140,68 @@ class Run:
         return outdated or _Commit([], [], returned)
 
     def _commit(self, returned: Any) -> _Commit:
-        unchanged = [ops.has_version(key, _version(self._read[key])) for key in sorted(self._read)]
         # Sorted, so that competing transactions begin in the same shard and one of them succeeds.
         operations = [_operation(key, self._changes[key]) for key in sorted(self._changes)]
-        return _Commit(operations, unchanged, returned)
+        return _Commit(operations, self._read.conditions(), returned)
 
     def _find_outdated(self) -> Steps[_Outdated | None]:
-        """Reads the keys again. One consistent snapshot needs no check."""
-        if self._snapshots <= 1:
+        """Reads everything again. One consistent snapshot needs no check."""
+        if self._read.snapshots <= 1:
             return None
-        keys = sorted(self._read)
-        current = yield from self._in_time().get_many(keys)
-        pairs = zip(keys, current, strict=True)
-        return next(
-            (_Outdated(key) for key, now in pairs if _version(now) != _version(self._read[key])), None
-        )
+        try:
+            key = self._read.first_outdated((yield from self._read_again()))
+        except HistoryLost:
+            # All shards were idle for so long that the next write has ended the history of that timestamp.
+            return _Outdated("a shard")
+        return None if key is None else _Outdated(f"key {key!r}")
+
+    def _read_again(self) -> Steps[list[Entry]]:
+        """The existing keys among all that was read. Ends early in a range that has more keys than before."""
+        # A read of keys is atomic, but a scan reads each shard at another moment unless it has a timestamp.
+        mode = read_mode(at=self._read.newest) if self._read.ranges else LINEARIZABLE
+        found = yield from self._in_time().get_many(self._read.single_keys(), mode)
+        current = [entry for entry in found if entry is not None]
+        for span in self._read.ranges:
+            limit = self._read.count_in(span) + 1
+            scan = Scan(self._in_time(), span.message(), mode, limit, reverse=False, keys_only=True)
+            while not scan.is_complete:
+                current += yield from scan.next_page()
+        return current
+
+    def _read_range(self, gap: Span, limit: int, reverse: bool) -> Steps[None]:
+        scan = Scan(self._in_time(), gap.message(), LINEARIZABLE, limit, reverse, keys_only=False)
+        entries: list[Entry] = []
+        while not scan.is_complete:
+            entries += yield from scan.next_page()
+            if scan.is_unordered:
+                advice = "read single keys, or use an ordered keyspace"
+                raise arguments.invalid("range", f"a transaction cannot scan a hash keyspace; {advice}")
+            for as_of in scan.timestamps:
+                self._read.add_snapshot(as_of)
+        self._read.add_range(gap if len(entries) < limit else gap.up_to(entries[-1].key, reverse), entries)
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        try:
+            yield
+        except QuorateError:
+            self._has_failed_read = True
+            raise
+
+    def _pairs(self, span: Span, limit: int, reverse: bool) -> list[tuple[bytes, bytes]]:
+        """The first keys that exist for the function, in a range that was read."""
+        keys = {key for key in [*self._read.named_keys(), *self._changes] if key in span}
+        pairs: list[tuple[bytes, bytes]] = []
+        for key in sorted(keys, reverse=reverse):
+            if len(pairs) < limit and (value := self._value(key)) is not None:
+                pairs.append((key, value))
+        return pairs
 
     def _in_time(self) -> Keys:
         return self._keys.until(self._deadline, least=REQUEST_TIME_MIN)
 
     def _is_known(self, key: bytes) -> bool:
-        return key in self._read or isinstance(self._changes.get(key), _Replace)
+        return self._read.has(key) or isinstance(self._changes.get(key), _Replace)
 
     def _value(self, key: bytes) -> bytes | None:
         change, entry = self._changes.get(key), self._read.get(key)
@@ -196,7 +247,7 @@ class _Runs:
             runs += 1
             pause = doubled(PAUSE_FIRST, PAUSE_MAX, runs, keys.sender.environment.jitter())
             if pause >= keys.sender.time_left(deadline):
-                message = f"another write changed key {outcome.key!r} during the last of {runs} runs"
+                message = f"another write changed {outcome.subject} during the last of {runs} runs"
                 raise Conflict(f"{message}; nothing was changed, retry")
             yield Sleep(pause)
 
@@ -210,7 +261,7 @@ class _Runs:
             if not isinstance(error, UnknownOutcome):
                 self._uncertain = None
             if isinstance(error, ConditionFailed):
-                return _Outdated(error.key)
+                return _Outdated(_subject(commit.conditions[error.index]))
             raise
         self._applied, self._uncertain = commit, None
         return commit
@@ -229,8 +280,8 @@ class _Runs:
             self._resolvers.end(turn)
 
 
-def _version(entry: Entry | None) -> int:
-    return 0 if entry is None else entry.version
+def _subject(condition: ops.Condition) -> str:
+    return f"key {condition.key!r}" if condition.key else str(span_of(condition.no_other_keys))
 
 
 def _operation(key: bytes, change: _Replace | _Add) -> ops.Operation:

@@ -1,0 +1,235 @@
+"""Scans in transactions: what they read, return and require."""
+
+import random
+
+import pytest
+
+import quorate
+from quorate import ops
+from quorate._rules.arguments import key_range
+from quorate._rules.transactions import transact
+from quorate.v1.kv_pb2 import BatchGetResponse, KeyRange, ScanResponse
+
+from .script import Script, condition_failed, done, refusal
+
+EMPTY_KEY = refusal("invalid", field="conditions.key", reason="a key must have at least 1 byte")
+
+
+def page(keys="", version=1, **fields):
+    """Each letter is a key, and has itself as its value."""
+    items = [{"key": key.encode(), "value": key.encode(), "version": version} for key in keys]
+    return [ScanResponse(items=items, **fields)]
+
+
+def batch(version, as_of=0):
+    item = {"found": {"value": b"v", "version": version}} if version else {}
+    return BatchGetResponse(items=[item], answered=[{"as_of": as_of}])
+
+
+class Txn:
+    def __init__(self, script, run):
+        self.script, self.run = script, run
+
+    def get(self, key):
+        return self.script.run(self.run.get_many([key]))[0]
+
+    def scan(self, start=None, end=None, limit=None, reverse=False):
+        return self.script.run(self.run.scan(key_range(None, start, end), limit, reverse))
+
+    def keys(self, *args, **kwargs):
+        return "".join(key.decode() for key, _ in self.scan(*args, **kwargs))
+
+
+def run(script, function):
+    return script.run(transact(script.keys, lambda run: function(Txn(script, run)), None))
+
+
+def run_and_write(script, function):
+    return run(script, lambda txn: (function(txn), txn.run.put("zz", "v", None))[0])
+
+
+def conditions(keys, *ranges):
+    named = [ops.has_version(key, 1) for key in keys]
+    return named + [ops.no_other_keys(start=start, end=end) for start, end in ranges]
+
+
+def test_scanned_keys_are_named_even_if_the_transaction_changes_them():
+    def function(txn):
+        txn.run.delete("b")
+        txn.run.put("c", "new", None)
+        txn.run.add("d", 4)
+        txn.run.put("x", "outside", None)
+        return txn.scan("a", "f")
+
+    script = Script(page("bce"), done())
+    assert run(script, function) == [(b"c", b"new"), (b"d", b"4"), (b"e", b"e")]
+    assert list(script.requests[-1].conditions) == conditions("bce", ("a", "f"))
+
+
+def test_covered_keys_are_not_read_again_and_touching_ranges_are_joined():
+    script = Script(page("d"), page("b"), page("g"), done())
+    found = run_and_write(script, lambda txn: (txn.keys("c", "f"), txn.get("e"), txn.keys("a")))
+    assert found == ("d", None, "bdg")
+    gaps = [KeyRange(start=b"a", end=b"c"), KeyRange(start=b"f")]
+    assert [request.range for request in script.requests[1:3]] == gaps
+    assert list(script.requests[-1].conditions) == conditions("bdg", ("a", None))
+
+
+def test_key_that_was_read_before_a_scan_keeps_its_first_result():
+    script = Script(batch(0), page("bc"), done())
+    assert run_and_write(script, lambda txn: (txn.get("b"), txn.keys("a", "f"))) == (None, "c")
+    assert list(script.requests[-1].conditions) == [ops.absent("b"), *conditions("c", ("a", "f"))]
+
+
+def test_get_that_a_scan_overtakes_does_not_name_a_new_key():
+    def function(txn):
+        slow = txn.run.get_many(["b"])
+        assert next(slow).request.keys == [b"b"]
+        txn.scan("a", "f")
+        with pytest.raises(StopIteration) as end:
+            slow.send(batch(7))
+        return end.value.value
+
+    script = Script(batch(0), page(), done())
+    script.run(script.keys.get_many(["the client learns the nodes"]))
+    assert run_and_write(script, function) == [None]
+    assert list(script.requests[-1].conditions) == conditions("", ("a", "f"))
+
+
+@pytest.mark.parametrize(
+    ("keys", "reverse", "covered"),
+    [("bc", False, ("a", "c\0")), ("dc", True, ("c", "f")), ("b", False, ("a", "f"))],
+)
+def test_limit_covers_the_range_up_to_the_last_key_if_it_is_reached(keys, reverse, covered):
+    script = Script(page(keys), done())
+    assert run_and_write(script, lambda txn: txn.keys("a", "f", 2, reverse)) == keys
+    assert list(script.requests[-1].conditions) == conditions(sorted(keys), covered)
+
+
+def test_empty_range_and_limit_zero_read_nothing():
+    assert run(Script(), lambda txn: txn.scan("a", "a") + txn.scan(limit=0)) == []
+
+
+@pytest.mark.parametrize("arguments", [("b", "a"), ("a", ""), ("a", "b", -1)])
+def test_wrong_range_or_limit_is_invalid(arguments):
+    with pytest.raises(quorate.Invalid):
+        run(Script(), lambda txn: txn.scan(*arguments))
+
+
+class Store(Script):
+    """Answers reads from keys that never change."""
+
+    def __init__(self, stored):
+        super().__init__()
+        self.stored = stored
+
+    def answer(self, timeout):
+        request = self.requests[-1]
+        if hasattr(request, "operations"):
+            return done()
+        if hasattr(request, "keys"):
+            return batch(int(request.keys[0] in self.stored))
+        keys = select(self.stored, request.range.start, request.range.end, request.limit, request.reverse)
+        return [ScanResponse(items=[{"key": key, "value": b"v", "version": 1} for key in keys])]
+
+
+def select(keys, start, end, limit, reverse):
+    return sorted((key for key in keys if start <= key and (not end or key < end)), reverse=reverse)[:limit]
+
+
+def test_random_scans_gets_and_changes_agree_with_a_dictionary():
+    keys = [b"a", b"a\0", b"b", b"c", b"d", b"e", b"f", b"g"]
+
+    def function(txn):
+        for _ in range(8):
+            key, changed = choose.sample(keys, 2)
+            if choose.random() < 0.5:
+                txn.run.delete(changed)
+                model.pop(changed, None)
+            elif choose.random() < 0.5:
+                txn.run.put(changed, b"new", None)
+                model[changed] = b"new"
+            end = choose.choice([None, *keys[keys.index(key) :]])
+            scan = key, end, choose.choice([None, 1, 2, 3]), choose.random() < 0.5
+            assert txn.scan(*scan) == [(key, model[key]) for key in select(model, *scan)], seed
+            key = choose.choice(keys)
+            assert txn.get(key) == model.get(key), seed
+
+    for seed in range(200):
+        choose = random.Random(seed)
+        model = dict.fromkeys(choose.sample(keys, 5), b"v")
+        store = Store(set(model))
+        run_and_write(store, function)
+        sent = store.requests[-1].conditions
+        for span in (condition.no_other_keys for condition in sent if not condition.key):
+            inside = select(store.stored, span.start, span.end, None, False)
+            assert set(inside) <= {condition.key for condition in sent}, seed
+
+
+def test_conflict_names_the_range():
+    script = Script(*[page("b"), condition_failed(1)] * 1000)
+    with pytest.raises(quorate.Conflict, match="the range from b'a' to b'f'"):
+        run_and_write(script, lambda txn: txn.scan("a", "f"))
+
+
+def test_one_page_is_not_read_again():
+    assert run(Script(page("bc")), lambda txn: txn.keys()) == "bc"
+
+
+@pytest.mark.parametrize(("of_get", "of_scan"), [(9, 5), (5, 9)])
+def test_several_snapshots_are_read_again_at_the_highest_timestamp(of_get, of_scan):
+    script = Script(batch(1, of_get), page("b", as_of=of_scan), batch(1, 9), page("b", as_of=9))
+    assert run(script, lambda txn: (txn.get("x"), txn.keys("a", "f"))) == (b"v", "b")
+    get, scan = script.requests[2:]
+    assert (get.keys, get.freshness.at) == ([b"x"], 9)
+    assert (scan.freshness.at, scan.limit, scan.keys_only) == (9, 2, True)
+
+
+@pytest.mark.parametrize(
+    "again",
+    [page("bc", as_of=9), page(as_of=9), page("b", 2, as_of=9), refusal("invalid", field="as_of")],
+    ids=["added", "deleted", "changed", "history lost"],
+)
+def test_scan_of_two_shards_runs_again_unless_it_was_current_at_one_moment(again):
+    shards = page("b", as_of=5, resume=KeyRange(start=b"m")), page(as_of=9)
+    assert run(Script(*shards, again, page("e")), lambda txn: txn.keys()) == "e"
+
+
+def test_scan_reads_only_one_key_more_than_a_write_can_check():
+    keys = [f"k{number:04}" for number in range(1000)]
+    script = Script(batch(1), page(keys, resume=KeyRange(start=b"l")))
+    with pytest.raises(quorate.Invalid, match="at most 1000 keys; give the scan a limit"):
+        run(script, lambda txn: (txn.get("a"), txn.scan("k")))
+    assert len(script.requests) == 2
+
+
+def test_seventeenth_range_is_refused_and_not_added():
+    def function(txn):
+        for number in range(16):
+            txn.scan(f"{number:02}a", f"{number:02}b")
+        with pytest.raises(quorate.Invalid, match="at most 16 separate ranges"):
+            txn.scan("x", "y")
+
+    script = Script(*[page()] * 17, done())
+    run_and_write(script, function)
+    assert len(script.requests[-1].conditions) == 16
+
+
+def test_refusal_of_an_earlier_release_says_to_upgrade():
+    with pytest.raises(quorate.Invalid, match="upgrade all nodes") as raised:
+        run_and_write(Script(page("b"), EMPTY_KEY), lambda txn: txn.scan())
+    assert raised.value.field == "conditions.no_other_keys"
+
+
+@pytest.mark.parametrize(
+    ("condition", "failure"),
+    [
+        (ops.Condition(version=1), EMPTY_KEY),
+        (ops.absent("k" * 2048), refusal("invalid", field="conditions.key", reason="exceed the limit")),
+    ],
+)
+def test_refusal_of_a_wrong_key_stays(condition, failure):
+    script = Script(failure)
+    with pytest.raises(quorate.Invalid) as raised:
+        script.run(script.keys.write([ops.delete("k")], [condition, ops.no_other_keys(prefix="a")]))
+    assert raised.value.field == "conditions.key"
