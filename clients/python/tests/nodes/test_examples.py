@@ -63,12 +63,25 @@ def test_each_order_is_charged_once_and_each_job_runs_once_while_nodes_are_kille
             count += 2 * PER_ROUND
             wait_for_lines([charged, ran], count)
             cluster.recover()
-        wait_until(lambda: not list(db.scan(prefix="job/todo/")), "all jobs are finished")
+        wait_until(lambda: len(list(db.scan(prefix="result/"))) == count, "all jobs are finished")
     assert sorted(lines(charged)) == sorted(f"{number} charged {PRICE}" for number in range(count))
     totals = [int(entry.value) for entry in db.get_many(["balance/ann", "stock/pen", "revenue"])]
     assert totals == [1000 - PRICE * count, 1000 - count, PRICE * count]
     assert sorted(lines(ran)) == sorted(f"running {number}" for number in range(count))
     assert [entry.text for entry in db.scan(prefix="result/")] == ["TEXT"] * count
+    assert [*db.scan(prefix="job/todo/"), *db.scan(prefix="taken/")] == []
+
+
+def test_job_of_a_dead_worker_runs_before_the_queue(cluster, connect, tmp_path):
+    db, ran = connect("blocking", cluster.endpoints), tmp_path / "jobs"
+    jobs = ["job/todo/a", "job/todo/b", "taken/alive/c", "taken/dead/d", "job/worker/alive"]
+    db.write(ops.put(key, "text") for key in jobs)
+    with example(cluster, "jobs.py", ran):
+        wait_until(lambda: db.get("result/b"), "the queue is empty")
+        db.delete("job/worker/alive")
+        wait_until(lambda: db.get("result/c"), "the job of the other worker is finished")
+    assert lines(ran) == [f"running {name}" for name in "dabc"]
+    db.write(ops.delete(f"result/{name}") for name in "abcd")
 
 
 def submit(db, shops, numbers):
