@@ -101,7 +101,7 @@ def of_write(request: WriteRequest | DeleteRangeRequest, failure: Failure) -> Fa
         return failure
     field = "conditions.no_other_keys"
     reason = "a node of the cluster does not support conditions on ranges; upgrade all nodes"
-    return replace(failure, message=f"invalid {field}: {reason}", subject=field)
+    return replace(failure, message=f"{field}: {reason}; nothing was changed", subject=field)
 
 
 def _find_detail(trailer: bytes) -> ErrorDetail | None:
