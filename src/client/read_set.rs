@@ -84,16 +84,19 @@ impl ReadSet {
     pub(crate) fn add_range(&mut self, range: KeyRange, mut items: Vec<KeyValue>) -> Result<()> {
         items.retain(|item| !self.has(&item.key));
         let ranges = merged(self.ranges.iter().cloned().chain([range]));
-        let too_many = |most: String| {
-            let advice =
-                "give the scan a limit or a smaller range, or keep a counter instead of counting keys";
+        let too_many = |most: String, advice: &str| {
             Err(Error::invalid("range", format!("a transaction can read at most {most}; {advice}")))
         };
         if self.keys.len() + items.len() > KEYS_MAX {
-            return too_many(format!("{KEYS_MAX} keys"));
+            let advice =
+                "give the scan a limit or a smaller range, or keep a counter instead of counting keys";
+            return too_many(format!("{KEYS_MAX} keys"), advice);
         }
         if ranges.len() > RANGES_MAX {
-            return too_many(format!("{RANGES_MAX} separate ranges"));
+            return too_many(
+                format!("{RANGES_MAX} separate ranges"),
+                "scan fewer ranges, or one that covers several",
+            );
         }
         self.keys.extend(items.into_iter().map(|item| (item.key, Some(item.versioned))));
         self.ranges = ranges;

@@ -39,7 +39,8 @@ pub(crate) fn check_ranges(host: &Host, write: &Write) -> Result<()> {
     let has_range_of_etcd =
         of_etcd.any(|known| write.ranges().any(|(_, range)| known.keyspace.reaches_into(range)));
     if has_range_of_etcd || write.keys().any(|key| in_etcd_keyspace(key).is_some()) {
-        let reason = "a write with a range must not include keys of etcd clients; use a prefix, or a transaction of the etcd API";
+        let reason = "a write with a range must not include keys of etcd clients, which begin with \\x00etcd/; give the \
+                      range a prefix or a later start, or use a transaction of the etcd API";
         return Err(Error::invalid("conditions.no_other_keys", reason));
     }
     Ok(())

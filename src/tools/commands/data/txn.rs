@@ -53,7 +53,7 @@ Each line is a condition or a change:
   expect-present KEY          the key exists
   expect-no-other PREFIX      no key has this prefix, except those that other conditions name
   expect-no-other-between START END
-                              the same for the keys from START up to, but not including, END
+                              the same for the keys from START up to, but not including, END; '' is no end
   put KEY VALUE               store a value
   put-ttl KEY VALUE TIME      store a value with a time to live, such as 30s
   add-ttl KEY AMOUNT TIME     add to a counter, as `quorate add --ttl`
@@ -277,7 +277,8 @@ fn parse_line(
             return Ok(Line::Condition(Requirement::NoOtherKeys(KeyRange::of_prefix(&decode(prefix)?))));
         }
         ("expect-no-other-between", [start, end]) => {
-            let range = KeyRange { start: decode(start)?, end: Some(decode(end)?) };
+            let range =
+                KeyRange { start: decode(start)?, end: Some(decode(end)?).filter(|end| !end.is_empty()) };
             if range.is_empty() {
                 return Err("the end of the range must be after its start".to_owned());
             }
@@ -405,7 +406,7 @@ mod tests {
                 "line 2: a comment has a byte-order mark; put a line end between joined files",
             ),
             ("expect-no-other", "line 1: write expect-no-other PREFIX"),
-            ("expect-no-other-between a ''", "line 1: the end of the range must be after its start"),
+            ("expect-no-other-between b a", "line 1: the end of the range must be after its start"),
             ("expect-version a b", "line 1: \"b\" is not a version"),
             ("expect a b", "there is no change; write a line with put, put-ttl, delete, add or add-ttl"),
         ] {

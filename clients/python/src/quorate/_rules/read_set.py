@@ -122,9 +122,11 @@ class ReadSet:
             new = {entry.key: entry for entry in entries if not self.has(entry.key)}
             ranges = _merged([*self.ranges, span])
             if len(self._entries) + len(new) > KEYS_MAX:
-                raise _too_many(f"{KEYS_MAX} keys")
+                advice = "give the scan a limit or a smaller range, or keep a counter instead of counting keys"
+                raise _too_many(f"{KEYS_MAX} keys", advice)
             if len(ranges) > RANGES_MAX:
-                raise _too_many(f"{RANGES_MAX} separate ranges")
+                advice = "scan fewer ranges, or one that covers several"
+                raise _too_many(f"{RANGES_MAX} separate ranges", advice)
             # The keys come first, or `has` and `get` in another thread would take them for absent.
             self._entries.update(new)
             self.ranges = ranges
@@ -155,8 +157,7 @@ def _merged(spans: Iterable[Span]) -> list[Span]:
     return merged
 
 
-def _too_many(most: str) -> Invalid:
-    advice = "give the scan a limit or a smaller range, or keep a counter instead of counting keys"
+def _too_many(most: str, advice: str) -> Invalid:
     return arguments.invalid("range", f"a transaction can read at most {most}; {advice}")
 
 
