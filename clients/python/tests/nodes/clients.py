@@ -66,6 +66,9 @@ class Facade:
             raise StopIteration
         return item
 
+    def write(self, *args, holding=None, **kwargs):
+        return self.loop.call(self.inner.write, *args, holding=holding and holding.inner, **kwargs)
+
     def transact(self, function, holding=None):
         def in_thread(txn):
             return asyncio.to_thread(function, Facade(self.loop, txn))

@@ -22,7 +22,7 @@ class SoldOut(Exception):
 @pytest.fixture
 def both_shards(db):
     """An empty range around the bound between two shards."""
-    span = {"start": "oz/", "end": "p0"}
+    span = {"start": "gz/", "end": "h0"}
     yield span
     db.delete_range(**span)
 
@@ -35,7 +35,7 @@ def test_competing_clients_never_book_more_seats_than_there_are(cluster, connect
     have_counted = threading.Barrier(CLIENTS, timeout=PATIENCE)
 
     def compete(number):
-        client, seat, counts = clients[number], f"{['oz', 'p'][number % 2]}/{number}", []
+        client, seat, counts = clients[number], f"{['gz', 'h'][number % 2]}/{number}", []
 
         def book(txn):
             counts.append(len(txn.scan(**both_shards)))
@@ -116,17 +116,17 @@ def test_scan_sees_own_changes_also_in_a_keyspace(cluster, db, name):
 
 
 def test_transaction_without_changes_returns_the_keys_of_one_moment(db, both_shards):
-    db.put("oz/token", "v")
+    db.put("gz/token", "v")
     seen = []
 
     def find(txn):
-        left = txn.scan(prefix="oz/")
+        left = txn.scan(prefix="gz/")
         if not seen:
-            db.write([ops.delete("oz/token"), ops.put("p/token", "v")])
-        seen.append(keys_of(left + txn.scan(prefix="p/")))
+            db.write([ops.delete("gz/token"), ops.put("h/token", "v")])
+        seen.append(keys_of(left + txn.scan(prefix="h/")))
         return seen[-1]
 
-    assert (db.transact(find), seen[0]) == (["p/token"], ["oz/token", "p/token"])
+    assert (db.transact(find), seen[0]) == (["h/token"], ["gz/token", "h/token"])
 
 
 def test_write_requires_that_a_range_has_no_other_keys(db, name):
