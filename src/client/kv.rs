@@ -12,7 +12,6 @@ use tokio::time::Instant;
 use crate::error::{Error, Result};
 use crate::retry;
 use crate::sender::Sender;
-use crate::types::key::KEY_BYTES_MAX;
 use crate::types::keyspace::KeyspaceName;
 use crate::types::request::{
     Answered, Condition, Mutation, Operation, ReadKind, Requirement, StoredValue, Versioned, Write,
@@ -422,13 +421,18 @@ impl Kv {
         if operations.is_empty() {
             return Err(Error::invalid("operations", "a write needs at least one"));
         }
-        let is_key = |key: &Key| (1..=KEY_BYTES_MAX).contains(&key.len());
-        let has_only_keys = requirements.iter().filter_map(Requirement::condition).all(|it| is_key(it.key()));
+        let has_only_keys =
+            requirements.iter().filter_map(Requirement::condition).all(|it| !it.key().is_empty());
         let kind = WriteKind::of(requirements, operations);
         let has_ranges = matches!(kind, WriteKind::WithRanges { .. });
         let (id, outcome, answered) = match self.send_write(kind, None, options).await {
             // An earlier release takes a range for a condition without a key.
-            Err(Error::Invalid { field, .. }) if has_ranges && has_only_keys && field == "conditions.key" => {
+            Err(Error::Invalid { field, reason })
+                if has_ranges
+                    && has_only_keys
+                    && field == "conditions.key"
+                    && reason.contains("at least 1 byte") =>
+            {
                 let reason = "a node of the cluster does not support conditions on ranges; upgrade all nodes";
                 return Err(Error::invalid("conditions.no_other_keys", reason));
             }
