@@ -19,9 +19,9 @@ pub(super) struct Part {
     pub(super) changes: Vec<Vec<usize>>,
     /// For each slot, the write that reported it.
     pub(super) makers: Vec<Maker>,
-    /// For each key, the optional calls that change only this key.
+    /// For each key, the optional calls that use only this key.
     pub(super) optional_on: Vec<Vec<usize>>,
-    /// Optional calls that change several keys.
+    /// Optional calls that use several keys.
     pub(super) optional_wide: Vec<usize>,
     /// For each key, whether a call requires a value with any version.
     pub(super) values_matter: Vec<bool>,
@@ -78,8 +78,10 @@ impl Part {
                 part.values_matter[*key] |= matches!(need, Need::Value { .. });
             }
             let mut changed = call.changes();
+            // With conditions on other keys, a write may have to come long before the call that needs its effect.
+            let has_one_key = part.touches[number].len() == 1 && call.range_delete.is_none();
             match (call.is_optional, changed.next(), changed.next()) {
-                (true, Some(key), None) if call.range_delete.is_none() => part.optional_on[key].push(number),
+                (true, Some(key), None) if has_one_key => part.optional_on[key].push(number),
                 (true, ..) => part.optional_wide.push(number),
                 (false, ..) => {}
             }

@@ -598,6 +598,15 @@ fn an_unknown_write_takes_effect_only_if_its_range_holds() {
 }
 
 #[test]
+fn an_unknown_write_can_come_before_a_change_of_its_range() {
+    linearizable(
+        "1 0-10 put d=y if a..d → ?
+         2 20-30 put a=x → 6
+         2 40-50 get d → y@5",
+    );
+}
+
+#[test]
 fn a_failed_write_with_a_range_implies_only_its_failed_condition() {
     let before = "1 0-10 put a=x b=x → 5\n";
     linearizable(&format!("{before}2 20-30 put c=y if a@4 a..d → failed 1 at 5"));
