@@ -146,8 +146,11 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
         let able = stores.iter().filter(|store| store.has_stream() || !load.operation.is_transaction());
         let contestants = contestants_of(able.chain(is_plain.then_some(&echo)), &ways);
         let comparison = Comparison::of_load(&contestants, load, args.turns, args.turn).await?;
-        comparison
-            .print(&format!("{:?} | {:?} | {}", load.operation, load.target, load.clients).to_lowercase());
+        let operation =
+            clap::ValueEnum::to_possible_value(&load.operation).ok_or("the operation has no name")?;
+        comparison.print(
+            &format!("{} | {:?} | {}", operation.get_name(), load.target, load.clients).to_lowercase(),
+        );
         comparison.check()?;
         for way in ways {
             let places = (0..contestants.len()).filter(|place| contestants[*place].way == way);
