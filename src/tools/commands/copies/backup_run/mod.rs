@@ -1,6 +1,6 @@
 //! `quorate backup run`: makes full and incremental backups, deletes old ones, and proves one from time to time.
 //!
-//! [`jobs`] does these four things side by side, as [`crate::backup::schedule`] decides.
+//! `jobs.rs` does these four things side by side, as [`crate::backup::schedule`] decides.
 
 pub mod metrics;
 mod node;
