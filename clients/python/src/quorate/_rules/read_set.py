@@ -122,7 +122,7 @@ class ReadSet:
             new = {entry.key: entry for entry in entries if not self.has(entry.key)}
             ranges = _merged([*self.ranges, span])
             if len(self._entries) + len(new) > KEYS_MAX:
-                advice = "give the scan a limit or a smaller range, or keep a counter instead of counting keys"
+                advice = "give the scan a limit or a smaller range, or keep a counter of the keys"
                 raise _too_many(f"{KEYS_MAX} keys", advice)
             if len(ranges) > RANGES_MAX:
                 advice = "scan fewer ranges, or one that covers several"
