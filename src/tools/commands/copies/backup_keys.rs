@@ -75,7 +75,7 @@ pub fn add(NewKeyArgs { file: path }: NewKeyArgs, context: &Context) -> Result<(
         context.environment.notify(format!("warning: all users of this machine may read {}", path.display()));
     }
     let id = key.id();
-    let line = format!("added key {id}; keep a copy elsewhere: without it, nobody can restore these backups");
+    let line = format!("added key {id}; store a copy in another place, because a restore needs this key");
     context.print_result(json!({ "key": id }), &line)
 }
 
