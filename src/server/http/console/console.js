@@ -71,6 +71,12 @@ const HEALTHS = new Set(['up', 'slow', 'wrong-clock', 'suspect', 'dead']);
 const DUTIES = new Map([['serve', ''], ['drain', 'drained: leads nothing'], ['leave', 'leaving: gives up replicas']]);
 const ROLES = new Map([['both', 'shards and placement'], ['data', 'shards only'], ['placement', 'placement only']]);
 
+// The kinds of replicas, by their number in the overview.
+const [VOTER, LEARNER, READ_REPLICA] = [0, 1, 2];
+const REPLICA_KINDS = new Map([[VOTER, 'voter'], [LEARNER, 'learner'], [READ_REPLICA, 'read replica']]);
+
+const EMPTY_SHARE = { replicas: 0, readReplicas: 0, leaders: 0, operations: 0, bytes: 0 };
+
 const page = {
   snapshot: null,
   sums: null,
@@ -264,12 +270,10 @@ function snapshotOf(answer) {
 }
 
 function shardOf(shard, answer, operators, names) {
-  const replicas = shard.replicas.map(([id, node, lag, learner]) => {
-    return { id, node, lag, learner: learner === 1 };
-  });
+  const replicas = shard.replicas.map(([id, node, lag, kind]) => ({ id, node, lag, kind }));
   const leader = replicas.find((replica) => replica.id === shard.leader) ?? null;
   const rule = answer.rules[shard.rule];
-  const voters = replicas.filter((replica) => !replica.learner).length;
+  const voters = replicas.filter((replica) => replica.kind === VOTER).length;
   const cost = shard.operations + shard.load_bytes / Math.max(1, answer.policy.operation_bytes);
   return {
     ...shard,
@@ -286,15 +290,15 @@ function shardOf(shard, answer, operators, names) {
   };
 }
 
-// The replicas, leaders and load of each node.
+// The replicas, leaders and load of each node. Read replicas are counted separately.
 function sharesOf(shards) {
   const shares = new Map();
   const share = (node) => {
-    if (!shares.has(node)) shares.set(node, { replicas: 0, leaders: 0, operations: 0, bytes: 0 });
+    if (!shares.has(node)) shares.set(node, { ...EMPTY_SHARE });
     return shares.get(node);
   };
   for (const shard of shards) {
-    for (const replica of shard.replicas) share(replica.node).replicas += 1;
+    for (const { node, kind } of shard.replicas) share(node)[kind === READ_REPLICA ? 'readReplicas' : 'replicas'] += 1;
     if (shard.leader === null) continue;
     const led = share(shard.leader.node);
     led.leaders += 1;
@@ -600,7 +604,7 @@ function renderEngineAdvice(advice) {
 }
 
 function fillNode(entry, node) {
-  const share = page.snapshot.shares.get(node.id) ?? { replicas: 0, leaders: 0, operations: 0, bytes: 0 };
+  const share = page.snapshot.shares.get(node.id) ?? EMPTY_SHARE;
   setText(entry.name, plain(node.name));
   setText(entry.id, node.name === nodeText(node.id) ? '' : nodeText(node.id));
   setAttribute(entry.mark, 'aria-pressed', String(page.markedNode === node.id));
@@ -614,6 +618,8 @@ function fillNode(entry, node) {
   fillDisk(entry, node);
   fillProcess(entry, node, page.history?.nodes.find((facts) => facts.id === node.id));
   setText(entry.replicas.value, whole(share.replicas));
+  const readReplicas = counted(share.readReplicas, 'read replica', 'read replicas');
+  setText(entry.replicas.more, share.readReplicas === 0 ? '' : `+${readReplicas}`);
   setText(entry.leaders.value, whole(share.leaders));
   setText(entry.load.value, `${whole(share.operations)}\u00a0ops/s`);
   setText(entry.load.more, `${byteText(share.bytes)}/s`);
@@ -1121,8 +1127,7 @@ function fillReplica(entry, replica, shard) {
 }
 
 function replicaText(replica, shard, health) {
-  const follower = replica.learner ? 'learner' : 'voter';
-  const role = shard.leader?.id === replica.id ? 'leader' : follower;
+  const role = replica === shard.leader ? 'leader' : REPLICA_KINDS.get(replica.kind);
   const texts = [role, lagText(replica.lag)];
   if (health !== 'up') texts.push(`node ${plain(health)}`);
   return texts.join(', ');
@@ -1142,7 +1147,16 @@ function ruleText(rule) {
   if (preferred !== '') texts.push(`leader on nodes with ${preferred} if possible`);
   const own = `Keys with the prefix ${plain(rule.prefix)}`;
   const keys = rule.prefix === '' ? 'All other keys' : own;
-  return `${keys}: ${texts.join(', ')}.`;
+  const readReplicas = rule.read_replicas.map(readReplicasText);
+  return `${keys}: ${[texts.join(', '), ...readReplicas].join('; ')}.`;
+}
+
+/** @param {string} wanted A number or `all`, and a label, such as `2:region=eu`. */
+function readReplicasText(wanted) {
+  const colon = wanted.indexOf(':');
+  const [count, label] = [wanted.slice(0, colon), plain(wanted.slice(colon + 1))];
+  if (count === 'all') return `a read replica on each node with ${label}`;
+  return `${counted(Number(count), 'read replica', 'read replicas')} on nodes with ${label}`;
 }
 
 function renderFindings() {
