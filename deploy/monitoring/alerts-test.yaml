@@ -129,6 +129,52 @@ tests:
                 Stop no further node. `quorate placement status` shows repairs in progress, and `quorate shard explain` why a
                 shard is not repaired. It may need another node.
 
+  - name: missing read replicas are reported after 30 minutes, also when the leader of placement changes
+    interval: 1m
+    input_series:
+      - series: quorate_groups_lacking_read_replicas{job="quorate", cluster="lacks", instance="n1"}
+        values: 2x9 0x30
+      - series: quorate_groups_lacking_read_replicas{job="quorate", cluster="lacks", instance="n2"}
+        values: 0x9 2x30
+      - series: quorate_groups_lacking_read_replicas{job="quorate", cluster="filled", instance="n3"}
+        values: 5x24 0x15
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: QuorateReadReplicasMissing
+      - eval_time: 31m
+        alertname: QuorateReadReplicasMissing
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorate, cluster: lacks }
+            exp_annotations:
+              summary: 2 groups have fewer working read replicas than their rules ask for
+              description: >-
+                Reads may go to a distant node. `quorate placement status` shows copies in progress, and `quorate shard explain`
+                why a shard gets no read replica. It may need another node with the label that the rule names.
+
+  - name: a read replica is reported after 10 minutes above 10,000 entries of lag, also when the leader of placement changes
+    interval: 1m
+    input_series:
+      - series: quorate_read_replica_lag_entries{job="quorate", cluster="lags", instance="n1"}
+        values: 10001x4 0x10
+      - series: quorate_read_replica_lag_entries{job="quorate", cluster="lags", instance="n2"}
+        values: 0x4 10001x10
+      - series: quorate_read_replica_lag_entries{job="quorate", cluster="at-limit", instance="n3"}
+        values: 10000x15
+      - series: quorate_read_replica_lag_entries{job="quorate", cluster="catches-up", instance="n4"}
+        values: 50000-5000x10 0x4
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: QuorateReadReplicaLags
+      - eval_time: 11m
+        alertname: QuorateReadReplicaLags
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorate, cluster: lags }
+            exp_annotations:
+              summary: A read replica lacks 10001 log entries
+              description: >-
+                Its follower reads return old values. `quorate shard list` names its node. Check the disk and the processors of
+                that node, and the network between it and the leader.
+
   - name: backups are missing after two intervals, but not earlier than after 10 minutes
     interval: 1m
     input_series:

@@ -44,6 +44,26 @@ groups:
             Stop no further node. `quorate placement status` shows repairs in progress, and `quorate shard explain` why a
             shard is not repaired. It may need another node.
 
+      - alert: QuorateReadReplicasMissing
+        expr: max by (job, namespace, cluster) (quorate_groups_lacking_read_replicas) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} groups have fewer working read replicas than their rules ask for"
+          description: >-
+            Reads may go to a distant node. `quorate placement status` shows copies in progress, and `quorate shard explain`
+            why a shard gets no read replica. It may need another node with the label that the rule names.
+
+      - alert: QuorateReadReplicaLags
+        expr: max by (job, namespace, cluster) (quorate_read_replica_lag_entries) > 10000
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A read replica lacks {{ $value }} log entries"
+          description: >-
+            Its follower reads return old values. `quorate shard list` names its node. Check the disk and the processors of
+            that node, and the network between it and the leader.
+
       # The node measures the time. With `for`, two short elections that each meet a scrape would count as one long outage.
       - alert: QuorateWithoutLeader
         expr: quorate_groups_without_leader > 0 and quorate_without_leader_seconds > 10
