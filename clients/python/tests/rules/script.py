@@ -4,7 +4,6 @@ import random
 from collections import deque
 from dataclasses import dataclass
 
-from google.protobuf.empty_pb2 import Empty
 from google.rpc.status_pb2 import Status
 
 from quorate._rules import failures
@@ -31,6 +30,8 @@ from quorate.v1.error_pb2 import EFFECT_NONE, EFFECT_UNKNOWN, ErrorDetail
 
 WALL_MS = 1_800_000_000_000
 CLUSTER = b"c" * 16
+# The encoded responses of gRPC's health service.
+SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
 BROKEN = failures.of_status("a", "connection reset", b"")
 
 
@@ -108,6 +109,7 @@ class Script:
     def __init__(self, *answers, otherwise=None, nodes="abc", members=None, down="", cluster=b""):
         self.answers, self.otherwise = deque(answers), otherwise
         self.members, self.down, self.paused = members or nodes, down, ""
+        self.not_ready = ""
         self.time = 0.0
         self.jobs_max = self.cancelled_jobs = 0
         self.calls, self.opens, self.streams, self.sleeps = [], [], [], []
@@ -144,8 +146,8 @@ class Script:
             case Call(address, timeout=timeout) if address in self.paused:
                 self.time += timeout
                 return failures.no_answer(address, "deadline exceeded")
-            case Call(method=method) if method is HEALTH:
-                return Empty()
+            case Call(address, method) if method is HEALTH:
+                return method.response.FromString(NOT_SERVING if address in self.not_ready else SERVING)
             case Call(method=method) if method is STATUS:
                 members = [Member(client_address=address) for address in self.members]
                 return StatusResponse(cluster_id=CLUSTER, members=members)

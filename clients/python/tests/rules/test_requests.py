@@ -179,3 +179,48 @@ def test_addresses_are_learned_again_after_a_minute():
     script.time = 61
     get(script)
     assert script.keys.sender.routes.addresses == ("a", "c")
+
+
+def addresses_in(script, seconds):
+    """The nodes that serve one request per second."""
+    script.calls.clear()
+    for _ in range(seconds):
+        script.time += 1
+        get(script)
+    return script.addresses
+
+
+def test_client_returns_to_a_given_endpoint_that_is_ready_and_stays_there():
+    script = Script(otherwise=found(), nodes="ab", members="abc")
+    get(script)
+    script.down = "ab"
+    assert addresses_in(script, 60) == "c" * 60
+    script.down, script.not_ready = "a", "b"
+    assert addresses_in(script, 60) == "c" * 60
+    script.not_ready = ""
+    assert addresses_in(script, 10).endswith("b")
+    script.down = ""
+    assert addresses_in(script, 60) == "b" * 60
+
+
+@pytest.mark.parametrize(("timeout", "delay"), [(10, 0.25), (0.2, 0.02)])
+def test_silent_given_endpoint_delays_few_requests_and_only_briefly(timeout, delay):
+    script = Script(found(), BROKEN, otherwise=found(), nodes="a", members="ab")
+    get(script), get(script)
+    script.paused, delays = "a", {}
+    for second in range(30):
+        script.time = second
+        script.run(script.keys.with_timeout(timeout).get("k"))
+        if script.time > second:
+            delays[second] = script.time - second
+    assert delays == pytest.approx(dict.fromkeys([0, 1, 3, 7, 15, 23], delay))
+
+
+def test_other_requests_do_not_wait_while_one_checks_a_given_endpoint():
+    script = Script(BROKEN, otherwise=found(), nodes="a", members="ab")
+    get(script)
+    checking = script.keys.get("k")
+    assert next(checking).address == "a"
+    script.paused = "a"
+    get(script)
+    assert (script.time, script.addresses) == (0, "abb")

@@ -96,6 +96,7 @@ def test_open_watch_outlasts_a_long_outage():
 
 def test_client_that_only_watches_learns_other_nodes():
     script = Script(changes(resolved=5), BROKEN, changes(resolved=6), nodes="a", members="ab")
+    script.not_ready = "a"
     events(script)
     assert [(opened.address, opened.request.cluster_id) for opened in script.opens] == [
         ("a", b""),

@@ -8,8 +8,8 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias, TypeVar
 
-from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
+from google.protobuf.wrappers_pb2 import Int32Value
 
 from quorate._rules.turns import Turn
 from quorate.v1 import admin_pb2, cluster_pb2, kv_pb2, placement_pb2
@@ -54,7 +54,9 @@ REQUESTS = Method("/quorate.v1.Kv/Requests", kv_pb2.AnswerBatch, is_stream=True)
 LOCATE = Method("/quorate.v1.Placement/Locate", placement_pb2.LocateResponse)
 LIST_KEYSPACES = Method("/quorate.v1.Administration/ListKeyspaces", admin_pb2.ListKeyspacesResponse)
 STATUS = Method("/quorate.v1.Cluster/Status", cluster_pb2.StatusResponse)
-HEALTH = Method("/grpc.health.v1.Health/Check", Empty)
+# `Int32Value` has the encoding of `HealthCheckResponse`, which would need another dependency.
+HEALTH = Method("/grpc.health.v1.Health/Check", Int32Value)
+SERVING = 1
 
 
 class Stream(Protocol):

@@ -1,4 +1,7 @@
-"""The addresses of the nodes. Any node serves any request, so a client uses one until it fails."""
+"""The addresses of the nodes. Any node serves any request, so a client uses one until it fails.
+
+From a learned address, which may be in a far region, the client returns to a given one that is ready.
+"""
 
 import math
 import threading
@@ -10,6 +13,11 @@ from quorate.v1.cluster_pb2 import StatusResponse
 
 # Nodes can join and leave without a failure that the client would notice.
 LEARN_INTERVAL = 60.0
+# The pause between two checks of a given address doubles from the first value to the second.
+RETURN_PAUSE_FIRST = 1.0
+RETURN_PAUSE_MAX = 8.0
+# Only this long without a check resets the pause: a node can be ready and still fail each request.
+RETURN_PAUSE_RESET = 60.0
 
 
 class Routes:
@@ -23,6 +31,8 @@ class Routes:
         self._connected: set[str] = set()
         self._outdated_at = -math.inf
         self._next_status_at: dict[str, float] = {}
+        self._next_return_at = dict.fromkeys(self._given, -math.inf)
+        self._return_pauses: dict[str, float] = {}
 
     def cluster_id(self, address: str) -> bytes:
         """The id to send. A reported address may lead to another cluster from here, as behind a tunnel."""
@@ -51,6 +61,25 @@ class Routes:
             if self.current == failed:
                 self.current = self._from_current()[1 % len(self.addresses)]
             return next((address for address in self._from_current() if address not in tried), self.current)
+
+    def take_turn_to_return(self, now: float) -> str | None:
+        """A given address that the caller should check, if one is due. Only one request gets each turn."""
+        if self.current in self._given:
+            return None
+        with self._mutex:
+            address, due = min(self._next_return_at.items(), key=lambda item: item[1])
+            if now < due:
+                return None
+            pause = RETURN_PAUSE_FIRST if now - due > RETURN_PAUSE_RESET else self._return_pauses[address]
+            self._next_return_at[address] = now + pause
+            self._return_pauses[address] = min(2 * pause, RETURN_PAUSE_MAX)
+            return address
+
+    def return_to(self, address: str) -> None:
+        """Uses a given address that is ready, unless the client has moved to another given one meanwhile."""
+        with self._mutex:
+            if self.current not in self._given:
+                self.current = address
 
     def take_turn_to_learn(self, address: str, now: float) -> bool:
         """Whether the caller should ask this node for its status. Concurrent requests do not all ask."""

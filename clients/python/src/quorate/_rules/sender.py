@@ -11,7 +11,7 @@ from typing import Any, TypeAlias, TypeVar
 from google.protobuf.empty_pb2 import Empty
 
 from quorate._rules import retries
-from quorate._rules.effects import HEALTH, STATUS, Call, Environment, Method, Sleep, Steps, Wait
+from quorate._rules.effects import HEALTH, SERVING, STATUS, Call, Environment, Method, Sleep, Steps, Wait
 from quorate._rules.failures import NO_TURN, Failure, of_write
 from quorate._rules.ids import PendingWrite, RequestIds
 from quorate._rules.retries import ATTEMPT_FIRST, SMALL_BYTES_MAX
@@ -25,6 +25,9 @@ T = TypeVar("T")
 LINE_POLL = 0.1
 # Turns go by deadline, so that retries and commits precede new work. A longer one counts as this one.
 DUE_MAX = 60.0
+# A request waits for the check of a given address at most this long, and at most this share of its time.
+RETURN_CHECK_MAX = 0.25
+RETURN_CHECK_SHARE = 0.1
 
 Attempt: TypeAlias = Callable[[str, float], Steps[T | Failure]]
 """Tries a request at the node with the given address, for at most the given time."""
@@ -98,6 +101,8 @@ class Sender:
         self, attempt: Attempt[T], deadline: float, lane: Lane | None, size: int = 0, is_write: bool = False
     ) -> Steps[T | Failure]:
         """The result of the first successful attempt, or the failure to report."""
+        if given := self.routes.take_turn_to_return(self.environment.now()):
+            yield from self._return_if_ready(given, deadline)
         progress = _Progress(self.routes.current, deadline, retries.Place(self._lines), size, is_write)
         turns = self.turns[lane or (Lane.LARGE if size > SMALL_BYTES_MAX else Lane.SMALL)]
         reported = None
@@ -139,6 +144,14 @@ class Sender:
 
     def time_left(self, deadline: float) -> float:
         return max(deadline - self.environment.now(), 0)
+
+    def _return_if_ready(self, address: str, deadline: float) -> Steps[None]:
+        timeout = min(RETURN_CHECK_MAX, RETURN_CHECK_SHARE * self.time_left(deadline))
+        outcome = yield Call(address, HEALTH, Empty(), timeout)
+        # Silence is not noted, because each check would then cause a request for the status.
+        if not isinstance(outcome, Failure) and outcome.value == SERVING:
+            self.routes.note_answer(address)
+            self.routes.return_to(address)
 
     def _attempt_in_turn(self, attempt: Attempt[T], progress: _Progress, turns: Turns) -> Steps[T | Failure]:
         turn = turns.join(progress.size, min(progress.deadline, self.environment.now() + DUE_MAX))
