@@ -112,8 +112,8 @@ class Application:
         finally:
             connection.close()
 
-    def connect(self) -> http.client.HTTPConnection:
-        service = f"db.{DOMAIN}"
+    def connect(self, name: str = "db") -> http.client.HTTPConnection:
+        service = f"{name}.{DOMAIN}"
         addresses = addresses_of(service, self.api.items(SLICES))
         if not addresses:
             raise ConnectionError("no pod is ready")

@@ -11,7 +11,7 @@ from pathlib import Path
 from chart_clients import Administrator, Application, blocks, gauges, put
 from chart_control_plane import ApiError, ControlPlane, Json, until
 from kubelet import Kubelet
-from kubelet_network import DNS_CACHE_S, Dns, Network
+from kubelet_network import DNS_CACHE_S, DOMAIN, SLICES, Dns, Network, addresses_of
 from kubelet_pod import Machine
 
 # Added to the values of the manual: the API for the application, a shorter upgrade, smaller files, and
@@ -69,6 +69,7 @@ class LifeCycle:
     def run(self) -> None:
         self.step(self.check_installation)
         self.step(self.render_the_change_to_cert_manager)
+        self.step(self.add_and_remove_read_replicas)
         self.step(self.grow_to_five_pods)
         self.step(self.shrink_to_three_pods)
         self.step(self.replace_all_volumes)
@@ -117,6 +118,28 @@ class LifeCycle:
             self.api.define_kind("cert-manager.io", kind)
         rendered = self.admin.run(f"{UPGRADE} --set tls.mode=certManager --dry-run=server")
         assert "commonName: Quorate CA shop.db\n" in rendered and "{algorithm: RSA," in rendered, rendered
+
+    def add_and_remove_read_replicas(self) -> None:
+        voters, names = self.pods(), {"db-reads-0", "db-reads-1"}
+        self.admin.follow("Add read replicas")
+        until(
+            "each shard has both read replicas", lambda: all(on == names for on in self.read_replica_nodes())
+        )
+        clients = addresses_of(f"db.{DOMAIN}", self.api.items(SLICES))
+        assert set(clients) == {pod["status"]["podIP"] for pod in self.node_pods()}
+        status, answer = put(self.application.connect("db-reads"), "orders/forwarded")
+        assert status == 200, answer
+
+        preview = f"{UPGRADE} --dry-run=server"
+        assert "db-reads-rule" not in self.admin.run(preview), "a later upgrade would replace the rule"
+        self.admin.run("kubectl delete job db-reads-rule")
+        assert "db-reads-rule" in self.admin.run(preview), "an upgrade would not repeat a missed Job"
+
+        self.admin.run(f"{UPGRADE} --set readReplicas.nodes=0")
+        assert not any(self.read_replica_nodes())
+        assert all(node["duty"] == "leave" for name, node in self.nodes().items() if name in names)
+        assert self.pods() == voters, "a voter was restarted"
+        self.admin.quorate("rule delete ''")
 
     def grow_to_five_pods(self) -> None:
         """The new pods get the majority of a shard, so that the next step has to move it back."""
@@ -195,6 +218,15 @@ class LifeCycle:
         self.admin.run(f"{UPGRADE} --set replicas=4 && {UPGRADE} --set replicas=5")
         until("all pods are ready", lambda: self.ready_pods() == 5)
         assert self.nodes()["db-4"]["duty"] == "serve"
+
+    def read_replica_nodes(self) -> list[set[str]]:
+        """For each shard, the names of the nodes with its read replicas."""
+        names = {node["id"]: name for name, node in self.nodes().items()}
+        shards = json.loads(self.admin.quorate("shard list -o json"))["shards"]
+        return [
+            {names[replica["node"]] for replica in shard["replicas"] if replica["role"] == "read replica"}
+            for shard in shards
+        ]
 
     def create_claim(self, name: str) -> None:
         spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}

@@ -25,6 +25,10 @@ INVALID = {
     "backup.run.enabled=true": "exactly one of backup.claim and backup.bucket",
     "backup.run.enabled=true,backup.enabled=true,backup.claim=backups": "set backup.enabled=false",
     "backup.run.keep=14": "keep",
+    "readReplicas.nodes=-1": "nodes",
+    "readReplicas.nodes=1,replicas=1": "set replicas to 3 or more",
+    "readReplicas.nodes=1,config.labels=use=reads": "the chart uses the label `use`",
+    "readReplicas.resources.limits.memory=2G": "memory",
     "config.data_dir=/other": "config.data_dir: the chart sets this option",
 }
 
@@ -39,6 +43,7 @@ def check(helm: Path) -> None:
         assert result.returncode != 0 and message in result.stderr, f"{setting}: {result.stderr}"
     check_monitoring(helm)
     check_alerts_for_backups(helm)
+    check_read_replicas(helm)
     check_reused_values(helm)
     print("the renderings are as expected", flush=True)
 
@@ -94,17 +99,39 @@ def check_alerts_for_backups(helm: Path) -> None:
     assert "proofs" not in rendered
 
 
+def check_read_replicas(helm: Path) -> None:
+    def render(settings: str) -> str:
+        return without_variable_parts(succeed(run(helm, "template", "db", CHART, "--set", settings)))
+
+    without_rule = render("readReplicas.nodes=2,readReplicas.setRule=false")
+    assert "kind: Job" not in without_rule
+    for unchanged in (GOLDEN / "default.yaml").read_text().split("---\n"):
+        assert unchanged in without_rule, f"read replicas change an object of the voters:\n{unchanged}"
+    removed = render("readReplicas.scaleDownFrom=2,replicas=4,scaleDownFrom=3")
+    assert re.findall(r'args: \["node","(\w+)".*"--timeout=60s",(.*)\]', removed) == [
+        ("decommission", '"db-reads-0","db-reads-1"'),
+        ("recommission", '"db-3"'),
+    ]
+
+
 def check_reused_values(helm: Path) -> None:
-    """With `--reuse-values`, Helm takes the defaults of the earlier chart, which has no `backup.run`."""
+    """With `--reuse-values`, Helm takes the defaults of the earlier chart, which lacks the newer values."""
     with tempfile.TemporaryDirectory() as folder:
         chart = Path(shutil.copytree(CHART, f"{folder}/quorate"))
         values, count = re.subn(
             r"(?m)^  (run|keySecret):.*\n(    .*\n)*", "", (CHART / "values.yaml").read_text()
         )
         assert count == 2
+        values, count = re.subn(r"(?m)^readReplicas:\n(  .*\n)*", "", values)
+        assert count == 1
         (chart / "values.yaml").write_text(values)
         full = succeed(run(helm, "template", "db", chart, "--values", GOLDEN / "full.values.yaml"))
         assert without_variable_parts(full) == (GOLDEN / "full.yaml").read_text()
         settings = "monitoring.rules=true,backup.run.enabled=true,backup.claim=backups"
         rendered = succeed(run(helm, "template", "db", chart, "--set", settings))
         assert '["backup","run","/backups","--prove-dir=/proofs","--listen-metrics=' in rendered
+        earlier, present = (
+            succeed(run(helm, "template", "db", path, "--set", "readReplicas.nodes=2"))
+            for path in (chart, CHART)
+        )
+        assert without_variable_parts(earlier) == without_variable_parts(present)

@@ -4,6 +4,25 @@ replicas: 3
 # the one upgrade that lowers `replicas`.
 scaleDownFrom: 0
 
+# Further pods behind the Service RELEASE-reads. Each has a copy of all keys, and never votes.
+readReplicas:
+  # The number of these pods. Change it with `helm upgrade`.
+  nodes: 0
+  # The same as scaleDownFrom above, for `nodes`.
+  scaleDownFrom: 0
+  # When `nodes` rises from 0, a Job replaces the rule for all keys. If you have your own, turn this off, and first add
+  # `--forbid use=reads --read-replicas all:use=reads` to your rule.
+  setRule: true
+  # Empty: the same as for the other pods of nodes.
+  storage:
+    size: ""
+    className: ""
+  resources: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  topologySpreadConstraints: []
+
 image:
   # The default is in no registry. Build the image with deploy/build, and push it to yours.
   repository: quorate
@@ -41,10 +60,11 @@ api:
 
 tls:
   # generated: Helm creates a CA and certificates for ten years. certManager: cert-manager creates and renews them.
-  # existing: you create the Secrets RELEASE-node and RELEASE-user-NAME. none: every client may do everything.
+  # existing: you create the Secrets RELEASE-node, RELEASE-user-NAME and, for read replicas, RELEASE-reads-node.
+  # none: every client may do everything.
   mode: generated
   # Further DNS names of the nodes, such as that of a load balancer, or *.DOMAIN for tenants of the etcd API. With
-  # generated, delete the Secret RELEASE-node before an upgrade that changes them.
+  # generated, delete the Secrets RELEASE-node and RELEASE-reads-node before an upgrade that changes them.
   extraNames: []
 
 # Each user gets a role with its name, and a client certificate in the Secret RELEASE-user-NAME. The fields are the options

@@ -1,10 +1,31 @@
 {{/* Names, labels and other small parts that several objects share. */}}
 
-{{/* The labels that never change, and select the pods of nodes. */}}
+{{/*
+The sets of nodes: the voters, and the read replicas if there are any. Each set has its own StatefulSet, Services and
+certificate, so that adding read replicas changes no voter.
+  suffix        what the names of its objects add to the name of the release
+  name          the name of its StatefulSet
+  component     the value of its label app.kubernetes.io/component
+  pods          the number of its pods
+  domain        the DNS name with the addresses of its pods
+*/}}
+{{- define "quorate.nodeSets" -}}
+{{- $sets := list (dict "suffix" "" "name" .Release.Name "component" "node" "pods" .Values.replicas) }}
+{{- /* After `helm upgrade --reuse-values` from a chart without readReplicas, any of its values can be missing. */}}
+{{- with int (.Values.readReplicas).nodes }}
+{{- $sets = append $sets (dict "suffix" "reads" "name" (print $.Release.Name "-reads") "component" "reads" "pods" .) }}
+{{- end }}
+{{- range $sets }}
+{{- $_ := set . "domain" (printf "%s-nodes.%s.svc.%s" .name $.Release.Namespace $.Values.clusterDomain) }}
+{{- end }}
+{{- toJson $sets }}
+{{- end }}
+
+{{/* The labels that never change, and select the pods of a set of nodes. Takes the root context and the set. */}}
 {{- define "quorate.selector" -}}
 app.kubernetes.io/name: quorate
-app.kubernetes.io/instance: {{ .Release.Name | quote }}
-app.kubernetes.io/component: node
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ (last .).component }}
 {{- end }}
 
 {{/* The same for the pod of `quorate backup run`. */}}
@@ -14,25 +35,38 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/component: backup
 {{- end }}
 
+{{/* A label selector for the pods and the headless Services of all sets of nodes. */}}
+{{- define "quorate.allNodes" -}}
+matchLabels:
+  app.kubernetes.io/name: quorate
+  app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- if int (.Values.readReplicas).nodes }}
+matchExpressions:
+  - {key: app.kubernetes.io/component, operator: In, values: [node, reads]}
+{{- else }}
+  app.kubernetes.io/component: node
+{{- end }}
+{{- end }}
+
 {{- define "quorate.labels" -}}
 app.kubernetes.io/name: quorate
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 
-{{/* Takes the root context and the end of the name. Ends within the labels, so that the caller can add some. */}}
+{{/* Takes the root context and further parts of the name. Ends within the labels, so that the caller can add some. */}}
 {{- define "quorate.metadata" -}}
 {{- $root := index . 0 -}}
 metadata:
-  name: {{ list $root.Release.Name (index . 1) | compact | join "-" | quote }}
+  name: {{ prepend (rest .) $root.Release.Name | compact | join "-" | quote }}
   namespace: {{ $root.Release.Namespace | quote }}
   labels:
     {{- include "quorate.labels" $root | nindent 4 }}
 {{- end }}
 
-{{/* The DNS name with the addresses of all pods. Each pod has a name below it. */}}
+{{/* The DNS name with the addresses of all voters. Each of their pods has a name below it. */}}
 {{- define "quorate.domain" -}}
-{{ .Release.Name }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{ (include "quorate.nodeSets" . | fromJsonArray | first).domain }}
 {{- end }}
 
 {{/* The names of the pods that form the cluster. At most three, so that further scaling changes no pod. */}}
@@ -42,6 +76,20 @@ metadata:
 {{- $pods = append $pods (printf "%s-%d" $.Release.Name .) }}
 {{- end }}
 {{- toJson $pods }}
+{{- end }}
+
+{{/* The number of pods for read replicas before this upgrade. */}}
+{{- define "quorate.formerReadPods" -}}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-reads") }}
+{{- /* Another release may have that name. */}}
+{{- if eq (dig "metadata" "labels" "app.kubernetes.io/instance" "" $running) .Release.Name }}
+{{- $running.spec.replicas }}
+{{- else if lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- 0 }}
+{{- else }}
+{{- /* An installation, or a tool without access to the cluster. */}}
+{{- (.Values.readReplicas).scaleDownFrom | default (.Values.readReplicas).nodes | int }}
+{{- end }}
 {{- end }}
 
 {{/* The ports for clients by their names. */}}
@@ -75,11 +123,12 @@ etcd: 2379
 Quorate CA {{ .Release.Namespace }}.{{ .Release.Name }}
 {{- end }}
 
-{{/* The names in the certificate of the nodes. The first one makes it a node certificate. */}}
+{{/* The names in the certificate of a set of nodes. The first one makes it a node certificate. Takes the root context and the set. */}}
 {{- define "quorate.nodeNames" -}}
-{{- $service := printf "%s.%s" .Release.Name .Release.Namespace }}
-{{- $domain := include "quorate.domain" . }}
-{{- $names := list "node.quorate" "localhost" .Release.Name $service (print $service ".svc")
-    (print $service ".svc." .Values.clusterDomain) $domain (print "*." $domain) }}
-{{- concat $names (.Values.tls.extraNames | default list) | toJson }}
+{{- $root := first . }}
+{{- $set := last . }}
+{{- $service := printf "%s.%s" $set.name $root.Release.Namespace }}
+{{- $names := list "node.quorate" "localhost" $set.name $service (print $service ".svc")
+    (print $service ".svc." $root.Values.clusterDomain) $set.domain (print "*." $set.domain) }}
+{{- concat $names ($root.Values.tls.extraNames | default list) | toJson }}
 {{- end }}

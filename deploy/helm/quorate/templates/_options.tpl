@@ -1,5 +1,10 @@
-{{/* The options of `quorate serve`, by the keys of its configuration file. All pods have the same ones. */}}
+{{/*
+The options of `quorate serve`, by the keys of its configuration file. Takes the root context and a set of nodes. All pods of
+the set have the same options.
+*/}}
 {{- define "quorate.options" -}}
+{{- $set := last . }}
+{{- with first . }}
 {{- $domain := include "quorate.domain" . }}
 {{- $any := ternary "[::]" "0.0.0.0" .Values.ipv6 }}
 {{- $listed := list }}
@@ -15,11 +20,11 @@
     "initial_cluster_token" (print .Release.Namespace "." .Release.Name)
     "listen_node" (print $any ":7401")
     "listen_http" (print $any ":7402")
-    "advertise_node" (print "$(POD)." $domain ":7401") }}
+    "advertise_node" (print "$(POD)." $set.domain ":7401") }}
 {{- range $name, $port := include "quorate.clientPorts" . | fromYaml }}
 {{- $_ := set $options (print "listen_" $name) (printf "%s:%d" $any (int $port)) }}
 {{- if ne $name "api" }}
-{{- $_ := set $options (print "advertise_" $name) (printf "$(POD).%s:%d" $domain (int $port)) }}
+{{- $_ := set $options (print "advertise_" $name) (printf "$(POD).%s:%d" $set.domain (int $port)) }}
 {{- end }}
 {{- end }}
 {{- if eq .Values.tls.mode "none" }}
@@ -44,8 +49,10 @@
 {{- range $key, $value := .Values.config }}
 {{- $_ := set $options $key $value }}
 {{- end }}
-{{- $_ := set $options "labels" (list "zone=$(ZONE)" .Values.config.labels | compact | join ",") }}
+{{- $use := ternary "use=reads" "" (eq $set.component "reads") }}
+{{- $_ := set $options "labels" (list "zone=$(ZONE)" $use .Values.config.labels | compact | join ",") }}
 {{- toJson $options }}
+{{- end }}
 {{- end }}
 
 {{/* The place of the backups, and the option for their keys. */}}

@@ -3,13 +3,11 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 {{ include "quorate.metadata" (list . "") }}
 spec:
-  podSelector:
-    matchLabels: {{- include "quorate.selector" . | nindent 6 }}
+  podSelector: {{- include "quorate.allNodes" . | nindent 4 }}
   policyTypes: [Ingress]
   ingress:
     - from:
-        - podSelector:
-            matchLabels: {{- include "quorate.selector" . | nindent 14 }}
+        - podSelector: {{- include "quorate.allNodes" . | nindent 12 }}
       ports:
         - port: 7401
     - ports:

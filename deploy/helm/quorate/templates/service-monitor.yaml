@@ -6,9 +6,8 @@ kind: ServiceMonitor
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  {{- /* The headless Service, which also lists pods that are not ready. */}}
-  selector:
-    matchLabels: {{- include "quorate.selector" . | nindent 6 }}
+  {{- /* The headless Services, which also list pods that are not ready. */}}
+  selector: {{- include "quorate.allNodes" . | nindent 4 }}
   endpoints:
     - port: http
       {{- if ne .Values.tls.mode "none" }}

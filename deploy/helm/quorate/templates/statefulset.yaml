@@ -1,9 +1,21 @@
 {{- if gt (len .Release.Name) 40 }}
 {{- fail "the name of the release must have at most 40 characters, since longer names are derived from it" }}
 {{- end }}
+{{- range $set := include "quorate.nodeSets" . | fromJsonArray }}
+{{- $values := deepCopy $.Values }}
+{{- if eq $set.component "reads" }}
+{{- /* These replace the values of the voters as a whole: a merged nodeSelector could match no machine. */}}
+{{- range $key := list "resources" "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" }}
+{{- with get $values.readReplicas $key }}
+{{- $_ := set $values $key . }}
+{{- end }}
+{{- end }}
+{{- $_ := set $values "storage" (merge (dict) ($values.readReplicas.storage | default dict) $values.storage) }}
+{{- end }}
+{{- with dict "Values" $values "Release" $.Release "Chart" $.Chart }}
 {{- $hasTls := ne .Values.tls.mode "none" }}
 {{- $scheme := ternary "HTTPS" "HTTP" $hasTls }}
-{{- $selector := dict "matchLabels" (include "quorate.selector" . | fromYaml) }}
+{{- $selector := dict "matchLabels" (include "quorate.selector" (list . $set) | fromYaml) }}
 {{- $affinity := deepCopy .Values.affinity }}
 {{- if .Values.onePodPerMachine }}
 {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
@@ -12,13 +24,14 @@
 {{- $_ := set $affinity "podAntiAffinity" (set $apart $required (append (get $apart $required | default list) $term)) }}
 {{- end }}
 {{- $overZones := dict
-    "topologyKey" "topology.kubernetes.io/zone" "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" "labelSelector" $selector -}}
+    "topologyKey" "topology.kubernetes.io/zone" "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" "labelSelector" $selector }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
-{{ include "quorate.metadata" (list . "") }}
+{{ include "quorate.metadata" (list . $set.suffix) }}
 spec:
-  replicas: {{ .Values.replicas }}
-  serviceName: {{ .Release.Name }}-nodes
+  replicas: {{ int $set.pods }}
+  serviceName: {{ $set.name }}-nodes
   {{- /* The first pods wait for each other. */}}
   podManagementPolicy: Parallel
   minReadySeconds: {{ .Values.minReadySeconds }}
@@ -28,7 +41,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "quorate.selector" . | nindent 8 }}
+        {{- include "quorate.selector" (list . $set) | nindent 8 }}
       {{- with .Values.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -48,7 +61,7 @@ spec:
           {{- include "quorate.container" . | nindent 10 }}
           args:
             - serve
-            {{- range $key, $value := include "quorate.options" . | fromJson }}
+            {{- range $key, $value := include "quorate.options" (list . $set) | fromJson }}
             {{- /* Go would print large numbers with an exponent. */}}
             - {{ printf "--%s=%s" (replace "_" "-" $key) (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
             {{- end }}
@@ -89,7 +102,7 @@ spec:
       volumes:
         - name: tls
           {{- /* 288 is the mode 0440. */}}
-          secret: {secretName: {{ .Release.Name }}-node, defaultMode: 288}
+          secret: {secretName: {{ $set.name }}-node, defaultMode: 288}
       {{- end }}
   volumeClaimTemplates:
     - metadata:
@@ -101,3 +114,5 @@ spec:
         {{- end }}
         resources:
           requests: {storage: {{ quote .Values.storage.size }}}
+{{- end }}
+{{- end }}

@@ -32,17 +32,19 @@ kind: Issuer
 {{ include "quorate.metadata" (list . "ca") }}
 spec:
   ca: {secretName: {{ .Release.Name }}-ca}
+{{- range include "quorate.nodeSets" . | fromJsonArray }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
-{{ include "quorate.metadata" (list . "node") }}
+{{ include "quorate.metadata" (list $ .suffix "node") }}
 spec:
-  secretName: {{ .Release.Name }}-node
+  secretName: {{ .name }}-node
   commonName: node.quorate
-  dnsNames: {{- include "quorate.nodeNames" . | fromJsonArray | toYaml | nindent 4 }}
+  dnsNames: {{- include "quorate.nodeNames" (list $ .) | fromJsonArray | toYaml | nindent 4 }}
   usages: [digital signature, server auth, client auth]
   privateKey: {algorithm: ECDSA}
-  issuerRef: {name: {{ .Release.Name }}-ca}
+  issuerRef: {name: {{ $.Release.Name }}-ca}
+{{- end }}
 {{- range $user, $_ := include "quorate.users" . | fromJson }}
 ---
 apiVersion: cert-manager.io/v1

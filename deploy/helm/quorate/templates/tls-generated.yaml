@@ -17,7 +17,11 @@ type: kubernetes.io/tls
 data:
   tls.crt: {{ b64enc $ca.Cert }}
   tls.key: {{ b64enc $ca.Key }}
-{{- $holders := dict "node" (list "node.quorate" (include "quorate.nodeNames" . | fromJsonArray)) }}
+{{- $holders := dict }}
+{{- range include "quorate.nodeSets" . | fromJsonArray }}
+{{- $names := include "quorate.nodeNames" (list $ .) | fromJsonArray }}
+{{- $_ := set $holders (list .suffix "node" | compact | join "-") (list "node.quorate" $names) }}
+{{- end }}
 {{- range $user, $_ := include "quorate.users" . | fromJson }}
 {{- $_ := set $holders (print "user-" $user) (list $user list) }}
 {{- end }}
