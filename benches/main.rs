@@ -12,7 +12,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use parts::{
-    backup, encryption, growth, idle, large, linear, neighbors, nodes, plan, requests, sustained, watches,
+    backup, encryption, growth, idle, large, linear, neighbors, nodes, plan, read_replicas, requests,
+    sustained, watches,
 };
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -40,6 +41,8 @@ enum Part {
     Large(large::Args),
     /// Compare three nodes with more nodes; needs root
     Nodes(nodes::Args),
+    /// Compare three voters alone and with read replicas; needs root
+    ReadReplicas(read_replicas::Args),
     /// Measure the cost and the failover of many idle shards
     Idle(idle::Args),
     /// Compare the speed of a backup and its effect on clients with etcd
@@ -78,6 +81,7 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::Watches(args) => watches::run(&args, directory).await?,
         Part::Large(args) => large::run(&args, directory).await?,
         Part::Nodes(args) => nodes::run(&args, directory).await?,
+        Part::ReadReplicas(args) => read_replicas::run(&args, directory).await?,
         Part::Idle(args) => idle::run(&args, directory).await?,
         Part::Backup(args) => backup::run(&args, directory).await?,
         Part::Encryption(args) => encryption::run(&args, directory).await?,

@@ -152,6 +152,15 @@ impl Client {
         if is_found || from_follower { Ok(()) } else { Err("a stored key was not found".into()) }
     }
 
+    /// Reads a key that has existed for longer than `staleness_ms`, which is the age that the answer may have. Always a call.
+    pub(crate) async fn get_bounded(&mut self, key: Bytes, staleness_ms: u32) -> Result<(), Failed> {
+        let freshness =
+            Some(v1::Freshness { bound: Some(v1::freshness::Bound::MaxStalenessMs(staleness_ms)) });
+        let request = v1::GetRequest { key, freshness, ..Default::default() };
+        let answer: v1::GetResponse = self.connection.call("/quorate.v1.Kv/Get", &request).await?;
+        answer.found.map(drop).ok_or_else(|| "a stored key was not found".into())
+    }
+
     /// Stores a value in all of these keys if each has the given version. Returns the new version.
     pub(crate) async fn compare_and_set(
         &mut self,

@@ -5,6 +5,7 @@ pub(crate) mod sustained;
 pub(crate) mod watches;
 pub(crate) mod large;
 pub(crate) mod nodes;
+pub(crate) mod read_replicas;
 pub(crate) mod idle;
 pub(crate) mod backup;
 pub(crate) mod encryption;

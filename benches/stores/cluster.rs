@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate::client::{Admin, Sender};
 use quorate::testkit::processes::{Nodes, Options, Processes, TOKEN, ready_status};
+use quorate::testkit::relay::Relay;
 use quorate::wire::request::{Channel as _, NodeStatus};
 use quorate::wire::tls::directory::ClientTls;
 use tokio::time::Instant;
@@ -56,6 +57,10 @@ pub(crate) struct Setup {
     /// Each node reads a file with faults ten times a second.
     pub(crate) has_faults_files: bool,
     pub(crate) scrub: Scrub,
+    /// The label `region` of the initial nodes.
+    pub(crate) region: Option<&'static str>,
+    /// The nodes reach each other through this process, which can delay their messages.
+    pub(crate) has_relay: bool,
 }
 
 impl Default for Setup {
@@ -69,6 +74,8 @@ impl Default for Setup {
             has_stream: true,
             has_faults_files: false,
             scrub: Scrub::Hourly,
+            region: None,
+            has_relay: false,
         }
     }
 }
@@ -82,7 +89,7 @@ pub(crate) struct Cluster {
     pub(super) has_stream: bool,
     nodes: Nodes,
     program: PathBuf,
-    /// The arguments in which the initial nodes differ.
+    /// The arguments in which the nodes differ.
     own_arguments: Vec<Vec<String>>,
     scrub: Scrub,
 }
@@ -91,15 +98,22 @@ impl Cluster {
     /// Starts nodes and waits until they are ready. Each initial node has its name as the label `node`.
     pub(crate) async fn start(directory: &Path, setup: &Setup) -> Result<Cluster, Failed> {
         let (binary, arguments) = (setup.program.clone(), setup.arguments.clone());
-        let mut processes =
-            Processes::new(Options { binary, nodes: setup.nodes, dir: directory.to_owned(), arguments })?;
+        let options = Options { binary, nodes: setup.nodes, dir: directory.to_owned(), arguments };
+        let mut processes = if setup.has_relay {
+            Processes::behind(Relay::new(1), options)?
+        } else {
+            Processes::new(options)?
+        };
         if setup.has_faults_files {
             processes.use_faults_files();
         }
         let (certs, mut own_arguments) = (directory.join("certs"), Vec::new());
         for node in 0..setup.nodes {
             let name = format!("n{}", node + 1);
-            let mut arguments = vec![format!("--labels=node={name}")];
+            let mut arguments = vec![format!(
+                "--labels=node={name}{}",
+                setup.region.map_or(String::new(), |it| format!(",region={it}"))
+            )];
             if setup.has_tls {
                 arguments.push(format!("--tls-dir={}", create_certificate(&certs, "node", &name)?.display()));
             }
@@ -134,6 +148,13 @@ impl Cluster {
             self.processes.start(node)?;
         }
         self.ready().await
+    }
+
+    /// The same for nodes with the label `region`.
+    pub(crate) async fn join_in(&mut self, region: &str, count: usize) -> Result<(), Failed> {
+        self.own_arguments.resize(self.processes.count(), Vec::new());
+        self.own_arguments.extend(vec![vec![format!("--labels=region={region}")]; count]);
+        self.join(count).await
     }
 
     pub(crate) fn scrub(&self) -> Scrub {
@@ -196,7 +217,8 @@ impl Cluster {
         self.processes.set_arguments(node, &arguments);
     }
 
-    async fn ready(&mut self) -> Result<(), Failed> {
+    /// Waits until all nodes are ready.
+    pub(crate) async fn ready(&mut self) -> Result<(), Failed> {
         let channel = library::channel(self.tls.clone());
         self.nodes = self.addresses().iter().map(|address| channel.address(address)).collect();
         let all: Vec<usize> = (0..self.processes.count()).collect();

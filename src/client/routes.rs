@@ -19,6 +19,8 @@ use crate::wire::request::{NodeStatus, ShardRoute};
 const AVOID_MS_FIRST: u64 = 1_000;
 /// A node may report an address that the client can never reach. It is tried once a minute.
 const AVOID_MS_MAX: u64 = 60_000;
+/// How often a client that has left the given addresses checks them. They may be much nearer than the other nodes.
+const RETURN_CHECK_MS: u64 = 5_000;
 
 /// The routes of a client.
 #[derive(Debug, Clone)]
@@ -27,6 +29,8 @@ pub struct Routes {
     endpoints: Vec<String>,
     /// Index of the current entry node in the given and the reported addresses.
     current: usize,
+    /// When the given addresses are checked next; `None` while one of them is the entry node.
+    return_check_ms: Option<u64>,
     /// The cluster to which the following fields belong.
     cluster: Option<ClusterId>,
     learned: BTreeMap<NodeId, String>,
@@ -57,6 +61,7 @@ impl Routes {
         Routes {
             endpoints,
             current,
+            return_check_ms: None,
             cluster: None,
             learned: BTreeMap::new(),
             shards: Shards::default(),
@@ -80,6 +85,25 @@ impl Routes {
             self.current = (current + 1) % candidates.len();
         }
         self.entry()
+    }
+
+    /// The given addresses, if the entry node is another one and it is time to check them.
+    pub(super) fn take_endpoints_to_check(&mut self, now_ms: u64) -> Option<Vec<String>> {
+        if self.current < self.endpoints.len() {
+            self.return_check_ms = None;
+            return None;
+        }
+        let due_ms = self.return_check_ms.get_or_insert(now_ms + RETURN_CHECK_MS);
+        (now_ms >= *due_ms).then(|| {
+            *due_ms = now_ms + RETURN_CHECK_MS;
+            self.endpoints.clone()
+        })
+    }
+
+    /// Makes a given address the entry node again, unless another given one is.
+    pub(super) fn return_to(&mut self, endpoint: &str) {
+        let index = self.endpoints.iter().position(|given| given == endpoint);
+        self.current = index.filter(|_| self.current >= self.endpoints.len()).unwrap_or(self.current);
     }
 
     /// Number of known addresses.

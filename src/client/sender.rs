@@ -435,14 +435,25 @@ impl Sender {
 
     fn first_address(&self, request: &Request) -> String {
         let now_ms = self.now_ms();
-        self.with_routes(|routes| {
+        let (address, endpoints) = self.with_routes(|routes| {
             let leader = match (group_of(request), request.anchor()) {
                 (Some(group), _) => routes.leader_of(group, now_ms),
                 (None, Some(anchor)) if !is_for_any(request) => routes.leader_at(anchor, now_ms),
                 (None, _) => None,
             };
-            leader.unwrap_or_else(|| routes.entry())
-        })
+            (leader.unwrap_or_else(|| routes.entry()), routes.take_endpoints_to_check(now_ms))
+        });
+        for endpoint in endpoints.into_iter().flatten() {
+            spawn(self.clone().return_if_ready(endpoint));
+        }
+        address
+    }
+
+    /// Runs beside the requests, so that a silent node delays none.
+    async fn return_if_ready(self, endpoint: String) {
+        if self.is_ready(&endpoint, self.options.attempt).await == Ok(true) {
+            self.with_routes(|routes| routes.return_to(&endpoint));
+        }
     }
 
     async fn resolve(&self, target: Target, failed: &str, request: &Request) -> String {

@@ -41,6 +41,13 @@ impl<A> From<Result<A>> for Local<A> {
     }
 }
 
+impl<A> Local<A> {
+    /// A read stays on this node during an election. But a read replica that lags leaves it to the leader.
+    pub(crate) fn of_read(replica: &Replica, answer: Result<A>) -> Local<A> {
+        if replica.is_lagging() { Local::OrAtLeader(answer) } else { Local::Final(answer) }
+    }
+}
+
 impl Host {
     /// Makes one attempt of a request for the shard with this key: `here` if the node has a replica, then at the leader if
     /// that replica names one. Without a replica, it uses the routes. Only a request that is forwarded is built.
@@ -180,13 +187,10 @@ impl Host {
         until: Instant,
     ) -> Result<A> {
         let (request, answer_of) = request.into_parts();
-        let target = match (&request, &self.round_trips) {
-            // A watch would end when `route_changed` returns.
-            (Request::Keys(read), Some(round_trips)) if read.is_weak_read() && read.wait().is_zero() => {
-                self.router.nearest(target, round_trips)
-            }
-            _ => target,
-        };
+        let is_weak_read = matches!(&request, Request::Keys(read) if read.is_weak_read());
+        let round_trips = self.round_trips.as_ref().filter(|_| is_weak_read);
+        let nearest = round_trips.and_then(|round_trips| self.router.nearest(target, round_trips));
+        let target = nearest.unwrap_or(target);
         let left = until.saturating_duration_since(Instant::now());
         let deadline = match request {
             // Do not cancel a write early: its outcome would be unknown until the client repeats it. The other one waits on
@@ -197,7 +201,14 @@ impl Host {
             _ => left / 2,
         };
         let is_write = matches!(request, Request::Keys(KeyRequest::Write(_)));
-        let replaced = self.route_changed(target);
+        let is_watch = matches!(request, Request::Keys(KeyRequest::WatchShard(_)));
+        let replaced = async {
+            match round_trips.filter(|_| is_watch && nearest.is_some()) {
+                // The routes lead to the leader all the time.
+                Some(round_trips) => round_trips.failure_of(target.node).await,
+                None => self.route_changed(target).await,
+            }
+        };
         let answer = self.send_to_leader(target, request, deadline, replaced).await;
         match &answer {
             // Only a leader answers a forwarded write.

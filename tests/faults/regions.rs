@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod read_replicas;
+
 use std::time::Duration;
 
 use quorate::client::kv::WriteOptions;
@@ -11,7 +13,7 @@ use quorate::testkit::relay::{Link, Relay, Rule};
 use quorate::types::NodeId;
 use tokio::time::{Instant, sleep};
 
-use crate::support::{self, READY, Rig, run};
+use crate::support::{self, READY, Rig, manual, run};
 
 const REGIONS: [&str; 3] = ["eu", "us", "asia"];
 /// In each direction.
@@ -61,9 +63,12 @@ async fn leaders_follow_the_rules_reads_stay_near_and_a_region_can_be_lost() {
     })
     .await;
     let (all, admin, began) = (&rig.endpoints(), Admin::new(rig.client(&[0, 2, 4])), Instant::now());
-    // With an empty prefix.
-    run(all, "rule set  --spread region --prefer-leader region=eu").await;
-    run(all, "rule set us/ --spread region --prefer-leader region=us").await;
+    let page = manual::read("docs/operations.md");
+    let example =
+        manual::blocks(&page, "sh").into_iter().find(|block| block.contains("--spread region")).unwrap();
+    for words in example.lines().filter_map(|line| line.strip_prefix("quorate rule ")) {
+        run(all, &format!("rule {}", words.replace("''", ""))).await;
+    }
     while !is_placed(&admin).await {
         assert!(began.elapsed() < PLACED_MAX, "{}", run(all, "shard list").await);
         sleep(Duration::from_secs(1)).await;

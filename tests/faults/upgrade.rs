@@ -1,5 +1,5 @@
 //! Rolling upgrade: the nodes of a cluster with an earlier release are replaced one by one, while clients
-//! write, run transactions, and shards are split. Transactions that scan are refused until the last node is upgraded.
+//! write, run transactions, and shards are split. Transactions that scan and read replicas are refused until the last node is upgraded.
 //! The clients use this library, and the commands of the earlier release work afterwards.
 //! This release restores the backups of the earlier one, which refuses encrypted backups.
 //!
@@ -30,6 +30,7 @@ use crate::support::{READY, Rig, run, until};
 const ALL: [usize; 3] = [0, 1, 2];
 /// The first split puts them into different shards.
 const ACCOUNTS: [&str; 2] = ["account", "wallet"];
+const READ_REPLICA_RULE: &str = "rule set copied/ --read-replicas 1:region=eu";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_upgraded_node_by_node_during_writes() {
@@ -52,6 +53,10 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
     for (node, at) in ALL.into_iter().zip(["g", "n", "v"]) {
         support::wait_acknowledged(&writers, 100, "before the stop").await;
         check_scan_refused(&rig).await;
+        let (_, refusal) = support::try_run(&rig.endpoints(), READ_REPLICA_RULE).await.unwrap_err();
+        assert!(refusal.contains("read replicas") && refusal.contains("upgrade"), "{refusal}");
+        assert!(!run(&rig.endpoints(), "rule list").await.contains("copied/"));
+        run(&rig.endpoints(), "rule set  --spread rack").await;
         let ended = rig.processes.terminate(node, READY).await.unwrap();
         assert_eq!(ended.code(), Some(0), "n{}", node + 1);
         support::wait_acknowledged(&writers, 100, "with one node stopped").await;
@@ -64,6 +69,7 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
     support::wait_acknowledged(&writers, 100, "after the upgrade").await;
     assert_eq!(kv.transact(book).await.unwrap().returned, 0, "a refused transaction has booked a seat");
     assert_eq!(kv.transact(book).await.unwrap().returned, 1);
+    run(&rig.endpoints(), READ_REPLICA_RULE).await;
     stop.cancel();
     let transfers = transfers.await.unwrap();
     let balances = kv.batch_get(ACCOUNTS.map(Bytes::from).to_vec(), ReadOptions::default()).await.unwrap();

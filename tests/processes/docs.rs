@@ -11,7 +11,7 @@ use quorate::client::Kv;
 use quorate::commands::copies::backup_run::metrics::NAMES as BACKUP_METRICS;
 use quorate::testkit::processes::free_ports;
 use support::Rig;
-use support::manual::{RECOVERY, Shell, blocks, read, root, without_numbers};
+use support::manual::{READ_REPLICAS, RECOVERY, Shell, blocks, read, root, without_numbers};
 
 const CLIENTS: &str = "docs/clients.md";
 /// Its examples need a cluster with the certificates that they create.
@@ -35,7 +35,7 @@ async fn examples_print_the_documented_output() {
     let differences = tokio::task::spawn_blocking(move || {
         run_python(&shell);
         shell.documented_output("quorate delete --prefix account/");
-        let pages = pages().into_iter().filter(|page| page != SECURITY);
+        let pages = pages().into_iter().filter(|page| page != SECURITY && page != READ_REPLICAS);
         pages.flat_map(|page| shell.run(&page)).collect::<Vec<String>>()
     });
     let differences = differences.await.unwrap();

@@ -16,7 +16,7 @@ use quorate::placement::{NodeView, ShardView};
 use quorate::types::operator::{Action, Goal, Operator, Step};
 use quorate::types::rule::Rule;
 use quorate::types::shard::Replica;
-use quorate::types::{KeyRange, NodeId, ShardId};
+use quorate::types::{KeyRange, NodeId, ReplicaKind, ShardId};
 
 /// After this number of rounds, placement must be finished.
 const ROUNDS_MAX: usize = 2_000;
@@ -47,6 +47,10 @@ fn rules() -> impl Strategy<Value = Vec<&'static str>> {
         Just("rule c require:zone=b"),
         Just("rule d lead:zone=a lead:zone=c"),
         Just("rule d forbid:zone=c replicas:1"),
+        Just("rule * forbid:zone=d read:all:zone=d"),
+        Just("rule * forbid:zone=c forbid:zone=d read:1:zone=c read:2:zone=d"),
+        Just("rule c read:1:zone=a"),
+        Just("rule d replicas:1 read:all:zone=b"),
     ];
     prop::collection::vec(rule, 0..3)
 }
@@ -191,8 +195,9 @@ impl Run {
     }
 
     fn check_plan(&self, planned: &[Operator]) {
-        let goals: Vec<Goal> = planned.iter().map(|operator| operator.goal).collect();
-        assert!(goals.is_sorted(), "{}", self.printed_history());
+        let urgencies =
+            planned.iter().map(|operator| Goal::ALL.iter().position(|goal| *goal == operator.goal));
+        assert!(urgencies.is_sorted(), "{}", self.printed_history());
         let policy = &self.drawing.policy;
         let operators_in_progress = self.drawing.view.operators.values().chain(planned);
         let absorbed_shards = operators_in_progress.clone().filter_map(|it| it.action.absorbed());
@@ -203,8 +208,8 @@ impl Run {
         let mut being_added: BTreeMap<NodeId, usize> = BTreeMap::new();
         for operator in operators_in_progress {
             let shard = &self.drawing.view.shards[&operator.shard];
-            match operator.action {
-                Action::Add { to } | Action::Move { to, .. } if shard.voter_on(to).is_none() => {
+            match operator.action.new_replica() {
+                Some((to, ReplicaKind::Voter)) if shard.voter_on(to).is_none() => {
                     *being_added.entry(to).or_default() += 1;
                 }
                 _ => {}
@@ -219,7 +224,7 @@ impl Run {
     fn check_step(&mut self, operator: &Operator, result: &OperatorResult) {
         let shard = operator.shard;
         match result {
-            OperatorResult::Stepped(Step::AddReplica(node)) => {
+            OperatorResult::Stepped(Step::AddReplica(node) | Step::AddReadReplica(node)) => {
                 self.added.insert((shard, *node));
             }
             OperatorResult::Stepped(Step::RemoveReplica(replica)) => {
@@ -330,6 +335,27 @@ fn can_be_merged(drawing: &Drawing, left: &ShardView) -> bool {
     })
 }
 
+/// A read replica that is not wanted, or one that is missing although a node could have it.
+fn read_replica_problem(drawing: &Drawing, shard: &ShardView) -> Option<String> {
+    let (view, policy) = (&drawing.view, &drawing.policy);
+    let mut others: Vec<NodeId> = shard.descriptor.read_replicas().map(|replica| replica.node).collect();
+    for wanted in view.read_replicas.get(&view.rule(shard, policy).prefix).into_iter().flatten() {
+        let staying = |node: &mut NodeId| {
+            view.has_label(*node, &wanted.label) && view.nodes[node].keeps(ShardId(1), policy)
+        };
+        let (count, needed) = (others.extract_if(.., staying).count(), wanted.count.unwrap_or(usize::MAX));
+        let has_free_node = view.nodes.values().any(|node| {
+            let is_usable =
+                node.fitness(ShardId(1), policy).is_ok() && node.has_disk_space(shard.bytes, policy);
+            is_usable && wanted.label.is_on(&node.labels) && shard.descriptor.replica_on(node.id).is_none()
+        });
+        if count > needed || (count < needed && has_free_node) {
+            return Some(format!("it has {count} read replicas instead of {wanted}"));
+        }
+    }
+    (!others.is_empty()).then(|| format!("the read replicas on {others:?} are not wanted"))
+}
+
 /// A problem of a shard that placement could solve. Does not use the planner's functions.
 fn solvable_problem(drawing: &Drawing, shard: &ShardView) -> Option<String> {
     let (view, policy) = (&drawing.view, &drawing.policy);
@@ -362,6 +388,9 @@ fn solvable_problem(drawing: &Drawing, shard: &ShardView) -> Option<String> {
     }
     if can_be_merged(drawing, shard) {
         return Some("it could be merged with its neighbour".to_owned());
+    }
+    if let Some(problem) = read_replica_problem(drawing, shard) {
+        return Some(problem);
     }
     if let Some(learner) = shard.learner() {
         // An unreachable node may return and catch up.

@@ -284,6 +284,7 @@ impl RecordingNode {
                     access: Some(StoredAccess { number: 3, table: "ab".into() }),
                     feature_level: 2,
                     is_standby: true,
+                    read_only_nodes: vec![NodeId(4)],
                 }))
             }
             Request::Admin(AdminRequest::Overview(_)) => {

@@ -26,7 +26,7 @@ use quorate::server::host_cell::HostCell;
 use quorate::server::start::assembly::Assembly;
 use quorate::testkit::disk::CrashDisk;
 use quorate::types::node::{Identity, Member, Role, StartId};
-use quorate::types::rule::Labels;
+use quorate::types::rule::{Label, Labels};
 use quorate::types::{ClusterId, Incarnation, NodeId};
 use quorate::wire::identity::IdentityCell;
 use quorate::wire::request::{Channel, InitialNode, Introduction};
@@ -82,6 +82,7 @@ struct Machine {
     starts: Vec<StartId>,
     /// The members at the time when it joined. Empty for an initial node.
     joined_with: Vec<Member>,
+    labels: Labels,
 }
 
 /// A running node.
@@ -120,7 +121,11 @@ impl Cluster {
     /// Creates nodes that were never started.
     pub fn new(net: Arc<Net>, plan: &Plan, trace: Trace) -> Cluster {
         let machines = plan.drifts_ppm.iter().zip(1..).map(|(drift_ppm, id)| {
-            Machine::new(NodeId(id), Clock::virtual_from(EPOCH_MS, *drift_ppm), Vec::new())
+            let mut machine = Machine::new(NodeId(id), Clock::virtual_from(EPOCH_MS, *drift_ppm), Vec::new());
+            if plan.read_nodes.is_some_and(|nodes| id >= nodes.first) {
+                machine.labels.insert(read_label().name, read_label().value);
+            }
+            machine
         });
         Cluster {
             net,
@@ -405,6 +410,7 @@ impl Machine {
             is_lost: false,
             starts: Vec::new(),
             joined_with,
+            labels: Labels::new(),
         }
     }
 
@@ -504,7 +510,7 @@ impl Machine {
                 scrub_bytes_per_s: 1024 * 1024,
                 scrub_interval: Duration::from_secs(10),
             },
-            labels: Labels::new(),
+            labels: self.labels.clone(),
             role: Role::Both,
             readiness: Readiness::default(),
             processors: Box::new(|| None),
@@ -522,6 +528,11 @@ fn fails(node: &Node) -> impl Fn(String) + Send + Sync + use<> {
             lock(&failure).get_or_insert(why);
         }
     }
+}
+
+/// The label of the nodes for read replicas.
+pub fn read_label() -> Label {
+    Label { name: "use".to_owned(), value: "reads".to_owned() }
 }
 
 fn initial_node(id: NodeId) -> InitialNode {

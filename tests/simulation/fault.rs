@@ -25,6 +25,18 @@ pub struct Plan {
     /// The only faults are single nodes that end.
     pub has_only_crashes: bool,
     pub scenario: Scenario,
+    pub read_nodes: Option<ReadNodes>,
+}
+
+/// The nodes with the label for read replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReadNodes {
+    /// This node and all later ones have the label.
+    pub first: u64,
+    /// The read replicas of each shard. `None`: one on each of these nodes.
+    pub count: Option<usize>,
+    /// Whether the rules keep voters off these nodes, as far as there are enough others.
+    pub are_read_only: bool,
 }
 
 /// The clients and the course of a run.
@@ -130,7 +142,7 @@ pub enum What {
     Order { key: u64, to: u64 },
     /// Sets the administrative state of a node.
     Duty { node: u64, duty: Duty },
-    /// Sets the number of replicas for all shards with a prefix.
+    /// Sets the number of replicas for all shards with a prefix, and the read replicas of the plan.
     Rule { prefix: &'static str, replicas: usize },
 }
 
@@ -157,6 +169,8 @@ pub const FIRST_OF_BANK: u64 = 1_000_000;
 pub const FIRST_OF_RECOVERY: u64 = 2_000_000;
 /// Seeds from this one on recover through a node that was down. Twelve seeds in a row have all cases.
 pub const FIRST_OF_ABSENCE: u64 = 3_000_000;
+/// The time in which placement adds the first read replicas.
+const READ_REPLICAS_MS: u64 = 2_500;
 /// The time in which each node of the bank ends once.
 const BANK_MS: u64 = 2_400;
 /// With a clock that is wrong by more, the shards may have no common timestamp.
@@ -169,8 +183,8 @@ impl Plan {
     /// Creates the plan of a seed.
     pub fn of(seed: u64) -> Plan {
         let mut randomness = Seeded::new(seed);
-        match seed % MERGES {
-            _ if seed >= FIRST_OF_ABSENCE => Plan::absence(seed, &mut randomness),
+        let plan = match seed % MERGES {
+            _ if seed >= FIRST_OF_ABSENCE => return Plan::absence(seed, &mut randomness),
             _ if seed >= FIRST_OF_RECOVERY => Plan::recovery(&mut randomness),
             _ if seed >= FIRST_OF_BANK => Plan::bank(&mut randomness).with_faults_of_time(&mut randomness),
             0 => Plan::merges(&mut randomness).with_split_of_seats(),
@@ -178,7 +192,30 @@ impl Plan {
                 .with_faults_of_time(&mut randomness)
                 .with_changes_of_seats(&mut randomness)
                 .with_split_of_seats(),
+        };
+        if (seed + seed / MERGES).is_multiple_of(2) { plan.with_read_replicas(&mut randomness) } else { plan }
+    }
+
+    /// Gives the last one or two nodes read replicas, and adds nodes so that three others remain. Earlier cuts do not include
+    /// added nodes, so an isolated leader still reaches their read replicas.
+    fn with_read_replicas(mut self, randomness: &mut Seeded) -> Plan {
+        let labeled = 1 + randomness.below(2);
+        self.nodes = self.nodes.max(3 + labeled);
+        self.drifts_ppm.resize(self.nodes as usize, 0);
+        let (first, count) = (self.nodes - labeled + 1, [None, Some(1)][randomness.below(2) as usize]);
+        self.read_nodes = Some(ReadNodes { first, count, are_read_only: randomness.below(4) != 0 });
+        self.faults.iter_mut().for_each(|fault| fault.at_ms += READ_REPLICAS_MS);
+        let is_paused = |fault: &&Fault| matches!(fault.what, What::PauseAll { .. });
+        let last_ms =
+            self.faults.iter().find(is_paused).or(self.faults.last()).map_or(0, |fault| fault.at_ms);
+        for _ in 0..if self.has_only_crashes || self.scenario != Scenario::Mixed { 0 } else { 3 } {
+            let (node, kind) = (first + randomness.below(labeled), randomness.below(KINDS));
+            let what = what_at(randomness, kind, node, self.nodes);
+            self.faults.push(Fault { at_ms: randomness.below(last_ms), what });
         }
+        self.faults.insert(0, Fault { at_ms: 0, what: What::Rule { prefix: "", replicas: 3 } });
+        self.faults.sort_by_key(|fault| fault.at_ms);
+        self
     }
 
     /// Adds a clock that is wrong by an hour to one run in three, and a pause of all nodes to one in six.
@@ -277,6 +314,7 @@ impl Plan {
             settings: Vec::new(),
             faults,
             has_only_crashes: false,
+            read_nodes: None,
             scenario: Scenario::Bank,
         }
     }
@@ -312,6 +350,7 @@ impl Plan {
             settings: Vec::new(),
             faults,
             has_only_crashes: false,
+            read_nodes: None,
             scenario: Scenario::Recovery,
         }
     }
@@ -334,6 +373,7 @@ impl Plan {
             settings: Vec::new(),
             faults: Vec::new(),
             has_only_crashes: false,
+            read_nodes: None,
             scenario: Scenario::Absence(absence),
         }
     }
@@ -368,6 +408,7 @@ impl Plan {
             settings: Vec::new(),
             faults,
             has_only_crashes: true,
+            read_nodes: None,
             scenario: Scenario::Mixed,
         }
     }
@@ -417,6 +458,7 @@ impl Plan {
             settings: settings(randomness),
             faults,
             has_only_crashes: false,
+            read_nodes: None,
             scenario: Scenario::Mixed,
         }
     }
@@ -446,6 +488,11 @@ const KINDS: u64 = 13;
 
 fn what(randomness: &mut Seeded, kind: u64, nodes: u64) -> What {
     let node = 1 + randomness.below(nodes);
+    what_at(randomness, kind, node, nodes)
+}
+
+/// A fault of this kind. If it concerns one node, that is usually `node`.
+fn what_at(randomness: &mut Seeded, kind: u64, node: u64, nodes: u64) -> What {
     let for_ms = 50 + randomness.below(3_000);
     match kind {
         0..=2 => What::Crash {

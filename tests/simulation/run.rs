@@ -1,6 +1,7 @@
 //! One run: starts a cluster with clients, injects the planned faults, and then checks that the cluster
 //! recovers and no data is missing.
 
+mod read_replicas;
 mod only_bank;
 mod recovery;
 mod absence;
@@ -43,7 +44,7 @@ use super::cluster::{Cluster, EPOCH_MS, Opened};
 use super::copies::{Copies, new_key};
 use super::counters::{self, Counters};
 use super::crowds::Crowds;
-use super::fault::{Crash, FIRST_SEAT, Fault, KEYS, Plan, Scenario, What};
+use super::fault::{Crash, FIRST_SEAT, Fault, KEYS, Plan, ReadNodes, Scenario, What};
 use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
 use super::seats::{self, Seats};
@@ -132,6 +133,7 @@ struct Run {
     active: Vec<(Instant, What)>,
     /// The permanent errors of clocks, in milliseconds.
     clock_steps: BTreeMap<NodeId, i64>,
+    read_nodes: Option<ReadNodes>,
 }
 
 /// The active faults of one node.
@@ -163,6 +165,7 @@ impl Run {
             shards: 0,
             active: Vec::new(),
             clock_steps: BTreeMap::new(),
+            read_nodes: plan.read_nodes,
         }
     }
 
@@ -265,6 +268,7 @@ impl Run {
         self.wait_for("replicas are equal", PATIENCE, Run::settled).await;
         self.wait_for("no write is undecided", PATIENCE, Run::decided).await;
         self.watch.copies(&copies, &history);
+        self.sleep_beside_silent_read_replica().await;
         self.lose_quiet_leader().await;
         self.check(&target, history, options.clients).await;
     }
@@ -368,11 +372,7 @@ impl Run {
                 let node = NodeId(node);
                 self.arrange(vec![Arrangement::SetDuty { node, duty }]);
             }
-            What::Rule { prefix, replicas } => self.arrange(vec![Arrangement::SetRule(Rule {
-                prefix: prefix.into(),
-                replicas,
-                ..Rule::default()
-            })]),
+            What::Rule { prefix, replicas } => self.set_rule(prefix, replicas),
         }
     }
 
@@ -805,10 +805,11 @@ impl Run {
             let shard = state.shard(*shard).ok_or("placement does not know a shard")?;
             let rule = rule_of(state.rules(), &default, &shard.range);
             let wanted = rule.replicas.min(self.cluster.ids().len());
-            if view.replicas.len() != wanted {
-                let has = view.replicas.len();
+            let has = view.replicas.iter().filter(|replica| !replica.id.is_read_replica()).count();
+            if has != wanted {
                 return Err(format!("{id} has {has} replicas of {wanted}"));
             }
+            self.has_read_replicas(view, &rule.prefix)?;
         }
         Ok(())
     }

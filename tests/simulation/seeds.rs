@@ -88,6 +88,7 @@ pub struct Total {
     crashes: u64,
     copies: u64,
     operators: usize,
+    read_replicas: usize,
     openraft_failures: u64,
     /// All recoveries, their interruptions, and the recoveries with keys that had no replica.
     recoveries: [u64; 3],
@@ -113,6 +114,7 @@ impl Total {
         self.crashes += outcome.statistics.crashes;
         self.copies += outcome.statistics.copies;
         self.operators += outcome.statistics.operators;
+        self.read_replicas += outcome.statistics.read_replicas;
         self.openraft_failures += outcome.openraft_failures;
         self.recoveries[0] += outcome.statistics.recoveries;
         self.recoveries[1] += outcome.statistics.interrupted_recoveries;
@@ -135,6 +137,7 @@ impl Total {
             ("a move", self.moves),
             ("a merge", self.merges as u64),
             ("an operator of placement", self.operators as u64),
+            ("a read replica", self.read_replicas as u64),
             ("a snapshot", self.snapshots),
             ("a comparison of two states", self.states_compared),
         ];
@@ -151,7 +154,7 @@ impl fmt::Display for Total {
         write!(
             f,
             "{} seeds, {} s of virtual time: {} writes acknowledged, {} transfers between shards, {} terms led, {} committed entries seen, \
-             {} states compared, {} crashes, {} splits, {} merges (shards frozen for at most {} ms, in seed {}), {} moves, {} copies at one timestamp, {} operators of placement, {} snapshots, {} panics of openraft's core",
+             {} states compared, {} crashes, {} splits, {} merges (shards frozen for at most {} ms, in seed {}), {} moves, {} copies at one timestamp, {} operators of placement, {} read replicas, {} snapshots, {} panics of openraft's core",
             self.passed + self.failed,
             self.virtual_time.as_secs(),
             self.acknowledged,
@@ -167,6 +170,7 @@ impl fmt::Display for Total {
             self.moves,
             self.copies,
             self.operators,
+            self.read_replicas,
             self.snapshots,
             self.openraft_failures
         )?;

@@ -77,6 +77,7 @@ struct State {
     quiet_heartbeats: u64,
     /// Shard and change number of each operator.
     operators: BTreeSet<(ShardId, u64)>,
+    read_replicas: BTreeSet<ReplicaId>,
 }
 
 /// An event that a set of runs should cover.
@@ -107,6 +108,7 @@ pub struct Statistics {
     pub crashes: u64,
     pub copies: u64,
     pub operators: usize,
+    pub read_replicas: usize,
     pub quiet_heartbeats: u64,
     pub recoveries: u64,
     pub interrupted_recoveries: u64,
@@ -117,7 +119,7 @@ pub struct Statistics {
 /// replicas. Its replicas have ids above all that a run reaches otherwise.
 fn raft_group(group: GroupId, replica: ReplicaId) -> GroupId {
     match group {
-        GroupId::Placement if replica.0 > 10_000 => GroupId::Shard(ShardId(u64::MAX)),
+        GroupId::Placement if replica.number() > 10_000 => GroupId::Shard(ShardId(u64::MAX)),
         GroupId::Placement | GroupId::Shard(_) => group,
     }
 }
@@ -192,6 +194,7 @@ impl Watch {
             let (id, replica, view) =
                 (raft_group(group.id(), group.replica()), group.replica(), group.view());
             self.check(|state| state.replicas.observe(replica, id, node));
+            self.state().read_replicas.extend(Some(replica).filter(|id| id.is_read_replica()));
             self.check(|state| state.votes.reached(id, replica, view.term));
             if view.role == "leader" {
                 self.check(|state| state.leaders.observe(id, view.term, replica));
@@ -370,6 +373,7 @@ impl Watch {
             lost_ranges: state.lost_ranges,
             copies: state.copies,
             operators: state.operators.len(),
+            read_replicas: state.read_replicas.len(),
             quiet_heartbeats: state.quiet_heartbeats,
         }
     }

@@ -12,6 +12,8 @@ use tempfile::TempDir;
 
 /// The beginning of the example that needs a cluster without a majority.
 pub const RECOVERY: &str = "$ quorate recover";
+/// Its examples need two regions, so `tests/faults` runs them.
+pub const READ_REPLICAS: &str = "docs/read-replicas.md";
 /// Ends an example that waits for a line which never comes.
 const COMMAND_TIME_MAX: &str = "10m";
 

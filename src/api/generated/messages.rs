@@ -1831,7 +1831,7 @@ pub struct Member {
 /// A replica of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Replica {
-    /// The replica id; at least 1.
+    /// The replica id; at least 1. Bit 48 is set for a read replica, which never votes or leads.
     #[prost(uint64, tag = "1")]
     pub id: u64,
     /// The id of the replica's node.
@@ -3492,7 +3492,9 @@ pub struct Event {
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
 }
-/// A setting of placement.
+/// A setting of placement. The read replicas of a rule are the setting "read_replicas.PREFIX", with a value such as
+/// "2:region=eu,all:use=reports". In PREFIX, quotes, backslashes and bytes that are not printable ASCII are escaped as
+/// `quorate placement settings` shows them. DeleteRule also removes that setting.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Setting {
     /// The name.
@@ -6135,7 +6137,7 @@ pub struct ShardStep {
     #[prost(uint64, tag = "3")]
     pub bounds_epoch: u64,
     /// Exactly one field is set.
-    #[prost(oneof = "shard_step::Step", tags = "4, 5, 6, 7, 8")]
+    #[prost(oneof = "shard_step::Step", tags = "4, 5, 6, 7, 8, 9")]
     pub step: ::core::option::Option<shard_step::Step>,
 }
 /// Nested message and enum types in `ShardStep`.
@@ -6158,6 +6160,9 @@ pub mod shard_step {
         /// Merges the shard with its right neighbour.
         #[prost(message, tag = "8")]
         Merge(super::AbsorbNeighbour),
+        /// Adds a read replica on this node.
+        #[prost(uint64, tag = "9")]
+        AddReadReplica(u64),
     }
 }
 /// The response to ReportRequest. Sent when the report is recorded.
@@ -6178,7 +6183,7 @@ pub struct ReportResponse {
     /// Steps for shards that the sender leads.
     #[prost(message, repeated, tag = "5")]
     pub steps: ::prost::alloc::vec::Vec<ShardStep>,
-    /// The ids of the nodes with a replica of placement's group.
+    /// The ids of the nodes with a voter of placement's group.
     #[prost(uint64, repeated, tag = "6")]
     pub hosts: ::prost::alloc::vec::Vec<u64>,
     /// The limit for sending snapshots, in bytes per second. 0: no limit.
@@ -6205,6 +6210,9 @@ pub struct ReportResponse {
     /// Whether the cluster is a standby that has not been promoted.
     #[prost(bool, tag = "16")]
     pub is_standby: bool,
+    /// The ids of the nodes that may have read replicas only.
+    #[prost(uint64, repeated, tag = "17")]
+    pub read_only_nodes: ::prost::alloc::vec::Vec<u64>,
 }
 /// A keyspace that has reached its limit.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

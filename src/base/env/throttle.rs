@@ -1,6 +1,6 @@
 //! Limits how fast a node sends snapshots, so that client requests stay fast. The rate is shared by all
 //! groups. Only a few snapshots are sent at once: with a thousand in parallel, each would exceed its time
-//! limit and restart.
+//! limit and restart. Snapshots for read replicas have permits of their own, so that slow ones never delay a voter.
 
 use crate::env::sync::Locked;
 use std::sync::Mutex;
@@ -8,18 +8,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Snapshots that a node sends at once. Further ones wait.
 const SENDING_MAX: usize = 4;
 /// Callers pass at once until they are this far ahead of the rate. A timer takes at least a millisecond, which is more than
 /// a chunk may take.
 const AHEAD_MAX: Duration = Duration::from_millis(20);
+/// How often a snapshot for a read replica checks whether those for voters have ended.
+const VOTERS_CHECK: Duration = Duration::from_millis(100);
 
 /// Limits bytes per second. Callers pass in the order of their calls.
 #[derive(Debug)]
 pub struct SnapshotThrottle {
     permits: Semaphore,
+    read_replica_permits: Semaphore,
     /// 0: unlimited.
     bytes_per_second: AtomicU64,
     /// When the next caller may pass.
@@ -30,6 +33,7 @@ impl Default for SnapshotThrottle {
     fn default() -> SnapshotThrottle {
         SnapshotThrottle {
             permits: Semaphore::new(SENDING_MAX),
+            read_replica_permits: Semaphore::new(SENDING_MAX),
             bytes_per_second: AtomicU64::new(0),
             next_free: Mutex::new(None),
         }
@@ -40,6 +44,15 @@ impl SnapshotThrottle {
     /// Waits until another snapshot may be sent. The permit is held while it is sent. Cancel-safe.
     pub async fn acquire(&self) -> SemaphorePermit<'_> {
         let permit = self.permits.acquire().await;
+        permit.expect("the semaphore is never closed")
+    }
+
+    /// The same for a read replica. It also waits while snapshots for voters are being sent. Cancel-safe.
+    pub async fn acquire_for_read_replica(&self) -> SemaphorePermit<'_> {
+        let permit = self.read_replica_permits.acquire().await;
+        while self.permits.available_permits() < SENDING_MAX {
+            sleep(VOTERS_CHECK).await;
+        }
         permit.expect("the semaphore is never closed")
     }
 
@@ -89,6 +102,16 @@ mod tests {
         assert!(snapshot_throttle.acquire().now_or_never().is_none());
         permits.pop();
         assert!(snapshot_throttle.acquire().now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn snapshots_for_voters_go_before_those_for_read_replicas() {
+        let snapshot_throttle = SnapshotThrottle::default();
+        let for_read_replica = || snapshot_throttle.acquire_for_read_replica().now_or_never();
+        let slow: Vec<_> = (0..SENDING_MAX).map(|_| for_read_replica().unwrap()).collect();
+        let _for_voter = snapshot_throttle.acquire().now_or_never().unwrap();
+        drop(slow);
+        assert!(for_read_replica().is_none());
     }
 
     #[tokio::test(start_paused = true)]

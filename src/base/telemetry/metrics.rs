@@ -230,6 +230,12 @@ pub fn cluster_shortage(silent_nodes: usize, groups_lacking_replicas: usize) {
     metrics::gauge!(LACKING_REPLICAS).set(groups_lacking_replicas as f64);
 }
 
+/// Sets the number of groups that lack read replicas, and of the log entries that the slowest read replica lacks.
+pub fn read_replicas(groups_lacking: usize, lag_entries: u64) {
+    metrics::gauge!(LACKING_READ_REPLICAS).set(groups_lacking as f64);
+    metrics::gauge!(READ_REPLICA_LAG).set(lag_entries as f64);
+}
+
 /// Sets the number of log entries that the slowest follower of this node's leaders lacks.
 pub fn replication_lag(entries: u64) {
     metrics::gauge!(REPLICATION_LAG).set(entries as f64);
@@ -353,6 +359,7 @@ mod tests {
             WITHOUT_LEADER,
             NODES_SILENT,
             LACKING_REPLICAS,
+            LACKING_READ_REPLICAS,
             REPLICAS_QUARANTINED.0,
             REBUILDS_STUCK.0,
         ];

@@ -6,8 +6,12 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+/// Marks the id of a read replica. So every descriptor, membership and route shows the kind of a replica, also while placement
+/// is down. Ids stay below 2^53, which JSON can represent.
+const READ_REPLICA_BIT: u64 = 1 << 48;
+
 macro_rules! numbered {
-    ($(#[$doc:meta])* $name:ident, $letter:literal) => {
+    ($(#[$doc:meta])* $name:ident, $letter:literal, $number:expr) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
         pub struct $name(pub u64);
@@ -20,7 +24,7 @@ macro_rules! numbered {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, concat!($letter, "{}"), self.0)
+                write!(f, concat!($letter, "{}"), $number(*self))
             }
         }
 
@@ -35,18 +39,50 @@ macro_rules! numbered {
 
 numbered!(
     /// One process with one data directory. Starts at 1; 0 is no node.
-    NodeId, "n"
+    NodeId, "n", |id: NodeId| id.0
 );
 numbered!(
     /// A key range that one group replicates. Starts at 1.
-    ShardId, "s"
+    ShardId, "s", |id: ShardId| id.0
 );
 numbered!(
     /// One node's copy of the data of one group. Starts at 1. It is also the node id inside the Raft group
     /// and the key of everything that the replica stores. A node that gets a replica of the same shard again
     /// gets a new id.
-    ReplicaId, "r"
+    ReplicaId, "r", ReplicaId::number
 );
+
+/// What a replica is for. It never changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplicaKind {
+    /// It votes, or will vote when it has caught up.
+    Voter,
+    /// It serves reads, and never votes or leads.
+    ReadReplica,
+}
+
+impl ReplicaId {
+    /// The id with a number that placement has allocated.
+    pub fn new(number: u64, kind: ReplicaKind) -> ReplicaId {
+        match kind {
+            ReplicaKind::Voter => ReplicaId(number),
+            ReplicaKind::ReadReplica => ReplicaId(number | READ_REPLICA_BIT),
+        }
+    }
+
+    /// The number that placement has allocated, as people read it. No other replica has it.
+    pub fn number(self) -> u64 {
+        self.0 & !READ_REPLICA_BIT
+    }
+
+    pub fn is_read_replica(self) -> bool {
+        self.0 & READ_REPLICA_BIT != 0
+    }
+
+    pub fn kind(self) -> ReplicaKind {
+        if self.is_read_replica() { ReplicaKind::ReadReplica } else { ReplicaKind::Voter }
+    }
+}
 
 impl ShardId {
     /// Stands for the placement group where a shard is expected. It has replicas and a leader, but no keys.

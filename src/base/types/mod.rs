@@ -16,6 +16,7 @@ pub mod request;
 pub mod read;
 pub mod transaction;
 pub mod rule;
+pub mod read_replicas;
 pub mod node;
 pub mod access;
 pub mod password;
@@ -34,7 +35,7 @@ pub mod history;
 pub mod command;
 pub mod caller;
 
-pub use id::{ClusterId, GroupId, Incarnation, NodeId, ReplicaId, RequestId, ShardId};
+pub use id::{ClusterId, GroupId, Incarnation, NodeId, ReplicaId, ReplicaKind, RequestId, ShardId};
 pub use key::{Key, KeyRange, Value};
 pub use log::Position;
 pub use timestamp::Timestamp;

@@ -4,14 +4,14 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::id::{NodeId, ShardId};
+use crate::types::id::{NodeId, ReplicaKind, ShardId};
 use crate::types::key::Key;
 use crate::types::list;
 use crate::types::shard::{Epoch, Replica};
 use crate::types::timestamp::Timestamp;
 
-/// Why an operator was planned, most urgent first. Add new variants at the end only: the position is stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// Why an operator was planned. Add new variants at the end only: the position is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Goal {
     /// An administrator has requested the change.
     Order,
@@ -41,11 +41,13 @@ pub enum Goal {
     EvenBytes,
     /// Merge small shards with little load.
     Merge,
+    /// Add and remove read replicas.
+    ReadReplicas,
 }
 
 impl Goal {
     /// All goals of automatic planning, most urgent first.
-    pub const ALL: [Goal; 13] = [
+    pub const ALL: [Goal; 14] = [
         Goal::Relieve,
         Goal::Repair,
         Goal::Reduce,
@@ -58,6 +60,7 @@ impl Goal {
         Goal::SplitLoad,
         Goal::EvenLoad,
         Goal::EvenBytes,
+        Goal::ReadReplicas,
         Goal::Merge,
     ];
 }
@@ -80,6 +83,7 @@ impl Goal {
             Goal::EvenLoad => "even load",
             Goal::EvenBytes => "even bytes",
             Goal::Merge => "merge",
+            Goal::ReadReplicas => "read replicas",
         }
     }
 
@@ -116,7 +120,7 @@ pub enum SplitPoint {
 /// A change of a shard. Add new variants at the end only: the position is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// Add a replica.
+    /// Add a voter.
     Add {
         /// The node that gets the replica.
         to: NodeId,
@@ -124,7 +128,7 @@ pub enum Action {
     Remove {
         replica: Replica,
     },
-    /// Add a replica, then remove another one.
+    /// Add a replica of the same kind, then remove the old one.
     Move {
         /// The replica to remove.
         from: Replica,
@@ -149,22 +153,44 @@ pub enum Action {
         /// The epoch of the right neighbour when the merge was planned.
         epoch: Epoch,
     },
+    /// Add a read replica. The action is done before the replica has its data, so that no other one waits for that.
+    AddReadReplica {
+        to: NodeId,
+    },
 }
 
 impl Action {
+    /// The node that gets a replica, and the kind of that replica.
+    pub fn new_replica(&self) -> Option<(NodeId, ReplicaKind)> {
+        match self {
+            Action::Add { to } => Some((*to, ReplicaKind::Voter)),
+            Action::AddReadReplica { to } => Some((*to, ReplicaKind::ReadReplica)),
+            Action::Move { from, to } => Some((*to, from.id.kind())),
+            Action::Remove { .. } | Action::Transfer { .. } | Action::Split { .. } | Action::Merge { .. } => {
+                None
+            }
+        }
+    }
+
     /// The node that loses the replica or the leadership.
     pub fn from_node(&self) -> Option<NodeId> {
         match self {
             Action::Remove { replica: from } | Action::Move { from, .. } => Some(from.node),
             Action::Transfer { from, .. } => Some(*from),
-            Action::Add { .. } | Action::Split { .. } | Action::Merge { .. } => None,
+            Action::Add { .. }
+            | Action::AddReadReplica { .. }
+            | Action::Split { .. }
+            | Action::Merge { .. } => None,
         }
     }
 
     /// The node that gets a replica or the leadership.
     pub fn to_node(&self) -> Option<NodeId> {
         match self {
-            Action::Add { to } | Action::Move { to, .. } | Action::Transfer { to, .. } => Some(*to),
+            Action::Add { to }
+            | Action::AddReadReplica { to }
+            | Action::Move { to, .. }
+            | Action::Transfer { to, .. } => Some(*to),
             Action::Remove { .. } | Action::Split { .. } | Action::Merge { .. } => None,
         }
     }
@@ -174,6 +200,7 @@ impl Action {
         match self {
             Action::Merge { right, .. } => Some(*right),
             Action::Add { .. }
+            | Action::AddReadReplica { .. }
             | Action::Remove { .. }
             | Action::Move { .. }
             | Action::Transfer { .. }
@@ -186,6 +213,7 @@ impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Action::Add { to } => write!(f, "add a replica on {to}"),
+            Action::AddReadReplica { to } => write!(f, "add a read replica on {to}"),
             Action::Remove { replica } => write!(f, "remove {} from {}", replica.id, replica.node),
             Action::Move { from, to } => write!(f, "move {} from {} to {to}", from.id, from.node),
             Action::Transfer { from, to } => write!(f, "transfer leadership from {from} to {to}"),
@@ -215,12 +243,15 @@ pub enum Step {
         /// The epoch of the neighbour for which the merge was planned. At another epoch the step is rejected.
         epoch: Epoch,
     },
+    /// Create a read replica on a node, if it has none. Does not wait until it has caught up.
+    AddReadReplica(NodeId),
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Step::AddReplica(node) => write!(f, "add a replica on {node}"),
+            Step::AddReadReplica(node) => write!(f, "add a read replica on {node}"),
             Step::RemoveReplica(replica) => {
                 write!(f, "remove {} from {}", replica.id, replica.node)
             }

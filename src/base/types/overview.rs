@@ -8,6 +8,7 @@ use crate::types::id::{NodeId, ShardId};
 use crate::types::key::Key;
 use crate::types::keyspace::{Keyspace, KeyspaceName};
 use crate::types::node::{Duty, Member};
+use crate::types::read_replicas::{self, ReadReplicas};
 use crate::types::report::{NodeReport, ShardReport};
 use crate::types::rule::Rule;
 use crate::types::shard::ShardDescriptor;
@@ -45,6 +46,14 @@ pub struct Share {
 }
 
 impl Overview {
+    /// The read replicas of the rule with exactly this prefix.
+    pub fn read_replicas(&self, prefix: &[u8]) -> Vec<ReadReplicas> {
+        let name = read_replicas::setting(prefix);
+        let has_rule = self.rules.iter().any(|rule| rule.prefix == prefix);
+        let setting = self.settings.iter().find(|setting| has_rule && setting.name == name);
+        setting.and_then(|setting| read_replicas::decode(&setting.value).ok()).unwrap_or_default()
+    }
+
     /// What each node stores and leads, among the shards in this overview that have been reported. Nodes with
     /// nothing are left out.
     pub fn shares(&self) -> BTreeMap<NodeId, Share> {

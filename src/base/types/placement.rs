@@ -120,6 +120,8 @@ pub struct ReportReply {
     pub limits: Limits,
     /// Whether the cluster is a standby that has not been promoted.
     pub is_standby: bool,
+    /// The nodes that may have read replicas only.
+    pub read_only_nodes: Vec<NodeId>,
 }
 
 /// Changes of placement's state since a change number, oldest first. Each record is included once, in its

@@ -48,7 +48,7 @@ pub struct NodeReport {
 }
 
 /// The feature level of this program.
-pub const FEATURE_LEVEL: u32 = 8;
+pub const FEATURE_LEVEL: u32 = 9;
 /// The first feature level with users and roles.
 pub const ACCESS_FEATURE_LEVEL: u32 = 1;
 /// The first feature level with passwords.
@@ -78,6 +78,8 @@ pub const HOLD_FEATURE_LEVEL: u32 = 7;
 pub const ETCD_RANGES_FEATURE_LEVEL: u32 = 7;
 /// The first feature level with range intents.
 pub const RANGE_FEATURE_LEVEL: u32 = 8;
+/// The first feature level with read replicas. Earlier programs would make them voters.
+pub const READ_REPLICA_FEATURE_LEVEL: u32 = 9;
 
 /// The state of a shard, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,7 +92,7 @@ pub struct ShardReport {
     /// How long the node has led the shard. For a shard that was split off, the time as leader of the parent
     /// counts too.
     pub led_for: Duration,
-    /// Replicas that are not voters.
+    /// Replicas that are not voters, including read replicas.
     pub learners: Vec<ReplicaId>,
     /// How many entries each replica is behind, for the replicas that have responded.
     pub lags: Vec<(ReplicaId, u64)>,

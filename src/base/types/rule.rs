@@ -29,7 +29,7 @@ pub struct Label {
 }
 
 impl Label {
-    fn is_on(&self, labels: &Labels) -> bool {
+    pub fn is_on(&self, labels: &Labels) -> bool {
         labels.get(&self.name) == Some(&self.value)
     }
 }

@@ -38,7 +38,7 @@ pub struct ShardDescriptor {
     pub id: ShardId,
     pub range: KeyRange,
     pub epoch: Epoch,
-    /// Its replicas, voters and learners.
+    /// Its replicas: voters, learners and read replicas.
     #[serde(deserialize_with = "list::inner")]
     pub replicas: Vec<Replica>,
 }
@@ -47,6 +47,15 @@ impl ShardDescriptor {
     /// The replica on `node`, if there is one.
     pub fn replica_on(&self, node: NodeId) -> Option<Replica> {
         self.replicas.iter().copied().find(|replica| replica.node == node)
+    }
+
+    /// The replicas that vote, or will vote when they have caught up.
+    pub fn voting_replicas(&self) -> impl Iterator<Item = Replica> {
+        self.replicas.iter().copied().filter(|replica| !replica.id.is_read_replica())
+    }
+
+    pub fn read_replicas(&self) -> impl Iterator<Item = Replica> {
+        self.replicas.iter().copied().filter(|replica| replica.id.is_read_replica())
     }
 }
 

@@ -7,15 +7,20 @@ use crate::error::Error;
 use crate::placement::observed::ObservedState;
 use crate::placement::state::PlacementState;
 use crate::types::node::{Duty, Member};
+use crate::types::report::READ_REPLICA_FEATURE_LEVEL;
 
 /// The nodes that have not reported this feature level, with the one that they have reported. Nodes that leave do not
-/// count.
+/// count, unless they run and would make read replicas vote.
 fn unready<'a>(
     needed: u32,
     state: &'a PlacementState,
     observed: &'a ObservedState,
 ) -> impl Iterator<Item = (&'a Member, Option<u32>)> {
-    let members = state.members().filter(move |member| state.node(member.id).duty != Duty::Leave);
+    let counts = move |member: &&Member| {
+        let is_running = observed.node(member.id).is_some();
+        state.node(member.id).duty != Duty::Leave || (needed == READ_REPLICA_FEATURE_LEVEL && is_running)
+    };
+    let members = state.members().filter(counts);
     let levels =
         members.map(move |member| (member, observed.node(member.id).map(|report| report.feature_level)));
     levels.filter(move |(_, level)| level.is_none_or(|level| level < needed))

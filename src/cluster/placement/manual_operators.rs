@@ -7,7 +7,7 @@ use crate::placement::shard::ShardView;
 use crate::placement::view::View;
 use crate::types::operator::{Action, Goal, Operator};
 use crate::types::policy::Policy;
-use crate::types::{NodeId, ShardId, Timestamp};
+use crate::types::{NodeId, ReplicaKind, ShardId, Timestamp};
 
 /// Moves a replica of a shard from one node to another. The error says why this is not possible.
 pub fn move_replica(
@@ -18,8 +18,11 @@ pub fn move_replica(
 ) -> Result<Operator, String> {
     let shard = view.shards.get(&id);
     let shard = shard.ok_or_else(|| format!("{id} does not exist"))?;
-    let leaving = shard.voter_on(from);
+    let leaving = shard.voter_on(from).or_else(|| shard.read_replica_on(from));
     let leaving = leaving.ok_or_else(|| format!("{id} has no replica on {from}"))?;
+    if shard.read_replica_on(to).is_some() {
+        return Err(format!("{id} already has a read replica on {to}"));
+    }
     if shard.voter_on(to).is_some() {
         return Err(format!("{id} already has a replica on {to}"));
     }
@@ -28,8 +31,13 @@ pub fn move_replica(
     if let Err(unfit) = node.fitness(id, policy) {
         return Err(format!("{to} {unfit}"));
     }
-    let rule = view.rule(shard, policy);
-    if let Some(excluded) = Excluded::by_labels(rule, &node.labels) {
+    let excluded = match leaving.id.kind() {
+        ReplicaKind::Voter => Excluded::by_labels(view.rule(shard, policy), &node.labels),
+        ReplicaKind::ReadReplica => {
+            Excluded::instead_of(view, &view.wanted_read_replicas(shard, policy), from, to)
+        }
+    };
+    if let Some(excluded) = excluded {
         return Err(format!("{to} {excluded}, according to the placement rule for {id}"));
     }
     let expires_ms = now.wall_ms() + policy.copy_time(shard.bytes).as_millis() as u64;
@@ -106,18 +114,25 @@ fn check_rule(view: &View, left: &ShardView, right: &ShardView) -> Result<(), St
 }
 
 fn check_nodes(left: &ShardView, right: &ShardView) -> Result<(), String> {
-    let nodes = |shard: &ShardView| -> BTreeSet<NodeId> { shard.voters().map(|voter| voter.node).collect() };
+    let nodes = |shard: &ShardView| -> BTreeSet<NodeId> {
+        shard.descriptor.replicas.iter().map(|replica| replica.node).collect()
+    };
     let (here, there) = (nodes(left), nodes(right));
     if here == there {
         return Ok(());
     }
+    let kind = |shard: &ShardView, node: &NodeId| {
+        shard.descriptor.replica_on(*node).map(|replica| replica.id.kind())
+    };
+    let relocation = there.difference(&here).find_map(|from| {
+        here.difference(&there).find(|to| kind(left, to) == kind(right, from)).map(|to| (from, to))
+    });
     let (left, right) = (left.descriptor.id, right.descriptor.id);
     let not_together = format!(
         "{left} is on {} and {right} is on {}, but both must be on the same nodes",
         list(&here),
         list(&there)
     );
-    let relocation = there.difference(&here).next().zip(here.difference(&there).next());
     Err(match relocation {
         Some((from, to)) => {
             format!("{not_together}; first run `quorate shard move {right} --id --from {from} --to {to}`")

@@ -12,6 +12,7 @@ pub mod machine;
 pub mod node;
 pub mod shard;
 pub mod operator;
+pub mod read_only;
 pub mod view;
 pub mod plan;
 pub mod manual_operators;

@@ -147,6 +147,11 @@ impl NodeView {
         }
     }
 
+    /// Whether a replica of this group can stay on it.
+    pub fn keeps(&self, shard: ShardId, policy: &Policy) -> bool {
+        self.is_for(shard) && self.duty != Duty::Leave && self.health(policy) != Health::Dead
+    }
+
     /// Whether it has reported the size of its disk. It does so shortly after its start.
     pub fn has_reported_disk(&self) -> bool {
         self.capacity_bytes > 0

@@ -12,7 +12,6 @@ use crate::placement::node::NodeView;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
 use crate::types::node::{Duty, Member};
-use crate::types::operator::Action;
 use crate::types::placement::PlacementCommand;
 use crate::types::policy::Policy;
 use crate::types::{NodeId, ShardId};
@@ -105,9 +104,10 @@ fn replicas(held: &[ShardId]) -> String {
 fn held(view: &View, node: NodeId) -> Option<Vec<ShardId>> {
     view.placement.as_ref()?;
     let is_there = view.groups().filter(|group| group.descriptor.replica_on(node).is_some());
-    let coming = view.operators.values().filter(
-        |operator| matches!(operator.action, Action::Add { to } | Action::Move { to, .. } if to == node),
-    );
+    let coming = view
+        .operators
+        .values()
+        .filter(|operator| operator.action.new_replica().is_some_and(|(to, _)| to == node));
     let held = is_there.map(|group| group.descriptor.id);
     let held: BTreeSet<ShardId> = held.chain(coming.map(|it| it.shard)).collect();
     Some(held.into_iter().collect())

@@ -10,18 +10,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::placement::node::{Health, NodeView, slow_nodes, wrong_clocks};
+use crate::placement::node::{NodeView, slow_nodes, wrong_clocks};
 use crate::placement::operator::pending_target;
+use crate::placement::read_only;
 use crate::placement::report_history::{LEADER_REPORT_AGE_MAX, MovingAverage, NodeHistory, ShardHistory};
 use crate::placement::shard::ShardView;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
 use crate::types::node::{Duty, Role};
 use crate::types::policy::Policy;
+use crate::types::read_replicas::ReadReplicas;
 use crate::types::report::{EXACT_SIZES_FEATURE_LEVEL, NodeReport, Report, ShardReport};
 use crate::types::rule::{Rule, rule_of};
 use crate::types::shard::ShardDescriptor;
-use crate::types::{KeyRange, NodeId, ShardId, Timestamp};
+use crate::types::{Key, KeyRange, NodeId, ShardId, Timestamp};
 
 /// A node counts as starting for so long after it has said so.
 const STARTING_AGE_MAX: Duration = Duration::from_secs(30);
@@ -151,11 +153,13 @@ impl ObservedState {
         self.remember_outliers(&mut nodes, policy, now);
         let shards = state.shards();
         let operators = state.operators();
+        let read_replicas = state.read_replicas();
         View {
             shards: shards.map(|shard| (shard.id, self.shard_view(shard, now))).collect(),
             placement: self.placement.as_ref().map(|placement| self.shard_view(placement, now)),
-            placement_rule: placement_rule(&nodes, state.rules(), policy),
+            placement_rule: placement_rule(&nodes, state.rules(), &read_replicas, policy),
             rules: state.rules().to_vec(),
+            read_replicas,
             keyspaces: state
                 .keyspaces()
                 .filter(|known| !known.retired)
@@ -305,23 +309,31 @@ impl ObservedState {
 }
 
 /// The rule for placement's group: three replicas, or five if at least five suitable nodes are not dead. They
-/// are spread as the rule for all keys says.
-pub fn placement_rule(nodes: &BTreeMap<NodeId, NodeView>, rules: &[Rule], policy: &Policy) -> Rule {
-    let stays = |node: &&NodeView| node.duty != Duty::Leave && node.health(policy) != Health::Dead;
-    let hosts = nodes.values().filter(stays);
-    let hosts = hosts.filter(|node| node.is_for(ShardId::PLACEMENT));
+/// are spread as the rule for all keys says, and avoid the nodes that are meant for read replicas only.
+pub fn placement_rule(
+    nodes: &BTreeMap<NodeId, NodeView>,
+    rules: &[Rule],
+    read_replicas: &BTreeMap<Key, Vec<ReadReplicas>>,
+    policy: &Policy,
+) -> Rule {
+    let labels: Vec<_> = nodes.values().map(|node| &node.labels).collect();
+    let forbidden = read_only::labels(&labels, rules, read_replicas);
+    let hosts = nodes.values().filter(|node| node.keeps(ShardId::PLACEMENT, policy));
+    let hosts = hosts.filter(|node| !forbidden.iter().any(|label| label.is_on(&node.labels)));
     Rule {
         replicas: match hosts.count() {
             0..5 => 3,
             5.. => 5,
         },
         spread: rule_of(rules, &policy.rule, &KeyRange::ALL).spread.clone(),
+        forbidden,
         ..Rule::default()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use crate::placement::node::Health;
     use crate::types::node::JoiningNode;
     use crate::types::operator::{Action, Goal, Operator};
     use crate::types::placement::{PlacementAnswer, PlacementCommand};

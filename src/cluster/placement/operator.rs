@@ -8,7 +8,8 @@
 //!
 //! Each step is complete in itself. [`Step::AddReplica`] adds a learner, waits until it has caught up and
 //! makes it a voter. [`Step::RemoveReplica`] transfers the leadership first if the replica leads. A move adds
-//! a replica and then removes the other, so the shard never has fewer voters than before.
+//! a replica and then removes the other, so the shard never has fewer voters than before. A read replica is
+//! moved in the same way, but placement itself waits until the new one has caught up.
 //!
 //! Each step names the shard's epoch for which it was decided, and a node rejects a step with an older epoch.
 //! An operator is *stale* when the shard has been changed by anything else than this operator, for instance a
@@ -25,6 +26,8 @@ use crate::types::shard::{Epoch, Replica, ShardDescriptor};
 /// A replica that has not taken the leadership after this time will not take it: an election takes less than
 /// a second.
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(5);
+/// A read replica that lacks at most so many log entries can replace another one. A far one always lacks some.
+const READ_REPLICA_LAG_MAX: u64 = 1_000;
 
 /// The progress of an operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +59,7 @@ pub fn pending_target(
     policy: &Policy,
 ) -> Option<(NodeId, Duration)> {
     match operator.action {
-        Action::Add { to } | Action::Move { to, .. } => {
+        Action::Add { to } | Action::AddReadReplica { to } | Action::Move { to, .. } => {
             let is_there = shard.replica_on(to).is_some();
             (!is_there).then_some((to, policy.operator_time))
         }
@@ -65,11 +68,20 @@ pub fn pending_target(
     }
 }
 
+/// Whether the read replica can serve in place of another one.
+pub fn can_replace(shard: &ShardView, read_replica: Replica) -> bool {
+    shard.lags.get(&read_replica.id).is_some_and(|lag| *lag <= READ_REPLICA_LAG_MAX)
+}
+
 fn is_done(operator: &Operator, shard: &ShardView) -> bool {
     let is_gone = |replica: &Replica| !shard.descriptor.replicas.contains(replica);
     match &operator.action {
         Action::Add { to } => shard.voter_on(*to).is_some(),
+        Action::AddReadReplica { to } => shard.read_replica_on(*to).is_some(),
         Action::Remove { replica } => is_gone(replica),
+        Action::Move { from, to } if from.id.is_read_replica() => {
+            is_gone(from) && shard.read_replica_on(*to).is_some()
+        }
         Action::Move { from, to } => is_gone(from) && shard.voter_on(*to).is_some(),
         Action::Transfer { to, .. } => shard.leading().is_some_and(|leading| leading.node == *to),
         Action::Split { .. } => shard.descriptor.epoch.bounds > operator.epoch.bounds,
@@ -88,6 +100,10 @@ fn is_allowed(operator: &Operator, shard: &ShardView) -> bool {
         known.eq(operator.voters.iter().copied())
     };
     match &operator.action {
+        Action::AddReadReplica { .. } => epoch.bounds == operator.epoch.bounds && voters(None),
+        Action::Move { from, .. } if from.id.is_read_replica() => {
+            epoch.bounds == operator.epoch.bounds && voters(None)
+        }
         Action::Add { to } => epoch.bounds == operator.epoch.bounds && voters(Some(*to)),
         Action::Move { to, .. } => epoch.bounds == operator.epoch.bounds && voters(Some(*to)),
         Action::Remove { .. } => epoch.bounds == operator.epoch.bounds && voters(None),
@@ -102,7 +118,12 @@ fn is_allowed(operator: &Operator, shard: &ShardView) -> bool {
 fn step(operator: &Operator, shard: &ShardView) -> Step {
     match &operator.action {
         Action::Add { to } => Step::AddReplica(*to),
+        Action::AddReadReplica { to } => Step::AddReadReplica(*to),
         Action::Remove { replica } => Step::RemoveReplica(*replica),
+        Action::Move { from, to } if from.id.is_read_replica() => match shard.read_replica_on(*to) {
+            Some(added) if can_replace(shard, added) => Step::RemoveReplica(*from),
+            Some(_) | None => Step::AddReadReplica(*to),
+        },
         Action::Move { from, to } => match shard.voter_on(*to) {
             None => Step::AddReplica(*to),
             // Transfer the leadership to the planned node, rather than to whichever replica wins an

@@ -9,7 +9,7 @@ use crate::placement::plan::Finding as Found;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
 use crate::types::limits::Limited;
-use crate::types::operator::{Action, Operator};
+use crate::types::operator::Operator;
 use crate::types::overview::{
     Explained, Finding, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
 };
@@ -17,7 +17,7 @@ use crate::types::policy::Policy;
 use crate::types::report::ShardReport;
 use crate::types::shard::ShardDescriptor;
 use crate::types::standby::is_internal_setting;
-use crate::types::{NodeId, ShardId, Timestamp};
+use crate::types::{NodeId, ShardId, Timestamp, read_replicas};
 
 /// The data from which overviews are made.
 pub struct OverviewSource<'a> {
@@ -92,7 +92,7 @@ impl OverviewSource<'_> {
         }
         // Count replicas that are being added: they may exist by the next round.
         for (operator, _) in self.state.operators() {
-            if let Action::Add { to } | Action::Move { to, .. } = operator.action {
+            if let Some((to, _)) = operator.action.new_replica() {
                 let held = self.view.shard(operator.shard);
                 let is_there = held.is_some_and(|shard| shard.descriptor.replica_on(to).is_some());
                 *replicas.entry(to).or_default() += u32::from(!is_there);
@@ -155,7 +155,11 @@ impl OverviewSource<'_> {
             name: name.to_owned(),
             value,
         });
-        let is_listed = |name: &str| Limited::of_setting(name).is_some() || is_internal_setting(name);
+        let is_listed = |name: &str| {
+            Limited::of_setting(name).is_some()
+                || is_internal_setting(name)
+                || read_replicas::is_setting(name)
+        };
         let others = self.state.settings().iter().filter(|(name, _)| is_listed(name));
         let others =
             others.map(|(name, value)| Setting { name: name.clone(), value: value.clone(), is_set: true });

@@ -76,6 +76,9 @@ fn outcome(operator: &Operator, view: &View, policy: &Policy, now: Timestamp) ->
         Progress::Next(..) if must_transfer_first(operator, shard, view, policy) => {
             Some("cancelled, the leadership is transferred first")
         }
+        Progress::Next(..) if delays_repair(operator, shard, view, policy) => {
+            Some("cancelled, the shard is repaired first")
+        }
         Progress::Next(..) if neighbour_has_changed(operator, view) => {
             Some("cancelled, the right neighbour has changed")
         }
@@ -98,7 +101,7 @@ fn target_is_suitable(operator: &Operator, shard: &ShardView, view: &View, polic
         Action::Add { to } | Action::Move { to, .. } if shard.voter_on(*to).is_some() => {
             return view.health(*to, policy) < Health::Suspect;
         }
-        Action::Add { to } | Action::Move { to, .. } => (to, true),
+        Action::Add { to } | Action::AddReadReplica { to } | Action::Move { to, .. } => (to, true),
         Action::Transfer { to, .. } => (to, false),
         Action::Remove { .. } | Action::Split { .. } | Action::Merge { .. } => return true,
     };
@@ -108,6 +111,12 @@ fn target_is_suitable(operator: &Operator, shard: &ShardView, view: &View, polic
         Some(Err(Unfit::Health(Health::Slow | Health::WrongClock))) => may_be_slow,
         Some(Err(_)) | None => false,
     }
+}
+
+/// Whether a shard waits for a read replica while one of its voters must be replaced.
+fn delays_repair(operator: &Operator, shard: &ShardView, view: &View, policy: &Policy) -> bool {
+    let waits = matches!(operator.action, Action::Move { from, .. } if from.id.is_read_replica());
+    waits && shard.voters().any(|voter| view.health(voter.node, policy) == Health::Dead)
 }
 
 /// Whether the shard to be merged has changed. Its nodes would reject the merge.
@@ -135,7 +144,10 @@ fn must_transfer_first(operator: &Operator, shard: &ShardView, view: &View, poli
         let would = !shard.rejected_by.contains(&voter.node);
         voter != leading && is_fit && would && shard.caught_up(voter.id, policy)
     };
-    !is_to_lead && !passes && operator.goal > Goal::Relieve && shard.voters().any(can_lead)
+    !is_to_lead
+        && !passes
+        && !matches!(operator.goal, Goal::Order | Goal::Relieve)
+        && shard.voters().any(can_lead)
 }
 
 /// Records labels and roles that nodes report, where they differ from the recorded ones.

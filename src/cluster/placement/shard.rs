@@ -15,7 +15,8 @@ const FIRST_LEADER_REST: Duration = Duration::from_secs(10);
 pub struct ShardView {
     /// Its latest reported descriptor.
     pub descriptor: ShardDescriptor,
-    /// The learners among its replicas: being added, or left over from an interrupted change.
+    /// The learners among its replicas: read replicas, and replicas that are being added or are left over from an
+    /// interrupted change.
     pub learners: BTreeSet<ReplicaId>,
     /// The leading replica; `None` when none is reported.
     pub leader: Option<ReplicaId>,
@@ -78,17 +79,25 @@ impl ShardView {
 
     /// The replicas that count in its quorum.
     pub fn voters(&self) -> impl Iterator<Item = Replica> {
-        let replicas = self.descriptor.replicas.iter().copied();
-        replicas.filter(|replica| !self.learners.contains(&replica.id))
+        self.descriptor.voting_replicas().filter(|replica| !self.learners.contains(&replica.id))
     }
 
     pub fn voter_on(&self, node: NodeId) -> Option<Replica> {
         self.voters().find(|replica| replica.node == node)
     }
 
+    /// A replica that is to become a voter.
     pub fn learner(&self) -> Option<Replica> {
-        let mut replicas = self.descriptor.replicas.iter().copied();
-        replicas.find(|replica| self.learners.contains(&replica.id))
+        self.descriptor.voting_replicas().find(|replica| self.learners.contains(&replica.id))
+    }
+
+    pub fn read_replica_on(&self, node: NodeId) -> Option<Replica> {
+        self.descriptor.read_replicas().find(|replica| replica.node == node)
+    }
+
+    /// Whether a new replica has received its first data.
+    pub fn is_filled(&self, replica: ReplicaId) -> bool {
+        self.lags.contains_key(&replica)
     }
 
     /// The leading replica, if it is known and still a voter.

@@ -5,15 +5,18 @@
 //! ranges may overlap or leave gaps, a shard may name replicas on removed nodes, and two nodes may both
 //! report that they lead it. The planner must not assume that shards are consistent with each other.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::placement::node::{Health, NodeView};
+use crate::placement::read_only;
 use crate::placement::shard::ShardView;
 use crate::types::keyspace::Keyspace;
 use crate::types::operator::Operator;
 use crate::types::policy::Policy;
-use crate::types::rule::{Rule, rule_of};
+use crate::types::read_replicas::ReadReplicas;
+use crate::types::rule::{Label, Rule, rule_of};
 use crate::types::{Key, KeyRange, NodeId, ShardId, rule};
 
 /// The cluster at one moment.
@@ -29,6 +32,8 @@ pub struct View {
     pub placement_rule: Rule,
     /// The placement rules, in any order.
     pub rules: Vec<Rule>,
+    /// The read replicas of the rules that have any, by prefix.
+    pub read_replicas: BTreeMap<Key, Vec<ReadReplicas>>,
     /// The keyspaces that are not deleted, in any order.
     pub keyspaces: Vec<Keyspace>,
     /// The operators in progress, at most one per shard.
@@ -60,6 +65,40 @@ impl View {
             return &self.placement_rule;
         }
         rule_of(&self.rules, &policy.rule, &shard.descriptor.range)
+    }
+
+    /// The read replicas that a shard should have. Placement's group needs one replica for each label, so that a recovery can
+    /// continue with the nodes of any of them.
+    pub fn wanted_read_replicas(&self, shard: &ShardView, policy: &Policy) -> Cow<'_, [ReadReplicas]> {
+        if !shard.is_placement() {
+            return self
+                .read_replicas
+                .get(&self.rule(shard, policy).prefix)
+                .map_or(&[][..], Vec::as_slice)
+                .into();
+        }
+        let hosts = || self.nodes.values().filter(|node| node.is_for(ShardId::PLACEMENT));
+        let is_needed = |label: &&Label| {
+            hosts().any(|node| label.is_on(&node.labels))
+                && !shard.voters().any(|voter| self.has_label(voter.node, label))
+        };
+        let labels = read_only::named_labels(&self.read_replicas).into_iter().filter(is_needed);
+        labels.map(|label| ReadReplicas { count: Some(1), label: label.clone() }).collect()
+    }
+
+    /// How many read replicas a shard needs on nodes with a label. For `all`, nodes count until they are dead or leave.
+    pub fn needed_count(&self, shard: &ShardView, wanted: &ReadReplicas, policy: &Policy) -> usize {
+        wanted.count.unwrap_or_else(|| {
+            let nodes = self.nodes.values().filter(|node| wanted.label.is_on(&node.labels));
+            let staying = nodes.filter(|node| node.keeps(shard.descriptor.id, policy));
+            staying
+                .filter(|node| shard.descriptor.voting_replicas().all(|voter| voter.node != node.id))
+                .count()
+        })
+    }
+
+    pub fn has_label(&self, node: NodeId, label: &Label) -> bool {
+        self.nodes.get(&node).is_some_and(|node| label.is_on(&node.labels))
     }
 
     /// A key inside the range at which a shard must end and another begin, because of a placement rule or a

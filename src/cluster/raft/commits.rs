@@ -5,7 +5,7 @@
 //! it: briefly after a pause, and longer while entries follow each other. This saves a message, its answer and their wake-ups for most entries.
 //!
 //! Readers at a follower wait until it has applied what was committed before their request. So nothing waits while
-//! followers have such readers.
+//! followers have such readers. Readers at read replicas count separately, so that they cost the voters no message.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -18,6 +18,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::env::sync::Locked;
 use crate::raft::Group;
+use crate::types::ReplicaKind;
 use crate::wire::request::AppendRequest;
 
 /// How long a commit position waits for an entry. A client that writes without a pause sends the next one sooner.
@@ -50,9 +51,9 @@ impl FollowerReaders {
 }
 
 impl Group {
-    /// For the leader: tells the followers at once what is committed from now on, for a second.
-    pub(super) fn expect_follower_readers(&self) {
-        self.inner.network.follower_readers.record();
+    /// For the leader: tells the followers of this kind at once what is committed from now on, for a second.
+    pub(super) fn expect_follower_readers(&self, kind: ReplicaKind) {
+        self.inner.network.readers_at(kind).record();
     }
 }
 

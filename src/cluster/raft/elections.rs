@@ -101,6 +101,9 @@ pub(super) fn hold_elections(groups: &[Group], repeats: bool) -> bool {
 impl Group {
     /// `None` if the replica needs no election now.
     fn urgency(&self, leadership: Leadership) -> Option<Urgency> {
+        if self.replica().is_read_replica() {
+            return None;
+        }
         let messages = self.inner.leader_messages();
         let (age, is_quiet, lease) = (messages.age(), messages.is_quiet(), self.lease());
         drop(messages);

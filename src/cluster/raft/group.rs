@@ -181,10 +181,11 @@ impl Group {
             group: opening.group,
             from: opening.replica,
             channel: opening.channel,
-            outgoing: Arc::default(),
+            held_log: Arc::default(),
             creations: Arc::new(ReplicaCreations::new(opening.descriptor_source)),
             snapshot_throttle: opening.snapshot_throttle,
-            follower_readers: Arc::default(),
+            voter_readers: Arc::default(),
+            read_replica_readers: Arc::default(),
         };
         let (machine, local_replicas) = (opening.machine, opening.local_replicas);
         let hosted =
@@ -392,19 +393,21 @@ impl Group {
         }
         if upto > purged {
             let _ = raft.trigger().purge_log(upto).await;
+            self.inner.network.held_log.record_compaction(upto);
         }
     }
 
     /// The last entry that no outgoing snapshot needs; `None` when there is no limit. Cancels the snapshots whose log
-    /// endangers the disk.
+    /// is too long.
     fn purgeable_beside_snapshots(&self, share: LogShare) -> Option<u64> {
-        let outgoing = &self.inner.network.outgoing;
+        let held_log = &self.inner.network.held_log;
         // Most groups send none, and need not count their log.
-        outgoing.purgeable()?;
-        if let Some(bytes_max) = share.snapshot_bytes_max(self.inner.kept) {
-            outgoing.cancel_before(self.inner.store.log().purgeable(u64::MAX, bytes_max));
-        }
-        outgoing.purgeable()
+        held_log.purgeable()?;
+        let first_kept = |bytes_max| self.inner.store.log().purgeable(u64::MAX, bytes_max);
+        let for_voters = share.snapshot_bytes_max(self.inner.kept).map_or(0, first_kept);
+        let for_read_replicas = first_kept(share.read_replica_bytes_max(self.inner.kept));
+        held_log.cancel_before(|to| if to.is_read_replica() { for_read_replicas } else { for_voters });
+        held_log.purgeable()
     }
 
     /// The last entry that all replicas are known to have; `None` if this replica does not lead.

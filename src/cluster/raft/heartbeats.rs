@@ -191,7 +191,7 @@ impl Inner {
 }
 
 impl Group {
-    /// Whether this replica leads a group in which nothing changes, and all followers hear it.
+    /// Whether this replica leads a group in which nothing changes, and all voters hear it.
     pub fn is_asleep(&self) -> bool {
         self.inner.store.sleep.is_asleep()
     }
@@ -212,7 +212,9 @@ impl Group {
                 listed.record_change();
             }
             quiet.retain(|(_, heartbeat)| !listed.has(heartbeat.route.to));
-            next == NextHeartbeat::Quiet && quiet.is_empty() && self.leading() == Ok(term)
+            // A read replica that does not answer gets its next heartbeat with the new lists.
+            let are_voters_listed = quiet.iter().all(|(_, heartbeat)| heartbeat.route.to.is_read_replica());
+            next == NextHeartbeat::Quiet && are_voters_listed && self.leading() == Ok(term)
         });
         let timer_runs = match next {
             NextHeartbeat::Full if self.has_recent_answers() => false,
@@ -225,15 +227,17 @@ impl Group {
         quiet
     }
 
-    /// Whether all other replicas have answered a request since about the last heartbeat. That request has done its work.
-    /// openraft's `heartbeat_min_interval` would suppress [`Group::announce`] too.
+    /// Whether the other replicas have answered a request since about the last heartbeat. That request has done its work, also
+    /// at read replicas, whose answers may take longer. openraft's `heartbeat_min_interval` would suppress [`Group::announce`] too.
     fn has_recent_answers(&self) -> bool {
         let metrics = self.inner.instance().raft.metrics();
         let metrics = metrics.borrow_watched();
         let recent = self.inner.send_interval * 3 / 4;
         metrics.heartbeat.as_ref().is_some_and(|answered| {
-            let mut others = answered.iter().filter(|(id, _)| **id != self.replica());
-            others.all(|(_, sent)| sent.as_ref().is_some_and(|sent| sent.elapsed() < recent))
+            let others = || answered.iter().filter(|(id, _)| **id != self.replica());
+            let has_voters = others().any(|(id, _)| !id.is_read_replica());
+            let mut counted = others().filter(|(id, _)| !(has_voters && id.is_read_replica()));
+            counted.all(|(_, sent)| sent.as_ref().is_some_and(|sent| sent.elapsed() < recent))
         })
     }
 
@@ -266,8 +270,8 @@ impl Group {
     /// The last log entry of a leader; `None` while anything changes in the group.
     fn settled(&self, metrics: &Metrics, term: u64) -> Option<Position> {
         let membership = metrics.membership_config.membership();
-        let is_changing =
-            membership.get_joint_config().len() != 1 || membership.learner_ids().next().is_some();
+        let is_changing = membership.get_joint_config().len() != 1
+            || membership.learner_ids().any(|id| !id.is_read_replica());
         if is_changing || self.inner.is_transferring(term) {
             return None;
         }

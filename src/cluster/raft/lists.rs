@@ -1,7 +1,7 @@
 //! Lets quiet groups sleep: after one quiet heartbeat, only the number of its list is sent.
 //!
 //! Each message with quiet heartbeats names a **list**. A replica that accepts its heartbeat joins that list, and counts
-//! each later message with the same number as a heartbeat. A leader whose followers have all joined is **asleep**: the
+//! each later message with the same number as a heartbeat. A leader whose voters have all joined is **asleep**: the
 //! node does not look at it until its log changes.
 //!
 //! No replica leaves a list. Instead, the node begins new lists, and so looks at all its groups, after [`LIST_AGE_MAX`], when
@@ -55,6 +55,8 @@ pub(super) struct SentList {
     /// When the last message that the receiver has answered was sent.
     answered: Mutex<Option<Instant>>,
     is_void: AtomicBool,
+    /// Whether a voter has joined. Late answers of read replicas endanger no leader.
+    has_voter: AtomicBool,
 }
 
 impl SentList {
@@ -98,7 +100,9 @@ impl SentLists {
     /// Ends all lists if one of them must end. Returns whether it did.
     pub(super) fn maybe_end(&mut self, silence_max: Duration) -> bool {
         let is_silent = |list: &SentList| list.answered().is_some_and(|sent| sent.elapsed() >= silence_max);
-        let must_end = |list: &Arc<SentList>| list.is_void() || is_silent(list);
+        let must_end = |list: &Arc<SentList>| {
+            list.is_void() || (list.has_voter.load(Ordering::SeqCst) && is_silent(list))
+        };
         let ends = self.began.elapsed() >= LIST_AGE_MAX || self.lists.values().any(must_end);
         if ends {
             std::mem::replace(self, SentLists::new()).lists.values().for_each(|list| list.void());
@@ -112,6 +116,7 @@ impl SentLists {
             number: Randomness.number().max(1),
             answered: Mutex::default(),
             is_void: AtomicBool::new(false),
+            has_voter: AtomicBool::new(false),
         };
         Arc::clone(self.lists.entry(node).or_insert_with(|| Arc::new(new())))
     }
@@ -136,6 +141,7 @@ impl Listed {
         if !std::mem::replace(&mut self.is_unchanged, true) {
             self.lists.clear();
         }
+        list.has_voter.fetch_or(!follower.is_read_replica(), Ordering::SeqCst);
         self.lists.insert(follower, Arc::clone(list));
     }
 

@@ -3,7 +3,7 @@
 //! A replica is added as a learner, which does not count in a quorum, and becomes a voter when it has caught
 //! up. Voters change through a joint membership, which needs a majority of both the old and the new voters
 //! (Ongaro and Ousterhout 2014, section 6). If the leader fails between the two entries, the group stays
-//! joint and the next leader finishes the change.
+//! joint and the next leader finishes the change. A read replica stays a learner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -80,6 +80,9 @@ impl Group {
     /// listed leave the group. Returns when the change is committed. Not cancel-safe: a dropped call may have
     /// changed the group.
     pub async fn set_voters(&self, seen: &ObservedMembership, voters: BTreeSet<ReplicaId>) -> Result<()> {
+        if let Some(id) = voters.iter().find(|id| id.is_read_replica()) {
+            return Err(Error::invalid("replica", format!("{id} is a read replica and cannot vote")));
+        }
         self.change(seen, ChangeMembers::ReplaceAllVoters(voters)).await
     }
 
@@ -136,11 +139,11 @@ impl Group {
         self.effective().membership().get_joint_config().len() > 1
     }
 
-    /// A learner of the group, as far as this replica has observed.
+    /// A learner that is to become a voter, as far as this replica has observed.
     pub fn learner(&self) -> Option<Replica> {
         let effective = self.effective();
         let membership = effective.membership();
-        let id = membership.learner_ids().next()?;
+        let id = membership.learner_ids().find(|id| !id.is_read_replica())?;
         let node = *membership.get_node(&id)?;
         Some(Replica { id, node })
     }
@@ -250,7 +253,8 @@ impl Group {
         }
     }
 
-    pub(super) fn not_leading(&self) -> Error {
+    /// The error for a request that needs the leader.
+    pub fn not_leading(&self) -> Error {
         self.leading().err().unwrap_or(Error::NotLeader { group: self.id(), leader: None })
     }
 

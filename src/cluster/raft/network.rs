@@ -1,7 +1,7 @@
 //! openraft's network, backed by [`Channel`]: sends one replica's messages to another.
 
 use std::future::Future;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,10 +18,8 @@ use openraft::raft::{
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::env::sync::Locked;
 use crate::env::tasks::offload;
 use crate::env::throttle::SnapshotThrottle;
 use crate::error::Error;
@@ -29,11 +27,13 @@ use crate::machine::SnapshotSource;
 use crate::raft::commits::{FollowerReaders, join_commits};
 use crate::raft::config::{RaftVote, Snapshot, TypeConfig};
 use crate::raft::convert;
+use crate::raft::held_log::HeldLog;
 use crate::raft::replica_creation::{ReplicaCreations, ReplicaCreator};
 use crate::raft::state_machine::SnapshotData;
 use crate::telemetry::metrics;
 use crate::telemetry::metrics::SnapshotWay;
-use crate::types::{GroupId, NodeId, Position, ReplicaId, shard};
+use crate::types::log::Vote;
+use crate::types::{GroupId, NodeId, ReplicaId, ReplicaKind, shard};
 use crate::wire::request;
 use crate::wire::request::{AppendResponse, Call, Channel, RaftRequest, Route, Service, TypedRequest};
 
@@ -43,10 +43,20 @@ pub(super) struct Network {
     pub(super) group: GroupId,
     pub(super) from: ReplicaId,
     pub(super) channel: Arc<dyn Channel>,
-    pub(super) outgoing: Arc<OutgoingSnapshots>,
+    pub(super) held_log: Arc<HeldLog>,
     pub(super) creations: Arc<ReplicaCreations>,
     pub(super) snapshot_throttle: Arc<SnapshotThrottle>,
-    pub(super) follower_readers: Arc<FollowerReaders>,
+    pub(super) voter_readers: Arc<FollowerReaders>,
+    pub(super) read_replica_readers: Arc<FollowerReaders>,
+}
+
+impl Network {
+    pub(super) fn readers_at(&self, kind: ReplicaKind) -> &Arc<FollowerReaders> {
+        match kind {
+            ReplicaKind::Voter => &self.voter_readers,
+            ReplicaKind::ReadReplica => &self.read_replica_readers,
+        }
+    }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -57,9 +67,9 @@ impl RaftNetworkFactory<TypeConfig> for Network {
         Sender {
             route,
             service: self.channel.node(*node),
-            outgoing: Arc::clone(&self.outgoing),
+            held_log: Arc::clone(&self.held_log),
             snapshot_throttle: Arc::clone(&self.snapshot_throttle),
-            follower_readers: Arc::clone(&self.follower_readers),
+            follower_readers: Arc::clone(self.readers_at(target.kind())),
             creator: ReplicaCreator {
                 creations: Arc::clone(&self.creations),
                 service: self.channel.node(*node),
@@ -80,7 +90,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(super) struct Sender {
     route: Route,
     service: Arc<dyn Service>,
-    outgoing: Arc<OutgoingSnapshots>,
+    held_log: Arc<HeldLog>,
     snapshot_throttle: Arc<SnapshotThrottle>,
     follower_readers: Arc<FollowerReaders>,
     creator: ReplicaCreator,
@@ -104,6 +114,41 @@ impl Sender {
                 Err(to_rpc_error(error))
             }
         }
+    }
+
+    async fn send_snapshot(
+        &self,
+        header: request::SnapshotHeader,
+        source: Box<dyn SnapshotSource>,
+    ) -> Result<Vote, Error> {
+        let _permit = match self.route.to.kind() {
+            ReplicaKind::Voter => self.snapshot_throttle.acquire().await,
+            ReplicaKind::ReadReplica => self.snapshot_throttle.acquire_for_read_replica().await,
+        };
+        let (taken, last) = watch::channel(Taken { bytes: 0, at: Instant::now() });
+        // There is no time limit, because a shard can have any size.
+        tokio::select! {
+            sent = self.service.snapshot(header, chunks(source, &self.snapshot_throttle, taken)) => sent,
+            () = stalled(self.route, last) => Err(timed_out(STALL_MAX)),
+        }
+    }
+
+    async fn pause_after_cancel(&self) -> Error {
+        let Route { group, to, .. } = self.route;
+        let pause = self.held_log.record_cancelled(to);
+        match to.kind() {
+            ReplicaKind::Voter => warn!(
+                %group, %to,
+                "snapshot cancelled and sent again, because the log written meanwhile would fill the disk; add \
+                 disk space, or raise snapshot_bytes_per_second"
+            ),
+            ReplicaKind::ReadReplica => warn!(
+                %group, %to, pause_s = pause.as_secs(),
+                "snapshot cancelled, because the read replica receives less than the shard writes; retrying after a pause"
+            ),
+        }
+        sleep(pause).await;
+        Error::unavailable(group, "the log after a snapshot has become too long")
     }
 
     async fn ask_vote(
@@ -188,11 +233,14 @@ impl RaftNetworkV2<TypeConfig> for Sender {
         // After an error openraft waits before it creates a request, but not before it opens a stream. So
         // open the stream to the node only with the first request: a node without the replica would otherwise
         // reject thousands of streams per second.
+        let held_log = Arc::clone(&self.held_log);
         let answers = async move {
-            match requests.next().await {
-                Some(first) => service.append(route, stream::iter([first]).chain(requests).boxed()),
-                None => stream::empty().boxed(),
-            }
+            let Some(first) = requests.next().await else {
+                return stream::empty().boxed();
+            };
+            let matched = first.previous.map_or(0, |previous| previous.index);
+            let answers = service.append(route, stream::iter([first]).chain(requests).boxed());
+            if route.to.is_read_replica() { held_log.until_compacted(answers, matched) } else { answers }
         };
         let answers = answers.flatten_stream();
         let creator: &'s ReplicaCreator = &self.creator;
@@ -240,31 +288,21 @@ impl RaftNetworkV2<TypeConfig> for Sender {
             membership_position: applied.membership_position,
             membership: applied.membership,
         };
-        let held = self.outgoing.hold(header.position);
+        let held = self.held_log.hold(header.position, self.route.to);
         let sent = async {
-            let _permit = self.snapshot_throttle.acquire().await;
-            let (taken, last) = watch::channel(Taken { bytes: 0, at: Instant::now() });
-            // There is no time limit, because a shard can have any size.
-            tokio::select! {
-                sent = self.service.snapshot(header, chunks(source, &self.snapshot_throttle, taken)) => sent,
-                () = stalled(self.route, last) => Err(timed_out(STALL_MAX)),
+            match held.cancelled.run_until_cancelled(self.send_snapshot(header, source)).await {
+                Some(answer) => answer,
+                None => Err(self.pause_after_cancel().await),
             }
         };
         let answer = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),
             answer = sent => answer,
-            () = held.cancelled.cancelled() => {
-                warn!(
-                    group = %self.route.group, to = %self.route.to,
-                    "snapshot cancelled and sent again, because the log written meanwhile would fill the disk; add \
-                     disk space, or raise snapshot_bytes_per_second"
-                );
-                Err(Error::unavailable(self.route.group, "too little disk space for the log after a snapshot"))
-            }
         };
         match answer {
             Ok(vote) => {
+                self.held_log.record_sent(self.route.to);
                 metrics::snapshot_done(SnapshotWay::Sent);
                 Ok(SnapshotResponse::new(convert::to_raft_vote(vote)))
             }
@@ -303,66 +341,9 @@ async fn send_heartbeat(
     Ok(to_stream_result(sender.ask(append, &option).await?))
 }
 
-/// How long the log after a snapshot is kept once the snapshot is sent: the receiver continues from there.
-const OUTGOING_LINGER: Duration = Duration::from_secs(30);
 /// How long a receiver may take no further chunk, or install the snapshot.
 const STALL_MAX: Duration = Duration::from_secs(120);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Positions of the snapshots that are being sent or were just sent. The log after them is not purged.
-/// Otherwise, under continuous writes, the receiver would need another snapshot as soon as it has this one.
-#[derive(Default)]
-pub(super) struct OutgoingSnapshots {
-    held: Mutex<Vec<Held>>,
-}
-
-struct Held {
-    index: u64,
-    /// `None` while the snapshot is being sent.
-    until: Option<Instant>,
-    cancel: CancellationToken,
-}
-
-impl OutgoingSnapshots {
-    /// Keeps the log after `position` until the guard is dropped, and for [`OUTGOING_LINGER`] longer.
-    fn hold(self: &Arc<Self>, position: Option<Position>) -> HeldOutgoing {
-        let index = position.map_or(0, |position| position.index);
-        let cancelled = CancellationToken::new();
-        self.held.locked().push(Held { index, until: None, cancel: cancelled.clone() });
-        HeldOutgoing { outgoing: Arc::clone(self), index, cancelled }
-    }
-
-    /// Cancels the snapshots that need the entry `index`, and releases their log at once.
-    pub(super) fn cancel_before(&self, index: u64) {
-        let mut held = self.held.locked();
-        held.iter().filter(|held| held.index < index).for_each(|held| held.cancel.cancel());
-        held.retain(|held| held.index >= index);
-    }
-
-    /// The last entry that may be purged; `None` when there is no limit.
-    pub(super) fn purgeable(&self) -> Option<u64> {
-        let mut held = self.held.locked();
-        held.retain(|held| held.until.is_none_or(|until| Instant::now() < until));
-        held.iter().map(|held| held.index).min()
-    }
-}
-
-struct HeldOutgoing {
-    outgoing: Arc<OutgoingSnapshots>,
-    index: u64,
-    /// The log is no longer kept.
-    cancelled: CancellationToken,
-}
-
-impl Drop for HeldOutgoing {
-    fn drop(&mut self) {
-        let mut held = self.outgoing.held.locked();
-        let sent = |held: &&mut Held| held.index == self.index && held.until.is_none();
-        if let Some(held) = held.iter_mut().find(sent) {
-            held.until = Some(Instant::now() + OUTGOING_LINGER);
-        }
-    }
-}
 
 /// The receiver has stalled. The snapshot must not block others that wait to be sent.
 fn timed_out(after: Duration) -> Error {

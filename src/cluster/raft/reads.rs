@@ -46,7 +46,7 @@ use crate::error::{Error, Result};
 use crate::raft::config::StoredMembership;
 use crate::raft::questions::CONFIRM_MAX;
 use crate::raft::{Group, convert};
-use crate::types::{NodeId, Position, ReplicaId};
+use crate::types::{NodeId, Position, ReplicaId, ReplicaKind};
 use crate::wire::request::{Confirmation, Route};
 
 /// When a round has not ended after this time, it asks the other voters too.
@@ -92,7 +92,7 @@ impl Group {
     /// # Errors
     /// As [`Group::read_position`]. `NotLeader` also when the follower is in a later term.
     pub async fn read_position_for(&self, follower: Option<Confirmation>) -> Result<Position> {
-        self.expect_follower_readers();
+        self.expect_follower_readers(follower.map_or(ReplicaKind::Voter, |follower| follower.replica.kind()));
         self.read_round(follower).await
     }
 
@@ -132,7 +132,7 @@ impl Group {
 
     /// As [`Group::read_position_for`], if that needs no message.
     pub fn read_position_at_once(&self, follower: Confirmation) -> Option<Position> {
-        self.expect_follower_readers();
+        self.expect_follower_readers(follower.replica.kind());
         let claim = self.claim_at_rest().filter(|claim| follower.term <= claim.term)?;
         let confirmed = BTreeSet::from([self.replica(), follower.replica]);
         is_majority(claim.membership.membership().get_joint_config(), &confirmed).then_some(claim.position)

@@ -8,6 +8,7 @@ use serde_json::{Value as Json, json};
 use crate::types::overview::{
     Event, Explained, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
 };
+use crate::types::read_replicas::ReadReplicas;
 use crate::types::report::ShardReport;
 use crate::types::rule::{Label, Rule, rule_of};
 use crate::types::{ClusterId, KeyRange, NodeId};
@@ -23,7 +24,7 @@ const POLICY: [&str; 4] = ["split_bytes", "split_operations", "operation_bytes",
 pub fn overview_json(overview: &Overview, cluster: ClusterId, answered_by: NodeId) -> Json {
     let default = Rule::default();
     let shards = overview.shards.iter();
-    let rules = std::iter::once(&default).chain(&overview.rules);
+    let rules = overview.rules.iter().map(|it| rule(it, &overview.read_replicas(&it.prefix)));
     json!({
         "at_ms": overview.at.wall_ms(),
         "cluster": cluster.to_string(),
@@ -37,7 +38,7 @@ pub fn overview_json(overview: &Overview, cluster: ClusterId, answered_by: NodeI
             .collect::<Vec<Json>>(),
         "operators": overview.operators.iter().map(operator).collect::<Vec<Json>>(),
         "events": overview.events.iter().rev().take(EVENTS_MAX).map(event).collect::<Vec<Json>>(),
-        "rules": rules.map(rule).collect::<Vec<Json>>(),
+        "rules": std::iter::once(rule(&default, &[])).chain(rules).collect::<Vec<Json>>(),
     })
 }
 
@@ -96,7 +97,8 @@ fn shard(overview: &ShardOverview, rule: usize) -> Json {
             lags.find(|(id, _)| *id == replica.id).map(|(_, lag)| *lag)
         });
         let learns = report.is_some_and(|report| report.learners.contains(&replica.id));
-        json!([replica.id.0, replica.node.0, lag, u8::from(learns)])
+        let role = if replica.id.is_read_replica() { 2 } else { u8::from(learns) };
+        json!([replica.id.number(), replica.node.0, lag, role])
     });
     let number = |number: fn(&ShardReport) -> u64| report.map_or(0, number);
     json!({
@@ -135,7 +137,7 @@ fn event(event: &Event) -> Json {
     json!({ "at_ms": event.at.wall_ms(), "text": event.text })
 }
 
-fn rule(rule: &Rule) -> Json {
+fn rule(rule: &Rule, read_replicas: &[ReadReplicas]) -> Json {
     let labels = |labels: &[Label]| -> Vec<String> { labels.iter().map(ToString::to_string).collect() };
     json!({
         "prefix": rule.prefix.escape_ascii().to_string(),
@@ -144,6 +146,7 @@ fn rule(rule: &Rule) -> Json {
         "forbidden": labels(&rule.forbidden),
         "preferred_leaders": labels(&rule.preferred_leaders),
         "spread": rule.spread,
+        "read_replicas": read_replicas.iter().map(ToString::to_string).collect::<Vec<String>>(),
     })
 }
 

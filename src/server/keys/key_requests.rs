@@ -183,8 +183,11 @@ async fn attempt(host: &Host, request: &KeyRequest, context: Context<'_>) -> Res
             Ok(_) | Err(_) => {}
         }
         let answer = answer_here(host, &replica, request, context.until).await;
-        // A read stays on this node during an election.
-        if request.read_kind().is_some() { Local::Final(answer) } else { Local::OrAtLeader(answer) }
+        if request.read_kind().is_some() {
+            Local::of_read(&replica, answer)
+        } else {
+            Local::OrAtLeader(answer)
+        }
     };
     host.answer(&anchor.key(), forwarded, context, here).await
 }
@@ -196,7 +199,8 @@ fn needs_leader(host: &Host, replica: &Replica, request: &KeyRequest) -> bool {
     match request.read_kind() {
         None => true,
         Some(ReadKind::Follower) => {
-            matches!(request, KeyRequest::WatchShard(_)) && host.space.disk_space() == DiskSpace::Full
+            matches!(request, KeyRequest::WatchShard(_))
+                && (host.space.disk_space() == DiskSpace::Full || replica.is_lagging())
         }
         Some(ReadKind::Linearizable | ReadKind::MaxStaleness(_) | ReadKind::After(_) | ReadKind::At(_)) => {
             let needs_fresh_timestamp =
@@ -362,7 +366,9 @@ pub(crate) async fn has_changed(
     let keys = &keys;
     let first = keys.first().ok_or_else(|| Error::invalid("keys", "must not be empty"))?;
     let forwarded = || InternalRequest::has_changed(keys.clone(), since);
-    let here = |replica: Replica| async move { Local::Final(replica.has_changed(keys.clone(), since).await) };
+    let here = |replica: Replica| async move {
+        Local::of_read(&replica, replica.has_changed(keys.clone(), since).await)
+    };
     match host.answer(first, forwarded, context, here).await {
         // An older node does not know the question. So no node writes to several shards yet. Other nodes may know
         // before this one that all have been updated.

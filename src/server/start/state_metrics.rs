@@ -33,6 +33,7 @@ fn push_group_metrics(registry: &Registry) {
     // A leader that sleeps has no lag, and neither have its followers.
     let (asleep, awake): (Vec<_>, Vec<_>) = groups.iter().partition(|group| group.is_asleep());
     let lags = awake.iter().filter(|group| group.leading().is_ok()).flat_map(|group| group.progress().lags);
+    let lags = lags.filter(|(replica, _)| !replica.is_read_replica());
     metrics::replication_lag(lags.map(|(_, entries)| entries).max().unwrap_or(0));
     let views: Vec<_> = awake.into_iter().map(raft::Group::view).collect();
     let count = |role: &str| views.iter().filter(|view| view.role == role).count();

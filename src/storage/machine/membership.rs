@@ -23,13 +23,11 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// A membership in which all replicas are voters.
+    /// A membership in which all replicas are voters, except read replicas.
     pub fn of(replicas: &[Replica]) -> Membership {
         let nodes = replicas.iter().map(|replica| (replica.id, replica.node));
-        Membership {
-            voters: vec![replicas.iter().map(|replica| replica.id).collect()],
-            nodes: nodes.collect(),
-        }
+        let voters = replicas.iter().map(|replica| replica.id).filter(|id| !id.is_read_replica());
+        Membership { voters: vec![voters.collect()], nodes: nodes.collect() }
     }
 
     /// The stored form.

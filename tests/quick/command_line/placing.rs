@@ -465,6 +465,18 @@ async fn settings_are_listed_set_and_reset() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn read_replicas_are_set_with_their_rule_and_replaced_with_it() {
+    let cluster = Cluster::new();
+    let result = run_command(&cluster, &["rule", "set", "a/", "--read-replicas", "2:region=eu"]).await;
+    let warning = "warning: 0 of 3 nodes have the label region=eu; the missing read replicas of a/ are added";
+    check(&result, 0, "a/: 3 replicas spread over zone, 2 read replicas on region=eu\n", &[warning]);
+    let listed = async || run_command(&cluster, &["rule", "list", "-o", "json"]).await.json();
+    assert_eq!(listed().await["rules"][0]["read_replicas"], json!(["2:region=eu"]));
+    run_command(&cluster, &["rule", "set", "a/"]).await;
+    assert_eq!(listed().await["rules"][0]["read_replicas"], json!([]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn rules_are_set_listed_and_deleted() {
     let cluster = Cluster::new();
     let words = [
@@ -499,7 +511,7 @@ async fn rules_are_set_listed_and_deleted() {
     let rules = rules.json()["rules"].clone();
     let expected = json!({
         "prefix": "user/", "replicas": 5, "require": ["region=eu", "disk=ssd"],
-        "forbid": ["zone=c"], "prefer_leader": ["zone=a"], "spread": "rack",
+        "forbid": ["zone=c"], "prefer_leader": ["zone=a"], "spread": "rack", "read_replicas": [],
     });
     assert_eq!((&rules[0], &rules[2]["prefix_base64"]), (&expected, &json!("/w==")));
     let result = run_command(&cluster, &["rule", "delete", "user/"]).await;

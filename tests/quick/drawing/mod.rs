@@ -16,7 +16,7 @@ use quorate::placement::{ShardView, View, plan};
 use quorate::types::operator::{Operator, SplitPoint, Step};
 use quorate::types::policy::Policy;
 use quorate::types::shard::{Epoch, Replica};
-use quorate::types::{Key, KeyRange, NodeId, ReplicaId, ShardId, Timestamp};
+use quorate::types::{Key, KeyRange, NodeId, ReplicaId, ReplicaKind, ShardId, Timestamp};
 
 /// The observed state of a cluster, and what is needed to simulate its changes.
 #[derive(Debug, Clone)]
@@ -93,7 +93,7 @@ impl Drawing {
         }
     }
 
-    /// Lets time pass. Unreachable nodes stay unreachable.
+    /// Lets time pass. Unreachable nodes stay unreachable, and new read replicas get their data.
     pub fn wait(&mut self, time: Duration) {
         self.now = Timestamp::from_wall(self.now.wall_ms() + time.as_millis() as u64);
         for node in self.view.nodes.values_mut() {
@@ -104,6 +104,9 @@ impl Drawing {
         }
         for shard in self.view.shards.values_mut() {
             shard.led_for += time;
+            for filled in shard.descriptor.read_replicas().filter(|it| shard.arrived.contains_key(&it.id)) {
+                shard.lags.entry(filled.id).or_insert(0);
+            }
             shard.arrived.values_mut().for_each(|ago| *ago += time);
             match shard.is_busy(&self.policy) {
                 true => shard.busy_for += time,
@@ -137,7 +140,8 @@ impl Drawing {
 
     /// Updates the used bytes of the disks.
     pub fn refresh(&mut self) {
-        self.view.placement_rule = placement_rule(&self.view.nodes, &self.view.rules, &self.policy);
+        self.view.placement_rule =
+            placement_rule(&self.view.nodes, &self.view.rules, &self.view.read_replicas, &self.policy);
         for (id, node) in &mut self.view.nodes {
             let shards = self.view.shards.values();
             let held = shards.filter(|shard| shard.descriptor.replica_on(*id).is_some());
@@ -161,6 +165,7 @@ impl Drawing {
     fn perform(&mut self, id: ShardId, step: Step) {
         match step {
             Step::AddReplica(node) => self.add_or_promote(id, node),
+            Step::AddReadReplica(node) => self.add_read_replica(id, node),
             Step::RemoveReplica(replica) => {
                 let shard = self.shard(id);
                 shard.descriptor.replicas.retain(|other| *other != replica);
@@ -198,6 +203,18 @@ impl Drawing {
         }
     }
 
+    fn add_read_replica(&mut self, id: ShardId, node: NodeId) {
+        let replica = Replica { id: ReplicaId::new(self.take_id(), ReplicaKind::ReadReplica), node };
+        let shard = self.shard(id);
+        if shard.read_replica_on(node).is_none() {
+            assert_eq!(shard.descriptor.replica_on(node), None, "{id} would have two replicas on {node}");
+            shard.descriptor.epoch.conf += 1;
+            shard.descriptor.replicas.push(replica);
+            shard.learners.insert(replica.id);
+            shard.arrived.insert(replica.id, Duration::ZERO);
+        }
+    }
+
     fn split(&mut self, id: ShardId, at: SplitPoint) {
         let at = match at {
             SplitPoint::Key(key) => key,
@@ -214,13 +231,14 @@ impl Drawing {
         child.descriptor.id = child_id;
         child.descriptor.range = right;
         for (replica, id) in child.descriptor.replicas.iter_mut().zip(fresh) {
+            let id = ReplicaId::new(id, replica.id.kind());
             if child.leader == Some(replica.id) {
-                child.leader = Some(ReplicaId(id));
+                child.leader = Some(id);
             }
             if child.learners.remove(&replica.id) {
-                child.learners.insert(ReplicaId(id));
+                child.learners.insert(id);
             }
-            replica.id = ReplicaId(id);
+            replica.id = id;
         }
         child.arrived.clear();
         let replicas = child.descriptor.replicas.iter();

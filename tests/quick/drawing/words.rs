@@ -10,7 +10,7 @@ use quorate::types::keyspace::{Buckets, Keyspace, Layout};
 use quorate::types::node::{Duty, Role};
 use quorate::types::rule::{Label, Rule};
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor};
-use quorate::types::{Key, KeyRange, NodeId, ReplicaId, ShardId};
+use quorate::types::{Key, KeyRange, NodeId, ReplicaId, ReplicaKind, ShardId};
 
 use super::{Drawing, OperatorResult};
 
@@ -40,7 +40,7 @@ impl Drawing {
                 let words: Vec<&str> = ["0", ".."].into_iter().chain(words).collect();
                 self.view.placement = Some(draw_shard(&words));
             }
-            "rule" => self.view.rules.push(rule(&words)),
+            "rule" => self.set_rule(&words),
             "keyspace" => self.view.keyspaces.push(keyspace(&words)),
             "policy" => words.iter().for_each(|word| self.set(word)),
             "wait" => self.wait(time(words[0])),
@@ -60,6 +60,16 @@ impl Drawing {
         }
         self.refresh();
         "ok".to_owned()
+    }
+
+    /// `read:2:zone=c` gives the rule two read replicas in zone c.
+    fn set_rule(&mut self, words: &[&str]) {
+        let (read, others): (Vec<&str>, Vec<&str>) = words.iter().partition(|word| word.starts_with("read:"));
+        let rule = rule(&others);
+        let wanted = read.iter().map(|word| word["read:".len()..].parse().unwrap());
+        self.view.read_replicas.insert(rule.prefix.clone(), wanted.collect());
+        self.view.rules.retain(|known| known.prefix != rule.prefix);
+        self.view.rules.push(rule);
     }
 
     /// `4@b`: node 4 in zone b.
@@ -165,16 +175,19 @@ impl Drawing {
     }
 }
 
-/// `3+`: a learner on node 3. `1*`: the leader on node 1.
+/// `3+`: a learner on node 3. `1*`: the leader on node 1. `4r`: a read replica on node 4; `4r+` if it has no data yet.
 fn draw_replica(shard: &mut ShardView, word: &str) {
-    let node = number(word.trim_end_matches(['*', '+']));
-    let id = ReplicaId(shard.descriptor.id.0 * 10 + node);
+    let node = number(word.trim_end_matches(['*', '+', 'r']));
+    let kind = if word.contains('r') { ReplicaKind::ReadReplica } else { ReplicaKind::Voter };
+    let id = ReplicaId::new(shard.descriptor.id.0 * 10 + node, kind);
     shard.descriptor.replicas.push(Replica { id, node: NodeId(node) });
-    shard.lags.entry(id).or_insert(0);
+    if !word.ends_with("r+") {
+        shard.lags.entry(id).or_insert(0);
+    }
     if word.ends_with('*') {
         shard.leader = Some(id);
     }
-    if word.ends_with('+') {
+    if word.ends_with(['+', 'r']) {
         shard.learners.insert(id);
     }
 }
@@ -333,6 +346,7 @@ fn show(shard: &ShardView) -> String {
         let learns = shard.learners.contains(&replica.id);
         let mark = match (leads, learns) {
             (true, _) => "*",
+            (false, true) if replica.id.is_read_replica() => "r",
             (false, true) => "+",
             (false, false) => "",
         };

@@ -52,6 +52,11 @@ enum Work {
     Merge(ShardId),
 }
 
+/// Whether a setting belongs to a keyspace, a user or a rule.
+fn is_of_subject(name: &str) -> bool {
+    Limited::of_setting(name).is_some() || quorate::types::read_replicas::is_setting(name)
+}
+
 impl State {
     pub(super) fn overview(&mut self, query: OverviewQuery) -> Result<Response> {
         let driver = self.driver()?;
@@ -64,7 +69,7 @@ impl State {
             name: name.to_owned(),
             value,
         });
-        let limits = self.placement.settings.iter().filter(|(name, _)| Limited::of_setting(name).is_some());
+        let limits = self.placement.settings.iter().filter(|(name, _)| is_of_subject(name));
         let limits =
             limits.map(|(name, value)| Setting { name: name.clone(), value: value.clone(), is_set: true });
         let operators = self.placement.orders.iter();
@@ -129,7 +134,7 @@ impl State {
             }
             Arrangement::SetSetting { name, value } => {
                 let text = value.clone().unwrap_or_else(|| "5s".to_owned());
-                if Limited::of_setting(&name).is_none() {
+                if !is_of_subject(&name) {
                     let set = Policy::default().set(&name, &text);
                     set.map_err(|error| Error::invalid("setting", error.to_string()))?;
                 }

@@ -115,6 +115,7 @@ fn merger() -> Operator {
 pub fn steps() -> Vec<ShardStep> {
     let steps = [
         Step::AddReplica(NodeId(4)),
+        Step::AddReadReplica(NodeId(5)),
         Step::RemoveReplica(replica()),
         Step::TransferLeader(NodeId(4)),
         Step::Split(SplitPoint::Middle),

@@ -1,4 +1,5 @@
-//! Placement adds voters before it removes others, so a group never has fewer than configured. Pure.
+//! Placement adds voters before it removes others, so a group never has fewer than configured. No voter is a read
+//! replica. Pure.
 
 use crate::simulation::invariants::Violation;
 use quorate::machine::Membership;
@@ -14,6 +15,9 @@ pub struct Voters {
 impl Voters {
     /// Checks the membership that a leader reports. Both sets of a joint membership must be large enough.
     pub fn observe(&self, group: GroupId, membership: &Membership) -> Result<(), Violation> {
+        if let Some(id) = membership.voters.iter().flatten().find(|id| id.is_read_replica()) {
+            return Err(format!("the read replica {id} of {group} votes"));
+        }
         let sets = membership.voters.iter();
         match sets.map(|set| set.len()).find(|voters| *voters < self.least) {
             None => Ok(()),
@@ -27,7 +31,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use quorate::types::{NodeId, ReplicaId};
+    use quorate::types::{NodeId, ReplicaId, ReplicaKind};
 
     #[test]
     fn a_small_set_is_detected_even_in_a_joint_membership() {
@@ -42,5 +46,6 @@ mod tests {
         };
         assert!(seen(&[&[1, 2, 3]]) && seen(&[&[1, 2, 3], &[1, 2, 3, 4]]));
         assert!(!seen(&[&[1, 2]]) && !seen(&[&[1, 2, 3], &[1, 2]]));
+        assert!(!seen(&[&[1, 2, ReplicaId::new(3, ReplicaKind::ReadReplica).0]]));
     }
 }

@@ -49,6 +49,11 @@ impl Run {
             return;
         };
         self.create_late_replica(&report);
+        // As the warning of the command asks for.
+        if let Some(nodes) = self.read_nodes.as_mut() {
+            nodes.are_read_only = false;
+            self.set_rule("", 3);
+        }
         self.check_lost_nodes_stop(&lost).await;
         let goal = ledger.acknowledged() + LATER_WRITES;
         let reached =
@@ -119,8 +124,11 @@ impl Run {
             .map(nodes_of)
             .expect("it is open somewhere");
         let spared = hosts[randomness.below(hosts.len() as u64) as usize];
-        let mut nodes = nodes_of(&groups[randomness.below(groups.len() as u64) as usize]);
-        let count = nodes.len() / 2 + 1 + usize::from(randomness.below(4) == 0);
+        let replicas = groups[randomness.below(groups.len() as u64) as usize].view().replicas;
+        let mut nodes: Vec<NodeId> =
+            replicas.iter().filter(|it| !it.id.is_read_replica()).map(|it| it.node).collect();
+        let has_read_replica = nodes.len() < replicas.len();
+        let count = nodes.len() / 2 + 1 + usize::from(randomness.below(4) == 0 || has_read_replica);
         nodes.retain(|node| *node != spared);
         while nodes.len() > count {
             nodes.remove(randomness.below(nodes.len() as u64) as usize);
@@ -285,11 +293,9 @@ impl Run {
                 open.iter().filter_map(|(_, it)| it.registry.group(shard.id.group()).ok()).collect();
             let applied: BTreeSet<u64> = groups.iter().map(|group| group.view().applied_index).collect();
             let wanted = rule_of(state.rules(), &default, &shard.range).replicas.min(open.len());
-            if groups.len() < wanted
-                || applied.len() > 1
-                || groups.iter().any(|group| group.learner().is_some())
-            {
-                return Err(format!("{shard:?} has {} replicas of {wanted}, at {applied:?}", groups.len()));
+            let voters = groups.iter().filter(|group| !group.replica().is_read_replica()).count();
+            if voters < wanted || applied.len() > 1 || groups.iter().any(|group| group.learner().is_some()) {
+                return Err(format!("{shard:?} has {voters} replicas of {wanted}, at {applied:?}"));
             }
         }
         Ok(())

@@ -174,6 +174,7 @@ pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
         feature_level,
         limits,
         is_standby,
+        read_only_nodes,
     } = orders;
     let full = limits.full.into_iter().map(|FullKeyspace { name, prefix, limit_bytes }| v1::FullKeyspace {
         name,
@@ -198,6 +199,7 @@ pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
         user_rates: rates.collect(),
         limited_keyspaces: usage_out(limits.usage),
         is_standby,
+        read_only_nodes: read_only_nodes.into_iter().map(|node| node.0).collect(),
         feature_level,
     }
 }
@@ -230,6 +232,7 @@ pub fn report_reply_of(response: v1::ReportResponse) -> Result<ReportReply> {
         access: response.access.map(stored_of),
         feature_level: response.feature_level,
         is_standby: response.is_standby,
+        read_only_nodes: response.read_only_nodes.into_iter().map(NodeId).collect(),
     })
 }
 
@@ -237,6 +240,7 @@ fn step_out(step: ShardStep) -> v1::ShardStep {
     use v1::shard_step::Step as Sent;
     let sent = match step.step {
         Step::AddReplica(node) => Sent::AddReplica(node.0),
+        Step::AddReadReplica(node) => Sent::AddReadReplica(node.0),
         Step::RemoveReplica(replica) => Sent::RemoveReplica(replica_out(replica)),
         Step::TransferLeader(node) => Sent::TransferLeader(node.0),
         Step::Split(SplitPoint::Middle) => Sent::Split(Key::new()),
@@ -261,6 +265,7 @@ fn step_of(step: v1::ShardStep) -> Result<ShardStep> {
     let epoch = Epoch { conf: step.conf_epoch, bounds: step.bounds_epoch };
     let step = match required("step", step.step)? {
         Sent::AddReplica(node) => Step::AddReplica(NodeId(node)),
+        Sent::AddReadReplica(node) => Step::AddReadReplica(NodeId(node)),
         Sent::RemoveReplica(replica) => Step::RemoveReplica(replica_of(replica)),
         Sent::TransferLeader(node) => Step::TransferLeader(NodeId(node)),
         Sent::Split(key) if key.is_empty() => Step::Split(SplitPoint::Middle),

@@ -19,6 +19,8 @@ pub(super) const WITHOUT_LEADER: &str = "quorate_groups_without_leader";
 pub(super) const WITHOUT_LEADER_TIME: &str = "quorate_without_leader_seconds";
 pub(super) const NODES_SILENT: &str = "quorate_nodes_silent";
 pub(super) const LACKING_REPLICAS: &str = "quorate_groups_lacking_replicas";
+pub(super) const LACKING_READ_REPLICAS: &str = "quorate_groups_lacking_read_replicas";
+pub(super) const READ_REPLICA_LAG: &str = "quorate_read_replica_lag_entries";
 pub(super) const REPLICATION_LAG: &str = "quorate_replication_lag_entries";
 pub(super) const LEADER_CHANGES: &str = "quorate_leader_changes_total";
 pub(super) const SNAPSHOTS: &str = "quorate_snapshots_total";
@@ -152,6 +154,18 @@ pub(super) const DECLARED: &[Declared] = &[
         Unit::Count,
         "Groups with fewer voters on reporting nodes than their rule requires. Always 0 on nodes that do not lead \
          placement, and in a cluster of one node.",
+    ),
+    Declared(
+        LACKING_READ_REPLICAS,
+        Kind::Gauge,
+        Unit::Count,
+        "Groups with fewer working read replicas than their rule asks for. Always 0 on nodes that do not lead placement.",
+    ),
+    Declared(
+        READ_REPLICA_LAG,
+        Kind::Gauge,
+        Unit::Count,
+        "Log entries that the slowest read replica lacks. Always 0 on nodes that do not lead placement.",
     ),
     Declared(
         REPLICATION_LAG,

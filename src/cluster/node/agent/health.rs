@@ -109,9 +109,8 @@ impl NodeHealth {
         let mut peers = BTreeMap::new();
         for group in self.registry.groups() {
             // A replica that was retired in the meantime has no peers.
-            let replicas = self.registry.descriptor(group.id());
-            let replicas = replicas.map(|shard| shard.replicas).unwrap_or_default();
-            for other in replicas.iter().filter(|other| other.node != self.me) {
+            let Ok(shard) = self.registry.descriptor(group.id()) else { continue };
+            for other in shard.voting_replicas().filter(|other| other.node != self.me) {
                 peers.entry(other.node).or_insert_with(|| Route {
                     group: group.id(),
                     from: group.replica(),

@@ -207,6 +207,9 @@ impl Worker {
         check_epoch(self.registry.descriptor(id)?, order)?;
         match &order.step {
             Step::AddReplica(node) => self.change(id, MembershipChange::Add { node: *node }).await,
+            Step::AddReadReplica(node) => {
+                self.change(id, MembershipChange::AddReadReplica { node: *node }).await
+            }
             Step::RemoveReplica(leaving) => {
                 let change = MembershipChange::Remove { replica: leaving.id };
                 self.change(id, change).await

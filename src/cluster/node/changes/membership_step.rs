@@ -7,13 +7,17 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::machine::Membership;
-use crate::types::{NodeId, ReplicaId};
+use crate::types::{NodeId, ReplicaId, ReplicaKind};
 
 /// A requested change of a group's replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Add a replica on this node.
+    /// Add a voter on this node.
     Add {
+        node: NodeId,
+    },
+    /// Add a read replica on this node, without waiting until it has caught up.
+    AddReadReplica {
         node: NodeId,
     },
     /// Make this learner a voter.
@@ -30,6 +34,7 @@ impl fmt::Display for MembershipChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             MembershipChange::Add { node } => write!(f, "add a replica on {node}"),
+            MembershipChange::AddReadReplica { node } => write!(f, "add a read replica on {node}"),
             MembershipChange::Promote { replica } => write!(f, "promote {replica}"),
             MembershipChange::Remove { replica } => write!(f, "remove {replica}"),
         }
@@ -44,6 +49,7 @@ pub enum NextStep {
     /// Create a replica on this node and add it as a learner.
     Create {
         node: NodeId,
+        kind: ReplicaKind,
     },
     /// Make the learner a voter after it has caught up.
     Promote {
@@ -93,6 +99,7 @@ pub fn next_step(
     };
     match change {
         MembershipChange::Add { node } => add(membership, voters, node),
+        MembershipChange::AddReadReplica { node } => add_read_replica(membership, node),
         MembershipChange::Promote { replica } if !membership.nodes.contains_key(&replica) => {
             Err(ChangeRefusal::Removed { replica })
         }
@@ -109,14 +116,22 @@ fn add(
     let replicas = membership.replicas();
     let here = replicas.iter().find(|replica| replica.node == node);
     if let Some(here) = here {
-        return match voters.contains(&here.id) {
+        return match voters.contains(&here.id) || here.id.is_read_replica() {
             true => Err(ChangeRefusal::HasReplica { replica: here.id }),
             false => Ok(promote(voters, here.id)),
         };
     }
-    match replicas.iter().find(|replica| !voters.contains(&replica.id)) {
+    match replicas.iter().find(|replica| !voters.contains(&replica.id) && !replica.id.is_read_replica()) {
         Some(other) => Err(ChangeRefusal::Unfinished { learner: other.id, node: other.node }),
-        None => Ok(NextStep::Create { node }),
+        None => Ok(NextStep::Create { node, kind: ReplicaKind::Voter }),
+    }
+}
+
+fn add_read_replica(membership: &Membership, node: NodeId) -> Result<NextStep, ChangeRefusal> {
+    match membership.replicas().into_iter().find(|replica| replica.node == node) {
+        Some(here) if here.id.is_read_replica() => Ok(NextStep::Done),
+        Some(here) => Err(ChangeRefusal::HasReplica { replica: here.id }),
+        None => Ok(NextStep::Create { node, kind: ReplicaKind::ReadReplica }),
     }
 }
 
@@ -191,7 +206,7 @@ mod tests {
         let promote = |replica| MembershipChange::Promote { replica: ReplicaId(replica) };
         let three: &'static [&'static [u64]] = &[&[1, 2, 3]];
         let learner = |id: u64| ChangeRefusal::Unfinished { learner: ReplicaId(id), node: NodeId(id % 10) };
-        let create = |node| Ok(NextStep::Create { node: NodeId(node) });
+        let create = |node| Ok(NextStep::Create { node: NodeId(node), kind: ReplicaKind::Voter });
         let table: &[Case] = &[
             (three, &[], add(4), create(4)),
             (three, &[14], add(4), promoted(14, &[1, 2, 3, 14])),
@@ -215,6 +230,20 @@ mod tests {
             let step = next_step(&membership(voters, learners), ReplicaId(1), *change);
             assert_eq!(step, *expected, "{voters:?} {learners:?} {change:?}");
         }
+    }
+
+    #[test]
+    fn a_read_replica_is_never_promoted_and_blocks_no_change() {
+        let reader = ReplicaId::new(14, ReplicaKind::ReadReplica);
+        let mut state = membership(&[&[1, 2, 3]], &[]);
+        state.nodes.insert(reader, NodeId(4));
+        let step = |change| next_step(&state, ReplicaId(1), change);
+        let add_reader = |node| step(MembershipChange::AddReadReplica { node: NodeId(node) });
+        assert_eq!(step(add(4)), Err(ChangeRefusal::HasReplica { replica: reader }));
+        assert_eq!(step(add(5)), Ok(NextStep::Create { node: NodeId(5), kind: ReplicaKind::Voter }));
+        assert_eq!(add_reader(3), Err(ChangeRefusal::HasReplica { replica: ReplicaId(3) }));
+        assert_eq!(add_reader(4), Ok(NextStep::Done));
+        assert_eq!(add_reader(5), Ok(NextStep::Create { node: NodeId(5), kind: ReplicaKind::ReadReplica }));
     }
 
     /// Independent of the leader and of the number of restarts, the change ends with all replicas that must

@@ -119,10 +119,13 @@ impl Worker {
             let step = next_step(membership, group.replica(), change);
             match step.map_err(|refusal| refused(group.id(), refusal))? {
                 NextStep::Done => break,
-                NextStep::Create { node } => {
-                    let added = ReplicaId(self.placement.take_ids(1).await?);
+                NextStep::Create { node, kind } => {
+                    let added = ReplicaId::new(self.placement.take_ids(1).await?, kind);
                     expected = Some(self.candidates.expect(added));
                     self.add(group, &observed, shard::Replica { id: added, node }).await?;
+                    if added.is_read_replica() {
+                        break;
+                    }
                     change = MembershipChange::Promote { replica: added };
                 }
                 NextStep::Promote { learner, voters } => {

@@ -59,9 +59,10 @@ fn check(planned: &ShardDescriptor, at: &Key) -> Result<()> {
     }
 }
 
-/// One replica of the new shard on each node of the parent.
+/// One replica of the new shard on each node of the parent, and of the same kind.
 fn children(planned: &ShardDescriptor, first: u64) -> Vec<shard::Replica> {
-    let ids = (first..).map(ReplicaId);
-    let replicas = planned.replicas.iter().zip(ids);
-    replicas.map(|(parent, id)| shard::Replica { id, node: parent.node }).collect()
+    let replicas = planned.replicas.iter().zip(first..);
+    replicas
+        .map(|(parent, number)| shard::Replica { id: ReplicaId::new(number, parent.id.kind()), ..*parent })
+        .collect()
 }

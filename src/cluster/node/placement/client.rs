@@ -15,6 +15,7 @@ use crate::node::placement::observed::ObservedCluster;
 use crate::node::replicas::registry::Registry;
 use crate::placement::{
     PlacementAnswer, PlacementCommand, PlacementState, access, features, manual_operators, node_removal,
+    read_only,
 };
 use crate::raft::Group;
 use crate::types::access::{AccessChange, AccessOverview};
@@ -25,10 +26,10 @@ use crate::types::node::{Identity, Member};
 use crate::types::overview::{Arrangement, Explained, Overview};
 use crate::types::placement::{Changes, ReportReply};
 use crate::types::policy::Policy;
-use crate::types::report::{Load, Report, ShardReport, TENANT_FEATURE_LEVEL};
+use crate::types::report::{Load, READ_REPLICA_FEATURE_LEVEL, Report, ShardReport, TENANT_FEATURE_LEVEL};
 use crate::types::shard::{ShardDescriptor, Size};
-use crate::types::standby;
 use crate::types::{GroupId, NodeId, ShardId};
+use crate::types::{read_replicas, standby};
 use crate::wire::convert::access::{decode_table, encode_table};
 use crate::wire::request::{
     AdminRequest, AdminResponse, Audience, Call, Channel, InternalRequest, InternalResponse, OverviewQuery,
@@ -225,6 +226,7 @@ impl PlacementClient {
             feature_level: self.shared.observed.feature_level(term, &state),
             limits: self.shared.observed.limits(term, &state),
             is_standby: standby::is_marked(state.settings()),
+            read_only_nodes: read_only::nodes(&state),
         })
     }
 
@@ -267,7 +269,7 @@ impl PlacementClient {
 
     fn hosts(&self) -> Result<Vec<NodeId>> {
         let placement = self.shared.registry.descriptor(GroupId::Placement)?;
-        Ok(placement.replicas.iter().map(|it| it.node).collect())
+        Ok(placement.voting_replicas().map(|it| it.node).collect())
     }
 
     /// The overview of the cluster, if this node leads the placement group.
@@ -372,6 +374,10 @@ impl PlacementClient {
                 }
                 (PlacementCommand::SetSetting { name: name.clone(), value }, name)
             }
+            Arrangement::SetSetting { name, value } if read_replicas::is_setting(&name) => {
+                value.iter().try_for_each(|value| self.check_read_replicas(value, term, state))?;
+                (PlacementCommand::SetSetting { name: name.clone(), value }, name)
+            }
             Arrangement::SetSetting { name, value }
                 if standby::is_internal_setting(&name) || name == LAST_BACKUP_SETTING =>
             {
@@ -439,6 +445,15 @@ impl PlacementClient {
                 (self.access_command(vec![change], term, state)?, "the list of users and roles".to_owned())
             }
         })
+    }
+
+    fn check_read_replicas(&self, value: &str, term: u64, state: &PlacementState) -> Result<()> {
+        read_replicas::decode(value).map_err(|reason| Error::invalid("read_replicas", reason))?;
+        // Then no earlier program can join, and further changes need not wait for nodes that are down.
+        if state.settings().keys().any(|name| read_replicas::is_setting(name)) {
+            return Ok(());
+        }
+        self.check_supported((READ_REPLICA_FEATURE_LEVEL, "read replicas"), "read_replicas", term, state)
     }
 
     /// Checks that all nodes support a feature. `field` names what the request would change.

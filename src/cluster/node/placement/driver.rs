@@ -55,6 +55,7 @@ async fn one_round(observed: &ObservedCluster, placement: &PlacementClient) -> R
     let Ok((term, state)) = placement.led().await else {
         // Only the leader has current numbers.
         metrics::cluster_shortage(0, 0);
+        metrics::read_replicas(0, 0);
         return Ok(());
     };
     let (descriptor, report) = placement.own_group()?;

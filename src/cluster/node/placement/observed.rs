@@ -150,6 +150,7 @@ impl ObservedCluster {
         }
         let shortage = Shortage::of(&view, &policy);
         metrics::cluster_shortage(shortage.silent_nodes, shortage.groups_lacking_replicas);
+        metrics::read_replicas(shortage.groups_lacking_read_replicas, shortage.read_replica_lag);
         round::changes(state, &term_state.observed, &view, &policy, wall)
     }
 

@@ -147,9 +147,11 @@ impl Surveys {
     fn highest_id(&self) -> u64 {
         let of_groups = self.replicas().flat_map(|found| {
             let replicas = found.shard.replicas.iter().chain(found.voters.iter().flatten());
-            replicas.flat_map(|it| [it.id.0, it.node.0]).chain([found.replica.id.0, found.shard.id.0])
+            replicas
+                .flat_map(|it| [it.id.number(), it.node.0])
+                .chain([found.replica.id.number(), found.shard.id.0])
         });
-        let removed = self.0.values().flat_map(|survey| &survey.removed).map(|replica| replica.0);
+        let removed = self.0.values().flat_map(|survey| &survey.removed).map(|replica| replica.number());
         let members = self.members().into_keys().map(|node| node.0);
         of_groups.chain(removed).chain(members).max().unwrap_or(0)
     }

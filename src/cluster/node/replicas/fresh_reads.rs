@@ -1,22 +1,36 @@
-//! Reads that may be outdated by a given time.
+//! Reads that may be outdated by a given time, and read replicas that lag.
 //!
 //! After a linearizable read, a replica has every write that was acknowledged before the read began. It remembers that
 //! moment. So the bound needs no synchronized clocks, and holds in idle shards and during elections.
+//!
+//! A read replica can be far from its leader. So it keeps that moment recent between rare reads too. It can also fall behind
+//! without slowing down the writes. Then it leaves the reads that would have to wait to the leader.
 
 use std::sync::MutexGuard;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::env::sync::Locked;
 use crate::env::tasks::spawn;
 use crate::error::Result;
-use crate::node::replicas::freshness::Confirmed;
+use crate::node::replicas::freshness::{Confirmed, Wanted};
 use crate::node::replicas::replica::Replica;
+use crate::types::Position;
+
+/// A read replica stays fresh for so long after its last read with a bound.
+const KEPT_FRESH: Duration = Duration::from_secs(600);
+/// How often it checks its age meanwhile. This suits bounds of at least four times as much.
+const AGE_CHECK: Duration = Duration::from_millis(500);
+/// How long a read waits for a read replica to catch up.
+const LAG_MAX: Duration = Duration::from_secs(1);
 
 impl Replica {
     /// Returns when the replica has every write that was acknowledged `bound` ago. Cancel-safe.
     pub(super) async fn wait_fresh(&self, bound: Duration) -> Result<()> {
+        if self.is_read_replica() && bound >= 4 * AGE_CHECK {
+            self.record_wanted(bound);
+        }
         match self.age().filter(|age| *age <= bound) {
             None => return self.confirm().await,
             // Early, so that frequent reads never wait.
@@ -24,13 +38,58 @@ impl Replica {
                 let replica = self.clone();
                 spawn(async move {
                     // After a failure, a later read asks again.
-                    let _ = tokio::time::timeout(bound / 2, replica.confirm()).await;
+                    let _ = timeout(bound / 2, replica.confirm()).await;
                     replica.confirmed().is_renewing = false;
                 });
             }
             Some(_) => {}
         }
         Ok(())
+    }
+
+    /// The task of a read replica that renews its age for recent readers. Never returns.
+    pub(super) async fn keep_fresh(self) {
+        loop {
+            self.freshness().first_reader.notified().await;
+            while let Some(bound) = self.wanted_bound() {
+                if self.age().is_some_and(|age| age > bound / 2) {
+                    // After a failure, the next check asks again.
+                    let _ = self.confirm().await;
+                }
+                sleep(AGE_CHECK).await;
+            }
+        }
+    }
+
+    /// Whether this is a read replica that has not applied the position of an earlier read yet.
+    pub fn is_lagging(&self) -> bool {
+        let is_missing = |overdue: Position| *self.group().applied().borrow() < Some(overdue);
+        self.is_read_replica() && self.confirmed().overdue.is_some_and(is_missing)
+    }
+
+    /// Waits until a read replica has applied a read position. Cancel-safe.
+    ///
+    /// # Errors
+    /// `NotLeader` with the leader if that takes too long.
+    pub(super) async fn wait_unless_lagging(&self, position: Position) -> Result<()> {
+        timeout(LAG_MAX, self.group().wait_applied(position)).await.unwrap_or_else(|_| {
+            self.confirmed().overdue = Some(position);
+            Err(self.group().not_leading())
+        })
+    }
+
+    fn record_wanted(&self, bound: Duration) {
+        let mut confirmed = self.confirmed();
+        let bound = confirmed.wanted.map_or(bound, |wanted| wanted.bound.min(bound));
+        if confirmed.wanted.replace(Wanted { bound, last_read: Instant::now() }).is_none() {
+            self.freshness().first_reader.notify_one();
+        }
+    }
+
+    fn wanted_bound(&self) -> Option<Duration> {
+        let mut confirmed = self.confirmed();
+        confirmed.wanted.take_if(|wanted| wanted.last_read.elapsed() >= KEPT_FRESH);
+        confirmed.wanted.map(|wanted| wanted.bound)
     }
 
     fn age(&self) -> Option<Duration> {
@@ -48,6 +107,6 @@ impl Replica {
     }
 
     fn confirmed(&self) -> MutexGuard<'_, Confirmed> {
-        self.freshness().0.locked()
+        self.freshness().confirmed.locked()
     }
 }

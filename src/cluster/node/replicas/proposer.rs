@@ -295,7 +295,7 @@ impl Proposer {
     fn prepare(&mut self, term: u64, after: Duration) {
         let (group, clock) = (self.group.clone(), self.clock.clone());
         let nodes: Vec<_> =
-            self.reader.row().descriptor.replicas.iter().map(|replica| replica.node).collect();
+            self.reader.row().descriptor.voting_replicas().map(|replica| replica.node).collect();
         let barrier = async move {
             sleep(after).await;
             let position = group.read_position().await?;

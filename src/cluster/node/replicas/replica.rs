@@ -99,7 +99,19 @@ impl Replica {
             searches: Semaphore::new(1),
             disk_reads,
         };
-        Replica { inner: Arc::new(inner) }
+        let replica = Replica { inner: Arc::new(inner) };
+        if replica.is_read_replica() {
+            let keeping = replica.clone().keep_fresh();
+            tasks.spawn(format!("freshness of {}", replica.group().id()), |stop| async move {
+                stop.run_until_cancelled(keeping).await;
+                Ok(())
+            });
+        }
+        replica
+    }
+
+    pub fn is_read_replica(&self) -> bool {
+        self.group().replica().is_read_replica()
     }
 
     /// The replica's group.
@@ -559,10 +571,17 @@ impl Replica {
         }
     }
 
-    /// Returns when the replica has applied every write that was acknowledged before this call.
+    /// Returns when the replica has applied every write that was acknowledged before this call. A read replica that
+    /// lags returns `NotLeader` instead.
     pub(super) async fn wait_current(&self) -> Result<()> {
+        if self.is_lagging() {
+            return Err(self.group().not_leading());
+        }
         let _span = Span::child("confirm with a majority", Kind::Internal);
         let position = self.inner.barrier.quickest_position(self.group()).await?;
+        if self.is_read_replica() {
+            return Box::pin(self.wait_unless_lagging(position)).await;
+        }
         self.group().wait_applied(position).await
     }
 

@@ -1,7 +1,7 @@
 //! Measures the round trips to all other nodes, on a node with the label `region`.
 //!
 //! They select the nearest replica for reads, and at the start the timeouts of Raft. They are saved, because other nodes can
-//! be down then.
+//! be down then. Nodes that may have only read replicas are part of no majority, so they do not count for the timeouts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,6 +25,7 @@ use crate::types::{Key, NodeId};
 use crate::wire::request::{Call, Channel, RoutingRequest};
 
 const FILE: &str = "round-trips";
+const READ_ONLY_FILE: &str = "read-only-nodes";
 /// Between two measurements. A node that has failed is avoided after this time.
 const INTERVAL: Duration = Duration::from_secs(3);
 const ANSWER_MAX: Duration = Duration::from_secs(1);
@@ -37,6 +38,8 @@ pub struct RoundTrips {
     channel: Arc<dyn Channel>,
     saved: SavedList,
     known: Mutex<BTreeMap<NodeId, RoundTrip>>,
+    saved_read_only: SavedList,
+    read_only: Mutex<Vec<NodeId>>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -54,21 +57,48 @@ impl RoundTrips {
         members: Arc<Members>,
         channel: Arc<dyn Channel>,
     ) -> io::Result<RoundTrips> {
+        let saved_read_only = SavedList::new(Arc::clone(&files), directory, READ_ONLY_FILE);
+        let read_only = Mutex::new(saved_read_only.read()?);
         let saved = SavedList::new(files, directory, FILE);
         let known =
             saved.read()?.into_iter().map(|(node, time)| (node, RoundTrip { time, is_serving: false }));
-        Ok(RoundTrips { me, members, channel, known: Mutex::new(known.collect()), saved })
+        Ok(RoundTrips {
+            me,
+            members,
+            channel,
+            known: Mutex::new(known.collect()),
+            saved,
+            saved_read_only,
+            read_only,
+        })
     }
 
-    /// The time to the farthest node. After the loss of a region, a majority can need it.
+    /// Saves which nodes may have only read replicas. Cancel-safe.
+    pub async fn learn_read_only(&self, nodes: Vec<NodeId>) {
+        if *self.read_only.locked() == nodes {
+            return;
+        }
+        match self.saved_read_only.write(|| nodes.clone()).await {
+            Ok(()) => *self.read_only.locked() = nodes,
+            Err(error) => warn!(%error, "nodes with only read replicas not saved; retrying"),
+        }
+    }
+
+    /// The round trips to the nodes that may have voters.
+    fn to_voters(&self) -> Vec<RoundTrip> {
+        let (read_only, known) = (self.read_only.locked(), self.known.locked());
+        known.iter().filter(|(node, _)| !read_only.contains(node)).map(|(_, known)| *known).collect()
+    }
+
+    /// The time to the farthest node that may have voters. After the loss of a region, a majority can need it.
     pub fn longest(&self) -> Duration {
-        self.known.locked().values().map(|known| known.time).max().unwrap_or_default()
+        self.to_voters().iter().map(|known| known.time).max().unwrap_or_default()
     }
 
-    /// The median time to the nodes that serve requests. It is about the same on all nodes of a region.
+    /// The median time to those of them that serve requests. It is about the same on all nodes of a region.
     pub fn median(&self) -> Duration {
         let mut times: Vec<Duration> =
-            self.known.locked().values().filter(|it| it.is_serving).map(|it| it.time).collect();
+            self.to_voters().iter().filter(|it| it.is_serving).map(|it| it.time).collect();
         times.sort_unstable();
         times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
@@ -79,6 +109,13 @@ impl RoundTrips {
         let serving =
             nodes.filter_map(|node| Some((known.get(&node).filter(|it| it.is_serving)?.time, node)));
         serving.min().map(|(_, node)| node)
+    }
+
+    /// Returns when a node no longer serves requests. Cancel-safe.
+    pub async fn failure_of(&self, node: NodeId) {
+        while self.known.locked().get(&node).is_some_and(|known| known.is_serving) {
+            sleep(ANSWER_MAX).await;
+        }
     }
 
     /// Measures the times to all other members. Cancel-safe.

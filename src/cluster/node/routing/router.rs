@@ -91,10 +91,10 @@ impl Router {
         self.known_target(key).ok_or_else(|| no_known_node(key))
     }
 
-    /// The nearest replica of the target's shard, as far as it is known.
-    pub fn nearest(&self, target: Target, round_trips: &RoundTrips) -> Target {
+    /// The nearest replica of the target's shard, if it is known.
+    pub fn nearest(&self, target: Target, round_trips: &RoundTrips) -> Option<Target> {
         let nodes = self.with_routes(|routes| routes.replica_nodes(target.shard));
-        Target { node: round_trips.nearest(nodes.into_iter()).unwrap_or(target.node), ..target }
+        Some(Target { node: round_trips.nearest(nodes.into_iter())?, ..target })
     }
 
     /// The target for a shard, which is never this node.

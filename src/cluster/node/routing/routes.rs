@@ -110,6 +110,8 @@ impl Routes {
             Error::NotLeader { group: of, leader: Some(leader) }
                 if *of == group && *leader != target.node =>
             {
+                // The nearest replica refuses reads in this way while it lags.
+                known.failures = known.failures.max(1);
                 self.set_leader(target.shard, Some(*leader));
             }
             Error::StaleEpoch { current, .. } => {

@@ -1,11 +1,11 @@
 //! Decides which replica of a shard has diverged, and when it may be removed. Pure: `driver.rs` asks the
 //! replicas.
 //!
-//! If more than half of all replicas agree, they are right, and a replica with another value at the same
+//! If more than half of all voters agree, they are right, and a replica with another value at the same
 //! position has diverged. Without such a majority it is unknown which replica is wrong, and none is
 //! quarantined. An administrator is alerted, and the next comparison may decide it with the answer of another
 //! replica. The leader continues to serve: it is no more suspect than the others, and a stopped shard repairs
-//! nothing.
+//! nothing. Read replicas are compared with the voters, but decide nothing.
 //!
 //! A replica that cannot read its stored data is quarantined without a majority. But one other replica must
 //! have read the same data or be healthy, since the last serving replica still has everything that it can
@@ -32,16 +32,16 @@ pub enum ComparisonResult<T> {
     Undecided(Vec<(ReplicaId, T)>),
 }
 
-/// Compares the values of some of all `replicas` replicas.
-pub fn compare<T: Copy + Ord>(values: &[(ReplicaId, T)], replicas: usize) -> ComparisonResult<T> {
+/// Compares the values of some replicas of a shard with this number of voters.
+pub fn compare<T: Copy + Ord>(values: &[(ReplicaId, T)], voters: usize) -> ComparisonResult<T> {
     let mut counts: BTreeMap<T, usize> = BTreeMap::new();
-    for (_, what) in values {
-        *counts.entry(*what).or_default() += 1;
+    for (id, what) in values {
+        *counts.entry(*what).or_default() += usize::from(!id.is_read_replica());
     }
     if counts.len() < 2 {
         return ComparisonResult::Equal;
     }
-    let majority = counts.iter().find(|(_, count)| **count * 2 > replicas);
+    let majority = counts.iter().find(|(_, count)| **count * 2 > voters);
     let Some((expected, _)) = majority else {
         return ComparisonResult::Undecided(values.to_vec());
     };
@@ -54,9 +54,9 @@ pub fn compare<T: Copy + Ord>(values: &[(ReplicaId, T)], replicas: usize) -> Com
 pub struct ReadResults<T> {
     /// The values of the replicas that could read.
     pub values: Vec<(ReplicaId, T)>,
-    /// The replicas that could not read, if another one could.
+    /// The replicas that could not read, if a voter could.
     pub diverged: Vec<ReplicaId>,
-    /// Whether no answering replica could read.
+    /// Whether no answering voter could read.
     pub is_lost: bool,
 }
 
@@ -66,19 +66,24 @@ pub fn read<T: Copy>(found: &[(ReplicaId, Option<T>)]) -> ReadResults<T> {
         found.iter().filter_map(|(id, what)| what.map(|what| (*id, what))).collect();
     let unreadable = found.iter().filter(|(_, what)| what.is_none());
     let mut diverged: Vec<ReplicaId> = unreadable.map(|(id, _)| *id).collect();
-    let is_lost = values.is_empty() && !diverged.is_empty();
+    let has_reference = values.iter().any(|(id, _)| !id.is_read_replica());
+    let is_lost = !has_reference && !diverged.is_empty();
     if is_lost {
         diverged.clear();
     }
     ReadResults { values, diverged, is_lost }
 }
 
-/// The replicas' hashes at the last position that most of them have. The term is compared too: replicas with
+/// The replicas' hashes at the last position that most voters have. The term is compared too: replicas with
 /// different entries at one index have diverged.
 pub fn at_common_position(reports: &[(ReplicaId, Vec<HashAtPosition>)]) -> Vec<(ReplicaId, ComparedHash)> {
-    let mut known: BTreeMap<u64, usize> = BTreeMap::new();
-    for link in reports.iter().flat_map(|(_, links)| links) {
-        *known.entry(link.position.index).or_default() += 1;
+    let mut known: BTreeMap<u64, (usize, usize)> = BTreeMap::new();
+    for (id, links) in reports {
+        for link in links {
+            let (voters, replicas) = known.entry(link.position.index).or_default();
+            *voters += usize::from(!id.is_read_replica());
+            *replicas += 1;
+        }
     }
     let Some((index, _)) = known.into_iter().max_by_key(|(index, count)| (*count, *index)) else {
         return Vec::new();
@@ -111,7 +116,7 @@ impl ComparedHash {
     }
 }
 
-/// The state of a shard's other replicas.
+/// The state of a shard's other replicas, without read replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OtherReplicas {
     /// The number of other replicas.
@@ -158,6 +163,15 @@ mod tests {
     use super::*;
     use crate::types::Position;
     use crate::types::shard::RollingHash;
+
+    #[test]
+    fn read_replicas_are_compared_but_cannot_outvote_a_voter() {
+        let reader = |number| ReplicaId::new(number, crate::types::ReplicaKind::ReadReplica);
+        let values = [(ReplicaId(1), 'a'), (reader(2), 'b'), (reader(3), 'b')];
+        let diverged = values[1..].to_vec();
+        assert_eq!(compare(&values, 1), ComparisonResult::Diverged { expected: 'a', diverged });
+        assert_eq!(compare(&values, 3), ComparisonResult::Undecided(values.to_vec()));
+    }
 
     /// Replica 1 has the first letter as its value, and so on; `-` does not answer.
     fn compared(text: &str) -> String {

@@ -114,7 +114,7 @@ impl SelfCheck {
         reports.push((replica.group().replica(), own));
         let values = comparison::at_common_position(&reports);
         metrics::replicas_compared();
-        self.handle_result(replica, "applied entries", comparison::compare(&values, others.len() + 1)).await;
+        self.handle_result(replica, "applied entries", comparison::compare(&values, voters(&others))).await;
     }
 
     pub(super) fn others(&self, replica: &Replica) -> Vec<shard::Replica> {
@@ -176,7 +176,8 @@ impl SelfCheck {
     }
 
     pub(super) async fn state_of_others(&self, of: &Replica) -> comparison::OtherReplicas {
-        let others = self.others(of);
+        let mut others = self.others(of);
+        others.retain(|other| !other.id.is_read_replica());
         let asked = others.iter().map(|other| async {
             let answer = self.ask(of, *other, Check::RollingHashes).await;
             answer.map(|checked| (other.id, checked))
@@ -192,4 +193,9 @@ impl SelfCheck {
         }
         state_of_others
     }
+}
+
+/// The number of voters in the group of a leader with these other replicas.
+pub(super) fn voters(others: &[shard::Replica]) -> usize {
+    1 + others.iter().filter(|other| !other.id.is_read_replica()).count()
 }

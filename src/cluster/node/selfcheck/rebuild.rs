@@ -73,6 +73,8 @@ impl SelfCheck {
             // The new replica is being filled.
             Ok(_) => Ok(()),
             Err(_) => match self.registry.absorbers(shard) {
+                // Placement adds the next read replica.
+                absorbers if absorbers.is_empty() && id.is_read_replica() => self.remove_mark(id).await,
                 absorbers if absorbers.is_empty() => {
                     let node = self.me;
                     self.send_to_any_node(AdminRequest::add_replica(AddReplica { shard, node })).await

@@ -23,7 +23,7 @@ use crate::telemetry::metrics;
 use crate::types::{Key, KeyRange, ReplicaId, shard};
 use crate::wire::request::{Check, CheckResult, HashedRange};
 
-use crate::node::selfcheck::driver::SelfCheck;
+use crate::node::selfcheck::driver::{SelfCheck, voters};
 
 /// Bytes of newest versions in one page.
 const PAGE_BYTES: u64 = 512 * 1024;
@@ -229,7 +229,7 @@ impl SelfCheck {
         let bytes = hashed.map_or(PAGE_BYTES, |hashed| hashed.bytes);
         metrics::scrubbed(bytes);
         let read = comparison::read(&found);
-        let result = comparison::compare(&read.values, others.len() + 1);
+        let result = comparison::compare(&read.values, voters(&others));
         Ok(Some(Compared { page, bytes, read, result, is_postponed }))
     }
 

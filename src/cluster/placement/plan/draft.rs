@@ -1,7 +1,8 @@
 //! A plan in progress. Pure.
 //!
 //! It counts what each node will have once everything in progress or planned is done, so that later decisions
-//! do not repeat earlier ones. It also enforces the limits of the policy.
+//! do not repeat earlier ones. It also enforces the limits of the policy. Read replicas have a limit of their own, so that
+//! slow ones never delay a voter.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ use crate::types::operator::{Action, Goal, Operator};
 use crate::types::policy::Policy;
 use crate::types::rule::Rule;
 use crate::types::shard::Replica;
-use crate::types::{NodeId, ShardId, Timestamp};
+use crate::types::{NodeId, ReplicaKind, ShardId, Timestamp};
 
 /// The result for one goal and shard: nothing to do, a proposal, or a reason why nothing can be done now.
 pub(super) type Decision = Result<Option<Proposal>, Hold>;
@@ -36,8 +37,11 @@ pub(super) struct Forecast<'a> {
     pub(super) bytes: u64,
     /// Load of the shards that it leads.
     pub(super) leader_load: u64,
-    /// Replicas that are being added on it, and their bytes.
+    /// Voters that are being added on it.
     arriving: usize,
+    /// Read replicas that are being added on it, or have not received their data yet.
+    filling: usize,
+    /// The bytes of both.
     arriving_bytes: u64,
     /// Replicas that are being copied from its leaders.
     sending: usize,
@@ -109,6 +113,7 @@ impl<'a> Draft<'a> {
             bytes: 0,
             leader_load: 0,
             arriving: 0,
+            filling: 0,
             arriving_bytes: 0,
             sending: 0,
             transfers: 0,
@@ -262,8 +267,12 @@ impl<'a> Draft<'a> {
         let sending = shard.leading().and_then(|leading| self.forecasts.get(&leading.node));
         let sending = sending.map_or(0, |forecast| forecast.sending);
         match action {
+            Action::AddReadReplica { to } => self.check_arrivals(*to, ReplicaKind::ReadReplica),
+            Action::Move { from, to } if from.id.is_read_replica() => {
+                self.check_arrivals(*to, ReplicaKind::ReadReplica)
+            }
             Action::Add { to } | Action::Move { to, .. } => {
-                self.check_arrivals(*to)?;
+                self.check_arrivals(*to, ReplicaKind::Voter)?;
                 within(Limit::Sending, sending, policy.moves_per_node)?;
                 within(Limit::Moves, self.moves, policy.moves_per_cluster)
             }
@@ -283,12 +292,15 @@ impl<'a> Draft<'a> {
     }
 
     /// Whether one more replica may be added on a node now.
-    pub(super) fn check_arrivals(&self, node: NodeId) -> Result<(), Hold> {
+    pub(super) fn check_arrivals(&self, node: NodeId, kind: ReplicaKind) -> Result<(), Hold> {
         let forecast = self.forecasts.get(&node);
         if forecast.is_some_and(|forecast| !forecast.node.has_reported_disk()) {
             return Err(Hold::UnknownDisk(node));
         }
-        let arriving = forecast.map_or(0, |forecast| forecast.arriving);
+        let arriving = forecast.map_or(0, |forecast| match kind {
+            ReplicaKind::Voter => forecast.arriving,
+            ReplicaKind::ReadReplica => forecast.filling,
+        });
         within(Limit::Arriving, arriving, self.policy.moves_per_node)
     }
 
@@ -302,6 +314,7 @@ impl<'a> Draft<'a> {
         let (bytes, time) = match &action {
             Action::Add { .. } | Action::Move { .. } => (shard.bytes, self.policy.copy_time(shard.bytes)),
             Action::Split { .. } => (0, self.policy.split_time(shard.bytes)),
+            Action::AddReadReplica { .. } => (shard.bytes, self.policy.operator_time),
             Action::Remove { .. } | Action::Transfer { .. } | Action::Merge { .. } => {
                 (0, self.policy.operator_time)
             }
@@ -327,6 +340,10 @@ impl<'a> Draft<'a> {
         for replica in &shard.descriptor.replicas {
             if let Some(forecast) = self.forecasts.get_mut(&replica.node) {
                 forecast.bytes += weight;
+                if replica.id.is_read_replica() && shard.leader.is_some() && !shard.is_filled(replica.id) {
+                    forecast.filling += 1;
+                    forecast.arriving_bytes += shard.bytes;
+                }
             }
         }
         if let Some(forecast) = self.leader_forecast(shard) {
@@ -338,7 +355,12 @@ impl<'a> Draft<'a> {
     fn take(&mut self, shard: &ShardView, action: &Action) {
         match action {
             Action::Add { to } => self.add(shard, *to),
+            Action::AddReadReplica { to } => self.add_read_replica(shard, *to),
             Action::Remove { replica } => self.remove(shard, replica.node),
+            Action::Move { from, to } if from.id.is_read_replica() => {
+                self.add_read_replica(shard, *to);
+                self.remove(shard, from.node);
+            }
             Action::Move { from, to } => {
                 self.add(shard, *to);
                 self.remove(shard, from.node);
@@ -395,6 +417,17 @@ impl<'a> Draft<'a> {
         }
         if let Some(forecast) = self.leader_forecast(shard) {
             forecast.sending += 1;
+        }
+    }
+
+    fn add_read_replica(&mut self, shard: &ShardView, to: NodeId) {
+        let weight = self.weight(shard);
+        if let Some(forecast) =
+            self.forecasts.get_mut(&to).filter(|_| shard.descriptor.replica_on(to).is_none())
+        {
+            forecast.filling += 1;
+            forecast.arriving_bytes += shard.bytes;
+            forecast.bytes += weight;
         }
     }
 

@@ -5,7 +5,9 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::placement::node::Unfit;
+use crate::placement::view::View;
 use crate::types::operator::{Action, Goal};
+use crate::types::read_replicas::ReadReplicas;
 use crate::types::rule::{Label, Labels, Rule};
 use crate::types::shard::Replica;
 use crate::types::{Key, NodeId, ShardId};
@@ -37,6 +39,13 @@ impl Excluded {
             true => Excluded::ForbiddenLabel(label),
             false => Excluded::MissingLabel(label),
         })
+    }
+
+    /// Why a read replica on `to` would not count in place of one on `from`.
+    pub fn instead_of(view: &View, wanted: &[ReadReplicas], from: NodeId, to: NodeId) -> Option<Excluded> {
+        let mut labels = wanted.iter().map(|wanted| &wanted.label);
+        let lacking = labels.find(|label| view.has_label(from, label) && !view.has_label(to, label));
+        lacking.cloned().map(Excluded::MissingLabel)
     }
 }
 
@@ -132,6 +141,19 @@ pub enum Hold {
     UnknownDisk(NodeId),
     /// No node is suitable for a replica.
     NoNode(Vec<(NodeId, Excluded)>),
+    /// No further node with the label is suitable for a read replica.
+    NoReadNode {
+        label: Label,
+        /// The read replicas that the shard has on such nodes.
+        count: usize,
+        needed: usize,
+        /// The other nodes with the label.
+        excluded: Vec<(NodeId, Excluded)>,
+    },
+    /// A read replica does not report or lacks entries.
+    ReadReplicaBehind(Replica),
+    /// The read replicas of two neighbours cannot be moved to the same nodes.
+    ReadReplicasDiffer(ShardId),
     /// No node in a zone with fewer replicas is suitable.
     NoZone {
         /// Replicas in the zone that has the most.
@@ -274,12 +296,23 @@ impl fmt::Display for Hold {
                 replace_after.as_secs()
             ),
             Hold::UnknownDisk(node) => write!(f, "{node} has not reported the size of its disk yet"),
-            Hold::NoNode(excluded) => {
-                write!(f, "no suitable node:")?;
-                excluded.iter().enumerate().try_for_each(|(place, (node, why))| {
-                    let comma = if place == 0 { "" } else { "," };
-                    write!(f, "{comma} {node} {why}")
-                })
+            Hold::NoNode(excluded) => write_excluded(f, excluded),
+            Hold::NoReadNode { label, count: 0, excluded, .. } if excluded.is_empty() => {
+                write!(f, "no node has the label {label}")
+            }
+            Hold::NoReadNode { label, count, needed, excluded } => {
+                write!(f, "it has {count} of {needed} read replicas on {label}; ")?;
+                if excluded.is_empty() {
+                    write!(f, "no further node has that label")
+                } else {
+                    write_excluded(f, excluded)
+                }
+            }
+            Hold::ReadReplicaBehind(replica) => {
+                write!(f, "the read replica on {} does not report or has not caught up", replica.node)
+            }
+            Hold::ReadReplicasDiffer(other) => {
+                write!(f, "its read replicas cannot be moved to the nodes of those of {other}")
             }
             Hold::NoZone { replicas } => {
                 write!(f, "{replicas} replicas are in one zone, and no suitable node is in another")
@@ -336,6 +369,14 @@ impl fmt::Display for Hold {
             Hold::NotMember(node) => write!(f, "{node} is no longer a member"),
         }
     }
+}
+
+fn write_excluded(f: &mut fmt::Formatter<'_>, excluded: &[(NodeId, Excluded)]) -> fmt::Result {
+    write!(f, "no suitable node:")?;
+    excluded.iter().enumerate().try_for_each(|(index, (node, why))| {
+        let comma = if index == 0 { "" } else { "," };
+        write!(f, "{comma} {node} {why}")
+    })
 }
 
 /// The finding for one goal.

@@ -4,7 +4,7 @@
 //! Pairs are formed in key order and each shard is in at most one. So of three neighbours the first two are
 //! merged, and the third follows once the result has been idle long enough. If both shards of a pair are on
 //! the same nodes, the left one absorbs the right one. Otherwise the replicas of the smaller one move to the
-//! nodes of the other first, one at a time.
+//! nodes of the other first, one at a time: the voters, and then the read replicas.
 //!
 //! **Merging does not conflict with other goals.** Two neighbours only form a pair if all moves are possible:
 //! each node is suitable and has enough disk space, and no move increases the number of replicas in a zone.
@@ -15,12 +15,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::placement::plan::draft::{Decision, Draft, Proposal};
-use crate::placement::plan::hold::{Finding, Hold, Unit};
+use crate::placement::plan::hold::{Excluded, Finding, Hold, Unit};
+use crate::placement::plan::read_replicas::behind;
 use crate::placement::plan::replicas::without;
-use crate::placement::plan::targets::{exclusion, replicas_in_zone};
+use crate::placement::plan::targets::{exclusion, read_exclusion, replicas_in_zone};
 use crate::placement::shard::ShardView;
-use crate::types::operator::{Action, Goal};
-use crate::types::{Key, NodeId, ShardId};
+use crate::types::operator::{Action, Goal, Operator};
+use crate::types::{Key, NodeId, ReplicaKind, ShardId};
 
 /// Two neighbours that can be merged.
 #[derive(Clone, Copy)]
@@ -77,7 +78,7 @@ impl<'a> Pair<'a> {
     /// Large shards are not worth moving for a merge.
     fn bytes_max(self, draft: &Draft<'_>) -> u64 {
         let max = draft.policy.merge_bytes_max().unwrap_or(0);
-        match nodes_after_operator(draft, self.left) == nodes_after_operator(draft, self.right) {
+        match are_on_same_nodes(draft, self.left, self.right) {
             true => max.max(draft.policy.merge_in_place_bytes),
             false => max,
         }
@@ -184,7 +185,11 @@ fn check_shard(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
     if let Some(learner) = shard.learner().filter(|_| !is_expected) {
         return Err(Hold::Learner(learner));
     }
-    let (nodes, wanted) = (nodes_after_operator(draft, shard), draft.rule(shard).replicas);
+    if let Some(hold) = behind(draft, shard).filter(|_| !is_expected) {
+        return Err(hold);
+    }
+    let (nodes, wanted) =
+        (nodes_after_operator(draft, shard, ReplicaKind::Voter), draft.rule(shard).replicas);
     if nodes.len() != wanted {
         let replicas = nodes.len();
         return Err(Hold::WrongReplicaCount { replicas, wanted });
@@ -196,29 +201,72 @@ fn check_shard(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
     })
 }
 
-/// The nodes of its voters after its current operator.
-fn nodes_after_operator(draft: &Draft<'_>, shard: &ShardView) -> Vec<NodeId> {
-    let mut nodes: BTreeSet<NodeId> = shard.voters().map(|voter| voter.node).collect();
-    match draft.operator(shard).map(|operator| &operator.action) {
-        Some(Action::Add { to }) => {
-            nodes.insert(*to);
-        }
-        Some(Action::Remove { replica }) => {
+/// The nodes of its replicas of one kind after its current operator.
+fn nodes_after_operator(draft: &Draft<'_>, shard: &ShardView, kind: ReplicaKind) -> Vec<NodeId> {
+    let replicas = shard.voters().chain(shard.descriptor.read_replicas());
+    let mut nodes: BTreeSet<NodeId> = replicas.filter(|it| it.id.kind() == kind).map(|it| it.node).collect();
+    if let Some(Operator { action, .. }) = draft.operator(shard) {
+        if let Action::Remove { replica } | Action::Move { from: replica, .. } = action {
             nodes.remove(&replica.node);
         }
-        Some(Action::Move { from, to }) => {
-            nodes.remove(&from.node);
-            nodes.insert(*to);
-        }
-        Some(Action::Transfer { .. } | Action::Split { .. } | Action::Merge { .. }) | None => {}
+        nodes.extend(action.new_replica().filter(|(_, added)| *added == kind).map(|(to, _)| to));
     }
     nodes.into_iter().collect()
+}
+
+/// A merge needs no more than this. The left shard decides which of these nodes have voters.
+fn are_on_same_nodes(draft: &Draft<'_>, one: &ShardView, other: &ShardView) -> bool {
+    let nodes = |shard| -> BTreeSet<NodeId> {
+        let kinds = [ReplicaKind::Voter, ReplicaKind::ReadReplica].into_iter();
+        kinds.flat_map(|kind| nodes_after_operator(draft, shard, kind)).collect()
+    };
+    nodes(one) == nodes(other)
 }
 
 /// The moves that bring the replicas of one shard to the nodes of the other, in order. Empty if they are
 /// there already.
 fn relocations_to(draft: &Draft<'_>, mover: &ShardView, other: &ShardView) -> Result<Vec<Relocation>, Hold> {
-    let (mut here, there) = (nodes_after_operator(draft, mover), nodes_after_operator(draft, other));
+    if are_on_same_nodes(draft, mover, other) {
+        return Ok(Vec::new());
+    }
+    Ok([voter_relocations(draft, mover, other)?, read_replica_relocations(draft, mover, other)?].concat())
+}
+
+/// Each read replica moves to a node that counts for the same labels of the rule.
+fn read_replica_relocations(
+    draft: &Draft<'_>,
+    mover: &ShardView,
+    other: &ShardView,
+) -> Result<Vec<Relocation>, Hold> {
+    let [here, there] =
+        [mover, other].map(|shard| nodes_after_operator(draft, shard, ReplicaKind::ReadReplica));
+    let (mut leaving, wanted) =
+        (without_all(&here, &there), draft.view.wanted_read_replicas(mover, draft.policy));
+    let differ = || Hold::ReadReplicasDiffer(other.descriptor.id);
+    let mut relocations = Vec::new();
+    for to in without_all(&there, &here) {
+        if let Some(why) =
+            draft.forecasts.get(&to).and_then(|forecast| read_exclusion(draft, mover, forecast))
+        {
+            return Err(Hold::NoNode(vec![(to, why)]));
+        }
+        let counts_for = |one, other| Excluded::instead_of(draft.view, &wanted, one, other).is_none();
+        let from = leaving
+            .iter()
+            .position(|from| counts_for(*from, to) && counts_for(to, *from))
+            .ok_or_else(differ)?;
+        relocations.push((leaving.remove(from), to));
+    }
+    if leaving.is_empty() { Ok(relocations) } else { Err(differ()) }
+}
+
+fn voter_relocations(
+    draft: &Draft<'_>,
+    mover: &ShardView,
+    other: &ShardView,
+) -> Result<Vec<Relocation>, Hold> {
+    let [mut here, there] =
+        [mover, other].map(|shard| nodes_after_operator(draft, shard, ReplicaKind::Voter));
     let mut leaving: Vec<NodeId> = without_all(&here, &there);
     // The leader moves last.
     leaving.sort_by_key(|node| mover.leading().is_some_and(|leading| leading.node == *node));
@@ -292,8 +340,8 @@ fn next(draft: &Draft<'_>, pair: Pair<'_>) -> Decision {
     let Some((from, to)) = relocations_to(draft, mover, other)?.first().copied() else {
         return Ok(None);
     };
-    let from = mover.voter_on(from);
-    let from = from.expect("the shard has no operator, so its voters are on these nodes");
+    let from = mover.descriptor.replica_on(from);
+    let from = from.expect("the shard has no operator, so its replicas are on these nodes");
     if mover.moved_recently(from.id, draft.policy) {
         return Err(Hold::RecentChange);
     }

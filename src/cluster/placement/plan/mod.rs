@@ -18,6 +18,7 @@ mod draft;
 mod hold;
 mod leaders;
 mod merge;
+mod read_replicas;
 mod replicas;
 mod split;
 mod targets;
@@ -66,6 +67,7 @@ fn draft_plan<'a>(
             Goal::SplitLoad => each(&mut draft, goal, split::by_load),
             Goal::EvenLoad => balance::even_load(&mut draft),
             Goal::EvenBytes => balance::even_bytes(&mut draft),
+            Goal::ReadReplicas => each(&mut draft, goal, read_replicas::provide),
             Goal::Merge => merge::merge(&mut draft),
         }
     }
@@ -74,23 +76,32 @@ fn draft_plan<'a>(
 
 type GoalCheck = fn(&Draft<'_>, &ShardView) -> Decision;
 
-/// Checks one goal for all groups. Goals about keys do not apply to placement's group.
+/// Checks one goal for all groups to which it applies.
 fn each(draft: &mut Draft<'_>, goal: Goal, check: GoalCheck) {
-    let is_about_keys = match goal {
-        Goal::Relieve | Goal::Repair | Goal::Reduce | Goal::Vacate | Goal::Spread => false,
+    for shard in draft.view.groups() {
+        if applies(draft, goal, shard) {
+            one(draft, goal, shard, check);
+        }
+    }
+}
+
+/// Goals about keys do not apply to placement's group.
+fn applies(draft: &Draft<'_>, goal: Goal, shard: &ShardView) -> bool {
+    match goal {
+        Goal::Relieve | Goal::Repair | Goal::Reduce | Goal::Vacate | Goal::Spread => true,
+        Goal::Obey => !shard.is_placement() || !draft.rule(shard).forbidden.is_empty(),
+        Goal::ReadReplicas => {
+            shard.descriptor.read_replicas().next().is_some()
+                || !draft.view.wanted_read_replicas(shard, draft.policy).is_empty()
+        }
         Goal::Order
         | Goal::Part
-        | Goal::Obey
         | Goal::Prefer
         | Goal::SplitSize
         | Goal::SplitLoad
         | Goal::EvenLoad
         | Goal::EvenBytes
-        | Goal::Merge => true,
-    };
-    let groups = draft.view.groups();
-    for shard in groups.filter(|shard| !(is_about_keys && shard.is_placement())) {
-        one(draft, goal, shard, check);
+        | Goal::Merge => !shard.is_placement(),
     }
 }
 

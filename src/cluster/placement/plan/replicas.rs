@@ -14,7 +14,9 @@ use std::cmp::Reverse;
 use crate::placement::node::{Health, NodeView, Unfit};
 use crate::placement::plan::draft::{Decision, Draft, Proposal};
 use crate::placement::plan::hold::{Excluded, Hold, replicas_instead_of};
-use crate::placement::plan::targets::{replicas_in_zone, targets, targets_with_fallback};
+use crate::placement::plan::targets::{
+    replaceable_read_replica, replicas_in_zone, targets, targets_with_fallback,
+};
 use crate::placement::shard::ShardView;
 use crate::types::NodeId;
 use crate::types::node::Duty;
@@ -48,11 +50,8 @@ pub(super) fn repair(draft: &Draft<'_>, shard: &ShardView) -> Decision {
         return replace(draft, shard, dead, reason);
     }
     if voters.len() < wanted {
-        let to = targets_with_fallback(draft, shard, &voters)?.best()?;
-        return Ok(Some(Proposal {
-            action: Action::Add { to },
-            reason: replicas_instead_of(voters.len(), wanted),
-        }));
+        let reason = replicas_instead_of(voters.len(), wanted);
+        return place_voter(draft, shard, &voters, |to| Proposal { action: Action::Add { to }, reason });
     }
     match voters.iter().find_map(|voter| not_reporting(draft, *voter)) {
         Some(hold) => Err(hold),
@@ -180,16 +179,30 @@ pub(super) fn without(nodes: &[NodeId], left_out: NodeId) -> Vec<NodeId> {
 
 fn replace(draft: &Draft<'_>, shard: &ShardView, from: Replica, reason: String) -> Decision {
     let kept = without(&nodes(shard), from.node);
-    let to = targets_with_fallback(draft, shard, &kept)?.best()?;
-    let action = Action::Move { from, to };
-    Ok(Some(Proposal { action, reason }))
+    place_voter(draft, shard, &kept, |to| Proposal { action: Action::Move { from, to }, reason })
 }
 
-fn remove(replica: Replica, reason: String) -> Proposal {
+/// Proposes a voter on the best node. If the only suitable nodes have read replicas, one of these is removed first.
+fn place_voter(
+    draft: &Draft<'_>,
+    shard: &ShardView,
+    kept: &[NodeId],
+    on: impl FnOnce(NodeId) -> Proposal,
+) -> Decision {
+    match targets_with_fallback(draft, shard, kept) {
+        Ok(targets) => Ok(Some(on(targets.best()?))),
+        Err(hold) => {
+            let read_replica = replaceable_read_replica(draft, shard).ok_or(hold)?;
+            Ok(Some(remove(read_replica, format!("a voter needs {}", read_replica.node))))
+        }
+    }
+}
+
+pub(super) fn remove(replica: Replica, reason: String) -> Proposal {
     Proposal { action: Action::Remove { replica }, reason }
 }
 
-fn why_vacated(shard: &ShardView, node: &NodeView) -> Option<Unfit> {
+pub(super) fn why_vacated(shard: &ShardView, node: &NodeView) -> Option<Unfit> {
     if !node.is_for(shard.descriptor.id) {
         return Some(Unfit::Role(node.role));
     }

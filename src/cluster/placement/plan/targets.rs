@@ -10,13 +10,15 @@ use crate::placement::node::{Health, Unfit};
 use crate::placement::plan::draft::{Draft, Forecast};
 use crate::placement::plan::hold::{Excluded, Hold};
 use crate::placement::shard::ShardView;
-use crate::types::NodeId;
-use crate::types::rule::Rule;
+use crate::types::rule::{Label, Rule};
+use crate::types::shard::Replica;
+use crate::types::{NodeId, ReplicaKind};
 
 /// Suitable nodes, all in zones with the same number of the shard's replicas.
 pub(super) struct Targets<'d, 'a> {
     draft: &'d Draft<'a>,
     forecasts: Vec<&'d Forecast<'a>>,
+    kind: ReplicaKind,
     /// The number of the shard's replicas in the zone of each.
     pub(super) replicas_in_zone: usize,
 }
@@ -57,6 +59,61 @@ pub(super) fn targets_with_fallback<'d, 'a>(
     })
 }
 
+/// The best nodes with a label for a read replica, given the nodes of the others. The error has the reason for each further
+/// node with the label.
+pub(super) fn read_targets<'d, 'a>(
+    draft: &'d Draft<'a>,
+    shard: &ShardView,
+    label: &Label,
+    kept: &[NodeId],
+) -> Result<Targets<'d, 'a>, Vec<(NodeId, Excluded)>> {
+    let (mut excluded, mut suitable) = (Vec::new(), Vec::new());
+    for (node, forecast) in
+        draft.forecasts.iter().filter(|(node, it)| label.is_on(&it.node.labels) && !kept.contains(node))
+    {
+        match read_exclusion(draft, shard, forecast) {
+            Some(why) => excluded.push((*node, why)),
+            None => suitable.push(forecast),
+        }
+    }
+    if suitable.iter().any(|forecast| forecast.fitness(shard).is_ok()) {
+        suitable.retain(|forecast| forecast.fitness(shard).is_ok());
+    }
+    let targets = least_crowded(draft, shard, kept, suitable).ok_or(excluded)?;
+    Ok(Targets { kind: ReplicaKind::ReadReplica, ..targets })
+}
+
+/// Why a node with the right label does not get a read replica of the shard.
+pub(super) fn read_exclusion(
+    draft: &Draft<'_>,
+    shard: &ShardView,
+    forecast: &Forecast<'_>,
+) -> Option<Excluded> {
+    let node = forecast.node.id;
+    match usability(shard, forecast) {
+        _ if shard.descriptor.replica_on(node).is_some() => Some(Excluded::HasReplica),
+        Err(unfit) => Some(Excluded::Unfit(unfit)),
+        Ok(()) if shard.rejected_by.contains(&node) => Some(Excluded::NotAccepted),
+        Ok(()) => (!draft.has_disk_space(forecast, shard)).then_some(Excluded::DiskFull),
+    }
+}
+
+/// A read replica whose node could have a voter instead.
+pub(super) fn replaceable_read_replica(draft: &Draft<'_>, shard: &ShardView) -> Option<Replica> {
+    let may_vote = |forecast: &Forecast<'_>| {
+        usability(shard, forecast).is_ok() && refusal(draft, shard, forecast).is_none()
+    };
+    shard.descriptor.read_replicas().find(|replica| draft.forecasts.get(&replica.node).is_some_and(may_vote))
+}
+
+/// The fitness of a node, if it may be slow or have a wrong clock.
+fn usability(shard: &ShardView, forecast: &Forecast<'_>) -> Result<(), Unfit> {
+    match forecast.fitness(shard) {
+        Err(Unfit::Health(Health::Slow | Health::WrongClock)) => Ok(()),
+        fitness => fitness,
+    }
+}
+
 /// The nodes whose zones have the fewest replicas.
 fn least_crowded<'d, 'a>(
     draft: &'d Draft<'a>,
@@ -68,21 +125,22 @@ fn least_crowded<'d, 'a>(
     let replicas_in_zone = |forecast: &&Forecast<'_>| replicas_in_zone(draft, rule, kept, forecast.node.id);
     let least = forecasts.iter().map(replicas_in_zone).min()?;
     let forecasts = forecasts.into_iter().filter(|forecast| replicas_in_zone(forecast) == least);
-    Some(Targets { draft, forecasts: forecasts.collect(), replicas_in_zone: least })
+    Some(Targets { draft, forecasts: forecasts.collect(), kind: ReplicaKind::Voter, replicas_in_zone: least })
 }
 
 impl Targets<'_, '_> {
     /// The node with the most free disk space that is below its limit of incoming replicas.
     pub(super) fn best(&self) -> Result<NodeId, Hold> {
         let forecasts = self.forecasts.iter();
-        let open = forecasts.filter(|forecast| self.draft.check_arrivals(forecast.node.id).is_ok());
+        let open =
+            forecasts.filter(|forecast| self.draft.check_arrivals(forecast.node.id, self.kind).is_ok());
         let emptiest = open.min_by(|one, other| {
             let shares = one.share(one.bytes).total_cmp(&other.share(other.bytes));
             shares.then(one.node.id.cmp(&other.node.id))
         });
         let best = emptiest.or(self.forecasts.first());
         let best = best.expect("the candidates with the lowest count are never empty").node.id;
-        self.draft.check_arrivals(best).map(|()| best)
+        self.draft.check_arrivals(best, self.kind).map(|()| best)
     }
 }
 

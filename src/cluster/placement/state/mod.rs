@@ -22,6 +22,7 @@ use crate::types::keyspace::Definition;
 use crate::types::node::{Member, NodeRecord};
 use crate::types::operator::Operator;
 use crate::types::placement::{PlacementAnswer, PlacementCommand};
+use crate::types::read_replicas::{self, ReadReplicas};
 use crate::types::rule::Rule;
 use crate::types::shard::ShardDescriptor;
 
@@ -83,6 +84,15 @@ impl PlacementState {
         &self.settings
     }
 
+    /// The read replicas of the rules that have any, by prefix.
+    pub fn read_replicas(&self) -> BTreeMap<Key, Vec<ReadReplicas>> {
+        let wanted = self.rules.iter().filter_map(|rule| {
+            let value = self.settings.get(&read_replicas::setting(&rule.prefix))?;
+            Some((rule.prefix.clone(), read_replicas::decode(value).ok()?))
+        });
+        wanted.collect()
+    }
+
     /// Whether planning is paused.
     pub fn is_paused(&self) -> bool {
         self.paused
@@ -135,6 +145,7 @@ impl PlacementState {
 
     fn delete_rule(&mut self, prefix: &Key) -> PlacementAnswer {
         let before = self.rules.len();
+        self.settings.remove(&read_replicas::setting(prefix));
         self.rules.retain(|rule| rule.prefix != *prefix);
         match self.rules.len() < before {
             true => PlacementAnswer::Recorded,

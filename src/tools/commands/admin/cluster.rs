@@ -16,7 +16,7 @@ use crate::commands::admin::cluster::groups::{GroupView, Groups, leaderless, out
 use crate::commands::admin::cluster::survey::survey;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{Failure, Retry};
-use crate::commands::common::render::counted;
+use crate::commands::common::render::{self, counted};
 use crate::error::Error;
 use crate::standby::reading;
 use crate::types::GroupId;
@@ -205,7 +205,7 @@ fn group_table(groups: &Groups) -> Table {
                 seen.term.to_string(),
                 node.to_string(),
                 seen.replica.to_string(),
-                seen.role.clone(),
+                render::role(seen.replica, &seen.role).to_owned(),
                 seen.applied_index.to_string(),
                 view.last_index.saturating_sub(seen.applied_index).to_string(),
                 match seen.purged_index < seen.last_index {
@@ -263,7 +263,7 @@ fn group_json(group: GroupId, view: &GroupView) -> Json {
         json!({
             "node": node.0,
             "replica": seen.replica.0,
-            "role": seen.role,
+            "role": render::role(seen.replica, &seen.role),
             "leader": seen.leader.map(|leader| leader.0),
             "term": seen.term,
             "last_index": seen.last_index,

@@ -15,6 +15,7 @@ use crate::commands::common::render;
 use crate::types::operator::Goal;
 use crate::types::overview::{Arrangement, Event, Overview, Setting};
 use crate::types::policy::Policy;
+use crate::types::read_replicas;
 use crate::types::size::Bytes;
 use crate::types::standby::is_internal_setting;
 use crate::wire::request::OverviewQuery;
@@ -198,7 +199,9 @@ async fn settings(context: &Context) -> Result<(), Failure> {
     for Setting { name, value, is_set } in &overview.settings {
         let star = if *is_set { "*" } else { "" };
         // A newer cluster may have settings that this binary does not know.
-        let meaning = Policy::meaning(name).unwrap_or_default();
+        let meaning = Policy::meaning(name)
+            .or(read_replicas::is_setting(name).then_some("Read replicas of the rule with this prefix"))
+            .unwrap_or_default();
         table.add_row([name, &(shown_value(name, value) + star), meaning]);
     }
     context.environment.print(format!("{table}\n"))

@@ -5,16 +5,20 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde_json::{Value as Json, json};
 
+use crate::client::Admin;
 use crate::commands::admin::cluster::{NODE_DEADLINE, table};
+use crate::commands::admin::rule_file::GivenRule;
 use crate::commands::admin::{access, rule_file};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::{input, render};
 use crate::commands::data::keys::EncodingArgs;
+use crate::error::Error;
 use crate::types::Key;
 use crate::types::access::Level;
 use crate::types::overview::{Arrangement, Overview};
-use crate::types::rule::{Label, Rule};
+use crate::types::read_replicas::{self, ReadReplicas};
+use crate::types::rule::{Label, Labels, Rule};
 use crate::wire::request::OverviewQuery;
 
 #[derive(Debug, Subcommand)]
@@ -49,20 +53,31 @@ async fn list(context: &Context) -> Result<(), Failure> {
     let query = OverviewQuery::default();
     let overview = context.admin()?.overview(query, None).await?;
     if context.is_json() {
-        let rules = overview.rules.iter().map(render::rule_object);
+        let rules = overview
+            .rules
+            .iter()
+            .map(|rule| render::rule_object(rule, &overview.read_replicas(&rule.prefix)));
         let rules: Vec<Json> = rules.map(Json::from).collect();
         return context.print_json(json!({ "rules": rules }));
     }
-    let mut table = table(&["PREFIX", "REPLICAS", "REQUIRE", "FORBID", "LEADERS", "SPREAD"]);
+    let read_replicas = |rule: &Rule| read_replicas::encode(&overview.read_replicas(&rule.prefix));
+    let has_read_replicas = overview.rules.iter().any(|rule| read_replicas(rule).is_some());
+    let mut columns = vec!["PREFIX", "REPLICAS", "REQUIRE", "FORBID", "LEADERS", "SPREAD"];
+    columns.extend(has_read_replicas.then_some("READ REPLICAS"));
+    let mut table = table(&columns);
     for rule in &overview.rules {
-        table.add_row([
+        let mut cells = vec![
             render::prefix(&rule.prefix),
             rule.replicas.to_string(),
             render::rule_labels(&rule.required),
             render::rule_labels(&rule.forbidden),
             render::rule_labels(&rule.preferred_leaders),
             rule.spread.clone(),
-        ]);
+        ];
+        cells.extend(
+            has_read_replicas.then(|| read_replicas(rule).unwrap_or_else(|| render::NONE.to_owned())),
+        );
+        table.add_row(cells);
     }
     context.environment.print(format!("{table}\n"))
 }
@@ -73,6 +88,9 @@ Replaces the whole rule of PREFIX: options that are not given get their defaults
 at the boundaries of rules. No replica moves to a node that --require or --forbid exclude. With too
 few other nodes, replicas stay where they are, and the command prints a warning.
 
+Read replicas are further copies that serve reads and watches. They never vote, so writes do not
+wait for them. All other options concern only the replicas that vote.
+
 A file has one [[rule]] for each prefix. Rules of other prefixes do not change:
   [[rule]]
   prefix = \"user/\"
@@ -81,12 +99,14 @@ A file has one [[rule]] for each prefix. Rules of other prefixes do not change:
   forbid = []
   prefer_leader = [\"zone=a\"]
   spread = \"zone\"
+  read_replicas = [\"2:region=us\"]
 The whole file is checked before the first rule is set. --hex and --base64 also apply to its
 prefixes.
 
 Example:
   quorate rule set user/ --replicas 5 --require region=eu --prefer-leader zone=a
   quorate rule set '' --spread rack
+  quorate rule set '' --require region=us --read-replicas 2:region=eu
   quorate rule set --file rules.toml")]
 pub struct SetArgs {
     /// Key prefix of the rule; '' for every key
@@ -96,7 +116,7 @@ pub struct SetArgs {
     #[arg(
         long,
         value_name = "PATH",
-        conflicts_with_all = ["replicas", "require", "forbid", "prefer_leader", "spread"]
+        conflicts_with_all = ["replicas", "require", "forbid", "prefer_leader", "spread", "read_replicas"]
     )]
     file: Option<PathBuf>,
     /// Number of replicas of each shard: 1, 3, 5 or 7
@@ -114,13 +134,16 @@ pub struct SetArgs {
     /// Label whose values the replicas are distributed over
     #[arg(long, value_name = "NAME", default_value = "zone", value_parser = rule_file::parse_spread)]
     spread: String,
+    /// Add COUNT read replicas, or `all` for one on each node with this label; can be repeated
+    #[arg(long, value_name = "COUNT:NAME=VALUE")]
+    read_replicas: Vec<ReadReplicas>,
     #[command(flatten)]
     encoding: EncodingArgs,
 }
 
 impl SetArgs {
     /// Reads and checks all rules.
-    fn rules(self) -> Result<Vec<Rule>, Failure> {
+    fn rules(self) -> Result<Vec<GivenRule>, Failure> {
         if let Some(path) = &self.file {
             return read_file(path, &self.encoding);
         }
@@ -133,12 +156,13 @@ impl SetArgs {
             preferred_leaders: self.prefer_leader,
             spread: self.spread,
         };
-        rule_file::check(&rule).map_err(Failure::bad_input)?;
-        Ok(vec![rule])
+        let given = GivenRule { rule, read_replicas: self.read_replicas };
+        rule_file::check(&given).map_err(Failure::bad_input)?;
+        Ok(vec![given])
     }
 }
 
-fn read_file(path: &Path, encoding: &EncodingArgs) -> Result<Vec<Rule>, Failure> {
+fn read_file(path: &Path, encoding: &EncodingArgs) -> Result<Vec<GivenRule>, Failure> {
     let named = |error: String| {
         let name = path.display();
         Failure::bad_input(format!("{name}: {error}; nothing was changed"))
@@ -154,37 +178,59 @@ fn read_file(path: &Path, encoding: &EncodingArgs) -> Result<Vec<Rule>, Failure>
 async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
     let rules = args.rules()?;
     let admin = context.admin()?;
-    for (done, rule) in rules.iter().enumerate() {
-        let arrangement = Arrangement::SetRule(rule.clone());
-        admin.arrange(arrangement, None).await.map_err(|error| {
-            let (count, name) = (render::counted(rules.len(), "rule"), named(&rule.prefix));
+    for (done, given) in rules.iter().enumerate() {
+        set_one(given, &admin).await.map_err(|error| {
+            let (count, name) = (render::counted(rules.len(), "rule"), named(&given.rule.prefix));
             let failure = Failure::from(error);
             failure.with_context(format!("{done} of {count} were set; rule for {name}"))
         })?;
     }
     // The rules are set. Without the right to see the nodes, there is no warning.
     if let Ok(overview) = admin.overview(OverviewQuery::default(), Some(NODE_DEADLINE)).await {
-        for line in rules.iter().filter_map(|rule| warning(rule, &overview)) {
+        for line in rules.iter().flat_map(|given| warnings(given, &overview)) {
             context.environment.notify(line);
         }
     }
     if context.is_json() {
-        let rules = rules.iter().map(render::rule_object);
+        let rules = rules.iter().map(|given| render::rule_object(&given.rule, &given.read_replicas));
         let rules: Vec<Json> = rules.map(Json::from).collect();
         return context.print_json(json!({ "rules": rules }));
     }
-    for rule in &rules {
-        let line = format!("{}: {}\n", named(&rule.prefix), render::rule_sentence(rule));
+    for GivenRule { rule, read_replicas } in &rules {
+        let line = format!("{}: {}\n", named(&rule.prefix), render::rule_sentence(rule, read_replicas));
         context.environment.print(line)?;
     }
     Ok(())
 }
 
+/// Sets the read replicas first: if the cluster refuses them, the rule stays as it was.
+async fn set_one(GivenRule { rule, read_replicas }: &GivenRule, admin: &Admin) -> Result<(), Error> {
+    let (name, value) = (read_replicas::setting(&rule.prefix), read_replicas::encode(read_replicas));
+    match admin.arrange(Arrangement::SetSetting { name, value }, None).await {
+        // A node of an earlier release leads placement, and does not know the setting.
+        Err(Error::Invalid { field, .. }) if field == "setting" => {
+            if !read_replicas.is_empty() {
+                let reason =
+                    "the leader of placement does not support read replicas; upgrade all nodes, then retry";
+                return Err(Error::invalid("read_replicas", reason));
+            }
+        }
+        outcome => outcome?,
+    }
+    admin.arrange(Arrangement::SetRule(rule.clone()), None).await
+}
+
+/// Says where the nodes do not suit a rule.
+fn warnings(GivenRule { rule, read_replicas }: &GivenRule, overview: &Overview) -> Vec<String> {
+    let of_read_replicas =
+        read_replicas.iter().filter_map(|wanted| read_replica_warning(rule, wanted, overview));
+    voter_warning(rule, overview).into_iter().chain(of_read_replicas).collect()
+}
+
 /// Says that the labels of the rule exclude too many nodes.
-fn warning(rule: &Rule, overview: &Overview) -> Option<String> {
-    let labels = overview.nodes.iter().filter_map(|node| Some(&node.report.as_ref()?.labels));
-    let all = labels.clone().count();
-    let fitting = labels.filter(|labels| rule.refusal(labels).is_none()).count();
+fn voter_warning(rule: &Rule, overview: &Overview) -> Option<String> {
+    let all = node_labels(overview).count();
+    let fitting = node_labels(overview).filter(|labels| rule.refusal(labels).is_none()).count();
     (fitting < all.min(rule.replicas)).then(|| {
         let (name, replicas) = (named(&rule.prefix), render::counted(rule.replicas, "replica"));
         format!(
@@ -194,7 +240,28 @@ fn warning(rule: &Rule, overview: &Overview) -> Option<String> {
     })
 }
 
-fn named(prefix: &[u8]) -> String {
+fn read_replica_warning(rule: &Rule, wanted: &ReadReplicas, overview: &Overview) -> Option<String> {
+    let (name, label) = (named(&rule.prefix), &wanted.label);
+    let fitting: Vec<&Labels> = node_labels(overview).filter(|labels| label.is_on(labels)).collect();
+    if fitting.len() < wanted.count.unwrap_or(1) {
+        return Some(format!(
+            "warning: {} of {} nodes have the label {label}; the missing read replicas of {name} are added when there are enough",
+            fitting.len(),
+            node_labels(overview).count()
+        ));
+    }
+    fitting.iter().any(|labels| rule.refusal(labels).is_none()).then(|| {
+        format!(
+            "warning: nodes with {label} can also get voters of {name}; to prevent that, add --forbid {label}"
+        )
+    })
+}
+
+fn node_labels(overview: &Overview) -> impl Iterator<Item = &Labels> {
+    overview.nodes.iter().filter_map(|node| Some(&node.report.as_ref()?.labels))
+}
+
+pub(crate) fn named(prefix: &[u8]) -> String {
     match prefix.is_empty() {
         true => "every key".to_owned(),
         false => render::prefix(prefix),
@@ -227,5 +294,5 @@ async fn delete(args: DeleteArgs, context: &Context) -> Result<(), Failure> {
     };
     admin.arrange(Arrangement::DeleteRule { prefix }, None).await?;
     let line = format!("deleted the rule for {name}");
-    context.print_result(render::rule_object(rule), &line)
+    context.print_result(render::rule_object(rule, &overview.read_replicas(&rule.prefix)), &line)
 }

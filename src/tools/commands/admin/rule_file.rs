@@ -11,7 +11,15 @@ use toml::Spanned;
 use crate::commands::common::text::lines;
 use crate::types::Key;
 use crate::types::key::KEY_BYTES_MAX;
+use crate::types::read_replicas::{self, ReadReplicas};
 use crate::types::rule::{LABEL_CHARS_MAX, LABELS_MAX, Label, Rule};
+
+/// A rule as an administrator gives it.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct GivenRule {
+    pub rule: Rule,
+    pub read_replicas: Vec<ReadReplicas>,
+}
 
 /// The file: a list of `[[rule]]` tables.
 #[derive(Debug, Deserialize)]
@@ -34,6 +42,8 @@ struct Entry {
     #[serde(default)]
     prefer_leader: Vec<Wanted>,
     spread: Option<Spread>,
+    #[serde(default)]
+    read_replicas: Vec<Copies>,
 }
 
 #[derive(Debug, Clone, Copy, Deserialize)]
@@ -57,6 +67,18 @@ impl TryFrom<String> for Wanted {
 
     fn try_from(text: String) -> Result<Wanted, String> {
         text.parse().map(Wanted)
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(try_from = "String")]
+struct Copies(ReadReplicas);
+
+impl TryFrom<String> for Copies {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Copies, String> {
+        text.parse().map(Copies)
     }
 }
 
@@ -91,7 +113,7 @@ pub fn parse_spread(text: &str) -> Result<String, String> {
 }
 
 /// Checks the limits that nodes enforce. The error is a message for the user.
-pub fn check(rule: &Rule) -> Result<(), String> {
+pub fn check(GivenRule { rule, read_replicas }: &GivenRule) -> Result<(), String> {
     if rule.prefix.len() > KEY_BYTES_MAX {
         let bytes = rule.prefix.len();
         return Err(format!("the prefix has {bytes} bytes; keys have at most {KEY_BYTES_MAX}"));
@@ -105,11 +127,11 @@ pub fn check(rule: &Rule) -> Result<(), String> {
     if let Some(both) = rule.required.iter().find(|it| rule.forbidden.contains(it)) {
         return Err(format!("{both} is both required and forbidden, so no node matches"));
     }
-    Ok(())
+    read_replicas::check(read_replicas)
 }
 
 /// Parses the rules of a file. `decode` decodes a prefix. Errors contain the line number.
-pub fn parse(text: &str, decode: impl Fn(&str) -> Result<Key, String>) -> Result<Vec<Rule>, String> {
+pub fn parse(text: &str, decode: impl Fn(&str) -> Result<Key, String>) -> Result<Vec<GivenRule>, String> {
     let joined = normalized(text);
     let text = joined.as_str();
     let file: File = toml::from_str(text).map_err(|error| {
@@ -122,12 +144,12 @@ pub fn parse(text: &str, decode: impl Fn(&str) -> Result<Key, String>) -> Result
     if file.rule.is_empty() {
         return Err("the file has no [[rule]]".to_owned());
     }
-    let mut rules: Vec<Rule> = Vec::new();
+    let mut rules: Vec<GivenRule> = Vec::new();
     for entry in file.rule {
         let span = entry.prefix.span();
         let here = |message: String| at_line(text, &span, &message);
         let prefix = decode(entry.prefix.get_ref()).map_err(here)?;
-        if rules.iter().any(|rule| rule.prefix == prefix) {
+        if rules.iter().any(|given| given.rule.prefix == prefix) {
             return Err(here("the file already has a rule for this prefix".to_owned()));
         }
         let rule = entry.into_rule(prefix);
@@ -150,17 +172,18 @@ fn normalized(text: &str) -> String {
 }
 
 impl Entry {
-    fn into_rule(self, prefix: Key) -> Rule {
+    fn into_rule(self, prefix: Key) -> GivenRule {
         let labels = |wanted: Vec<Wanted>| wanted.into_iter().map(|Wanted(label)| label).collect();
         let default = Rule::default();
-        Rule {
+        let rule = Rule {
             prefix,
             replicas: self.replicas.map_or(default.replicas, |Replicas(it)| it),
             required: labels(self.require),
             forbidden: labels(self.forbid),
             preferred_leaders: labels(self.prefer_leader),
             spread: self.spread.map_or(default.spread, |Spread(name)| name),
-        }
+        };
+        GivenRule { rule, read_replicas: self.read_replicas.into_iter().map(|Copies(it)| it).collect() }
     }
 }
 
@@ -174,7 +197,7 @@ fn at_line(text: &str, span: &Range<usize>, message: &str) -> String {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Vec<Rule>, String> {
+    fn read(text: &str) -> Result<Vec<GivenRule>, String> {
         parse(text, |prefix| Ok(Key::copy_from_slice(prefix.as_bytes())))
     }
 
@@ -188,6 +211,7 @@ mod tests {
             forbid = ["disk=hdd"]
             prefer_leader = ["zone=a", "zone=b"]
             spread = "rack"
+            read_replicas = ["2:region=eu"]
 
             [[rule]]
             prefix = ""
@@ -201,9 +225,10 @@ mod tests {
             preferred_leaders: vec![label("zone=a"), label("zone=b")],
             spread: "rack".into(),
         };
-        assert_eq!(read(text), Ok(vec![first, Rule::default()]));
+        let first = GivenRule { rule: first, read_replicas: vec!["2:region=eu".parse().unwrap()] };
+        assert_eq!(read(text), Ok(vec![first, GivenRule::default()]));
         let joined = "[[rule]]\nprefix = ''\n\u{feff}[[rule]]\nprefix = '''\n\u{feff}a'''";
-        assert_eq!(read(joined).unwrap()[1].prefix, "\u{feff}a".as_bytes());
+        assert_eq!(read(joined).unwrap()[1].rule.prefix, "\u{feff}a".as_bytes());
     }
 
     #[test]
@@ -218,6 +243,7 @@ mod tests {
             (rule("forbid = \"zone=a\""), "line 4: invalid type"),
             (rule("spread = \"\""), "line 4: \"\" is not a label name"),
             (rule("spread = \"a=b\""), "line 4: \"a=b\" is not a label name"),
+            (rule("read_replicas = [\"a=b\"]"), "line 4: \"a=b\" is not COUNT:NAME=VALUE"),
             (rule("replicas ="), "line 4: "),
             (rule("[[rule]]\nprefix = \"a\""), "line 5: the file already has a rule for this prefix"),
             (rule("[[rule]]\nreplicas = 3"), "line 4: missing field `prefix`"),

@@ -6,9 +6,10 @@ use std::time::Duration;
 use serde_json::{Map, Value as Json, json};
 
 use crate::commands::common::text;
+use crate::types::read_replicas::ReadReplicas;
 use crate::types::rule::{Label, Labels, Rule};
 use crate::types::shard::ShardDescriptor;
-use crate::types::{Key, KeyRange, Timestamp};
+use crate::types::{Key, KeyRange, ReplicaId, Timestamp};
 
 /// A missing or unknown value in a table.
 pub(crate) const NONE: &str = "-";
@@ -65,12 +66,20 @@ pub(crate) fn rule_labels(labels: &[Label]) -> String {
     listed(labels.iter().map(ToString::to_string), ",")
 }
 
-fn listed(words: impl Iterator<Item = String>, comma: &str) -> String {
+pub(crate) fn listed(words: impl Iterator<Item = String>, comma: &str) -> String {
     let words: Vec<String> = words.collect();
     match words.is_empty() {
         true => NONE.to_owned(),
         false => words.join(comma),
     }
+}
+
+/// The role of a read replica.
+pub(crate) const READ_REPLICA: &str = "read replica";
+
+/// The role of a replica whose node has reported this one. Raft calls a read replica a learner.
+pub(crate) fn role(replica: ReplicaId, reported: &str) -> &str {
+    if replica.is_read_replica() && reported == "learner" { READ_REPLICA } else { reported }
 }
 
 /// The prefix of a rule; `-` applies to every key.
@@ -82,7 +91,7 @@ pub(crate) fn prefix(prefix: &[u8]) -> String {
 }
 
 /// Describes a rule, without its prefix.
-pub(crate) fn rule_sentence(rule: &Rule) -> String {
+pub(crate) fn rule_sentence(rule: &Rule, read_replicas: &[ReadReplicas]) -> String {
     let replicas = counted(rule.replicas, "replica");
     let mut parts = vec![format!("{replicas} spread over {}", rule.spread)];
     for (words, labels, between) in [
@@ -95,11 +104,15 @@ pub(crate) fn rule_sentence(rule: &Rule) -> String {
             parts.push(format!("{words}{labels}"));
         }
     }
+    parts.extend(read_replicas.iter().map(|ReadReplicas { count, label }| match count {
+        Some(count) => format!("{} on {label}", counted(*count, "read replica")),
+        None => format!("a read replica on every node with {label}"),
+    }));
     parts.join(", ")
 }
 
 /// A rule with the names of the flags as JSON keys.
-pub(crate) fn rule_object(rule: &Rule) -> Map<String, Json> {
+pub(crate) fn rule_object(rule: &Rule, read_replicas: &[ReadReplicas]) -> Map<String, Json> {
     let labels = |labels: &[Label]| -> Json {
         let labels = labels.iter().map(ToString::to_string);
         labels.collect::<Vec<String>>().into()
@@ -111,6 +124,7 @@ pub(crate) fn rule_object(rule: &Rule) -> Map<String, Json> {
     object.insert("forbid".into(), labels(&rule.forbidden));
     object.insert("prefer_leader".into(), labels(&rule.preferred_leaders));
     object.insert("spread".into(), rule.spread.clone().into());
+    object.insert("read_replicas".into(), read_replicas.iter().map(ToString::to_string).collect());
     object
 }
 
@@ -145,13 +159,13 @@ mod tests {
     fn a_rule_is_described_in_one_sentence() {
         let label = |text: &str| text.parse::<Label>().unwrap();
         let mut rule = Rule::default();
-        assert_eq!(rule_sentence(&rule), "3 replicas spread over zone");
+        assert_eq!(rule_sentence(&rule, &[]), "3 replicas spread over zone");
         rule.replicas = 1;
         rule.required = vec![label("region=eu"), label("disk=ssd")];
         rule.forbidden = vec![label("zone=c")];
         rule.preferred_leaders = vec![label("zone=a"), label("zone=b")];
         assert_eq!(
-            rule_sentence(&rule),
+            rule_sentence(&rule, &[]),
             "1 replica spread over zone, only on region=eu and disk=ssd, never on zone=c, leaders preferred on zone=a or zone=b"
         );
     }

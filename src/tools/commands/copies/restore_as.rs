@@ -22,6 +22,7 @@ use crate::types::keyspace::{Definition, Keyspace, KeyspaceName};
 use crate::types::overview::{Arrangement, Overview};
 use crate::types::request::{Condition, KeyValue, KeyVersion, Operation};
 use crate::types::rule::{Rule, bounds_inside, rule_of};
+use crate::types::shard::Replica;
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::OverviewQuery;
 
@@ -142,13 +143,17 @@ impl Renaming {
             admin.arrange(Arrangement::CreateKeyspace(self.copy.clone()), None).await?;
             context.environment.notify(format!("created keyspace {}", self.copy.name));
         }
-        let current = admin.overview(OverviewQuery::default(), None).await?.rules;
+        let overview = admin.overview(OverviewQuery::default(), None).await?;
+        let (current, default) = (&overview.rules, Rule::default());
+        let covering = rule_of(current, &default, &self.copy.range());
+        let would_be_copied =
+            covering.prefix != self.copy.prefix && !overview.read_replicas(&covering.prefix).is_empty();
         let of_backup = definitions.iter().filter_map(|definition| match definition {
             Arrangement::SetRule(rule) => Some(rule.clone()),
             _ => None,
         });
         let original: Vec<Rule> = if has(&self.original) { current.clone() } else { of_backup.collect() };
-        for rule in self.missing_rules(&original, &current) {
+        for rule in self.missing_rules(&original, current, would_be_copied) {
             let prefix = rule.prefix.escape_ascii().to_string();
             if current.iter().any(|known| known.prefix == rule.prefix) {
                 context.environment.notify(format!(
@@ -163,15 +168,15 @@ impl Renaming {
         with_progress(self.wait_for_placement(admin, context), line, context).await
     }
 
-    /// The rules that the copy needs besides the `current` ones.
-    fn missing_rules(&self, original: &[Rule], current: &[Rule]) -> Vec<Rule> {
+    /// The rules that the copy needs besides the `current` ones. Its own rule also keeps it from the read replicas of another.
+    fn missing_rules(&self, original: &[Rule], current: &[Rule], needs_own: bool) -> Vec<Rule> {
         let default = Rule::default();
         let for_all = |rules, keyspace: &Keyspace| Rule {
             prefix: self.copy.prefix.clone(),
             ..rule_of(rules, &default, &keyspace.range()).clone()
         };
-        let outer =
-            Some(for_all(original, &self.original)).filter(|rule| *rule != for_all(current, &self.copy));
+        let outer = Some(for_all(original, &self.original))
+            .filter(|rule| needs_own || *rule != for_all(current, &self.copy));
         let inner = original.iter().filter_map(|rule| {
             let rest = self.original.strip_prefix(&rule.prefix).filter(|rest| !rest.is_empty())?;
             Some(Rule { prefix: self.copy.with_prefix(&rest), ..rule.clone() })
@@ -205,7 +210,9 @@ fn is_misplaced(overview: &Overview, range: &KeyRange) -> bool {
             let rule = rule_of(rules, &default, &KeyRange::of_key(&key));
             let (allowed, refused): (Vec<_>, Vec<_>) =
                 reports().partition(|report| rule.refusal(&report.labels).is_none());
-            !allowed.is_empty() && refused.iter().any(|report| shard.replica_on(report.node).is_some())
+            let is_refused = |voter: Replica| refused.iter().any(|report| report.node == voter.node);
+            (!allowed.is_empty() && shard.voting_replicas().any(is_refused))
+                || (shard.read_replicas().next().is_some() && overview.read_replicas(&rule.prefix).is_empty())
         })
     })
 }
@@ -233,7 +240,7 @@ mod tests {
                 .map(|&(prefix, replicas)| Rule { prefix: prefix.into(), replicas, ..Rule::default() })
                 .collect()
         };
-        let missing = |current: &[Rule]| renaming().missing_rules(current, current);
+        let missing = |current: &[Rule]| renaming().missing_rules(current, current, false);
         assert_eq!(missing(&rules(&[("", 5), ("us/", 1)])), []);
         assert_eq!(
             missing(&rules(&[("eu/", 5), ("eu/o/big", 7)])),

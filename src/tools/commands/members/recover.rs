@@ -6,18 +6,25 @@ use clap::Args;
 use futures::FutureExt;
 use futures::future::select_ok;
 use serde_json::{Value as Json, json};
+use tokio::time::{Instant, sleep};
 
 use crate::client::Admin;
+use crate::commands::admin::rule;
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
+use crate::commands::common::waiting::POLL_INTERVAL;
 use crate::error::{Advice, Effect, Error};
 use crate::types::keyspace::outside_etcd;
 use crate::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
+use crate::types::rule::{Labels, Rule};
 use crate::types::{KeyRange, Timestamp};
+use crate::wire::request::OverviewQuery;
 
 /// Time limit of the recovery, unless `--timeout` is given.
 const RECOVERY_MAX: Duration = Duration::from_secs(600);
+/// How long the survivors may take to report their labels afterwards.
+const REPORTS_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -46,10 +53,41 @@ pub async fn run(args: RecoverArgs, context: &Context) -> Result<(), Failure> {
     let report = ask(&request, context).await?;
     let mut lines = kept(&report);
     match request.plan {
-        Some(_) => lines.extend(next_steps(&report)),
+        Some(_) => {
+            rule_warnings(context).await.into_iter().for_each(|line| context.environment.notify(line));
+            lines.extend(next_steps(&report));
+        }
         None => lines.extend(warnings(&report).into_iter().chain([confirmation(&request, &report, context)])),
     }
     context.print_result(object(&report, request.plan.is_some()), &lines.join("\n"))
+}
+
+/// The rules that allow no voter on any survivor, as when only read replicas were left. Their shards keep a single voter.
+async fn rule_warnings(context: &Context) -> Vec<String> {
+    let Ok(admin) = context.admin() else { return Vec::new() };
+    let until = Instant::now() + REPORTS_MAX;
+    loop {
+        let overview = admin.overview(OverviewQuery::default(), Some(REPORTS_MAX)).await.unwrap_or_default();
+        let labels: Option<Vec<_>> =
+            overview.nodes.iter().map(|node| Some(&node.report.as_ref()?.labels)).collect();
+        match labels {
+            Some(labels) => {
+                return overview.rules.iter().filter_map(|rule| rule_warning(rule, &labels)).collect();
+            }
+            None if Instant::now() >= until => return Vec::new(),
+            None => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+fn rule_warning(rule: &Rule, survivors: &[&Labels]) -> Option<String> {
+    survivors.iter().all(|labels| rule.refusal(labels).is_some()).then(|| {
+        format!(
+            "warning: the rule for {} allows no voter on any surviving node, so its shards keep a single voter; add nodes with \
+             its labels, or change it with `quorate rule set`",
+            rule::named(&rule.prefix)
+        )
+    })
 }
 
 /// The endpoint that answers first. Others can be lost nodes, and the recovery has a long time limit.

@@ -16,8 +16,10 @@ use crate::commands::shards::target::TargetArgs;
 use crate::types::ShardId;
 use crate::types::operator::Goal;
 use crate::types::overview::{Explained, Finding};
+use crate::types::read_replicas::ReadReplicas;
 use crate::types::report::ShardReport;
 use crate::types::shard::Replica;
+use crate::wire::request::OverviewQuery;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -43,10 +45,19 @@ pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
     let cluster = admin.cluster(context.timeout().min(NODE_DEADLINE)).await?;
     let shard = args.target.find(&cluster)?;
     let explained = admin.explain(shard, None).await?;
+    let read_replicas = read_replicas(&explained, &admin).await?;
     if context.is_json() {
-        return context.print_json(explained_json(&explained));
+        return context.print_json(explained_json(&explained, &read_replicas));
     }
-    context.environment.print(shown(&explained, &Nodes::seen(&cluster)))
+    context.environment.print(shown(&explained, &read_replicas, &Nodes::seen(&cluster)))
+}
+
+/// The read replicas of the shard's rule.
+async fn read_replicas(explained: &Explained, admin: &Admin) -> Result<Vec<ReadReplicas>, Failure> {
+    if explained.shard.shard.id == ShardId::PLACEMENT {
+        return Ok(Vec::new());
+    }
+    Ok(admin.overview(OverviewQuery::default(), None).await?.read_replicas(&explained.rule.prefix))
 }
 
 /// The goals that are not reached, with their reasons.
@@ -72,7 +83,7 @@ pub(crate) async fn held_back(admin: &Admin, shard: ShardId, deadline: Duration)
     })
 }
 
-fn shown(explained: &Explained, nodes: &Nodes) -> String {
+fn shown(explained: &Explained, read_replicas: &[ReadReplicas], nodes: &Nodes) -> String {
     let shard = &explained.shard.shard;
     let (start, end) = render::bounds(&shard.range);
     let mut lines = vec![
@@ -88,7 +99,7 @@ fn shown(explained: &Explained, nodes: &Nodes) -> String {
         true => String::new(),
         false => format!(" (for {})", text::shown(&rule.prefix)),
     };
-    lines.push(format!("rule    {}{applies_to}", render::rule_sentence(rule)));
+    lines.push(format!("rule    {}{applies_to}", render::rule_sentence(rule, read_replicas)));
     lines.push(String::new());
     lines.push(replica_table(explained, nodes).to_string());
     lines.push(String::new());
@@ -113,7 +124,7 @@ fn report_lines(explained: &Explained, report: &ShardReport, nodes: &Nodes) -> [
 /// Role and lag of a replica; `None` if they are unknown.
 fn role(replica: Replica, report: Option<&ShardReport>) -> (Option<&'static str>, Option<u64>) {
     let Some(report) = report else {
-        return (None, None);
+        return (replica.id.is_read_replica().then_some(render::READ_REPLICA), None);
     };
     let mut lags = report.lags.iter();
     let lag = lags.find(|(id, _)| *id == replica.id).map(|(_, lag)| *lag);
@@ -121,6 +132,7 @@ fn role(replica: Replica, report: Option<&ShardReport>) -> (Option<&'static str>
         return (Some("leader"), lag.or(Some(0)));
     }
     let role = match report.learners.contains(&replica.id) {
+        _ if replica.id.is_read_replica() => render::READ_REPLICA,
         true => "learner",
         false => "follower",
     };
@@ -141,7 +153,7 @@ fn replica_table(explained: &Explained, nodes: &Nodes) -> Table {
     table
 }
 
-fn explained_json(explained: &Explained) -> Json {
+fn explained_json(explained: &Explained, read_replicas: &[ReadReplicas]) -> Json {
     let shard = &explained.shard.shard;
     let report = explained.shard.report.as_ref();
     let mut object = render::shard_object(shard);
@@ -163,7 +175,7 @@ fn explained_json(explained: &Explained) -> Json {
         json!({ "replica": replica.id.0, "node": replica.node.0, "role": role, "lag": lag })
     });
     object.insert("replicas".into(), replicas.collect::<Vec<Json>>().into());
-    let rule = render::rule_object(&explained.rule);
+    let rule = render::rule_object(&explained.rule, read_replicas);
     object.insert("rule".into(), rule.into());
     let findings = explained.findings.iter();
     let findings =

@@ -82,7 +82,7 @@ pub async fn remove(args: RemoveReplicaArgs, context: &Context) -> Result<(), Fa
     let RemoveReplicaArgs { shard, which, by } = args;
     let admin = context.admin()?;
     let replica = match (which.replica, which.node) {
-        (Some(replica), _) => replica,
+        (Some(replica), _) => with_number(&admin, shard, replica).await,
         (None, Some(node)) => {
             let nodes = Nodes::ask(&admin, context).await?;
             replica_on(&admin, shard, nodes.find(&node, by)?).await?
@@ -97,6 +97,14 @@ pub async fn remove(args: RemoveReplicaArgs, context: &Context) -> Result<(), Fa
 
 fn deadline(context: &Context) -> Duration {
     context.global.timeout.unwrap_or(CHANGE_DEADLINE)
+}
+
+/// People read only the number of a read replica, which is a part of its id.
+async fn with_number(admin: &Admin, shard: ShardId, given: ReplicaId) -> ReplicaId {
+    let shards = admin.shards(NODE_DEADLINE).await.unwrap_or_default();
+    let mut read_replicas =
+        shards.iter().filter(|view| view.shard.id == shard).flat_map(|view| view.shard.read_replicas());
+    read_replicas.find(|replica| replica.id.number() == given.0).map_or(given, |replica| replica.id)
 }
 
 /// Finds the replica of a shard on a node in the newest reported membership.

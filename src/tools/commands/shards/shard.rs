@@ -11,7 +11,7 @@ use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
 use crate::client::Admin;
-use crate::client::admin::ShardView;
+use crate::client::admin::{ClusterStatus, ShardView};
 use crate::client::kv::ScanOptions;
 use crate::client::shards::Shards;
 use crate::commands::admin::cluster::{NODE_DEADLINE, table};
@@ -19,7 +19,7 @@ use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::{Progress, Steps};
-use crate::commands::common::render::{bounds, counted, shard_object, shortened};
+use crate::commands::common::render::{bounds, counted, listed, role, shard_object, shortened};
 use crate::commands::common::text;
 use crate::commands::data::keys::EncodingArgs;
 use crate::commands::shards::key_sample::KeySample;
@@ -30,6 +30,8 @@ use crate::types::shard::ShardDescriptor;
 use crate::types::{GroupId, Key, KeyRange, NodeId, ShardId};
 use crate::wire::request::OverviewQuery;
 
+/// The nodes answer at different moments, so a smaller lag of a read replica means nothing.
+const LAG_HIDDEN_MAX: u64 = 100;
 /// Maximum number of parts into which one command splits a prefix.
 const PARTS_MAX: u64 = 10_000;
 /// Number of bytes after the prefix that vary between the split keys of even parts.
@@ -154,11 +156,15 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     }
     let nodes = Nodes::seen(&cluster);
     let mut columns = vec!["SHARD", "START", "END", "LEADER", "REPLICAS"];
+    let has_read_replicas = shards.iter().any(|view| view.shard.read_replicas().next().is_some());
+    columns.extend(has_read_replicas.then_some("READ REPLICAS"));
     columns.extend(args.wide.then_some("EPOCH"));
     columns.extend(loads.is_some().then_some("OPERATIONS/S"));
     let mut table = table(&columns);
     for view in &shards {
         let mut cells = row(view, &nodes, args.wide);
+        cells.extend(has_read_replicas.then(|| read_replica_cell(view, &cluster, &nodes)));
+        cells.extend(args.wide.then(|| format!("{}.{}", view.shard.epoch.bounds, view.shard.epoch.conf)));
         cells.extend(load(view).map(|operations| operations.to_string()));
         table.add_row(cells);
     }
@@ -169,22 +175,37 @@ fn row(view: &ShardView, nodes: &Nodes, is_wide: bool) -> Vec<String> {
     let shard = &view.shard;
     let (start, end) = bounds(&shard.range);
     let shown = |key: String| if is_wide { key } else { shortened(&key, KEY_CHARS_MAX) };
-    let replicas = view.replicas.iter().map(|seen| match (&seen.role, seen.replica.node) {
+    let replicas = view.replicas.iter().filter(|seen| !seen.replica.id.is_read_replica());
+    let replicas = replicas.map(|seen| match (&seen.role, seen.replica.node) {
         (None, node) => format!("{node} silent"),
         (Some(role), node) if is_wide => format!("{} {role}", nodes.shown(node)),
         (Some(_), node) => node.to_string(),
     });
-    let mut cells = vec![
+    vec![
         shard.id.to_string(),
         shown(start),
         shown(end),
         view.leader.map_or("none".to_string(), |node| nodes.shown(node)),
         replicas.collect::<Vec<String>>().join(", "),
-    ];
-    if is_wide {
-        cells.push(format!("{}.{}", shard.epoch.bounds, shard.epoch.conf));
-    }
-    cells
+    ]
+}
+
+fn read_replica_cell(view: &ShardView, cluster: &ClusterStatus, nodes: &Nodes) -> String {
+    let status_on =
+        |node| cluster.nodes.get(&node)?.groups.iter().find(|it| it.group == view.shard.id.group());
+    let last = view.leader.and_then(status_on).map_or(0, |leader| leader.applied_index);
+    let texts = view.shard.read_replicas().map(|replica| {
+        let node = nodes.shown(replica.node);
+        match status_on(replica.node).map(|status| status.applied_index) {
+            None if !cluster.nodes.contains_key(&replica.node) => format!("{node} silent"),
+            None | Some(0) => format!("{node} filling"),
+            Some(applied) if last > applied + LAG_HIDDEN_MAX => {
+                format!("{node} {} entries behind", last - applied)
+            }
+            Some(_) => node,
+        }
+    });
+    listed(texts, ", ")
 }
 
 fn view_json(view: &ShardView, load: Option<u64>) -> Json {
@@ -193,7 +214,7 @@ fn view_json(view: &ShardView, load: Option<u64>) -> Json {
         json!({
             "replica": seen.replica.id.0,
             "node": seen.replica.node.0,
-            "role": seen.role,
+            "role": seen.role.as_deref().map(|reported| role(seen.replica.id, reported)),
         })
     });
     let leader = view.leader.map(|leader| leader.0);

@@ -108,10 +108,10 @@ impl GroupView {
         self.replicas.iter().map(|(_, seen)| seen).filter(|seen| seen.role != LEARNER)
     }
 
-    /// The replicas on nodes that do not answer. Without a description, each of these nodes may have one.
+    /// The voters on nodes that do not answer. Without a description, each of these nodes may have one.
     fn silent_replicas(&self, cluster: &ClusterStatus) -> usize {
         match &self.shard {
-            Some(shard) => shard.replicas.iter().filter(|it| !cluster.nodes.contains_key(&it.node)).count(),
+            Some(shard) => shard.voting_replicas().filter(|it| !cluster.nodes.contains_key(&it.node)).count(),
             None => cluster.silent.len(),
         }
     }

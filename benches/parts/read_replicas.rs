@@ -1,0 +1,203 @@
+//! What read replicas bring and cost. A cluster of three voters takes turns with one that also has read replicas: first in a far
+//! region, then on three near nodes with equal shares of a processor.
+
+use std::path::Path;
+use std::time::Duration;
+
+use quorate::client::kv::WriteOptions;
+use quorate::client::{Admin, Kv};
+use quorate::testkit::relay::{Link, Rule};
+use tokio::time::{Instant, sleep};
+
+use crate::Failed;
+use crate::client::{Api, Client, Way, library};
+use crate::measure::load::{self, Done, Latencies, Worker};
+use crate::measure::requests::{Data, Load, Operation, Target};
+use crate::measure::speed::{Comparison, WARM_UP_DIVISOR};
+use crate::measure::turns::{Spread, Turns};
+use crate::stores::cluster::{CHANGE_MAX, Cluster, Setup, timed};
+use crate::stores::limit::Limit;
+use crate::stores::{Contestant, Routes, Store};
+
+const VOTERS: [usize; 3] = [0, 1, 2];
+const SHARDS: u64 = 3;
+/// To the far region, in each direction.
+const DELAY: Duration = Duration::from_millis(50);
+const STALENESS_MS: u32 = 5_000;
+/// Reads in the far region. With this pause, each shard is read less often than its answers become too old.
+const RARE_READS: (u64, Duration) = (12, Duration::from_secs(2));
+const FREQUENT_READS: (u64, Duration) = (1_000, Duration::from_millis(10));
+/// Six nodes and the clients fit on two cores.
+const PERCENT: u64 = 15;
+const CLIENTS_PER_NODE: usize = 32;
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Measured time of one turn
+    #[arg(long, default_value = "3s", value_parser = humantime::parse_duration)]
+    turn: Duration,
+    #[command(flatten)]
+    turns: Turns,
+}
+
+pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
+    far_region(args, directory).await?;
+    equal_shares(args, directory).await
+}
+
+async fn far_region(args: &Args, directory: &Path) -> Result<(), Failed> {
+    let mut stores =
+        [start("3 voters", 0, true, directory).await?, start("with a far region", 2, true, directory).await?];
+    let mut far = Client::open(Api::Quorate, &stores[1].cluster()?.addresses()[VOTERS.len()], None).await?;
+    let first = paced_reads(&mut far, (SHARDS, Duration::ZERO)).await?;
+    println!("first read of a shard in the far region: {:.1} ms", first.percentile_ms(50));
+    for (name, reads) in [("rare", RARE_READS), ("frequent", FREQUENT_READS)] {
+        let latencies = paced_reads(&mut far, reads).await?;
+        let [median, high, longest] = [50, 99, 100].map(|percent| latencies.percentile_ms(percent));
+        println!(
+            "{name} reads there: median {median:.2} ms, 99 % within {high:.2} ms, longest {longest:.2} ms"
+        );
+    }
+    println!();
+    Comparison::print_header(&["request"]);
+    for clients in [1, 64] {
+        compare_puts(args, &stores, clients).await?;
+    }
+    let failovers =
+        args.turns.take(&mut stores, async |store, _| failover(store.cluster_mut()?).await).await?;
+    println!("\nseconds without a put after the loss of a leader");
+    for (store, seconds) in stores.iter().zip(failovers) {
+        println!("{}: {}", store.name, Spread::of(seconds));
+    }
+    Ok(())
+}
+
+async fn equal_shares(args: &Args, directory: &Path) -> Result<(), Failed> {
+    // Declared first: the nodes must end before their control groups are removed.
+    let mut limits = Vec::new();
+    let stores = [
+        start("3 voters", 0, false, directory).await?,
+        start("with 3 read replicas", 3, false, directory).await?,
+    ];
+    for pid in stores.iter().flat_map(Store::pids) {
+        limits.push(Limit::new(pid, PERCENT)?);
+    }
+    println!("\neach node has {PERCENT} % of a processor\n");
+    Comparison::print_header(&["request"]);
+    let reads = Comparison::of(&contestants(&stores), args.turns, async |routes, _| {
+        read_everywhere(routes, args.turn).await
+    })
+    .await?;
+    reads.print("gets with bounded staleness");
+    reads.check()?;
+    compare_puts(args, &stores, CLIENTS_PER_NODE * VOTERS.len()).await
+}
+
+/// Three filled voters, and this number of nodes with a read replica of every shard.
+async fn start(name: &str, read_nodes: usize, is_far: bool, directory: &Path) -> Result<Store, Failed> {
+    let setup = Setup { region: Some("home"), has_relay: is_far, ..Setup::default() };
+    let mut store = Store::start_quorate(name, directory, &setup).await?;
+    store.cluster()?.split(Data::SMALL.first_keys(SHARDS)).await?;
+    Data::SMALL.fill(&store.routes().await?, 0..Data::SMALL.keys).await?;
+    let cluster = store.cluster_mut()?;
+    cluster.balance_quickly().await?;
+    if read_nodes > 0 {
+        timed(cluster.command(&[
+            "rule",
+            "set",
+            "",
+            "--require=region=home",
+            "--read-replicas=all:region=reads",
+        ]))
+        .await?;
+        let others: Vec<usize> = (VOTERS.len()..VOTERS.len() + read_nodes).collect();
+        if let Some(relay) = cluster.processes.relay() {
+            relay.set(&Link::between(&VOTERS, &others), Rule::late(DELAY, Duration::ZERO));
+        }
+        cluster.join_in("reads", read_nodes).await?;
+        wait_filled(cluster, read_nodes).await?;
+    }
+    store.wait_idle().await?;
+    Ok(store)
+}
+
+async fn wait_filled(cluster: &Cluster, read_nodes: usize) -> Result<(), Failed> {
+    let (admin, began) = (Admin::new(cluster.sender()), Instant::now());
+    while began.elapsed() < CHANGE_MAX {
+        let status = admin.cluster(CHANGE_MAX).await?;
+        let groups =
+            status.nodes.values().flat_map(|node| &node.groups).filter(|group| group.shard.is_some());
+        let filled = groups.filter(|group| {
+            group.replica.is_read_replica() && group.applied_index >= group.last_index.max(1)
+        });
+        if filled.count() == read_nodes * SHARDS as usize {
+            return Ok(());
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+    Err("the read replicas were not filled".into())
+}
+
+fn contestants(stores: &[Store]) -> Vec<Contestant<'_>> {
+    stores.iter().map(|store| Contestant::new(store, Way::Calls)).collect()
+}
+
+async fn compare_puts(args: &Args, stores: &[Store], clients: usize) -> Result<(), Failed> {
+    let load = Load { operation: Operation::Put, target: Target::Leader, clients, data: Data::SMALL };
+    let puts = Comparison::of_load(&contestants(stores), load, args.turns, args.turn).await?;
+    puts.print(&format!("puts, clients: {clients}"));
+    puts.check()
+}
+
+/// Reads the shards in turn.
+async fn paced_reads(client: &mut Client, (count, pause): (u64, Duration)) -> Result<Latencies, Failed> {
+    let mut latencies = Vec::new();
+    for key in Data::SMALL.first_keys(SHARDS).collect::<Vec<_>>().into_iter().cycle().take(count as usize) {
+        sleep(pause).await;
+        let sent = Instant::now();
+        client.get_bounded(key, STALENESS_MS).await?;
+        latencies.push(sent.elapsed());
+    }
+    Ok(Latencies(latencies))
+}
+
+/// Kills the leader of the first shard. Returns the seconds until the next put to that shard has succeeded.
+async fn failover(cluster: &mut Cluster) -> Result<f64, Failed> {
+    let key = Data::key(0);
+    let kv =
+        Kv::new(library::sender_of(library::channel(None), cluster.addresses()[..VOTERS.len()].to_vec()));
+    let put = async || kv.put(key.clone(), "1".into(), WriteOptions::default()).await;
+    // Placement needs this time to learn the leader after the last turn.
+    sleep(Duration::from_secs(3)).await;
+    let leader = cluster.routes().await?.leader_of(&key);
+    put().await?;
+    cluster.processes.kill(leader)?;
+    let began = Instant::now();
+    put().await?;
+    let seconds = began.elapsed().as_secs_f64();
+    cluster.processes.start(leader)?;
+    cluster.ready().await?;
+    Ok(seconds)
+}
+
+async fn read_everywhere(routes: &Routes, length: Duration) -> Result<Done, Failed> {
+    let mut readers = Vec::new();
+    for address in &routes.addresses {
+        let client = Client::open(Api::Quorate, address, None).await?;
+        readers.extend((0..CLIENTS_PER_NODE as u64).map(|next| Reader { client: client.clone(), next }));
+    }
+    load::run(&mut readers, length / WARM_UP_DIVISOR, load::after(length)).await
+}
+
+struct Reader {
+    client: Client,
+    next: u64,
+}
+
+impl Worker for Reader {
+    async fn request(&mut self) -> Result<(), Failed> {
+        // A prime, so that each reader visits all keys and changes the shard often.
+        self.next = (self.next + 3_571) % Data::SMALL.keys;
+        self.client.get_bounded(Data::key(self.next), STALENESS_MS).await
+    }
+}
