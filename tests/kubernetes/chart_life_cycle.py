@@ -130,11 +130,6 @@ class LifeCycle:
         status, answer = put(self.application.connect("db-reads"), "orders/forwarded")
         assert status == 200, answer
 
-        preview = f"{UPGRADE} --dry-run=server"
-        assert "db-reads-rule" not in self.admin.run(preview), "a later upgrade would replace the rule"
-        self.admin.run("kubectl delete job db-reads-rule")
-        assert "db-reads-rule" in self.admin.run(preview), "an upgrade would not repeat a missed Job"
-
         self.admin.run(f"{UPGRADE} --set readReplicas.nodes=0")
         assert not any(self.read_replica_nodes())
         assert all(node["duty"] == "leave" for name, node in self.nodes().items() if name in names)

@@ -103,10 +103,9 @@ def check_read_replicas(helm: Path) -> None:
     def render(settings: str) -> str:
         return without_variable_parts(succeed(run(helm, "template", "db", CHART, "--set", settings)))
 
-    without_rule = render("readReplicas.nodes=2,readReplicas.setRule=false")
-    assert "kind: Job" not in without_rule
+    rendered = render("readReplicas.nodes=2")
     for unchanged in (GOLDEN / "default.yaml").read_text().split("---\n"):
-        assert unchanged in without_rule, f"read replicas change an object of the voters:\n{unchanged}"
+        assert unchanged in rendered, f"read replicas change an object of the voters:\n{unchanged}"
     removed = render("readReplicas.scaleDownFrom=2,replicas=4,scaleDownFrom=3")
     assert re.findall(r'args: \["node","(\w+)".*"--timeout=60s",(.*)\]', removed) == [
         ("decommission", '"db-reads-0","db-reads-1"'),

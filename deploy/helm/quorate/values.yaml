@@ -6,13 +6,11 @@ scaleDownFrom: 0
 
 # Further pods behind the Service RELEASE-reads. Each has a copy of all keys, and never votes.
 readReplicas:
-  # The number of these pods. Change it with `helm upgrade`.
+  # The number of these pods. Change it with `helm upgrade`. If you have your own rule for all keys, first add
+  # `--forbid use=reads --read-replicas all:use=reads` to it.
   nodes: 0
   # The same as scaleDownFrom above, for `nodes`.
   scaleDownFrom: 0
-  # When `nodes` rises from 0, a Job replaces the rule for all keys. If you have your own, turn this off, and first add
-  # `--forbid use=reads --read-replicas all:use=reads` to your rule.
-  setRule: true
   # Empty: the same as for the other pods of nodes.
   storage:
     size: ""

@@ -558,7 +558,7 @@ metadata:
     app.kubernetes.io/managed-by: Helm
   annotations:
     helm.sh/hook: post-install,post-upgrade
-    helm.sh/hook-delete-policy: before-hook-creation
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 4
   template:
@@ -603,7 +603,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
       containers:
         - name: rule
-          args: ["rule","set","","--forbid=use=reads","--read-replicas=all:use=reads"]
+          args: ["rule","set","","--if-absent","--forbid=use=reads","--read-replicas=all:use=reads"]
           image: "quorate:0.1.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError

@@ -471,6 +471,8 @@ async fn read_replicas_are_set_with_their_rule_and_replaced_with_it() {
     let warning = "warning: 0 of 3 nodes have the label region=eu; the missing read replicas of a/ are added";
     check(&result, 0, "a/: 3 replicas spread over zone, 2 read replicas on region=eu\n", &[warning]);
     let listed = async || run_command(&cluster, &["rule", "list", "-o", "json"]).await.json();
+    let result = run_command(&cluster, &["rule", "set", "a/", "--if-absent"]).await;
+    check(&result, 0, "", &["kept the existing rule for a/"]);
     assert_eq!(listed().await["rules"][0]["read_replicas"], json!(["2:region=eu"]));
     run_command(&cluster, &["rule", "set", "a/"]).await;
     assert_eq!(listed().await["rules"][0]["read_replicas"], json!([]));

@@ -137,6 +137,9 @@ pub struct SetArgs {
     /// Add COUNT read replicas, or `all` for one on each node with this label; can be repeated
     #[arg(long, value_name = "COUNT:NAME=VALUE")]
     read_replicas: Vec<ReadReplicas>,
+    /// Keep a rule that the prefix already has
+    #[arg(long)]
+    if_absent: bool,
     #[command(flatten)]
     encoding: EncodingArgs,
 }
@@ -176,8 +179,17 @@ fn read_file(path: &Path, encoding: &EncodingArgs) -> Result<Vec<GivenRule>, Fai
 }
 
 async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
-    let rules = args.rules()?;
+    let (keeps_existing, mut rules) = (args.if_absent, args.rules()?);
     let admin = context.admin()?;
+    if keeps_existing {
+        let overview =
+            admin.overview(OverviewQuery::default(), None).await.map_err(access::needs(Level::Operate))?;
+        for kept in
+            rules.extract_if(.., |given| overview.rules.iter().any(|rule| rule.prefix == given.rule.prefix))
+        {
+            context.environment.notify(format!("kept the existing rule for {}", named(&kept.rule.prefix)));
+        }
+    }
     for (done, given) in rules.iter().enumerate() {
         set_one(given, &admin).await.map_err(|error| {
             let (count, name) = (render::counted(rules.len(), "rule"), named(&given.rule.prefix));
