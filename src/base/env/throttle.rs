@@ -141,7 +141,7 @@ mod tests {
         tokio::join!(send(), send());
         // The last of twenty callers waits for the nineteen before it.
         assert_eq!(began.elapsed().as_millis() / 10, 190);
-        tokio::time::sleep(Duration::from_secs(100)).await;
+        sleep(Duration::from_secs(100)).await;
         let began = Instant::now();
         snapshot_throttle.wait_for(1_000).await;
         snapshot_throttle.wait_for(1_000).await;

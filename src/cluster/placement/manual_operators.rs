@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::placement::node::Health;
 use crate::placement::plan::Excluded;
 use crate::placement::shard::ShardView;
 use crate::placement::view::View;
@@ -62,6 +63,14 @@ pub fn merge(view: &View, policy: &Policy, now: Timestamp, id: ShardId) -> Resul
     check_free(view, right)?;
     check_rule(view, left, right)?;
     check_nodes(left, right)?;
+    if let Some(silent) =
+        left.descriptor.read_replicas().find(|it| view.health(it.node, policy) >= Health::Suspect)
+    {
+        return Err(format!(
+            "{} has a read replica of {id} and does not report; retry when it is back or replaced",
+            silent.node
+        ));
+    }
     check_size(policy, left, right)?;
     let expires_ms = now.wall_ms() + policy.operator_time.as_millis() as u64;
     Ok(Operator {

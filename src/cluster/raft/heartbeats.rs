@@ -227,17 +227,18 @@ impl Group {
         quiet
     }
 
-    /// Whether the other replicas have answered a request since about the last heartbeat. That request has done its work, also
-    /// at read replicas, whose answers may take longer. openraft's `heartbeat_min_interval` would suppress [`Group::announce`] too.
+    /// Whether all other replicas have answered a request since about the last heartbeat. That request has done its work.
+    /// openraft's `heartbeat_min_interval` would suppress [`Group::announce`] too. A read replica may be far, and begins no
+    /// election, so its answer may be older.
     fn has_recent_answers(&self) -> bool {
         let metrics = self.inner.instance().raft.metrics();
         let metrics = metrics.borrow_watched();
-        let recent = self.inner.send_interval * 3 / 4;
+        let recent = |id: &ReplicaId| {
+            if id.is_read_replica() { self.lease() / 2 } else { self.inner.send_interval * 3 / 4 }
+        };
         metrics.heartbeat.as_ref().is_some_and(|answered| {
-            let others = || answered.iter().filter(|(id, _)| **id != self.replica());
-            let has_voters = others().any(|(id, _)| !id.is_read_replica());
-            let mut counted = others().filter(|(id, _)| !(has_voters && id.is_read_replica()));
-            counted.all(|(_, sent)| sent.as_ref().is_some_and(|sent| sent.elapsed() < recent))
+            let mut others = answered.iter().filter(|(id, _)| **id != self.replica());
+            others.all(|(id, sent)| sent.as_ref().is_some_and(|sent| sent.elapsed() < recent(id)))
         })
     }
 

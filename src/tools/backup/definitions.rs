@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use crate::types::keyspace::{Definition, Keyspace, Layout};
 use crate::types::limits::Limited;
 use crate::types::overview::{Arrangement, Overview};
-use crate::types::read_replicas;
+use crate::types::read_replicas::{self, ReadReplicas};
 use crate::types::standby::is_internal_setting;
 use crate::wire::convert::admin;
 
@@ -43,6 +43,18 @@ pub fn keyspaces(arrangements: &[Arrangement]) -> Vec<Definition> {
     keyspaces.map(|keyspace| Definition { keyspace, retired: false }).collect()
 }
 
+/// The read replicas of the rule with this prefix. They are restored only together with that rule.
+pub fn read_replicas_of(prefix: &[u8], arrangements: &[Arrangement]) -> Vec<ReadReplicas> {
+    let wanted = read_replicas::setting(prefix);
+    let found = arrangements.iter().find_map(|arrangement| match arrangement {
+        Arrangement::SetSetting { name, value } if *name == wanted => {
+            read_replicas::decode(value.as_ref()?).ok()
+        }
+        _ => None,
+    });
+    found.unwrap_or_default()
+}
+
 /// Whether a call sets the limit of a keyspace or a user.
 pub fn is_limit(arrangement: &Arrangement) -> bool {
     matches!(arrangement, Arrangement::SetSetting { name, .. } if Limited::of_setting(name).is_some())
@@ -55,10 +67,6 @@ pub fn missing(
     keyspaces: &[Definition],
     overview: &Overview,
 ) -> Result<Vec<Arrangement>, String> {
-    let kept_rules =
-        overview.rules.iter().filter(|rule| !arrangements.contains(&Arrangement::SetRule((*rule).clone())));
-    // A rule of the target that differs from the backup keeps its read replicas too.
-    let kept_settings: Vec<String> = kept_rules.map(|rule| read_replicas::setting(&rule.prefix)).collect();
     let mut missing = Vec::new();
     for arrangement in arrangements {
         let is_missing = match &arrangement {
@@ -66,8 +74,7 @@ pub fn missing(
             Arrangement::SetRule(rule) => !overview.rules.iter().any(|known| known.prefix == rule.prefix),
             Arrangement::SetSetting { name, .. } => {
                 let known = overview.settings.iter().find(|known| known.name == *name);
-                let is_known_kind = Limited::of_setting(name).is_some() || read_replicas::is_setting(name);
-                known.map_or(is_known_kind && !kept_settings.contains(name), |known| !known.is_set)
+                known.map_or(Limited::of_setting(name).is_some(), |known| !known.is_set)
             }
             // Not written by this program.
             _ => false,

@@ -63,6 +63,7 @@ async fn a_far_region_reads_locally_never_votes_and_can_continue_alone() {
         FAR.iter().partition(|node| shard.replica_on(NodeId(**node as u64 + 1)).is_some());
     check_watch_at_nearest(&rig, without[0]).await;
     check_client_returns(&mut rig, with[0]).await;
+    check_restore(&rig.processes.client_address(0)).await;
 
     // A node that has only read replicas does not count for the timeouts.
     rig.processes.kill(0).unwrap();
@@ -120,14 +121,30 @@ async fn check_client_returns(rig: &mut Rig, node: usize) {
     until("the client returns to its endpoint", async || answering().await == given).await;
 }
 
+/// A restore creates read replicas with their rule, and adds none to a rule that exists.
+async fn check_restore(address: &str) {
+    let place = tempfile::tempdir().unwrap();
+    let restore = format!("restore {} --without-etcd", place.path().display());
+    let has_read_replicas = async || run(address, "rule list").await.contains("2:region=eu");
+    run(address, &format!("backup create {}", place.path().display())).await;
+    run(address, "placement pause").await;
+    run(address, "rule set  --require region=us").await;
+    run(address, &restore).await;
+    assert!(!has_read_replicas().await);
+    run(address, "rule delete ").await;
+    run(address, &restore).await;
+    assert!(has_read_replicas().await);
+    run(address, "placement resume").await;
+}
+
 async fn check_recovery(survivor: &str) {
     let plan = run(survivor, "recover --lost n1,n2,n3 -o json").await;
     let plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
     let words = format!("recover --lost n1,n2,n3 --plan {}", plan["plan"].as_str().unwrap());
     let output = support::command(survivor, &words).output().await.unwrap();
-    let warning = "the rule for every key allows no voter on any surviving node";
+    let warning = "rule for every key allows no voter on any surviving node";
     assert!(
-        output.status.success() && String::from_utf8_lossy(&output.stderr).contains(warning),
+        output.status.success() && String::from_utf8_lossy(&output.stdout).contains(warning),
         "{output:?}"
     );
     assert_eq!(run(survivor, "get greeting --timeout 60s").await, "hello");

@@ -74,7 +74,7 @@ pub enum ChangeRefusal {
     #[error("{learner} on {node} is still being added")]
     Unfinished { learner: ReplicaId, node: NodeId },
     /// The node already has a replica of the group.
-    #[error("the node already has {replica}")]
+    #[error("the node already has {}{replica}", if .replica.is_read_replica() { "the read replica " } else { "" })]
     HasReplica {
         /// The existing replica.
         replica: ReplicaId,

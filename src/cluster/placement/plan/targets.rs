@@ -146,8 +146,10 @@ impl Targets<'_, '_> {
 
 /// Why a node does not get a replica of the shard.
 pub(super) fn exclusion(draft: &Draft<'_>, shard: &ShardView, forecast: &Forecast<'_>) -> Option<Excluded> {
-    if shard.descriptor.replica_on(forecast.node.id).is_some() {
-        return Some(Excluded::HasReplica);
+    if let Some(replica) = shard.descriptor.replica_on(forecast.node.id) {
+        // A read replica alone would give way to a voter.
+        let other_reason = replica.id.is_read_replica().then(|| refusal(draft, shard, forecast)).flatten();
+        return Some(other_reason.unwrap_or(Excluded::HasReplica));
     }
     if let Err(unfit) = forecast.fitness(shard) {
         return Some(Excluded::Unfit(unfit));

@@ -267,10 +267,11 @@ fn network() -> (Network, FaultyVoter) {
         group: GroupId::Placement,
         from: ReplicaId(1),
         channel: Arc::new(voter.clone()),
-        outgoing: Arc::default(),
+        held_log: Arc::default(),
         creations: Arc::new(ReplicaCreations::new(Arc::new(|| None))),
         snapshot_throttle: Arc::default(),
-        follower_readers: Arc::default(),
+        voter_readers: Arc::default(),
+        read_replica_readers: Arc::default(),
     };
     (network, voter)
 }

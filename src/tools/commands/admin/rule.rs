@@ -16,6 +16,7 @@ use crate::commands::data::keys::EncodingArgs;
 use crate::error::Error;
 use crate::types::Key;
 use crate::types::access::Level;
+use crate::types::node::Duty;
 use crate::types::overview::{Arrangement, Overview};
 use crate::types::read_replicas::{self, ReadReplicas};
 use crate::types::rule::{Label, Labels, Rule};
@@ -215,6 +216,22 @@ async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Sets a rule for restored keys. The keys matter more than its read replicas, so a cluster that refuses these only gets a warning.
+pub(crate) async fn restore(given: &GivenRule, admin: &Admin, context: &Context) -> Result<(), Error> {
+    let name = named(&given.rule.prefix);
+    match set_one(given, admin).await {
+        Err(Error::Invalid { field, reason }) if field == "read_replicas" => {
+            context
+                .environment
+                .notify(format!("warning: the rule for {name} gets no read replicas: {reason}"));
+            admin.arrange(Arrangement::SetRule(given.rule.clone()), None).await?;
+        }
+        outcome => outcome?,
+    }
+    context.environment.notify(format!("created the placement rule for {name}"));
+    Ok(())
+}
+
 /// Sets the read replicas first: if the cluster refuses them, the rule stays as it was.
 async fn set_one(GivenRule { rule, read_replicas }: &GivenRule, admin: &Admin) -> Result<(), Error> {
     let (name, value) = (read_replicas::setting(&rule.prefix), read_replicas::encode(read_replicas));
@@ -235,7 +252,7 @@ async fn set_one(GivenRule { rule, read_replicas }: &GivenRule, admin: &Admin) -
 /// Says where the nodes do not suit a rule.
 fn warnings(GivenRule { rule, read_replicas }: &GivenRule, overview: &Overview) -> Vec<String> {
     let of_read_replicas =
-        read_replicas.iter().filter_map(|wanted| read_replica_warning(rule, wanted, overview));
+        read_replicas.iter().flat_map(|wanted| read_replica_warnings(rule, wanted, overview));
     voter_warning(rule, overview).into_iter().chain(of_read_replicas).collect()
 }
 
@@ -252,21 +269,26 @@ fn voter_warning(rule: &Rule, overview: &Overview) -> Option<String> {
     })
 }
 
-fn read_replica_warning(rule: &Rule, wanted: &ReadReplicas, overview: &Overview) -> Option<String> {
+fn read_replica_warnings(rule: &Rule, wanted: &ReadReplicas, overview: &Overview) -> Vec<String> {
     let (name, label) = (named(&rule.prefix), &wanted.label);
-    let fitting: Vec<&Labels> = node_labels(overview).filter(|labels| label.is_on(labels)).collect();
+    let staying = overview.nodes.iter().filter(|node| node.duty != Duty::Leave);
+    let staying: Vec<&Labels> = staying.filter_map(|node| Some(&node.report.as_ref()?.labels)).collect();
+    let fitting: Vec<&Labels> = staying.iter().copied().filter(|labels| label.is_on(labels)).collect();
+    let mut lines = Vec::new();
     if fitting.len() < wanted.count.unwrap_or(1) {
-        return Some(format!(
-            "warning: {} of {} nodes have the label {label}; the missing read replicas of {name} are added when there are enough",
-            fitting.len(),
-            node_labels(overview).count()
+        let (fitting, all) = (fitting.len(), staying.len());
+        lines.push(format!(
+            "warning: {fitting} of {all} nodes have the label {label}; the missing read replicas of {name} are added when there are enough"
         ));
     }
-    fitting.iter().any(|labels| rule.refusal(labels).is_none()).then(|| {
-        format!(
+    let future_node = Labels::from([(label.name.clone(), label.value.clone())]);
+    let may_vote = fitting.into_iter().chain([&future_node]).any(|labels| rule.refusal(labels).is_none());
+    if may_vote && !rule.required.contains(label) {
+        lines.push(format!(
             "warning: nodes with {label} can also get voters of {name}; to prevent that, add --forbid {label}"
-        )
-    })
+        ));
+    }
+    lines
 }
 
 fn node_labels(overview: &Overview) -> impl Iterator<Item = &Labels> {

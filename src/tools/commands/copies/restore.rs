@@ -21,6 +21,8 @@ use crate::backup::store::Store;
 use crate::backup::window::Window;
 use crate::backup::{catalog, definitions, etcd, state};
 use crate::client::{Admin, Kv};
+use crate::commands::admin::rule;
+use crate::commands::admin::rule_file::GivenRule;
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
@@ -34,6 +36,7 @@ use crate::env::sync::Locked;
 use crate::types::command::shell_word;
 use crate::types::keyspace::{Keyspace, KeyspaceName};
 use crate::types::overview::Arrangement;
+use crate::types::rule::Rule;
 use crate::types::{Key, KeyRange, Timestamp};
 use crate::wire::request::OverviewQuery;
 
@@ -324,7 +327,8 @@ impl<'a> Restore<'a> {
             let name = match &arrangement {
                 Arrangement::CreateKeyspace(keyspace) => format!("keyspace {}", keyspace.name),
                 Arrangement::SetRule(rule) => {
-                    format!("the placement rule for {}", rule.prefix.escape_ascii())
+                    self.define_rule(rule, admin).await?;
+                    continue;
                 }
                 Arrangement::SetSetting { name, .. } => format!("the setting {name}"),
                 other => format!("{other:?}"),
@@ -334,6 +338,14 @@ impl<'a> Restore<'a> {
             self.context.environment.notify(format!("created {name}"));
         }
         Ok(())
+    }
+
+    async fn define_rule(&self, rule: &Rule, admin: &Admin) -> Result<(), Failure> {
+        let read_replicas = definitions::read_replicas_of(&rule.prefix, &self.definitions);
+        let created =
+            rule::restore(&GivenRule { rule: rule.clone(), read_replicas }, admin, self.context).await;
+        let what = format!("create the placement rule for {}", rule::named(&rule.prefix));
+        created.map_err(|error| Failure::from(error).with_context(what))
     }
 
     /// Reads the selected keys, and prints what would be restored.

@@ -8,11 +8,14 @@ use futures::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
 use crate::backup::chain::{Chain, Files};
+use crate::backup::definitions::read_replicas_of;
 use crate::backup::etcd::has_keys;
 use crate::backup::state;
 use crate::backup::store::Store;
 use crate::client::kv::{ScanOptions, WriteOptions};
 use crate::client::{Admin, Kv};
+use crate::commands::admin::rule;
+use crate::commands::admin::rule_file::GivenRule;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
@@ -144,44 +147,46 @@ impl Renaming {
             context.environment.notify(format!("created keyspace {}", self.copy.name));
         }
         let overview = admin.overview(OverviewQuery::default(), None).await?;
-        let (current, default) = (&overview.rules, Rule::default());
-        let covering = rule_of(current, &default, &self.copy.range());
-        let would_be_copied =
-            covering.prefix != self.copy.prefix && !overview.read_replicas(&covering.prefix).is_empty();
+        let with = |rule: &Rule, read_replicas| GivenRule { rule: rule.clone(), read_replicas };
+        let current: Vec<_> =
+            overview.rules.iter().map(|rule| with(rule, overview.read_replicas(&rule.prefix))).collect();
         let of_backup = definitions.iter().filter_map(|definition| match definition {
-            Arrangement::SetRule(rule) => Some(rule.clone()),
+            Arrangement::SetRule(rule) => Some(with(rule, read_replicas_of(&rule.prefix, definitions))),
             _ => None,
         });
-        let original: Vec<Rule> = if has(&self.original) { current.clone() } else { of_backup.collect() };
-        for rule in self.missing_rules(&original, current, would_be_copied) {
-            let prefix = rule.prefix.escape_ascii().to_string();
-            if current.iter().any(|known| known.prefix == rule.prefix) {
+        let original = if has(&self.original) { current.clone() } else { of_backup.collect() };
+        for missing in self.missing_rules(&original, &current) {
+            if overview.rules.iter().any(|known| known.prefix == missing.rule.prefix) {
+                let prefix = missing.rule.prefix.escape_ascii();
                 context.environment.notify(format!(
                     "warning: {prefix} keeps its placement rule, which differs from that of the original"
                 ));
                 continue;
             }
-            admin.arrange(Arrangement::SetRule(rule), None).await?;
-            context.environment.notify(format!("created the placement rule for {prefix}"));
+            rule::restore(&missing, admin, context).await?;
         }
         let line = || format!("waiting until the shards of {} are on the nodes of its rules", self.copy.name);
         with_progress(self.wait_for_placement(admin, context), line, context).await
     }
 
-    /// The rules that the copy needs besides the `current` ones. Its own rule also keeps it from the read replicas of another.
-    fn missing_rules(&self, original: &[Rule], current: &[Rule], needs_own: bool) -> Vec<Rule> {
-        let default = Rule::default();
-        let for_all = |rules, keyspace: &Keyspace| Rule {
-            prefix: self.copy.prefix.clone(),
-            ..rule_of(rules, &default, &keyspace.range()).clone()
+    /// The rules that the copy needs besides the `current` ones.
+    fn missing_rules(&self, original: &[GivenRule], current: &[GivenRule]) -> Vec<GivenRule> {
+        let moved = |mut given: GivenRule, prefix: Key| {
+            given.rule.prefix = prefix;
+            given
         };
-        let outer = Some(for_all(original, &self.original))
-            .filter(|rule| needs_own || *rule != for_all(current, &self.copy));
-        let inner = original.iter().filter_map(|rule| {
-            let rest = self.original.strip_prefix(&rule.prefix).filter(|rest| !rest.is_empty())?;
-            Some(Rule { prefix: self.copy.with_prefix(&rest), ..rule.clone() })
+        let for_all = |rules: &[GivenRule], keyspace: &Keyspace| {
+            let covering = rules.iter().filter(|given| keyspace.prefix.starts_with(&given.rule.prefix));
+            let longest = covering.max_by_key(|given| given.rule.prefix.len());
+            moved(longest.cloned().unwrap_or_default(), self.copy.prefix.clone())
+        };
+        let outer =
+            Some(for_all(original, &self.original)).filter(|given| *given != for_all(current, &self.copy));
+        let inner = original.iter().filter_map(|given| {
+            let rest = self.original.strip_prefix(&given.rule.prefix).filter(|rest| !rest.is_empty())?;
+            Some(moved(given.clone(), self.copy.with_prefix(&rest)))
         });
-        outer.into_iter().chain(inner).filter(|rule| !current.contains(rule)).collect()
+        outer.into_iter().chain(inner).filter(|given| !current.contains(given)).collect()
     }
 
     async fn wait_for_placement(&self, admin: &Admin, context: &Context) -> Result<(), Failure> {
@@ -234,13 +239,14 @@ mod tests {
 
     #[test]
     fn the_copy_gets_the_rules_that_apply_to_the_original() {
-        let rules = |rules: &[(&'static str, usize)]| -> Vec<Rule> {
+        let rules = |rules: &[(&'static str, usize)]| -> Vec<GivenRule> {
             rules
                 .iter()
                 .map(|&(prefix, replicas)| Rule { prefix: prefix.into(), replicas, ..Rule::default() })
+                .map(|rule| GivenRule { rule, read_replicas: Vec::new() })
                 .collect()
         };
-        let missing = |current: &[Rule]| renaming().missing_rules(current, current, false);
+        let missing = |current: &[GivenRule]| renaming().missing_rules(current, current);
         assert_eq!(missing(&rules(&[("", 5), ("us/", 1)])), []);
         assert_eq!(
             missing(&rules(&[("eu/", 5), ("eu/o/big", 7)])),
@@ -248,6 +254,12 @@ mod tests {
         );
         assert_eq!(missing(&rules(&[("o", 1)])), rules(&[("old-1/", 3)]));
         assert_eq!(missing(&rules(&[("eu/", 5), ("old-1/", 5)])), []);
+        let copied = |prefix| GivenRule {
+            read_replicas: vec!["1:a=b".parse().unwrap()],
+            ..rules(&[(prefix, 3)]).remove(0)
+        };
+        assert_eq!(missing(&[copied("eu/")]), [copied("old-1/")]);
+        assert_eq!(missing(&[vec![copied("")], rules(&[("eu/", 3)])].concat()), rules(&[("old-1/", 3)]));
     }
 
     #[test]

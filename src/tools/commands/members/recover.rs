@@ -24,7 +24,7 @@ use crate::wire::request::OverviewQuery;
 /// Time limit of the recovery, unless `--timeout` is given.
 const RECOVERY_MAX: Duration = Duration::from_secs(600);
 /// How long the survivors may take to report their labels afterwards.
-const REPORTS_MAX: Duration = Duration::from_secs(5);
+const REPORTS_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -53,10 +53,7 @@ pub async fn run(args: RecoverArgs, context: &Context) -> Result<(), Failure> {
     let report = ask(&request, context).await?;
     let mut lines = kept(&report);
     match request.plan {
-        Some(_) => {
-            rule_warnings(context).await.into_iter().for_each(|line| context.environment.notify(line));
-            lines.extend(next_steps(&report));
-        }
+        Some(_) => lines.extend(next_steps(&report).into_iter().chain(rule_warnings(context).await)),
         None => lines.extend(warnings(&report).into_iter().chain([confirmation(&request, &report, context)])),
     }
     context.print_result(object(&report, request.plan.is_some()), &lines.join("\n"))
@@ -66,25 +63,26 @@ pub async fn run(args: RecoverArgs, context: &Context) -> Result<(), Failure> {
 async fn rule_warnings(context: &Context) -> Vec<String> {
     let Ok(admin) = context.admin() else { return Vec::new() };
     let until = Instant::now() + REPORTS_MAX;
-    loop {
-        let overview = admin.overview(OverviewQuery::default(), Some(REPORTS_MAX)).await.unwrap_or_default();
-        let labels: Option<Vec<_>> =
-            overview.nodes.iter().map(|node| Some(&node.report.as_ref()?.labels)).collect();
-        match labels {
-            Some(labels) => {
-                return overview.rules.iter().filter_map(|rule| rule_warning(rule, &labels)).collect();
-            }
-            None if Instant::now() >= until => return Vec::new(),
-            None => sleep(POLL_INTERVAL).await,
+    while Instant::now() < until {
+        if let Ok(overview) = admin.overview(OverviewQuery::default(), Some(REPORTS_MAX)).await
+            && let Some(labels) = overview
+                .nodes
+                .iter()
+                .map(|node| Some(&node.report.as_ref()?.labels))
+                .collect::<Option<Vec<_>>>()
+        {
+            return overview.rules.iter().filter_map(|rule| rule_warning(rule, &labels)).collect();
         }
+        sleep(POLL_INTERVAL).await;
     }
+    Vec::new()
 }
 
 fn rule_warning(rule: &Rule, survivors: &[&Labels]) -> Option<String> {
     survivors.iter().all(|labels| rule.refusal(labels).is_some()).then(|| {
         format!(
-            "warning: the rule for {} allows no voter on any surviving node, so its shards keep a single voter; add nodes with \
-             its labels, or change it with `quorate rule set`",
+            "- The rule for {} allows no voter on any surviving node, so its shards keep a single voter. Add nodes with \
+             its labels, or change it with `quorate rule set`.",
             rule::named(&rule.prefix)
         )
     })

@@ -194,7 +194,9 @@ fn read_replica_cell(view: &ShardView, cluster: &ClusterStatus, nodes: &Nodes) -
     let status_on =
         |node| cluster.nodes.get(&node)?.groups.iter().find(|it| it.group == view.shard.id.group());
     let last = view.leader.and_then(status_on).map_or(0, |leader| leader.applied_index);
-    let texts = view.shard.read_replicas().map(|replica| {
+    let mut read_replicas: Vec<_> = view.shard.read_replicas().collect();
+    read_replicas.sort_by_key(|replica| replica.node);
+    let texts = read_replicas.into_iter().map(|replica| {
         let node = nodes.shown(replica.node);
         match status_on(replica.node).map(|status| status.applied_index) {
             None if !cluster.nodes.contains_key(&replica.node) => format!("{node} silent"),
