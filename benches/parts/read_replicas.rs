@@ -46,8 +46,16 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
 }
 
 async fn far_region(args: &Args, directory: &Path) -> Result<(), Failed> {
-    let mut stores =
-        [start("3 voters", 0, true, directory).await?, start("with a far region", 2, true, directory).await?];
+    // The far nodes stand for other machines. So they use neither the disk of the voters nor their processor time.
+    let (memory, mut limits) = (tempfile::tempdir_in("/dev/shm")?, Vec::new());
+    let far_data = Some(memory.path());
+    let mut stores = [
+        start("3 voters", 0, far_data, directory).await?,
+        start("with a far region", 2, far_data, directory).await?,
+    ];
+    for pid in &stores[1].pids()[VOTERS.len()..] {
+        limits.push(Limit::to_idle_time(*pid)?);
+    }
     let mut far = Client::open(Api::Quorate, &stores[1].cluster()?.addresses()[VOTERS.len()], None).await?;
     let first = paced_reads(&mut far, (SHARDS, Duration::ZERO)).await?;
     println!("first read of a shard in the far region: {:.1} ms", first.percentile_ms(50));
@@ -76,8 +84,8 @@ async fn equal_shares(args: &Args, directory: &Path) -> Result<(), Failed> {
     // Declared first: the nodes must end before their control groups are removed.
     let mut limits = Vec::new();
     let stores = [
-        start("3 voters", 0, false, directory).await?,
-        start("with 3 read replicas", 3, false, directory).await?,
+        start("3 voters", 0, None, directory).await?,
+        start("with 3 read replicas", 3, None, directory).await?,
     ];
     for pid in stores.iter().flat_map(Store::pids) {
         limits.push(Limit::new(pid, PERCENT)?);
@@ -93,9 +101,15 @@ async fn equal_shares(args: &Args, directory: &Path) -> Result<(), Failed> {
     compare_puts(args, &stores, CLIENTS_PER_NODE * VOTERS.len()).await
 }
 
-/// Three filled voters, and this number of nodes with a read replica of every shard.
-async fn start(name: &str, read_nodes: usize, is_far: bool, directory: &Path) -> Result<Store, Failed> {
-    let setup = Setup { region: Some("home"), has_relay: is_far, ..Setup::default() };
+/// Three filled voters, and this number of nodes with a read replica of every shard. With `far_data`, these nodes are far
+/// away, and have their data there.
+async fn start(
+    name: &str,
+    read_nodes: usize,
+    far_data: Option<&Path>,
+    directory: &Path,
+) -> Result<Store, Failed> {
+    let setup = Setup { region: Some("home"), has_relay: far_data.is_some(), ..Setup::default() };
     let mut store = Store::start_quorate(name, directory, &setup).await?;
     store.cluster()?.split(Data::SMALL.first_keys(SHARDS)).await?;
     Data::SMALL.fill(&store.routes().await?, 0..Data::SMALL.keys).await?;
@@ -114,7 +128,7 @@ async fn start(name: &str, read_nodes: usize, is_far: bool, directory: &Path) ->
         if let Some(relay) = cluster.processes.relay() {
             relay.set(&Link::between(&VOTERS, &others), Rule::late(DELAY, Duration::ZERO));
         }
-        cluster.join_in("reads", read_nodes).await?;
+        cluster.join_in("reads", read_nodes, far_data).await?;
         wait_filled(cluster, read_nodes).await?;
     }
     store.wait_idle().await?;

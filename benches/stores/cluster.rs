@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use quorate::client::{Admin, Sender};
@@ -10,6 +10,7 @@ use quorate::testkit::processes::{Nodes, Options, Processes, TOKEN, ready_status
 use quorate::testkit::relay::Relay;
 use quorate::wire::request::{Channel as _, NodeStatus};
 use quorate::wire::tls::directory::ClientTls;
+use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 
 use crate::Failed;
@@ -100,7 +101,7 @@ impl Cluster {
         let (binary, arguments) = (setup.program.clone(), setup.arguments.clone());
         let options = Options { binary, nodes: setup.nodes, dir: directory.to_owned(), arguments };
         let mut processes = if setup.has_relay {
-            Processes::behind(Relay::new(1), options)?
+            with_relay_thread(|| Processes::behind(Relay::new(1), options))?
         } else {
             Processes::new(options)?
         };
@@ -150,11 +151,25 @@ impl Cluster {
         self.ready().await
     }
 
-    /// The same for nodes with the label `region`.
-    pub(crate) async fn join_in(&mut self, region: &str, count: usize) -> Result<(), Failed> {
+    /// The same for nodes with the label `region`. With `data`, their data directories are below that one.
+    pub(crate) async fn join_in(
+        &mut self,
+        region: &str,
+        count: usize,
+        data: Option<&Path>,
+    ) -> Result<(), Failed> {
         self.own_arguments.resize(self.processes.count(), Vec::new());
-        self.own_arguments.extend(vec![vec![format!("--labels=region={region}")]; count]);
-        self.join(count).await
+        for _ in 0..count {
+            let node = with_relay_thread(|| self.processes.add(TOKEN))?;
+            if let Some(data) = data {
+                std::fs::remove_dir(self.processes.data(node))?;
+                std::os::unix::fs::symlink(tempfile::tempdir_in(data)?.keep(), self.processes.data(node))?;
+            }
+            self.own_arguments.push(vec![format!("--labels=region={region}")]);
+            self.set_arguments(node);
+            self.processes.start(node)?;
+        }
+        self.ready().await
     }
 
     pub(crate) fn scrub(&self) -> Scrub {
@@ -225,6 +240,15 @@ impl Cluster {
         self.processes.wait_ready(&all, &self.nodes, CHANGE_MAX).await?;
         Ok(())
     }
+}
+
+/// Gives the relays that `start` creates a thread of their own. On that of the clients, they would delay these.
+fn with_relay_thread<T>(start: impl FnOnce() -> T) -> T {
+    static RELAYS: LazyLock<Runtime> = LazyLock::new(|| {
+        Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a thread can be started")
+    });
+    let _entered = RELAYS.enter();
+    start()
 }
 
 /// Creates a certificate as an administrator does. Returns its directory.

@@ -14,21 +14,37 @@ pub(crate) struct Limit(PathBuf);
 
 impl Limit {
     pub(crate) fn new(pid: u32, percent: u64) -> Result<Limit, Failed> {
-        let is_unified = Path::new(ROOT).join("cgroup.controllers").exists();
+        let quota = PERIOD_US * percent / 100;
+        if is_unified() {
+            return Limit::with(pid, &[("cpu.max", format!("{quota} {PERIOD_US}"))]);
+        }
+        Limit::with(
+            pid,
+            &[("cpu.cfs_period_us", PERIOD_US.to_string()), ("cpu.cfs_quota_us", quota.to_string())],
+        )
+    }
+
+    /// The process gets only the time that the others leave.
+    pub(crate) fn to_idle_time(pid: u32) -> Result<Limit, Failed> {
+        Limit::with(pid, &[("cpu.idle", "1".to_owned())])
+    }
+
+    fn with(pid: u32, files: &[(&str, String)]) -> Result<Limit, Failed> {
         let group =
-            Path::new(ROOT).join(if is_unified { "" } else { "cpu" }).join(format!("quorate-bench-{pid}"));
+            Path::new(ROOT).join(if is_unified() { "" } else { "cpu" }).join(format!("quorate-bench-{pid}"));
         fs::create_dir(&group)
             .map_err(|error| format!("create {}: {error}; run this part as root", group.display()))?;
-        let (limit, quota) = (Limit(group), PERIOD_US * percent / 100);
-        if is_unified {
-            fs::write(limit.0.join("cpu.max"), format!("{quota} {PERIOD_US}"))?;
-        } else {
-            fs::write(limit.0.join("cpu.cfs_period_us"), PERIOD_US.to_string())?;
-            fs::write(limit.0.join("cpu.cfs_quota_us"), quota.to_string())?;
+        let limit = Limit(group);
+        for (name, value) in files {
+            fs::write(limit.0.join(name), value)?;
         }
         fs::write(limit.0.join("cgroup.procs"), pid.to_string())?;
         Ok(limit)
     }
+}
+
+fn is_unified() -> bool {
+    Path::new(ROOT).join("cgroup.controllers").exists()
 }
 
 impl Drop for Limit {
