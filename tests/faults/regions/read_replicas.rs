@@ -112,7 +112,7 @@ async fn check_watch_at_nearest(rig: &Rig, node: usize) {
 async fn check_client_returns(rig: &mut Rig, node: usize) {
     let kv = Kv::new(rig.client(&[node]));
     let options = ReadOptions { read: ReadKind::Follower, deadline: None };
-    let answering = async || kv.get("greeting".into(), options.clone()).await.unwrap().answered.replica;
+    let answering = async || kv.get("greeting".into(), options).await.unwrap().answered.replica;
     // With its second request, the client learns the other nodes.
     let (given, _) = (answering().await, answering().await);
     rig.processes.kill(node).unwrap();
