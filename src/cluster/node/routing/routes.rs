@@ -45,6 +45,8 @@ struct KnownShard {
     leader: Option<NodeId>,
     /// Failed requests since the last answer.
     failures: usize,
+    /// Whether a replica has named the leader since the last answer. The nearest one does that for reads while it lags.
+    is_redirected: bool,
     /// The number of the shard's last change.
     change: u64,
 }
@@ -87,14 +89,14 @@ impl Routes {
 
     /// The nodes with a replica of a shard; none if the last request for it has failed.
     pub fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
-        let known = self.shards.get(&shard).filter(|known| known.failures == 0);
+        let known = self.shards.get(&shard).filter(|known| known.failures == 0 && !known.is_redirected);
         known.iter().flat_map(|known| &known.shard.replicas).map(|replica| replica.node).collect()
     }
 
     /// The target has answered, which shows whether it leads the shard.
     pub fn reached(&mut self, target: Target, leads: bool) {
         if let Some(known) = self.shards.get_mut(&target.shard) {
-            known.failures = 0;
+            (known.failures, known.is_redirected) = (0, false);
         }
         self.set_leader(target.shard, leads.then_some(target.node));
     }
@@ -110,8 +112,7 @@ impl Routes {
             Error::NotLeader { group: of, leader: Some(leader) }
                 if *of == group && *leader != target.node =>
             {
-                // The nearest replica refuses reads in this way while it lags.
-                known.failures = known.failures.max(1);
+                known.is_redirected = true;
                 self.set_leader(target.shard, Some(*leader));
             }
             Error::StaleEpoch { current, .. } => {
@@ -220,6 +221,7 @@ impl Routes {
             leader: before.filter(|leader| shard.replica_on(*leader).is_some()),
             shard,
             failures: 0,
+            is_redirected: false,
             change: self.changes,
         };
         self.shards.insert(known.shard.id, known);
@@ -370,6 +372,7 @@ mod tests {
         let group = GroupId::Shard(ShardId(1));
         let named = |leader| Error::NotLeader { group, leader: Some(NodeId(leader)) };
         assert_eq!(refuse(&mut routes, &named(3)), Some(3));
+        assert_eq!(routes.replica_nodes(ShardId(1)), [], "a read would go to the nearest replica again");
         let unreachable = Error::unavailable("n3", "no connection");
         assert_eq!(refuse(&mut routes, &unreachable), Some(2));
         assert_eq!(refuse(&mut routes, &unreachable), Some(3));
