@@ -60,7 +60,9 @@ fn a_new_level_needs_every_node_and_is_known_after_a_restart_without_placement()
     simulated(async |cluster| {
         let nodes = cluster.ids();
         // The leader of placement does not send its own report through the network.
-        cluster.net.change(|links| links.earlier = nodes[..2].iter().copied().collect());
+        cluster
+            .net
+            .change(|links| links.earlier = nodes[..2].iter().map(|&id| (id, FEATURE_LEVEL - 1)).collect());
         assert_eq!(known_levels(cluster).await, [FEATURE_LEVEL - 1; 3]);
         cluster.net.change(|links| links.earlier.clear());
         assert_eq!(known_levels(cluster).await, [FEATURE_LEVEL; 3]);

@@ -23,7 +23,6 @@ use quorate::server::host_cell::HostCell;
 use quorate::types::NodeId;
 use quorate::types::log::Vote;
 use quorate::types::node::{DiskSpace, Member};
-use quorate::types::report::FEATURE_LEVEL;
 use quorate::wire::request::{
     APPENDS_IN_FLIGHT_MAX, AppendRequest, AppendResponse, Call, Channel, FormResponse, InternalRequest,
     InternalResponse, KeyRequest, RaftRequest, Request, Response, Route, RoutingRequest, Service,
@@ -55,8 +54,8 @@ pub struct LinkState {
     pub lost_per_mille: u64,
     /// Share of calls between nodes that arrive twice, in thousandths.
     pub doubled_per_mille: u64,
-    /// Nodes whose reports name the feature level of an earlier release.
-    pub earlier: BTreeSet<NodeId>,
+    /// Nodes whose reports name the feature level of an earlier release, with that level.
+    pub earlier: BTreeMap<NodeId, u32>,
 }
 
 /// A slow link.
@@ -241,9 +240,9 @@ struct Connection {
 impl Connection {
     async fn carry(self, mut call: Call) -> Result<Response> {
         if let Request::Internal(InternalRequest::Report(report)) = &mut call.request
-            && self.net.state().links.earlier.contains(&self.from)
+            && let Some(&level) = self.net.state().links.earlier.get(&self.from)
         {
-            report.node.feature_level = FEATURE_LEVEL - 1;
+            report.node.feature_level = level;
         }
         let (write, what) = (call.request.write_id(), kind(&call.request));
         self.net.travel(self.from, self.to).await?;
