@@ -134,6 +134,8 @@ struct Run {
     /// The permanent errors of clocks, in milliseconds.
     clock_steps: BTreeMap<NodeId, i64>,
     read_nodes: Option<ReadNodes>,
+    /// Shards that lack a read replica, because its node recently did not accept it.
+    not_accepted: Vec<ShardId>,
 }
 
 /// The active faults of one node.
@@ -166,6 +168,7 @@ impl Run {
             active: Vec::new(),
             clock_steps: BTreeMap::new(),
             read_nodes: plan.read_nodes,
+            not_accepted: Vec::new(),
         }
     }
 
@@ -260,8 +263,7 @@ impl Run {
         sums.chain(copied).for_each(|violation| self.watch.report(violation));
         // A node that was slow leads nothing for a while. After that, placement balances the leaders again.
         let Policy { slow_recovery, leader_rest, .. } = Policy::default();
-        let patience = PATIENCE + slow_recovery + leader_rest;
-        self.wait_for("placement has nothing to do", patience, Run::placed).await;
+        self.wait_until_placed(slow_recovery + leader_rest).await;
         // Changes by placement would disturb the following checks.
         self.arrange(vec![Arrangement::SetPaused(true)]);
         self.wait_for("placement is paused", PATIENCE, Run::paused).await;
@@ -792,6 +794,18 @@ impl Run {
         Ok(reader.ok_or("placement has no state")?.state())
     }
 
+    /// Waits until placement has nothing to do, for `more` than the usual time.
+    async fn wait_until_placed(&mut self, more: Duration) {
+        const WHAT: &str = "placement has nothing to do";
+        let asks_at = Instant::now() + PATIENCE;
+        let is_due = move |run: &Run| if Instant::now() < asks_at { run.placed() } else { Ok(()) };
+        self.wait_for(WHAT, PATIENCE, is_due).await;
+        if self.placed().is_err() {
+            self.note_unaccepted_read_replicas().await;
+            self.wait_for(WHAT, more, Run::placed).await;
+        }
+    }
+
     /// Checks that no operator is in progress and each shard has the configured number of replicas, as far as
     /// there are nodes.
     fn placed(&self) -> Result<(), String> {
@@ -809,7 +823,7 @@ impl Run {
             if has != wanted {
                 return Err(format!("{id} has {has} replicas of {wanted}"));
             }
-            self.has_read_replicas(view, &rule.prefix)?;
+            self.has_read_replicas(shard.id, view, &rule.prefix)?;
         }
         Ok(())
     }
