@@ -63,7 +63,7 @@ async fn leaders_follow_the_rules_reads_stay_near_and_a_region_can_be_lost() {
     })
     .await;
     let (all, admin, began) = (&rig.endpoints(), Admin::new(rig.client(&[0, 2, 4])), Instant::now());
-    let page = manual::read("docs/operations.md");
+    let page = manual::read("docs/deployment.md");
     let example =
         manual::blocks(&page, "sh").into_iter().find(|block| block.contains("--spread region")).unwrap();
     for words in example.lines().filter_map(|line| line.strip_prefix("quorate rule ")) {

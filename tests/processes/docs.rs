@@ -66,7 +66,7 @@ async fn the_documented_steps_recover_a_cluster() {
     let plan: serde_json::Value =
         serde_json::from_str(&shell.documented_output("quorate recover --lost n2,n3 -o json")).unwrap();
     shell.addresses.push((PLAN.to_owned(), plan["plan"].as_str().unwrap().to_owned()));
-    let page = read("docs/operations.md");
+    let page = read("docs/repair.md");
     let expected = blocks(&page, "console").into_iter().find(|block| block.starts_with(RECOVERY)).unwrap();
     assert_eq!(without_numbers(&shell.session(expected)), without_numbers(expected));
 }
