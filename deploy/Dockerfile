@@ -7,6 +7,8 @@ COPY Cargo.toml Cargo.lock ./
 COPY benches benches
 COPY tests tests
 COPY src src
+# For `quorate --version`: --build-arg QUORATE_COMMIT=$(git rev-parse --short=8 HEAD)
+ARG QUORATE_COMMIT
 # Linked statically, so that the final image needs no libraries.
 RUN RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --profile image --bin quorate \
         --target "$(rustc -vV | sed -n 's/^host: //p')" \
