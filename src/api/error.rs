@@ -232,6 +232,12 @@ impl Error {
         Error::Unavailable { what: what.to_string(), reason: reason.to_string(), retry_after: RETRY_SOON }
     }
 
+    /// Whether a read or watch cannot begin at its timestamp, usually because the versions of that time were collected.
+    /// Begin again with the current keys.
+    pub fn is_history_lost(&self) -> bool {
+        matches!(self, Error::Invalid { field, .. } if field == "as_of" || field == "after")
+    }
+
     /// Whether the request may have been applied.
     pub fn effect(&self) -> Effect {
         match self {

@@ -291,7 +291,7 @@ impl Run {
         match self.read_again(kv, ReadOptions { read, ..reading_until(until) }).await {
             Ok(current) => Ok(self.read.outdated(&current)),
             // All shards were idle for so long that the next write has ended the history of that timestamp.
-            Err(Error::Invalid { field, .. }) if field == "as_of" => Ok(Some("a shard".to_owned())),
+            Err(error) if error.is_history_lost() => Ok(Some("a shard".to_owned())),
             Err(error) => Err(error),
         }
     }

@@ -74,10 +74,10 @@ impl EtcdApi {
             };
             attempts -= 1;
             match self.read(request, head.revision, as_of).await {
-                Err(error) if is_too_old(&error) && as_of != head.as_of => {
+                Err(error) if error.is_history_lost() && as_of != head.as_of => {
                     return Ok(Err(EtcdRefusal::Compacted));
                 }
-                Err(error) if is_too_old(&error) && attempts > 0 => {}
+                Err(error) if error.is_history_lost() && attempts > 0 => {}
                 read => return read.map(Ok),
             }
         }
@@ -323,10 +323,6 @@ fn is_of_current_key(request: &RangeRequest) -> bool {
         && request.revision <= 0
         && !request.serializable
         && !request.count_only
-}
-
-fn is_too_old(error: &Error) -> bool {
-    matches!(error, Error::Invalid { field, .. } if field == "as_of")
 }
 
 fn decoded<T: serde::de::DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T> {

@@ -56,11 +56,11 @@ impl Hold {
             never = renewals => never,
         };
         match (result, refusal) {
-            (Err(Error::Invalid { field, reason }), Some(refusal)) if field == "as_of" => {
-                Err(Error::Invalid {
-                    field,
-                    reason: format!("{reason}; shards did not keep them longer: {refusal}"),
-                })
+            (Err(mut error), Some(refusal)) if error.is_history_lost() => {
+                if let Error::Invalid { reason, .. } = &mut error {
+                    *reason = format!("{reason}; shards did not keep them longer: {refusal}");
+                }
+                Err(error)
             }
             (result, _) => result,
         }

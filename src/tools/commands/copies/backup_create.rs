@@ -508,7 +508,7 @@ fn unfinished(error: Error) -> Failure {
             "a backup needs the level operate and the right to read all of its keys"
         }
         // The user has not chosen the timestamp, so the input is not invalid.
-        Error::Invalid { field, reason } if field == "as_of" => {
+        Error::Invalid { reason, .. } if error.is_history_lost() => {
             let lost = "a shard has lost the history that the backup needs, for example in a recovery";
             return Failure::error(format!("{lost}: {reason}; {REPEAT}"));
         }
