@@ -14,11 +14,10 @@ use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::{Value as Json, json};
 
-use crate::commands::admin::cluster::table;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
-use crate::commands::common::render::counted;
+use crate::commands::common::render::{counted, table};
 use crate::engine::{BufferedEngine, EndedRange, Engine, buffer, disk};
 use crate::env::files::Files;
 use crate::env::read_only::ReadOnlyFiles;

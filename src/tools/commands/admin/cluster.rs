@@ -7,7 +7,7 @@ mod survey;
 use std::time::Duration;
 
 use clap::Args;
-use comfy_table::{ContentArrangement, Table, presets};
+use comfy_table::Table;
 use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
@@ -16,7 +16,7 @@ use crate::commands::admin::cluster::groups::{GroupView, Groups, leaderless, out
 use crate::commands::admin::cluster::survey::survey;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{Failure, Retry};
-use crate::commands::common::render::{self, counted};
+use crate::commands::common::render::{self, counted, table};
 use crate::error::Error;
 use crate::standby::reading;
 use crate::types::GroupId;
@@ -156,16 +156,6 @@ fn print_status(
         context.environment.notify(format!("{} at {address}: {error}", member.name));
     }
     Ok(())
-}
-
-/// A table without borders, so that tools such as awk can read it.
-pub fn table(header: &[&str]) -> Table {
-    let mut table = Table::new();
-    table
-        .load_preset(presets::NOTHING)
-        .set_content_arrangement(ContentArrangement::Disabled)
-        .set_header(header);
-    table
 }
 
 fn node_table(cluster: &ClusterStatus) -> Table {

@@ -6,11 +6,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value as Json, json};
 
-use crate::commands::admin::cluster::table;
 use crate::commands::admin::limit;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::commands::common::render::counted;
+use crate::commands::common::render::{counted, table};
 use crate::commands::common::{records, render};
 use crate::commands::data::keys::EncodingArgs;
 use crate::types::keyspace::{Buckets, Definition, Keyspace, KeyspaceName, Layout};

@@ -4,9 +4,9 @@ use clap::{Args, Subcommand};
 use serde_json::{Value as Json, json};
 
 use crate::commands::admin::access;
-use crate::commands::admin::cluster::table;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::render::table;
 use crate::commands::common::{render, text};
 use crate::error::Error;
 use crate::types::ShardId;

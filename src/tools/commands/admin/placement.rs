@@ -7,11 +7,10 @@ use clap::{Args, Subcommand};
 use comfy_table::ContentArrangement;
 use serde_json::{Value as Json, json};
 
-use crate::commands::admin::cluster::table;
 use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::commands::common::render;
+use crate::commands::common::render::{self, table};
 use crate::types::operator::Goal;
 use crate::types::overview::{Arrangement, Event, Overview, Setting};
 use crate::types::policy::Policy;

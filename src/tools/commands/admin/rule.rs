@@ -6,11 +6,12 @@ use clap::{Args, Subcommand};
 use serde_json::{Value as Json, json};
 
 use crate::client::Admin;
-use crate::commands::admin::cluster::{NODE_DEADLINE, table};
+use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::rule_file::GivenRule;
 use crate::commands::admin::{access, rule_file};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::render::table;
 use crate::commands::common::{input, render};
 use crate::commands::data::keys::EncodingArgs;
 use crate::error::Error;

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use comfy_table::{ContentArrangement, Table, presets};
 use serde_json::{Map, Value as Json, json};
 
 use crate::commands::common::text;
@@ -13,6 +14,16 @@ use crate::types::{Key, KeyRange, ReplicaId, Timestamp};
 
 /// A missing or unknown value in a table.
 pub(crate) const NONE: &str = "-";
+
+/// A table without borders, so that tools such as awk can read it.
+pub fn table(header: &[&str]) -> Table {
+    let mut table = Table::new();
+    table
+        .load_preset(presets::NOTHING)
+        .set_content_arrangement(ContentArrangement::Disabled)
+        .set_header(header);
+    table
+}
 
 /// A count with its noun: `1 record`, `2 records`.
 pub fn counted(count: impl Display, thing: &str) -> String {

@@ -8,10 +8,10 @@ use comfy_table::Table;
 use serde_json::{Value as Json, json};
 
 use crate::client::admin::ClusterStatus;
-use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, engines_of, table};
+use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, engines_of};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::commands::common::render;
+use crate::commands::common::render::{self, table};
 use crate::commands::members::node_state;
 use crate::types::NodeId;
 use crate::types::node::Member;

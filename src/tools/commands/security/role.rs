@@ -5,9 +5,9 @@ use serde_json::{Map, Value as Json, json};
 
 use crate::client::Admin;
 use crate::commands::admin::access;
-use crate::commands::admin::cluster::table;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::render::table;
 use crate::commands::common::{render, text};
 use crate::commands::data::keys::{EncodingArgs, RangeArgs};
 use crate::types::KeyRange;

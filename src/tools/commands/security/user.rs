@@ -12,11 +12,10 @@ use serde_json::{Map, Value as Json, json};
 
 use crate::client::Admin;
 use crate::commands::admin::access;
-use crate::commands::admin::cluster::table;
 use crate::commands::admin::limit;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::commands::common::render::NONE;
+use crate::commands::common::render::{NONE, table};
 use crate::env::clock::Clock;
 use crate::env::rng::Randomness;
 use crate::types::access::{

@@ -7,10 +7,11 @@ use comfy_table::Table;
 use serde_json::{Value as Json, json};
 
 use crate::client::Admin;
-use crate::commands::admin::cluster::{NODE_DEADLINE, table};
+use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::render::table;
 use crate::commands::common::{render, text};
 use crate::commands::shards::target::TargetArgs;
 use crate::types::ShardId;
