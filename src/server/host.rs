@@ -37,10 +37,9 @@ use crate::placement::{PlacementAnswer, PlacementCommand};
 use crate::raft::{Group, HeardLists};
 use crate::standby_record::is_write_of_run;
 use crate::transaction_jobs::Transactions;
-use crate::types::keyspace::Definition;
 use crate::types::node::{DiskSpace, Identity, JoiningNode, Member};
 use crate::types::report::{
-    EXPIRING_COUNTER_FEATURE_LEVEL, HOLD_FEATURE_LEVEL, LIMITS_FEATURE_LEVEL, TENANT_FEATURE_LEVEL,
+    EXPIRING_COUNTER_FEATURE_LEVEL, FEATURE_LEVEL_MIN, HOLD_FEATURE_LEVEL, LIMITS_FEATURE_LEVEL, RELEASE_MIN,
     TRANSACTION_FEATURE_LEVEL, TTL_FEATURE_LEVEL,
 };
 use crate::types::request::{Mutation, Write, WriteKind};
@@ -255,15 +254,12 @@ impl Host {
             );
             return Err(Error::invalid("token", reason));
         }
-        if self.access.number() > 0 && *feature_level < self.access.feature_level() {
-            let reason = "the cluster has users or passwords that this version of quorate does not support; use the version of \
-                          the other nodes";
-            return Err(Error::invalid("feature_level", reason));
-        }
-        let is_tenant = |known: &Definition| !known.retired && known.keyspace.is_of_tenant();
-        if *feature_level < TENANT_FEATURE_LEVEL && self.keyspaces.for_etcd().iter().any(is_tenant) {
-            let reason = "the cluster has several keyspaces for etcd clients, which this version of quorate does not \
-                          support; use the version of the other nodes";
+        if *feature_level < FEATURE_LEVEL_MIN {
+            let reason = format!(
+                "this program is from before release {RELEASE_MIN}, and cannot run in one cluster with quorate {}; use the \
+                 version of the other nodes",
+                env!("CARGO_PKG_VERSION")
+            );
             return Err(Error::invalid("feature_level", reason));
         }
         if *feature_level < self.members.feature_level() {

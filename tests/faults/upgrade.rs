@@ -62,6 +62,7 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
         support::wait_acknowledged(&writers, 100, "with one node stopped").await;
         rig.processes.start(node).unwrap();
         rig.ready(&ALL).await;
+        check_versions(&rig, node).await;
         // Replicas of both releases apply this split.
         let split = admin.split_shard(last, Bytes::from(at), None).await;
         last = split.unwrap().1.id;
@@ -167,8 +168,21 @@ async fn check_scan_refused(rig: &Rig) {
     .await;
 }
 
+/// Checks that `quorate status` tells the nodes up to `upgraded` from the others.
+async fn check_versions(rig: &Rig, upgraded: usize) {
+    until("the status shows which nodes are upgraded", async || {
+        let status = support::try_run(&rig.endpoints(), "status").await.unwrap_or_default();
+        ALL.into_iter().all(|node| {
+            let line = status.lines().find(|line| line.contains(&rig.processes.client_address(node)));
+            let version = line.and_then(|line| line.split_whitespace().last());
+            version.is_some_and(|version| (version == env!("CARGO_PKG_VERSION")) == (node <= upgraded))
+        })
+    })
+    .await;
+}
+
 /// `None` if the test is skipped.
-fn earlier_program() -> Option<PathBuf> {
+pub(crate) fn earlier_program() -> Option<PathBuf> {
     let earlier = std::env::var_os("QUORATE_EARLIER");
     if earlier.is_none() {
         let why = "QUORATE_EARLIER names no earlier program; tests/upgrade builds one";
@@ -178,7 +192,7 @@ fn earlier_program() -> Option<PathBuf> {
 }
 
 /// Writes and reads with the commands of `program`.
-async fn check_commands(program: &Path, endpoints: &str) {
+pub(crate) async fn check_commands(program: &Path, endpoints: &str) {
     for (words, expected) in [
         ("put earlier/a first", "version"),
         ("cas earlier/a second --expect first", "version"),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate::env::rng;
 use quorate::error::Error;
 use quorate::types::node::JoiningNode;
-use quorate::types::report::FEATURE_LEVEL;
+use quorate::types::report::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use quorate::types::{Incarnation, NodeId};
 use quorate::wire::request::{Call, InternalRequest, JoinRequest, Request};
 use tokio::time::sleep;
@@ -39,7 +39,7 @@ async fn known_levels(cluster: &Cluster) -> Vec<u32> {
 }
 
 /// Lets a node of an earlier release ask to join.
-async fn join(cluster: &Cluster) -> Error {
+async fn join(cluster: &Cluster, feature_level: u32) -> Error {
     let request = JoinRequest {
         token: "simulated".to_owned(),
         joining_node: JoiningNode {
@@ -48,7 +48,7 @@ async fn join(cluster: &Cluster) -> Error {
             node_address: "n9".to_owned(),
             client_address: "n9".to_owned(),
         },
-        feature_level: FEATURE_LEVEL - 1,
+        feature_level,
     };
     let request = Request::Internal(InternalRequest::Join(request));
     let call = Call { request, deadline: REPORTED, forwarded: false, cluster: None };
@@ -66,11 +66,22 @@ fn a_new_level_needs_every_node_and_is_known_after_a_restart_without_placement()
         assert_eq!(known_levels(cluster).await, [FEATURE_LEVEL - 1; 3]);
         cluster.net.change(|links| links.earlier.clear());
         assert_eq!(known_levels(cluster).await, [FEATURE_LEVEL; 3]);
-        assert!(matches!(join(cluster).await, Error::Invalid { field, .. } if field == "feature_level"));
+        assert!(
+            matches!(join(cluster, FEATURE_LEVEL - 1).await, Error::Invalid { field, .. } if field == "feature_level")
+        );
 
         cluster.crash(&nodes, Crash::Kill { kept: u64::MAX }, None, Duration::from_secs(3_600));
         assert_eq!(cluster.collect_ended().nodes, nodes);
         cluster.start(nodes[0]);
         assert_eq!(known_levels(cluster).await, [FEATURE_LEVEL], "one node has no majority");
+    });
+}
+
+#[test]
+fn a_node_below_the_lowest_level_cannot_join() {
+    simulated(async |cluster| {
+        sleep(REPORTED).await;
+        let refusal = join(cluster, FEATURE_LEVEL_MIN - 1).await.to_string();
+        assert!(refusal.contains("from before release 8c7a7db"), "{refusal}");
     });
 }

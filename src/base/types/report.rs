@@ -49,6 +49,10 @@ pub struct NodeReport {
 
 /// The feature level of this program.
 pub const FEATURE_LEVEL: u32 = 9;
+/// The lowest feature level of a node that works in one cluster with this program.
+pub const FEATURE_LEVEL_MIN: u32 = 7;
+/// The first release with [`FEATURE_LEVEL_MIN`]. It has no version number of its own.
+pub const RELEASE_MIN: &str = "8c7a7db";
 /// The first feature level with users and roles.
 pub const ACCESS_FEATURE_LEVEL: u32 = 1;
 /// The first feature level with passwords.

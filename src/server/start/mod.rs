@@ -47,7 +47,7 @@ use crate::node::cluster::initial_nodes::Formed;
 use crate::node::cluster::introductions::{CopiedDirectory, Introductions};
 use crate::node::cluster::layout::{InitialLayout, layout};
 use crate::node::cluster::members::Members;
-use crate::node::cluster::{auto_join, formation_driver, joining};
+use crate::node::cluster::{auto_join, formation_driver, joining, releases};
 use crate::node::replicas::boot::{Boot, Stores};
 use crate::node::replicas::registry::Registry;
 use crate::node::routing::round_trips::RoundTrips;
@@ -148,6 +148,14 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     metrics::install();
     let files = &machine.files;
     let tls = certificates::open(options.tls_dir.clone(), machine.clock.clone()).await?;
+    let identity = IdentityCell::new();
+    let consensus = consensus_runtime()?;
+    let channel: Arc<dyn Channel> = Arc::new(consensus.enter(|| match &tls {
+        None => GrpcChannel::of_node(identity.clone()),
+        Some(tls) => GrpcChannel::of_node_with_tls(identity.clone(), tls.clone()),
+    }));
+    let setup = formation_setup(&options);
+    releases::check(&setup, Arc::clone(files), options.data_dir.clone(), channel.as_ref()).await?;
     let directory = open_directory(&options, files).await?;
     let clients = listen(options.listen_client, "--listen-client").await?;
     let nodes = listen(options.listen_node, "--listen-node").await?;
@@ -156,12 +164,6 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     let etcd = maybe_listen(options.listen_etcd, "--listen-etcd").await?;
     let addresses = (address(&clients)?, address(&nodes)?, address(&http)?);
 
-    let identity = IdentityCell::new();
-    let consensus = consensus_runtime()?;
-    let channel: Arc<dyn Channel> = Arc::new(consensus.enter(|| match &tls {
-        None => GrpcChannel::of_node(identity.clone()),
-        Some(tls) => GrpcChannel::of_node_with_tls(identity.clone(), tls.clone()),
-    }));
     let node = HostCell::logging_slow_requests(options.log_slow_requests);
     let mut listeners = TaskSet::new();
     export_traces(&options, &mut listeners)?;
@@ -181,7 +183,6 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     }
     certificates::watch(tls, machine.clock.clone(), &mut listeners);
 
-    let setup = formation_setup(&options);
     let hints = setup.hints();
     let (forming, formed, mut directory, joined) = find_cluster(setup, directory, &node, &channel).await?;
     let layout = layout(&formed);

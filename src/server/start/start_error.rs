@@ -9,6 +9,7 @@ use crate::node::cluster::formation_driver::FormationError;
 use crate::node::cluster::identity::IdentityError;
 use crate::node::cluster::introductions::CopiedDirectory;
 use crate::node::cluster::joining::JoinError;
+use crate::node::cluster::releases::OutdatedNode;
 use crate::node::replicas::boot::BootError;
 use crate::start::options::OptionError;
 use crate::wire::tls::directory::TlsError;
@@ -34,6 +35,9 @@ pub enum StartError {
     /// The data directory is a copy of another node's.
     #[error(transparent)]
     CopiedDirectory(#[from] CopiedDirectory),
+    /// Another node runs a release that is too old.
+    #[error(transparent)]
+    OutdatedNode(#[from] OutdatedNode),
     /// The node was removed, and has moved its data to this folder. The next start joins as a new node.
     #[error("this node was removed from the cluster; its data is now in {}", .0.display())]
     SetAside(PathBuf),
@@ -67,6 +71,7 @@ impl StartError {
             StartError::Options(_)
             | StartError::Formation(_)
             | StartError::CopiedDirectory(_)
+            | StartError::OutdatedNode(_)
             | StartError::Tls(_)
             | StartError::Traces(_)
             | StartError::Listen { .. } => true,

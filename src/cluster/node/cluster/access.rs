@@ -20,7 +20,6 @@ use crate::node::cluster::saved_list::SavedList;
 use crate::types::access::{AccessName, AccessTable, AccessToken, Level, StoredAccess, TokenHash};
 use crate::types::caller::Credentials;
 use crate::types::password::StoredPassword;
-use crate::types::report::{ACCESS_FEATURE_LEVEL, PASSWORD_FEATURE_LEVEL, TOKEN_HASH_FEATURE_LEVEL};
 use crate::types::rights::Rights;
 use crate::wire::convert::access::decode_table;
 
@@ -94,11 +93,6 @@ impl Access {
     /// The saved table; an empty one if there is none. Blocks on the disk.
     pub fn saved(&self) -> io::Result<StoredAccess> {
         Ok(self.saved.read()?.pop().unwrap_or_default())
-    }
-
-    /// The feature level that a program needs to use the table.
-    pub fn feature_level(&self) -> u32 {
-        self.known().map_or(0, |known| known.feature_level)
     }
 
     /// Makes the node ready only when it can recognize users.
@@ -204,17 +198,11 @@ struct Known {
     /// Index in `users` by the name of a certificate; `None`: refused.
     certificates: HashMap<String, Option<usize>>,
     certified: Option<Arc<Subject>>,
-    feature_level: u32,
 }
 
 impl Known {
     fn of(table: AccessTable) -> Known {
-        let levels = table.users.iter().filter_map(|user| user.password).map(|it| match it.reveals_token() {
-            true => PASSWORD_FEATURE_LEVEL,
-            false => TOKEN_HASH_FEATURE_LEVEL,
-        });
         let mut known = Known {
-            feature_level: levels.max().unwrap_or(ACCESS_FEATURE_LEVEL),
             users: Vec::new(),
             tokens: HashMap::new(),
             passwords: HashMap::new(),

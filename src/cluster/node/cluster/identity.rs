@@ -303,6 +303,11 @@ pub fn inspect(files: Arc<dyn Files>, path: &Path) -> Result<Option<Inspected>, 
     }))
 }
 
+/// The cluster of a data directory. Does not lock or change the directory. Blocks on the disk.
+pub(super) fn saved_cluster(files: &dyn Files, path: &Path) -> Result<Option<Formed>, IdentityError> {
+    Ok(read(files, path)?.and_then(|identity| identity.formed()))
+}
+
 fn lock(files: &dyn Files, directory: &Path) -> Result<Box<dyn Any + Send + Sync>, IdentityError> {
     let path = directory.join(LOCK);
     files.lock(&path).map_err(|error| match error.kind() {

@@ -233,6 +233,19 @@ impl Members {
     }
 }
 
+/// The lowest feature level of all nodes that is saved in a directory; 0 if there is none. Blocks on the disk.
+pub(super) fn saved_feature_level(files: Arc<dyn Files>, directory: &Path) -> io::Result<u32> {
+    Ok(SavedList::new(files, directory, FEATURE_LEVEL).read()?.pop().unwrap_or(0))
+}
+
+/// The addresses for nodes that are saved in a directory. Some may be outdated. Blocks on the disk.
+pub(super) fn saved_addresses(files: Arc<dyn Files>, directory: &Path) -> io::Result<Vec<String>> {
+    let listed = SavedList::new(Arc::clone(&files), directory, FILE).read::<Member>()?;
+    let introduced = SavedList::new(files, directory, INTRODUCED).read::<Introduced>()?;
+    let members = listed.into_iter().chain(introduced.into_iter().map(|known| known.member));
+    Ok(members.filter(|member| !member.is_removed()).map(|member| member.node_address).collect())
+}
+
 /// The number of members saved in a directory; `None` without a file. An error describes a damaged file,
 /// which is harmless: placement sends the members again.
 pub fn inspect(files: &dyn Files, directory: &Path) -> Result<Option<usize>, String> {

@@ -14,6 +14,7 @@
 //! | `formation_driver.rs` | forms the cluster at the first start |
 //! | `joining.rs` | joins an existing cluster |
 //! | `auto_join.rs` | searches for the cluster, and then joins or forms it |
+//! | `releases.rs` | refuses to start beside a node of a release that is too old |
 
 pub mod initial_nodes;
 pub mod layout;
@@ -30,3 +31,4 @@ pub mod introductions;
 pub mod formation_driver;
 pub mod joining;
 pub mod auto_join;
+pub mod releases;
