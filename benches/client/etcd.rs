@@ -120,12 +120,12 @@ struct StatusResponse {
     leader: u64,
 }
 
-/// The place of the leader among nodes with the etcd API.
+/// The index of the leader among nodes with the etcd API.
 pub(crate) async fn leader_among(addresses: &[String]) -> Result<usize, Failed> {
-    for (place, address) in addresses.iter().enumerate() {
+    for (index, address) in addresses.iter().enumerate() {
         let status: StatusResponse = Connection::open(address, None).await?.call(STATUS, &()).await?;
         if status.leader != 0 && status.leader == status.header.unwrap_or_default().member {
-            return Ok(place);
+            return Ok(index);
         }
     }
     Err("there is no leader".into())

@@ -43,11 +43,11 @@ impl Chart {
              font-size='12' text-anchor='middle'>\n<rect width='100%' height='100%' fill='white'/>\n"
         );
         svg += &text((width / 2.0, 18.0), "black", &self.title);
-        for ((place, series), color) in (0..).map(f64::from).zip(&self.series).zip(COLORS) {
-            let legend_x = width / 2.0 + (place + 0.5 - count / 2.0) * WIDTH_PER_SERIES;
+        for ((index, series), color) in (0..).map(f64::from).zip(&self.series).zip(COLORS) {
+            let legend_x = width / 2.0 + (index + 0.5 - count / 2.0) * WIDTH_PER_SERIES;
             svg += &text((legend_x, 36.0), color, &format!("■ {}", series.name));
             for (step, value) in (0..).map(f64::from).zip(&series.values) {
-                let (x, y) = (SIDE + (step + 0.1) * step_width + place * bar_width, y_of(*value));
+                let (x, y) = (SIDE + (step + 0.1) * step_width + index * bar_width, y_of(*value));
                 let (width, height) = (bar_width - 2.0, BOTTOM - y);
                 writeln!(
                     svg,
@@ -62,8 +62,8 @@ impl Chart {
             y_of(1.0),
             width - SIDE
         )?;
-        for (place, step) in (0..).map(f64::from).zip(&self.steps) {
-            svg += &text((SIDE + (place + 0.5) * step_width, BOTTOM + 16.0), "black", &step.to_string());
+        for (index, step) in (0..).map(f64::from).zip(&self.steps) {
+            svg += &text((SIDE + (index + 0.5) * step_width, BOTTOM + 16.0), "black", &step.to_string());
         }
         svg += &text((width / 2.0, BOTTOM + 32.0), "black", self.unit);
         Ok(std::fs::write(path, svg + "</svg>\n")?)

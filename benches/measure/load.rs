@@ -52,8 +52,8 @@ impl Latencies {
     pub(crate) fn percentile_ms(&self, percent: usize) -> f64 {
         let mut sorted = self.0.clone();
         sorted.sort_unstable();
-        let place = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
-        sorted.get(place).map_or(f64::NAN, |latency| latency.as_secs_f64() * 1_000.0)
+        let index = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
+        sorted.get(index).map_or(f64::NAN, |latency| latency.as_secs_f64() * 1_000.0)
     }
 }
 

@@ -108,7 +108,7 @@ impl Comparison {
     }
 
     pub(crate) fn print(&self, cells: &str) {
-        for (place, row) in self.rows.iter().enumerate() {
+        for (index, row) in self.rows.iter().enumerate() {
             let shown = |ratio: Option<Spread>| ratio.map_or(String::new(), |ratio| ratio.to_string());
             let requests = row.sum(|turn| turn.done.requests as f64);
             let entries = row.sum(|turn| turn.used.entries as f64);
@@ -119,8 +119,8 @@ impl Comparison {
                 "| {cells} | {} | {:.0} | {} | {} | {:.3} | {:.3} | {} | {} |",
                 row.store,
                 Spread::of(row.speeds()).median,
-                shown(self.ratio_to_etcd(place).filter(|_| !row.is_etcd)),
-                shown((place > 0 && !row.is_etcd).then(|| self.ratio_to_first(place))),
+                shown(self.ratio_to_etcd(index).filter(|_| !row.is_etcd)),
+                shown((index > 0 && !row.is_etcd).then(|| self.ratio_to_first(index))),
                 cpu_ms(|turn| turn.used.node_cpu_seconds),
                 cpu_ms(|turn| turn.used.client_cpu_seconds),
                 if has_entries { format!("{:.1}", requests / entries) } else { String::new() },
@@ -135,13 +135,13 @@ impl Comparison {
         errors.next().map_or(Ok(()), |error| Err(format!("a request has failed: {error}").into()))
     }
 
-    pub(crate) fn ratio_to_etcd(&self, place: usize) -> Option<Spread> {
+    pub(crate) fn ratio_to_etcd(&self, index: usize) -> Option<Spread> {
         let etcd = self.rows.iter().find(|row| row.is_etcd)?;
-        Some(Spread::of_ratios(&self.rows[place].speeds(), &etcd.speeds()))
+        Some(Spread::of_ratios(&self.rows[index].speeds(), &etcd.speeds()))
     }
 
-    pub(crate) fn ratio_to_first(&self, place: usize) -> Spread {
-        Spread::of_ratios(&self.rows[place].speeds(), &self.rows[0].speeds())
+    pub(crate) fn ratio_to_first(&self, index: usize) -> Spread {
+        Spread::of_ratios(&self.rows[index].speeds(), &self.rows[0].speeds())
     }
 }
 

@@ -26,8 +26,8 @@ impl Turns {
         let mut results: Vec<Vec<T>> = stores.iter().map(|_| Vec::new()).collect();
         let mut order: Vec<usize> = (0..stores.len()).collect();
         for round in 0..self.count {
-            for place in &order {
-                results[*place].push(turn(&mut stores[*place], round).await?);
+            for index in &order {
+                results[*index].push(turn(&mut stores[*index], round).await?);
             }
             // No store is always the first one.
             order.reverse();

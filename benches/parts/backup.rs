@@ -80,7 +80,7 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
             of_etcd
                 .map_or(String::new(), |etcd| Spread::of_ratios(&seconds(turns), &seconds(etcd)).to_string()),
             (data.keys * args.value_bytes) as f64 / 1e6 / median(&|turn| turn.seconds),
-            [0, 1, 2, 3].map(|place| format!("{:.2}", median(&|turn| turn.p99_ms[place]))).join(" | "),
+            [0, 1, 2, 3].map(|index| format!("{:.2}", median(&|turn| turn.p99_ms[index]))).join(" | "),
             median(&|turn| turn.cpu_ms),
         );
     }

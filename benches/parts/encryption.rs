@@ -30,9 +30,9 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
     let results =
         args.turns.take(&mut ways, async |options, _| take_turn(&source, options, directory).await).await?;
     println!("| command | seconds: clear | encrypted | ratio |\n|---|---|---|---|");
-    for (place, command) in ["backup create", "restore"].into_iter().enumerate() {
+    for (index, command) in ["backup create", "restore"].into_iter().enumerate() {
         let [clear, encrypted] =
-            [0, 1].map(|way| results[way].iter().map(|turn| turn[place]).collect::<Vec<_>>());
+            [0, 1].map(|way| results[way].iter().map(|turn| turn[index]).collect::<Vec<_>>());
         let ratio = Spread::of_ratios(&encrypted, &clear);
         println!(
             "| {command} | {:.2} | {:.2} | {ratio} |",

@@ -92,7 +92,7 @@ fn make_stale(history: &mut [Observed]) -> Option<()> {
         }
     });
     let (late, answer) = stale?;
-    let place = history.iter().position(|observed| *observed == late);
-    history[place.expect("it is from there")].answer = answer;
+    let index = history.iter().position(|observed| *observed == late);
+    history[index.expect("it is from there")].answer = answer;
     Some(())
 }

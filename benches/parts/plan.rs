@@ -44,7 +44,7 @@ fn view(shards: u64, nodes: u64) -> View {
     view.nodes.extend((1..=nodes).map(|id| (NodeId(id), node(id))));
     for id in 1..=shards {
         let replicas = (0..3)
-            .map(|place| Replica { id: ReplicaId(id * 10 + place), node: NodeId((id + place) % nodes + 1) });
+            .map(|index| Replica { id: ReplicaId(id * 10 + index), node: NodeId((id + index) % nodes + 1) });
         let mut shard = ShardView::new(ShardDescriptor {
             id: ShardId(id),
             range: KeyRange { start: key(id), end: Some(key(id + 1)) },

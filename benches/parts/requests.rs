@@ -153,8 +153,8 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
         );
         comparison.check()?;
         for way in ways {
-            let places = (0..contestants.len()).filter(|place| contestants[*place].way == way);
-            let shown = maybe_series(load, way, &comparison, places.take(args.shards.len()));
+            let indexes = (0..contestants.len()).filter(|index| contestants[*index].way == way);
+            let shown = maybe_series(load, way, &comparison, indexes.take(args.shards.len()));
             series.extend(shown.map(|shown| (way, shown)));
         }
     }
@@ -209,12 +209,12 @@ fn contestants_of<'a>(stores: impl Iterator<Item = &'a Store>, ways: &BTreeSet<W
     contestants
 }
 
-/// The ratios of the contestants at these places, if the chart shows this load and this way.
+/// The ratios of the contestants at these indexes, if the chart shows this load and this way.
 fn maybe_series(
     load: Load,
     way: Way,
     comparison: &Comparison,
-    places: impl Iterator<Item = usize>,
+    indexes: impl Iterator<Item = usize>,
 ) -> Option<Series> {
     let name = match (load.operation, way, load.target, load.clients) {
         (Operation::Put, Way::Stream, Target::Leader, CHART_CLIENTS) => "puts, stream",
@@ -223,6 +223,6 @@ fn maybe_series(
         (Operation::Get, Way::Calls, Target::Leader, CHART_CLIENTS) => "gets, calls",
         _ => return None,
     };
-    let values = places.map(|place| Some(comparison.ratio_to_etcd(place)?.median));
+    let values = indexes.map(|index| Some(comparison.ratio_to_etcd(index)?.median));
     Some(Series { name, values: values.collect::<Option<_>>()? })
 }

@@ -223,7 +223,7 @@ pub(crate) struct Routes {
     pub(crate) way: Way,
     pub(crate) tls: Option<ClientTls>,
     pub(crate) addresses: Vec<String>,
-    /// For the first key of each shard, the place of its leader among the addresses.
+    /// For the first key of each shard, the index of its leader among the addresses.
     pub(crate) leaders: BTreeMap<Key, usize>,
 }
 
@@ -237,7 +237,7 @@ impl Routes {
         Routes { api, way: Way::Calls, tls: None, addresses, leaders: [(Key::new(), leader)].into() }
     }
 
-    /// The place of the key's leader among the addresses.
+    /// The index of the key's leader among the addresses.
     pub(crate) fn leader_of(&self, key: &[u8]) -> usize {
         let mut before = self.leaders.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
         before.next_back().map_or(0, |(_, leader)| *leader)

@@ -126,7 +126,7 @@ struct Line<'a> {
     command: &'a Command,
     /// How many keys and values the command takes; 0 for other commands.
     texts_max: usize,
-    /// Arguments that keep their place.
+    /// Arguments that are not moved.
     options: Vec<OsString>,
     texts: Vec<OsString>,
     /// Index in `options` of a `--help` directly after the key.

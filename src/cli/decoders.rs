@@ -133,8 +133,8 @@ fn read_layout(bytes: &[u8]) -> bool {
         assert_eq!(layout::cleared(&layout::clear(slot, &range)), Ok((slot, range)));
         return true;
     }
-    if let Ok(place) = KeyParts::of(bytes) {
-        let _ = place.timestamp();
+    if let Ok(parts) = KeyParts::of(bytes) {
+        let _ = parts.timestamp();
         let moved = layout::slot_of(bytes).map(|slot| {
             let rest = layout::without_slot(bytes);
             layout::in_other_slot(slot, rest)
@@ -154,13 +154,13 @@ fn read_frame(bytes: &[u8]) -> bool {
 }
 
 fn read_record(bytes: &[u8]) -> bool {
-    let place = record::FrameLocation { file: 1, offset: 512 };
-    let read = record::decode(&Bytes::copy_from_slice(bytes), place);
+    let location = record::FrameLocation { file: 1, offset: 512 };
+    let read = record::decode(&Bytes::copy_from_slice(bytes), location);
     let Ok(Some(frame)) = read else {
         return false;
     };
     let mut again = Vec::new();
-    record::encode(&mut again, place, frame.version, frame.kind, frame.owner, |body| {
+    record::encode(&mut again, location, frame.version, frame.kind, frame.owner, |body| {
         body.extend_from_slice(&frame.body);
     });
     assert_eq!(again, bytes[..frame.bytes()]);
@@ -361,11 +361,11 @@ fn engine_samples(engine: &dyn Engine) -> io::Result<Vec<(&'static str, Vec<u8>)
     for pair in engine.scan(&[], &[0xff; 16], false) {
         let (key, value) = pair.map_err(io::Error::other)?;
         samples.push(("layout", key.clone()));
-        if let Ok(place) = KeyParts::of(&key) {
+        if let Ok(parts) = KeyParts::of(&key) {
             let mut string = Vec::new();
-            ordered::put_bytes(&mut string, &place.key);
+            ordered::put_bytes(&mut string, &parts.key);
             samples.push(("ordered", string));
-            match place.family {
+            match parts.family {
                 Family::Newest | Family::History | Family::Ended => samples.push(("version", value)),
                 Family::Outcome => samples.push(("outcome", value)),
                 Family::Intent | Family::RangeIntent | Family::Commit | Family::Chunk | Family::Expiring => {}

@@ -100,13 +100,13 @@ impl Batches {
         }
         self.busy.insert(entry.key.clone(), entry.number);
         self.busy_bytes += entry.bytes;
-        let place = self.waiting.iter().position(|batch| batch.may_take(&entry.key));
-        let place = place.unwrap_or(self.waiting.len());
-        if place == self.waiting.len() {
+        let index = self.waiting.iter().position(|batch| batch.may_take(&entry.key));
+        let index = index.unwrap_or(self.waiting.len());
+        if index == self.waiting.len() {
             let range = shard_of(&entry.key);
             self.waiting.push(Batch { entries: Vec::new(), range, room_bytes: BATCH_BYTES_MAX });
         }
-        let batch = &mut self.waiting[place];
+        let batch = &mut self.waiting[index];
         batch.room_bytes = batch.room_bytes.saturating_sub(entry.bytes);
         batch.entries.push(entry);
     }
@@ -114,22 +114,22 @@ impl Batches {
     /// Takes the oldest batch that may be sent now. Its write must end with [`Batches::finish`], [`Batches::divide`] or
     /// [`Batches::put_back`].
     pub fn start(&mut self) -> Option<Batch> {
-        let place = self.waiting.iter().position(|batch| self.writes_to(batch) < WRITES_OF_A_SHARD_MAX)?;
-        self.start_at(place)
+        let index = self.waiting.iter().position(|batch| self.writes_to(batch) < WRITES_OF_A_SHARD_MAX)?;
+        self.start_at(index)
     }
 
     /// Like [`Batches::start`], but takes the oldest batch that cannot grow, however busy its shard is. For a caller that
     /// adapts the number of its writes to the speed of the cluster.
     pub fn start_full(&mut self) -> Option<Batch> {
-        let place = self.waiting.iter().position(Batch::is_full)?;
-        self.start_at(place)
+        let index = self.waiting.iter().position(Batch::is_full)?;
+        self.start_at(index)
     }
 
-    fn start_at(&mut self, place: usize) -> Option<Batch> {
+    fn start_at(&mut self, index: usize) -> Option<Batch> {
         if self.writes >= WRITES_MAX {
             return None;
         }
-        let batch = self.waiting.remove(place);
+        let batch = self.waiting.remove(index);
         self.writes += 1;
         if let Some(range) = &batch.range {
             *self.writes_of.entry(range.start.clone()).or_default() += 1;

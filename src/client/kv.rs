@@ -238,8 +238,10 @@ impl Kv {
                 wait,
                 age_max: watch::PROGRESS_DEFAULT,
             };
-            let shard =
-                self.sender.send(KeyRequest::watch_shard(follow).within(self.place(None)), None).await?;
+            let shard = self
+                .sender
+                .send(KeyRequest::watch_shard(follow).within(self.keyspace_position(None)), None)
+                .await?;
             (now, next) = (now.max(shard.up_to), shard.end);
         }
         Ok(now)
@@ -259,11 +261,11 @@ impl Kv {
     }
 
     /// A client whose requests do not wait behind those of this one.
-    pub(super) fn with_own_places(&self) -> Kv {
-        Kv { sender: Arc::new(self.sender.with_own_places()), ..self.clone() }
+    pub(super) fn with_own_permits(&self) -> Kv {
+        Kv { sender: Arc::new(self.sender.with_own_permits()), ..self.clone() }
     }
 
-    fn place(&self, resume: Option<Key>) -> KeyspacePosition {
+    fn keyspace_position(&self, resume: Option<Key>) -> KeyspacePosition {
         KeyspacePosition { keyspace: self.keyspace.clone(), resume }
     }
 
@@ -275,8 +277,8 @@ impl Kv {
 
     /// Like [`Kv::get`], with the time to live. Nodes of earlier versions do not return it. Cancel-safe.
     pub async fn get_with_ttl(&self, key: Key, options: ReadOptions) -> Result<Found<Option<StoredValue>>> {
-        let request =
-            KeyRequest::get(Get { key, read: self.read_kind(options.read) }).within(self.place(None));
+        let request = KeyRequest::get(Get { key, read: self.read_kind(options.read) })
+            .within(self.keyspace_position(None));
         let (found, answered) = self.sender.send(request, options.deadline).await?;
         self.received(options.read, answered.as_of)?;
         Ok(Found { found, answered })
@@ -298,7 +300,7 @@ impl Kv {
         options: ReadOptions,
     ) -> Result<(Vec<Option<StoredValue>>, Vec<Answered>)> {
         let get = BatchGet { keys, read: self.read_kind(options.read) };
-        let request = KeyRequest::batch_get(get).within(self.place(None));
+        let request = KeyRequest::batch_get(get).within(self.keyspace_position(None));
         let (found, answered) = self.sender.send(request, options.deadline).await?;
         answered.iter().try_for_each(|answered| self.received(options.read, answered.as_of))?;
         Ok((found, answered))
@@ -554,7 +556,7 @@ impl Kv {
         options: WriteOptions,
     ) -> Result<(RequestId, WriteAnswer, Answered)> {
         let mut id = options.id.unwrap_or_else(|| self.sender.ids().next());
-        let request = KeyRequest::write(Write { id, kind }).within(self.place(resume));
+        let request = KeyRequest::write(Write { id, kind }).within(self.keyspace_position(resume));
         let (outcome, answered) = match options.id {
             None => self.sender.send_new(request, &mut id, options.deadline).await?,
             // A rejection does not say anything about earlier attempts with this id.
@@ -572,7 +574,7 @@ impl watch::Source for Kv {
     fn ask(&self, request: KeyRequest, resume: Option<Key>) -> BoxFuture<'static, Result<KeyResponse>> {
         let kv = self.clone();
         let deadline = kv.sender.deadline() + request.wait();
-        let request = TypedRequest::from(request).within(kv.place(resume));
+        let request = TypedRequest::from(request).within(kv.keyspace_position(resume));
         async move { kv.sender.send(request, Some(deadline)).await }.boxed()
     }
 }
@@ -606,7 +608,7 @@ impl ScanState {
             read: self.kv.read_kind(self.scan.options.read),
             snapshot: self.snapshot.take(),
         };
-        let request = KeyRequest::scan(scan).within(self.kv.place(self.resume.take()));
+        let request = KeyRequest::scan(scan).within(self.kv.keyspace_position(self.resume.take()));
         let page = self.kv.sender.send(request, self.scan.options.deadline).await?;
         self.kv.received(self.scan.options.read, page.as_of)?;
         // A snapshot of all shards has no border: each shard had reached its timestamp before any merge.

@@ -20,7 +20,7 @@ pub mod ids;
 pub mod retry;
 pub mod attempts;
 mod patience;
-mod places;
+mod permits;
 mod probes;
 pub mod shards;
 pub mod routes;

@@ -136,7 +136,7 @@ impl Claim {
             other => return drop(taken.send(other.map(|_| None))),
         };
         // A renewal that waited behind the other requests of the program could be too late.
-        let claim = Claim { kv: self.kv.with_own_places(), ..self };
+        let claim = Claim { kv: self.kv.with_own_permits(), ..self };
         let (renewed, until) = watch::channel(until);
         let ((release, is_dropped), (done, released)) = (oneshot::channel(), oneshot::channel());
         // If the caller is gone, the lock is dropped here.

@@ -101,7 +101,7 @@ pub fn long_unavailable(error: &Error) -> Option<(&str, Duration)> {
 /// that has lasted too long.
 pub(super) fn overload_wait(error: &Error, situation: AttemptState, age: Duration) -> Option<Duration> {
     match error {
-        // A port does not get free places because this client waits. Nodes name that limit only in this text.
+        // A port does not get free permits because this client waits. Nodes name that limit only in this text.
         Error::Overloaded { queue, .. } if queue.contains("client connections") => None,
         Error::Overloaded { retry_after, .. } if age < OVERLOAD_MAX => {
             Some(*retry_after + backoff(situation))

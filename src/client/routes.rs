@@ -225,8 +225,8 @@ impl Routes {
 
     /// Whether the response comes from the known shard for this anchor. It does not if that shard was merged
     /// into another one. Then the routes should be updated.
-    pub fn is_from_known_shard(&self, place: Anchor<'_>, answers: &[Answered]) -> bool {
-        match (self.shard_at(place), answers) {
+    pub fn is_from_known_shard(&self, anchor: Anchor<'_>, answers: &[Answered]) -> bool {
+        match (self.shard_at(anchor), answers) {
             (Some(shard), [answer]) => shard.id == answer.shard,
             (Some(_), _) | (None, _) => true,
         }
@@ -345,12 +345,12 @@ mod tests {
     #[test]
     fn a_response_of_another_shard_shows_outdated_routes() {
         let mut routes = routes();
-        let place = Anchor::At(b"k");
-        assert!(routes.is_from_known_shard(place, &[answered(11, true)]), "nothing known yet");
+        let anchor = Anchor::At(b"k");
+        assert!(routes.is_from_known_shard(anchor, &[answered(11, true)]), "nothing known yet");
         routes.observe(&status(1, Some(2)));
-        assert!(routes.is_from_known_shard(place, &[answered(11, true)]));
+        assert!(routes.is_from_known_shard(anchor, &[answered(11, true)]));
         let absorber = Answered { shard: ShardId(9), ..answered(11, true) };
-        assert!(!routes.is_from_known_shard(place, &[absorber]));
+        assert!(!routes.is_from_known_shard(anchor, &[absorber]));
     }
 
     #[test]

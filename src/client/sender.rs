@@ -1,6 +1,6 @@
 //! Sends a request to one node after another, with the same id, until there is a final result or the deadline
 //! has passed. [`retry`] and [`Routes`] select the nodes and the waits. Each attempt needs one of the client's
-//! places, and its time begins when it has one.
+//! permits, and its time begins when it has one.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::env::tasks::spawn;
 use crate::error::{Error, Result};
 use crate::ids::RequestIds;
 use crate::patience::Patience;
-use crate::places::Places;
+use crate::permits::Permits;
 use crate::probes::{Probe, Probes};
 use crate::retry;
 use crate::retry::{AttemptState, Next, Target};
@@ -75,9 +75,9 @@ pub struct Sender {
     route_source: Arc<Mutex<Option<RouteSource>>>,
     last_learned_ms: Arc<Mutex<Option<u64>>>,
     probes: Arc<Probes>,
-    places: Arc<Places>,
-    /// Separate, so that watches never take the places of other requests.
-    watch_places: Arc<Places>,
+    permits: Arc<Permits>,
+    /// Separate, so that watches never take the permits of other requests.
+    watch_permits: Arc<Permits>,
     /// Whether the time limit of a request begins again after each refusal for overload.
     outlasts_overload: bool,
 }
@@ -88,7 +88,7 @@ type RouteSource = (String, Option<Key>);
 struct Attempted {
     address: String,
     answer: Result<Response>,
-    /// The time until it failed, without the wait for a place. Not measured for a success.
+    /// The time until it failed, without the wait for a permit. Not measured for a success.
     took: Duration,
 }
 
@@ -113,8 +113,8 @@ impl Sender {
             route_source: Arc::default(),
             last_learned_ms: Arc::default(),
             probes: Arc::default(),
-            places: Arc::default(),
-            watch_places: Arc::default(),
+            permits: Arc::default(),
+            watch_permits: Arc::default(),
             outlasts_overload: false,
         })
     }
@@ -130,8 +130,8 @@ impl Sender {
     }
 
     /// A clone whose requests do not wait behind those of this sender.
-    pub(super) fn with_own_places(&self) -> Sender {
-        Sender { places: Arc::default(), ..self.clone() }
+    pub(super) fn with_own_permits(&self) -> Sender {
+        Sender { permits: Arc::default(), ..self.clone() }
     }
 
     /// A clone that repeats a request for some minutes while nodes refuse it for overload.
@@ -207,7 +207,7 @@ impl Sender {
             attempts += 1;
             tried_since_wait += 1;
             let write = request.write_id();
-            let attempted = self.attempt_with_place(address, &request, patience.limit(), end).await;
+            let attempted = self.attempt_with_permit(address, &request, patience.limit(), end).await;
             let attempted = attempted.map_err(|error| match write {
                 Some(id) => retry::final_error(error, id, may_be_applied),
                 None => error,
@@ -328,15 +328,15 @@ impl Sender {
         self.channel.address(address).is_ready(deadline).await
     }
 
-    /// Makes an attempt as soon as there is a place for it. An error ends the request.
-    async fn attempt_with_place(
+    /// Makes an attempt as soon as there is a permit for it. An error ends the request.
+    async fn attempt_with_permit(
         &self,
         address: String,
         request: &Request,
         limit: Duration,
         end: Instant,
     ) -> Result<Attempted> {
-        let Some(_place) = self.places_of(request).try_take(request) else {
+        let Some(_permit) = self.permits_of(request).try_take(request) else {
             let queued = self.enqueue(address, request.clone(), limit, end);
             return queued
                 .await
@@ -345,7 +345,7 @@ impl Sender {
         Ok(self.timed_attempt(address, request, limit, end).await)
     }
 
-    /// Starts a task that waits for a place and makes the attempt. It ends when the receiver is dropped.
+    /// Starts a task that waits for a permit and makes the attempt. It ends when the receiver is dropped.
     fn enqueue(
         &self,
         address: String,
@@ -373,7 +373,7 @@ impl Sender {
         limit: Duration,
         end: Instant,
     ) -> Result<Attempted> {
-        let _place = self.places_of(request).wait(request, end).await?;
+        let _permit = self.permits_of(request).wait(request, end).await?;
         // The node may have failed during the wait.
         let now_ms = self.now_ms();
         let has_failed = self.with_routes(|routes| routes.is_avoided(&address, now_ms));
@@ -381,13 +381,13 @@ impl Sender {
         Ok(self.timed_attempt(address, request, limit, end).await)
     }
 
-    fn places_of(&self, request: &Request) -> &Places {
+    fn permits_of(&self, request: &Request) -> &Permits {
         match request {
             Request::Keys(KeyRequest::WatchShard(_))
             | Request::Keyspace(KeyspaceRequest { request: KeyRequest::WatchShard(_), .. }) => {
-                &self.watch_places
+                &self.watch_permits
             }
-            _ => &self.places,
+            _ => &self.permits,
         }
     }
 
@@ -404,7 +404,7 @@ impl Sender {
         Attempted { address, answer, took }
     }
 
-    /// Makes the only attempt of a request, which needs no place.
+    /// Makes the only attempt of a request, which needs no permit.
     async fn attempt(&self, address: &str, request: &Request, left: Duration) -> Result<Response> {
         let limit = Patience::new(self.options.attempt, request).limit();
         self.call(address, request, limit, left).await

@@ -155,8 +155,8 @@ impl WriterQueue {
     fn send(&self, keyspace: KeyspaceName, job: Job) -> Result<()> {
         let queue = self.running.lock().get(&keyspace).cloned();
         let job = match queue.map(|queue| queue.try_reserve_owned()) {
-            Some(Ok(place)) => {
-                place.send(job);
+            Some(Ok(permit)) => {
+                permit.send(job);
                 return Ok(());
             }
             Some(Err(TrySendError::Full(_))) => return Err(overloaded()),

@@ -173,7 +173,7 @@ async fn serve_write(host: &Host, mut request: KeyRequest, context: Context<'_>)
     if let KeyRequest::Write(write) = &request
         && !standby::is_copy(host, &write.kind)
     {
-        keyspace_driver::check_places(host, write)?;
+        keyspace_driver::check_buckets(host, write)?;
     }
     let behind = keyspace_driver::keep_out(host, &mut request, context.until).await?;
     match serve_keys(host, request, context).await? {

@@ -1,7 +1,7 @@
 //! Runs real nodes as child processes.
 //!
-//! The nodes listen on loopback with separate ports, or each in its own [`Place`], for example a network
-//! namespace. Each node writes its log to a file. A [`Relay`] can carry the traffic between nodes. Dropping
+//! The nodes listen on loopback with separate ports, or each in its own network [`Namespace`].
+//! Each node writes its log to a file. A [`Relay`] can carry the traffic between nodes. Dropping
 //! [`Processes`] kills all nodes.
 
 use std::fs::{File, OpenOptions};
@@ -35,9 +35,9 @@ pub struct Options {
     pub arguments: Vec<String>,
 }
 
-/// Where a node runs, for example in a network namespace. The default is loopback.
+/// The network namespace in which a node runs. The default is that of this process, with loopback.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct Namespace {
     /// The IP address of the node, which the other nodes and this process can reach.
     pub address: Ipv4Addr,
     /// The command before the program, such as `ip netns exec n1`. It must replace itself by the program
@@ -45,9 +45,9 @@ pub struct Place {
     pub before: Vec<String>,
 }
 
-impl Default for Place {
-    fn default() -> Place {
-        Place { address: Ipv4Addr::LOCALHOST, before: Vec::new() }
+impl Default for Namespace {
+    fn default() -> Namespace {
+        Namespace { address: Ipv4Addr::LOCALHOST, before: Vec::new() }
     }
 }
 
@@ -66,7 +66,7 @@ struct Node {
     name: String,
     data: PathBuf,
     log: PathBuf,
-    place: Place,
+    namespace: Namespace,
     ports: Ports,
     /// The address for other nodes: the node's own port, or its endpoint in the relay.
     advertised: String,
@@ -104,27 +104,27 @@ enum Signal {
 impl Processes {
     /// Selects ports and creates directories. Starts nothing.
     pub fn new(options: Options) -> io::Result<Processes> {
-        let places = vec![Place::default(); options.nodes];
-        Processes::with(options, places, None)
+        let namespaces = vec![Namespace::default(); options.nodes];
+        Processes::with(options, namespaces, None)
     }
 
     /// Like [`Processes::new`], with a relay between the nodes. Needs a runtime.
     pub fn behind(relay: Relay, options: Options) -> io::Result<Processes> {
-        let places = vec![Place::default(); options.nodes];
-        Processes::with(options, places, Some(relay))
+        let namespaces = vec![Namespace::default(); options.nodes];
+        Processes::with(options, namespaces, Some(relay))
     }
 
-    /// Like [`Processes::new`], with one node in each place. The arguments must include `--insecure`.
-    pub fn at(places: Vec<Place>, options: Options) -> io::Result<Processes> {
-        Processes::with(options, places, None)
+    /// Like [`Processes::new`], with one node in each namespace. The arguments must include `--insecure`.
+    pub fn at(namespaces: Vec<Namespace>, options: Options) -> io::Result<Processes> {
+        Processes::with(options, namespaces, None)
     }
 
-    fn with(options: Options, places: Vec<Place>, relay: Option<Relay>) -> io::Result<Processes> {
-        assert_eq!(places.len(), options.nodes, "each node has one place");
+    fn with(options: Options, namespaces: Vec<Namespace>, relay: Option<Relay>) -> io::Result<Processes> {
+        assert_eq!(namespaces.len(), options.nodes, "each node has one namespace");
         let ports = free_ports(PORTS * options.nodes)?;
         let mut processes = Processes { options, nodes: Vec::new(), relay, has_faults_files: false };
-        for (place, ports) in places.into_iter().zip(ports.chunks_exact(PORTS)) {
-            processes.put(place, ports, None)?;
+        for (namespace, ports) in namespaces.into_iter().zip(ports.chunks_exact(PORTS)) {
+            processes.put(namespace, ports, None)?;
         }
         Ok(processes)
     }
@@ -142,14 +142,14 @@ impl Processes {
 
     /// Adds a node that will join the cluster with `token`. Returns its number. Starts nothing.
     pub fn add(&mut self, token: &str) -> io::Result<usize> {
-        self.put(Place::default(), &free_ports(PORTS)?, Some(token.to_owned()))
+        self.put(Namespace::default(), &free_ports(PORTS)?, Some(token.to_owned()))
     }
 
-    fn put(&mut self, place: Place, ports: &[u16], joins: Option<String>) -> io::Result<usize> {
+    fn put(&mut self, namespace: Namespace, ports: &[u16], joins: Option<String>) -> io::Result<usize> {
         let number = self.count();
-        let mut node = Node::new(&self.options.dir, number, place, ports, joins)?;
+        let mut node = Node::new(&self.options.dir, number, namespace, ports, joins)?;
         if let Some(relay) = &mut self.relay {
-            let listens = SocketAddr::from((node.place.address, node.ports.node));
+            let listens = SocketAddr::from((node.namespace.address, node.ports.node));
             node.advertised = relay.add(listens)?.to_string();
         }
         self.nodes.push(node);
@@ -218,7 +218,7 @@ impl Processes {
         arguments.extend(node.arguments.iter().cloned());
         assert!(node.child.is_none(), "{} is already running", node.name);
         let log = node.open_log()?;
-        let child = command(&node.place, &self.options.binary)
+        let child = command(&node.namespace, &self.options.binary)
             .arg("serve")
             .args(["--name", &node.name])
             .arg("--data-dir")
@@ -470,7 +470,7 @@ impl Node {
     fn new(
         dir: &Path,
         number: usize,
-        place: Place,
+        namespace: Namespace,
         ports: &[u16],
         joins: Option<String>,
     ) -> io::Result<Node> {
@@ -482,8 +482,8 @@ impl Node {
             name,
             data,
             ports: Ports::of(ports),
-            advertised: format!("{}:{}", place.address, ports[1]),
-            place,
+            advertised: format!("{}:{}", namespace.address, ports[1]),
+            namespace,
             joins,
             child: None,
             arguments: Vec::new(),
@@ -491,7 +491,7 @@ impl Node {
     }
 
     fn address(&self, port: u16) -> String {
-        format!("{}:{port}", self.place.address)
+        format!("{}:{port}", self.namespace.address)
     }
 
     /// The entry of the node in `--initial-cluster`.
@@ -563,9 +563,9 @@ fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The command that runs the program in its place.
-fn command(place: &Place, binary: &Path) -> Command {
-    match place.before.as_slice() {
+/// The command that runs the program in its namespace.
+fn command(namespace: &Namespace, binary: &Path) -> Command {
+    match namespace.before.as_slice() {
         [] => Command::new(binary),
         [first, rest @ ..] => {
             let mut command = Command::new(first);

@@ -221,9 +221,9 @@ impl Volumes {
     fn of_running() -> Volumes {
         let mounted = (1..=PORTS.len()).map(|number| {
             let name = format!("quorate-test_n{number}");
-            let place = ["volume", "inspect", "--format", "{{.Mountpoint}}", &name];
-            let place = Command::new("docker").args(place).output().unwrap();
-            PathBuf::from(String::from_utf8(place.stdout).unwrap().trim())
+            let inspect = ["volume", "inspect", "--format", "{{.Mountpoint}}", &name];
+            let output = Command::new("docker").args(inspect).output().unwrap();
+            PathBuf::from(String::from_utf8(output.stdout).unwrap().trim())
         });
         Volumes { mounted: mounted.collect() }
     }
@@ -410,7 +410,7 @@ struct Containers {
     /// The file that overrides parts of deploy/compose.yaml.
     extra: PathBuf,
     /// All tests use the same project name and ports.
-    _alone: support::machine::Places,
+    _alone: support::machine::Permits,
 }
 
 impl Containers {
@@ -425,7 +425,7 @@ impl Containers {
         let containers = Containers {
             nodes: support::connect::connect(&addresses()),
             extra: extra.to_owned(),
-            _alone: support::machine::take_all_places(),
+            _alone: support::machine::take_all_permits(),
         };
         containers.down();
         let up = containers.command("deploy/up").env("COMPOSE_PROFILES", profile).output().unwrap();

@@ -119,15 +119,15 @@ async fn refuses_damaged_files(engine: &str, of_engine: [(&'static str, &str, us
     writers.stop().await;
     let whole = tempfile::tempdir().unwrap();
     copy_all(&data, whole.path());
-    let places = [
+    let targets = [
         ("identity", data.join("identity"), 40),
         ("segment header", segments(&data).pop().unwrap(), 20),
-        place("vote", record(&data, VOTE)),
-        place("log entry", record(&data, ENTRIES)),
+        target("vote", record(&data, VOTE)),
+        target("log entry", record(&data, ENTRIES)),
         ("buffer", buffered, 50),
     ];
     let of_engine = of_engine.map(|(what, file, at)| (what, data.join(file), at));
-    for (what, file, at) in places.into_iter().chain(of_engine) {
+    for (what, file, at) in targets.into_iter().chain(of_engine) {
         flip(&file, at);
         let earlier = rig.processes.log(damaged);
         rig.processes.start(damaged).unwrap();
@@ -154,7 +154,7 @@ async fn refuses_damaged_files(engine: &str, of_engine: [(&'static str, &str, us
     rig.ready(&[0, 1, 2]).await;
 }
 
-fn place(what: &'static str, (file, at): (PathBuf, usize)) -> (&'static str, PathBuf, usize) {
+fn target(what: &'static str, (file, at): (PathBuf, usize)) -> (&'static str, PathBuf, usize) {
     (what, file, at)
 }
 
@@ -187,10 +187,10 @@ fn damage_value(engine: &dyn Engine, _: ReplicaId, row: Row) -> Batch {
     let slot_range = &row.slot_ranges[0];
     let (start, end) = layout::family(slot_range.slot, Family::Newest, &slot_range.range);
     let mut pairs = engine.scan(&start, &end, false);
-    let (place, mut value) = pairs.next().unwrap().unwrap();
+    let (engine_key, mut value) = pairs.next().unwrap().unwrap();
     *value.last_mut().unwrap() ^= 1;
     let mut batch = Batch::default();
-    batch.put(place, value);
+    batch.put(engine_key, value);
     batch
 }
 
@@ -199,10 +199,10 @@ fn damage_value_format(engine: &dyn Engine, _: ReplicaId, row: Row) -> Batch {
     let slot_range = &row.slot_ranges[0];
     let (start, end) = layout::family(slot_range.slot, Family::Newest, &slot_range.range);
     let mut pairs = engine.scan(&start, &end, false);
-    let (place, mut value) = pairs.next().unwrap().unwrap();
+    let (engine_key, mut value) = pairs.next().unwrap().unwrap();
     value[0] ^= 0x80;
     let mut batch = Batch::default();
-    batch.put(place, value);
+    batch.put(engine_key, value);
     batch
 }
 

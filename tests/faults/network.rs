@@ -10,7 +10,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::{fs, io};
 
-use quorate::testkit::processes::Place;
+use quorate::testkit::processes::Namespace;
 use quorate::testkit::relay::Link;
 
 use crate::support::disk::run;
@@ -45,12 +45,12 @@ impl Network {
     }
 
     /// The network namespaces of the nodes.
-    pub(crate) fn places(&self) -> Vec<Place> {
-        let places = (0..self.nodes).map(|node| Place {
+    pub(crate) fn namespaces(&self) -> Vec<Namespace> {
+        let namespaces = (0..self.nodes).map(|node| Namespace {
             address: self.address(node),
             before: ["ip", "netns", "exec", &self.namespace(node)].map(str::to_owned).to_vec(),
         });
-        places.collect()
+        namespaces.collect()
     }
 
     /// Drops all packets on these links from now on. Connections stay open.

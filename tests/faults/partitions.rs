@@ -98,8 +98,8 @@ async fn in_namespaces(nodes: usize) -> Option<(Network, Rig)> {
         }
     };
     let arguments = [support::SMALL_LOG, &[INSECURE]].concat();
-    let places = network.places();
-    let make = |options| Processes::at(places, options).unwrap();
+    let namespaces = network.namespaces();
+    let make = |options| Processes::at(namespaces, options).unwrap();
     let rig = Rig::start_with(nodes, &arguments, make).await;
     Some((network, rig))
 }

@@ -438,12 +438,12 @@ impl Load {
         F: Future<Output = ()> + Send,
     {
         let stop = CancellationToken::new();
-        let client = |place: usize| {
+        let client = |index: usize| {
             let (ask, keys, stop) = (ask.clone(), keys.clone(), stop.clone());
             tokio::spawn(async move {
                 let mut answered = 0;
                 while !stop.is_cancelled() {
-                    ask(keys[(place + answered * 7) % keys.len()].clone()).await;
+                    ask(keys[(index + answered * 7) % keys.len()].clone()).await;
                     answered += 1;
                 }
                 answered as u64

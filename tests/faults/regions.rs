@@ -52,7 +52,7 @@ async fn is_placed(admin: &Admin) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_follow_the_rules_reads_stay_near_and_a_region_can_be_lost() {
-    let _alone = support::machine::take_all_places();
+    let _alone = support::machine::take_all_permits();
     let mut rig = Rig::start_with(6, &[], |options| {
         let mut nodes = Processes::behind(Relay::new(1), options).unwrap();
         nodes.relay().unwrap().set(&links_between_regions(), Rule::late(DELAY, Duration::ZERO));

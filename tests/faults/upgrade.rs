@@ -136,8 +136,8 @@ async fn transfer_until(kv: Kv, stop: CancellationToken) -> i64 {
 
 async fn transfer(txn: Transaction) -> Result<(), FunctionError> {
     let balances = txn.get_many(ACCOUNTS).await?;
-    for (place, amount) in [(0, -1), (1, 1)] {
-        txn.put(ACCOUNTS[place], (balances[place].as_ref().map_or(0, number) + amount).to_string());
+    for (index, amount) in [(0, -1), (1, 1)] {
+        txn.put(ACCOUNTS[index], (balances[index].as_ref().map_or(0, number) + amount).to_string());
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ const RUN: &[&str] = &["--duration=15s", "--seed=11", "--faults=kill,pause,isola
 
 #[tokio::test]
 async fn a_short_run_succeeds_and_leaves_only_its_report() {
-    let _alone = support::machine::take_all_places();
+    let _alone = support::machine::take_all_permits();
     let dir = tempfile::tempdir().unwrap();
     let (path, flags) = (dir.path().to_owned(), [RUN, &["--output=json", "--report=r.html"]].concat());
     let running = spawn_blocking(move || chaos(&path, &flags));

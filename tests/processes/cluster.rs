@@ -117,7 +117,7 @@ const LATE_CLIENTS: usize = 12;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_leader_delays_clients_only_briefly() {
-    let _alone = support::machine::take_all_places();
+    let _alone = support::machine::take_all_permits();
     let mut rig = Rig::start(&[]).await;
     for _ in 0..3 {
         let leader = rig.leader().await;

@@ -71,18 +71,18 @@ unsafe impl GlobalAlloc for Counting {
         unsafe { System.alloc(layout) }
     }
 
-    unsafe fn dealloc(&self, place: *mut u8, layout: Layout) {
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         count(-(layout.size() as isize));
         // SAFETY: as above.
-        unsafe { System.dealloc(place, layout) }
+        unsafe { System.dealloc(pointer, layout) }
     }
 
-    unsafe fn realloc(&self, place: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+    unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         // The old and the new allocation may exist at the same time.
         count(size as isize);
         count(-(layout.size() as isize));
         // SAFETY: as above.
-        unsafe { System.realloc(place, layout, size) }
+        unsafe { System.realloc(pointer, layout, size) }
     }
 }
 
@@ -382,8 +382,8 @@ fn snapshots(engine: &Arc<dyn Engine>) -> Vec<(&'static str, Vec<u8>)> {
         samples.push((name, flat));
     }
     let mut whole = Vec::new();
-    let place = record::FrameLocation { file: 1, offset: 512 };
-    record::encode(&mut whole, place, 1, 2, 3, |body| body.extend_from_slice(b"a body"));
+    let location = record::FrameLocation { file: 1, offset: 512 };
+    record::encode(&mut whole, location, 1, 2, 3, |body| body.extend_from_slice(b"a body"));
     samples.push(("record", whole));
     // Replica created, vote, replica removed: owner, kind, length and body of each.
     let vote = [&[1, 3, 17][..], &[0; 17]].concat();
@@ -398,9 +398,9 @@ fn snapshots(engine: &Arc<dyn Engine>) -> Vec<(&'static str, Vec<u8>)> {
 fn pairs_of(mut payload: &[u8]) -> Vec<&[u8]> {
     let mut pairs = Vec::new();
     while let [a, b, c, d, e, f, ..] = *payload {
-        let place = usize::from(u16::from_be_bytes([a, b]));
+        let key_bytes = usize::from(u16::from_be_bytes([a, b]));
         let record = u32::from_be_bytes([c, d, e, f]) as usize;
-        let (pair, rest) = payload.split_at(6 + place + record);
+        let (pair, rest) = payload.split_at(6 + key_bytes + record);
         pairs.push(pair);
         payload = rest;
     }

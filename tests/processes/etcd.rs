@@ -295,7 +295,7 @@ fn page(address: &str, path: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_that_is_not_renewed_deletes_its_keys_after_its_time() {
-    let _alone = support::machine::take_all_places();
+    let _alone = support::machine::take_all_permits();
     let rig = start(1).await;
     let channel = connect(&rig.processes.etcd_address(0)).await;
     let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel));
@@ -322,7 +322,7 @@ async fn a_lease_that_is_not_renewed_deletes_its_keys_after_its_time() {
 /// the new shard: without them, each event would be a second late.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_hears_of_changes_at_once_after_the_keyspace_has_moved_to_another_shard() {
-    let _alone = support::machine::take_all_places();
+    let _alone = support::machine::take_all_permits();
     let mut rig = start(1).await;
     let address = rig.processes.etcd_address(0);
     let mut kv = KvClient::new(connect(&address).await);
@@ -347,7 +347,7 @@ async fn a_watch_hears_of_changes_at_once_after_the_keyspace_has_moved_to_anothe
 /// Clients of etcd continue at another node after this error only. An end without an error is final for them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_node_ends_its_streams_at_once_with_an_error_that_clients_repeat() {
-    let _alone = support::machine::take_all_places();
+    let _alone = support::machine::take_all_permits();
     let mut rig = start(1).await;
     let address = rig.processes.etcd_address(0);
     let channel = connect(&address).await;

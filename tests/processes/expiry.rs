@@ -14,7 +14,7 @@ async fn is_gone(nodes: &str, key: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_ends_after_its_time_but_not_during_a_pause_of_all_nodes() {
-    let _alone = crate::support::machine::take_all_places();
+    let _alone = crate::support::machine::take_all_permits();
     let rig = Rig::start(&[]).await;
     let nodes = &rig.endpoints();
     run(nodes, "put kept 1 --ttl 2s").await;

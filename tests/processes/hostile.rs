@@ -340,7 +340,7 @@ async fn send_incomplete_requests(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn incomplete_requests_stay_within_the_memory_budget() {
-    let _alone = support::machine::take_all_places();
+    let _alone = support::machine::take_all_permits();
     let mut test_node = TestNode::start().await;
     let half = vec![7; MIB];
     let whole = put_message(MIB - 64);
@@ -365,7 +365,7 @@ async fn incomplete_requests_stay_within_the_memory_budget() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_above_the_memory_budget_are_rejected_and_may_be_retried() {
-    let _alone = support::machine::take_all_places();
+    let _alone = support::machine::take_all_permits();
     let mut test_node = TestNode::start().await;
     let mut raw = RawConnection::connect(&test_node.clients()).await;
     let mut open = Vec::new();
@@ -399,7 +399,7 @@ async fn requests_above_the_memory_budget_are_rejected_and_may_be_retried() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scans_whose_client_does_not_read_use_limited_memory() {
-    let _alone = support::machine::take_all_places();
+    let _alone = support::machine::take_all_permits();
     let mut test_node = TestNode::start().await;
     for number in 0..32 {
         let put = v1::PutRequest {

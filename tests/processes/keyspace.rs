@@ -77,11 +77,11 @@ fn keys(numbers: impl IntoIterator<Item = usize>) -> Vec<Key> {
     numbers.into_iter().map(key).collect()
 }
 
-/// Writes the same keys everywhere, through each node in turn. The value is the name of the place.
-async fn fill(place: &'static str, of: impl Fn(usize) -> Kv) {
+/// Writes the same keys everywhere, through each node in turn. The value is the name of the keyspace.
+async fn fill(name: &'static str, of: impl Fn(usize) -> Kv) {
     for number in 0..KEYS {
         let kv = of(number);
-        let written = kv.put(key(number), place.into(), WriteOptions::default());
+        let written = kv.put(key(number), name.into(), WriteOptions::default());
         let outcome = written.await.unwrap().outcome;
         assert!(matches!(outcome, Outcome::Done { .. }), "{outcome:?}");
     }
@@ -124,21 +124,21 @@ async fn all_requests_are_limited_to_their_keyspace() {
     create(&rig, orders.clone()).await.unwrap();
     create(&rig, orders.clone()).await.unwrap();
     fill("raw", |node| kv(&rig, node)).await;
-    for place in ["users", "orders"] {
-        fill(place, |node| within(&rig, node, place)).await;
+    for name in ["users", "orders"] {
+        fill(name, |node| within(&rig, node, name)).await;
     }
     wait_split(&rig, &orders).await;
-    for place in ["users", "orders"] {
+    for name in ["users", "orders"] {
         for number in 0..KEYS {
-            let found = get(&within(&rig, number + 1, place), key(number)).await;
-            assert_eq!(found, Ok(Some(place.into())));
+            let found = get(&within(&rig, number + 1, name), key(number)).await;
+            assert_eq!(found, Ok(Some(name.into())));
         }
         let options = ReadOptions::default();
-        let kv = within(&rig, 2, place);
+        let kv = within(&rig, 2, name);
         let all = kv.batch_get(keys(0..KEYS + 1), options);
         let found = all.await.unwrap().found;
         let found = found.into_iter().map(|it| it.map(|it| it.value));
-        let expected = (0..=KEYS).map(|number| (number < KEYS).then(|| Bytes::from(place)));
+        let expected = (0..=KEYS).map(|number| (number < KEYS).then(|| Bytes::from(name)));
         assert_eq!(found.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
     }
     scans_of_an_ordered_keyspace(&rig).await;
@@ -283,11 +283,11 @@ async fn misplaced_keys(rig: &Rig, orders: &Keyspace) {
 }
 
 async fn ranges_are_removed(rig: &Rig) {
-    for place in ["users", "orders"] {
+    for name in ["users", "orders"] {
         let options = WriteOptions::default();
         let (mut deleted, mut resume) = (0, None);
         for turn in 0.. {
-            let kv = within(rig, turn, place);
+            let kv = within(rig, turn, name);
             let page = kv.delete_range_on(some(10, 35), resume, 2, options);
             let page = page.await.unwrap();
             assert!(page.deleted <= 2);
@@ -297,9 +297,9 @@ async fn ranges_are_removed(rig: &Rig) {
                 break;
             }
         }
-        assert_eq!(deleted, 25, "{place}");
-        let left = scanned(&within(rig, 0, place), scan(KeyRange::ALL, false)).await;
-        assert_eq!(sorted(left), keys((0..10).chain(35..KEYS)), "{place}");
+        assert_eq!(deleted, 25, "{name}");
+        let left = scanned(&within(rig, 0, name), scan(KeyRange::ALL, false)).await;
+        assert_eq!(sorted(left), keys((0..10).chain(35..KEYS)), "{name}");
     }
 }
 

@@ -125,7 +125,7 @@ async fn only_the_current_keys_of_etcd_clients_count_and_monitoring_shows_them()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_above_its_rate_is_refused_and_others_are_not() {
-    let _alone = support::machine::take_all_places();
+    let _alone = support::machine::take_all_permits();
     let directory = tempfile::tempdir().unwrap();
     let certs = directory.path().join("certs");
     let mut rig = Rig::new(Path::new(env!("CARGO_BIN_EXE_quorate")), directory.path(), &[]);

@@ -127,7 +127,7 @@ async fn a_node_is_ready_while_it_can_serve_reads_and_is_not_stopping() {
         sleep(POLL).await;
     }
     println!("not ready {:?} after the majority was lost", lost.elapsed());
-    // Otherwise requests for one shard would take the places of all others until their deadlines.
+    // Otherwise requests for one shard would take the permits of all others until their deadlines.
     waiting.await.unwrap().unwrap_err();
     let refused = put(&rig.processes.client_address(2), "sent after it").await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "it had no effect: {refused}");
@@ -172,7 +172,7 @@ async fn a_node_without_a_replica_also_refuses_requests_for_a_lost_shard() {
 
 #[test]
 fn a_node_tells_its_service_manager_that_it_is_ready_and_ignores_sighup() {
-    let _place = support::machine::take_place();
+    let _permit = support::machine::take_permit();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let manager = UnixDatagram::bind(&path).unwrap();
@@ -197,7 +197,7 @@ fn a_node_tells_its_service_manager_that_it_is_ready_and_ignores_sighup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_log_output_is_blocked_serves_and_stops() {
-    let _place = support::machine::take_place();
+    let _permit = support::machine::take_permit();
     let dir = tempfile::tempdir().unwrap();
     let mut node = Command::new(env!("CARGO_BIN_EXE_quorate"));
     node.args(["serve", "--log=debug", "--log-format=json", "--data-dir"])

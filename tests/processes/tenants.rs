@@ -135,13 +135,13 @@ async fn tenants_with_equal_keys_see_only_their_own() {
     LeaseClient::new(channels[0].clone()).lease_revoke(revoke).await.unwrap();
     assert_eq!(values(&channels[0]).await, []);
     assert_eq!(values(&channels[1]).await.len(), 1, "the lease of another tenant has ended");
-    for (place, tenant) in TENANTS.iter().enumerate() {
-        let revoked = place == 0;
-        let revision = put_until_done(&channels[place], put("b", tenant, 0)).await;
+    for (index, tenant) in TENANTS.iter().enumerate() {
+        let revoked = index == 0;
+        let revision = put_until_done(&channels[index], put("b", tenant, 0)).await;
         assert_eq!(revision, if revoked { 4 } else { 3 }, "{tenant}");
         let put = Key::from(*tenant);
         let expected = if revoked { vec![put.clone(), Key::new(), put] } else { vec![put.clone(), put] };
-        assert_eq!(watched(&mut watches[place], expected.len()).await, expected);
+        assert_eq!(watched(&mut watches[index], expected.len()).await, expected);
     }
     check_pages_and_members(&rig, &channels[0]).await;
     check_unknown(&rig).await;

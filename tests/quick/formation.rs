@@ -37,16 +37,16 @@ fn listed(count: usize) -> Vec<ListedNode> {
     (0..count).map(entry).collect()
 }
 
-fn entry(place: usize) -> ListedNode {
-    ListedNode { name: format!("n{}", place + 1), address: format!("host{}:7401", place + 1) }
+fn entry(index: usize) -> ListedNode {
+    ListedNode { name: format!("n{}", index + 1), address: format!("host{}:7401", index + 1) }
 }
 
-fn initial_node(place: usize, incarnation: Incarnation) -> InitialNode {
+fn initial_node(index: usize, incarnation: Incarnation) -> InitialNode {
     InitialNode {
-        name: entry(place).name,
+        name: entry(index).name,
         incarnation,
-        node_address: entry(place).address,
-        client_address: format!("host{}:7400", place + 1),
+        node_address: entry(index).address,
+        client_address: format!("host{}:7400", index + 1),
     }
 }
 
@@ -153,13 +153,13 @@ impl Simulation {
         self.check();
     }
 
-    fn start(&mut self, place: usize) {
+    fn start(&mut self, index: usize) {
         let all = listed(self.nodes.len());
-        let node = &mut self.nodes[place];
+        let node = &mut self.nodes[index];
         if node.running.is_some() {
             return;
         }
-        let own = initial_node(place, node.disk.incarnation);
+        let own = initial_node(index, node.disk.incarnation);
         let made = Formation::new(own, node.token.clone(), &all, node.disk.record.clone());
         node.running = Some(made.expect("the flags do not change"));
         node.refused = None;
@@ -185,8 +185,8 @@ impl Simulation {
         if self.messages.is_empty() {
             return;
         }
-        let place = message % self.messages.len();
-        let message = if again { self.messages[place].clone() } else { self.messages.swap_remove(place) };
+        let index = message % self.messages.len();
+        let message = if again { self.messages[index].clone() } else { self.messages.swap_remove(index) };
         self.deliver(message);
     }
 
@@ -208,8 +208,8 @@ impl Simulation {
         }
     }
 
-    fn decide(&mut self, place: usize, crash: CrashPoint) {
-        let node = &mut self.nodes[place];
+    fn decide(&mut self, index: usize, crash: CrashPoint) {
+        let node = &mut self.nodes[index];
         let Some(formation) = &mut node.running else {
             return;
         };
@@ -230,13 +230,13 @@ impl Simulation {
                 } else {
                     formation.synced(record);
                 }
-                self.note_confirmations(place);
+                self.note_confirmations(index);
             }
         }
     }
 
-    fn note_confirmations(&mut self, place: usize) {
-        let disk = self.nodes[place].disk.clone();
+    fn note_confirmations(&mut self, index: usize) {
+        let disk = self.nodes[index].disk.clone();
         for list in disk.record.confirmed {
             let key = (disk.incarnation, list.token.clone());
             let before = self.confirmed.insert(key, list.id());
@@ -249,15 +249,15 @@ impl Simulation {
 
     fn formed(&self) -> Vec<(usize, &InitialNodeList)> {
         let nodes = self.nodes.iter().enumerate();
-        nodes.filter_map(|(place, node)| Some((place, node.disk.record.formed.as_ref()?))).collect()
+        nodes.filter_map(|(index, node)| Some((index, node.disk.record.formed.as_ref()?))).collect()
     }
 
     fn check(&self) {
         let formed = self.formed();
-        for (place, list) in &formed {
+        for (index, list) in &formed {
             assert_eq!(list.id(), formed[0].1.id(), "two lists formed among disks that are there");
-            let own = &list.initial_nodes[*place];
-            assert_eq!(own.incarnation, self.nodes[*place].disk.incarnation);
+            let own = &list.initial_nodes[*index];
+            assert_eq!(own.incarnation, self.nodes[*index].disk.incarnation);
             for initial_node in &list.initial_nodes {
                 let key = (initial_node.incarnation, list.token.clone());
                 assert_eq!(
@@ -275,13 +275,13 @@ impl Simulation {
         self.messages.clear();
         let count = self.nodes.len();
         for _ in 0..8 {
-            for place in 0..count {
-                self.start(place);
-                self.decide(place, CrashPoint::None);
+            for index in 0..count {
+                self.start(index);
+                self.decide(index, CrashPoint::None);
                 for to in 0..count {
-                    self.call(place, to);
+                    self.call(index, to);
                 }
-                self.decide(place, CrashPoint::None);
+                self.decide(index, CrashPoint::None);
                 self.check();
             }
         }
@@ -294,33 +294,33 @@ impl Simulation {
         }
     }
 
-    fn waiting(&self, place: usize) -> Vec<WaitReason> {
-        match self.nodes[place].running.as_ref().unwrap().decide() {
+    fn waiting(&self, index: usize) -> Vec<WaitReason> {
+        match self.nodes[index].running.as_ref().unwrap().decide() {
             NextAction::Wait(waiting) => waiting,
-            other => panic!("n{} does not wait: {other:?}", place + 1),
+            other => panic!("n{} does not wait: {other:?}", index + 1),
         }
     }
 
-    fn refusal(&self, place: usize) -> FormationRefusal {
-        self.nodes[place].refused.clone().unwrap()
+    fn refusal(&self, index: usize) -> FormationRefusal {
+        self.nodes[index].refused.clone().unwrap()
     }
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let place = 0..5_usize;
+    let index = 0..5_usize;
     let crash = prop_oneof![
         6 => Just(CrashPoint::None),
         1 => Just(CrashPoint::BeforeSync),
         2 => Just(CrashPoint::AfterSync),
     ];
     prop_oneof![
-        30 => (place.clone(), place.clone()).prop_map(|(from, to)| Step::Dial(from, to)),
+        30 => (index.clone(), index.clone()).prop_map(|(from, to)| Step::Dial(from, to)),
         60 => (any::<usize>(), prop::bool::weighted(0.1))
             .prop_map(|(message, again)| Step::Deliver { message, again }),
         4 => any::<usize>().prop_map(Step::Lose),
-        25 => (place.clone(), crash).prop_map(|(node, crash)| Step::Decide(node, crash)),
-        2 => place.clone().prop_map(Step::Crash),
-        12 => place.prop_map(Step::Start),
+        25 => (index.clone(), crash).prop_map(|(node, crash)| Step::Decide(node, crash)),
+        2 => index.clone().prop_map(Step::Crash),
+        12 => index.prop_map(Step::Start),
     ]
 }
 
@@ -337,8 +337,8 @@ fn any_step() -> impl Strategy<Value = Step> {
 
 fn run_steps(count: usize, steps: Vec<Step>) -> Simulation {
     let mut world = Simulation::new(count);
-    for place in 0..count {
-        world.start(place);
+    for index in 0..count {
+        world.start(index);
     }
     for step in steps {
         world.step(step);
@@ -370,18 +370,18 @@ proptest! {
     ) {
         let mut world = run_steps(count, steps);
         world.heal();
-        for place in 0..count {
-            world.step(Step::Retoken(place, 9));
+        for index in 0..count {
+            world.step(Step::Retoken(index, 9));
         }
         world.heal();
-        let formed: BTreeSet<usize> = world.formed().into_iter().map(|(place, _)| place).collect();
+        let formed: BTreeSet<usize> = world.formed().into_iter().map(|(index, _)| index).collect();
         prop_assert!(!formed.is_empty(), "no cluster formed");
-        for (place, node) in world.nodes.iter().enumerate() {
+        for (index, node) in world.nodes.iter().enumerate() {
             let told = matches!(
                 node.refused,
                 Some(FormationRefusal::Wiped { .. } | FormationRefusal::OtherCluster { .. })
             );
-            prop_assert!(formed.contains(&place) || told, "n{} neither formed nor was told", place + 1);
+            prop_assert!(formed.contains(&index) || told, "n{} neither formed nor was told", index + 1);
         }
     }
 
@@ -400,8 +400,8 @@ fn confirmed_by_all() -> Simulation {
     for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         world.call(from, to);
     }
-    for place in 0..3 {
-        world.decide(place, CrashPoint::None);
+    for index in 0..3 {
+        world.decide(index, CrashPoint::None);
     }
     assert_eq!(world.confirmed.len(), 3);
     world
@@ -471,9 +471,9 @@ fn a_confirmation_from_before_a_new_token_forms_no_cluster() {
     let mut world = confirmed_by_all();
     let late: Vec<FormRequest> =
         world.nodes[..2].iter().map(|node| node.running.as_ref().unwrap().request()).collect();
-    for place in 0..3 {
-        world.step(Step::Retoken(place, 1));
-        world.start(place);
+    for index in 0..3 {
+        world.step(Step::Retoken(index, 1));
+        world.start(index);
     }
     for _ in 0..2 {
         for (from, to) in [(2, 0), (2, 1), (0, 1), (0, 2), (1, 0), (1, 2)] {
@@ -561,7 +561,7 @@ fn changed_flags_after_a_confirmation_are_rejected_with_the_same_token() {
 
 /// Listed in reverse, to distinguish the order of the node list from the order of the flags.
 fn formed_of(count: usize) -> Formed {
-    let initial_nodes = (0..count).rev().map(|place| initial_node(place, Incarnation([place as u8 + 1; 16])));
+    let initial_nodes = (0..count).rev().map(|index| initial_node(index, Incarnation([index as u8 + 1; 16])));
     InitialNodeList::new("t".into(), initial_nodes.collect()).into()
 }
 
@@ -665,20 +665,20 @@ impl NodeDisks {
         NodeDisks { disks: (0..count).map(|_| CrashDisk::new()).collect(), wires: Connections::default() }
     }
 
-    fn directory(&self, place: usize, fresh: u8) -> std::result::Result<DataDirectory, IdentityError> {
+    fn directory(&self, index: usize, fresh: u8) -> std::result::Result<DataDirectory, IdentityError> {
         let fresh = Incarnation([fresh; 16]);
-        let files = Arc::new(self.disks[place].clone());
-        DataDirectory::open(files, Path::new("data"), &entry(place).name, fresh)
+        let files = Arc::new(self.disks[index].clone());
+        DataDirectory::open(files, Path::new("data"), &entry(index).name, fresh)
     }
 
-    fn setup(&self, place: usize, count: usize) -> Setup {
+    fn setup(&self, index: usize, count: usize) -> Setup {
         Setup {
-            name: entry(place).name,
+            name: entry(index).name,
             initial_cluster: listed(count),
             token: "t".into(),
             join: Vec::new(),
             auto_join: false,
-            node_address: entry(place).address,
+            node_address: entry(index).address,
             client_address: "c:1".into(),
             command: "quorate serve".into(),
         }
@@ -686,17 +686,17 @@ impl NodeDisks {
 
     async fn run(
         &self,
-        place: usize,
+        index: usize,
         count: usize,
         fresh: u8,
     ) -> std::result::Result<Formed, FormationError> {
-        let directory = self.directory(place, fresh)?;
+        let directory = self.directory(index, fresh)?;
         let channel = Arc::new(self.wires.clone());
-        let (handle, driver) = prepare(self.setup(place, count), directory, channel)?;
-        self.wires.open(entry(place).address, handle);
+        let (handle, driver) = prepare(self.setup(index, count), directory, channel)?;
+        self.wires.open(entry(index).address, handle);
         let formed = driver.run().await.map(|(formed, _)| formed);
         if formed.is_err() {
-            self.wires.close(&entry(place).address);
+            self.wires.close(&entry(index).address);
         }
         formed
     }
@@ -742,13 +742,13 @@ async fn a_power_cut_at_any_write_leads_to_one_cluster() {
     for (victim, nth, seed) in (0..90).map(|case| (case % 3, case / 3 % 3 + 1, case)) {
         let home = NodeDisks::new(3);
         home.disks[victim].fail_write(nth as u64);
-        let runs = (0..3).map(|place| tokio::time::timeout(LIMIT, home.run(place, 3, place as u8)));
+        let runs = (0..3).map(|index| tokio::time::timeout(LIMIT, home.run(index, 3, index as u8)));
         let before = futures::future::join_all(runs).await;
         cut += usize::from(matches!(before[victim], Ok(Err(FormationError::Identity(_)))));
         for disk in &home.disks {
             disk.crash(seed as u64);
         }
-        let runs = (0..3).map(|place| home.run(place, 3, 10 + place as u8));
+        let runs = (0..3).map(|index| home.run(index, 3, 10 + index as u8));
         let after = tokio::time::timeout(LIMIT, futures::future::join_all(runs)).await;
         let formed: Vec<Formed> = after.unwrap().into_iter().map(|run| run.unwrap()).collect();
         assert!(formed.iter().all(|other| *other == formed[0]));

@@ -274,9 +274,9 @@ fn dump(engine: &dyn Engine) -> String {
     let mut out = String::new();
     let (start, end) = (layout::in_other_slot(Slot(0), &[]), vec![0x11]);
     for pair in engine.scan(&start, &end, false) {
-        let (place, record) = pair.unwrap();
-        let place = KeyParts::of(&place).unwrap();
-        let what = match place.family {
+        let (engine_key, record) = pair.unwrap();
+        let parts = KeyParts::of(&engine_key).unwrap();
+        let what = match parts.family {
             Family::Newest | Family::History | Family::Ended => {
                 let version = Version::decode(record.into()).unwrap();
                 let content = match version.content {
@@ -291,7 +291,7 @@ fn dump(engine: &dyn Engine) -> String {
             Family::Chunk => continue,
             _ => format!("{} bytes", record.len()),
         };
-        write!(out, " {:?}:{}={what}", place.family, text(&place.key)).unwrap();
+        write!(out, " {:?}:{}={what}", parts.family, text(&parts.key)).unwrap();
     }
     or_nothing(out.trim().to_owned())
 }
@@ -311,8 +311,8 @@ impl Script for EngineScript {
                 let mut batch = Batch::default();
                 for change in changes.split(", ") {
                     match *change.split(' ').collect::<Vec<_>>() {
-                        ["put", place, record] => batch.put(place.into(), value(record).to_vec()),
-                        ["delete", place] => batch.delete(place.into()),
+                        ["put", engine_key, record] => batch.put(engine_key.into(), value(record).to_vec()),
+                        ["delete", engine_key] => batch.delete(engine_key.into()),
                         _ => panic!("no such change: {change}"),
                     }
                 }
@@ -329,8 +329,8 @@ impl Script for EngineScript {
                 let end = range.end.unwrap_or_else(|| Bytes::from_static(&[0xff]));
                 let pairs = engine.scan(&range.start, &end, reverse);
                 let words = pairs.map(|pair| {
-                    let (place, record) = pair.unwrap();
-                    format!("{}={}", text(&place), text(&record))
+                    let (engine_key, record) = pair.unwrap();
+                    format!("{}={}", text(&engine_key), text(&record))
                 });
                 or_nothing(words.collect::<Vec<_>>().join(" "))
             }
@@ -367,9 +367,9 @@ impl MvccScript {
         }
         let batch = overlay.take_batch();
         let changes = batch.changes.len();
-        let longest = batch.changes.iter().map(|(place, record)| {
+        let longest = batch.changes.iter().map(|(engine_key, record)| {
             let record = record.as_ref().map_or(0, Vec::len);
-            place.len() + record
+            engine_key.len() + record
         });
         assert!(longest.max().unwrap() <= layout::STORED_BYTES_MAX);
         engine.write(batch).unwrap();

@@ -679,8 +679,8 @@ struct WriteLoad {
 type Asked<'a> = BoxFuture<'a, (usize, Vec<Write>, Result<Bytes>)>;
 
 impl WriteLoad {
-    fn key(place: usize, of_entry: usize) -> String {
-        format!("flood/{place:06}/{of_entry}")
+    fn key(index: usize, of_entry: usize) -> String {
+        format!("flood/{index:06}/{of_entry}")
     }
 
     /// Writes `count` further entries. Each is repeated with the same request ids until it is acknowledged.
@@ -694,27 +694,27 @@ impl WriteLoad {
         loop {
             while asked.len() < WINDOW {
                 let next = again.pop().or_else(|| {
-                    let place = fresh.next()?;
+                    let index = fresh.next()?;
                     let write = |of_entry| {
-                        let key = WriteLoad::key(place, of_entry);
-                        test_group.timestamps.write(&key, place as u64, 0)
+                        let key = WriteLoad::key(index, of_entry);
+                        test_group.timestamps.write(&key, index as u64, 0)
                     };
-                    Some((place, (0..WRITES_PER_ENTRY).map(write).collect()))
+                    Some((index, (0..WRITES_PER_ENTRY).map(write).collect()))
                 });
-                let Some((place, writes)) = next else { break };
+                let Some((index, writes)) = next else { break };
                 match test_group.propose_all(leader, &writes).await {
                     Ok(answer) => {
-                        asked.push(Box::pin(async move { (place, writes, answer.await) }));
+                        asked.push(Box::pin(async move { (index, writes, answer.await) }));
                     }
                     Err(_) => {
-                        again.push((place, writes));
+                        again.push((index, writes));
                         break;
                     }
                 }
             }
             match timeout(STOPPED_AFTER, asked.next()).await {
-                Ok(Some((place, _, Ok(answer)))) => self.answer(place, versions_in(&answer)),
-                Ok(Some((place, writes, Err(_)))) => again.push((place, writes)),
+                Ok(Some((index, _, Ok(answer)))) => self.answer(index, versions_in(&answer)),
+                Ok(Some((index, writes, Err(_)))) => again.push((index, writes)),
                 Ok(None) if again.is_empty() && fresh.is_empty() => return,
                 Ok(None) => {}
                 Err(_) => panic!("{} entries have no answer: {:?}", asked.len(), test_group.views()),
@@ -727,19 +727,19 @@ impl WriteLoad {
         }
     }
 
-    fn answer(&mut self, place: usize, versions: Vec<Timestamp>) {
-        let known = self.answered[place].replace(versions);
-        assert_eq!(known, None, "entry {place} is answered once");
+    fn answer(&mut self, index: usize, versions: Vec<Timestamp>) {
+        let known = self.answered[index].replace(versions);
+        assert_eq!(known, None, "entry {index} is answered once");
     }
 
     /// Checks that each write has its acknowledged version, and that all versions differ.
     fn check(&self, test_replica: &TestReplica) {
         test_replica.check();
         let mut all = BTreeSet::new();
-        for (place, versions) in self.answered.iter().enumerate() {
+        for (index, versions) in self.answered.iter().enumerate() {
             let versions = versions.as_ref().expect("every write is answered");
             for (of_entry, version) in versions.iter().enumerate() {
-                let key = WriteLoad::key(place, of_entry);
+                let key = WriteLoad::key(index, of_entry);
                 assert_eq!(test_replica.version(&key), Some(*version), "{key} on {}", test_replica.node);
                 assert!(all.insert(*version), "{key} has another one's version");
             }

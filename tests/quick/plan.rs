@@ -60,11 +60,11 @@ fn shard() -> impl Strategy<Value = (Vec<usize>, String)> {
     let size = prop_oneof![4 => 0u64..9, 4 => 9u64..60, 1 => 60u64..200];
     let load = prop_oneof![2 => 0u64..80, 4 => 0u64..300, 1 => 1_000u64..9_000];
     let sample = prop_oneof![Just("a30"), Just("a9,b9,c9"), Just("c9,d9,e9"), Just("f9")];
-    let places = prop::collection::vec(0usize..9, 1..6);
-    (places, size, load, sample, 0usize..6).prop_map(|(places, mib, operations, sample, learner)| {
+    let indexes = prop::collection::vec(0usize..9, 1..6);
+    (indexes, size, load, sample, 0usize..6).prop_map(|(indexes, mib, operations, sample, learner)| {
         let learner = if learner == 0 { "+" } else { "" };
         let line = format!("{learner} {mib}MiB {operations}ops busy:3600s quiet:3600s sample:{sample}");
-        (places, line)
+        (indexes, line)
     })
 }
 
@@ -88,8 +88,8 @@ fn cluster() -> impl Strategy<Value = Vec<String>> {
             lines.extend(rules.into_iter().map(str::to_owned));
             // Some rules begin in the middle of a shard.
             let bounds = "acegikmoqsu";
-            for (at, (places, rest)) in shards.iter().enumerate() {
-                let on: BTreeSet<usize> = places.iter().map(|place| place % nodes.len() + 1).collect();
+            for (at, (indexes, rest)) in shards.iter().enumerate() {
+                let on: BTreeSet<usize> = indexes.iter().map(|index| index % nodes.len() + 1).collect();
                 let on: Vec<String> = on.iter().map(usize::to_string).collect();
                 let (start, end) = (&bounds[at..at + 1], &bounds[at + 1..at + 2]);
                 let rest = match on.len() {

@@ -7,17 +7,17 @@ use std::path::Path;
 
 use crate::sources::{Source, Word, expand_imports, mark_modules, read_tree, split_words};
 
-/// External libraries, or types with side effects, and the only places that may name them.
+/// External libraries, or types with side effects, and the only paths that may name them.
 struct Home {
     names: &'static [&'static str],
-    places: &'static [&'static str],
+    paths: &'static [&'static str],
 }
 
-/// The places end in `/` for a folder.
+/// The paths end in `/` for a folder.
 const HOMES: &[Home] = &[
-    Home { names: &["openraft"], places: &["src/cluster/raft/"] },
-    Home { names: &["lsm_tree"], places: &["src/storage/engine/fjall/"] },
-    Home { names: &["sled", "libc"], places: &["src/storage/engine/sled.rs", "src/storage/engine/sled/"] },
+    Home { names: &["openraft"], paths: &["src/cluster/raft/"] },
+    Home { names: &["lsm_tree"], paths: &["src/storage/engine/fjall/"] },
+    Home { names: &["sled", "libc"], paths: &["src/storage/engine/sled.rs", "src/storage/engine/sled/"] },
     Home {
         names: &[
             "tonic",
@@ -28,9 +28,9 @@ const HOMES: &[Home] = &[
             "prost",
             "prost_types",
         ],
-        places: &["src/api/wire/", "src/server/grpc/"],
+        paths: &["src/api/wire/", "src/server/grpc/"],
     },
-    Home { names: &["http_body"], places: &["src/server/grpc/"] },
+    Home { names: &["http_body"], paths: &["src/server/grpc/"] },
     Home {
         names: &[
             "rustls",
@@ -40,24 +40,24 @@ const HOMES: &[Home] = &[
             "x509_parser",
             "http_body_util",
         ],
-        places: &["src/api/wire/tls/"],
+        paths: &["src/api/wire/tls/"],
     },
-    Home { names: &["hyper_util"], places: &["src/api/wire/tls/", "src/server/grpc/http_api/"] },
-    Home { names: &["ring"], places: &["src/tools/backup/s3/signature.rs", "src/tools/backup/keys.rs"] },
-    Home { names: &["argon2"], places: &["src/base/types/password.rs"] },
-    Home { names: &["rcgen"], places: &["src/tools/commands/security/cert/"] },
-    Home { names: &["bincode"], places: &["src/base/codec/"] },
+    Home { names: &["hyper_util"], paths: &["src/api/wire/tls/", "src/server/grpc/http_api/"] },
+    Home { names: &["ring"], paths: &["src/tools/backup/s3/signature.rs", "src/tools/backup/keys.rs"] },
+    Home { names: &["argon2"], paths: &["src/base/types/password.rs"] },
+    Home { names: &["rcgen"], paths: &["src/tools/commands/security/cert/"] },
+    Home { names: &["bincode"], paths: &["src/base/codec/"] },
     Home {
         names: &["axum"],
-        places: &[
+        paths: &[
             "src/server/http/",
             "src/server/grpc/etcd/pages/",
             "src/server/grpc/http_api/",
             "src/tools/commands/copies/backup_run/metrics.rs",
         ],
     },
-    Home { names: &["SystemTime"], places: &["src/base/env/clock.rs"] },
-    Home { names: &["rand"], places: &["src/base/env/rng.rs"] },
+    Home { names: &["SystemTime"], paths: &["src/base/env/clock.rs"] },
+    Home { names: &["rand"], paths: &["src/base/env/rng.rs"] },
 ];
 
 /// Words that a pure file must not contain: tasks, clocks, randomness.
@@ -178,9 +178,9 @@ fn one_unsafe(sources: &[Source], allowed: &[String], found: &mut Vec<String>) {
             allowed.join(", ")
         ));
     }
-    for place in allowed {
-        if !place.starts_with(UNSAFE_HOME) {
-            found.push(format!("{place}: `allow(unsafe_code)` belongs in {UNSAFE_HOME} alone"));
+    for location in allowed {
+        if !location.starts_with(UNSAFE_HOME) {
+            found.push(format!("{location}: `allow(unsafe_code)` belongs in {UNSAFE_HOME} alone"));
         }
     }
 }
@@ -203,10 +203,10 @@ impl<'a> Code<'a> {
 
     /// The text of the word `offset` places after the `index`th, empty beyond the ends.
     fn at(&self, index: usize, offset: isize) -> &str {
-        index.checked_add_signed(offset).and_then(|place| self.words.get(place)).map_or("", |word| &word.text)
+        index.checked_add_signed(offset).and_then(|other| self.words.get(other)).map_or("", |word| &word.text)
     }
 
-    fn place(&self, word: &Word) -> String {
+    fn location(&self, word: &Word) -> String {
         format!("{}:{}", self.path, word.line)
     }
 
@@ -244,16 +244,16 @@ impl<'a> Code<'a> {
         for (index, word) in self.words.iter().enumerate() {
             let Some(path) = self.path_at(index, &own) else { continue };
             let Some(depth) = own.iter().zip(&path).position(|(own, used)| own != used) else { continue };
-            let (user, used, place) = (own[depth], path[depth], self.place(word));
+            let (user, used, location) = (own[depth], path[depth], self.location(word));
             if depth == 0 && rank(&root, used).is_none() && !is_imported(&root, used) {
                 found.push(format!(
-                    "{place}: `crate::{used}` is no module of {file}; name the module, so that its place can be checked"
+                    "{location}: `crate::{used}` is no module of {file}; name the module, so that its place can be checked"
                 ));
             }
             let folder = [&[package.as_str()], &own[..depth]].concat().join("/");
             let Some((declared, file)) = declarations(sources, &folder) else { continue };
             if rank(&declared, used) > rank(&declared, user) {
-                found.push(format!("{place}: `{user}` uses `{used}`, which {file} declares below it"));
+                found.push(format!("{location}: `{user}` uses `{used}`, which {file} declares below it"));
             }
         }
     }
@@ -288,12 +288,12 @@ impl<'a> Code<'a> {
             if !is_type && (!self.begins_path(index) || self.declares(&word.text)) {
                 continue;
             }
-            if !home.places.iter().any(|place| lies_in(self.path, place)) {
+            if !home.paths.iter().any(|home_path| lies_in(self.path, home_path)) {
                 found.push(format!(
                     "{}: `{}` may be named only in {}",
-                    self.place(word),
+                    self.location(word),
                     word.text,
-                    home.places.join(" and "),
+                    home.paths.join(" and "),
                 ));
             }
         }
@@ -307,14 +307,14 @@ impl<'a> Code<'a> {
             if acting_path {
                 found.push(format!(
                     "{}: the file is documented as pure and names `std::{}`",
-                    self.place(word),
+                    self.location(word),
                     self.at(index, 2)
                 ));
             }
             if IMPURE_WORDS.contains(&word.text.as_str()) {
                 found.push(format!(
                     "{}: the file is documented as pure and names `{}`",
-                    self.place(word),
+                    self.location(word),
                     word.text
                 ));
             }
@@ -325,7 +325,7 @@ impl<'a> Code<'a> {
         for (index, word) in self.words.iter().enumerate() {
             let unfinished = ["todo", "unimplemented"].contains(&word.text.as_str());
             if unfinished && self.at(index, 1) == "!" {
-                found.push(format!("{}: `{}!` is not finished work", self.place(word), word.text));
+                found.push(format!("{}: `{}!` is not finished work", self.location(word), word.text));
             }
         }
     }
@@ -336,13 +336,13 @@ impl<'a> Code<'a> {
             .filter(|(index, word)| {
                 word.text == "unsafe_code" && ["allow", "expect", "warn"].contains(&self.at(*index, -2))
             })
-            .map(|(_, word)| self.place(word))
+            .map(|(_, word)| self.location(word))
             .collect()
     }
 }
 
-fn lies_in(path: &str, place: &str) -> bool {
-    path == place || (place.ends_with('/') && path.starts_with(place))
+fn lies_in(path: &str, home_path: &str) -> bool {
+    path == home_path || (home_path.ends_with('/') && path.starts_with(home_path))
 }
 
 mod bad_sources {

@@ -920,15 +920,15 @@ fn one_of_each_request() -> Vec<Request> {
 
 /// The same request for keys of a keyspace.
 fn within(request: &Request) -> Option<Request> {
-    let place = || Some(Key::from("place"));
+    let cursor = || Some(Key::from("place"));
     let (request, resume) = match request.clone() {
         Request::Keys(KeyRequest::Get(get)) => (KeyRequest::Get(get), None),
         Request::Keys(KeyRequest::BatchGet(get)) => (KeyRequest::BatchGet(get), None),
-        Request::Keys(KeyRequest::Scan(scan)) => (KeyRequest::Scan(scan), place()),
+        Request::Keys(KeyRequest::Scan(scan)) => (KeyRequest::Scan(scan), cursor()),
         Request::Keys(KeyRequest::WatchShard(follow)) => (KeyRequest::WatchShard(follow), None),
         Request::Keys(KeyRequest::Write(write)) => {
             let is_range = matches!(write.kind, WriteKind::Range { .. });
-            let resume = place().filter(|_| is_range);
+            let resume = cursor().filter(|_| is_range);
             (KeyRequest::Write(write), resume)
         }
         _ => return None,

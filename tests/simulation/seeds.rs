@@ -50,8 +50,8 @@ pub fn record_panics() {
 }
 
 fn record(panicked: String) {
-    let is_known = |(place, message): &(&str, &str)| {
-        panicked.contains("openraft-") && panicked.contains(place) && panicked.contains(message)
+    let is_known = |(location, message): &(&str, &str)| {
+        panicked.contains("openraft-") && panicked.contains(location) && panicked.contains(message)
     };
     match OPENRAFT_PANICS.iter().any(is_known) {
         true => OPENRAFT_FAILURES.set(OPENRAFT_FAILURES.get() + 1),

@@ -15,7 +15,7 @@ async fn the_readme_works_with_quorate_dev() {
     if Command::new("curl").arg("--version").output().is_err() {
         return support::skip("QUORATE_REQUIRE_CURL", "the README", "curl is not installed");
     }
-    let (_place, ports) = (support::machine::take_place(), free_ports(30).unwrap());
+    let (_permit, ports) = (support::machine::take_permit(), free_ports(30).unwrap());
     let address = |port| format!("127.0.0.1:{port}");
     let shell =
         Shell::new((7400..).zip(&ports).map(|(shown, port)| (address(shown), address(*port))).collect());

@@ -1,7 +1,7 @@
 //! Shares the machine among the tests of all test programs.
 //!
-//! Three clusters keep two cores busy, so the machine has three places. A test with a limit of time or memory takes all of
-//! them. Each place is the lock of a file, which the system releases when a test program is killed.
+//! Three clusters keep two cores busy, so the machine has three permits. A test with a limit of time or memory takes all of
+//! them. Each permit is the lock of a file, which the system releases when a test program is killed.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -9,37 +9,37 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-const PLACES: usize = 3;
+const PERMITS: usize = 3;
 const POLL: Duration = Duration::from_millis(50);
 
 thread_local! {
-    /// The places of the test that runs on this thread.
+    /// The permits of the test that runs on this thread.
     static HELD: RefCell<Weak<Vec<File>>> = const { RefCell::new(Weak::new()) };
 }
 
-/// Dropping the last value of a test frees its places.
+/// Dropping the last value of a test frees its permits.
 #[must_use]
-pub struct Places(Arc<Vec<File>>);
+pub struct Permits(Arc<Vec<File>>);
 
-/// Waits for one place, unless the test has one already.
-pub fn take_place() -> Places {
-    HELD.with_borrow(Weak::upgrade).map_or_else(|| take(1), Places)
+/// Waits for one permit, unless the test has one already.
+pub fn take_permit() -> Permits {
+    HELD.with_borrow(Weak::upgrade).map_or_else(|| take(1), Permits)
 }
 
 /// Waits until no other test runs a cluster. Call it before the test starts its own one.
-pub fn take_all_places() -> Places {
-    assert!(HELD.with_borrow(Weak::upgrade).is_none(), "the test would wait for its own place");
-    take(PLACES)
+pub fn take_all_permits() -> Permits {
+    assert!(HELD.with_borrow(Weak::upgrade).is_none(), "the test would wait for its own permit");
+    take(PERMITS)
 }
 
-fn take(count: usize) -> Places {
-    // Only one test collects places at a time. Otherwise two could each wait for those of the other.
+fn take(count: usize) -> Permits {
+    // Only one test collects permits at a time. Otherwise two could each wait for those of the other.
     let queue = open("queue");
     queue.lock().unwrap();
     let mut taken = Vec::new();
     loop {
-        let places = (0..PLACES).map(|place| open(&format!("place-{place}")));
-        taken.extend(places.filter(|place| place.try_lock().is_ok()).take(count - taken.len()));
+        let permits = (0..PERMITS).map(|index| open(&format!("permit-{index}")));
+        taken.extend(permits.filter(|permit| permit.try_lock().is_ok()).take(count - taken.len()));
         if taken.len() == count {
             break;
         }
@@ -47,7 +47,7 @@ fn take(count: usize) -> Places {
     }
     let taken = Arc::new(taken);
     HELD.set(Arc::downgrade(&taken));
-    Places(taken)
+    Permits(taken)
 }
 
 fn open(name: &str) -> File {

@@ -63,7 +63,7 @@ pub struct Rig {
     pub nodes: Nodes,
     // Dropped in this order: the processes must end before their directory is deleted.
     _dir: Option<tempfile::TempDir>,
-    _place: machine::Places,
+    _permit: machine::Permits,
 }
 
 impl Rig {
@@ -113,7 +113,7 @@ impl Rig {
         arguments: &[&str],
         make: impl FnOnce(Options) -> Processes,
     ) -> Rig {
-        let place = machine::take_place();
+        let permit = machine::take_permit();
         let processes = make(Options {
             binary: binary.to_owned(),
             nodes: count,
@@ -121,7 +121,7 @@ impl Rig {
             arguments: [QUIET, arguments].concat().iter().map(ToString::to_string).collect(),
         });
         let addresses: Vec<String> = (0..count).map(|node| processes.client_address(node)).collect();
-        Rig { processes, nodes: connect::connect(&addresses), _dir: None, _place: place }
+        Rig { processes, nodes: connect::connect(&addresses), _dir: None, _permit: permit }
     }
 
     /// Waits until these nodes are ready.

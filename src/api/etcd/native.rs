@@ -46,7 +46,7 @@ fn touches(kind: &WriteKind, keyspace: &Keyspace) -> bool {
     }
 }
 
-/// Adds the place where a deletion continues to its outcome.
+/// Adds the key at which a deletion continues to its outcome.
 pub fn continue_behind(outcome: WriteAnswer, behind: Option<Key>) -> WriteAnswer {
     match outcome {
         WriteAnswer::Done { version, deleted, resume, numbers } => {

@@ -80,7 +80,7 @@ pub struct Changes {
 impl Changes {
     /// Whether further changes of one key fit into the revision.
     fn has_capacity(&self) -> bool {
-        // A key, and its place in the keys of its lease.
+        // A key, and its entry in the keys of its lease.
         self.count + 2 <= CHANGES_MAX && self.list_bytes + names::KEY_BYTES_MAX <= LIST_BYTES_MAX
     }
 

@@ -106,10 +106,10 @@ impl Batch {
         }
         let last = parts.len() - 1;
         let parts = parts.into_iter().enumerate();
-        let responses = parts.map(|(place, events)| WatchResponse {
+        let responses = parts.map(|(index, events)| WatchResponse {
             header: header(revision),
             watch_id: watch.id,
-            fragment: place < last,
+            fragment: index < last,
             events,
             ..Default::default()
         });

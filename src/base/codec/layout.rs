@@ -276,7 +276,7 @@ pub fn in_history(mut ended: Vec<u8>) -> Vec<u8> {
     ended
 }
 
-/// The place among the ended versions that corresponds to this place in [`Family::History`].
+/// The engine key among the ended versions that corresponds to this engine key in [`Family::History`].
 pub fn among_ended(history: &[u8]) -> Vec<u8> {
     let mut ended = history.to_vec();
     if let Some(family) = ended.get_mut(SLOT_BYTES) {
@@ -480,14 +480,14 @@ mod tests {
             prop_assert_eq!((parts.family, &parts.key), (Family::History, &key));
             let parts = KeyParts::of(&newest(Slot(slot), &key)).unwrap();
             prop_assert_eq!((parts.family, &parts.key), (Family::Newest, &key));
-            let place = ended(Slot(slot), &key, Timestamp(timestamp), Timestamp(7));
-            prop_assert_eq!(end_of(&place), Some(Timestamp(7)));
-            prop_assert_eq!(ended_prefix(&place), of_key(Slot(slot), Family::Ended, &key, 0));
-            prop_assert_eq!(KeyParts::of(&place).unwrap().timestamp(), Ok(Timestamp(timestamp)));
+            let engine_key = ended(Slot(slot), &key, Timestamp(timestamp), Timestamp(7));
+            prop_assert_eq!(end_of(&engine_key), Some(Timestamp(7)));
+            prop_assert_eq!(ended_prefix(&engine_key), of_key(Slot(slot), Family::Ended, &key, 0));
+            prop_assert_eq!(KeyParts::of(&engine_key).unwrap().timestamp(), Ok(Timestamp(timestamp)));
             let older = history(Slot(slot), &key, Timestamp(timestamp));
             prop_assert_eq!(end_of(&older), None);
-            prop_assert!(among_ended(&older) < place);
-            prop_assert_eq!(in_history(place), older);
+            prop_assert!(among_ended(&older) < engine_key);
+            prop_assert_eq!(in_history(engine_key), older);
             let attempt = Attempt { shard: ShardId(slot), term: 3, number: timestamp };
             let parts = KeyParts::of(&intent(Slot(slot), &key, attempt, 7)).unwrap();
             prop_assert_eq!((parts.attempt(), parts.family, parts.key), (Ok((attempt, 7)), Family::Intent, key));

@@ -16,23 +16,23 @@ const READS_IN_A_ROW_MAX: usize = 8;
 /// Clones share the limit.
 #[derive(Clone)]
 pub struct DiskReads {
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Default for DiskReads {
     fn default() -> DiskReads {
-        DiskReads { places: Arc::new(Semaphore::new(READS_MAX)) }
+        DiskReads { permits: Arc::new(Semaphore::new(READS_MAX)) }
     }
 }
 
 impl DiskReads {
-    /// Like [`offload`], within the limit. Cancel-safe: a read that has begun keeps its place until it ends.
+    /// Like [`offload`], within the limit. Cancel-safe: a read that has begun keeps its permit until it ends.
     pub async fn run<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> T {
         metrics::disk_reads(1);
-        self.in_place(read).await
+        self.with_permit(read).await
     }
 
-    /// Returns when all reads are done. Only as many wait at once as there are places, so a long list does not keep other
+    /// Returns when all reads are done. Only as many wait at once as there are permits, so a long list does not keep other
     /// callers waiting until its end. Cancel-safe.
     pub async fn run_all(&self, mut reads: Vec<Box<dyn FnOnce() + Send>>) {
         metrics::disk_reads(reads.len());
@@ -42,12 +42,12 @@ impl DiskReads {
             let row = reads.split_off(reads.len().saturating_sub(length));
             rows.push(move || row.into_iter().for_each(|read| read()));
         }
-        stream::iter(rows).for_each_concurrent(READS_MAX, |row| self.in_place(row)).await;
+        stream::iter(rows).for_each_concurrent(READS_MAX, |row| self.with_permit(row)).await;
     }
 
-    async fn in_place<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let place = Arc::clone(&self.places).acquire_owned().await.expect("the semaphore is never closed");
-        // The place returns with the result. So the limit also bounds the values that their callers have not taken yet.
-        offload(move || (work(), place)).await.0
+    async fn with_permit<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let permit = Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed");
+        // The permit returns with the result. So the limit also bounds the values that their callers have not taken yet.
+        offload(move || (work(), permit)).await.0
     }
 }

@@ -109,13 +109,13 @@ impl Group {
 fn groups(own: &str, mounts: &str, controller: &str) -> Option<Vec<Group>> {
     let (version, name) = own_group(own, controller)?;
     mounts.lines().find_map(|line| {
-        let (root, place) = mount(line, version, controller)?;
+        let (root, mount_point) = mount(line, version, controller)?;
         let below = name.strip_prefix(root).ok()?;
         // A group outside of the namespace is not mounted.
         if below.components().any(|part| part == Component::ParentDir) {
             return None;
         }
-        let group = |path: &Path| Group { name: root.join(path), directory: place.join(path), version };
+        let group = |path: &Path| Group { name: root.join(path), directory: mount_point.join(path), version };
         Some(below.ancestors().map(group).collect())
     })
 }
@@ -133,14 +133,14 @@ fn own_group<'a>(own: &'a str, controller: &str) -> Option<(Version, &'a Path)> 
 
 /// The mounted group and its directory, in a line such as `37 36 0:33 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu`.
 fn mount<'a>(line: &'a str, version: Version, controller: &str) -> Option<(&'a Path, &'a Path)> {
-    let (place, system) = line.split_once(" - ")?;
-    let (mut place, mut system) = (place.split(' '), system.split(' '));
+    let (mounted, system) = line.split_once(" - ")?;
+    let (mut mounted, mut system) = (mounted.split(' '), system.split(' '));
     let (kind, options) = (system.next()?, system.nth(1)?);
     let has_controller = match version {
         Version::One => kind == "cgroup" && options.split(',').any(|it| it == controller),
         Version::Two => kind == "cgroup2",
     };
-    has_controller.then_some((Path::new(place.nth(3)?), Path::new(place.next()?)))
+    has_controller.then_some((Path::new(mounted.nth(3)?), Path::new(mounted.next()?)))
 }
 
 #[cfg(test)]

@@ -363,7 +363,7 @@ mod tests {
             REPLICAS_QUARANTINED.0,
             REBUILDS_STUCK.0,
         ];
-        for (place, Declared(name, _, _, help)) in DECLARED.iter().enumerate() {
+        for (index, Declared(name, _, _, help)) in DECLARED.iter().enumerate() {
             assert!(
                 counts.contains(name)
                     || help.starts_with("Former name of ")
@@ -371,7 +371,7 @@ mod tests {
                 "{name}"
             );
             assert!(help.ends_with('.'), "{name}: {help}");
-            assert!(DECLARED[..place].iter().all(|Declared(other, ..)| other != name), "{name}");
+            assert!(DECLARED[..index].iter().all(|Declared(other, ..)| other != name), "{name}");
         }
     }
 }

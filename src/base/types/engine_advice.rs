@@ -35,18 +35,18 @@ pub fn for_cluster(overview: &Overview, engines: &BTreeMap<NodeId, String>) -> O
     };
     let advised = overview.nodes.iter().filter(|node| is_advised(node.member.id));
     let names: Vec<&str> = advised.map(|node| node.member.name.as_str()).collect();
-    let place = match names.len() {
+    let location = match names.len() {
         0 => return None,
         1..=NODES_NAMED_MAX => names.join(", "),
         count => format!("{} and {} more", names[..NODES_NAMED_MAX].join(", "), count - NODES_NAMED_MAX),
     };
-    Some(text(&place))
+    Some(text(&location))
 }
 
-/// The advice for the nodes that `place` names.
-pub fn text(place: &str) -> String {
+/// The advice for the nodes that `location` names.
+pub fn text(location: &str) -> String {
     format!(
-        "sled holds more than {LARGE_GIB} GiB of keys and values on {place}. fjall needs about half the disk space, \
+        "sled holds more than {LARGE_GIB} GiB of keys and values on {location}. fjall needs about half the disk space, \
          returns space after deletions, and starts in seconds instead of a minute after a crash. To convert, restart \
          one node after the other with --engine fjall; see \"Storage engines\" in docs/operations.md"
     )

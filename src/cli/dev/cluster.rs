@@ -34,7 +34,7 @@ struct Process {
 }
 
 struct Node {
-    place: u16,
+    node_index: u16,
     state: State,
 }
 
@@ -65,9 +65,9 @@ impl Cluster {
             interrupt: signal(SignalKind::interrupt())?,
             plan,
         };
-        for place in cluster.plan.places() {
-            let state = State::Running(Box::new(spawn(&cluster.plan, place)?));
-            cluster.nodes.push(Node { place, state });
+        for node_index in cluster.plan.node_indexes() {
+            let state = State::Running(Box::new(spawn(&cluster.plan, node_index)?));
+            cluster.nodes.push(Node { node_index, state });
         }
         Ok(cluster)
     }
@@ -127,22 +127,22 @@ impl Cluster {
     }
 
     fn exited_early(&self, index: usize, status: ExitStatus) -> Failure {
-        let place = self.nodes[index].place;
+        let node_index = self.nodes[index].node_index;
         Failure::error(format!(
             "{} ended before the cluster was ready ({status}); {}",
-            self.plan.name(place),
-            last_lines(&self.plan.log(place))
+            self.plan.name(node_index),
+            last_lines(&self.plan.log(node_index))
         ))
     }
 
     async fn never_ready(&self) -> Failure {
         let seconds = READY_WITHIN.as_secs();
-        for place in self.plan.places() {
-            if let Err(reason) = probe(&self.plan, place).await {
+        for node_index in self.plan.node_indexes() {
+            if let Err(reason) = probe(&self.plan, node_index).await {
                 return Failure::unreachable(format!(
                     "{} is not ready after {seconds} s: {reason}; {}",
-                    self.plan.name(place),
-                    last_lines(&self.plan.log(place))
+                    self.plan.name(node_index),
+                    last_lines(&self.plan.log(node_index))
                 ));
             }
         }
@@ -156,29 +156,29 @@ impl Cluster {
             nodes => println!("\n{nodes} nodes are ready:\n"),
         }
         for node in &self.nodes {
-            let place = node.place;
+            let node_index = node.node_index;
             println!(
                 "  {}  clients {}  {}  pid {}  log {}",
-                plan.name(place),
-                plan.address(place, Port::Client),
-                plan.console(place),
+                plan.name(node_index),
+                plan.address(node_index, Port::Client),
+                plan.console(node_index),
                 pid(node),
-                plan.log(place).display()
+                plan.log(node_index).display()
             );
         }
         let last = plan.nodes - 1;
         println!("\nTry:\n  {} put hello world", plan.program(0));
         println!("  {} get hello", plan.program(last));
         let scheme = if plan.tls { "https" } else { "http" };
-        match plan.api.first().map(|place| plan.address(*place, Port::Api)) {
+        match plan.api.first().map(|node_index| plan.address(*node_index, Port::Api)) {
             Some(address) => {
                 println!("  curl{} {scheme}://{address}/v1/keys/hello", plan.certificate_options())
             }
             None => println!("  (the HTTP API is off: {} is in use)", plan.address(0, Port::Api)),
         }
         match plan.etcd.first() {
-            Some(place) => {
-                let address = plan.address(*place, Port::Etcd);
+            Some(node_index) => {
+                let address = plan.address(*node_index, Port::Etcd);
                 println!("  etcdctl --endpoints {address}{} put hello world", plan.certificate_options());
             }
             None => println!("\nThe etcd API is off: {} is in use.", plan.address(0, Port::Etcd)),
@@ -186,7 +186,7 @@ impl Cluster {
         if let Some(victim) = self.nodes.get(1) {
             println!("\nStop a node and see that put and get continue:");
             println!("  kill -9 {}", pid(victim));
-            println!("{} is restarted after {} s.", plan.name(victim.place), RESTART_AFTER.as_secs());
+            println!("{} is restarted after {} s.", plan.name(victim.node_index), RESTART_AFTER.as_secs());
         }
         println!("\nCtrl-C stops the nodes and keeps their data.");
     }
@@ -195,17 +195,17 @@ impl Cluster {
         let node = &mut self.nodes[index];
         println!(
             "{} ended ({status}); it is restarted in {} s; its log: {}",
-            self.plan.name(node.place),
+            self.plan.name(node.node_index),
             RESTART_AFTER.as_secs(),
-            self.plan.log(node.place).display()
+            self.plan.log(node.node_index).display()
         );
         node.state = State::Restarting { restart_at: Instant::now() + RESTART_AFTER };
     }
 
     fn restart(&mut self, index: usize) -> Result<(), Failure> {
         let node = &mut self.nodes[index];
-        node.state = State::Running(Box::new(spawn(&self.plan, node.place)?));
-        println!("{} is running again, pid {}", self.plan.name(node.place), pid(node));
+        node.state = State::Running(Box::new(spawn(&self.plan, node.node_index)?));
+        println!("{} is running again, pid {}", self.plan.name(node.node_index), pid(node));
         Ok(())
     }
 
@@ -215,7 +215,7 @@ impl Cluster {
         let nodes = std::mem::take(&mut self.nodes);
         let children = nodes.into_iter().filter_map(|node| match node.state {
             // This drops the standard input.
-            State::Running(process) => Some((node.place, process.child)),
+            State::Running(process) => Some((node.node_index, process.child)),
             State::Restarting { .. } => None,
         });
         let mut children: Vec<(u16, Child)> = children.collect();
@@ -230,9 +230,9 @@ impl Cluster {
         let Some(how) = late else {
             return Ok(());
         };
-        for (place, child) in &mut children {
+        for (node_index, child) in &mut children {
             if child.try_wait()?.is_none() {
-                println!("{}: {how}", self.plan.name(*place));
+                println!("{}: {how}", self.plan.name(*node_index));
                 child.kill().await?;
             }
         }
@@ -247,12 +247,12 @@ fn pid(node: &Node) -> String {
     }
 }
 
-fn spawn(plan: &Plan, place: u16) -> Result<Process, Failure> {
+fn spawn(plan: &Plan, node_index: u16) -> Result<Process, Failure> {
     let program = std::env::current_exe()?;
-    let log = File::options().create(true).append(true).open(plan.log(place))?;
+    let log = File::options().create(true).append(true).open(plan.log(node_index))?;
     let mut command = Command::new(&program);
     command
-        .args(plan.arguments(place))
+        .args(plan.arguments(node_index))
         .stdin(Stdio::piped())
         .stdout(log.try_clone()?)
         .stderr(log)

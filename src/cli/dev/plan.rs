@@ -96,8 +96,8 @@ impl Plan {
             None => store.create_authority("", now_s)?,
         };
         let hosts = [format!("*.{}", self.etcd_domain)];
-        for place in self.places() {
-            store.issue(&authority, Holder::Node, &self.name(place), Some(&hosts), now_s)?;
+        for node_index in self.node_indexes() {
+            store.issue(&authority, Holder::Node, &self.name(node_index), Some(&hosts), now_s)?;
         }
         store.issue(&authority, Holder::Client, CLIENT, None, now_s)?;
         Ok(())
@@ -122,9 +122,9 @@ impl Plan {
     }
 
     /// The address of the console.
-    pub(super) fn console(&self, place: u16) -> String {
+    pub(super) fn console(&self, node_index: u16) -> String {
         let scheme = if self.tls { "https" } else { "http" };
-        format!("{scheme}://{}", self.address(place, Port::Http))
+        format!("{scheme}://{}", self.address(node_index, Port::Http))
     }
 
     fn file(dir: &Path) -> PathBuf {
@@ -146,37 +146,37 @@ impl Plan {
         Ok(DiskFiles.write_atomically(&Plan::file(&self.dir), &json)?)
     }
 
-    pub(super) fn name(&self, place: u16) -> String {
-        format!("n{}", place + 1)
+    pub(super) fn name(&self, node_index: u16) -> String {
+        format!("n{}", node_index + 1)
     }
 
-    pub(super) fn address(&self, place: u16, port: Port) -> SocketAddr {
+    pub(super) fn address(&self, node_index: u16, port: Port) -> SocketAddr {
         let offset = match port {
             Port::Client => 0,
             Port::Node => 1,
             Port::Http => 2,
             Port::Etcd if self.base_port == BASE_PORT => {
-                return SocketAddr::from(([127, 0, 0, 1], ETCD_PORT + place * 10));
+                return SocketAddr::from(([127, 0, 0, 1], ETCD_PORT + node_index * 10));
             }
             Port::Etcd => 3,
             Port::Api => 4,
         };
-        SocketAddr::from(([127, 0, 0, 1], self.base_port + place * 10 + offset))
+        SocketAddr::from(([127, 0, 0, 1], self.base_port + node_index * 10 + offset))
     }
 
-    pub(super) fn log(&self, place: u16) -> PathBuf {
-        self.dir.join(format!("{}.log", self.name(place)))
+    pub(super) fn log(&self, node_index: u16) -> PathBuf {
+        self.dir.join(format!("{}.log", self.name(node_index)))
     }
 
-    pub(super) fn places(&self) -> impl Iterator<Item = u16> + use<> {
+    pub(super) fn node_indexes(&self) -> impl Iterator<Item = u16> + use<> {
         0..self.nodes
     }
 
     /// Checks all ports before the first node starts, so that the error can say what to do.
     pub(super) fn check_ports(&self) -> Result<(), Failure> {
-        for place in self.places() {
+        for node_index in self.node_indexes() {
             for port in [Port::Client, Port::Node, Port::Http] {
-                let address = self.address(place, port);
+                let address = self.address(node_index, port);
                 TcpListener::bind(address).map_err(|error| {
                     Failure::bad_input(format!(
                         "{address}: {error}; stop the process that uses it, or choose another --base-port and --dir"
@@ -190,51 +190,54 @@ impl Plan {
     /// Selects the nodes that offer the etcd API and the HTTP API: the ports of an earlier cluster may be in use.
     pub(super) fn find_optional_ports(&mut self) {
         let free = |port| {
-            self.places().filter(|place| TcpListener::bind(self.address(*place, port)).is_ok()).collect()
+            self.node_indexes()
+                .filter(|node_index| TcpListener::bind(self.address(*node_index, port)).is_ok())
+                .collect()
         };
         (self.etcd, self.api) = (free(Port::Etcd), free(Port::Api));
     }
 
-    pub(super) fn arguments(&self, place: u16) -> Vec<String> {
-        let listed =
-            self.places().map(|other| format!("{}={}", self.name(other), self.address(other, Port::Node)));
+    pub(super) fn arguments(&self, node_index: u16) -> Vec<String> {
+        let listed = self
+            .node_indexes()
+            .map(|other| format!("{}={}", self.name(other), self.address(other, Port::Node)));
         let listed: Vec<String> = listed.collect();
-        let data = self.dir.join(self.name(place));
+        let data = self.dir.join(self.name(node_index));
         let options = [
-            ("--name", self.name(place)),
+            ("--name", self.name(node_index)),
             ("--data-dir", data.display().to_string()),
             ("--initial-cluster", listed.join(",")),
             ("--initial-cluster-token", "dev".into()),
-            ("--listen-client", self.address(place, Port::Client).to_string()),
-            ("--listen-node", self.address(place, Port::Node).to_string()),
-            ("--listen-http", self.address(place, Port::Http).to_string()),
+            ("--listen-client", self.address(node_index, Port::Client).to_string()),
+            ("--listen-node", self.address(node_index, Port::Node).to_string()),
+            ("--listen-http", self.address(node_index, Port::Http).to_string()),
             ("--log-format", "text".into()),
         ];
-        let tls_dir = self.certificates().join(self.name(place)).display().to_string();
+        let tls_dir = self.certificates().join(self.name(node_index)).display().to_string();
         let tls = self.tls.then_some(("--tls-dir", tls_dir));
         let engine = self.engine.clone().map(|engine| ("--engine", engine));
         let mut arguments = vec!["serve".to_owned(), "--stop-on-stdin-close".to_owned()];
         for (flag, value) in options.into_iter().chain(tls).chain(engine) {
             arguments.extend([flag.to_owned(), value]);
         }
-        if self.api.contains(&place) {
-            arguments.extend(["--listen-api".to_owned(), self.address(place, Port::Api).to_string()]);
+        if self.api.contains(&node_index) {
+            arguments.extend(["--listen-api".to_owned(), self.address(node_index, Port::Api).to_string()]);
         }
-        if self.etcd.contains(&place) {
-            arguments.extend(["--listen-etcd".to_owned(), self.address(place, Port::Etcd).to_string()]);
+        if self.etcd.contains(&node_index) {
+            arguments.extend(["--listen-etcd".to_owned(), self.address(node_index, Port::Etcd).to_string()]);
             arguments.extend(["--etcd-domain".to_owned(), self.etcd_domain.clone()]);
         }
         arguments
     }
 
     /// The program with the options that connect to a node, for the printed examples.
-    pub(super) fn program(&self, place: u16) -> String {
+    pub(super) fn program(&self, node_index: u16) -> String {
         let called = std::env::args().next().unwrap_or_else(|| "quorate".to_owned());
         let called = match self.client_tls_dir() {
             None => called,
             Some(dir) => command_with(&called, &[("tls-dir", dir.display().to_string())]),
         };
-        match self.address(place, Port::Client) {
+        match self.address(node_index, Port::Client) {
             address if address.port() == BASE_PORT => called,
             address => format!("{called} --endpoints {address}"),
         }

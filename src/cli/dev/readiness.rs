@@ -18,11 +18,11 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn all_ready(plan: Arc<Plan>) {
-    for place in plan.places() {
+    for node_index in plan.node_indexes() {
         let mut ticks = tokio::time::interval(PROBE_INTERVAL);
         loop {
             ticks.tick().await;
-            if probe(&plan, place).await.is_ok() {
+            if probe(&plan, node_index).await.is_ok() {
                 break;
             }
         }
@@ -30,8 +30,8 @@ pub(super) async fn all_ready(plan: Arc<Plan>) {
 }
 
 /// Checks whether a node is ready. The error is the node's reason.
-pub(super) async fn probe(plan: &Plan, place: u16) -> Result<(), String> {
-    let http = plan.address(place, Port::Http);
+pub(super) async fn probe(plan: &Plan, node_index: u16) -> Result<(), String> {
+    let http = plan.address(node_index, Port::Http);
     let asked = async {
         match plan.client_tls_dir() {
             None => ask_readyz(TcpStream::connect(http).await?, http).await,

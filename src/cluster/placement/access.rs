@@ -41,8 +41,8 @@ pub fn changed(mut table: AccessTable, change: AccessChange, number: u64) -> Res
 
 /// `expected` is the number of the user's last change that the administrator has seen.
 fn put_user(table: &mut AccessTable, mut user: AccessUser, expected: u64) -> Result<()> {
-    let place = table.users.binary_search_by(|known| known.name.cmp(&user.name));
-    let known = place.ok().map(|place| table.users[place].clone());
+    let index = table.users.binary_search_by(|known| known.name.cmp(&user.name));
+    let known = index.ok().map(|index| table.users[index].clone());
     // The password may have been stored without its secret, which the command has sent.
     if let Some((known, sent)) = known.as_ref().and_then(|known| known.password).zip(user.password)
         && known.is_same(&sent)
@@ -64,9 +64,9 @@ fn put_user(table: &mut AccessTable, mut user: AccessUser, expected: u64) -> Res
     table.refused_certificates.retain(|refused| !user.certificates.contains(refused));
     let removed = known.map(|known| known.certificates).unwrap_or_default();
     refuse_certificates(table, removed.into_iter().filter(|name| !user.certificates.contains(name)))?;
-    match place {
-        Ok(place) => table.users[place] = user,
-        Err(place) => table.users.insert(place, user),
+    match index {
+        Ok(index) => table.users[index] = user,
+        Err(index) => table.users.insert(index, user),
     }
     at_most("users", table.users.len(), RECORDS_MAX)
 }
@@ -95,9 +95,9 @@ fn check_user(table: &AccessTable, user: &AccessUser) -> Result<()> {
 }
 
 fn delete_user(table: &mut AccessTable, name: &AccessName) -> Result<()> {
-    let place = table.users.iter().position(|user| user.name == *name);
-    let place = place.ok_or_else(|| Error::NotFound { what: format!("user {name}") })?;
-    let user = table.users.remove(place);
+    let index = table.users.iter().position(|user| user.name == *name);
+    let index = index.ok_or_else(|| Error::NotFound { what: format!("user {name}") })?;
+    let user = table.users.remove(index);
     refuse_certificates(table, user.certificates.into_iter())
 }
 
@@ -134,8 +134,8 @@ fn accept_certified(table: &mut AccessTable, accepts: bool) -> Result<()> {
 
 fn put_role(table: &mut AccessTable, role: AccessRole) -> Result<()> {
     match table.roles.binary_search_by(|known| known.name.cmp(&role.name)) {
-        Ok(place) => table.roles[place] = role,
-        Err(place) => table.roles.insert(place, role),
+        Ok(index) => table.roles[index] = role,
+        Err(index) => table.roles.insert(index, role),
     }
     at_most("roles", table.roles.len(), RECORDS_MAX)
 }

@@ -77,8 +77,8 @@ fn is_replaced(vote: Option<Vote>, replica: ReplicaId, voters: &[BTreeSet<Replic
 
 /// The successor after `candidate`, in a circle.
 fn next(successors: &[ReplicaId], candidate: ReplicaId) -> Option<ReplicaId> {
-    let place = successors.iter().position(|successor| *successor == candidate)?;
-    successors.iter().cycle().nth(place + 1).copied()
+    let index = successors.iter().position(|successor| *successor == candidate)?;
+    successors.iter().cycle().nth(index + 1).copied()
 }
 
 #[cfg(test)]
@@ -89,10 +89,10 @@ mod tests {
     fn successors_are_spread_over_all_voters_except_the_leader() {
         let mut first = [0; 3];
         for group in 0..300 {
-            let voters = [0, 1, 2].map(|place| ReplicaId(10 + group * 4 + place));
+            let voters = [0, 1, 2].map(|index| ReplicaId(10 + group * 4 + index));
             let successor = successors(&[voters.into()], voters[0])[0];
-            let place = voters.iter().position(|voter| *voter == successor);
-            first[place.expect("it is a voter")] += 1;
+            let index = voters.iter().position(|voter| *voter == successor);
+            first[index.expect("it is a voter")] += 1;
         }
         assert_eq!(first[0], 0);
         assert!(first[1].min(first[2]) > 100, "{first:?}");

@@ -65,10 +65,10 @@ impl Group {
     async fn first_willing(&self, term: u64, candidates: &[Replica]) -> Result<usize> {
         let time_limit = Duration::from_millis(self.inner.config.election_timeout_min);
         let mut refused = self.not_leading();
-        for (place, candidate) in candidates.iter().enumerate() {
+        for (index, candidate) in candidates.iter().enumerate() {
             let question = BecomeLeader { dry_run: true, ..self.offer(term, candidate.id).await? };
             match self.ask_to_lead(*candidate, question, time_limit).await {
-                Ok(()) => return Ok(place),
+                Ok(()) => return Ok(index),
                 Err(error) => refused = error,
             }
         }

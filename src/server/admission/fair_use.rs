@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::admission::floods::{Arrival, Floods};
-use crate::admission::shares::{Places, Turns};
+use crate::admission::shares::{Permits, Turns};
 use crate::env::sync::Locked;
 use crate::error::{Error, Result};
 use crate::node::cluster::access::Subject;
@@ -39,12 +39,12 @@ pub struct FairUse {
 }
 
 struct Callers {
-    places: Places<Origin>,
+    permits: Permits<Origin>,
     floods: Floods<Origin>,
     processors: Processors,
 }
 
-/// The place of a request, until it is dropped.
+/// The permit of a request, until it is dropped.
 pub(crate) struct Admitted<'a>(&'a FairUse, Origin);
 
 impl Admitted<'_> {
@@ -55,15 +55,18 @@ impl Admitted<'_> {
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
-        self.0.callers.locked().places.release(self.1);
+        self.0.callers.locked().permits.release(self.1);
     }
 }
 
 impl FairUse {
     /// `limits` are those that placement has sent last.
     pub fn new(limits: watch::Receiver<Limits>) -> FairUse {
-        let callers =
-            Callers { places: Places::default(), floods: Floods::default(), processors: Processors::over(1) };
+        let callers = Callers {
+            permits: Permits::default(),
+            floods: Floods::default(),
+            processors: Processors::over(1),
+        };
         FairUse { limits, started: Instant::now(), callers: Mutex::new(callers), turns: Mutex::default() }
     }
 
@@ -99,7 +102,7 @@ impl FairUse {
         deadline: Duration,
     ) -> Result<(Admitted<'_>, Duration)> {
         let wait_max = WAIT_MAX.min(deadline / 2);
-        let mut wait = self.take_place(caller, operations, wait_max)?;
+        let mut wait = self.take_permit(caller, operations, wait_max)?;
         let admitted = Admitted(self, caller);
         if let Some(user) = subject.and_then(|subject| subject.user.as_ref()) {
             metrics::user_request(user.as_str());
@@ -111,14 +114,14 @@ impl FairUse {
         Ok((admitted, wait))
     }
 
-    /// Returns how long the request must wait in its place.
-    fn take_place(&self, caller: Origin, operations: usize, wait_max: Duration) -> Result<Duration> {
-        let Callers { places, floods, processors } = &mut *self.callers.locked();
+    /// Returns how long the request must wait while it holds the permit.
+    fn take_permit(&self, caller: Origin, operations: usize, wait_max: Duration) -> Result<Duration> {
+        let Callers { permits, floods, processors } = &mut *self.callers.locked();
         let arrival = Arrival { caller, operations, now: self.started.elapsed(), wait_max };
-        let wait = floods.take(arrival, places, || processors.busy_percent()).map_err(|after| {
+        let wait = floods.take(arrival, permits, || processors.busy_percent()).map_err(|after| {
             refused("the queue of callers with more than 1,000 requests at once".to_owned(), after)
         })?;
-        match places.take(caller, REQUESTS_IN_WORK_MAX) {
+        match permits.take(caller, REQUESTS_IN_WORK_MAX) {
             true => Ok(wait),
             false => {
                 Err(refused("the share of this caller in the requests in progress".to_owned(), SHARE_RETRY))

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::admission::shares::{Places, Turns};
+use crate::admission::shares::{Permits, Turns};
 
 /// A caller with this many requests in progress is a suspect. It is held back only on a node with such busy processors.
 const SUSPECT_REQUESTS: usize = 128;
@@ -126,15 +126,15 @@ impl<C: Ord + Copy> Floods<C> {
     pub(crate) fn take(
         &mut self,
         Arrival { caller, operations, now, wait_max }: Arrival<C>,
-        places: &Places<C>,
+        permits: &Permits<C>,
         busy_percent: impl FnOnce() -> Option<u64>,
     ) -> Result<Duration, Duration> {
         if self.callers.is_empty() {
             self.period = Period::begin(now, PERIOD);
         } else if now >= self.period.ends {
-            self.end_period(now, places, busy_percent().unwrap_or(0));
+            self.end_period(now, permits, busy_percent().unwrap_or(0));
         }
-        let in_progress = places.taken_by(caller);
+        let in_progress = permits.taken_by(caller);
         if in_progress >= SUSPECT_REQUESTS {
             let suspect = Suspect::new(now + PAUSE_MIN, PAUSE_MIN);
             self.callers.entry(caller).or_insert(Standing::Suspect(suspect));
@@ -158,17 +158,17 @@ impl<C: Ord + Copy> Floods<C> {
         Ok(Duration::ZERO)
     }
 
-    fn end_period(&mut self, now: Duration, places: &Places<C>, busy_percent: u64) {
-        let measured = self.measure(now, places, busy_percent);
+    fn end_period(&mut self, now: Duration, permits: &Permits<C>, busy_percent: u64) {
+        let measured = self.measure(now, permits, busy_percent);
         let held = self.callers.iter().filter_map(|(caller, standing)| match standing {
             Standing::Suspect(suspect) => {
-                Some((suspect.peak, *caller, suspect.held(places.taken_by(*caller), measured)?))
+                Some((suspect.peak, *caller, suspect.held(permits.taken_by(*caller), measured)?))
             }
             Standing::Held { .. } | Standing::Trial { .. } | Standing::Flood { .. } => None,
         });
         let held = held.max_by_key(|(peak, ..)| *peak);
         let next = |(caller, standing): (&C, &Standing)| {
-            Some((*caller, standing.next(places.taken_by(*caller), measured)?))
+            Some((*caller, standing.next(permits.taken_by(*caller), measured)?))
         };
         self.callers = self.callers.iter().filter_map(next).collect();
         self.callers.extend(held.map(|(_, caller, held)| (caller, held)));
@@ -176,16 +176,16 @@ impl<C: Ord + Copy> Floods<C> {
         self.period = Period::begin(now, if held.is_some() { HOLD } else { PERIOD });
     }
 
-    fn measure(&self, now: Duration, places: &Places<C>, busy_percent: u64) -> Measured {
+    fn measure(&self, now: Duration, permits: &Permits<C>, busy_percent: u64) -> Measured {
         let slowed = self.callers.iter().filter(|(_, standing)| !matches!(standing, Standing::Suspect(_)));
-        let of_slowed: usize = slowed.map(|(caller, _)| places.taken_by(*caller)).sum();
+        let of_slowed: usize = slowed.map(|(caller, _)| permits.taken_by(*caller)).sum();
         let seconds = (now - self.period.began).as_secs_f64();
         Measured {
             now,
             seconds,
             floods_rate: self.period.of_floods as f64 / seconds,
             others_rate: self.period.of_others as f64 / seconds,
-            others_in_progress: places.total() - of_slowed,
+            others_in_progress: permits.total() - of_slowed,
             busy_percent,
         }
     }
@@ -303,7 +303,7 @@ mod tests {
     #[derive(Default)]
     struct Node {
         floods: Floods<usize>,
-        places: Places<usize>,
+        permits: Permits<usize>,
         now: Duration,
         capacity: usize,
         /// The time between an answer and the next request of a client, for each caller.
@@ -340,7 +340,7 @@ mod tests {
                 let answered = self.capacity.min(self.queue.len());
                 self.used = (self.used.0 + answered, self.used.1 + self.capacity);
                 for caller in self.queue.drain(..answered) {
-                    self.places.release(caller);
+                    self.permits.release(caller);
                     self.sent[caller].push(Reverse(self.now + self.pauses[caller]));
                     answers[caller] += 1;
                 }
@@ -356,7 +356,7 @@ mod tests {
                 let arrival = Arrival { caller, operations: 1, now: self.now, wait_max: Duration::MAX };
                 let busy =
                     || Some(std::mem::take(&mut self.used)).map(|(used, all)| (100 * used / all) as u64);
-                match self.floods.take(arrival, &self.places, busy) {
+                match self.floods.take(arrival, &self.permits, busy) {
                     Ok(Duration::ZERO) => self.queue.push_back(caller),
                     Ok(wait) => self.waiting.push(Reverse((self.now + wait, caller))),
                     Err(after) => {
@@ -364,7 +364,7 @@ mod tests {
                         continue;
                     }
                 }
-                assert!(self.places.take(caller, usize::MAX));
+                assert!(self.permits.take(caller, usize::MAX));
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Shares a node among its callers. Pure: times are durations since the start of the node.
 //!
-//! One caller cannot take all places for requests. A user with a limit waits for its turn. Only a request that would wait
+//! One caller cannot take all permits for requests. A user with a limit waits for its turn. Only a request that would wait
 //! long is refused, because a refusal costs nearly as much as an answer.
 
 use std::collections::BTreeMap;
@@ -13,13 +13,13 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 
 /// The requests in progress of each caller.
 #[derive(Debug, Default)]
-pub(crate) struct Places<C> {
+pub(crate) struct Permits<C> {
     taken: BTreeMap<C, usize>,
     total: usize,
 }
 
-impl<C: Ord + Copy> Places<C> {
-    /// Takes one of `count` places, unless half of them are taken and the caller has its share. One share is kept for a
+impl<C: Ord + Copy> Permits<C> {
+    /// Takes one of `count` permits, unless half of them are taken and the caller has its share. One share is kept for a
     /// caller that is not there yet.
     pub(crate) fn take(&mut self, caller: C, count: usize) -> bool {
         let share = count / (self.taken.len() + 1);
@@ -81,12 +81,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_busy_caller_leaves_places_to_the_others() {
-        let mut places = Places::default();
-        let mut fill = |caller: u8| (0..100).filter(|_| places.take(caller, 100)).count();
+    fn a_busy_caller_leaves_permits_to_the_others() {
+        let mut permits = Permits::default();
+        let mut fill = |caller: u8| (0..100).filter(|_| permits.take(caller, 100)).count();
         assert_eq!([fill(1), fill(2)], [50, 33]);
-        (0..50).for_each(|_| places.release(1));
-        assert!(places.take(2, 100));
+        (0..50).for_each(|_| permits.release(1));
+        assert!(permits.take(2, 100));
     }
 
     #[test]

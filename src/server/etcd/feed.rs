@@ -268,8 +268,8 @@ impl Subscription {
 
     /// Ends one interest in this range.
     pub(super) fn remove(&mut self, range: &KeyRange) {
-        if let Some(place) = self.ranges.iter().position(|known| known == range) {
-            self.ranges.swap_remove(place);
+        if let Some(index) = self.ranges.iter().position(|known| known == range) {
+            self.ranges.swap_remove(index);
             self.feed.state.locked().interests.remove(self.number, range);
         }
     }

@@ -220,7 +220,7 @@ impl EtcdApi {
         let keyspace = self.0.keys.keyspace().name.clone();
         let request = EtcdRequest { id: self.0.keys.new_id(), keyspace, command, foreign };
         let (host, anchor) = (self.host()?, self.0.keys.anchor());
-        // Otherwise requests for one keyspace would take the places of those for all others.
+        // Otherwise requests for one keyspace would take the permits of those for all others.
         let check = || host.readiness.check_majority(anchor);
         check()?;
         let lost = host.readiness.majority_lost(check);

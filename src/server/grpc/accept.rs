@@ -143,7 +143,7 @@ impl Sockets {
             (open.limit.port, open.add(handle)?)
         };
         let (number, exceeded_limit) = added;
-        let place = Place { number, sockets: self };
+        let registration = Registration { number, sockets: self };
         let accepted = tls::accept::accept(tls.as_ref(), port, socket).await;
         if let (Err(error), Some(tls)) = (&accepted, &tls) {
             tls.log_refusal(port, address, error);
@@ -154,7 +154,7 @@ impl Sockets {
             // Messages between nodes are gathered before they are encoded.
             gathering: (port != Port::Nodes).then(Gathering::default),
             caller: Caller { credentials, address: Some(address) },
-            _place: place,
+            _registration: registration,
             preface: Some(Preface {
                 missing: PREFACE_BYTES,
                 time_limit: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)),
@@ -268,7 +268,7 @@ pub struct Accepted {
     socket: Socket<TcpStream>,
     gathering: Option<Gathering>,
     caller: Caller,
-    _place: Place,
+    _registration: Registration,
     /// `None` after the preface has arrived.
     preface: Option<Preface>,
     /// The limit that the connection exceeds, and the time until it is closed.
@@ -281,14 +281,14 @@ struct Preface {
     time_limit: Pin<Box<Sleep>>,
 }
 
-/// The place of an open connection in the list. Dropping it removes the connection.
+/// The registration of an open connection in the list. Dropping it removes the connection.
 #[derive(Debug)]
-struct Place {
+struct Registration {
     number: u64,
     sockets: Sockets,
 }
 
-impl Drop for Place {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.sockets.0.locked().remove(self.number);
     }

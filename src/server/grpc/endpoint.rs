@@ -157,7 +157,7 @@ impl Endpoint {
         Ok(tonic::Response::new(write(answer)))
     }
 
-    /// Takes the place of a client's request until the permit is dropped. Rejected if too many requests are in progress.
+    /// Takes a permit for a client's request. Rejected if too many requests are in progress.
     pub fn begin(&self) -> Result<SemaphorePermit<'_>> {
         let taken = REQUESTS_IN_WORK_MAX.saturating_sub(self.in_work.available_permits());
         metrics::queue_depth(Queue::Requests, taken);

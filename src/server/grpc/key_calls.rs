@@ -49,9 +49,11 @@ impl KeyCalls {
         request: v1::GetRequest,
     ) -> Result<v1::GetResponse, Status> {
         let _in_work = self.endpoint.begin()?;
-        let place = place(&request.keyspace)?;
+        let keyspace_position = keyspace_position(&request.keyspace)?;
         let (get, cluster) = kv::get_of(request)?;
-        Ok(kv::got_out(self.endpoint.ask(caller, KeyRequest::get(get).within(place), cluster).await?))
+        Ok(kv::got_out(
+            self.endpoint.ask(caller, KeyRequest::get(get).within(keyspace_position), cluster).await?,
+        ))
     }
 
     pub(super) async fn batch_get(
@@ -60,9 +62,10 @@ impl KeyCalls {
         request: v1::BatchGetRequest,
     ) -> Result<v1::BatchGetResponse, Status> {
         let _in_work = self.endpoint.begin()?;
-        let place = place(&request.keyspace)?;
+        let keyspace_position = keyspace_position(&request.keyspace)?;
         let (get, cluster) = kv::batch_get_of(request)?;
-        let found = self.endpoint.ask(caller, KeyRequest::batch_get(get).within(place), cluster).await?;
+        let found =
+            self.endpoint.ask(caller, KeyRequest::batch_get(get).within(keyspace_position), cluster).await?;
         Ok(kv::batch_got_out(found)?)
     }
 
@@ -72,7 +75,7 @@ impl KeyCalls {
         request: v1::PutRequest,
     ) -> Result<v1::PutResponse, Status> {
         let id = self.write_id(&request.request_id)?;
-        let checked = (place(&request.keyspace), kv::put_of(request, id.id));
+        let checked = (keyspace_position(&request.keyspace), kv::put_of(request, id.id));
         let (outcome, answered, id) = self.change(caller, id, checked).await?;
         with_id(kv::put_done_out(outcome, answered, id), id)
     }
@@ -83,7 +86,7 @@ impl KeyCalls {
         request: v1::DeleteRequest,
     ) -> Result<v1::DeleteResponse, Status> {
         let id = self.write_id(&request.request_id)?;
-        let checked = (place(&request.keyspace), kv::delete_of(request, id.id));
+        let checked = (keyspace_position(&request.keyspace), kv::delete_of(request, id.id));
         let (outcome, answered, id) = self.change(caller, id, checked).await?;
         with_id(kv::delete_done_out(outcome, answered, id), id)
     }
@@ -95,11 +98,11 @@ impl KeyCalls {
     ) -> Result<v1::DeleteRangeResponse, Status> {
         let id = self.write_id(&request.request_id)?;
         // Without a keyspace, the range itself begins at the resume key.
-        let place = match request.keyspace.is_empty() {
+        let keyspace_position = match request.keyspace.is_empty() {
             true => Ok(KeyspacePosition::default()),
-            false => place_of(&request.keyspace, &request.resume_key),
+            false => keyspace_position_of(&request.keyspace, &request.resume_key),
         };
-        let checked = (place, kv::delete_range_of(request, id.id));
+        let checked = (keyspace_position, kv::delete_range_of(request, id.id));
         let (outcome, answered, id) = self.change(caller, id, checked).await?;
         with_id(kv::range_done_out(outcome, answered, id), id)
     }
@@ -110,7 +113,7 @@ impl KeyCalls {
         request: v1::WriteRequest,
     ) -> Result<v1::WriteResponse, Status> {
         let id = self.write_id(&request.request_id)?;
-        let checked = (place(&request.keyspace), kv::write_of(request, id.id));
+        let checked = (keyspace_position(&request.keyspace), kv::write_of(request, id.id));
         let (outcome, answered, id) = self.change(caller, id, checked).await?;
         Ok(kv::written_out(outcome, answered, id))
     }
@@ -121,11 +124,12 @@ impl KeyCalls {
         caller: CallContext,
         request: v1::FollowRequest,
     ) -> Result<impl Future<Output = Result<v1::FollowResponse, Status>> + use<>, Status> {
-        // It takes no place of the requests in progress.
+        // It does not count among the requests in progress.
         let open = self.open_watch()?;
-        let place = place(&request.keyspace)?;
+        let keyspace_position = keyspace_position(&request.keyspace)?;
         let (follow, cluster) = kv::follow_of(request)?;
-        let followed = self.endpoint.ask(caller, KeyRequest::watch_shard(follow).within(place), cluster);
+        let followed =
+            self.endpoint.ask(caller, KeyRequest::watch_shard(follow).within(keyspace_position), cluster);
         let closing = self.closing.clone();
         Ok(async move {
             let _open = open;
@@ -138,7 +142,7 @@ impl KeyCalls {
         })
     }
 
-    /// Takes the place of a watch until the result is dropped.
+    /// Takes a permit for a watch until the result is dropped.
     pub(super) fn open_watch(&self) -> Result<(OwnedSemaphorePermit, OpenWatches)> {
         let permit = self.watches.clone().try_acquire_owned();
         let permit = permit.map_err(|_full| overloaded("open watches", WATCH_RETRY))?;
@@ -154,16 +158,16 @@ impl KeyCalls {
         &self,
         caller: CallContext,
         WriteId { mut id, is_ours }: WriteId,
-        (place, checked): (Result<KeyspacePosition>, Result<ForCluster<Write>>),
+        (keyspace_position, checked): (Result<KeyspacePosition>, Result<ForCluster<Write>>),
     ) -> Result<(WriteAnswer, Answered, RequestId), Status> {
         let outcome = async {
-            let place = place?;
+            let keyspace_position = keyspace_position?;
             let (write, cluster) = checked?;
             let _in_work = self.endpoint.begin()?;
             if !is_ours {
-                return self.ask(caller, write, place, cluster).await;
+                return self.ask(caller, write, keyspace_position, cluster).await;
             }
-            let answer = self.ask(caller.clone(), write.clone(), place.clone(), cluster).await;
+            let answer = self.ask(caller.clone(), write.clone(), keyspace_position.clone(), cluster).await;
             let rejection = answer.as_ref().err();
             let Some(other) = rejection.and_then(|error| retry::replacement(error, id)) else {
                 return answer;
@@ -171,7 +175,7 @@ impl KeyCalls {
             // Nothing was written, because the shard's time differs from this node's clock. Retry with
             // another id.
             id = other;
-            self.ask(caller, Write { id, ..write }, place, cluster).await
+            self.ask(caller, Write { id, ..write }, keyspace_position, cluster).await
         };
         match outcome.await {
             Ok((written, answered)) => Ok((written, answered, id)),
@@ -183,10 +187,10 @@ impl KeyCalls {
         &self,
         caller: CallContext,
         write: Write,
-        place: KeyspacePosition,
+        keyspace_position: KeyspacePosition,
         cluster: Option<ClusterId>,
     ) -> impl Future<Output = Result<(WriteAnswer, Answered)>> + use<> {
-        self.endpoint.ask(caller, KeyRequest::write(write).within(place), cluster)
+        self.endpoint.ask(caller, KeyRequest::write(write).within(keyspace_position), cluster)
     }
 }
 
@@ -196,16 +200,17 @@ pub(super) fn stopping() -> Status {
 }
 
 /// The keyspace of a request, and the key at which it continues.
-pub(super) fn place_of(keyspace: &str, resume: &Key) -> Result<KeyspacePosition> {
-    let place = KeyspacePosition { keyspace: kv::keyspace_of(keyspace)?, resume: kv::resume_of(resume)? };
-    match place.keyspace.is_none() && place.resume.is_some() {
+pub(super) fn keyspace_position_of(keyspace: &str, resume: &Key) -> Result<KeyspacePosition> {
+    let keyspace_position =
+        KeyspacePosition { keyspace: kv::keyspace_of(keyspace)?, resume: kv::resume_of(resume)? };
+    match keyspace_position.keyspace.is_none() && keyspace_position.resume.is_some() {
         true => Err(Error::invalid("resume_key", "only allowed for hash keyspaces")),
-        false => Ok(place),
+        false => Ok(keyspace_position),
     }
 }
 
-fn place(keyspace: &str) -> Result<KeyspacePosition> {
-    place_of(keyspace, &Key::new())
+fn keyspace_position(keyspace: &str) -> Result<KeyspacePosition> {
+    keyspace_position_of(keyspace, &Key::new())
 }
 
 fn with_id<T>(response: Result<T>, id: RequestId) -> Result<T, Status> {

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 use crate::client::WatchOptions;
 use crate::error::{Error, Result};
 use crate::grpc::endpoint::{CallContext, DEADLINE_DEFAULT, Endpoint, OVERLOADED_RETRY, overloaded};
-use crate::grpc::key_calls::{KeyCalls, place_of, stopping};
+use crate::grpc::key_calls::{KeyCalls, keyspace_position_of, stopping};
 use crate::grpc::request_budget::RequestBudget;
 use crate::grpc::watches::Watcher;
 use crate::grpc::{SCANS_OPEN_MAX, request_stream, watches};
@@ -96,8 +96,9 @@ impl Kv for KvService {
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let caller = self.admit(&request)?;
-        let place = place_of(&request.get_ref().keyspace, &request.get_ref().resume_key);
-        let place = place?;
+        let keyspace_position =
+            keyspace_position_of(&request.get_ref().keyspace, &request.get_ref().resume_key);
+        let keyspace_position = keyspace_position?;
         let (whole, cluster) = kv::scan_of(request.into_inner())?;
         let Ok(open) = self.scans.clone().try_acquire_owned() else {
             return Err(overloaded("open scans", OVERLOADED_RETRY).into());
@@ -107,7 +108,7 @@ impl Kv for KvService {
             ends: caller.deadline.and_then(|deadline| Instant::now().checked_add(deadline)),
             caller,
             cluster,
-            place,
+            keyspace_position,
             left: Some(whole),
             _open: open,
         };
@@ -153,7 +154,7 @@ struct Pages {
     caller: CallContext,
     ends: Option<Instant>,
     cluster: Option<ClusterId>,
-    place: KeyspacePosition,
+    keyspace_position: KeyspacePosition,
     /// The rest of the scan. `None` at the end and after an error.
     left: Option<WholeScan>,
     _open: OwnedSemaphorePermit,
@@ -169,7 +170,7 @@ impl Pages {
                 Err(error) => return Some((Err(error.into()), self)),
             };
             self.left = rest_of(whole, &page);
-            self.place.resume = page.unordered.as_ref().and_then(|it| it.resume.clone());
+            self.keyspace_position.resume = page.unordered.as_ref().and_then(|it| it.resume.clone());
             if self.left.is_none() || !page.items.is_empty() {
                 return Some((Ok(kv::page_out(page)), self));
             }
@@ -182,7 +183,7 @@ impl Pages {
         scan.bytes_max = scan.bytes_max.min(PAGE_BYTES_MAX);
         let deadline = Some(self.time_left()?);
         let caller = CallContext { deadline, ..self.caller.clone() };
-        let request = KeyRequest::scan(scan).within(self.place.clone());
+        let request = KeyRequest::scan(scan).within(self.keyspace_position.clone());
         self.endpoint.ask_as_client(caller, request, self.cluster).await
     }
 

@@ -135,7 +135,7 @@ impl RequestBudget {
         self.stream_bytes.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
     }
 
-    /// Takes the place of a call until the result is dropped.
+    /// Takes a permit for a call until the result is dropped.
     pub(super) fn open_call(&self) -> Result<OwnedSemaphorePermit, Status> {
         self.calls.clone().try_acquire_owned().map_err(|_| full("calls in progress"))
     }

@@ -111,7 +111,7 @@ struct InProgress {
 
 struct Running {
     is_watch: bool,
-    /// `None` for a write: it may be applied in any case, so it keeps its place.
+    /// `None` for a write: it may be applied in any case, so it keeps its permit.
     cancel: Option<AbortHandle>,
 }
 
@@ -145,12 +145,12 @@ impl InProgress {
     }
 }
 
-/// A request that has its places.
+/// A request that has its permits.
 struct Accepted {
     number: u64,
     answering: BoxFuture<'static, Result<Answer, Status>>,
     cancelled: Option<AbortRegistration>,
-    /// Its bytes and its place in the budget of the port.
+    /// Its bytes and its permit in the budget of the port.
     held: [OwnedSemaphorePermit; 2],
 }
 

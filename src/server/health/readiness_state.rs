@@ -59,7 +59,7 @@ impl Readiness {
     }
 
     /// Rejects a request for a shard that has lost its majority. Otherwise such requests would wait for their deadlines,
-    /// and take the places of requests for other shards.
+    /// and take the permits of requests for other shards.
     pub fn check_majority(&self, key: &[u8]) -> Result<()> {
         match lost_shard(&self.lost.borrow(), key) {
             None => Ok(()),

@@ -27,7 +27,7 @@ const TICK: Duration = Duration::from_millis(500);
 const COUNTED_MAX: Duration = Duration::from_secs(1);
 /// Time counts if a majority has answered within this time.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Keys of a shard that are deleted at once, so that other writes find a place in the queue.
+/// Keys of a shard that are deleted at once, so that other writes find room in the queue.
 const DELETED_MAX: usize = 1_000;
 /// Deletions that take longer are repeated.
 const DELETION_MAX: Duration = Duration::from_secs(2);

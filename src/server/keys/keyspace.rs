@@ -195,12 +195,12 @@ fn check_size(bytes: usize) -> Result<()> {
 /// if everything has been deleted.
 pub(crate) fn resume_of(walk: &BucketScan<'_>, span: &KeyRange, left_from: Option<&Key>) -> Option<Key> {
     let rest = left_from.map(|key| KeyRange { start: key.clone(), end: None });
-    let place = match rest {
+    let cursor = match rest {
         Some(rest) => walk.cursor_of_rest(&rest),
         None => walk.cursor_after(span),
     }?;
-    let is_more = !walk.spans(Some(&place), 1).is_empty();
-    is_more.then_some(place)
+    let is_more = !walk.spans(Some(&cursor), 1).is_empty();
+    is_more.then_some(cursor)
 }
 
 /// Builds a page from the same key range in several buckets.
@@ -215,7 +215,7 @@ pub(crate) struct BucketPage<'a> {
     ttls: BTreeMap<Key, Ttl>,
     bytes: usize,
     /// Where the scan continues. `None` at its beginning.
-    place: Option<Key>,
+    cursor: Option<Key>,
     state: BucketPageState,
     /// From the last page, with the lowest timestamp of all pages.
     answered: Option<(Answered, Timestamp)>,
@@ -232,12 +232,12 @@ enum BucketPageState {
 }
 
 impl<'a> BucketPage<'a> {
-    /// Starts at `place`, with the limits of the requested scan.
+    /// Starts at `cursor`, with the limits of the requested scan.
     pub(crate) fn new(
         mapper: KeyMapper<'a>,
         walk: &'a BucketScan<'a>,
         asked: &Scan,
-        place: Option<Key>,
+        cursor: Option<Key>,
     ) -> BucketPage<'a> {
         BucketPage {
             mapper,
@@ -247,7 +247,7 @@ impl<'a> BucketPage<'a> {
             items: Vec::new(),
             ttls: BTreeMap::new(),
             bytes: 0,
-            place,
+            cursor,
             state: BucketPageState::Open,
             answered: None,
         }
@@ -256,7 +256,7 @@ impl<'a> BucketPage<'a> {
     /// The next spans to read, at most `count`. Empty if the page is complete.
     pub(crate) fn spans(&self, count: usize) -> Vec<KeyRange> {
         match self.state {
-            BucketPageState::Open => self.walk.spans(self.place.as_ref(), count),
+            BucketPageState::Open => self.walk.spans(self.cursor.as_ref(), count),
             BucketPageState::Full | BucketPageState::Done => Vec::new(),
         }
     }
@@ -273,16 +273,16 @@ impl<'a> BucketPage<'a> {
                 return false;
             }
             self.bytes += bytes;
-            self.place = self.walk.cursor_after_key(&item.key);
+            self.cursor = self.walk.cursor_after_key(&item.key);
             self.ttls.extend(page.ttls.get(&item.key).map(|ttl| (item.key.clone(), *ttl)));
             self.items.extend(self.mapper.item(item));
         }
-        let place = match &page.rest {
+        let cursor = match &page.rest {
             Some(rest) => self.walk.cursor_of_rest(rest),
             None => self.walk.cursor_after(span),
         };
-        match place {
-            Some(place) => self.place = Some(place),
+        match cursor {
+            Some(cursor) => self.cursor = Some(cursor),
             None => self.state = BucketPageState::Done,
         }
         if self.state == BucketPageState::Open && self.items.len() >= self.keys_max {
@@ -300,8 +300,8 @@ impl<'a> BucketPage<'a> {
     pub(crate) fn end(self, range: &KeyRange) -> Option<Page> {
         let (answered, as_of) = self.answered?;
         let is_done =
-            self.state == BucketPageState::Done || self.walk.spans(self.place.as_ref(), 1).is_empty();
-        let resume = self.place.filter(|_| !is_done);
+            self.state == BucketPageState::Done || self.walk.spans(self.cursor.as_ref(), 1).is_empty();
+        let resume = self.cursor.filter(|_| !is_done);
         Some(Page {
             items: self.items,
             ttls: self.mapper.ttls(self.ttls),

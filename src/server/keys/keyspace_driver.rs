@@ -117,7 +117,7 @@ pub(crate) async fn keep_out(host: &Host, request: &mut KeyRequest, until: Insta
 }
 
 /// Refuses a native write that no read in a hash keyspace would find.
-pub(crate) fn check_places(host: &Host, write: &Write) -> Result<()> {
+pub(crate) fn check_buckets(host: &Host, write: &Write) -> Result<()> {
     for key in write.operations().iter().filter(|it| it.leaves_value()).map(Mutation::key) {
         let Some(keyspace) = host.keyspaces.misplacing(key) else {
             continue;
@@ -175,8 +175,8 @@ async fn write_keys(
         let range = keyspace.stored_range(&remaining_range(range.clone(), resume)?);
         let kind = WriteKind::Range { range, limit };
         let (outcome, answered) = send_write(host, Write { id, kind }, context).await?;
-        let place = |stored: Key| keyspace.strip_prefix(&stored);
-        return Ok((with_resume(outcome, |left| left.and_then(place)), answered));
+        let strip_prefix = |stored: Key| keyspace.strip_prefix(&stored);
+        return Ok((with_resume(outcome, |left| left.and_then(strip_prefix)), answered));
     };
     let span = next_span(keyspace, &walk, resume.as_ref());
     let range = span.clone();

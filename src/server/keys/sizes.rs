@@ -114,12 +114,12 @@ pub(crate) async fn count_without_history(
                 continue;
             };
             let (reader, shard) = (replica.reader().clone(), replica.reader().descriptor());
-            let place = (keyspace.name, (replica.group().replica(), shard.epoch.bounds));
-            let earlier = before.remove(&place).unwrap_or_default();
+            let cache_key = (keyspace.name, (replica.group().replica(), shard.epoch.bounds));
+            let earlier = before.remove(&cache_key).unwrap_or_default();
             match offload(move || without_lists(&reader, &range, earlier)).await {
                 Ok(Some((bytes, lists))) => {
                     counted.insert(shard.id, bytes);
-                    known.insert(place, lists);
+                    known.insert(cache_key, lists);
                 }
                 Ok(None) => {}
                 Err(error) => debug!(shard = %shard.id, %error, "history not measured; this is repeated"),

@@ -102,10 +102,10 @@ impl Assembly {
         let standby = open_standby(Arc::clone(&files), directory.clone()).await?;
         let space = Arc::new(space);
         let (full_in, disk_full_in) = watch::channel(None);
-        let (place, sampled) = ((Arc::clone(&files), directory.clone()), Arc::clone(&space));
+        let (location, sampled) = ((Arc::clone(&files), directory.clone()), Arc::clone(&space));
         let sources = (clock.clone(), move || sampled.free_bytes());
         let stores = boot.open(tasks).await?;
-        tasks.spawn("forecast", |stop| forecast::run(place, sources, full_in, stop));
+        tasks.spawn("forecast", |stop| forecast::run(location, sources, full_in, stop));
         space_driver::watch(
             &stores,
             (Arc::clone(&files), directory.clone()),

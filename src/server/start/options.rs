@@ -359,7 +359,7 @@ impl Options {
         ];
         let listens = listens.into_iter().filter_map(|(key, address)| Some((key, address?)));
         let listens: Vec<_> = listens.collect();
-        for (place, (key, address)) in listens.iter().copied().enumerate() {
+        for (index, (key, address)) in listens.iter().copied().enumerate() {
             if !is_loopback(address.ip()) && !self.insecure && self.tls_dir.is_none() {
                 return rejected(
                     key,
@@ -367,7 +367,7 @@ impl Options {
                     "addresses other than loopback require --tls-dir, or --insecure in a trusted network: without TLS, everyone who can reach the port can read and write all data",
                 );
             }
-            let mut others = listens[..place].iter();
+            let mut others = listens[..index].iter();
             let same = |(_, other): &&(_, SocketAddr)| address.port() != 0 && *other == address;
             if let Some((other, _)) = others.find(same) {
                 return rejected(key, address, format!("{other} has the same address; choose another port"));
@@ -527,8 +527,8 @@ impl FromStr for InitialCluster {
             Ok(ListedNode { name: name.to_owned(), address: address.to_owned() })
         });
         let listed: Vec<ListedNode> = entries.collect::<Result<_, String>>()?;
-        for (place, entry) in listed.iter().enumerate() {
-            let duplicate = listed[..place]
+        for (index, entry) in listed.iter().enumerate() {
+            let duplicate = listed[..index]
                 .iter()
                 .find(|other| other.name == entry.name || other.address == entry.address);
             if let Some(other) = duplicate {

@@ -79,7 +79,7 @@ pub struct CommitRecord {
     pub changed: Vec<KeyRange>,
 }
 
-/// The place of an intent or a commit record.
+/// The address of an intent or a commit record.
 #[derive(Debug, Clone, Copy)]
 pub struct RecordAddress<'k> {
     slot: Slot,
@@ -89,17 +89,17 @@ pub struct RecordAddress<'k> {
 }
 
 impl<'k> RecordAddress<'k> {
-    /// The place of an intent of `key`.
+    /// The address of an intent of `key`.
     pub fn of_intent(slot: Slot, key: &'k [u8], attempt: Attempt) -> RecordAddress<'k> {
         RecordAddress { slot, key, attempt, at: layout::intent }
     }
 
-    /// The place of a range intent that begins at `key`.
+    /// The address of a range intent that begins at `key`.
     pub fn of_range(slot: Slot, key: &'k [u8], attempt: Attempt) -> RecordAddress<'k> {
         RecordAddress { slot, key, attempt, at: layout::range_intent }
     }
 
-    /// The place of the commit record of a write with this first key.
+    /// The address of the commit record of a write with this first key.
     pub fn of_commit(slot: Slot, key: &'k [u8], attempt: Attempt) -> RecordAddress<'k> {
         RecordAddress { slot, key, attempt, at: layout::commit }
     }
@@ -163,11 +163,11 @@ impl<'k> RecordAddress<'k> {
     fn parts(&self, view: &(impl View + ?Sized)) -> Result<Vec<Vec<u8>>, MachineError> {
         let mut parts = Vec::new();
         loop {
-            let place = self.part(parts.len() as u32);
-            let Some(part) = view.get(&place)? else {
+            let engine_key = self.part(parts.len() as u32);
+            let Some(part) = view.get(&engine_key)? else {
                 return Ok(parts);
             };
-            let is_last = part.len() < STORED_BYTES_MAX - place.len();
+            let is_last = part.len() < STORED_BYTES_MAX - engine_key.len();
             parts.push(part);
             if is_last {
                 return Ok(parts);
@@ -188,7 +188,7 @@ mod tests {
         let (engine, key) = (MemoryEngine::new(), vec![0; KEY_BYTES_MAX]);
         let mut overlay = Overlay::new(&engine);
         let attempt = Attempt { shard: ShardId(1), term: 2, number: 3 };
-        let (other, place) =
+        let (other, address) =
             (Attempt { number: 4, ..attempt }, RecordAddress::of_intent(Slot(5), &key, attempt));
         let intent = |bytes| Intent {
             timestamp: Timestamp(6),
@@ -197,11 +197,11 @@ mod tests {
             change: Change::Put(vec![8; bytes].into()),
             keeps_history: bytes > 9,
         };
-        place.put_intent(&mut overlay, &intent(50_000));
+        address.put_intent(&mut overlay, &intent(50_000));
         RecordAddress::of_intent(Slot(5), &key, other).put_intent(&mut overlay, &intent(9));
-        assert_eq!(place.read_intent(&overlay).unwrap(), intent(50_000));
-        place.remove(&mut overlay).unwrap();
-        assert!(place.read_intent(&overlay).is_err());
+        assert_eq!(address.read_intent(&overlay).unwrap(), intent(50_000));
+        address.remove(&mut overlay).unwrap();
+        assert!(address.read_intent(&overlay).is_err());
         assert_eq!(RecordAddress::of_intent(Slot(5), &key, other).read_intent(&overlay).unwrap(), intent(9));
     }
 }

@@ -290,8 +290,8 @@ impl<'e> Applying<'e> {
         let split_child = self.create_child(halves.child, &halves.right)?;
         self.cut_ranges(&whole, split_child.seeded.map(|_| &halves.right))?;
         for slot_range in &split_child.unused {
-            let (place, entry) = slots::clear_entry(slot_range);
-            self.overlay.put(place, entry);
+            let (engine_key, entry) = slots::clear_entry(slot_range);
+            self.overlay.put(engine_key, entry);
         }
         self.split = Some(split_child);
         Ok(outcome)
@@ -304,13 +304,13 @@ impl<'e> Applying<'e> {
         let Some(child) = child.filter(|child| !self.other_replicas.has_ended(*child)) else {
             return Ok(unused_here());
         };
-        let place = layout::row(child);
-        let existing = self.overlay.get(&place)?;
+        let engine_key = layout::row(child);
+        let existing = self.overlay.get(&engine_key)?;
         if let Some(row) = existing {
             let has_keys_here = Row::decode(&row)?.shares_slot_with(&right.slot_ranges);
             return Ok(if has_keys_here { SplitChild::default() } else { unused_here() });
         }
-        self.overlay.put(place, right.encode());
+        self.overlay.put(engine_key, right.encode());
         Ok(SplitChild { seeded: Some(child), unused: Vec::new() })
     }
 }

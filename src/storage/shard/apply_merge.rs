@@ -170,10 +170,10 @@ impl Applying<'_> {
         if self.overlay.get(&mark)?.is_none() {
             return Ok(false);
         }
-        let (place, mark_here) =
+        let (engine_key, mark_here) =
             quarantine::entry(Quarantined { replica: self.replica, shard: self.row.descriptor.id });
         self.overlay.delete(mark);
-        self.overlay.put(place, mark_here);
+        self.overlay.put(engine_key, mark_here);
         Ok(true)
     }
 

@@ -258,11 +258,12 @@ impl Applying<'_> {
     }
 
     fn delete_found(&mut self, found: Vec<FoundKey>, author: Author) -> Result<(), MachineError> {
-        let found = found.into_iter().map(|(slot, key, place, record)| (key, (slot, place, record)));
+        let found =
+            found.into_iter().map(|(slot, key, engine_key, record)| (key, (slot, engine_key, record)));
         let (keys, stored): (Vec<Key>, Vec<_>) = found.unzip();
         // As in `look_up`: read everything before the first change.
-        let looked_up = keys.iter().zip(stored).map(|(key, (slot, place, record))| {
-            let current = Current::found(slot, key, place, record)?;
+        let looked_up = keys.iter().zip(stored).map(|(key, (slot, engine_key, record))| {
+            let current = Current::found(slot, key, engine_key, record)?;
             Ok((current.size()?, current))
         });
         for (size, current) in looked_up.collect::<Result<Vec<_>, MachineError>>()? {
@@ -283,17 +284,17 @@ impl Applying<'_> {
         for slot_range in self.row.slot_ranges_in(range) {
             let (start, end) = layout::family(slot_range.slot, Family::Newest, &slot_range.range);
             for pair in self.overlay.scan(&start, &end, false) {
-                let (place, record) = pair?;
+                let (engine_key, record) = pair?;
                 if Header::of(&record)?.is_tombstone() {
                     tombstones += 1;
                     continue;
                 }
-                let key = Key::from(KeyParts::of(&place)?.key);
+                let key = Key::from(KeyParts::of(&engine_key)?.key);
                 if found.len() >= limit as usize || bytes > DELETE_RANGE_BYTES_MAX {
                     return Ok(LiveKeys { found, next: Some(key), tombstones });
                 }
-                bytes += place.len() + record.len();
-                found.push((slot_range.slot, key, place, record));
+                bytes += engine_key.len() + record.len();
+                found.push((slot_range.slot, key, engine_key, record));
             }
         }
         Ok(LiveKeys { found, next: None, tombstones })
@@ -341,8 +342,8 @@ impl Applying<'_> {
         first_key: &Key,
         horizon: Timestamp,
     ) -> Result<Option<WriteOutcome>, MachineError> {
-        let place = layout::outcome(self.slot(first_key)?, first_key, id);
-        let Some(record) = self.overlay.get(&place)? else {
+        let engine_key = layout::outcome(self.slot(first_key)?, first_key, id);
+        let Some(record) = self.overlay.get(&engine_key)? else {
             return Ok(None);
         };
         let (timestamp, outcome) = decode_outcome(&record)?;
@@ -356,9 +357,9 @@ impl Applying<'_> {
         timestamp: Timestamp,
         outcome: WriteOutcome,
     ) -> Result<WriteOutcome, MachineError> {
-        let place = layout::outcome(self.slot(first_key)?, first_key, id);
+        let engine_key = layout::outcome(self.slot(first_key)?, first_key, id);
         let record = value::encode(OUTCOME_FORMAT, &(timestamp, &outcome));
-        self.overlay.put(place, record);
+        self.overlay.put(engine_key, record);
         self.row.last_outcome = timestamp;
         Ok(outcome)
     }

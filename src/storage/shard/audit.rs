@@ -50,12 +50,12 @@ pub fn audit(
     }
     let (start, end) = layout::slots();
     for pair in engine.scan(&start, &end, false) {
-        let (place, record) = pair?;
+        let (engine_key, record) = pair?;
         audit.records += 1;
-        progress((place.len() + record.len()) as u64);
-        let checked = audit.check(engine, clear_list, &place, record);
+        progress((engine_key.len() + record.len()) as u64);
+        let checked = audit.check(engine, clear_list, &engine_key, record);
         if let Err(error) = checked {
-            audit.add(format!("at {}: {error}", place.escape_ascii()));
+            audit.add(format!("at {}: {error}", engine_key.escape_ascii()));
         }
     }
     Ok(audit)
@@ -89,38 +89,38 @@ impl Audit {
         encoded: &[u8],
         record: Vec<u8>,
     ) -> Result<(), MachineError> {
-        let place = KeyParts::of(encoded)?;
+        let parts = KeyParts::of(encoded)?;
         let slot = layout::slot_of(encoded)?;
         let has_it =
-            |slot_range: &SlotRange| slot_range.slot == slot && slot_range.range.contains(&place.key);
+            |slot_range: &SlotRange| slot_range.slot == slot && slot_range.range.contains(&parts.key);
         let mut rows = self.rows.iter();
         let Some((_, row)) = rows.find(|(_, row)| row.slot_ranges.iter().any(has_it)) else {
             self.stray += u64::from(!clear_list.iter().any(has_it));
             return Ok(());
         };
         let last = row.last_timestamp;
-        match place.family {
-            Family::Newest => check_version(engine, slot, &place.key, record, None, last),
+        match parts.family {
+            Family::Newest => check_version(engine, slot, &parts.key, record, None, last),
             Family::History | Family::Ended => {
-                let timestamp = Some(place.timestamp()?);
-                check_version(engine, slot, &place.key, record, timestamp, last)
+                let timestamp = Some(parts.timestamp()?);
+                check_version(engine, slot, &parts.key, record, timestamp, last)
             }
             Family::Outcome => check_timestamp(decode_outcome(&record)?.0, last),
-            Family::Chunk => check_timestamp(place.timestamp()?, last),
+            Family::Chunk => check_timestamp(parts.timestamp()?, last),
             // A record in several parts is checked with its first one.
-            Family::Intent | Family::RangeIntent | Family::Commit if place.attempt()?.1 > 0 => Ok(()),
+            Family::Intent | Family::RangeIntent | Family::Commit if parts.attempt()?.1 > 0 => Ok(()),
             Family::Intent => {
                 let intent =
-                    RecordAddress::of_intent(slot, &place.key, place.attempt()?.0).read_intent(engine)?;
+                    RecordAddress::of_intent(slot, &parts.key, parts.attempt()?.0).read_intent(engine)?;
                 check_timestamp(intent.timestamp, last)
             }
             Family::RangeIntent => {
-                let place = RecordAddress::of_range(slot, &place.key, place.attempt()?.0);
-                check_timestamp(place.read_range(engine)?.timestamp, last)
+                let address = RecordAddress::of_range(slot, &parts.key, parts.attempt()?.0);
+                check_timestamp(address.read_range(engine)?.timestamp, last)
             }
             Family::Commit => {
-                let place = RecordAddress::of_commit(slot, &place.key, place.attempt()?.0);
-                check_timestamp(place.read_commit(engine)?.timestamp, last)
+                let address = RecordAddress::of_commit(slot, &parts.key, parts.attempt()?.0);
+                check_timestamp(address.read_commit(engine)?.timestamp, last)
             }
             Family::Expiring => Ok(()),
         }

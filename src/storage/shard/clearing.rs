@@ -69,9 +69,9 @@ impl Clearing {
                 continue;
             }
             for pair in engine.scan(start, end, false) {
-                let (place, record) = pair?;
+                let (engine_key, record) = pair?;
                 bytes += record.len();
-                batch.delete(place);
+                batch.delete(engine_key);
                 if batch.changes.len() >= KEYS_MAX || bytes >= BYTES_MAX {
                     return Ok(batch);
                 }

@@ -27,8 +27,8 @@ impl Interests {
     pub fn remove(&mut self, stream: StreamNumber, range: &KeyRange) {
         let Some(key) = single_key(range) else {
             let found = self.ranges.iter().position(|(known, of)| *of == stream && known == range);
-            if let Some(place) = found {
-                self.ranges.swap_remove(place);
+            if let Some(index) = found {
+                self.ranges.swap_remove(index);
             }
             return;
         };

@@ -136,8 +136,8 @@ pub fn empty(
 /// The caller must have stopped the replica's machine, which would write the row again, and flushes the
 /// engine.
 pub fn destroy(engine: &Arc<dyn Engine>, slots: &Arc<Slots>, replica: ReplicaId) -> Result<(), MachineError> {
-    let place = layout::row(replica);
-    let Some(row) = engine.get(&place)? else {
+    let engine_key = layout::row(replica);
+    let Some(row) = engine.get(&engine_key)? else {
         return Ok(());
     };
     // Before any key is cleared: a reader that misses a key must find that the replica has ended.
@@ -182,8 +182,8 @@ pub fn rows(engine: &dyn Engine) -> Result<Vec<(ReplicaId, Row)>, MachineError> 
     let (start, end) = layout::rows();
     let rows = engine.scan(&start, &end, false);
     let rows = rows.map(|pair| {
-        let (place, row) = pair?;
-        Ok((layout::row_replica(&place)?, Row::decode(&row)?))
+        let (engine_key, row) = pair?;
+        Ok((layout::row_replica(&engine_key)?, Row::decode(&row)?))
     });
     rows.collect()
 }
@@ -351,10 +351,10 @@ impl ShardMachine {
         }
         let (start, end) = layout::rows();
         for pair in self.reader.engine().scan(&start, &end, false) {
-            let (place, other) = pair?;
+            let (engine_key, other) = pair?;
             let other = Row::decode(&other)?;
             if row.merge.absorbed.contains(&other.descriptor.id) {
-                ended.push((layout::row_replica(&place)?, other));
+                ended.push((layout::row_replica(&engine_key)?, other));
             }
         }
         Ok(ended)

@@ -29,8 +29,8 @@ impl ShardReader {
         for slot_range in row.slot_ranges_in(range) {
             let (start, end) = layout::family(slot_range.slot, Family::Newest, &slot_range.range);
             for pair in self.engine().scan(&start, &end, false) {
-                let (place, record) = pair.map_err(MachineError::from)?;
-                let key = Key::from(KeyParts::of(&place).map_err(MachineError::from)?.key);
+                let (engine_key, record) = pair.map_err(MachineError::from)?;
+                let key = Key::from(KeyParts::of(&engine_key).map_err(MachineError::from)?.key);
                 if let Some(bytes) = self.value_bytes_at(row, slot_range.slot, &key, &record)? {
                     measured.size = measured.size.with(Size::of(&key, bytes));
                     measured.first.get_or_insert_with(|| key.clone());
@@ -116,12 +116,12 @@ impl ShardReader {
         for slot_range in row.slot_ranges_in(range) {
             let (start, end) = layout::family(slot_range.slot, Family::Newest, &slot_range.range);
             for pair in self.engine().scan(&start, &end, false) {
-                let (place, record) = pair?;
+                let (engine_key, record) = pair?;
                 let header = Header::of(&record)?;
                 if header.is_tombstone() {
                     continue;
                 }
-                let key = Key::from(KeyParts::of(&place)?.key);
+                let key = Key::from(KeyParts::of(&engine_key)?.key);
                 let size = Size::of(&key, header.value_bytes(&record)?);
                 if !visit(key, size) {
                     return Ok(());

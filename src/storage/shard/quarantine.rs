@@ -23,15 +23,15 @@ pub struct Quarantined {
 /// Marks a replica. Not flushed: a mark lost in a power failure is created again by the next comparison.
 pub fn mark(engine: &dyn Engine, quarantined: Quarantined) -> Result<(), MachineError> {
     let mut batch = Batch::default();
-    let (place, mark) = entry(quarantined);
-    batch.put(place, mark);
+    let (engine_key, mark) = entry(quarantined);
+    batch.put(engine_key, mark);
     Ok(engine.write(batch)?)
 }
 
 /// The engine's key and value of a mark.
 pub(crate) fn entry(quarantined: Quarantined) -> (Vec<u8>, Vec<u8>) {
-    let place = layout::quarantined_replica(quarantined.replica);
-    (place, value::encode(FORMAT, &quarantined.shard))
+    let engine_key = layout::quarantined_replica(quarantined.replica);
+    (engine_key, value::encode(FORMAT, &quarantined.shard))
 }
 
 /// Removes the mark, after the replica has been replaced.
@@ -52,9 +52,9 @@ pub fn marked(engine: &dyn Engine) -> Result<Vec<Quarantined>, MachineError> {
     let marks = engine.scan(&start, &end, false);
     marks
         .map(|pair| {
-            let (place, shard) = pair?;
+            let (engine_key, shard) = pair?;
             Ok(Quarantined {
-                replica: layout::quarantined_replica_of(&place)?,
+                replica: layout::quarantined_replica_of(&engine_key)?,
                 shard: value::decode("the mark of a quarantine", FORMAT, &shard)?,
             })
         })

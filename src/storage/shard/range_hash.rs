@@ -82,12 +82,12 @@ impl ShardReader {
 pub(crate) fn hash_all(walk: &mut Walk, mut hash: Xxh3) -> Result<RangeHash, MachineError> {
     let mut bytes = 0;
     while let Some(pairs) = walk.next_batch()? {
-        for (place, record) in pairs {
-            hash.update(&(place.len() as u64).to_be_bytes());
-            hash.update(&place);
+        for (engine_key, record) in pairs {
+            hash.update(&(engine_key.len() as u64).to_be_bytes());
+            hash.update(&engine_key);
             hash.update(&(record.len() as u64).to_be_bytes());
             hash.update(&record);
-            bytes += (place.len() + record.len()) as u64;
+            bytes += (engine_key.len() + record.len()) as u64;
         }
     }
     let hash = hash.digest();

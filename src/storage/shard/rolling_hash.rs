@@ -71,9 +71,9 @@ pub(crate) fn entry_bytes(payload: &Payload) -> &[u8] {
 /// The part of an engine key that is equal on all replicas. `None`: the record may differ between equal
 /// replicas.
 pub(crate) fn hashed_key(key: &[u8]) -> Option<&[u8]> {
-    let place = layout::without_slot(key);
-    match Family::of(*place.first()?)? {
-        Family::Newest | Family::Outcome | Family::Chunk if layout::is_in_slot(key) => Some(place),
+    let engine_key = layout::without_slot(key);
+    match Family::of(*engine_key.first()?)? {
+        Family::Newest | Family::Outcome | Family::Chunk if layout::is_in_slot(key) => Some(engine_key),
         Family::Newest | Family::Outcome | Family::Chunk => None,
         Family::History | Family::Ended => None,
         Family::Intent | Family::RangeIntent | Family::Commit | Family::Expiring => None,

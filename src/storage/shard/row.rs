@@ -229,8 +229,8 @@ impl Row {
             self.size.keys,
             self.size.bytes,
         ];
-        for (place, number) in out.chunks_exact_mut(8).zip(hashed_numbers) {
-            place.copy_from_slice(&number.to_be_bytes());
+        for (field, number) in out.chunks_exact_mut(8).zip(hashed_numbers) {
+            field.copy_from_slice(&number.to_be_bytes());
         }
         out
     }

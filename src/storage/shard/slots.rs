@@ -181,9 +181,9 @@ impl Slots {
         let entries = self.engine.scan(&start, &end, false);
         entries
             .map(|pair| {
-                let (place, entry) = pair?;
+                let (engine_key, entry) = pair?;
                 value::decode::<()>("an entry of the clear list", CLEAR_FORMAT, &entry)?;
-                let (slot, range) = layout::cleared(&place)?;
+                let (slot, range) = layout::cleared(&engine_key)?;
                 Ok(SlotRange { range, slot })
             })
             .collect()
@@ -222,14 +222,14 @@ pub(crate) fn whole(slot: Slot) -> SlotRange {
 
 /// The clear list's key and value for a slot range.
 pub(crate) fn clear_entry(slot_range: &SlotRange) -> (Vec<u8>, Vec<u8>) {
-    let place = layout::clear(slot_range.slot, &slot_range.range);
-    (place, value::encode(CLEAR_FORMAT, &()))
+    let engine_key = layout::clear(slot_range.slot, &slot_range.range);
+    (engine_key, value::encode(CLEAR_FORMAT, &()))
 }
 
 /// Adds a slot range to the clear list.
 pub(crate) fn put_on_clear_list(batch: &mut Batch, slot_range: &SlotRange) {
-    let (place, entry) = clear_entry(slot_range);
-    batch.put(place, entry);
+    let (engine_key, entry) = clear_entry(slot_range);
+    batch.put(engine_key, entry);
 }
 
 /// Removes a slot range from the clear list.

@@ -35,13 +35,13 @@ impl ShardReader {
             return Vec::new();
         }
         let row = self.row();
-        let places = keys.filter_map(|key| Some(layout::newest(row.slot_of(key)?, key)));
-        let read = |place: Vec<u8>| -> EarlyRead {
+        let engine_keys = keys.filter_map(|key| Some(layout::newest(row.slot_of(key)?, key)));
+        let read = |engine_key: Vec<u8>| -> EarlyRead {
             let engine = Arc::clone(self.engine());
             // The read that needs the value reports an error.
-            Box::new(move || drop(engine.get(&place)))
+            Box::new(move || drop(engine.get(&engine_key)))
         };
-        places.filter(|place| !self.engine().has_in_memory(place)).map(read).collect()
+        engine_keys.filter(|engine_key| !self.engine().has_in_memory(engine_key)).map(read).collect()
     }
 
     /// The same for the keys that applying these entries reads.

@@ -34,10 +34,10 @@ struct Count {
 }
 
 impl Count {
-    fn add(&mut self, (place, record): &Pair) {
+    fn add(&mut self, (engine_key, record): &Pair) {
         self.pairs += 1;
-        self.bytes += (place.len() + record.len()) as u64;
-        self.checksum = crc32c::crc32c_append(self.checksum, place);
+        self.bytes += (engine_key.len() + record.len()) as u64;
+        self.checksum = crc32c::crc32c_append(self.checksum, engine_key);
         self.checksum = crc32c::crc32c_append(self.checksum, record);
     }
 }
@@ -229,20 +229,20 @@ fn wrong(reason: &str) -> MachineError {
     MachineError(format!("a received snapshot is invalid: {reason}"))
 }
 
-fn put_pair(out: &mut Vec<u8>, (place, record): &Pair) {
-    out.extend_from_slice(&(place.len() as u16).to_be_bytes());
+fn put_pair(out: &mut Vec<u8>, (engine_key, record): &Pair) {
+    out.extend_from_slice(&(engine_key.len() as u16).to_be_bytes());
     out.extend_from_slice(&(record.len() as u32).to_be_bytes());
-    out.extend_from_slice(place);
+    out.extend_from_slice(engine_key);
     out.extend_from_slice(record);
 }
 
 fn take_pair(bytes: &[u8]) -> Result<(Pair, &[u8]), MachineError> {
     let short = || wrong("a record is truncated");
-    let (place_bytes, rest) = bytes.split_first_chunk::<2>().ok_or_else(short)?;
+    let (key_bytes, rest) = bytes.split_first_chunk::<2>().ok_or_else(short)?;
     let (record_bytes, rest) = rest.split_first_chunk::<4>().ok_or_else(short)?;
-    let place_bytes = u16::from_be_bytes(*place_bytes) as usize;
+    let key_bytes = u16::from_be_bytes(*key_bytes) as usize;
     let record_bytes = u32::from_be_bytes(*record_bytes) as usize;
-    let (place, rest) = rest.split_at_checked(place_bytes).ok_or_else(short)?;
+    let (engine_key, rest) = rest.split_at_checked(key_bytes).ok_or_else(short)?;
     let (record, rest) = rest.split_at_checked(record_bytes).ok_or_else(short)?;
-    Ok(((place.to_vec(), record.to_vec()), rest))
+    Ok(((engine_key.to_vec(), record.to_vec()), rest))
 }

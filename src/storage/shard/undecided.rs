@@ -80,9 +80,9 @@ impl Undecided {
             for family in FAMILIES {
                 let (start, end) = layout::family(*slot, family, range);
                 for pair in view.scan(&start, &end, false) {
-                    let place = KeyParts::of(&pair?.0)?;
-                    let (attempt, part) = place.attempt()?;
-                    let key = Key::from(place.key);
+                    let parts = KeyParts::of(&pair?.0)?;
+                    let (attempt, part) = parts.attempt()?;
+                    let key = Key::from(parts.key);
                     match (family, part) {
                         (Family::Intent, 0) => {
                             let intent = RecordAddress::of_intent(*slot, &key, attempt).read_intent(view)?;

@@ -164,8 +164,8 @@ impl Walk {
             for family in undecided::FAMILIES {
                 let (start, end) = layout::family(*slot, family, range);
                 for pair in self.engine.scan(&start, &end, false) {
-                    let (place, record) = pair?;
-                    out.push(&place, record);
+                    let (engine_key, record) = pair?;
+                    out.push(&engine_key, record);
                 }
             }
         }
@@ -202,15 +202,15 @@ impl Walk {
         let (start, end) = layout::family(slot_range.slot, Family::Newest, &slot_range.range);
         let (mut newest, mut bytes) = (VecDeque::new(), 0);
         for pair in self.engine.scan(&start, &end, false) {
-            let (place, record) = pair?;
-            let key = Key::from(KeyParts::of(&place)?.key);
+            let (engine_key, record) = pair?;
+            let key = Key::from(KeyParts::of(&engine_key)?.key);
             if newest.len() == keys_max || bytes >= bytes_max {
                 let range = KeyRange { start: key, end: slot_range.range.end.clone() };
                 let slot = slot_range.slot;
                 self.keys.push_front(SlotRange { range, slot });
                 break;
             }
-            bytes += (place.len() + record.len()) as u64;
+            bytes += (engine_key.len() + record.len()) as u64;
             newest.push_back((key, record));
         }
         let (Some((first, _)), Some((last, _))) = (newest.front(), newest.back()) else {
@@ -234,16 +234,16 @@ impl Walk {
         let history =
             history::between(&*self.engine, (&group.history_from, &group.history_end), floor, false);
         for (records, pair) in history.enumerate() {
-            let (place, record) = pair?;
+            let (engine_key, record) = pair?;
             if records >= BATCH_RECORDS_MAX || out.bytes >= BATCH_BYTES {
-                group.history_from = place;
+                group.history_from = engine_key;
                 self.groups.push_front(group);
                 return Ok(out.pairs);
             }
-            let key = KeyParts::of(&place)?.key;
+            let key = KeyParts::of(&engine_key)?.key;
             while group.front_is_before(Some(&key)) {
                 if out.bytes >= BATCH_BYTES {
-                    group.history_from = place;
+                    group.history_from = engine_key;
                     self.groups.push_front(group);
                     return Ok(out.pairs);
                 }
@@ -306,13 +306,13 @@ impl Walk {
         if run.reached_floor && header.is_tombstone() {
             return Ok(());
         }
-        let place = match run.last {
+        let engine_key = match run.last {
             None => layout::newest(slot, key),
             Some(_) => layout::history(slot, key, timestamp),
         };
         run.last = Some(timestamp);
         let chunks = header.chunks(&record)?;
-        out.push(&place, record);
+        out.push(&engine_key, record);
         self.take_chunks(slot, key, timestamp, chunks, out)
     }
 
@@ -331,8 +331,8 @@ impl Walk {
         let end = layout::chunk(slot, key, timestamp, chunks);
         let mut found = 0;
         for pair in self.engine.scan(&start, &end, false) {
-            let (place, chunk) = pair?;
-            out.push(&place, chunk);
+            let (engine_key, chunk) = pair?;
+            out.push(&engine_key, chunk);
             found += 1;
         }
         if found != chunks {
@@ -348,15 +348,15 @@ impl Walk {
         let mut out = Output::default();
         let pairs = self.engine.scan(&outcomes.from, &outcomes.end, false);
         for (records, pair) in pairs.enumerate() {
-            let (place, record) = pair?;
+            let (engine_key, record) = pair?;
             if records >= BATCH_RECORDS_MAX || out.bytes >= BATCH_BYTES {
-                outcomes.from = place;
+                outcomes.from = engine_key;
                 self.outcomes.push_front(outcomes);
                 return Ok(out.pairs);
             }
             let (timestamp, _) = decode_outcome(&record)?;
             if timestamp > self.row.horizon() && timestamp <= self.row.last_timestamp {
-                out.push(&place, record);
+                out.push(&engine_key, record);
             }
         }
         Ok(out.pairs)
@@ -385,9 +385,9 @@ struct Output {
 }
 
 impl Output {
-    fn push(&mut self, place: &[u8], record: Vec<u8>) {
-        let place = layout::without_slot(place).to_vec();
-        self.bytes += place.len() + record.len();
-        self.pairs.push((place, record));
+    fn push(&mut self, engine_key: &[u8], record: Vec<u8>) {
+        let engine_key = layout::without_slot(engine_key).to_vec();
+        self.bytes += engine_key.len() + record.len();
+        self.pairs.push((engine_key, record));
     }
 }

@@ -84,9 +84,9 @@ impl Changer {
             shard = Some(right.id);
         }
         let nodes = self.nodes().await?;
-        for (place, view) in self.admin.shards(ASK).await?.into_iter().enumerate() {
+        for (index, view) in self.admin.shards(ASK).await?.into_iter().enumerate() {
             let wanted: Vec<NodeId> =
-                (0..REPLICAS.min(nodes.len())).map(|number| nodes[(place + number) % nodes.len()]).collect();
+                (0..REPLICAS.min(nodes.len())).map(|number| nodes[(index + number) % nodes.len()]).collect();
             self.place(&view, &wanted).await?;
         }
         Ok(())
@@ -204,6 +204,6 @@ impl Changer {
 
 /// Selects one element; numbers beyond the end wrap around.
 fn pick<T: Clone>(things: &[T], selector: u64) -> T {
-    let place = selector % things.len() as u64;
-    things[usize::try_from(place).unwrap_or_default()].clone()
+    let index = selector % things.len() as u64;
+    things[usize::try_from(index).unwrap_or_default()].clone()
 }

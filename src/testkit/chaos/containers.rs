@@ -103,12 +103,12 @@ impl Containers {
         }
         self.looked = Some(Instant::now());
         let mut ended = Vec::new();
-        for (place, node) in self.nodes.iter_mut().enumerate() {
+        for (index, node) in self.nodes.iter_mut().enumerate() {
             let inspected = docker(&["inspect", "--format", "{{.RestartCount}}", &node.id]);
             let count = inspected.ok().and_then(|count| count.trim().parse().ok());
             let count: u64 = count.unwrap_or(node.restarts);
             if count > node.restarts {
-                ended.push((place, format!("restarted {count} times")));
+                ended.push((index, format!("restarted {count} times")));
             }
             node.restarts = count;
         }

@@ -330,9 +330,9 @@ impl Fault {
         let mut order = self.order.clone();
         if let Some(leader) = leader
             && self.leader_first
-            && let Some(place) = order.iter().position(|node| *node == leader)
+            && let Some(index) = order.iter().position(|node| *node == leader)
         {
-            order[..=place].rotate_right(1);
+            order[..=index].rotate_right(1);
         }
         order
     }

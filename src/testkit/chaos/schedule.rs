@@ -129,8 +129,8 @@ fn changes(randomness: &mut Seeded, duration: Duration) -> Vec<Change> {
 fn shuffled<T: Clone>(things: &[T], randomness: &mut Seeded) -> Vec<T> {
     let mut things = things.to_vec();
     for last in (1..things.len()).rev() {
-        let place = usize::try_from(randomness.below(last as u64 + 1)).unwrap_or_default();
-        things.swap(last, place);
+        let index = usize::try_from(randomness.below(last as u64 + 1)).unwrap_or_default();
+        things.swap(last, index);
     }
     things
 }

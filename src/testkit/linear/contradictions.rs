@@ -16,19 +16,19 @@ use crate::types::{Key, KeyRange, RequestId, Timestamp, Value};
 /// Merges requests with the same request id, which are attempts of the same write. The first final answer
 /// counts. Records contradicting answers.
 pub(super) fn one_per_id(history: &[Observed], contradictions: &mut Vec<String>) -> Vec<Observed> {
-    let mut places: HashMap<RequestId, usize> = HashMap::new();
+    let mut indexes: HashMap<RequestId, usize> = HashMap::new();
     let mut merged: Vec<Observed> = Vec::with_capacity(history.len());
     for observed in history {
         let Asked::Write(write) = &observed.asked else {
             merged.push(observed.clone());
             continue;
         };
-        let Some(place) = places.get(&write.id) else {
-            places.insert(write.id, merged.len());
+        let Some(index) = indexes.get(&write.id) else {
+            indexes.insert(write.id, merged.len());
             merged.push(observed.clone());
             continue;
         };
-        let first = &mut merged[*place];
+        let first = &mut merged[*index];
         if first.asked != observed.asked {
             contradictions
                 .push(format!("two different writes with the same request id: {}", both(first, observed)));

@@ -169,8 +169,8 @@ impl Sampler<'_> {
         }
         let mut requirements: Vec<Requirement> = conditions.into_iter().map(Requirement::Key).collect();
         if is_wide && shape.keys <= FEW_KEYS_MAX && self.one_in(3) {
-            let place = self.randomness.below(requirements.len() as u64 + 1) as usize;
-            requirements.insert(place, Requirement::NoOtherKeys(self.range()));
+            let index = self.randomness.below(requirements.len() as u64 + 1) as usize;
+            requirements.insert(index, Requirement::NoOtherKeys(self.range()));
         }
         self.write(WriteKind::of(requirements, operations))
     }

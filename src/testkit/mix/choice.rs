@@ -244,7 +244,7 @@ impl Choice {
         let first = self.below(self.counts.registers);
         let step = 1 + self.below(self.counts.registers.div_ceil(4));
         let count = (2 + self.below(3)).min(self.counts.registers.div_ceil(step));
-        let numbers = (0..count).map(|place| (first + place * step) % self.counts.registers);
+        let numbers = (0..count).map(|index| (first + index * step) % self.counts.registers);
         Action::BatchGet(numbers.map(|number| self.layout.register(number)).collect())
     }
 

@@ -262,9 +262,9 @@ impl Client {
         };
         let value = self.next_value();
         let last = keys.len() - 1;
-        let operations = keys.into_iter().enumerate().map(|(place, key)| {
+        let operations = keys.into_iter().enumerate().map(|(index, key)| {
             let value = value.clone();
-            if delete && place == last { Mutation::Delete { key } } else { Mutation::Put { key, value } }
+            if delete && index == last { Mutation::Delete { key } } else { Mutation::Put { key, value } }
         });
         let operations = operations.collect();
         self.write_keys(conditions, operations).await;

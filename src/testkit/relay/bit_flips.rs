@@ -1,6 +1,6 @@
 //! Flips bits in transmitted data, which the checksum of TCP does not always detect. Pure.
 //!
-//! The place is determined by the data itself, so that a test can select a key or a value.
+//! The offset is determined by the data itself, so that a test can select a key or a value.
 
 use std::sync::Mutex;
 
@@ -40,7 +40,7 @@ impl BitFlips {
     pub(super) fn pass(&self, link: Link, bytes: &mut [u8]) {
         self.with(|state| {
             for (_, pattern) in state.pattern.iter().filter(|(on, _)| *on == link) {
-                if let Some(start) = place(bytes, pattern) {
+                if let Some(start) = find_offset(bytes, pattern) {
                     bytes[start + pattern.len() - 1] ^= 1;
                     state.count += 1;
                 }
@@ -54,7 +54,7 @@ impl BitFlips {
     }
 }
 
-fn place(bytes: &[u8], pattern: &[u8]) -> Option<usize> {
+fn find_offset(bytes: &[u8], pattern: &[u8]) -> Option<usize> {
     bytes.windows(pattern.len()).position(|window| window == pattern)
 }
 

@@ -18,10 +18,10 @@ const WRITES_MAX: usize = 64;
 /// A faster write raises the limit by one, and a slower one lowers it. A quarter of the time for a first attempt.
 const PROMPT: Duration = Duration::from_millis(500);
 
-/// The places for the writes of one command. Full: further writes wait, in their order.
+/// The permits for the writes of one command. Full: further writes wait, in their order.
 pub struct Window {
     free: Semaphore,
-    /// Number of free and taken places.
+    /// Number of free and taken permits.
     size: Mutex<usize>,
 }
 
@@ -37,9 +37,9 @@ impl Window {
         *self.size.locked()
     }
 
-    /// Runs a write as soon as it has a place. As cancel-safe as the write.
+    /// Runs a write as soon as it has a permit. As cancel-safe as the write.
     pub async fn run<T>(&self, write: impl Future<Output = T>) -> T {
-        let place = self.free.acquire().await.expect("the semaphore is never closed");
+        let permit = self.free.acquire().await.expect("the semaphore is never closed");
         let began = Instant::now();
         let result = write.await;
         let is_prompt = began.elapsed() < PROMPT;
@@ -49,7 +49,7 @@ impl Window {
             self.free.add_permits(1);
         } else if !is_prompt && *size > WRITES_MIN {
             *size -= 1;
-            place.forget();
+            permit.forget();
         }
         result
     }

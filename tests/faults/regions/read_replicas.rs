@@ -49,7 +49,7 @@ async fn shard_on(rig: &Rig, node: usize) -> GroupStatus {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_far_region_reads_locally_never_votes_and_can_continue_alone() {
     const FAR: [usize; 3] = [3, 4, 5];
-    let _alone = support::machine::take_all_places();
+    let _alone = support::machine::take_all_permits();
     let mut rig = start(&FAR, &[]).await;
     let address = |node| rig.processes.client_address(node);
     let shell = Shell::new(vec![("n1:7400".to_owned(), address(0)), ("n4:7400".to_owned(), address(3))]);

@@ -263,8 +263,8 @@ impl State {
     }
 
     fn absorb(&mut self, left: ShardId, right: ShardId) {
-        let place = self.shards.iter().position(|shard| shard.id == right);
-        let right = self.shards.remove(place.unwrap());
+        let index = self.shards.iter().position(|shard| shard.id == right);
+        let right = self.shards.remove(index.unwrap());
         let left = self.shards.iter_mut().find(|shard| shard.id == left);
         let left = left.unwrap();
         left.range.end = right.range.end;

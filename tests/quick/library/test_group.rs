@@ -674,12 +674,12 @@ impl TestGroup {
 
     /// Opens a replica again with its storage.
     pub async fn reopen(&mut self, node: u64) {
-        let place = node as usize - 1;
-        let test_replica = self.test_replicas.remove(place);
+        let index = node as usize - 1;
+        let test_replica = self.test_replicas.remove(index);
         let engine = test_replica.close().await;
         let (voters, ground) = (self.voters.clone(), self.ground.clone());
         let test_replica = TestReplica::open_on(node, &voters, &ground, &self.network, engine).await;
-        self.test_replicas.insert(place, test_replica);
+        self.test_replicas.insert(index, test_replica);
     }
 
     /// Waits until these replicas are equal and have all acknowledged writes. Fails if a replica has broken a

@@ -198,7 +198,7 @@ async fn streams_that_are_not_read_leave_room_for_other_clients() {
     let (node, client) = connected().await;
     fill(&node, 1, 3_900);
     let mut unread = Vec::new();
-    // Together they have more answers than the port has places, and more bytes than its streams share.
+    // Together they have more answers than the port has permits, and more bytes than its streams share.
     for _ in 0..20 {
         let mut stream = client.open().await;
         stream.send((0..2 * REQUESTS_MAX as u64).map(|number| get_request(number, "000000"))).await;

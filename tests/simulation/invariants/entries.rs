@@ -18,8 +18,8 @@ impl Entries {
     /// Records an entry that is in a log or was sent to a replica.
     pub fn proposed(&mut self, group: GroupId, entry: &LogEntry) -> Result<(), Violation> {
         let sum = checksum(entry);
-        let place = (group, entry.position);
-        let known = *self.proposed.entry(place).or_insert(sum);
+        let key = (group, entry.position);
+        let known = *self.proposed.entry(key).or_insert(sum);
         match known == sum {
             true => Ok(()),
             false => Err(format!("two entries at {} of {group}: {known:08x} and {sum:08x}", entry.position)),

@@ -8,20 +8,20 @@ use quorate::types::{GroupId, NodeId, ReplicaId};
 /// The group and node of each observed replica.
 #[derive(Debug, Default)]
 pub struct Replicas {
-    places: BTreeMap<ReplicaId, (GroupId, NodeId)>,
+    locations: BTreeMap<ReplicaId, (GroupId, NodeId)>,
 }
 
 impl Replicas {
     /// The replicas observed on a node.
     pub fn on(&self, node: NodeId) -> Vec<(GroupId, ReplicaId)> {
-        let places = self.places.iter();
-        let here = places.filter(|(_, (_, on))| *on == node);
+        let locations = self.locations.iter();
+        let here = locations.filter(|(_, (_, on))| *on == node);
         here.map(|(replica, (group, _))| (*group, *replica)).collect()
     }
 
     /// Records a replica of a group on a node.
     pub fn observe(&mut self, replica: ReplicaId, group: GroupId, node: NodeId) -> Result<(), Violation> {
-        let known = *self.places.entry(replica).or_insert((group, node));
+        let known = *self.locations.entry(replica).or_insert((group, node));
         match known == (group, node) {
             true => Ok(()),
             false => Err(format!("{replica} belongs to {} on {} and to {group} on {node}", known.0, known.1)),

@@ -24,8 +24,8 @@ impl Votes {
         term: u64,
         candidate: ReplicaId,
     ) -> Result<(), Violation> {
-        let place = (group, voter, term);
-        let known = *self.given.entry(place).or_insert(candidate);
+        let key = (group, voter, term);
+        let known = *self.given.entry(key).or_insert(candidate);
         self.acknowledged(group, voter, term);
         match known == candidate {
             true => Ok(()),

@@ -119,7 +119,7 @@ pub trait CrashScenario: Sized {
 async fn run<T: CrashScenario>(case: Option<Case>) -> Ran {
     let mut scenario = T::prepare().await;
     let leader = scenario.leader().await;
-    let order = [0, 1, 2].map(|place| (leader + place) % NODES.len());
+    let order = [0, 1, 2].map(|index| (leader + index) % NODES.len());
     let (at, victims) = match case.map(|case| case.victim) {
         Some(Victim::Leader) => (order[0], vec![order[0]]),
         Some(Victim::Follower) => (order[1], vec![order[1]]),
@@ -182,8 +182,8 @@ pub fn crash_at_every_step<T: CrashScenario>(what: &str) {
     let began = Instant::now();
     // The number of steps varies with the batching of writes and with elections, so the median is used.
     let counted = [(); 3].map(|()| run_test(run::<T>(None)).steps);
-    let steps = [0, 1, 2].map(|place| {
-        let mut steps = counted.map(|steps| steps[place]);
+    let steps = [0, 1, 2].map(|index| {
+        let mut steps = counted.map(|steps| steps[index]);
         steps.sort_unstable();
         steps[1]
     });

@@ -133,8 +133,8 @@ impl Drop for TestCluster {
 impl TestCluster {
     /// Starts a new cluster.
     pub async fn start() -> TestCluster {
-        let machines = NODES.map(|place| Machine {
-            id: NodeId(place as u64 + 1),
+        let machines = NODES.map(|index| Machine {
+            id: NodeId(index as u64 + 1),
             disk: CrashDisk::new(),
             engine: Arc::new(MemoryEngine::new()),
             running: None,
@@ -485,7 +485,7 @@ fn member(id: NodeId) -> Member {
 /// One shard with a replica on each node, which has the node's number. The only replica of placement is on a node that does
 /// not exist, because its steps would be counted too.
 fn layout() -> InitialLayout {
-    let nodes = NODES.map(|place| NodeId(place as u64 + 1));
+    let nodes = NODES.map(|index| NodeId(index as u64 + 1));
     let replicas = nodes.map(|node| shard::Replica { id: ReplicaId(node.0), node });
     InitialLayout {
         members: nodes.map(member).into(),

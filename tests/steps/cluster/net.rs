@@ -193,11 +193,11 @@ impl Service for Connection {
             Err(error) => return stream::iter([Err(error)]).boxed(),
         };
         let ends = self.ends(&reached);
-        let (place, held) = ((self.to, route.group), self.net.held.clone());
+        let (destination, held) = ((self.to, route.group), self.net.held.clone());
         let requests = requests.then(move |request| {
             let mut held = held.subscribe();
             async move {
-                let _ = held.wait_for(|held| !held.contains(&place)).await;
+                let _ = held.wait_for(|held| !held.contains(&destination)).await;
                 request
             }
         });

@@ -328,7 +328,7 @@ proptest! {
     #[test]
     fn decoding_arbitrary_bytes_never_panics(
         write in write(), scan in scan(), append in append(), noise in vec(any::<u8>(), 0..80),
-        places in vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
+        indexes in vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
     ) {
         let write = match kv::write_out(write, None) {
             kv::WriteOut::Keys(request) => request.encode_to_vec(),
@@ -337,10 +337,10 @@ proptest! {
         let scan = kv::scan_out(scan, None).encode_to_vec();
         let append = transport::append_out(append).encode_to_vec();
         for mut bytes in [write, scan, append, noise] {
-            for (place, byte) in &places {
+            for (index, byte) in &indexes {
                 if !bytes.is_empty() {
-                    let place = place.index(bytes.len());
-                    bytes[place] = *byte;
+                    let index = index.index(bytes.len());
+                    bytes[index] = *byte;
                 }
             }
             decode_any::everything(&bytes);

@@ -142,9 +142,12 @@ pub struct KeyspacePosition {
 }
 
 impl<A> TypedRequest<A, KeyRequest> {
-    /// The same request for keys in this place.
-    pub fn within(self, place: KeyspacePosition) -> TypedRequest<A, (KeyspacePosition, KeyRequest)> {
-        self.map(|request| (place, request))
+    /// The same request for keys in this keyspace.
+    pub fn within(
+        self,
+        keyspace_position: KeyspacePosition,
+    ) -> TypedRequest<A, (KeyspacePosition, KeyRequest)> {
+        self.map(|request| (keyspace_position, request))
     }
 }
 

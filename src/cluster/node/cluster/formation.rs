@@ -439,9 +439,9 @@ fn check_listed(listed: &[ListedNode], own: &InitialNode) -> Result<(), Box<Form
         let count = listed.len();
         return refuse(format!("{count} nodes; a cluster is formed of at most {INITIAL_NODES_MAX}"));
     }
-    for (place, entry) in listed.iter().enumerate() {
+    for (index, entry) in listed.iter().enumerate() {
         if let Some(other) =
-            listed[..place].iter().find(|other| other.name == entry.name || other.address == entry.address)
+            listed[..index].iter().find(|other| other.name == entry.name || other.address == entry.address)
         {
             return refuse(format!("{entry} repeats a name or address of {other}"));
         }

@@ -73,8 +73,8 @@ impl InitialNodeList {
     pub(super) fn is_well_formed(&self) -> bool {
         let sorted =
             self.initial_nodes.is_sorted_by(|left, right| sort_key(&left.name) < sort_key(&right.name));
-        let unique = self.initial_nodes.iter().enumerate().all(|(place, initial_node)| {
-            self.initial_nodes[..place].iter().all(|other| {
+        let unique = self.initial_nodes.iter().enumerate().all(|(index, initial_node)| {
+            self.initial_nodes[..index].iter().all(|other| {
                 other.incarnation != initial_node.incarnation
                     && other.node_address != initial_node.node_address
             })
@@ -172,11 +172,11 @@ impl From<InitialNodeList> for Formed {
 }
 
 impl Formed {
-    /// The id of the initial node with this incarnation: its place in the list, counted from 1.
+    /// The id of the initial node with this incarnation: its index in the list, counted from 1.
     pub fn node_of(&self, incarnation: Incarnation) -> Option<NodeId> {
         let mut initial_nodes = self.initial_nodes.iter();
-        let place = initial_nodes.position(|initial_node| initial_node.incarnation == incarnation)?;
-        Some(NodeId(place as u64 + 1))
+        let index = initial_nodes.position(|initial_node| initial_node.incarnation == incarnation)?;
+        Some(NodeId(index as u64 + 1))
     }
 
     /// What a node of a formed cluster answers to every `Form` request.

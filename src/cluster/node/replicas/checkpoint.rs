@@ -82,7 +82,7 @@ pub struct Checkpointer {
     pub engine: Arc<dyn Engine>,
     /// The replicas.
     pub registry: Arc<Registry>,
-    /// Their places in the engine.
+    /// Their slots in the engine.
     pub slots: Arc<Slots>,
     /// The handle, for the time of the last checkpoint.
     pub checkpoints: Checkpoints,

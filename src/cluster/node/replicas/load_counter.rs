@@ -124,8 +124,8 @@ impl Sample {
                 return 0;
             }
         } else {
-            let place = Randomness.below(SAMPLE_KEYS as u64);
-            self.keys[place as usize] = key;
+            let index = Randomness.below(SAMPLE_KEYS as u64);
+            self.keys[index as usize] = key;
         }
         self.weight *= (random_fraction().ln() / SAMPLE_KEYS as f64).exp();
         let skipped = random_fraction().ln() / (1.0 - self.weight).ln();

@@ -131,7 +131,7 @@ async fn get(replica: Replica, key: Key) -> Option<Value> {
     found.map(|found| found.value)
 }
 
-/// Waits until the reads of a request fill all places. Gets of hot keys must then be answered.
+/// Waits until the reads of a request take all permits. Gets of hot keys must then be answered.
 async fn check_reads_at_once(replica: &Replica, disk: &Arc<SlowDisk>) {
     assert_eq!(disk.waiting(READS_MAX).await, READS_MAX);
     let hot = ["written", "read"].map(|key| get(replica.clone(), Key::from(key)));

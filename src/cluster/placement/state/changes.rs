@@ -43,9 +43,9 @@ impl PlacementState {
 
 /// Inserts or replaces a record in a list that is sorted by id.
 pub(super) fn put<T, Id: Ord>(records: &mut Vec<Recorded<T>>, item: T, change: u64, id: impl Fn(&T) -> Id) {
-    let place = records.binary_search_by_key(&id(&item), |known| id(&known.item));
+    let index = records.binary_search_by_key(&id(&item), |known| id(&known.item));
     let record = Recorded { item, change };
-    match place {
+    match index {
         Ok(at) => records[at] = record,
         Err(at) => records.insert(at, record),
     }

@@ -53,8 +53,8 @@ impl PlacementState {
     /// The record of a node, removed or not. Applying a command must depend on this alone, as in earlier
     /// versions.
     pub(super) fn recorded_member(&self, id: NodeId) -> Option<&Member> {
-        let place = self.members.binary_search_by_key(&id, |known| known.item.id);
-        Some(&self.members[place.ok()?].item)
+        let index = self.members.binary_search_by_key(&id, |known| known.item.id);
+        Some(&self.members[index.ok()?].item)
     }
 
     pub(super) fn change_node(
@@ -68,8 +68,8 @@ impl PlacementState {
         let mut record = self.node(id);
         change(&mut record);
         match self.nodes.binary_search_by_key(&id, |node| node.id) {
-            Ok(place) => self.nodes[place] = record,
-            Err(place) => self.nodes.insert(place, record),
+            Ok(index) => self.nodes[index] = record,
+            Err(index) => self.nodes.insert(index, record),
         }
         PlacementAnswer::Recorded
     }

@@ -135,10 +135,10 @@ impl PlacementState {
     }
 
     fn set_rule(&mut self, rule: Rule) -> PlacementAnswer {
-        let place = self.rules.binary_search_by(|known| known.prefix.cmp(&rule.prefix));
-        match place {
-            Ok(place) => self.rules[place] = rule,
-            Err(place) => self.rules.insert(place, rule),
+        let index = self.rules.binary_search_by(|known| known.prefix.cmp(&rule.prefix));
+        match index {
+            Ok(index) => self.rules[index] = rule,
+            Err(index) => self.rules.insert(index, rule),
         }
         PlacementAnswer::Recorded
     }

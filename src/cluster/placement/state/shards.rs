@@ -23,8 +23,8 @@ impl PlacementState {
 
     /// The latest descriptor of a shard.
     pub fn shard(&self, id: ShardId) -> Option<&ShardDescriptor> {
-        let place = self.shards.binary_search_by_key(&id, |known| known.item.id);
-        Some(&self.shards[place.ok()?].item)
+        let index = self.shards.binary_search_by_key(&id, |known| known.item.id);
+        Some(&self.shards[index.ok()?].item)
     }
 
     /// Whether a report of this shard would change the state.

@@ -19,7 +19,7 @@ impl Kv for EtcdService {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let RangeRequest { key, range_end, .. } = request.get_ref();
         self.check(&caller_of(&request), || [Need::read(key, range_end)])?;
-        let (_place, until) = self.admit(&request, 1).await?;
+        let (_permit, until) = self.admit(&request, 1).await?;
         let read = self.api.range(request.get_ref(), until).await;
         let response = read.map_err(|error| error_status(&error))?.map_err(refusal_status)?;
         let header = self.api.header(response.header);

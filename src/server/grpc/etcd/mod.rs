@@ -180,7 +180,7 @@ impl EtcdService {
         let caller = caller_of(request);
         let foreign =
             self.api.check_command(&caller, &command.request).map_err(|error| error_status(&error))?;
-        let (_place, until) = self.admit(request, operations(&command.request)).await?;
+        let (_permit, until) = self.admit(request, operations(&command.request)).await?;
         self.answered(&caller, self.api.command(command, foreign, until).await)
     }
 
@@ -191,15 +191,15 @@ impl EtcdService {
         answer.map_err(|error| error_status(&error))?.map_err(refusal_status)
     }
 
-    /// Waits for the turn of a request. Returns its place among the requests in progress, and when it ends.
+    /// Waits for the turn of a request. Returns its permit, and when the request ends.
     async fn admit<T>(
         &self,
         request: &Request<T>,
         operations: usize,
     ) -> Result<(Admitted<'_>, Instant), Status> {
         let (caller, until) = (caller_of(request), self.api.until(deadline_of(request.metadata())));
-        let place = self.api.admit(&caller, operations, until).await;
-        Ok((place.map_err(|error| error_status(&error))?, until))
+        let permit = self.api.admit(&caller, operations, until).await;
+        Ok((permit.map_err(|error| error_status(&error))?, until))
     }
 }
 

@@ -120,7 +120,7 @@ fn damaged(what: &str, offset: u64) -> ReadError {
     ReadError::Damaged(format!("at offset {offset}: {what} is damaged"))
 }
 
-/// The place of a block in its file, and the checksum of the block before it.
+/// The offset of a block in its file, and the checksum of the block before it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Block {
     offset: u64,
@@ -164,7 +164,7 @@ pub(super) fn read(
     }
 }
 
-/// Reads the changes of a block, and returns the place of the next one.
+/// Reads the changes of a block, and returns the offset of the next one.
 pub(super) fn read_block(
     file: &dyn File,
     written: &Written,

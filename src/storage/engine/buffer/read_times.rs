@@ -34,7 +34,7 @@ impl ReadTimes {
 
     /// Records a get that has ended.
     pub(super) fn add(&self, key: KeyHash, took: Duration) {
-        let was_recent = self.place_of(key).swap(key.0, Relaxed) == key.0;
+        let was_recent = self.cell_of(key).swap(key.0, Relaxed) == key.0;
         // Gets of a few hot keys would hide that all others wait.
         if was_recent && took < SLOW {
             return;
@@ -48,10 +48,10 @@ impl ReadTimes {
     }
 
     pub(super) fn is_recent(&self, key: KeyHash) -> bool {
-        self.place_of(key).load(Relaxed) == key.0
+        self.cell_of(key).load(Relaxed) == key.0
     }
 
-    fn place_of(&self, key: KeyHash) -> &AtomicU64 {
+    fn cell_of(&self, key: KeyHash) -> &AtomicU64 {
         &self.recent[key.0 as usize % RECENT_KEYS]
     }
 }

@@ -109,8 +109,8 @@ fn seeded_in_two_slots(engine: Arc<dyn Engine>) -> ShardMachine {
         drop(seeded(engine.clone()));
         Slots::open(engine.clone()).unwrap()
     };
-    let place = layout::row(REPLICA);
-    let mut row = Row::decode(&engine.get(&place).unwrap().unwrap()).unwrap();
+    let engine_key = layout::row(REPLICA);
+    let mut row = Row::decode(&engine.get(&engine_key).unwrap().unwrap()).unwrap();
     let (left, right) = KeyRange::ALL.split_at(key(3)).unwrap();
     let other = slots.fresh().unwrap().slot();
     row.slot_ranges = vec![
@@ -118,7 +118,7 @@ fn seeded_in_two_slots(engine: Arc<dyn Engine>) -> ShardMachine {
         SlotRange { range: right, slot: other },
     ];
     let mut batch = Batch::default();
-    batch.put(place, row.encode());
+    batch.put(engine_key, row.encode());
     crate::shard::slots::take_off_clear_list(&mut batch, &crate::shard::slots::whole(other));
     engine.write(batch).unwrap();
     open_in(&engine, &slots, REPLICA)

@@ -188,12 +188,12 @@ pub(super) fn check_size(model: &Model, reader: &ShardReader) -> Result<(), Test
         return Ok(());
     };
     prop_assert_eq!(reader.size_below(&middle).unwrap(), below);
-    let place = sizes.partition_point(|(key, _)| *key < middle);
-    prop_assert!(0 < place && place < sizes.len() && below.keys == place as u64);
+    let index = sizes.partition_point(|(key, _)| *key < middle);
+    prop_assert!(0 < index && index < sizes.len() && below.keys == index as u64);
     // The first key with half of the bytes below it, or else the last key.
-    prop_assert!(below.bytes >= all.bytes / 2 || place == sizes.len() - 1);
-    let before = below.bytes - sizes[place - 1].1.bytes;
-    prop_assert!(place == 1 || before < all.bytes / 2);
+    prop_assert!(below.bytes >= all.bytes / 2 || index == sizes.len() - 1);
+    let before = below.bytes - sizes[index - 1].1.bytes;
+    prop_assert!(index == 1 || before < all.bytes / 2);
     Ok(())
 }
 

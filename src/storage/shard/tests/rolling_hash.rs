@@ -186,11 +186,11 @@ fn a_bit_flip_on_disk_changes_one_range_hash() {
     whole.apply(&entries).unwrap();
     rotten.apply(&entries).unwrap();
     let slot = rotten.reader().row().slot_of(&key(3)).unwrap();
-    let place = layout::newest(slot, &key(3));
-    let mut record = engine.get(&place).unwrap().unwrap();
+    let engine_key = layout::newest(slot, &key(3));
+    let mut record = engine.get(&engine_key).unwrap().unwrap();
     *record.last_mut().unwrap() ^= 1;
     let mut flip = Batch::default();
-    flip.put(place, record);
+    flip.put(engine_key, record);
     engine.write(flip).unwrap();
     let hashes = hashes_per_range(&whole, &[&rotten]);
     let differing = hashes.iter().filter(|hashes| hashes[0] != hashes[1]);

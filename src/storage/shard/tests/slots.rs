@@ -11,8 +11,8 @@ fn clearing_removes_keys_in_small_batches() {
         let slot = slots.fresh().unwrap().slot();
         let mut batch = Batch::default();
         for number in 0..keys {
-            let place = layout::newest(slot, &number.to_be_bytes());
-            batch.put(place, vec![1; bytes]);
+            let engine_key = layout::newest(slot, &number.to_be_bytes());
+            batch.put(engine_key, vec![1; bytes]);
         }
         engine.write(batch).unwrap();
         let (start, end) = layout::family(slot, Family::Newest, &KeyRange::ALL);

@@ -3,9 +3,9 @@
 use super::*;
 
 /// Overwrites a record with invalid bytes.
-fn overwrite_with_invalid_bytes(reader: &ShardReader, place: Vec<u8>) {
+fn overwrite_with_invalid_bytes(reader: &ShardReader, engine_key: Vec<u8>) {
     let mut batch = Batch::default();
-    batch.put(place, vec![0xff; 9]);
+    batch.put(engine_key, vec![0xff; 9]);
     reader.engine().write(batch).unwrap();
 }
 
@@ -17,8 +17,8 @@ fn an_unreadable_record_quarantines_the_replica() {
     let engine = reader.engine();
     let slot = reader.row().slot_ranges[0].slot;
     let (start, end) = layout::family(slot, Family::History, &KeyRange::ALL);
-    let (place, _) = engine.scan(&start, &end, false).next().unwrap().unwrap();
-    overwrite_with_invalid_bytes(&reader, place.to_vec());
+    let (engine_key, _) = engine.scan(&start, &end, false).next().unwrap().unwrap();
+    overwrite_with_invalid_bytes(&reader, engine_key.to_vec());
     writer.leader.wall_ms += 10 * HISTORY_MS;
     writer.run(10);
     while writer.machine.collect().unwrap() {}

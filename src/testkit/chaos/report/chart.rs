@@ -74,8 +74,8 @@ impl Picture {
         ));
     }
 
-    fn bar(&mut self, class: &str, style: &str, place: (f64, f64), size: (f64, f64), title: &str) {
-        let ((x, y), (width, height)) = (place, size);
+    fn bar(&mut self, class: &str, style: &str, corner: (f64, f64), size: (f64, f64), title: &str) {
+        let ((x, y), (width, height)) = (corner, size);
         let (width, title) = (width.max(1.0), escape(title));
         self.put(format_args!(
             "<rect class=\"{class}\"{style} x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" \
@@ -145,10 +145,10 @@ impl Picture {
             step += 1.0;
         }
         // There is no line where there were no answers.
-        let mut place = 0;
+        let mut index = 0;
         for stretch in series.slices.chunk_by(|a, b| (a.p99_us == 0) == (b.p99_us == 0)) {
-            let first = place;
-            place += stretch.len();
+            let first = index;
+            index += stretch.len();
             if stretch[0].p99_us == 0 {
                 continue;
             }
@@ -162,8 +162,8 @@ impl Picture {
 
     /// Points in the middle of each slice, starting with slice `first`.
     fn points(&self, series: &Series, first: usize, heights: Vec<f64>) -> String {
-        let points = heights.into_iter().enumerate().map(|(place, y)| {
-            let middle = (first + place) as u64 * series.slice_us + series.slice_us / 2;
+        let points = heights.into_iter().enumerate().map(|(index, y)| {
+            let middle = (first + index) as u64 * series.slice_us + series.slice_us / 2;
             format!("{:.1},{y:.1}", self.x(Moment(middle)))
         });
         points.collect::<Vec<_>>().join(" ")
@@ -248,8 +248,8 @@ impl Picture {
                 let named = node.and_then(|node| findings.nodes.get(node));
                 let leader = named.map_or("no known node", String::as_str);
                 let title = format!("{shard} led by {leader} from {}", seconds(at.0));
-                let (place, size) = ((from, self.y + 1.0), (to - from, BAND - 3.0));
-                self.bar(class, &style, place, size, &title);
+                let (corner, size) = ((from, self.y + 1.0), (to - from, BAND - 3.0));
+                self.bar(class, &style, corner, size, &title);
             }
             self.y += BAND;
         }

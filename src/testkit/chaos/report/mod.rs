@@ -161,7 +161,7 @@ fn legend(findings: &Findings) -> String {
         ("--gap".to_owned(), "no acknowledged write"),
     ];
     let nodes = findings.nodes.iter().enumerate();
-    let leaders = nodes.map(|(place, name)| (format!("--n{}", place % 9), name.as_str()));
+    let leaders = nodes.map(|(index, name)| (format!("--n{}", index % 9), name.as_str()));
     let entry = |(colour, what): (String, &str)| {
         let what = escape(what);
         format!("<span><i style=\"background:var({colour})\"></i>{what}</span>")

@@ -36,18 +36,18 @@ impl Series {
         let mut slices = vec![Slice::default(); count];
         let mut latencies = vec![Vec::new(); count];
         for observed in history {
-            let place = usize::try_from(observed.ended.0 / slice_us).unwrap_or(usize::MAX);
+            let index = usize::try_from(observed.ended.0 / slice_us).unwrap_or(usize::MAX);
             let is_answered = match &observed.answer {
                 Answer::Found(..) | Answer::Scanned { .. } | Answer::Wrote(..) => true,
                 Answer::Unknown | Answer::Refused => false,
             };
-            let (Some(slice), true) = (slices.get_mut(place), is_answered) else {
+            let (Some(slice), true) = (slices.get_mut(index), is_answered) else {
                 continue;
             };
             slice.answered += 1;
             let done = matches!(&observed.answer, Answer::Wrote(WriteAnswer::Done { .. }, _));
             slice.acknowledged += u64::from(done);
-            latencies[place].push(observed.ended.0 - observed.began.0);
+            latencies[index].push(observed.ended.0 - observed.began.0);
         }
         for (slice, latencies) in slices.iter_mut().zip(latencies) {
             slice.p99_us = p99(latencies);
@@ -70,8 +70,8 @@ impl Series {
 
 fn p99(mut latencies: Vec<u64>) -> u64 {
     latencies.sort_unstable();
-    let place = (latencies.len() * 99).div_ceil(100).saturating_sub(1);
-    latencies.get(place).copied().unwrap_or_default()
+    let index = (latencies.len() * 99).div_ceil(100).saturating_sub(1);
+    latencies.get(index).copied().unwrap_or_default()
 }
 
 #[cfg(test)]

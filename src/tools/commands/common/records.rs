@@ -192,7 +192,7 @@ fn field(name: &str, text: Option<Json>, base64: Option<Json>) -> Result<Bytes, 
 fn text_of(value: &RawValue) -> Result<Json, String> {
     match value.get() {
         string if string.starts_with('"') => {
-            serde_json::from_str(string).map_err(|error| format!("value: {}", without_place(&error)))
+            serde_json::from_str(string).map_err(|error| format!("value: {}", without_location(&error)))
         }
         other => Ok(other.into()),
     }
@@ -233,14 +233,14 @@ fn explained(error: &serde_json::Error, line: &[u8]) -> String {
         [b'{', ..] if error.to_string().starts_with("trailing") => "; each object needs a line of its own",
         _ => "",
     };
-    without_place(error) + advice
+    without_location(error) + advice
 }
 
 /// Removes serde_json's line number, which is always 1 here.
-fn without_place(error: &serde_json::Error) -> String {
+fn without_location(error: &serde_json::Error) -> String {
     let message = error.to_string();
-    let place = format!(" at line {} column {}", error.line(), error.column());
-    match message.strip_suffix(&place) {
+    let location = format!(" at line {} column {}", error.line(), error.column());
+    match message.strip_suffix(&location) {
         Some(what) => format!("{what} at column {}", error.column()),
         None => message,
     }

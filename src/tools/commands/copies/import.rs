@@ -190,9 +190,9 @@ async fn open(
         })?;
     }
     for (line, content) in found.about_keyspaces {
-        let mapped = record_mapper.place(content, context).await;
-        let place = format!("{name}: no record was imported; line {line}");
-        mapped.map_err(|failure| failure.with_context(place))?;
+        let mapped = record_mapper.map_line(content, context).await;
+        let location = format!("{name}: no record was imported; line {line}");
+        mapped.map_err(|failure| failure.with_context(location))?;
     }
     Ok((Box::new(file), Some(found.bytes)))
 }
@@ -207,7 +207,7 @@ async fn map_all(
     while let Some(group) = groups.recv().await {
         for item in group {
             let mapped = match item.content {
-                Ok(content) => record_mapper.place(content, context).await,
+                Ok(content) => record_mapper.map_line(content, context).await,
                 Err(reason) => Err(Failure::bad_input(reason)),
             };
             let Some(content) = mapped.transpose() else {

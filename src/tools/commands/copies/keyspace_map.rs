@@ -79,7 +79,7 @@ pub fn other_layout(name: &KeyspaceName) -> String {
     )
 }
 
-/// Whether both keyspaces store every key in the same place.
+/// Whether both keyspaces map every key to the same stored key.
 pub fn has_same_layout(one: &Keyspace, other: &Keyspace) -> bool {
     let buckets = |keyspace: &Keyspace| match keyspace.layout {
         Layout::Ordered => None,

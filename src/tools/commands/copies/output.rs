@@ -216,8 +216,8 @@ fn line_end_before(file: &mut File, below: u64) -> io::Result<Option<u64>> {
         file.seek(SeekFrom::Start(start))?;
         buffer.clear();
         Read::by_ref(file).take(end - start).read_to_end(&mut buffer)?;
-        if let Some(place) = buffer.iter().rposition(|byte| *byte == b'\n') {
-            return Ok(Some(start + place as u64));
+        if let Some(index) = buffer.iter().rposition(|byte| *byte == b'\n') {
+            return Ok(Some(start + index as u64));
         }
         end = start;
     }

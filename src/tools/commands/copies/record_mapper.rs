@@ -39,7 +39,7 @@ impl RecordMapper {
 
     /// Returns the record of a line with its stored key, or `None` if it is left out. If the line defines a keyspace,
     /// creates the keyspace and returns `None`.
-    pub async fn place(&mut self, line: Line, context: &Context) -> Result<Option<Record>, Failure> {
+    pub async fn map_line(&mut self, line: Line, context: &Context) -> Result<Option<Record>, Failure> {
         let needs_keyspaces = match &line {
             Line::Keyspace(_) => true,
             Line::Record(record) => record.hash_keyspace.is_some(),

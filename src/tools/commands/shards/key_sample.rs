@@ -23,10 +23,10 @@ impl KeySample {
     /// Adds the next key.
     pub fn add(&mut self, key: Key) {
         if self.keys.len() == self.keys_max {
-            let mut place = 0;
+            let mut index = 0;
             self.keys.retain(|_| {
-                place += 1;
-                place % 2 == 1
+                index += 1;
+                index % 2 == 1
             });
             self.every *= 2;
         }
@@ -39,9 +39,13 @@ impl KeySample {
     /// The first keys of all parts but the first one. Fewer if there are not enough keys.
     pub fn bounds(&self, parts: u64) -> Vec<Key> {
         let length = self.keys.len() as u64;
-        let mut places: Vec<u64> = (1..parts).map(|part| part * length / parts).collect();
-        places.dedup();
-        places.into_iter().filter(|place| *place > 0).map(|place| self.keys[place as usize].clone()).collect()
+        let mut indexes: Vec<u64> = (1..parts).map(|part| part * length / parts).collect();
+        indexes.dedup();
+        indexes
+            .into_iter()
+            .filter(|index| *index > 0)
+            .map(|index| self.keys[index as usize].clone())
+            .collect()
     }
 }
 

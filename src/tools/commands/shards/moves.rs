@@ -92,9 +92,9 @@ async fn check(wanted: Move, ended: &Overview, admin: &Admin, context: &Context)
     for attempt in 0..CHECKS_MAX {
         tokio::time::sleep(POLL_INTERVAL * attempt.min(1)).await;
         let shards = admin.shards(each).await?;
-        match place(&shards, wanted) {
-            Place::There => return Ok(()),
-            Place::Elsewhere(nodes) => seen = nodes,
+        match locate(&shards, wanted) {
+            Location::There => return Ok(()),
+            Location::Elsewhere(nodes) => seen = nodes,
         }
     }
     let Move { shard, from, to } = wanted;
@@ -104,24 +104,24 @@ async fn check(wanted: Move, ended: &Overview, admin: &Admin, context: &Context)
 
 /// Where the replicas of the shard are.
 #[derive(Debug, PartialEq, Eq)]
-enum Place {
+enum Location {
     /// The new node has a replica and the old one has none.
     There,
     /// The move did not happen. Where the replicas are, for the error.
     Elsewhere(String),
 }
 
-fn place(shards: &[ShardView], wanted: Move) -> Place {
+fn locate(shards: &[ShardView], wanted: Move) -> Location {
     let Some(view) = shards.iter().find(|view| view.shard.id == wanted.shard) else {
-        return Place::Elsewhere("no reachable node has the shard".to_owned());
+        return Location::Elsewhere("no reachable node has the shard".to_owned());
     };
     let is_on = |node| view.shard.replica_on(node).is_some();
     if is_on(wanted.to) && !is_on(wanted.from) {
-        return Place::There;
+        return Location::There;
     }
     let nodes = view.shard.replicas.iter().map(|it| it.node.to_string());
     let nodes = nodes.collect::<Vec<String>>().join(", ");
-    Place::Elsewhere(format!("its replicas are on {nodes}"))
+    Location::Elsewhere(format!("its replicas are on {nodes}"))
 }
 
 #[cfg(test)]
@@ -144,10 +144,10 @@ mod tests {
     #[test]
     fn a_move_is_complete_when_only_the_new_node_has_a_replica() {
         let wanted = Move { shard: ShardId(1), from: NodeId(1), to: NodeId(4) };
-        let elsewhere = |text: &str| Place::Elsewhere(text.to_owned());
-        assert_eq!(place(&on(&[4, 2]), wanted), Place::There);
-        assert_eq!(place(&on(&[1, 4]), wanted), elsewhere("its replicas are on n1, n4"));
-        assert_eq!(place(&on(&[1, 2]), wanted), elsewhere("its replicas are on n1, n2"));
-        assert_eq!(place(&[], wanted), elsewhere("no reachable node has the shard"));
+        let elsewhere = |text: &str| Location::Elsewhere(text.to_owned());
+        assert_eq!(locate(&on(&[4, 2]), wanted), Location::There);
+        assert_eq!(locate(&on(&[1, 4]), wanted), elsewhere("its replicas are on n1, n4"));
+        assert_eq!(locate(&on(&[1, 2]), wanted), elsewhere("its replicas are on n1, n2"));
+        assert_eq!(locate(&[], wanted), elsewhere("no reachable node has the shard"));
     }
 }

@@ -236,12 +236,12 @@ async fn an_empty_replica_has_no_vote_and_opens_again_while_it_has_its_row() {
 fn write_child_row(engine: &Arc<dyn Engine>, opener: &Opener) {
     let begins = Applied { position: Some(INITIAL_POSITION), ..Default::default() };
     shard::seed(engine, &opener.stores.slots, REPLICA, Seed::new(descriptor(), begins)).unwrap();
-    let place = crate::codec::layout::row(REPLICA);
-    let mut row = shard::Row::decode(&engine.get(&place).unwrap().unwrap()).unwrap();
+    let engine_key = crate::codec::layout::row(REPLICA);
+    let mut row = shard::Row::decode(&engine.get(&engine_key).unwrap().unwrap()).unwrap();
     row.split_origin =
         Some(SplitOrigin { parent: ShardId(9), replica: ReplicaId(1), position: INITIAL_POSITION });
     let mut batch = crate::engine::Batch::default();
-    batch.put(place, row.encode());
+    batch.put(engine_key, row.encode());
     engine.write(batch).unwrap();
 }
 

@@ -3,8 +3,8 @@
 //! A node works on a limited number of requests. Further ones would use up the time of their attempts in queues of the
 //! transport, and the outcome of such a write is unknown. So they wait here, where nothing has been sent.
 //!
-//! A program can stop polling a request while it awaits another one, as with `buffered`. Such a request keeps its place. So
-//! there are two sets of places: callers take the *direct* ones if they are free, and only tasks wait for the *queued* ones.
+//! A program can stop polling a request while it awaits another one, as with `buffered`. Such a request keeps its permit. So
+//! there are two sets of permits: callers take the *direct* ones if they are free, and only tasks wait for the *queued* ones.
 
 use std::time::Duration;
 
@@ -15,49 +15,49 @@ use crate::error::{Error, Result};
 use crate::patience::written_bytes;
 use crate::wire::request::Request;
 
-/// Places in each set. Both together are the calls that a node accepts on one connection. Full: a request waits, and fails as
+/// Permits in each set. Both together are the calls that a node accepts on one connection. Full: a request waits, and fails as
 /// `Overloaded` shortly before its deadline.
-const PLACES: usize = 512;
-/// A write takes one more place for each so many bytes.
-const PLACE_BYTES: usize = 64 * 1024;
+const PERMITS: usize = 512;
+/// A write takes one more permit for each so many bytes.
+const PERMIT_BYTES: usize = 64 * 1024;
 /// The time that a request keeps for its attempt, or half of its time if that is less. A later attempt would probably end with
 /// an unknown outcome.
 const RESERVE: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The places for one kind of requests.
-pub(super) struct Places {
+/// The permits for one kind of requests.
+pub(super) struct Permits {
     direct: Semaphore,
     queued: Semaphore,
 }
 
-impl Default for Places {
-    fn default() -> Places {
-        Places { direct: Semaphore::new(PLACES), queued: Semaphore::new(PLACES) }
+impl Default for Permits {
+    fn default() -> Permits {
+        Permits { direct: Semaphore::new(PERMITS), queued: Semaphore::new(PERMITS) }
     }
 }
 
-impl Places {
-    /// Takes a direct place, if one is free.
+impl Permits {
+    /// Takes a direct permit, if one is free.
     pub(super) fn try_take(&self, request: &Request) -> Option<SemaphorePermit<'_>> {
         self.direct.try_acquire_many(needed(request)).ok()
     }
 
-    /// Waits for a queued place, for a request with the deadline `end`. Call it only in a task of its own. Cancel-safe.
+    /// Waits for a queued permit, for a request with the deadline `end`. Call it only in a task of its own. Cancel-safe.
     pub(super) async fn wait(&self, request: &Request, end: Instant) -> Result<SemaphorePermit<'_>> {
         let reserve = RESERVE.min(end.saturating_duration_since(Instant::now()) / 2);
-        let place = timeout_at(end - reserve, self.queued.acquire_many(needed(request))).await;
-        place.ok().and_then(|place| place.ok()).ok_or_else(|| Error::Overloaded {
+        let permit = timeout_at(end - reserve, self.queued.acquire_many(needed(request))).await;
+        permit.ok().and_then(|permit| permit.ok()).ok_or_else(|| Error::Overloaded {
             queue: "this client's queue of requests".to_owned(),
             retry_after: RETRY_AFTER,
         })
     }
 }
 
-/// The number of places for a request. A watch that waits for changes needs none.
+/// The number of permits for a request. A watch that waits for changes needs none.
 fn needed(request: &Request) -> u32 {
     if !request.wait().is_zero() {
         return 0;
     }
-    (1 + written_bytes(request) / PLACE_BYTES).min(PLACES) as u32
+    (1 + written_bytes(request) / PERMIT_BYTES).min(PERMITS) as u32
 }
