@@ -1,4 +1,4 @@
-//! Keeps the requests of a client from all trying a shard that has lost its majority, or a node that has no turn for them.
+//! Keeps the requests of a client from all trying a shard that has lost its majority, or a node that has no rate budget for them.
 //!
 //! Nodes refuse such requests at once, but thousands of refusals per second take processor time from other shards and callers.
 //! So the requests wait in a line, and only the first one, the **probe**, retries. Each success allows one more probe, and each
@@ -21,7 +21,7 @@ use crate::wire::request::{KeyRequest, KeyspaceRequest, Request};
 
 /// New requests join a line in which so many wait. Fewer cost a node little, and notice a recovery sooner by themselves.
 const LONG: usize = 8;
-/// One in so many new requests is still sent to a node that has no turns. Otherwise it would assume that the flood has ended.
+/// One in so many new requests is still sent to a node that has no rate budget. Otherwise it would assume that the flood has ended.
 const SENT_ONE_IN: usize = 4;
 /// A request with less time does not become a probe, because the outcome of a write would probably be unknown.
 const ATTEMPT_MIN: Duration = Duration::from_millis(100);
@@ -108,7 +108,7 @@ impl Scope {
     fn keeps(&mut self, to: &str, request: &Request) -> bool {
         match self {
             Scope::Keys(keys) => only_key(request).is_some_and(|key| keys.contains(key)),
-            Scope::Node { address, seen } if address == to && needs_turn(request) => {
+            Scope::Node { address, seen } if address == to && is_rate_limited(request) => {
                 *seen += 1;
                 !seen.is_multiple_of(SENT_ONE_IN)
             }
@@ -197,6 +197,6 @@ fn only_key(request: &Request) -> Option<&Key> {
 }
 
 /// Whether the limits of a caller apply to the request.
-fn needs_turn(request: &Request) -> bool {
+fn is_rate_limited(request: &Request) -> bool {
     matches!(request, Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. }) if request.wait().is_zero())
 }

@@ -17,7 +17,7 @@ const BACKOFF_FIRST: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// A node that asks for such a wait cannot serve the request for some time. Elections and full queues take less.
 const WAIT_LONG: Duration = Duration::from_secs(1);
-/// With a shorter wait, a node has a turn for the request. With this one, it has given away all turns.
+/// With a shorter wait, a node has rate budget for the request. With this one, its budget is used up.
 const WAIT_OVERBOOKED: Duration = Duration::from_secs(5);
 /// A longer overload needs an administrator, who must get an error. It is also shorter than the retry window.
 const OVERLOAD_MAX: Duration = Duration::from_secs(4 * 60);

@@ -59,10 +59,10 @@ async fn compete(
     holder: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
 ) -> usize {
-    let (mut held, mut turn) = (0, client);
+    let (mut held, mut attempt) = (0, client);
     while !stop.load(Ordering::Relaxed) {
-        turn += 1;
-        let channel = connect(&addresses[turn % addresses.len()]).await;
+        attempt += 1;
+        let channel = connect(&addresses[attempt % addresses.len()]).await;
         let mut leases = LeaseClient::new(channel.clone());
         let Ok(lease) = leases.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await else { continue };
         let lease = lease.into_inner().id;

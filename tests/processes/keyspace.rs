@@ -286,8 +286,8 @@ async fn ranges_are_removed(rig: &Rig) {
     for name in ["users", "orders"] {
         let options = WriteOptions::default();
         let (mut deleted, mut resume) = (0, None);
-        for turn in 0.. {
-            let kv = within(rig, turn, name);
+        for attempt in 0.. {
+            let kv = within(rig, attempt, name);
             let page = kv.delete_range_on(some(10, 35), resume, 2, options);
             let page = page.await.unwrap();
             assert!(page.deleted <= 2);

@@ -134,7 +134,7 @@ async fn scan_until(nodes: Nodes, number: usize, stop: Arc<AtomicBool>, scans: A
 /// All keys, read page by page. `None` if a page cannot be read.
 async fn scan_all(nodes: &Nodes, node: usize, read: ReadKind) -> Option<Vec<Key>> {
     let (mut keys, mut rest, mut snapshot) = (Vec::new(), Some(KeyRange::ALL), None);
-    let mut turn = node;
+    let mut attempt = node;
     let mut failures = 0;
     while let Some(range) = rest.clone() {
         let scan = Scan {
@@ -146,7 +146,9 @@ async fn scan_all(nodes: &Nodes, node: usize, read: ReadKind) -> Option<Vec<Key>
             read,
             snapshot: snapshot.clone(),
         };
-        match nodes[turn % 3].call(call(Request::Keys(KeyRequest::Scan(scan)), Duration::from_secs(2))).await
+        match nodes[attempt % 3]
+            .call(call(Request::Keys(KeyRequest::Scan(scan)), Duration::from_secs(2)))
+            .await
         {
             Ok(Response::Keys(KeyResponse::Scan(page))) => {
                 keys.extend(page.items.into_iter().map(|item| item.key));
@@ -158,7 +160,7 @@ async fn scan_all(nodes: &Nodes, node: usize, read: ReadKind) -> Option<Vec<Key>
             Err(_) if failures > 200 => return None,
             Err(_) => {
                 failures += 1;
-                turn += 1;
+                attempt += 1;
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }

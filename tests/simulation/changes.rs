@@ -116,7 +116,7 @@ impl Reader {
         let senders = self.senders.iter().cycle().take(READS_OF_SPLIT);
         let reads = senders
             .zip(0..)
-            .map(|(sender, turn)| self.read(sender, key.clone(), begins_in + SPLIT_READ_PAUSE * turn));
+            .map(|(sender, index)| self.read(sender, key.clone(), begins_in + SPLIT_READ_PAUSE * index));
         join_all(reads).await;
     }
 

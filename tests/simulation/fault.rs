@@ -284,15 +284,15 @@ impl Plan {
     fn bank(randomness: &mut Seeded) -> Plan {
         const NODES: u64 = 4;
         let (mut faults, first) = (Vec::new(), randomness.below(NODES));
-        for turn in 0..NODES {
+        for index in 0..NODES {
             let crash = What::Crash {
-                nodes: vec![1 + (first + turn) % NODES],
+                nodes: vec![1 + (first + index) % NODES],
                 how: crash(randomness),
                 at_step: (randomness.below(2) == 0).then(|| randomness.below(24)),
                 back_after_ms: randomness.below(300),
             };
             faults.push(Fault {
-                at_ms: (200 + turn * BANK_MS + randomness.below(BANK_MS)) / NODES,
+                at_ms: (200 + index * BANK_MS + randomness.below(BANK_MS)) / NODES,
                 what: crash,
             });
         }
@@ -328,9 +328,9 @@ impl Plan {
             faults.push(Fault { at_ms: 0, what: What::Rule { prefix: "", replicas: 5 } });
         }
         let loss_ms = if has_five_replicas { 4_000 } else { 500 } + randomness.below(1_500);
-        for turn in 0..10 {
+        for index in 0..10 {
             let (key, node) = (KEYS + randomness.below(ACCOUNTS), 1 + randomness.below(nodes));
-            let what = match if turn == 0 { randomness.below(4) } else { randomness.below(10) } {
+            let what = match if index == 0 { randomness.below(4) } else { randomness.below(10) } {
                 0 | 1 => What::Split { key },
                 2 | 3 => What::Merge { key },
                 4 | 5 => What::Move { key, to: node },
@@ -339,7 +339,7 @@ impl Plan {
                 8 => What::Slow { node, delay_ms: 1 + randomness.below(300), clients: false, for_ms: 2_000 },
                 _ => What::Checkpoint { node },
             };
-            let before_ms = if turn == 0 { 0 } else { randomness.below(loss_ms.min(1_500)) };
+            let before_ms = if index == 0 { 0 } else { randomness.below(loss_ms.min(1_500)) };
             faults.push(Fault { at_ms: loss_ms - before_ms, what });
         }
         faults.sort_by_key(|fault| fault.at_ms);

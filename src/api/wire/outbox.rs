@@ -1,5 +1,5 @@
 //! A queue for the frames of many streams that share one gRPC stream. The writer takes all waiting frames at
-//! once and sends them in one message. It is woken at the end of the turn in which a frame was added (`env/turn.rs`).
+//! once and sends them in one message. It is woken at the end of the pass in which a frame was added (`env/turn.rs`).
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -72,7 +72,7 @@ impl<F: Message> Outbox<F> {
         state.bytes += bytes;
         state.waiting.push_back((frame, bytes));
         metrics::queue_depth(Queue::Messages, state.waiting.len());
-        // The waker stays, so that a frame does not wait for the turn of another thread.
+        // The waker stays, so that a frame does not wait for the pass of another thread.
         let writer = state.writer.clone();
         drop(state);
         writer.iter().for_each(wake_after_turn);

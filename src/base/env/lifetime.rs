@@ -68,8 +68,8 @@ impl Lifetime {
 
     /// Waits for the end of the lifetime. Cancel-safe.
     pub async fn ended(&self) {
-        let mut turn = Turn::new(self);
-        poll_fn(|context| match turn.take(context) {
+        let mut registration = Registration::new(self);
+        poll_fn(|context| match registration.take(context) {
             Phase::Over => Poll::Ready(()),
             Phase::Running | Phase::Paused => Poll::Pending,
         })
@@ -78,10 +78,10 @@ impl Lifetime {
 
     /// Runs `work` in this lifetime. If the lifetime ends, the work is dropped and this call never returns.
     pub async fn run<T>(self, work: impl Future<Output = T>) -> T {
-        let mut turn = Turn::new(&self);
+        let mut registration = Registration::new(&self);
         let result = LIFE.scope(self, async move {
             let mut work = pin!(work);
-            poll_fn(|context| take_turn(&mut turn, work.as_mut(), context)).await
+            poll_fn(|context| poll_work(&mut registration, work.as_mut(), context)).await
         });
         match result.await {
             Some(done) => done,
@@ -102,12 +102,12 @@ impl Lifetime {
 }
 
 /// Polls the work; `None` if the lifetime has ended.
-fn take_turn<T>(
-    turn: &mut Turn,
+fn poll_work<T>(
+    registration: &mut Registration,
     work: Pin<&mut impl Future<Output = T>>,
     context: &mut Context<'_>,
 ) -> Poll<Option<T>> {
-    match turn.take(context) {
+    match registration.take(context) {
         Phase::Running => work.poll(context).map(Some),
         Phase::Paused => Poll::Pending,
         Phase::Over => Poll::Ready(None),
@@ -115,19 +115,19 @@ fn take_turn<T>(
 }
 
 /// The registration of one waiting task.
-struct Turn {
+struct Registration {
     lifetime: Lifetime,
     id: u64,
 }
 
-impl Turn {
-    fn new(lifetime: &Lifetime) -> Turn {
+impl Registration {
+    fn new(lifetime: &Lifetime) -> Registration {
         let mut state = lifetime.state.locked();
         let id = state.next;
         state.next += 1;
         drop(state);
         let lifetime = lifetime.clone();
-        Turn { lifetime, id }
+        Registration { lifetime, id }
     }
 
     /// Returns the current phase and registers the task to be woken when it changes.
@@ -147,7 +147,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for Registration {
     fn drop(&mut self) {
         let waker = self.lifetime.state.locked().waiting.remove(&self.id);
         // Not under the lock, as above.

@@ -25,7 +25,7 @@ use crate::env::rng;
 use crate::env::rng::Randomness;
 
 /// In a simulation, other tasks run at most this many times before and after offloaded work.
-const SIMULATED_TURNS: u64 = 3;
+const SIMULATED_YIELDS: u64 = 3;
 /// Background work pauses for this multiple of the time that it had to wait, up to the maximum below.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
@@ -259,7 +259,7 @@ pub async fn maybe_preempt() {
 }
 
 async fn let_other_tasks_run() {
-    for _ in 0..Randomness.below(SIMULATED_TURNS) {
+    for _ in 0..Randomness.below(SIMULATED_YIELDS) {
         yield_now().await;
     }
 }

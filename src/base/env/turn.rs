@@ -1,8 +1,10 @@
-//! Lets the tasks of one turn share a wake-up of another task or thread.
+//! Lets the tasks of one pass of the scheduler share a wake-up of another task or thread.
 //!
-//! A **turn** of a runtime's thread ends when no task is ready, or after a fixed number of tasks. If each task woke the
+//! A **pass** of a runtime's thread ends when no task is ready, or after a fixed number of tasks. If each task woke the
 //! next stage at once, that stage would send, sync or apply one item at a time. No timer is involved, so a single request
 //! is not delayed.
+//!
+//! The names of this module and of [`wake_after_turn`] are released, so they keep the earlier word for a pass.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
@@ -19,13 +21,13 @@ use crate::env::tasks::{offload, spawn};
 /// Pieces of work that share a thread. More get another one.
 const SHARED_WORK_MAX: usize = 64;
 
-/// Wakes at the end of this thread's turn; at once outside of a runtime.
+/// Wakes at the end of this thread's pass; at once outside of a runtime.
 pub fn wake_after_turn(waker: &Waker) {
     // Its first poll hands the waker to the runtime.
     let _ = pin!(yield_now()).poll(&mut Context::from_waker(waker));
 }
 
-/// Blocks this thread until `poll` is ready. A task that wakes the thread does so at the end of its turn.
+/// Blocks this thread until `poll` is ready. A task that wakes the thread does so at the end of its pass.
 pub fn block_until<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
     let waker = Waker::from(Arc::new(Parked(std::thread::current())));
     loop {
@@ -70,7 +72,7 @@ pub struct SharedOffload {
 }
 
 impl SharedOffload {
-    /// Like [`offload`]. The work must not wait for a lock, since that would delay the other work of its turn.
+    /// Like [`offload`]. The work must not wait for a lock, since that would delay the other work of its pass.
     pub async fn run<T: Send + 'static>(self: &Arc<Self>, work: impl FnOnce() -> T + Send + 'static) -> T {
         let (sender, result) = oneshot::channel();
         self.add(Box::new(move || {
@@ -91,11 +93,11 @@ impl SharedOffload {
         let begins_group = waiting.len() % SHARED_WORK_MAX == 1;
         drop(waiting);
         if begins_group {
-            spawn(Arc::clone(self).run_after_turn());
+            spawn(Arc::clone(self).run_after_pass());
         }
     }
 
-    async fn run_after_turn(self: Arc<Self>) {
+    async fn run_after_pass(self: Arc<Self>) {
         yield_now().await;
         let group: Vec<Work> = {
             let mut waiting = self.waiting.locked();
@@ -115,7 +117,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn all_work_of_a_turn_is_done_and_a_group_shares_a_thread() {
+    async fn all_work_of_a_pass_is_done_and_a_group_shares_a_thread() {
         let shared = Arc::new(SharedOffload::default());
         for count in [1, SHARED_WORK_MAX, SHARED_WORK_MAX + 1, 3 * SHARED_WORK_MAX] {
             let work = (0..count).map(|number| shared.run(move || (number, std::thread::current().id())));
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blocked_thread_is_woken_even_if_the_runtime_ends_within_the_turn() {
+    fn a_blocked_thread_is_woken_even_if_the_runtime_ends_within_the_pass() {
         let (sender, mut receiver) = mpsc::channel(1);
         let (waits, waiting) = std::sync::mpsc::channel();
         let blocked = std::thread::spawn(move || {

@@ -2,7 +2,7 @@
 //!
 //! When a node fails, all groups that it led need a new leader at the same moment. If all elections begin at once, votes
 //! time out before they are answered, the elections begin again, and a thousand groups have no leader for minutes. So
-//! only a limited number of groups has a **turn** at the same moment, the most urgent first. A turn ends when the group
+//! only a limited number of groups has an **election permit** at the same moment, the most urgent first. A permit ends when the group
 //! has a leader, or after one lease. While other groups wait, it is given on soon after that, and not with the next
 //! heartbeats.
 
@@ -13,14 +13,14 @@ use tokio::time::Instant;
 
 use crate::raft::{Group, Leadership};
 
-/// Groups of a node that have a turn at the same moment.
-const TURNS: usize = 32;
-/// How often turns that have ended are given to waiting groups. Most elections take longer.
-pub(super) const TURNS_INTERVAL: Duration = Duration::from_millis(20);
+/// Groups of a node that have a permit at the same moment.
+const PERMITS_MAX: usize = 32;
+/// How often permits that have ended are given to waiting groups. Most elections take longer.
+pub(super) const PERMITS_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The last turn of a replica.
+/// The last permit of a replica.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Turn {
+pub(super) struct ElectionPermit {
     began: Instant,
     /// Whether it is the first one since the leader was lost.
     is_first: bool,
@@ -38,11 +38,11 @@ enum Beginning {
 /// Decides how a replica begins an election that last heard from its leader at this time.
 ///
 /// After quiet heartbeats, openraft's election timeout has ended long ago. So the other replicas leave one lease to the
-/// designated successor. If there is no leader after its first turn, no other voter is reachable, or the successor is the
+/// designated successor. If there is no leader after its first permit, no other voter is reachable, or the successor is the
 /// one that is partitioned. Then it waits for the timeout too.
 fn beginning(
     is_successor: bool,
-    is_first_turn: bool,
+    is_first_permit: bool,
     is_quiet: bool,
     since_leader_message: Duration,
     lease: Duration,
@@ -50,7 +50,7 @@ fn beginning(
     if since_leader_message < lease {
         return None;
     }
-    match is_successor && is_first_turn {
+    match is_successor && is_first_permit {
         true => Some(Beginning::Successor),
         false => (!is_quiet || since_leader_message >= 2 * lease).then_some(Beginning::Timeout),
     }
@@ -59,21 +59,21 @@ fn beginning(
 /// A group that needs an election, the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Urgency {
-    /// Whether the group is not in its first turn since it lost its leader.
-    has_no_first_turn: bool,
+    /// Whether the group does not hold its first permit since it lost its leader.
+    has_no_first_permit: bool,
     beginning: Beginning,
-    /// Whether the group has no turn at the moment. Groups without a majority have one turn after another. They must not
+    /// Whether the group has no permit at the moment. Groups without a majority have one permit after another. They must not
     /// delay a successor, so this counts less than the beginning.
     is_waiting: bool,
-    /// When the group had its last turn since it lost its leader; `None` comes first. Groups without a majority must not
-    /// keep others from their turn, so this counts more than anything below it.
-    last_turn: Option<Instant>,
+    /// When the group had its last permit since it lost its leader; `None` comes first. Groups without a majority must not
+    /// keep others from getting one, so this counts more than anything below it.
+    last_permit: Option<Instant>,
     /// No client waits for an idle group.
     is_idle: bool,
 }
 
-/// Gives the most urgent of the groups without a leader a turn. Returns whether others wait. A successor stands for election
-/// when its turn begins, and again each time with `repeats`, because its messages may be lost.
+/// Gives the most urgent of the groups without a leader a permit. Returns whether others wait. A successor stands for election
+/// when its permit begins, and again each time with `repeats`, because its messages may be lost.
 pub(super) fn hold_elections(groups: &[Group], repeats: bool) -> bool {
     let mut leaderless = Vec::new();
     for group in groups.iter().filter(|group| !group.is_asleep()) {
@@ -88,9 +88,9 @@ pub(super) fn hold_elections(groups: &[Group], repeats: bool) -> bool {
         }
     }
     leaderless.sort_by_key(|(urgency, _)| *urgency);
-    let waiting = leaderless.split_off(TURNS.min(leaderless.len()));
+    let waiting = leaderless.split_off(PERMITS_MAX.min(leaderless.len()));
     for (urgency, group) in leaderless {
-        group.take_turn(urgency, repeats);
+        group.take_permit(urgency, repeats);
     }
     for (_, group) in &waiting {
         group.run_timer(false);
@@ -110,32 +110,32 @@ impl Group {
         if age < lease && matches!(leadership, Leadership::Following { leader: Some(_) }) {
             return None;
         }
-        let last_turn = self.inner.last_turn().filter(|turn| turn.began.elapsed() < age);
-        let is_waiting = last_turn.is_none_or(|turn| turn.began.elapsed() >= lease);
-        let is_in_first_turn = last_turn.is_some_and(|turn| turn.is_first && !is_waiting);
+        let last_permit = self.inner.last_permit().filter(|permit| permit.began.elapsed() < age);
+        let is_waiting = last_permit.is_none_or(|permit| permit.began.elapsed() >= lease);
+        let has_first_permit = last_permit.is_some_and(|permit| permit.is_first && !is_waiting);
         let beginning = match leadership {
             Leadership::Leading { .. } | Leadership::Failed => None,
             Leadership::Following { leader: None } => (!self.defers_election()).then_some(Beginning::Timeout),
             Leadership::Following { leader: Some(leader) } => {
                 let is_successor = age >= lease && self.is_successor_of(leader.id);
-                let is_first_turn = last_turn.is_none() || is_in_first_turn;
-                beginning(is_successor, is_first_turn, is_quiet, age, lease)
+                let is_first_permit = last_permit.is_none() || has_first_permit;
+                beginning(is_successor, is_first_permit, is_quiet, age, lease)
             }
         };
         Some(Urgency {
-            has_no_first_turn: !is_in_first_turn,
+            has_no_first_permit: !has_first_permit,
             beginning: beginning?,
             is_waiting,
-            last_turn: last_turn.map(|turn| turn.began),
+            last_permit: last_permit.map(|permit| permit.began),
             is_idle: is_quiet,
         })
     }
 
-    /// Continues the turn of this group, or begins a new one.
-    fn take_turn(&self, urgency: Urgency, repeats: bool) {
+    /// Continues the permit of this group, or begins a new one.
+    fn take_permit(&self, urgency: Urgency, repeats: bool) {
         if urgency.is_waiting {
-            let is_first = urgency.last_turn.is_none();
-            *self.inner.last_turn() = Some(Turn { began: Instant::now(), is_first });
+            let is_first = urgency.last_permit.is_none();
+            *self.inner.last_permit() = Some(ElectionPermit { began: Instant::now(), is_first });
         }
         self.run_timer(urgency.beginning == Beginning::Timeout);
         if urgency.beginning == Beginning::Successor && (urgency.is_waiting || repeats) {
@@ -160,9 +160,9 @@ mod tests {
     #[test]
     fn the_successor_begins_after_one_lease_and_other_replicas_later() {
         let lease = Duration::from_millis(450);
-        let at = |is_successor, is_first_turn, is_quiet| {
+        let at = |is_successor, is_first_permit, is_quiet| {
             [449, 450, 899, 900].map(|age_ms| {
-                beginning(is_successor, is_first_turn, is_quiet, Duration::from_millis(age_ms), lease)
+                beginning(is_successor, is_first_permit, is_quiet, Duration::from_millis(age_ms), lease)
             })
         };
         let (successor, timeout) = (Some(Beginning::Successor), Some(Beginning::Timeout));
@@ -178,18 +178,18 @@ mod tests {
 
     /// Otherwise busy groups without a majority would keep idle ones from ever getting a leader.
     #[test]
-    fn each_group_has_a_turn_before_another_one_has_a_second() {
+    fn each_group_has_a_permit_before_another_one_has_a_second() {
         let now = Instant::now();
-        let urgency = |beginning, turn_ms: Option<u64>, is_idle| {
-            let last_turn = turn_ms.map(|turn_ms| now + Duration::from_millis(turn_ms));
-            Urgency { has_no_first_turn: true, beginning, is_waiting: true, last_turn, is_idle }
+        let urgency = |beginning, permit_ms: Option<u64>, is_idle| {
+            let last_permit = permit_ms.map(|permit_ms| now + Duration::from_millis(permit_ms));
+            Urgency { has_no_first_permit: true, beginning, is_waiting: true, last_permit, is_idle }
         };
-        let in_later_turn = Urgency { is_waiting: false, ..urgency(Beginning::Timeout, Some(6), true) };
+        let with_later_permit = Urgency { is_waiting: false, ..urgency(Beginning::Timeout, Some(6), true) };
         let order = [
-            Urgency { has_no_first_turn: false, ..in_later_turn },
+            Urgency { has_no_first_permit: false, ..with_later_permit },
             urgency(Beginning::Successor, None, false),
             urgency(Beginning::Successor, None, true),
-            in_later_turn,
+            with_later_permit,
             urgency(Beginning::Timeout, None, false),
             urgency(Beginning::Timeout, None, true),
             urgency(Beginning::Timeout, Some(3), true),

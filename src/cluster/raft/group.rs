@@ -26,7 +26,7 @@ use crate::error::{Error, Result};
 use crate::machine::{Applied, MachineError, StateMachine};
 use crate::raft::config::{Command, Metrics, Options, Raft, TypeConfig};
 use crate::raft::distance::Distance;
-use crate::raft::elections::Turn;
+use crate::raft::elections::ElectionPermit;
 use crate::raft::heartbeats::LeaderMessages;
 use crate::raft::lists::Listed;
 use crate::raft::local_replicas::LocalReplicas;
@@ -147,7 +147,7 @@ pub(super) struct Inner {
     pub(super) transfer_term: AtomicU64,
     /// The origin of the times in `heartbeats`.
     pub(super) opened: Instant,
-    last_turn: Mutex<Option<Turn>>,
+    last_permit: Mutex<Option<ElectionPermit>>,
     heartbeats: Mutex<Heartbeats>,
     leader_messages: Mutex<LeaderMessages>,
     last_round: Mutex<LastRound>,
@@ -210,7 +210,7 @@ impl Group {
             refuses_leadership: AtomicBool::new(opening.refuses_leadership),
             transfer_term: AtomicU64::new(0),
             opened: Instant::now(),
-            last_turn: Mutex::default(),
+            last_permit: Mutex::default(),
             heartbeats: Mutex::default(),
             leader_messages: Mutex::new(LeaderMessages::new()),
             last_round: Mutex::default(),
@@ -632,8 +632,8 @@ impl Inner {
         messages
     }
 
-    pub(super) fn last_turn(&self) -> MutexGuard<'_, Option<Turn>> {
-        self.last_turn.locked()
+    pub(super) fn last_permit(&self) -> MutexGuard<'_, Option<ElectionPermit>> {
+        self.last_permit.locked()
     }
 
     pub(super) fn last_round(&self) -> MutexGuard<'_, LastRound> {

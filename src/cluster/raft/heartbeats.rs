@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::env::tasks;
 use crate::error::Error;
 use crate::raft::config::Metrics;
-use crate::raft::elections::{TURNS_INTERVAL, hold_elections};
+use crate::raft::elections::{PERMITS_INTERVAL, hold_elections};
 use crate::raft::group::Inner;
 use crate::raft::lists::{HeardList, HeardLists, SentList, SentLists};
 use crate::raft::quiet::{NextHeartbeat, ObservedGroup, Timing};
@@ -43,10 +43,10 @@ pub async fn send_heartbeats(
     period: Duration,
     stop: CancellationToken,
 ) {
-    let [mut ticks, mut turns] = [period, TURNS_INTERVAL].map(interval);
+    let [mut ticks, mut permit_ticks] = [period, PERMITS_INTERVAL].map(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut groups_wait_for_turn = false;
+    permit_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut groups_wait_for_permit = false;
     let (mut lists, mut sent) = (SentLists::new(), FuturesUnordered::new());
     loop {
         // All of these are cancel-safe.
@@ -59,10 +59,10 @@ pub async fn send_heartbeats(
                 for (node, heartbeats) in tick(&groups, &mut lists) {
                     sent.push(send_quiet(channel.node(node), (heartbeats, lists.of(node)), lease(&groups)));
                 }
-                groups_wait_for_turn = hold_elections(&groups, true);
+                groups_wait_for_permit = hold_elections(&groups, true);
             }
-            _ = turns.tick(), if groups_wait_for_turn => {
-                groups_wait_for_turn = hold_elections(&groups(), false);
+            _ = permit_ticks.tick(), if groups_wait_for_permit => {
+                groups_wait_for_permit = hold_elections(&groups(), false);
             }
         }
     }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::admission::floods::{Arrival, Floods};
-use crate::admission::shares::{Permits, Turns};
+use crate::admission::shares::{Permits, RateBudget};
 use crate::env::sync::Locked;
 use crate::error::{Error, Result};
 use crate::node::cluster::access::Subject;
@@ -25,7 +25,7 @@ use crate::wire::request::{Call, KeyRequest, KeyspaceRequest, Request};
 
 /// Client requests in progress on a node. Full: further ones are rejected as `Overloaded`.
 pub const REQUESTS_IN_WORK_MAX: usize = 4_096;
-/// Longest wait for a turn.
+/// Longest wait for the rate budget.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// When a caller that has its share should return. Not while its requests are held back (`floods.rs`).
 const SHARE_RETRY: Duration = Duration::from_millis(500);
@@ -35,7 +35,7 @@ pub struct FairUse {
     limits: watch::Receiver<Limits>,
     started: Instant,
     callers: Mutex<Callers>,
-    turns: Mutex<BTreeMap<String, Turns>>,
+    budgets: Mutex<BTreeMap<String, RateBudget>>,
 }
 
 struct Callers {
@@ -67,10 +67,10 @@ impl FairUse {
             floods: Floods::default(),
             processors: Processors::over(1),
         };
-        FairUse { limits, started: Instant::now(), callers: Mutex::new(callers), turns: Mutex::default() }
+        FairUse { limits, started: Instant::now(), callers: Mutex::new(callers), budgets: Mutex::default() }
     }
 
-    /// Waits for the turn of a request, and shortens its deadline by that time. `None`: it is not limited. Cancel-safe.
+    /// Waits until a request is admitted, and shortens its deadline by that time. `None`: it is not limited. Cancel-safe.
     pub(crate) async fn admit(
         &self,
         caller: &Caller,
@@ -88,14 +88,14 @@ impl FairUse {
         // The node that has forwarded a request has applied the limit of its user.
         let limited = Some(subject).filter(|_| !call.forwarded);
         let (admitted, waited) =
-            self.wait_for_turn((id, limited), operations(request), call.deadline).await?;
+            self.wait_for_admission((id, limited), operations(request), call.deadline).await?;
         call.deadline -= waited;
         Ok(Some(admitted))
     }
 
-    /// Waits for the turn of a caller, and for that of its user if there is a subject. Returns the time waited too.
-    /// Cancel-safe.
-    pub(crate) async fn wait_for_turn(
+    /// Takes a permit and waits for the rate budget of the caller, and of its user if there is a subject. Returns the time
+    /// waited too. Cancel-safe.
+    pub(crate) async fn wait_for_admission(
         &self,
         (caller, subject): (Origin, Option<&Subject>),
         operations: usize,
@@ -106,7 +106,7 @@ impl FairUse {
         let admitted = Admitted(self, caller);
         if let Some(user) = subject.and_then(|subject| subject.user.as_ref()) {
             metrics::user_request(user.as_str());
-            wait = wait.max(self.turn(user.as_str(), operations, wait_max)?);
+            wait = wait.max(self.take_budget(user.as_str(), operations, wait_max)?);
         }
         if !wait.is_zero() {
             sleep(wait).await;
@@ -129,17 +129,17 @@ impl FairUse {
         }
     }
 
-    fn turn(&self, user: &str, operations: usize, wait_max: Duration) -> Result<Duration> {
+    fn take_budget(&self, user: &str, operations: usize, wait_max: Duration) -> Result<Duration> {
         let Some(rate) = self.limits.borrow().rates.get(user).copied() else {
             return Ok(Duration::ZERO);
         };
         let cost = Duration::from_secs_f64(operations as f64 / rate.max(1) as f64);
-        let turn = self.turns.locked().entry(user.to_owned()).or_default().take(
+        let wait = self.budgets.locked().entry(user.to_owned()).or_default().take(
             self.started.elapsed(),
             cost,
             wait_max,
         );
-        turn.map_err(|after| {
+        wait.map_err(|after| {
             refused(format!("the queue of user {user} with {rate} operations per second"), after)
         })
     }

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::admission::shares::{Permits, Turns};
+use crate::admission::shares::{Permits, RateBudget};
 
 /// A caller with this many requests in progress is a suspect. It is held back only on a node with such busy processors.
 const SUSPECT_REQUESTS: usize = 128;
@@ -34,7 +34,7 @@ const PAUSE_GROWTH: u32 = 3;
 /// client library keeps the others back (`client/probes.rs`). The time is longer than the default deadline, after which a flood
 /// can send all its requests at the same moment again.
 const REVIEW: Duration = Duration::from_secs(15);
-/// How often the rate is set. It is also the longest wait for a turn, so that a new rate takes effect soon.
+/// How often the rate is set. It is also the longest wait for the budget, so that a new rate takes effect soon.
 const PERIOD: Duration = Duration::from_millis(250);
 /// With busier processors, the requests of other callers wait for them.
 const BUSY_PERCENT: u64 = 60;
@@ -50,7 +50,7 @@ pub(crate) struct Floods<C> {
     callers: BTreeMap<C, Standing>,
     /// Operations per second of all floods together. `None`: they are not slowed down.
     rate: Option<f64>,
-    turns: Turns,
+    budget: RateBudget,
     period: Period,
 }
 
@@ -148,8 +148,8 @@ impl<C: Ord + Copy> Floods<C> {
             Some(Standing::Held { .. }) => return Ok(wait_max.min(self.period.ends - now)),
             Some(slowed @ (Standing::Trial { .. } | Standing::Flood { .. })) => {
                 let cost = |rate: f64| Duration::from_secs_f64(operations as f64 / rate);
-                let turn = self.rate.map(|rate| self.turns.take(now, cost(rate), wait_max.min(PERIOD)));
-                let wait = turn.transpose().inspect_err(|after| slowed.refused(*after))?;
+                let taken = self.rate.map(|rate| self.budget.take(now, cost(rate), wait_max.min(PERIOD)));
+                let wait = taken.transpose().inspect_err(|after| slowed.refused(*after))?;
                 self.period.of_floods += operations;
                 return Ok(wait.unwrap_or_default());
             }

@@ -1,6 +1,6 @@
 //! Shares a node among its callers. Pure: times are durations since the start of the node.
 //!
-//! One caller cannot take all permits for requests. A user with a limit waits for its turn. Only a request that would wait
+//! One caller cannot take all permits for requests. A user with a limit waits for its rate budget. Only a request that would wait
 //! long is refused, because a refusal costs nearly as much as an answer.
 
 use std::collections::BTreeMap;
@@ -48,15 +48,15 @@ impl<C: Ord + Copy> Permits<C> {
     }
 }
 
-/// The turns of callers with a limit.
+/// Spaces the requests of callers with a limit, so that they keep to a rate.
 #[derive(Debug, Default)]
-pub(crate) struct Turns {
+pub(crate) struct RateBudget {
     next: Duration,
     /// When the last refused request should return.
     last_retry: Duration,
 }
 
-impl Turns {
+impl RateBudget {
     /// How long a request must wait that uses this much time of the rate. The error is the time after which it should be
     /// sent again: refused requests return one after the other.
     pub(crate) fn take(
@@ -65,13 +65,13 @@ impl Turns {
         cost: Duration,
         wait_max: Duration,
     ) -> Result<Duration, Duration> {
-        let turn = self.next.max(now.saturating_sub(BURST));
-        let wait = turn.saturating_sub(now);
+        let start = self.next.max(now.saturating_sub(BURST));
+        let wait = start.saturating_sub(now);
         if wait > wait_max {
-            self.last_retry = (self.last_retry.max(turn) + cost).min(now + RETRY_MAX);
+            self.last_retry = (self.last_retry.max(start) + cost).min(now + RETRY_MAX);
             return Err(self.last_retry - now);
         }
-        self.next = turn + cost;
+        self.next = start + cost;
         Ok(wait)
     }
 }
@@ -90,9 +90,9 @@ mod tests {
     }
 
     #[test]
-    fn requests_wait_for_their_turn_and_return_one_after_the_other() {
-        let (mut turns, ms) = (Turns::default(), Duration::from_millis);
-        let mut take = |now| turns.take(ms(now), ms(100), ms(200));
+    fn requests_wait_for_the_budget_and_return_one_after_the_other() {
+        let (mut budget, ms) = (RateBudget::default(), Duration::from_millis);
+        let mut take = |now| budget.take(ms(now), ms(100), ms(200));
         let answers = [0; 6].map(|_| take(1_000));
         assert_eq!(answers, [Ok(ms(0)), Ok(ms(0)), Ok(ms(100)), Ok(ms(200)), Err(ms(400)), Err(ms(500))]);
         assert_eq!(take(1_400), Ok(ms(0)));

@@ -160,7 +160,7 @@ impl EtcdApi {
         checked
     }
 
-    /// Waits for the turn of a request. All clients of a tenant are one caller. Cancel-safe.
+    /// Waits until a request is admitted. All clients of a tenant are one caller. Cancel-safe.
     pub(super) async fn admit(
         &self,
         caller: &Caller,
@@ -174,7 +174,7 @@ impl EtcdApi {
             false => origin_of(caller, &subject),
         };
         let left = until.saturating_duration_since(Instant::now());
-        Ok(host.fair_use.wait_for_turn((origin, Some(&subject)), operations, left).await?.0)
+        Ok(host.fair_use.wait_for_admission((origin, Some(&subject)), operations, left).await?.0)
     }
 
     /// When a request with this deadline ends.

@@ -15,17 +15,17 @@ use crate::env::turn::wake_after_turn;
 /// The delay of the writes of one connection.
 #[derive(Debug, Default)]
 pub struct Gathering {
-    turn: Option<Arc<Turn>>,
+    pass: Option<Arc<Pass>>,
 }
 
 /// Woken when the other tasks have run. Other reasons to wake the writer do not count.
 #[derive(Debug, Default)]
-struct Turn {
+struct Pass {
     is_over: AtomicBool,
     writer: AtomicWaker,
 }
 
-impl Wake for Turn {
+impl Wake for Pass {
     fn wake(self: Arc<Self>) {
         self.is_over.store(true, Ordering::Release);
         self.writer.wake();
@@ -35,13 +35,13 @@ impl Wake for Turn {
 impl Gathering {
     /// Ready when the other tasks have run, and then until [`Gathering::end`].
     pub fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let turn = self.turn.get_or_insert_with(|| {
-            let turn = Arc::new(Turn::default());
-            wake_after_turn(&Waker::from(Arc::clone(&turn)));
-            turn
+        let pass = self.pass.get_or_insert_with(|| {
+            let pass = Arc::new(Pass::default());
+            wake_after_turn(&Waker::from(Arc::clone(&pass)));
+            pass
         });
-        turn.writer.register(context.waker());
-        match turn.is_over.load(Ordering::Acquire) {
+        pass.writer.register(context.waker());
+        match pass.is_over.load(Ordering::Acquire) {
             true => Poll::Ready(()),
             false => Poll::Pending,
         }
@@ -49,7 +49,7 @@ impl Gathering {
 
     /// Everything is written. The next write is delayed again.
     pub fn end(&mut self) {
-        self.turn = None;
+        self.pass = None;
     }
 }
 

@@ -46,7 +46,7 @@ struct Queues {
     small: VecDeque<Unread>,
     large: VecDeque<Unread>,
     /// The two queues take turns.
-    is_turn_of_large: bool,
+    is_large_next: bool,
     bytes: usize,
     /// When the connection last took a message, or the first answer was added. `None`: no answer waits.
     waiting_since: Option<Instant>,
@@ -70,7 +70,7 @@ impl Answers {
         Answers { budget, queues: Mutex::default() }
     }
 
-    /// Adds an answer. The connection gets it at the end of this turn. Failures and answers to writes are small, and always fit.
+    /// Adds an answer. The connection gets it at the end of this pass. Failures and answers to writes are small, and always fit.
     pub(super) fn push(&self, number: u64, kind: Kind) {
         let bytes = kind.encoded_len();
         let is_read = matches!(kind, Kind::Get(_) | Kind::BatchGet(_) | Kind::Follow(_));
@@ -85,7 +85,7 @@ impl Answers {
         }
         let answer = NumberedAnswer { number, kind: Some(kind) };
         queues.add(Unread { answer, bytes, _room: room });
-        // The waker stays, so that an answer does not wait for the turn of another thread.
+        // The waker stays, so that an answer does not wait for the pass of another thread.
         let writer = queues.writer.clone();
         drop(queues);
         writer.iter().for_each(wake_after_turn);
@@ -189,7 +189,7 @@ impl Queues {
 
     /// Takes the answers of one message.
     fn take(&mut self) -> Vec<Unread> {
-        let is_large = !self.large.is_empty() && (self.is_turn_of_large || self.small.is_empty());
+        let is_large = !self.large.is_empty() && (self.is_large_next || self.small.is_empty());
         let (queue, enough) =
             if is_large { (&mut self.large, 1) } else { (&mut self.small, MESSAGE_BYTES_ENOUGH) };
         let (mut taken, mut bytes) = (Vec::with_capacity(queue.len()), 0);
@@ -201,7 +201,7 @@ impl Queues {
         }
         self.bytes -= bytes;
         self.waiting_since = (self.count() > 0).then(Instant::now);
-        (self.is_turn_of_large, self.is_message_due, self.writer) = (!is_large, false, None);
+        (self.is_large_next, self.is_message_due, self.writer) = (!is_large, false, None);
         taken
     }
 }

@@ -7,8 +7,8 @@ use crate::start::start_error::StartError;
 /// Most threads of the runtime for Raft groups and for the connections between nodes. No blocking work runs on them, so that
 /// a slow disk or a large scan does not delay heartbeats.
 const CONSENSUS_THREADS_MAX: usize = 8;
-/// Tasks in one turn (`env/turn.rs`). A log entry needs dozens, so tokio's default of 61 would gather only one or two.
-const TURN_TASKS_MAX: u32 = 1_021;
+/// Tasks in one pass (`env/turn.rs`). A log entry needs dozens, so tokio's default of 61 would gather only one or two.
+const PASS_TASKS_MAX: u32 = 1_021;
 
 /// Shuts down in the background, because tokio does not allow dropping a runtime inside a task.
 pub(crate) struct Consensus(Option<Runtime>);
@@ -39,7 +39,7 @@ pub(crate) fn consensus_runtime() -> Result<Consensus, StartError> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let threads = (processors / 2).clamp(1, CONSENSUS_THREADS_MAX);
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.event_interval(TURN_TASKS_MAX);
+    builder.event_interval(PASS_TASKS_MAX);
     let built = builder.worker_threads(threads).thread_name("consensus").enable_all().build();
     let built = built.map(|runtime| Consensus(Some(runtime)));
     built.map_err(|error| StartError::Internal(format!("start the Raft runtime: {error}")))

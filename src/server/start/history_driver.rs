@@ -92,8 +92,8 @@ async fn copy_samples(host: &Host, end_ms: u64) {
     let others = others.filter(|node| *node != host.identity.node);
     let asked = join_all(others.map(async |node| copy_own_samples(host, node).await.then_some(node))).await;
     let answering: Vec<NodeId> = asked.into_iter().flatten().collect();
-    if let Some(turn) = ((end_ms / SAMPLE_MS) as usize).checked_rem(answering.len()) {
-        copy_from(host, answering[turn], true).await;
+    if let Some(index) = ((end_ms / SAMPLE_MS) as usize).checked_rem(answering.len()) {
+        copy_from(host, answering[index], true).await;
     }
     host.history.locked().complete(end_ms);
 }

@@ -155,7 +155,7 @@ impl Source {
         found: &mpsc::Sender<Found>,
     ) -> Result<Option<KeyRange>> {
         while !wanted.range.is_empty() {
-            let page = match self.in_turn(self.admin.read_changes(wanted.clone(), None)).await {
+            let page = match self.with_permit(self.admin.read_changes(wanted.clone(), None)).await {
                 Err(Error::Invalid { .. }) => return Ok(Some(wanted.range)),
                 page => page?,
             };
@@ -169,7 +169,7 @@ impl Source {
 
     async fn read_all(&self, mut range: KeyRange, found: &mpsc::Sender<Found>) -> Result<()> {
         let mut pages = self.kv.scan(ScanOptions::of(range.clone()));
-        while let Some(mut page) = self.in_turn(pages.try_next()).await? {
+        while let Some(mut page) = self.with_permit(pages.try_next()).await? {
             let end = page.rest.as_ref().map(|rest| rest.start.clone()).or(range.end.clone());
             let read =
                 KeyRange { start: std::mem::replace(&mut range.start, end.clone().unwrap_or_default()), end };
@@ -179,8 +179,8 @@ impl Source {
         Ok(())
     }
 
-    async fn in_turn<T>(&self, page: impl Future<Output = T>) -> T {
-        let _turn = self.pages.acquire().await.expect("the semaphore is never closed");
+    async fn with_permit<T>(&self, page: impl Future<Output = T>) -> T {
+        let _permit = self.pages.acquire().await.expect("the semaphore is never closed");
         page.await
     }
 }

@@ -1,4 +1,4 @@
-//! Many requests of one client at a shard without a majority, or at a node that has no turns for them.
+//! Many requests of one client at a shard without a majority, or at a node that has no rate budget for them.
 
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -61,7 +61,7 @@ async fn waiting_requests_find_the_only_node_that_reaches_a_majority_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_turns_gets_a_quarter_of_the_new_requests() {
+async fn a_node_without_rate_budget_gets_a_quarter_of_the_new_requests() {
     let cluster = Cluster::new();
     let full = Error::Overloaded { queue: "floods".into(), retry_after: Duration::from_secs(5) };
     cluster.state().every_write = Some(Fault::Refuse(full));

@@ -64,11 +64,11 @@ fn kinds(step: u64) -> [(Crash, Back); 4] {
         Crash::PowerCut { seed: step, kept: Kept::Nothing },
         Crash::PowerCut { seed: step + 1_000, kept: Kept::Everything },
     ];
-    let mut turn = step;
+    let mut count = step;
     crashes.map(|crash| {
-        turn += 1;
+        count += 1;
         let backs = [Back::AtOnce, Back::Late];
-        (crash, backs[(turn % 2) as usize])
+        (crash, backs[(count % 2) as usize])
     })
 }
 
@@ -177,8 +177,8 @@ fn run_all<T: CrashScenario>(cases: &[Case]) -> (usize, Vec<String>) {
 /// Counts the steps of an operation, then runs test cases for all of them. Fails if any case fails.
 pub fn crash_at_every_step<T: CrashScenario>(what: &str) {
     // Only one operation at a time, so that the nodes have enough CPU time.
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let began = Instant::now();
     // The number of steps varies with the batching of writes and with elections, so the median is used.
     let counted = [(); 3].map(|()| run_test(run::<T>(None)).steps);

@@ -330,17 +330,17 @@ impl TestCluster {
     /// Like [`TestCluster::ask`], starting with the running node of this index.
     pub async fn ask_from(&self, first: usize, request: Request) -> Response {
         let until = Instant::now() + PATIENCE;
-        let mut turn = first;
+        let mut attempt = first;
         loop {
             let living = self.living();
-            let node = living[turn % living.len()];
+            let node = living[attempt % living.len()];
             self.check(node);
             match self.ask_node(node, request.clone()).await {
                 Ok(response) => return response,
                 Err(error) if Instant::now() > until => panic!("no node answers: {error}"),
                 Err(_) => sleep(PAUSE).await,
             }
-            turn += 1;
+            attempt += 1;
         }
     }
 

@@ -28,7 +28,7 @@ use crate::wire::request::{Call, Channel, FormRequest, FormResponse, InternalReq
 /// How long a node may take to answer. A new connection may take one second of it.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// How long the node tries to form a cluster before it searches again. Longer than two calls of the formation.
-const FORMATION_TURN: Duration = Duration::from_secs(3);
+const FORMATION_ATTEMPT_MAX: Duration = Duration::from_secs(3);
 /// The pause between two searches.
 const SEARCH_PAUSE: Duration = Duration::from_millis(300);
 /// How often the reason to wait is logged.
@@ -96,7 +96,7 @@ pub async fn run(
             driver.directory().record().confirmed.iter().map(InitialNodeList::id).collect();
         match decide(&search, setup.is_listed(), &confirmed) {
             Decision::Join(addresses) => return Ok(join(&addresses, setup, driver, channel).await?),
-            Decision::Form => match timeout(FORMATION_TURN, driver.form()).await {
+            Decision::Form => match timeout(FORMATION_ATTEMPT_MAX, driver.form()).await {
                 Ok(Ok(_)) | Err(_) => continue,
                 // The next search finds that cluster.
                 Ok(Err(FormationError::Refused(refusal))) if refusal.has_found_own_cluster() => {}

@@ -20,8 +20,8 @@ use crate::wire::request::{Call, Channel, Confirmation, InternalRequest};
 
 /// Full: the read fails as Overloaded.
 const READERS_WAITING_MAX: usize = 16_384;
-/// Turns of the scheduler for which a round waits, so that readers which are ready to run share it.
-const GATHERING_TURNS: usize = 2;
+/// Passes of the scheduler for which a round waits, so that readers which are ready to run share it.
+const GATHERING_PASSES: usize = 2;
 /// With this many readers at once, a shared round costs less than the short way of each one.
 const CROWD: usize = 6;
 /// How long one round may take before its readers are told to retry.
@@ -93,7 +93,7 @@ async fn serve<Round>(
 {
     let mut readers = Vec::new();
     while waiting.recv_many(&mut readers, READERS_WAITING_MAX).await > 0 {
-        for _ in 0..GATHERING_TURNS {
+        for _ in 0..GATHERING_PASSES {
             yield_now().await;
             readers.extend(std::iter::from_fn(|| waiting.try_recv().ok()));
         }

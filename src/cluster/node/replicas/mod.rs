@@ -6,7 +6,7 @@
 //! | `proposer.rs`, `barrier.rs` | batches writes into log entries; shares quorum round trips among reads |
 //! | `load_counter.rs` | counts a replica's operations and samples their keys |
 //! | `decided.rs`, `watch.rs`, `watchers.rs` | waits for writes to several shards; waits for the next versions of keys |
-//! | `reservations.rs`, `turns.rs` | orders requests that want the same keys; lets writes wait for their turn |
+//! | `reservations.rs`, `key_waits.rs` | orders requests that want the same keys; lets writes wait for their keys |
 //! | `fresh_reads.rs`, `freshness.rs` | answers reads that may be outdated by a given time |
 //! | `replica.rs`, `registry.rs` | one replica of a shard; all replicas, by group and by key |
 //! | `origin.rs`, `opener.rs` | a replica's creation record; creates, opens and destroys one replica |
@@ -28,7 +28,7 @@ mod watchers;
 mod freshness;
 pub mod replica;
 pub mod decided;
-pub mod turns;
+pub mod key_waits;
 mod watch;
 mod fresh_reads;
 pub mod registry;

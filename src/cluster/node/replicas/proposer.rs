@@ -46,7 +46,7 @@ pub const CHANGES_WAITING_MAX: usize = 1_024;
 const ENTRIES_IN_FLIGHT_MAX: usize = 8;
 /// How often the proposer lets all other ready tasks run before it sends an entry. Their writes then share the
 /// entry, its sync and its round trip.
-const GATHERING_TURNS: usize = 2;
+const GATHERING_PASSES: usize = 2;
 /// While an entry is in flight, an entry that is not full is sent this long after the last one. So writes to distant
 /// replicas do not wait for a round trip.
 const DISTANT_INTERVAL: Duration = Duration::from_millis(5);
@@ -329,7 +329,7 @@ impl Proposer {
 
     /// Before an entry is sent: also takes the writes of tasks that are ready to run.
     async fn gather_ready(&mut self) {
-        for _ in 0..GATHERING_TURNS {
+        for _ in 0..GATHERING_PASSES {
             if !(is_due(self.entry_due()) || is_due(self.steps_entry_due())) || !self.has_capacity() {
                 return;
             }

@@ -82,8 +82,8 @@ impl Routes {
         let replicas = known.shard.replicas.iter().map(|replica| replica.node);
         let others: Vec<NodeId> = replicas.filter(|node| *node != me).collect();
         let leader = known.leader.filter(|leader| *leader != me);
-        let turn = || others.get(known.failures % others.len().max(1)).copied();
-        let node = leader.or_else(turn)?;
+        let next_other = || others.get(known.failures % others.len().max(1)).copied();
+        let node = leader.or_else(next_other)?;
         Some(Target { shard, node })
     }
 

@@ -80,7 +80,7 @@ impl Checks {
     }
 
     async fn hash(&self, name: ReplicaName, page: HashedRange) -> Result<CheckResult> {
-        let turn = self.pace.maybe_turn().await.ok_or_else(|| Error::Overloaded {
+        let permit = self.pace.maybe_permit().await.ok_or_else(|| Error::Overloaded {
             queue: "pages waiting to be compared".to_owned(),
             retry_after: PAGE_PAUSE,
         })?;
@@ -89,7 +89,7 @@ impl Checks {
             return Ok(CheckResult::Quarantined);
         };
         let reader = replica.reader().clone();
-        match turn.run(move || reader.hash_range(&page)).await {
+        match permit.run(move || reader.hash_range(&page)).await {
             Ok(hashed) => Ok(CheckResult::RangeHash(hashed.hash)),
             Err(ReadError::Machine(error)) => {
                 error!(shard = %name.shard, replica = %name.replica, %error, "stored data cannot be read");

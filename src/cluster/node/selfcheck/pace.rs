@@ -2,7 +2,7 @@
 //!
 //! The node hashes one page at a time, for its own shards and for other leaders alike. While the processors of the machine
 //! or container are busy, a pause follows each page, in proportion to the processor time of that page. A simulation has
-//! neither turns nor pauses.
+//! neither permits nor pauses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,15 +22,15 @@ const MEASURED_MIN: Duration = Duration::from_secs(1);
 const PAUSE_FACTOR: u32 = 24;
 /// So that a page with a very long history does not stop the others.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// How long a caller waits for its turn. Leaders of all releases wait 5 s for an answer, which includes the hashing.
+/// How long a caller waits for its permit. Leaders of all releases wait 5 s for an answer, which includes the hashing.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Gives out turns in the order of the calls. At most one caller of each leading node waits. Clones share the state.
+/// Gives out permits in the order of the calls. At most one caller of each leading node waits. Clones share the state.
 #[derive(Clone, Default)]
 pub(super) struct Pace(Arc<Mutex<Pauses>>);
 
 /// The right to hash one page.
-pub(super) struct Turn(Option<OwnedMutexGuard<Pauses>>);
+pub(super) struct Permit(Option<OwnedMutexGuard<Pauses>>);
 
 #[derive(Default)]
 struct Pauses {
@@ -42,33 +42,33 @@ struct Pauses {
 }
 
 impl Pace {
-    /// Waits for a turn; `None` after [`WAIT_MAX`]. Cancel-safe.
-    pub(super) async fn maybe_turn(&self) -> Option<Turn> {
+    /// Waits for a permit; `None` after [`WAIT_MAX`]. Cancel-safe.
+    pub(super) async fn maybe_permit(&self) -> Option<Permit> {
         if rng::is_seeded() {
-            return Some(Turn(None));
+            return Some(Permit(None));
         }
-        let turn = async {
+        let permit = async {
             let pauses = Arc::clone(&self.0).lock_owned().await;
             if let Some(until) = pauses.until {
                 sleep_until(until).await;
             }
-            Turn(Some(pauses))
+            Permit(Some(pauses))
         };
-        timeout(WAIT_MAX, turn).await.ok()
+        timeout(WAIT_MAX, permit).await.ok()
     }
 
     /// Waits as long as necessary. It queues again like another leader, which would otherwise never be first during long
     /// pauses. Cancel-safe.
-    pub(super) async fn turn(&self) -> Turn {
+    pub(super) async fn permit(&self) -> Permit {
         loop {
-            if let Some(turn) = self.maybe_turn().await {
-                return turn;
+            if let Some(permit) = self.maybe_permit().await {
+                return permit;
             }
         }
     }
 }
 
-impl Turn {
+impl Permit {
     /// Runs blocking work. If the call is dropped, the work continues and still causes its pause.
     pub(super) async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let Some(mut pauses) = self.0 else {
@@ -112,7 +112,7 @@ mod tests {
         let (pace, began) = (Pace::default(), Instant::now());
         let leader = || async {
             for _ in 0..10 {
-                let mut pauses = pace.turn().await.0.unwrap();
+                let mut pauses = pace.permit().await.0.unwrap();
                 pauses.begin(Duration::from_millis(worked_ms), is_busy);
             }
         };
@@ -129,10 +129,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_question_is_refused_if_its_turn_would_be_too_late() {
+    async fn a_question_is_refused_if_its_permit_would_be_too_late() {
         let pace = Pace::default();
-        pace.turn().await.0.unwrap().begin(Duration::from_millis(125), true);
-        assert!(pace.maybe_turn().await.is_none());
-        assert!(pace.maybe_turn().await.is_some());
+        pace.permit().await.0.unwrap().begin(Duration::from_millis(125), true);
+        assert!(pace.maybe_permit().await.is_none());
+        assert!(pace.maybe_permit().await.is_some());
     }
 }

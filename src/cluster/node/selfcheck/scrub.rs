@@ -207,13 +207,13 @@ impl SelfCheck {
 
     async fn compare_page(&self, replica: &Replica, from: &Key) -> Result<Option<Compared>, ReadError> {
         // The page gets its timestamp after this wait, so that the others still have its history.
-        let turn = self.checks.pace.turn().await;
+        let permit = self.checks.pace.permit().await;
         // The replica may have been removed meanwhile, and its keys with it.
         if !self.registry.is_open(replica.group().replica()) {
             return Ok(None);
         }
         let (reader, from) = (replica.reader().clone(), from.clone());
-        let read = turn.run(move || hash_page(&reader, &from));
+        let read = permit.run(move || hash_page(&reader, &from));
         let Some((page, hashed)) = read.await? else {
             return Ok(None);
         };

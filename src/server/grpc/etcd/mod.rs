@@ -191,7 +191,7 @@ impl EtcdService {
         answer.map_err(|error| error_status(&error))?.map_err(refusal_status)
     }
 
-    /// Waits for the turn of a request. Returns its permit, and when the request ends.
+    /// Waits until a request is admitted. Returns its permit, and when the request ends.
     async fn admit<T>(
         &self,
         request: &Request<T>,

@@ -67,7 +67,7 @@ async fn apply_here(
     let StepRequest { step, may_wait } = request;
     replica.group().leading()?;
     host.check_space_for_step(replica, &step)?;
-    replica.step_in_turn(step, may_wait, until).await
+    replica.step_after_key_wait(step, may_wait, until).await
 }
 
 async fn state_here(host: &Host, replica: &Replica, question: &AttemptQuestion) -> Result<AttemptState> {

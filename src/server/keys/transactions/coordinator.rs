@@ -137,7 +137,7 @@ impl Coordinator<'_> {
         let claim = Claim::of_write(self.write);
         // A write that waits for a failed shard must not block keys here.
         *reserved = if suspect.is_none() { replica.maybe_reserve(&claim) } else { None };
-        match replica.wait_turn(&claim, self.until).await {
+        match replica.wait_for_keys(&claim, self.until).await {
             Ok(()) => self.attempt_in(replica, suspect).await,
             Err(_) if reserved.is_some() => Ended::Blocked,
             Err(error) => Ended::Refused(error),

@@ -52,15 +52,20 @@ impl Replica {
     ///
     /// # Errors
     /// `Unavailable` if that takes too long.
-    pub async fn wait_turn(&self, claim: &Claim, until: Instant) -> Result<()> {
+    pub async fn wait_for_keys(&self, claim: &Claim, until: Instant) -> Result<()> {
         // A request releases its keys after it has stored its intents. So look in this order.
-        let is_turn = || !self.reservations().has_older(claim) && self.is_free(claim);
-        self.wait_until(DECISION_MAX.min(half_left(until)), is_turn).await
+        let may_begin = || !self.reservations().has_older(claim) && self.is_free(claim);
+        self.wait_until(DECISION_MAX.min(half_left(until)), may_begin).await
     }
 
-    /// Applies a step. One that stores intents waits until it is its turn. With `may_wait`, the attempt has no intents elsewhere
+    /// Applies a step. One that stores intents first waits for its keys. With `may_wait`, the attempt has no intents elsewhere
     /// and waits for older requests too. Not cancel-safe: a dropped call may have taken effect.
-    pub async fn step_in_turn(&self, step: Step, may_wait: bool, until: Instant) -> Result<StepOutcome> {
+    pub async fn step_after_key_wait(
+        &self,
+        step: Step,
+        may_wait: bool,
+        until: Instant,
+    ) -> Result<StepOutcome> {
         let (claim, attempt) = match &step {
             Step::Prepare(prepare) | Step::PrepareKeepingHistory(prepare) => {
                 (Claim::of_prepare(prepare), prepare.attempt)
