@@ -545,6 +545,11 @@ impl Kv {
     /// The stream has no end. After an error that can pass, such as the loss of a majority, the next item continues
     /// without a gap. After any other error the stream ends, for example if the history after
     /// [`WatchStart::After`](crate::types::read::WatchStart::After) is no longer there.
+    ///
+    /// # Examples
+    /// ```no_run
+    #[doc = include_str!("examples/watch.rs")]
+    /// ```
     pub fn watch(&self, options: WatchOptions) -> BoxStream<'static, Result<WatchBatch>> {
         watch::start(Arc::new(self.clone()), options)
     }

@@ -1,10 +1,30 @@
 //! The client library: reads and writes keys, and administers a cluster.
 //!
-//! ```text
-//! let kv = quorate_client::Kv::connect("n1:7400,n2:7400")?;
-//! kv.put("greeting".into(), "hello".into(), Default::default()).await?;
-//! let found = kv.get("greeting".into(), Default::default()).await?.found;
+//! # Getting started
+//!
+//! Start a local cluster with `quorate dev`, and pass the addresses of one or more nodes to [`Kv::connect`]. Requests need a
+//! Tokio runtime. Share one client among the tasks of a program: its clones use the same connections.
+//!
+//! ```no_run
+#![doc = include_str!("examples/put_get.rs")]
 //! ```
+//!
+//! # Next steps
+//!
+//! | to | see |
+//! |---|---|
+//! | connect with TLS, a token or another time limit | [`Kv::connect_with`], [`Options`] |
+//! | read a range of keys | [`Kv::scan`] |
+//! | read and change several keys atomically | [`Kv::transact`], with an example |
+//! | follow changes | [`Kv::watch`], with an example |
+//! | hold a lock | [`Kv::lock`], with an example |
+//! | store many pairs | [`Kv::put_many`] |
+//! | know whether a failed write was applied, and whether to retry | [`error::Error::effect`], [`error::Error::advice`] |
+//! | manage the cluster | [`Admin`] |
+//!
+//! The examples are the programs in `src/client/examples` of the repository. They change only keys that begin with `example/`.
+//!
+//! # Structure
 //!
 //! [`Kv`] and [`Admin`] are the interface for programs. [`Sender`] sends one request until it has a final
 //! result. [`Routes`] and [`retry`] select the node and the time of the next attempt. A write is never
@@ -59,3 +79,7 @@ pub use sender::Sender;
 pub use snapshot::Snapshots;
 pub use transaction::Transaction;
 pub use watch::WatchOptions;
+
+// Scans and watches are streams. With this trait, a program reads them without its own dependency on `futures`.
+#[doc(no_inline)]
+pub use futures::StreamExt;

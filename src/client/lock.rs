@@ -46,6 +46,11 @@ impl Kv {
     ///
     /// Waits for another holder for the time `wait`, or without a limit if that is `None`. Returns `None` if the key has not
     /// become free. Waiting needs the right to read the key, and continues while the cluster is unavailable.
+    ///
+    /// # Examples
+    /// ```no_run
+    #[doc = include_str!("examples/lock.rs")]
+    /// ```
     pub async fn lock(&self, key: Key, ttl: Ttl, wait: Option<Duration>) -> Result<Option<Lock>> {
         if ttl.duration() > RESTARTED_MAX {
             return Err(Error::invalid(

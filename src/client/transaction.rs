@@ -331,14 +331,6 @@ impl Kv {
     /// everything that it has read is current, or none. Otherwise the function runs again, until the deadline of the
     /// client.
     ///
-    /// ```text
-    /// kv.transact(async |txn| {
-    ///     let left = number(txn.get("tickets").await?)?;
-    ///     txn.put("tickets", (left - 1).to_string());
-    ///     Ok(left)
-    /// })
-    /// ```
-    ///
     /// The function can run several times, so it must have no other effects. While it runs, it can see values of
     /// different moments, and must not panic because of them. It borrows what it needs, so it is not `async move`.
     /// A transaction reads up to 1,000 keys, also with scans, and changes up to 1,000. To read a key that others may change meanwhile,
@@ -348,6 +340,11 @@ impl Kv {
     /// [`Error::Unavailable`] if other writes changed the keys in every run. [`Error::Unknown`] if the outcome of the
     /// write was still unknown at the deadline. The write has been repeated with the same request id until then, and the
     /// function does not run again.
+    ///
+    /// # Examples
+    /// ```no_run
+    #[doc = include_str!("examples/transaction.rs")]
+    /// ```
     pub async fn transact<T, F>(
         &self,
         // Not `AsyncFnMut`: its future could not be spawned, since no bound can say that it is `Send`.

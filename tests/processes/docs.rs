@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use crate::{example, support};
+use crate::support;
 
 use std::fs;
 use std::path::Path;
@@ -23,14 +23,11 @@ const PLAN: &str = "48151623";
 async fn examples_print_the_documented_output() {
     let rig = support::start_with_api(3).await;
     let address = rig.processes.client_address(0);
-    assert_eq!(example::greet(&address).await.unwrap().unwrap(), "hello");
+    // The Python example needs these accounts.
     let kv = Kv::connect(&address).unwrap();
     for account in ["account/alice", "account/bob"] {
         kv.put(account.into(), "100".into(), Default::default()).await.unwrap();
     }
-    assert_eq!(example::transfer(&kv, "account/alice", "account/bob", 30).await.unwrap(), 70);
-    let refused = example::transfer(&kv, "account/alice", "account/bob", 71).await.unwrap_err();
-    assert_eq!(refused.to_string(), "the balance is too low");
     let shell = shell_of(&rig);
     let differences = tokio::task::spawn_blocking(move || {
         run_python(&shell);
@@ -72,10 +69,11 @@ async fn the_documented_steps_recover_a_cluster() {
 }
 
 #[test]
-fn the_documented_rust_example_equals_the_tested_one() {
-    let source = include_str!("example.rs");
-    let (_, code) = source.split_once("\n\n").unwrap();
-    assert_eq!(blocks(&read(CLIENTS), "rust"), [code]);
+fn the_documented_rust_examples_equal_the_tested_ones() {
+    let sources = ["put_get", "transaction"].map(|name| read(&format!("src/client/examples/{name}.rs")));
+    let without_headers: Vec<&str> =
+        sources.iter().map(|source| source.split_once("\n\n").unwrap().1).collect();
+    assert_eq!(blocks(&read(CLIENTS), "rust"), without_headers);
 }
 
 #[test]
@@ -164,7 +162,7 @@ fn run_python(shell: &Shell) {
         support::skip("QUORATE_REQUIRE_PYTHON", "the Python example", why);
         return;
     };
-    for (page, expected) in [("README.md", "blue\n"), (CLIENTS, "40 160\n")] {
+    for (page, expected) in [("README.md", "blue\n"), (CLIENTS, "70 130\n")] {
         let example = shell.with_real_addresses(blocks(&read(page), "python")[0]);
         fs::write(shell.directory.path().join("example.py"), example).unwrap();
         assert_eq!(shell.documented_output(&format!("{python} example.py")), expected);

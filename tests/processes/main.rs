@@ -24,8 +24,7 @@ mod etcd_json;
 mod etcd_kubernetes;
 mod etcd_locks;
 mod etcd_users;
-#[allow(unreachable_pub)]
-mod example;
+mod examples;
 mod expiry;
 mod history;
 mod hostile;

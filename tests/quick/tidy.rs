@@ -122,7 +122,10 @@ fn complaints(sources: &[Source]) -> Vec<String> {
         if !source.path.starts_with("src/") {
             continue;
         }
-        code.uses_only_what_is_above(sources, &mut found);
+        // An example is a program, not a module of its package.
+        if !lies_in(&source.path, "src/client/examples/") {
+            code.uses_only_what_is_above(sources, &mut found);
+        }
         code.names_libraries_in_one_place(&mut found);
         if doc_of(&source.text).contains("Pure") {
             code.without_tests().is_pure(&mut found);
@@ -384,6 +387,7 @@ mod bad_sources {
         refused("src/low.rs", "mod tests { use super::super::high; }", "declares below");
         refused("src/low.rs", "use crate::Helper;", "no module of src/lib.rs");
         refused("src/other.rs", "fn f() {}", "does not declare `other`");
+        accepted("src/client/examples/other.rs", "fn main() {}");
         accepted("src/low.rs", "// crate::high\nconst A: &str = \"crate::high\"; /* crate::high */");
         accepted("src/low.rs", "fn f<'a>(x: &'a str) { x.find('\"'); } // \" crate::high");
     }
