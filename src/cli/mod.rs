@@ -13,7 +13,7 @@ pub mod serve;
 pub mod dev;
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -51,7 +51,7 @@ Unknown fields are omitted.";
 #[derive(Debug, Parser)]
 #[command(
     name = "quorate",
-    version,
+    version = version(),
     about,
     after_help = EXIT_CODES,
     after_long_help = format!("{EXIT_CODES}\n\n{JSON_ERRORS}")
@@ -98,6 +98,12 @@ pub enum Command {
     Completions {
         /// The shell
         shell: clap_complete::Shell,
+    },
+    /// Write a manual page for each command into a directory
+    #[command(after_help = "Example:\n  quorate manual-pages ~/.local/share/man/man1")]
+    ManualPages {
+        /// The directory; it is created if it is missing
+        directory: PathBuf,
     },
 }
 
@@ -162,6 +168,7 @@ async fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Dev(args) => dev::run(args).await,
         Command::MakeDataDirectory { path } => serve::make_data_directory(&path),
         Command::Completions { shell } => completions(shell, context),
+        Command::ManualPages { directory } => manual_pages(&directory),
     }
 }
 
@@ -184,6 +191,22 @@ fn completions(shell: clap_complete::Shell, context: &Context) -> Result<(), Fai
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut script);
     context.environment.print(script)
+}
+
+fn manual_pages(directory: &Path) -> Result<(), Failure> {
+    let command = usage::with_flowing_help(Cli::command());
+    let written =
+        std::fs::create_dir_all(directory).and_then(|()| clap_mangen::generate_to(command, directory));
+    written.map_err(|error| Failure::error(format!("write manual pages to {}: {error}", directory.display())))
+}
+
+/// The version, with the commit if `deploy/build` or `deploy/release` has named it.
+fn version() -> String {
+    let version = env!("CARGO_PKG_VERSION");
+    match option_env!("QUORATE_COMMIT") {
+        None | Some("") => version.to_owned(),
+        Some(commit) => format!("{version} ({commit})"),
+    }
 }
 
 #[cfg(test)]

@@ -28,5 +28,6 @@ mod s3;
 mod sources;
 mod tidy;
 mod tls;
+mod version;
 mod wal;
 mod wire;

@@ -1,0 +1,20 @@
+//! All parts of a release have the version of `Cargo.toml`.
+
+use std::fs;
+
+#[test]
+fn all_parts_of_the_release_have_one_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    for (path, text) in [
+        ("clients/python/src/quorate/__init__.py", format!("__version__ = \"{version}\"")),
+        // The chart takes the tag of the image from `appVersion`.
+        ("deploy/helm/quorate/Chart.yaml", format!("version: {version}\nappVersion: {version}")),
+        ("proto/openapi.yaml", format!("  version: \"{version}\"")),
+        ("README.md", format!("quorate-{version}-")),
+        ("docs/clients.md", format!("version = \"{version}\"")),
+        ("docs/kubernetes.md", format!("QUORATE_TAG={version} ")),
+        ("docs/upgrading.md", version.to_owned()),
+    ] {
+        assert!(fs::read_to_string(path).unwrap().contains(&text), "{path} lacks {text:?}");
+    }
+}
