@@ -28,7 +28,7 @@
 //! | [`client::Kv::put`] | creates the request id |
 //! | [`client::Sender`] | selects a node and retries with the same id |
 //! | [`wire::channel`] | sends the request with gRPC |
-//! | [`server::grpc`] | checks limits and converts the request |
+//! | [`server::ports`] | checks limits and converts the request |
 //! | [`server::handler`] | finds the shard; forwards the request to its leader, at most once |
 //! | [`node::replicas::proposer`] | assigns timestamps; combines waiting writes into one log entry |
 //! | [`raft`] | replicates the entry to the followers |
@@ -77,7 +77,7 @@
 //! This is also the reading order. Inside a package, each module uses only the modules that `lib.rs` declares above
 //! it. A file whose documentation contains the word *Pure* has no tasks, clocks, random numbers, files or sockets. Each
 //! external library is used in one place: openraft in [`raft`], sled in `engine/sled.rs`, tonic in [`wire`]
-//! and `server/grpc`. `tests/quick/tidy.rs` checks these rules.
+//! and `server/ports`. `tests/quick/tidy.rs` checks these rules.
 
 pub use quorate_api::{error, etcd, standby_record, wire};
 pub use quorate_base::{codec, env, hlc, telemetry, types};

@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex};
 
 use futures::StreamExt as _;
 use quorate::env::sync::Locked as _;
-use quorate::wire::outbox::{Outbox, WaitingFrames};
 use quorate::wire::proto::v1::numbered_answer::Kind as Answer;
 use quorate::wire::proto::v1::numbered_request::Kind as Request;
 use quorate::wire::proto::v1::{AnswerBatch, NumberedAnswer, NumberedRequest};
+use quorate::wire::streams::outbox::{Outbox, WaitingFrames};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 

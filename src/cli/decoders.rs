@@ -27,7 +27,8 @@ use crate::engine::{Engine, MemoryEngine, format};
 use crate::machine::{Membership, SnapshotReceiver as _, SnapshotSink};
 use crate::mvcc::Version;
 use crate::mvcc::version::Header;
-use crate::node::cluster::{access, identity_file, members};
+use crate::node::members::member_list;
+use crate::node::members::{access, identity_file};
 use crate::node::replicas::origin::Origin;
 use crate::node::routing::keyspaces;
 use crate::placement::{PlacementAnswer, PlacementCommand, machine};
@@ -295,8 +296,8 @@ fn read_identity(bytes: &[u8]) -> bool {
 fn read_members(bytes: &[u8]) -> bool {
     let body = &bytes[..bytes.len().saturating_sub(4)];
     let checksum = crc32c::crc32c(body).to_be_bytes();
-    members::is_members(&[body, &checksum].concat());
-    members::is_members(bytes)
+    member_list::is_members(&[body, &checksum].concat());
+    member_list::is_members(bytes)
 }
 
 fn read_keyspaces(bytes: &[u8]) -> bool {

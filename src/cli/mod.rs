@@ -26,8 +26,8 @@ use crate::commands::common::environment::Environment;
 use crate::commands::common::failure::{EXIT_BAD_INPUT, Failure};
 use crate::commands::common::global::Global;
 use crate::commands::security::cert;
+use crate::wire::trace::settings::TraceSettings;
 use crate::wire::trace::{Exporter, Kind, Parent, Span};
-use crate::wire::trace_settings::TraceSettings;
 
 const EXIT_CODES: &str = "\
 Exit codes:

@@ -22,8 +22,9 @@ use crate::engine::{BufferedEngine, EndedRange, Engine, buffer, disk};
 use crate::env::files::Files;
 use crate::env::read_only::ReadOnlyFiles;
 use crate::machine::{MachineError, StateMachine};
-use crate::node::cluster::identity::{ENGINE, IdentityError, WAL};
-use crate::node::cluster::{access, identity, members};
+use crate::node::members::identity::{ENGINE, IdentityError, WAL};
+use crate::node::members::member_list;
+use crate::node::members::{access, identity};
 use crate::node::replicas::boot::INITIALIZED;
 use crate::node::routing::keyspaces;
 use crate::node::selfcheck::audit;
@@ -197,7 +198,7 @@ fn check_cache(name: &'static str, remembered: Result<Option<usize>, String>, re
 }
 
 fn check_caches(files: &dyn Files, directory: &Path) -> [Part; 3] {
-    let members = members::inspect(files, directory);
+    let members = member_list::inspect(files, directory);
     let keyspaces = keyspaces::inspect(files, directory);
     [
         check_cache(

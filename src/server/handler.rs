@@ -27,7 +27,7 @@ use crate::host_cell::HostCell;
 use crate::keys::key_requests::{has_changed, serve_keys};
 use crate::keys::{keyspace_driver, standby, transactions};
 use crate::node::changes::membership_step::MembershipChange;
-use crate::node::cluster::access::Subject;
+use crate::node::members::access::Subject;
 use crate::node::recovery::Coordinator;
 use crate::node::replicas::replica::Replica;
 use crate::repeat::{Repeatable, repeat};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::error::Result;
 use crate::host::Host;
-use crate::node::cluster::formation_driver::{FormationHandle, starting};
+use crate::node::members::formation_driver::{FormationHandle, starting};
 use crate::slow_requests::SlowRequests;
 
 /// The open node, or the reason why it is not open yet. Clones share the state.

@@ -18,7 +18,10 @@ mod keys;
 pub mod handler;
 pub mod etcd;
 pub mod http;
-pub mod grpc;
+pub mod ports;
+mod readiness_driver;
+mod startup_driver;
+mod history_driver;
 pub mod start;
 
 use quorate_api::{error, standby_record, wire};

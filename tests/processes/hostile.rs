@@ -29,7 +29,7 @@ use h2::{RecvStream, SendStream, client};
 use http::Request;
 use prost::Message;
 use quorate::env::open_files;
-use quorate::server::grpc::{SCANS_OPEN_MAX, request_budget};
+use quorate::server::ports::{SCANS_OPEN_MAX, request_budget};
 use quorate::wire::proto::v1;
 use quorate::wire::proto::v1::kv_client::KvClient;
 use quorate::wire::proto::v1::transport_client::TransportClient;

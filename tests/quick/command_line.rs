@@ -29,7 +29,7 @@ use quorate::client::RequestIds;
 use quorate::commands::common::environment::Environment;
 use quorate::error::Error;
 use quorate::etcd::names;
-use quorate::server::grpc::{GrpcServer, Stop};
+use quorate::server::ports::{GrpcServer, Stop};
 use serde_json::{Value as Json, json};
 use tokio::net::TcpListener;
 use tokio::process::Command;

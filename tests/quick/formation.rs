@@ -16,14 +16,14 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use proptest::prelude::*;
 use quorate::error::{Error, Result};
-use quorate::node::cluster::formation::{Formation, NextAction};
-use quorate::node::cluster::formation_driver::{FormationError, FormationHandle, Setup, prepare};
-use quorate::node::cluster::formation_refusal::{FormationRefusal, WaitReason};
-use quorate::node::cluster::identity::{DataDirectory, IdentityError};
-use quorate::node::cluster::initial_nodes::{
+use quorate::node::members::formation::{Formation, NextAction};
+use quorate::node::members::formation_driver::{FormationError, FormationHandle, Setup, prepare};
+use quorate::node::members::formation_refusal::{FormationRefusal, WaitReason};
+use quorate::node::members::identity::{DataDirectory, IdentityError};
+use quorate::node::members::initial_nodes::{
     FormationRecord, Formed, InitialNodeList, ListedNode, hash_of_listed,
 };
-use quorate::node::cluster::layout::layout;
+use quorate::node::members::layout::layout;
 use quorate::testkit::disk::CrashDisk;
 use quorate::types::log::Vote;
 use quorate::types::node::Member;

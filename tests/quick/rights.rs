@@ -7,7 +7,7 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use quorate::client::routes::Routes;
 use quorate::error::Error;
-use quorate::node::cluster::access::Subject;
+use quorate::node::members::access::Subject;
 use quorate::server::access::rights::{Need, check, check_keys, need, visible};
 use quorate::types::access::{AccessChange, AccessRole, KeyGrant, Level};
 use quorate::types::caller::Credentials;

@@ -16,7 +16,7 @@ use quorate::commands::security::cert::authority::Holder;
 use quorate::commands::security::cert::store::{Outcome, Store};
 use quorate::env::clock::Clock;
 use quorate::error::{Error, Result};
-use quorate::server::grpc::{GrpcServer, Stop};
+use quorate::server::ports::{GrpcServer, Stop};
 use quorate::types::RequestId;
 use quorate::types::log::Vote;
 use quorate::wire::channel::GrpcChannel;

@@ -24,7 +24,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, stream};
 use quorate::error::{Effect, Error, Result};
-use quorate::server::grpc::{GrpcServer, Stop};
+use quorate::server::ports::{GrpcServer, Stop};
 use quorate::types::access::AccessChange;
 use quorate::types::access::StoredAccess;
 use quorate::types::limits::KeyspaceUsage;

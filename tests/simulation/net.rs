@@ -18,7 +18,7 @@ use futures::{FutureExt, StreamExt, stream};
 use quorate::env::lifetime::Lifetime;
 use quorate::env::rng::Randomness;
 use quorate::error::{Error, Result};
-use quorate::node::cluster::introductions::Introductions;
+use quorate::node::members::introductions::Introductions;
 use quorate::server::host_cell::HostCell;
 use quorate::types::NodeId;
 use quorate::types::log::Vote;

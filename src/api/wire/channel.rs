@@ -20,13 +20,16 @@ use crate::error::{Error, Result};
 use crate::types::NodeId;
 use crate::types::log::Vote;
 use crate::types::node::{DiskSpace, Member};
-use crate::wire::appends::{FrameStream, FrameStreams};
 use crate::wire::calls::{Failure, Outgoing};
 use crate::wire::client_connectors::ClientConnectors;
 use crate::wire::client_streams::ClientStreams;
 use crate::wire::connector::{Connector, KeepAlive};
-use crate::wire::forwards::{ForwardStreams, Forwarding};
 use crate::wire::identity::IdentityCell;
+use crate::wire::node_streams::appends;
+use crate::wire::node_streams::appends::{FrameStream, FrameStreams};
+use crate::wire::node_streams::forwards;
+use crate::wire::node_streams::forwards::{ForwardStreams, Forwarding};
+use crate::wire::node_streams::snapshots;
 use crate::wire::request::{
     AdminRequest, AppendRequest, AppendResponse, Call, Channel, InternalRequest, InternalResponse,
     RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest, Service, SnapshotHeader,
@@ -35,7 +38,6 @@ use crate::wire::status::{REQUIRES_TLS, SentCall};
 use crate::wire::streams::StreamTarget;
 use crate::wire::tls::directory::{ClientTls, NodeTls, OutgoingTls};
 use crate::wire::trace::{Kind, Span};
-use crate::wire::{appends, forwards, snapshots};
 
 /// Maximum number of addresses with open connections, without the addresses of known nodes. Full: unused
 /// connections are closed.

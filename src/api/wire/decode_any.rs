@@ -8,7 +8,7 @@ use crate::wire::batch::EncodedRequest;
 use crate::wire::convert::{
     access, admin, cluster, etcd, history, kv, placement, recovery, required, transport,
 };
-use crate::wire::json::JsonMethod;
+use crate::wire::etcd_json::JsonMethod;
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::append_frame::Body;
 use crate::wire::{codec, status};

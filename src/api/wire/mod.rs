@@ -4,7 +4,7 @@
 //! trait [`Channel`](request::Channel), which the simulation replaces. [`channel`] implements it for gRPC.
 //!
 //! A node has three connections to each other node, so that no kind of traffic delays another:
-//! - `bulk` for log entries of all groups ([`appends`]) and forwarded requests ([`forwards`]),
+//! - `bulk` for log entries of all groups ([`node_streams::appends`]) and forwarded requests ([`node_streams::forwards`]),
 //! - `urgent` for votes, heartbeats and other short requests,
 //! - `snapshot` for snapshots.
 //!
@@ -18,7 +18,7 @@ pub mod request;
 pub mod proto;
 pub mod batch;
 #[doc(hidden)]
-pub mod json;
+pub mod etcd_json;
 pub mod identity;
 #[doc(hidden)]
 pub mod convert;
@@ -26,21 +26,16 @@ pub mod status;
 pub mod output;
 pub mod codec;
 pub mod checked;
-pub mod outbox;
 pub mod tls;
-mod otlp;
-pub mod trace_settings;
+pub mod http_client;
 pub mod trace;
 pub mod origin;
 pub mod connector;
 mod client_connectors;
 pub mod streams;
-mod exchange;
-pub mod appends;
-pub mod forwards;
+pub mod node_streams;
 mod client_streams;
 mod calls;
-mod snapshots;
 pub mod channel;
 pub mod etcd_source;
 #[doc(hidden)]

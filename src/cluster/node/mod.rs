@@ -2,7 +2,7 @@
 //!
 //! The list below is the reading order: each folder uses only those above it.
 
-pub mod cluster;
+pub mod members;
 pub mod replicas;
 pub mod placement;
 pub mod routing;

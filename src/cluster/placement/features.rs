@@ -1,7 +1,7 @@
 //! Which features all nodes support, as their last reports say. Pure.
 //!
 //! During an upgrade, a node with an earlier program would misunderstand what a later one stores. Placement asks these
-//! functions. The leaders of shards ask `node::cluster::members`, which has the level also while placement is down.
+//! functions. The leaders of shards ask `node::members::member_list`, which has the level also while placement is down.
 
 use crate::error::Error;
 use crate::placement::observed::ObservedState;

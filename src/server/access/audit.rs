@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use crate::access::rights::{Need, need};
 use crate::env::sync::Locked;
 use crate::error::{Error, Result};
-use crate::node::cluster::access::Subject;
+use crate::node::members::access::Subject;
 use crate::telemetry::metrics;
 use crate::telemetry::metrics::RequestKind;
 use crate::types::access::Level;

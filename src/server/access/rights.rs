@@ -8,7 +8,7 @@
 //! from the response.
 
 use crate::error::{Error, Result};
-use crate::node::cluster::access::Subject;
+use crate::node::members::access::Subject;
 use crate::types::KeyRange;
 use crate::types::access::Level;
 use crate::types::caller::Credentials;

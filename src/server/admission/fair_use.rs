@@ -13,7 +13,7 @@ use crate::admission::floods::{Arrival, Floods};
 use crate::admission::shares::{Permits, RateBudget};
 use crate::env::sync::Locked;
 use crate::error::{Error, Result};
-use crate::node::cluster::access::Subject;
+use crate::node::members::access::Subject;
 use crate::telemetry::metrics;
 use crate::telemetry::processors::Processors;
 use crate::types::caller::Caller;

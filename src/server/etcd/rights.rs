@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::access::audit;
 use crate::error::{Error, Result};
 use crate::etcd::EtcdApi;
-use crate::node::cluster::access::Subject;
+use crate::node::members::access::Subject;
 use crate::telemetry::metrics::RequestKind;
 use crate::types::caller::Caller;
 use crate::types::report::ETCD_RANGES_FEATURE_LEVEL;

@@ -12,7 +12,7 @@ use crate::access::{audit, rights};
 use crate::error::{Error, Result};
 use crate::etcd::EtcdApi;
 use crate::etcd::users::{Users, UsersChange, UsersError, concerns_callers, has_change};
-use crate::node::cluster::access::Subject;
+use crate::node::members::access::Subject;
 use crate::telemetry::metrics::RequestKind;
 use crate::types::access::Level;
 use crate::types::caller::{Caller, Credentials};

@@ -16,7 +16,7 @@ use crate::env::files::Files;
 use crate::env::tasks::{TaskResult, TaskSet, offload};
 use crate::error::{Error, Result};
 use crate::health::space::{Space, transfer_order};
-use crate::node::cluster::members::Members;
+use crate::node::members::member_list::Members;
 use crate::node::replicas::boot::Stores;
 use crate::node::replicas::registry::Registry;
 use crate::telemetry::metrics;

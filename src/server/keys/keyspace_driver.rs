@@ -11,7 +11,7 @@ use crate::host::Host;
 use crate::keys::key_requests::{ask_keys, serve_keys};
 use crate::keys::keyspace::{BucketPage, KeyMapper, resume_of};
 use crate::keys::standby::is_copied_keyspace;
-use crate::node::cluster::access::Subject;
+use crate::node::members::access::Subject;
 use crate::types::bucket_scan::BucketScan;
 use crate::types::keyspace::{Definition, Keyspace, Layout};
 use crate::types::overview::Arrangement;

@@ -9,10 +9,10 @@ use tokio::sync::watch;
 
 use crate::env::tasks::TaskSet;
 use crate::etcd::EtcdApis;
-use crate::grpc::{GrpcServer, Stop};
 use crate::host_cell::HostCell;
 use crate::http;
-use crate::start::readiness_driver;
+use crate::ports::{GrpcServer, Stop};
+use crate::readiness_driver;
 use crate::start::start_error::StartError;
 use crate::wire::identity::IdentityCell;
 use crate::wire::tls::directory::NodeTls;

@@ -2,7 +2,7 @@
 //!
 //! The sizes are estimates for a node with few shards. Responses, watches and connections are not counted.
 
-use crate::grpc::request_budget::{BYTES_MAX, BYTES_MIN};
+use crate::ports::request_budget::{BYTES_MAX, BYTES_MIN};
 use crate::start::options::Options;
 use crate::types::size::Bytes;
 

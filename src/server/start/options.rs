@@ -14,8 +14,8 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::engine::disk::EngineKind;
-use crate::grpc::CLIENT_CONNECTIONS_MAX;
-use crate::node::cluster::initial_nodes::ListedNode;
+use crate::node::members::initial_nodes::ListedNode;
+use crate::ports::CLIENT_CONNECTIONS_MAX;
 use crate::types::command::command_with;
 use crate::types::node::Role;
 use crate::types::rule::{Label, Labels};

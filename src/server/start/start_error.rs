@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use crate::engine::disk::OpenError;
-use crate::node::cluster::auto_join::AutoJoinError;
-use crate::node::cluster::formation_driver::FormationError;
-use crate::node::cluster::identity::IdentityError;
-use crate::node::cluster::introductions::CopiedDirectory;
-use crate::node::cluster::joining::JoinError;
-use crate::node::cluster::releases::OutdatedNode;
+use crate::node::members::auto_join::AutoJoinError;
+use crate::node::members::formation_driver::FormationError;
+use crate::node::members::identity::IdentityError;
+use crate::node::members::introductions::CopiedDirectory;
+use crate::node::members::joining::JoinError;
+use crate::node::members::releases::OutdatedNode;
 use crate::node::replicas::boot::BootError;
 use crate::start::options::OptionError;
 use crate::wire::tls::directory::TlsError;

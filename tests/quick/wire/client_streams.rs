@@ -4,9 +4,9 @@ use std::convert::Infallible;
 use std::future::{Ready, pending, ready};
 use std::task::{Context, Poll};
 
-use quorate::server::grpc::endpoint::{Endpoint, Guard};
-use quorate::server::grpc::kv::KvService;
-use quorate::server::grpc::request_budget::RequestBudget;
+use quorate::server::ports::endpoint::{Endpoint, Guard};
+use quorate::server::ports::grpc::kv::KvService;
+use quorate::server::ports::request_budget::RequestBudget;
 use quorate::wire::batch::RequestBatch;
 use quorate::wire::codec::BoundedCodec;
 use quorate::wire::proto::v1::kv_server::KvServer;

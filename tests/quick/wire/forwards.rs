@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 
 use futures::future::{join_all, poll_immediate};
-use quorate::server::grpc::endpoint::{Endpoint, Guard};
-use quorate::server::grpc::kv::KvService;
+use quorate::server::ports::endpoint::{Endpoint, Guard};
+use quorate::server::ports::grpc::kv::KvService;
 use quorate::wire::proto::v1::kv_server::KvServer;
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::TcpListenerStream;

@@ -1,7 +1,7 @@
 //! The node's side of the stream `Kv.Requests`, as a plain gRPC client sees it.
 
-use quorate::server::grpc::request_budget::CALLS_OPEN_MAX;
-use quorate::server::grpc::request_stream::REQUESTS_MAX;
+use quorate::server::ports::grpc::request_stream::REQUESTS_MAX;
+use quorate::server::ports::request_budget::CALLS_OPEN_MAX;
 use quorate::wire::batch::{Encoded, EncodedRequest, RequestBatch};
 use quorate::wire::proto::v1::numbered_answer::Kind as Answer;
 use quorate::wire::proto::v1::numbered_request::{Cancel, Kind};

@@ -1,4 +1,4 @@
-//! Sends the small requests of a client through the stream `Kv.Requests`. The receiver is in `server/grpc/request_stream.rs`.
+//! Sends the small requests of a client through the stream `Kv.Requests`. The receiver is in `server/ports/grpc/request_stream.rs`.
 //!
 //! Requests use a stream only while it is open, and are calls otherwise. So a node of an earlier release, or a proxy that does
 //! not pass the stream, fails no request. Watches have a stream of their own, because their answers can be large.

@@ -17,13 +17,13 @@ use crate::error::{Error, Result};
 use crate::wire::batch::RequestBatch;
 use crate::wire::client_streams::schedule::Ending;
 use crate::wire::connector::MESSAGE_BYTES_MAX;
-use crate::wire::exchange::{Exchange, Numbered};
-use crate::wire::outbox::WaitingFrames;
 use crate::wire::proto::v1::kv_client::KvClient;
 use crate::wire::proto::v1::numbered_answer::Kind as Answer;
 use crate::wire::proto::v1::numbered_request::{Cancel, Kind};
 use crate::wire::proto::v1::{AnswerBatch, NumberedRequest};
 use crate::wire::status::SentCall;
+use crate::wire::streams::exchange::{Exchange, Numbered};
+use crate::wire::streams::outbox::WaitingFrames;
 use crate::wire::streams::{StreamConnection, StreamTarget};
 
 /// A stream without requests is closed after one to two such times, because an open one causes pings.

@@ -39,7 +39,7 @@ pub(super) fn of_client(files: &TlsFiles) -> Result<Arc<ClientConfig>, String> {
 }
 
 /// The settings for HTTP/1.1 to servers outside of the cluster. The error is a message for the user.
-pub(super) fn of_outside() -> Result<Arc<ClientConfig>, String> {
+pub(in crate::wire) fn of_outside() -> Result<Arc<ClientConfig>, String> {
     let found = rustls_native_certs::load_native_certs().certs;
     let are_named = AUTHORITY_VARIABLES.iter().any(|name| std::env::var_os(name).is_some());
     let trusted = public_authorities(found, are_named)?;

@@ -12,10 +12,13 @@ pub mod certificate;
 pub mod files;
 mod failure;
 mod refusals;
-mod configs;
+pub(super) mod configs;
 pub mod directory;
 pub mod stream;
 pub mod accept;
 pub mod connect;
-pub mod outside;
 pub mod other_server;
+
+// The released path of the HTTP client.
+#[doc(hidden)]
+pub use crate::wire::http_client as outside;

@@ -12,7 +12,7 @@ use tracing::warn;
 use crate::env::clock::Clock;
 use crate::env::files::Files;
 use crate::env::tasks::{TaskResult, offload};
-use crate::node::cluster::saved_list::SavedList;
+use crate::node::members::saved_list::SavedList;
 
 const FILE: &str = "free-space";
 const SAMPLE_INTERVAL_MS: u64 = 3_600_000;

@@ -10,7 +10,7 @@ use tracing::warn;
 
 use crate::env::sync::Locked;
 use crate::error::{Advice, Error, Result};
-use crate::node::cluster::members::Nodes;
+use crate::node::members::member_list::Nodes;
 use crate::node::placement::observed::ObservedCluster;
 use crate::node::replicas::registry::Registry;
 use crate::placement::{

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::env::tasks::TaskResult;
-use crate::node::cluster::formation_driver::starting;
+use crate::node::members::formation_driver::starting;
 use crate::node::placement::client::PlacementClient;
 use crate::node::placement::observed::ObservedCluster;
 use crate::types::NodeId;

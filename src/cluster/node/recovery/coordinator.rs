@@ -9,7 +9,7 @@ use tracing::info;
 
 use crate::env::rng::Randomness;
 use crate::error::{Error, Result};
-use crate::node::cluster::introductions::ALL_INTRODUCED;
+use crate::node::members::introductions::ALL_INTRODUCED;
 use crate::node::placement::client::PlacementClient;
 use crate::node::recovery::plan::Plan;
 use crate::node::recovery::surveys::Surveys;

@@ -23,7 +23,7 @@ use crate::env::files::Files;
 use crate::env::tasks::{TaskSet, offload, spawn_on};
 use crate::env::throttle::SnapshotThrottle;
 use crate::machine::{MachineError, Membership};
-use crate::node::cluster::layout::InitialLayout;
+use crate::node::members::layout::InitialLayout;
 use crate::node::replicas::checkpoint::{Checkpointer, Checkpoints, work_off};
 use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::collector;

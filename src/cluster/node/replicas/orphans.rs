@@ -22,7 +22,7 @@ use tracing::{debug, info};
 use crate::engine::Engine;
 use crate::env::tasks::{TaskResult, offload};
 use crate::error::Error;
-use crate::node::cluster::members::Nodes;
+use crate::node::members::member_list::Nodes;
 use crate::node::replicas::manager::ReplicaManagerHandle;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::removal_checks::{CheckSchedule, ReplicaStatus, may_be_removed};

@@ -16,8 +16,8 @@ use tracing::{info, warn};
 
 use crate::env::files::Files;
 use crate::error::{Error, Result};
-use crate::node::cluster::saved_list;
-use crate::node::cluster::saved_list::SavedList;
+use crate::node::members::saved_list;
+use crate::node::members::saved_list::SavedList;
 use crate::node::placement::client::PlacementClient;
 use crate::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
 use crate::types::{GroupId, Key};

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::env::sync::Locked;
 use crate::error::{Error, Result};
-use crate::node::cluster::members::Members;
+use crate::node::members::member_list::Members;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
 use crate::node::replicas::sweep::Sweep;

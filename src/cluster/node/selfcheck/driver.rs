@@ -13,7 +13,7 @@ use crate::env::clock::Clock;
 use crate::env::sync::Locked;
 use crate::env::tasks::TaskResult;
 use crate::error::Result;
-use crate::node::cluster::members::Nodes;
+use crate::node::members::member_list::Nodes;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
 use crate::node::selfcheck::checks::Checks;

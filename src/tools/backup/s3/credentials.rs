@@ -16,7 +16,7 @@ use crate::backup::s3::signature::{Credentials, query};
 use crate::backup::s3::{Cause, answer, is_temporary};
 use crate::env::sync::Locked;
 use crate::env::tasks::offload;
-use crate::wire::tls::outside::{HttpClient, HttpRequest};
+use crate::wire::http_client::{HttpClient, HttpRequest};
 
 /// Temporary credentials are replaced so long before their end. A request takes no longer.
 const RENEWAL_MS: u64 = 5 * 60 * 1_000;

@@ -18,7 +18,7 @@ use crate::backup::s3::credentials::Source;
 use crate::backup::s3::signature::{Request, encode, headers, query};
 use crate::env::clock::Clock;
 use crate::env::rng::Randomness;
-use crate::wire::tls::outside::{HttpClient, HttpRequest, HttpResponse};
+use crate::wire::http_client::{HttpClient, HttpRequest, HttpResponse};
 
 /// Attempts of a request, with pauses of about 3 s in total.
 const ATTEMPTS_MAX: u32 = 5;

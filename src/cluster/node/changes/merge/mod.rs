@@ -29,7 +29,7 @@ use crate::engine::Engine;
 use crate::env::sync::Locked;
 use crate::error::{Error, Result};
 use crate::node::changes::membership::MembershipChanges;
-use crate::node::cluster::members::Nodes;
+use crate::node::members::member_list::Nodes;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::{Replica, merge_in_progress};
 use crate::raft::{Flush, Group};

@@ -1,0 +1,199 @@
+//! Forwards frequent, small requests to another node, as frames of one gRPC stream. The receiver is in
+//! `server/ports/grpc/forwards.rs`.
+//!
+//! A frame costs a fraction of a gRPC call. `exchange.rs` finds the caller of each response.
+//!
+//! A node of an earlier version does not have the stream. It gets calls instead, until it reconnects.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{FutureExt, StreamExt};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Code;
+use tonic::metadata::MetadataMap;
+
+use crate::error::{Error, Result};
+use crate::types::request::WriteKind;
+use crate::wire::connector::Connector;
+use crate::wire::convert::{kv, required, transactions, transport};
+use crate::wire::origin::Origin;
+use crate::wire::proto::v1;
+use crate::wire::proto::v1::forward_request::frame::Body;
+use crate::wire::proto::v1::forward_request::{Cancel, Frame};
+use crate::wire::proto::v1::forward_response::frame::Body as Answer;
+use crate::wire::request::{InternalRequest, InternalResponse, KeyRequest, KeyResponse, Request, Response};
+use crate::wire::status;
+use crate::wire::status::SentCall;
+use crate::wire::streams::exchange::{Exchange, Numbered};
+use crate::wire::streams::{Breakable, KeptStream, StreamConnection};
+
+/// Larger writes are sent as calls, because they would delay the frames behind them.
+const WRITE_BYTES_MAX: usize = 64 * 1024;
+/// A node accepts the stream with this header if it takes steps of writes to several shards as frames.
+pub const STEPS_HEADER: &str = "quorate-steps";
+
+/// Whether a request is sent as a frame.
+pub fn is_framed(request: &Request) -> bool {
+    match request {
+        Request::Keys(KeyRequest::Get(_)) | Request::Internal(InternalRequest::ReadPosition(..)) => true,
+        Request::Keys(KeyRequest::Write(write)) => {
+            matches!(write.kind, WriteKind::Keys { .. }) && write.bytes() <= WRITE_BYTES_MAX
+        }
+        Request::Internal(InternalRequest::ApplyStep(request)) => request.step.bytes() <= WRITE_BYTES_MAX,
+        Request::Keys(_)
+        | Request::Keyspace(_)
+        | Request::Admin(_)
+        | Request::Routing(_)
+        | Request::Raft(..)
+        | Request::Internal(_) => false,
+    }
+}
+
+/// Keeps the stream of forwarded requests to one node.
+#[derive(Default)]
+pub struct ForwardStreams(KeptStream<Forwarding>);
+
+impl ForwardStreams {
+    /// Returns the way to the node. After an error, nothing was sent. Cancel-safe.
+    pub async fn open(
+        &self,
+        connector: &Arc<Connector>,
+        what: &Arc<str>,
+        headers: impl FnOnce() -> MetadataMap,
+    ) -> Result<Arc<Forwarding>> {
+        self.0.get(connector, what, headers, Forwarding::open).await
+    }
+}
+
+/// How a node accepts forwarded requests.
+pub enum Forwarding {
+    Frames(ForwardStream),
+    /// As calls, because its version does not have the stream. It may have another version after it reconnects.
+    Calls(StreamConnection),
+}
+
+impl Breakable for Forwarding {
+    fn is_open(&self) -> bool {
+        match self {
+            Forwarding::Frames(stream) => !stream.exchange.has_failed(),
+            Forwarding::Calls(connection) => connection.is_current(),
+        }
+    }
+}
+
+impl Forwarding {
+    async fn open(connection: StreamConnection) -> Result<Forwarding> {
+        let (exchange, frames) = Exchange::new();
+        let frames = frames.map(|frames| v1::ForwardRequest { frames });
+        let mut client = connection.client();
+        let accepting = client.forward(connection.request(frames)).map(|accepted| match accepted {
+            Err(status) if status.code() == Code::Unimplemented => Ok(None),
+            accepted => accepted.map(Some),
+        });
+        let Some(answers) = connection.accepted(accepting).await? else {
+            return Ok(Forwarding::Calls(connection));
+        };
+        let takes_steps = answers.metadata().contains_key(STEPS_HEADER);
+        let (answers, exchange) = (answers.into_inner(), Arc::new(exchange));
+        let answered = Arc::clone(&exchange);
+        let receiving = async move {
+            let take = |message: v1::ForwardResponse| {
+                answered.answer(message.frames.into_iter().map(|frame| (frame.number, frame.body)));
+            };
+            answered.fail(&connection.receive(answers, take).await);
+        };
+        let _receiving = AbortOnDropHandle::new(tokio::spawn(receiving));
+        Ok(Forwarding::Frames(ForwardStream { exchange, takes_steps, _receiving }))
+    }
+}
+
+impl Numbered for Frame {
+    fn number(&self) -> u64 {
+        self.number
+    }
+
+    fn cancel(number: u64) -> Frame {
+        Frame { number, body: Some(Body::Cancel(Cancel {})), ..Frame::default() }
+    }
+}
+
+/// An open stream of forwarded requests.
+pub struct ForwardStream {
+    exchange: Arc<Exchange<Frame, Answer>>,
+    takes_steps: bool,
+    _receiving: AbortOnDropHandle<()>,
+}
+
+impl ForwardStream {
+    /// Whether the release of the receiver knows the frame for this request.
+    pub fn accepts(&self, request: &Request) -> bool {
+        self.takes_steps || !matches!(request, Request::Internal(InternalRequest::ApplyStep(_)))
+    }
+
+    /// Sends a request for which [`is_framed`] is true, and waits for its response. Cancel-safe, but a dropped write
+    /// may have taken effect.
+    ///
+    /// # Errors
+    /// `Overloaded` if the connection is too slow for the waiting requests.
+    pub async fn call(&self, request: Request, sent: SentCall<'_>, deadline: Instant) -> Result<Response> {
+        if self.exchange.is_full() {
+            let queue = format!("requests waiting for {}", sent.what);
+            return Err(Error::Overloaded { queue, retry_after: Duration::from_millis(50) });
+        }
+        let body = Some(body_of(request)?);
+        let left = deadline.saturating_duration_since(Instant::now());
+        let timeout_us = u64::try_from(left.as_micros()).unwrap_or(u64::MAX).max(1);
+        let frame = |number| Frame { number, timeout_us, origin: Origin::current().0, body };
+        let answer = self.exchange.ask(frame, sent, deadline).await?;
+        response_of(answer.ok_or_else(|| Error::unavailable(sent.what, "its stream has failed"))?, sent)
+    }
+}
+
+impl Drop for ForwardStream {
+    fn drop(&mut self) {
+        self.exchange.close();
+    }
+}
+
+fn body_of(request: Request) -> Result<Body> {
+    match request {
+        Request::Keys(KeyRequest::Get(get)) => Ok(Body::Get(kv::get_out(get, None))),
+        Request::Keys(KeyRequest::Write(write)) => match kv::write_out(write, None) {
+            kv::WriteOut::Keys(write) => Ok(Body::Write(write)),
+            kv::WriteOut::Range(_) => Err(not_framed()),
+        },
+        Request::Internal(InternalRequest::ReadPosition(group, confirmation)) => {
+            Ok(Body::ReadPosition(transport::read_position_out(group, confirmation)))
+        }
+        Request::Internal(InternalRequest::ApplyStep(step)) => {
+            Ok(Body::ApplyStep(transactions::step_out(*step)))
+        }
+        _ => Err(not_framed()),
+    }
+}
+
+fn not_framed() -> Error {
+    Error::Internal("it is sent as a call, not as a frame".to_owned())
+}
+
+fn response_of(answer: Answer, sent: SentCall<'_>) -> Result<Response> {
+    let response = match answer {
+        Answer::Get(response) => {
+            kv::got_of(response).map(|(found, answered)| Response::Keys(KeyResponse::Get(found, answered)))
+        }
+        Answer::Write(response) => kv::written_of(response)
+            .map(|(outcome, answered)| Response::Keys(KeyResponse::Write(outcome, answered))),
+        Answer::ReadPosition(response) => required("position", response.position)
+            .map(transport::position_of)
+            .map(|position| Response::Internal(InternalResponse::ReadPosition(position))),
+        Answer::ApplyStep(response) => transactions::outcome_of(response)
+            .map(|outcome| Response::Internal(InternalResponse::ApplyStep(outcome))),
+        Answer::Failed(detail) => {
+            let error = status::from_detail(detail);
+            return Err(error.unwrap_or_else(|| sent.unreadable(&Error::invalid("failed", "is unknown"))));
+        }
+    };
+    response.map_err(|error| sent.unreadable(&error))
+}

@@ -1,0 +1,186 @@
+//! Refuses to start beside a running node from before [`RELEASE_MIN`]. This happens before the data directory gets the
+//! present format, so the node can still return to its former program.
+//!
+//! Nodes that are down are not found. That is deliberate: a cluster of any release is upgraded by stopping all its nodes.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use crate::env::files::Files;
+use crate::env::tasks::offload;
+use crate::error::Error;
+use crate::node::members::formation_driver::Setup;
+use crate::node::members::identity;
+use crate::node::members::member_list;
+use crate::types::report::{FEATURE_LEVEL_MIN, RELEASE_MIN};
+use crate::types::{ClusterId, Incarnation};
+use crate::wire::request::{Call, Channel, FormResponse, InternalRequest, Service};
+
+/// How long a node may take to answer. A new connection may take one second of it.
+const ANSWER_MAX: Duration = Duration::from_secs(2);
+
+/// A node of this cluster runs a release that is too old.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the node at {address} runs a release from before {RELEASE_MIN}, which cannot be in one cluster with quorate {}. \
+     Nothing was changed. Upgrade all nodes to {RELEASE_MIN} first, or stop all nodes and then start this version on each",
+    env!("CARGO_PKG_VERSION")
+)]
+pub struct OutdatedNode {
+    /// Its address for other nodes.
+    pub address: String,
+}
+
+/// What a data directory says about the other nodes.
+#[derive(Default)]
+struct Saved {
+    cluster: Option<ClusterId>,
+    feature_level: u32,
+    addresses: Vec<String>,
+}
+
+/// Asks the nodes that the options or the data directory name, unless the directory proves that all are recent enough.
+pub async fn check(
+    setup: &Setup,
+    files: Arc<dyn Files>,
+    directory: PathBuf,
+    channel: &dyn Channel,
+) -> Result<(), OutdatedNode> {
+    // A directory that cannot be read is reported when it is opened.
+    let saved = offload(move || read(files, &directory)).await.unwrap_or_default();
+    if saved.feature_level >= FEATURE_LEVEL_MIN {
+        return Ok(());
+    }
+    let mut addresses: BTreeSet<String> = saved.addresses.into_iter().chain(setup.hints()).collect();
+    addresses.remove(&setup.node_address);
+    let asked = addresses.into_iter().map(async |address| {
+        let node = channel.address(&address);
+        let is_outdated = lacks_recent_calls(&node).await && is_member(&node, setup, saved.cluster).await;
+        is_outdated.then_some(OutdatedNode { address })
+    });
+    join_all(asked).await.into_iter().flatten().next().map_or(Ok(()), Err)
+}
+
+/// `None` for a directory without a cluster. Blocks on the disk.
+fn read(files: Arc<dyn Files>, directory: &Path) -> Option<Saved> {
+    let formed = identity::saved_cluster(files.as_ref(), directory).ok()??;
+    let feature_level = member_list::saved_feature_level(Arc::clone(&files), directory).ok()?;
+    let mut addresses = member_list::saved_addresses(files, directory).ok()?;
+    addresses.extend(formed.initial_nodes.into_iter().map(|node| node.node_address));
+    Some(Saved { cluster: Some(formed.cluster), feature_level, addresses })
+}
+
+/// Nodes tell their feature level only to placement, but `SurveyNode` came with [`FEATURE_LEVEL_MIN`]. A node that has the
+/// call rejects it as invalid or unavailable, because it does not name its receiver.
+async fn lacks_recent_calls(node: &Arc<dyn Service>) -> bool {
+    matches!(node.ask(call(InternalRequest::survey_node(Vec::new()))).await, Err(Error::Internal(_)))
+}
+
+/// Whether the node belongs to `cluster` or, without one, to a cluster that this node would join.
+async fn is_member(node: &Arc<dyn Service>, setup: &Setup, cluster: Option<ClusterId>) -> bool {
+    let question = InternalRequest::form(setup.question(Incarnation([0; 16])));
+    let Ok(FormResponse::Formed { token, cluster: theirs, .. }) = node.ask(call(question)).await else {
+        return false;
+    };
+    cluster.map_or(token == setup.token, |own| own == theirs)
+}
+
+fn call<Q>(request: Q) -> Call<Q> {
+    Call { request, deadline: ANSWER_MAX, forwarded: false, cluster: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use futures::FutureExt;
+    use futures::future::BoxFuture;
+    use futures::stream::BoxStream;
+
+    use super::*;
+    use crate::env::files::DiskFiles;
+    use crate::error::Result;
+    use crate::types::NodeId;
+    use crate::types::log::Vote;
+    use crate::types::node::Member;
+    use crate::wire::request::{
+        AppendRequest, AppendResponse, InternalResponse, Request, Response, Route, SnapshotHeader,
+    };
+
+    /// A node of a cluster with this token, which answers `SurveyNode` with this error.
+    #[derive(Clone)]
+    struct Peer(&'static str, Error);
+
+    impl Channel for Peer {
+        fn node(&self, _: NodeId) -> Arc<dyn Service> {
+            panic!("the ids of nodes are not known yet")
+        }
+
+        fn address(&self, _: &str) -> Arc<dyn Service> {
+            Arc::new(self.clone())
+        }
+
+        fn learn(&self, _: Member) {}
+    }
+
+    impl Service for Peer {
+        fn call(&self, call: Call) -> BoxFuture<'static, Result<Response>> {
+            let answer = match call.request {
+                Request::Internal(InternalRequest::Form(_)) => {
+                    Ok(Response::Internal(InternalResponse::Form(FormResponse::Formed {
+                        token: self.0.to_owned(),
+                        cluster: ClusterId([1; 16]),
+                        initial_nodes: Vec::new(),
+                        welcome: None,
+                    })))
+                }
+                _ => Err(self.1.clone()),
+            };
+            futures::future::ready(answer).boxed()
+        }
+
+        fn append(
+            &self,
+            _: Route,
+            _: BoxStream<'static, AppendRequest>,
+        ) -> BoxStream<'static, Result<AppendResponse>> {
+            panic!("the check sends no entries")
+        }
+
+        fn snapshot(
+            &self,
+            _: SnapshotHeader,
+            _: BoxStream<'static, Result<Bytes>>,
+        ) -> BoxFuture<'static, Result<Vote>> {
+            panic!("the check sends no snapshot")
+        }
+    }
+
+    async fn join(peer: Peer) -> Result<(), OutdatedNode> {
+        let setup = Setup {
+            name: "n4".to_owned(),
+            initial_cluster: Vec::new(),
+            token: "ours".to_owned(),
+            join: vec!["n1:7401".to_owned()],
+            auto_join: false,
+            node_address: "n4:7401".to_owned(),
+            client_address: "n4:7400".to_owned(),
+            command: String::new(),
+        };
+        let directory = tempfile::tempdir().unwrap();
+        check(&setup, Arc::new(DiskFiles), directory.path().to_owned(), &peer).await
+    }
+
+    #[tokio::test]
+    async fn only_a_running_member_without_the_call_prevents_the_start() {
+        let unknown_call = Error::Internal("not implemented".to_owned());
+        let refusal = join(Peer("ours", unknown_call.clone())).await.unwrap_err().to_string();
+        assert!(refusal.contains("n1:7401") && refusal.contains("Upgrade all nodes to 8c7a7db"), "{refusal}");
+        assert_eq!(join(Peer("another cluster", unknown_call)).await, Ok(()));
+        assert_eq!(join(Peer("ours", Error::invalid("address", "no receiver"))).await, Ok(()));
+        assert_eq!(join(Peer("ours", Error::unavailable("n1", "no connection"))).await, Ok(()));
+    }
+}

@@ -1,0 +1,130 @@
+//! Takes a sample of this node every 10 seconds, and copies the samples of the other nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::env::sync::Locked;
+use crate::env::tasks::TaskResult;
+use crate::history::{SAMPLE_MS, busiest};
+use crate::host::Host;
+use crate::host_cell::HostCell;
+use crate::keys::standby;
+use crate::node::replicas::replica::Replica;
+use crate::telemetry::{process, traffic};
+use crate::types::history::{HistoryPart, LAST_BACKUP_SETTING, NodeFacts, Sample};
+use crate::types::report::Load;
+use crate::types::{NodeId, ShardId};
+use crate::wire::request::{AdminRequest, Audience, Call, InternalRequest, StatusQuery, TypedRequest};
+
+/// Between the sample of this node and the questions for those of the others, whose clocks may be behind.
+const COPY_DELAY: Duration = Duration::from_secs(1);
+/// Time limit for an answer. A round waits for up to four in a row, and must end before the next sample.
+const ANSWER_MAX: Duration = Duration::from_secs(2);
+
+/// Keeps the history until the node stops. `engine` is the name of its storage engine.
+pub(crate) async fn run(node: HostCell, engine: &'static str, stop: CancellationToken) -> TaskResult {
+    let host = node.get()?;
+    let rounds = async {
+        let mut totals = BTreeMap::new();
+        let mut end_ms = host.clock.wall_ms() / SAMPLE_MS * SAMPLE_MS;
+        let facts_only = HistoryPart { facts: facts(host, engine), ..HistoryPart::default() };
+        host.history.locked().add(host.identity.node, facts_only);
+        loop {
+            copy_samples(host, end_ms).await;
+            read_standby(host).await;
+            end_ms = next_end(host, end_ms).await;
+            let measured = measure(host, engine, end_ms, &mut totals);
+            host.history.locked().add(host.identity.node, measured);
+            sleep(COPY_DELAY).await;
+        }
+    };
+    stop.run_until_cancelled(rounds).await;
+    Ok(())
+}
+
+/// Waits for the end of a sample other than the last one, and returns it.
+async fn next_end(host: &Host, last_ms: u64) -> u64 {
+    loop {
+        let now_ms = host.clock.wall_ms();
+        let passed_ms = now_ms % SAMPLE_MS;
+        if now_ms - passed_ms != last_ms {
+            return now_ms - passed_ms;
+        }
+        sleep(Duration::from_millis(SAMPLE_MS - passed_ms)).await;
+    }
+}
+
+/// `totals` keeps the counters of the shards from one sample to the next.
+fn measure(host: &Host, engine: &str, end_ms: u64, totals: &mut BTreeMap<ShardId, Load>) -> HistoryPart {
+    let replicas = host.registry.shards().into_iter();
+    let replicas: BTreeMap<ShardId, Replica> = replicas.map(|it| (it.group().id().as_shard(), it)).collect();
+    let now = replicas.iter().map(|(shard, replica)| (*shard, replica.load_counter().totals()));
+    let before = std::mem::replace(totals, now.collect());
+    let led =
+        totals.iter().map(|(shard, total)| (*shard, *total)).filter(|(shard, _)| replicas[shard].leads());
+    let loads = busiest(led, &before, host.members.list().len());
+    let starts = loads.iter().map(|(shard, _)| (*shard, replicas[shard].reader().descriptor().range.start));
+    let shard_starts = starts.collect();
+    let newest_shard = replicas.keys().max().copied().unwrap_or_default();
+    let sample = Sample { node: host.identity.node, end_ms, traffic: traffic::take(), loads, newest_shard };
+    HistoryPart { facts: facts(host, engine), samples: vec![sample], shard_starts }
+}
+
+fn facts(host: &Host, engine: &str) -> NodeFacts {
+    let placement = host.registry.placement().map(|reader| reader.state());
+    NodeFacts {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        engine: Some(engine.to_owned()),
+        memory_bytes: process::memory_bytes(),
+        watches: Some(traffic::watches()),
+        last_backup_ms: placement.and_then(|state| state.settings().get(LAST_BACKUP_SETTING)?.parse().ok()),
+    }
+}
+
+/// Asks all nodes for their own samples. Then asks one of them, in turn, for its copies: those of a lost node, or all
+/// after a restart. If all were asked for copies, each sample would arrive many times.
+async fn copy_samples(host: &Host, end_ms: u64) {
+    let others = host.members.list().into_iter().map(|member| member.id);
+    let others = others.filter(|node| *node != host.identity.node);
+    let asked = join_all(others.map(async |node| copy_own_samples(host, node).await.then_some(node))).await;
+    let answering: Vec<NodeId> = asked.into_iter().flatten().collect();
+    if let Some(index) = ((end_ms / SAMPLE_MS) as usize).checked_rem(answering.len()) {
+        copy_from(host, answering[index], true).await;
+    }
+    host.history.locked().complete(end_ms);
+}
+
+/// Returns whether the node has sent its history. A node of an earlier release tells only its version.
+async fn copy_own_samples(host: &Host, node: NodeId) -> bool {
+    if copy_from(host, node, false).await {
+        return true;
+    }
+    let status = ask(host, node, AdminRequest::status(StatusQuery::default())).await;
+    host.history.locked().add_silence(node, status.map(|status| status.version));
+    false
+}
+
+/// Returns whether the node has answered.
+async fn copy_from(host: &Host, node: NodeId, with_copies: bool) -> bool {
+    let query = host.history.locked().query(with_copies);
+    let part = ask(host, node, InternalRequest::history(query)).await;
+    part.map(|part| host.history.locked().add(node, *part)).is_some()
+}
+
+/// Errors are not logged: placement reports silent nodes, and the console shows whose samples are missing.
+async fn ask<A, Q: Audience>(host: &Host, node: NodeId, request: TypedRequest<A, Q>) -> Option<A> {
+    let call = Call { request, deadline: ANSWER_MAX, forwarded: true, cluster: Some(host.identity.cluster) };
+    timeout(ANSWER_MAX, host.channel.node(node).ask(call)).await.ok()?.ok()
+}
+
+/// After an error, the earlier progress stays.
+async fn read_standby(host: &Host) {
+    let reading = standby::progress(host, Instant::now() + ANSWER_MAX);
+    if let Ok(Ok(progress)) = timeout(ANSWER_MAX, reading).await {
+        host.history.locked().standby = progress.map(|progress| (progress, host.clock.wall_ms()));
+    }
+}

@@ -1,0 +1,74 @@
+//! The gRPC service `Administration`, for administrators and the console.
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status, async_trait};
+
+use crate::ports::endpoint::Endpoint;
+use crate::wire::convert::{access, admin};
+use crate::wire::proto::v1;
+use crate::wire::proto::v1::administration_server::Administration;
+use crate::wire::request::AdminRequest;
+
+/// Implements `Administration`.
+pub struct AdminService {
+    endpoint: Arc<Endpoint>,
+}
+
+impl AdminService {
+    pub fn new(endpoint: Arc<Endpoint>) -> AdminService {
+        AdminService { endpoint }
+    }
+}
+
+#[async_trait]
+impl Administration for AdminService {
+    async fn overview(
+        &self,
+        request: Request<v1::OverviewRequest>,
+    ) -> Result<Response<v1::OverviewResponse>, Status> {
+        let write = |overview: Box<_>| admin::overview_out(*overview);
+        self.endpoint.serve(request, admin::overview_query_of, AdminRequest::overview, write).await
+    }
+
+    async fn explain(
+        &self,
+        request: Request<v1::ExplainRequest>,
+    ) -> Result<Response<v1::ExplainResponse>, Status> {
+        let write = |explained: Box<_>| admin::explained_out(*explained);
+        self.endpoint.serve(request, admin::explain_of, AdminRequest::explain, write).await
+    }
+
+    async fn arrange(
+        &self,
+        request: Request<v1::ArrangeRequest>,
+    ) -> Result<Response<v1::ArrangeResponse>, Status> {
+        let write = |()| v1::ArrangeResponse {};
+        self.endpoint.serve(request, admin::arrangement_of, AdminRequest::arrange, write).await
+    }
+
+    async fn list_keyspaces(
+        &self,
+        request: Request<v1::ListKeyspacesRequest>,
+    ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
+        let ask = |()| AdminRequest::list_keyspaces();
+        self.endpoint.serve(request, admin::list_keyspaces_of, ask, admin::keyspaces_out).await
+    }
+
+    async fn list_keyspace_usage(
+        &self,
+        request: Request<v1::ListKeyspaceUsageRequest>,
+    ) -> Result<Response<v1::ListKeyspaceUsageResponse>, Status> {
+        let ask = |()| AdminRequest::list_keyspace_usage();
+        let write = |usage| v1::ListKeyspaceUsageResponse { keyspaces: admin::usage_out(usage) };
+        self.endpoint.serve(request, admin::list_usage_of, ask, write).await
+    }
+
+    async fn list_access(
+        &self,
+        request: Request<v1::ListAccessRequest>,
+    ) -> Result<Response<v1::ListAccessResponse>, Status> {
+        let write = |overview: Box<_>| access::access_out(*overview);
+        self.endpoint.serve(request, access::list_access_of, |()| AdminRequest::list_access(), write).await
+    }
+}

@@ -1,0 +1,66 @@
+//! The gRPC service `KV` of the etcd API.
+
+use tonic::{Request, Response, Status, async_trait};
+
+use crate::ports::endpoint::caller_of;
+use crate::ports::grpc::etcd::{EtcdService, refused};
+use crate::wire::convert::etcd::{error_status, refusal_status};
+use crate::wire::proto::etcd::kv_server::Kv;
+use crate::wire::proto::etcd::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+};
+use crate::wire::request::EtcdCommand;
+use quorate_api::etcd::check;
+use quorate_api::etcd::rights::Need;
+
+#[async_trait]
+impl Kv for EtcdService {
+    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+        let RangeRequest { key, range_end, .. } = request.get_ref();
+        self.check(&caller_of(&request), || [Need::read(key, range_end)])?;
+        let (_permit, until) = self.admit(&request, 1).await?;
+        let read = self.api.range(request.get_ref(), until).await;
+        let response = read.map_err(|error| error_status(&error))?.map_err(refusal_status)?;
+        let header = self.api.header(response.header);
+        Ok(Response::new(RangeResponse { header, ..response }))
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        if let Err(refusal) = check::put(request.get_ref()) {
+            return refused(refusal);
+        }
+        let response = self.command(&request, EtcdCommand::put(request.get_ref().clone())).await?;
+        let header = self.api.header(response.header);
+        Ok(Response::new(PutResponse { header, ..response }))
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        if let Err(refusal) = check::delete_range(request.get_ref()) {
+            return refused(refusal);
+        }
+        let response = self.command(&request, EtcdCommand::delete_range(request.get_ref().clone())).await?;
+        let header = self.api.header(response.header);
+        Ok(Response::new(DeleteRangeResponse { header, ..response }))
+    }
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        if let Err(refusal) = check::txn(request.get_ref()) {
+            return refused(refusal);
+        }
+        let response = self.command(&request, EtcdCommand::txn(request.get_ref().clone())).await?;
+        let header = self.api.header(response.header);
+        Ok(Response::new(TxnResponse { header, ..response }))
+    }
+
+    async fn compact(
+        &self,
+        request: Request<CompactionRequest>,
+    ) -> Result<Response<CompactionResponse>, Status> {
+        let response = self.command(&request, EtcdCommand::compact(*request.get_ref())).await?;
+        Ok(Response::new(CompactionResponse { header: self.api.header(response.header) }))
+    }
+}

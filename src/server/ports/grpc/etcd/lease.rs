@@ -1,0 +1,94 @@
+//! The gRPC service `Lease` of the etcd API.
+
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use tonic::{Request, Response, Status, Streaming, async_trait};
+
+use crate::ports::endpoint::{caller_of, deadline_of};
+use crate::ports::grpc::etcd::{EtcdService, in_open_stream};
+use crate::types::caller::Caller;
+use crate::types::rights::KeyAccess;
+use crate::wire::convert::etcd::error_status;
+use crate::wire::proto::etcd::lease_server::Lease;
+use crate::wire::proto::etcd::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+};
+use crate::wire::request::EtcdCommand;
+use quorate_api::etcd::rights::Need;
+
+#[async_trait]
+impl Lease for EtcdService {
+    type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
+
+    async fn lease_grant(
+        &self,
+        request: Request<LeaseGrantRequest>,
+    ) -> Result<Response<LeaseGrantResponse>, Status> {
+        let mut grant = *request.get_ref();
+        if grant.id == 0 {
+            grant.id = self.api.new_lease_id();
+        }
+        let response = self.command(&request, EtcdCommand::lease_grant(grant)).await?;
+        let header = self.api.header(response.header);
+        Ok(Response::new(LeaseGrantResponse { header, ..response }))
+    }
+
+    async fn lease_revoke(
+        &self,
+        request: Request<LeaseRevokeRequest>,
+    ) -> Result<Response<LeaseRevokeResponse>, Status> {
+        let response = self.command(&request, EtcdCommand::lease_revoke(*request.get_ref())).await?;
+        Ok(Response::new(LeaseRevokeResponse { header: self.api.header(response.header) }))
+    }
+
+    async fn lease_keep_alive(
+        &self,
+        request: Request<Streaming<LeaseKeepAliveRequest>>,
+    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+        let (service, caller) = (self.clone(), caller_of(&request));
+        self.check(&caller, || [Need::AnyKey(KeyAccess::Write)])?;
+        let renewals = request.into_inner().then(move |renewal| {
+            let (service, caller) = (service.clone(), caller.clone());
+            async move { service.renew(&caller, renewal?).await }
+        });
+        Ok(Response::new(self.until_stopped(renewals)))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: Request<LeaseTimeToLiveRequest>,
+    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
+        let response = self.command(&request, EtcdCommand::lease_time_to_live(*request.get_ref())).await?;
+        let header = self.api.header(response.header);
+        Ok(Response::new(LeaseTimeToLiveResponse { header, ..response }))
+    }
+
+    async fn lease_leases(
+        &self,
+        request: Request<LeaseLeasesRequest>,
+    ) -> Result<Response<LeaseLeasesResponse>, Status> {
+        self.may_read_all(&request)?;
+        let until = self.api.until(deadline_of(request.metadata()));
+        let (header, leases) = self.api.leases(until).await.map_err(|error| error_status(&error))?;
+        Ok(Response::new(LeaseLeasesResponse { header: self.api.header(Some(header)), leases }))
+    }
+}
+
+impl EtcdService {
+    async fn renew(
+        &self,
+        caller: &Caller,
+        renewal: LeaseKeepAliveRequest,
+    ) -> Result<LeaseKeepAliveResponse, Status> {
+        let command = EtcdCommand::lease_keep_alive(renewal);
+        // For each renewal: the user may have been deleted meanwhile.
+        let foreign = self.api.check_command(caller, &command.request);
+        let foreign = foreign.map_err(|error| in_open_stream(error_status(&error)))?;
+        let response =
+            self.answered(caller, self.api.command(command, foreign, self.api.until(None)).await)?;
+        let header = self.api.header(response.header);
+        Ok(LeaseKeepAliveResponse { header, ..response })
+    }
+}

@@ -1,0 +1,218 @@
+//! Answers the requests of the service `Kv` that have one response, whether they arrive as calls or in a stream.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use crate::client::retry;
+use crate::error::{Error, Result};
+use crate::ports::WATCHES_OPEN_MAX;
+use crate::ports::endpoint::{CallContext, Endpoint, overloaded};
+use crate::telemetry::traffic::OpenWatches;
+use crate::types::request::{Answered, Write, WriteAnswer};
+use crate::types::{ClusterId, Key, RequestId};
+use crate::wire::convert::kv;
+use crate::wire::convert::kv::ForCluster;
+use crate::wire::proto::v1;
+use crate::wire::request::{KeyRequest, KeyspacePosition};
+use crate::wire::status::to_status;
+
+/// When to retry while too many watches are open.
+const WATCH_RETRY: Duration = Duration::from_secs(1);
+
+/// Checks requests, asks the node, and converts its answers.
+pub(super) struct KeyCalls {
+    pub(super) endpoint: Arc<Endpoint>,
+    /// Cancelled when the node stops.
+    pub(super) closing: CancellationToken,
+    watches: Arc<Semaphore>,
+}
+
+#[derive(Clone, Copy)]
+struct WriteId {
+    id: RequestId,
+    /// Whether this node created the id because the client sent none.
+    is_ours: bool,
+}
+
+impl KeyCalls {
+    pub(super) fn new(endpoint: Arc<Endpoint>, closing: CancellationToken) -> KeyCalls {
+        KeyCalls { endpoint, closing, watches: Arc::new(Semaphore::new(WATCHES_OPEN_MAX)) }
+    }
+
+    pub(super) async fn get(
+        &self,
+        caller: CallContext,
+        request: v1::GetRequest,
+    ) -> Result<v1::GetResponse, Status> {
+        let _in_work = self.endpoint.begin()?;
+        let keyspace_position = keyspace_position(&request.keyspace)?;
+        let (get, cluster) = kv::get_of(request)?;
+        Ok(kv::got_out(
+            self.endpoint.ask(caller, KeyRequest::get(get).within(keyspace_position), cluster).await?,
+        ))
+    }
+
+    pub(super) async fn batch_get(
+        &self,
+        caller: CallContext,
+        request: v1::BatchGetRequest,
+    ) -> Result<v1::BatchGetResponse, Status> {
+        let _in_work = self.endpoint.begin()?;
+        let keyspace_position = keyspace_position(&request.keyspace)?;
+        let (get, cluster) = kv::batch_get_of(request)?;
+        let found =
+            self.endpoint.ask(caller, KeyRequest::batch_get(get).within(keyspace_position), cluster).await?;
+        Ok(kv::batch_got_out(found)?)
+    }
+
+    pub(super) async fn put(
+        &self,
+        caller: CallContext,
+        request: v1::PutRequest,
+    ) -> Result<v1::PutResponse, Status> {
+        let id = self.write_id(&request.request_id)?;
+        let checked = (keyspace_position(&request.keyspace), kv::put_of(request, id.id));
+        let (outcome, answered, id) = self.change(caller, id, checked).await?;
+        with_id(kv::put_done_out(outcome, answered, id), id)
+    }
+
+    pub(super) async fn delete(
+        &self,
+        caller: CallContext,
+        request: v1::DeleteRequest,
+    ) -> Result<v1::DeleteResponse, Status> {
+        let id = self.write_id(&request.request_id)?;
+        let checked = (keyspace_position(&request.keyspace), kv::delete_of(request, id.id));
+        let (outcome, answered, id) = self.change(caller, id, checked).await?;
+        with_id(kv::delete_done_out(outcome, answered, id), id)
+    }
+
+    pub(super) async fn delete_range(
+        &self,
+        caller: CallContext,
+        request: v1::DeleteRangeRequest,
+    ) -> Result<v1::DeleteRangeResponse, Status> {
+        let id = self.write_id(&request.request_id)?;
+        // Without a keyspace, the range itself begins at the resume key.
+        let keyspace_position = match request.keyspace.is_empty() {
+            true => Ok(KeyspacePosition::default()),
+            false => keyspace_position_of(&request.keyspace, &request.resume_key),
+        };
+        let checked = (keyspace_position, kv::delete_range_of(request, id.id));
+        let (outcome, answered, id) = self.change(caller, id, checked).await?;
+        with_id(kv::range_done_out(outcome, answered, id), id)
+    }
+
+    pub(super) async fn write(
+        &self,
+        caller: CallContext,
+        request: v1::WriteRequest,
+    ) -> Result<v1::WriteResponse, Status> {
+        let id = self.write_id(&request.request_id)?;
+        let checked = (keyspace_position(&request.keyspace), kv::write_of(request, id.id));
+        let (outcome, answered, id) = self.change(caller, id, checked).await?;
+        Ok(kv::written_out(outcome, answered, id))
+    }
+
+    /// Checks the request at once, so that the future, which usually waits, does not keep it.
+    pub(super) fn follow(
+        &self,
+        caller: CallContext,
+        request: v1::FollowRequest,
+    ) -> Result<impl Future<Output = Result<v1::FollowResponse, Status>> + use<>, Status> {
+        // It does not count among the requests in progress.
+        let open = self.open_watch()?;
+        let keyspace_position = keyspace_position(&request.keyspace)?;
+        let (follow, cluster) = kv::follow_of(request)?;
+        let followed =
+            self.endpoint.ask(caller, KeyRequest::watch_shard(follow).within(keyspace_position), cluster);
+        let closing = self.closing.clone();
+        Ok(async move {
+            let _open = open;
+            // Unlike `run_until_cancelled`, this keeps no further copies of the future.
+            tokio::select! {
+                biased;
+                () = closing.cancelled() => Err(stopping()),
+                followed = followed => Ok(kv::followed_out(followed?)),
+            }
+        })
+    }
+
+    /// Takes a permit for a watch until the result is dropped.
+    pub(super) fn open_watch(&self) -> Result<(OwnedSemaphorePermit, OpenWatches)> {
+        let permit = self.watches.clone().try_acquire_owned();
+        let permit = permit.map_err(|_full| overloaded("open watches", WATCH_RETRY))?;
+        Ok((permit, OpenWatches::new(self.endpoint.is_for_clients().into())))
+    }
+
+    fn write_id(&self, bytes: &[u8]) -> Result<WriteId, Status> {
+        Ok(WriteId { id: self.endpoint.request_id(bytes)?, is_ours: bytes.is_empty() })
+    }
+
+    /// Returns the answer, and the id with which the write succeeded.
+    async fn change(
+        &self,
+        caller: CallContext,
+        WriteId { mut id, is_ours }: WriteId,
+        (keyspace_position, checked): (Result<KeyspacePosition>, Result<ForCluster<Write>>),
+    ) -> Result<(WriteAnswer, Answered, RequestId), Status> {
+        let outcome = async {
+            let keyspace_position = keyspace_position?;
+            let (write, cluster) = checked?;
+            let _in_work = self.endpoint.begin()?;
+            if !is_ours {
+                return self.ask(caller, write, keyspace_position, cluster).await;
+            }
+            let answer = self.ask(caller.clone(), write.clone(), keyspace_position.clone(), cluster).await;
+            let rejection = answer.as_ref().err();
+            let Some(other) = rejection.and_then(|error| retry::replacement(error, id)) else {
+                return answer;
+            };
+            // Nothing was written, because the shard's time differs from this node's clock. Retry with
+            // another id.
+            id = other;
+            self.ask(caller, Write { id, ..write }, keyspace_position, cluster).await
+        };
+        match outcome.await {
+            Ok((written, answered)) => Ok((written, answered, id)),
+            Err(error) => Err(to_status(&error, Some(id))),
+        }
+    }
+
+    fn ask(
+        &self,
+        caller: CallContext,
+        write: Write,
+        keyspace_position: KeyspacePosition,
+        cluster: Option<ClusterId>,
+    ) -> impl Future<Output = Result<(WriteAnswer, Answered)>> + use<> {
+        self.endpoint.ask(caller, KeyRequest::write(write).within(keyspace_position), cluster)
+    }
+}
+
+/// The status of a request that is ended or refused because the node stops.
+pub(super) fn stopping() -> Status {
+    Error::unavailable("the node", "it is stopping").into()
+}
+
+/// The keyspace of a request, and the key at which it continues.
+pub(super) fn keyspace_position_of(keyspace: &str, resume: &Key) -> Result<KeyspacePosition> {
+    let keyspace_position =
+        KeyspacePosition { keyspace: kv::keyspace_of(keyspace)?, resume: kv::resume_of(resume)? };
+    match keyspace_position.keyspace.is_none() && keyspace_position.resume.is_some() {
+        true => Err(Error::invalid("resume_key", "only allowed for hash keyspaces")),
+        false => Ok(keyspace_position),
+    }
+}
+
+fn keyspace_position(keyspace: &str) -> Result<KeyspacePosition> {
+    keyspace_position_of(keyspace, &Key::new())
+}
+
+fn with_id<T>(response: Result<T>, id: RequestId) -> Result<T, Status> {
+    response.map_err(|error| to_status(&error, Some(id)))
+}

@@ -1,0 +1,175 @@
+//! The HTTP API for keys, which `proto/openapi.yaml` describes.
+//!
+//! A request becomes a call of the gRPC service `Kv` in this process. So checks, rights, limits and request ids exist once.
+//! This file admits the request and reads its body, and `routes.rs` answers it.
+
+mod refusal;
+mod query;
+mod scan;
+mod write_body;
+mod watch_lines;
+mod routes;
+mod connections;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, EXPECT, ORIGIN, X_CONTENT_TYPE_OPTIONS,
+};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt};
+use tokio::net::TcpListener;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
+
+use crate::error::{Error, Result};
+use crate::http::admit;
+use crate::http::rebinding::{AllowedHosts, WRONG_HOST};
+use crate::ports::accept::{Limit, Peer, Sockets, incoming};
+use crate::ports::endpoint::Guard;
+use crate::ports::grpc::kv::KvService;
+use crate::ports::http_api::query::Query;
+use crate::ports::http_api::refusal::Refusal;
+use crate::ports::http_api::routes::{Call, Route};
+use crate::ports::request_budget::{ARRIVAL_MAX, RequestBudget, check_limit};
+use crate::ports::{GrpcServer, Stop, failed, serve_until};
+use crate::telemetry::metrics::Port;
+use crate::wire::request::Service;
+
+/// How long a refusal waits for the rest of the request. A client that is still sending can lose an earlier answer.
+const REST_MAX: Duration = Duration::from_secs(1);
+
+struct Api {
+    kv: KvService,
+    /// Checks callers.
+    node: Arc<dyn Service>,
+    budget: RequestBudget,
+    hosts: AllowedHosts,
+}
+
+impl GrpcServer {
+    /// Serves the HTTP API, with HTTP/1.1 and HTTP/2. Returns after `stop`. `allowed_hosts` is the option of that name.
+    pub async fn serve_api(
+        &self,
+        listener: TcpListener,
+        allowed_hosts: Vec<String>,
+        stop: Stop,
+    ) -> Result<()> {
+        let address = listener.local_addr().map_err(failed)?;
+        let api = Api {
+            kv: KvService::new(
+                Arc::new(self.endpoint(Guard::Clients)),
+                self.clients_budget.clone(),
+                stop.token.clone(),
+            ),
+            node: self.service.clone(),
+            budget: self.clients_budget.clone(),
+            hosts: AllowedHosts::of_port(address.ip(), self.tls.is_some(), allowed_hosts),
+        };
+        let routes = Router::new().fallback(respond).with_state(Arc::new(api));
+        let limit = Limit::of_clients(Port::Api, self.client_connections_max, self.client_ports);
+        let sockets = Sockets::with_limit(limit);
+        let accepted = incoming(listener, sockets.clone(), self.tls.clone()).boxed();
+        let serving = connections::serve_all(accepted, routes, stop.token.clone());
+        serve_until(serving.map(Ok::<(), Infallible>), sockets, stop).await
+    }
+}
+
+async fn respond(State(api): State<Arc<Api>>, request: Request) -> Response {
+    let (head, mut body) = request.into_parts();
+    let request = Request::from_parts(head, Body::empty());
+    let waits_for_permission = request.headers().contains_key(EXPECT);
+    let answer = api.answer(request, &mut body).await;
+    if answer.is_err() && !waits_for_permission {
+        let rest = body.into_data_stream().all(|part| std::future::ready(part.is_ok()));
+        let _ = timeout(REST_MAX, rest).await;
+    }
+    let mut response = answer.into_response();
+    // A value must never run as a web page, and a cache would make reads stale.
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+impl Api {
+    async fn answer(&self, request: Request, body: &mut Body) -> Result<Response, Refusal> {
+        self.check_site(request.uri(), request.headers())?;
+        let peer = request.extensions().get::<Peer>();
+        let peer =
+            peer.ok_or_else(|| Error::Internal("the connection of the request is not known".to_owned()))?;
+        let route = Route::of(request.method(), request.uri().path())?;
+        let caller = admit(&*self.node, &peer.caller, &request)?;
+        check_limit(&request)?;
+        let _open = self.budget.open_call()?;
+        let (head, _) = request.into_parts();
+        let query = Query::parse(head.uri.query().unwrap_or_default())?;
+        let (body, _held) = self.read(&head.headers, body, route.body_bytes_max()).await?;
+        route.answer(Call::new(&self.kv, caller, query, head.headers)?, body).await
+    }
+
+    /// Otherwise any web page could use the keys on the machine of its reader, or with the reader's certificate.
+    fn check_site(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Refusal> {
+        let is_of_page =
+            headers.contains_key(ORIGIN) || headers.get("sec-fetch-site").is_some_and(|it| it != "none");
+        let reason = if is_of_page {
+            "web pages may not call this API"
+        } else if !self.hosts.allow(uri, headers) {
+            WRONG_HOST
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::new(StatusCode::FORBIDDEN, "PERMISSION_DENIED", reason))
+    }
+
+    /// Reads a body. Its bytes are taken from the budget until the permit is dropped.
+    async fn read(
+        &self,
+        headers: &HeaderMap,
+        body: &mut Body,
+        bytes_max: usize,
+    ) -> Result<(Bytes, OwnedSemaphorePermit), Refusal> {
+        let too_large = || match bytes_max {
+            0 => Error::invalid("body", "this request takes none; use parameters in the URL").into(),
+            _ => Refusal::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "INVALID",
+                format!("the body has more than {bytes_max} bytes"),
+            ),
+        };
+        let announced = headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+        if announced.is_some_and(|bytes| bytes > bytes_max as u64) {
+            return Err(too_large());
+        }
+        if headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
+            return Err(Error::invalid("Content-Encoding", "is not supported; send the body as it is").into());
+        }
+        if let Some(name) =
+            ["Content-Range", "If-Unmodified-Since"].into_iter().find(|name| headers.contains_key(*name))
+        {
+            return Err(Error::invalid(name, "is not supported; write whole values, and use If-Match").into());
+        }
+        let reading = async {
+            let (mut whole, mut held) = (Vec::new(), self.budget.take(0)?);
+            let mut parts = std::mem::take(body).into_data_stream();
+            while let Some(part) = parts.next().await {
+                let part = part.map_err(|error| Error::invalid("body", format!("is incomplete: {error}")))?;
+                if whole.len() + part.len() > bytes_max {
+                    *body = Body::from_stream(parts);
+                    return Err(too_large());
+                }
+                held.merge(self.budget.take(part.len())?);
+                whole.extend_from_slice(&part);
+            }
+            Ok((whole.into(), held))
+        };
+        let late = || Refusal::new(StatusCode::REQUEST_TIMEOUT, "INVALID", "the body did not arrive in time");
+        timeout(ARRIVAL_MAX, reading).await.map_err(|_elapsed| late())?
+    }
+}

@@ -1,0 +1,365 @@
+//! The ports on which a node receives requests: gRPC for clients, for other nodes and for etcd clients, and HTTP. Each port
+//! checks a request, passes it to the node's [`Service`] and converts the answer. The files in this folder have what the
+//! ports share.
+
+pub mod gathering;
+pub mod accept;
+pub mod request_budget;
+pub mod endpoint;
+pub mod grpc;
+mod http_api;
+mod etcd_json;
+
+use std::future::{Ready, ready};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::codegen::{self, http};
+use tonic::server::NamedService;
+use tonic::transport::Server;
+use tonic::transport::server::Router;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+
+use crate::error::{Error, Result};
+use crate::ports::accept::{Limit, Sockets};
+use crate::ports::endpoint::{Endpoint, Guard};
+use crate::ports::grpc::forwards::ForwardEndpoint;
+use crate::ports::grpc::{admin, cluster, kv, placement, transport};
+use crate::ports::request_budget::RequestBudget;
+use crate::telemetry::metrics::Port;
+use crate::types::RequestId;
+use crate::wire::connector::{CONNECTION_WINDOW_BYTES, MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES, sentence};
+use crate::wire::identity::IdentityCell;
+use crate::wire::proto::DESCRIPTORS;
+use crate::wire::proto::v1::administration_server::AdministrationServer;
+use crate::wire::proto::v1::cluster_server::ClusterServer;
+use crate::wire::proto::v1::kv_server::KvServer;
+use crate::wire::proto::v1::placement_server::PlacementServer;
+use crate::wire::proto::v1::transport_server;
+use crate::wire::proto::v1::transport_server::TransportServer;
+use crate::wire::request::Service;
+use crate::wire::status::to_status;
+use crate::wire::tls::directory::NodeTls;
+
+pub use crate::admission::fair_use::REQUESTS_IN_WORK_MAX;
+
+/// Open scans per listener, so that clients with many open scans do not block other nodes. A client that
+/// stops reading occupies one page here and about as much in tonic. Full: rejected with `RESOURCE_EXHAUSTED`
+/// and a retry time.
+pub const SCANS_OPEN_MAX: usize = 256;
+
+/// Open watches and waiting reads of changes per listener, so that some of its calls are left for other requests. Full:
+/// rejected with `RESOURCE_EXHAUSTED` and a retry time.
+pub const WATCHES_OPEN_MAX: usize = 12_000;
+
+/// Default limit of client connections. Full: calls on further connections are rejected with an error that
+/// names the limit.
+pub const CLIENT_CONNECTIONS_MAX: usize = 4_096;
+
+/// Calls in progress on one client connection. Full: the client's gRPC library delays further ones.
+const CALLS_PER_CLIENT_MAX: u32 = 1_024;
+/// One connection between nodes may carry the calls of all the other node's clients. The same limit applies to the
+/// requests of one stream of forwarded requests. Full: they are rejected with `RESOURCE_EXHAUSTED`.
+const CALLS_PER_NODE_MAX: u32 = 8_192;
+
+/// Longest HTTP/2 frame from another node. A frame costs a write to the socket, and 16 KiB, the default, are a small part
+/// of a message with log entries.
+const NODE_FRAME_BYTES_MAX: u32 = 1024 * 1024;
+
+/// More than the 4 MiB allowed for a request, so that slightly larger requests get our own error message.
+const CLIENT_MESSAGE_BYTES_MAX: usize = request_budget::BYTES_MIN;
+
+/// A lost client is detected within the interval and the timeout together.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Closed connections end at once. The limit prevents a bug from blocking the shutdown.
+const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The names for health checks. The empty name stands for the whole server.
+const HEALTH_NAMES: [&str; 5] =
+    ["", "quorate.v1.Kv", "quorate.v1.Cluster", "quorate.v1.Administration", "quorate.v1.Placement"];
+
+/// Serves clients and other nodes.
+#[derive(Clone)]
+pub struct GrpcServer {
+    service: Arc<dyn Service>,
+    new_request_id: Arc<dyn Fn() -> RequestId + Send + Sync>,
+    in_work: Arc<Semaphore>,
+    client_connections_max: usize,
+    client_ports: usize,
+    /// The budget of each port for clients.
+    request_bytes: usize,
+    /// Shared by gRPC and the HTTP API.
+    clients_budget: RequestBudget,
+    /// `None`: without TLS.
+    tls: Option<NodeTls>,
+    /// Where the requests are answered that other nodes forward. `None`: where they arrive.
+    runtime: Option<Handle>,
+}
+
+/// How a listener stops: it accepts no more connections and requests, waits up to `grace` for requests in
+/// progress, and then closes their connections.
+#[derive(Debug, Clone)]
+pub struct Stop {
+    /// Cancelled when the listener is to stop.
+    pub token: CancellationToken,
+    /// The time limit for requests in progress.
+    pub grace: Duration,
+}
+
+impl GrpcServer {
+    /// Creates a server for `service`. `new_request_id` creates ids for writes without one.
+    pub fn new(
+        service: Arc<dyn Service>,
+        new_request_id: impl Fn() -> RequestId + Send + Sync + 'static,
+    ) -> GrpcServer {
+        GrpcServer::with_limit(service, new_request_id, REQUESTS_IN_WORK_MAX)
+    }
+
+    /// As [`GrpcServer::new`], with another limit than [`REQUESTS_IN_WORK_MAX`].
+    pub fn with_limit(
+        service: Arc<dyn Service>,
+        new_request_id: impl Fn() -> RequestId + Send + Sync + 'static,
+        requests_in_work_max: usize,
+    ) -> GrpcServer {
+        GrpcServer {
+            service,
+            new_request_id: Arc::new(new_request_id),
+            in_work: Arc::new(Semaphore::new(requests_in_work_max)),
+            client_connections_max: CLIENT_CONNECTIONS_MAX,
+            client_ports: 1,
+            request_bytes: request_budget::BYTES_MAX,
+            clients_budget: RequestBudget::of_clients(request_budget::BYTES_MAX),
+            tls: None,
+            runtime: None,
+        }
+    }
+
+    /// Sets another limit than [`CLIENT_CONNECTIONS_MAX`].
+    pub fn with_client_connections(self, client_connections_max: usize) -> GrpcServer {
+        GrpcServer { client_connections_max, ..self }
+    }
+
+    /// Sets how many ports share the open files that are left for clients: gRPC, the HTTP API and the etcd API.
+    pub fn with_client_ports(self, client_ports: usize) -> GrpcServer {
+        GrpcServer { client_ports, ..self }
+    }
+
+    /// Sets a lower limit than [`request_budget::BYTES_MAX`] for the requests of clients. That also limits what this node
+    /// forwards and replicates.
+    pub fn with_request_bytes(self, request_bytes: usize) -> GrpcServer {
+        GrpcServer { request_bytes, clients_budget: RequestBudget::of_clients(request_bytes), ..self }
+    }
+
+    /// Answers the requests that other nodes forward in this runtime, because they may wait for the disk. Their messages
+    /// for replication are answered where they arrive.
+    pub fn answering_in(self, runtime: Handle) -> GrpcServer {
+        GrpcServer { runtime: Some(runtime), ..self }
+    }
+
+    pub fn with_tls(self, tls: Option<NodeTls>) -> GrpcServer {
+        GrpcServer { tls, ..self }
+    }
+
+    /// Serves Kv, Cluster, Administration, Placement, health checks and reflection. Health reports `SERVING`
+    /// while `ready` is true. Returns after `stop`. If the future is dropped, no more connections are
+    /// accepted and the open ones continue.
+    pub async fn serve_clients(
+        &self,
+        listener: TcpListener,
+        ready: watch::Receiver<bool>,
+        stop: Stop,
+    ) -> Result<()> {
+        let endpoint = Arc::new(self.endpoint(Guard::Clients));
+        let budget = self.clients_budget.clone().checked_by(self.service.clone());
+        let (reporter, health) = tonic_health::server::health_reporter();
+        let router = server(CALLS_PER_CLIENT_MAX)
+            .add_service(OtherPort)
+            .add_service(
+                budget.limited(
+                    KvServer::new(kv::KvService::new(endpoint.clone(), budget.clone(), stop.token.clone()))
+                        .max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX),
+                ),
+            )
+            .add_service(budget.limited(ClusterServer::new(cluster::ClusterService::new(endpoint.clone()))))
+            .add_service(
+                budget.limited(AdministrationServer::new(admin::AdminService::new(endpoint.clone()))),
+            )
+            .add_service(budget.limited(PlacementServer::new(placement::PlacementService::new(
+                endpoint,
+                stop.token.clone(),
+            ))))
+            .add_service(RequestBudget::of_health().limited(health))
+            .add_service(budget.limited(reflection().build_v1().map_err(failed)?))
+            .add_service(budget.limited(reflection().build_v1alpha().map_err(failed)?));
+        let limit = Limit::of_clients(Port::Clients, self.client_connections_max, self.client_ports);
+        tokio::select! {
+            biased;
+            served = serve(router, (listener, self.tls.clone()), stop, limit) => served,
+            never = follow_readiness(reporter, ready) => match never {},
+        }
+    }
+
+    /// Serves Transport, the client services for requests forwarded by other nodes, and health checks. Until
+    /// `identity` is set, only Form, Join and health checks are answered. Returns after `stop`. If the future is
+    /// dropped, no more connections are accepted and the open ones continue.
+    pub async fn serve_nodes(
+        &self,
+        listener: TcpListener,
+        identity: IdentityCell,
+        ready: watch::Receiver<bool>,
+        stop: Stop,
+    ) -> Result<()> {
+        let endpoint = self.endpoint(Guard::Nodes(identity.clone())).answering_in(self.runtime.clone());
+        let endpoint = Arc::new(endpoint);
+        // The task that receives forwarded requests runs where they are answered.
+        let forwards = ForwardEndpoint {
+            endpoint: Arc::new(self.endpoint(Guard::Nodes(identity))),
+            runtime: self.runtime.clone(),
+        };
+        let transport = transport::TransportService::new(endpoint.clone(), forwards, stop.token.clone());
+        // Separate budgets, so that forwarded requests do not delay replication.
+        let (transport_budget, budget) = (RequestBudget::new(), RequestBudget::new());
+        let (reporter, health) = tonic_health::server::health_reporter();
+        let router = server(CALLS_PER_NODE_MAX)
+            .max_frame_size(NODE_FRAME_BYTES_MAX)
+            .add_service(RequestBudget::of_health().limited(health))
+            .add_service(
+                transport_budget
+                    .limited(TransportServer::new(transport).max_decoding_message_size(MESSAGE_BYTES_MAX)),
+            )
+            .add_service(
+                budget.limited(
+                    KvServer::new(kv::KvService::new(endpoint.clone(), budget.clone(), stop.token.clone()))
+                        .max_decoding_message_size(MESSAGE_BYTES_MAX),
+                ),
+            )
+            .add_service(budget.limited(ClusterServer::new(cluster::ClusterService::new(endpoint.clone()))))
+            .add_service(
+                budget.limited(AdministrationServer::new(admin::AdminService::new(endpoint.clone()))),
+            )
+            .add_service(budget.limited(PlacementServer::new(placement::PlacementService::new(
+                endpoint,
+                stop.token.clone(),
+            ))));
+        let limit = Limit::of_nodes();
+        tokio::select! {
+            biased;
+            served = serve(router, (listener, self.tls.clone()), stop, limit) => served,
+            never = follow_readiness(reporter, ready) => match never {},
+        }
+    }
+
+    fn endpoint(&self, guard: Guard) -> Endpoint {
+        Endpoint::new(self.service.clone(), self.new_request_id.clone(), self.in_work.clone(), guard)
+    }
+}
+
+/// Answers calls of other nodes on the port for clients, so that a node with a wrong address in `--join` ends at once.
+#[derive(Clone)]
+struct OtherPort;
+
+impl NamedService for OtherPort {
+    const NAME: &'static str = transport_server::SERVICE_NAME;
+}
+
+impl<T> codegen::Service<http::Request<T>> for OtherPort {
+    type Response = http::Response<Body>;
+    type Error = std::convert::Infallible;
+    type Future = Ready<Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: http::Request<T>) -> Self::Future {
+        let reason = "this is the port for clients; use the one for other nodes, 7401 by default";
+        ready(Ok(to_status(&Error::invalid("address", reason), None).into_http()))
+    }
+}
+
+fn server(calls_max: u32) -> Server {
+    Server::builder()
+        .max_concurrent_streams(calls_max)
+        // After a pause of this process, many calls may have been cancelled at once. They must not close the
+        // connection.
+        .http2_max_pending_accept_reset_streams(Some(calls_max as usize))
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+}
+
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+}
+
+async fn serve(
+    router: Router,
+    (listener, tls): (TcpListener, Option<NodeTls>),
+    stop: Stop,
+    limit: Limit,
+) -> Result<()> {
+    let sockets = Sockets::with_limit(limit);
+    let closing = stop.token.clone().cancelled_owned();
+    let incoming = accept::incoming(listener, sockets.clone(), tls);
+    serve_until(router.serve_with_incoming_shutdown(incoming, closing), sockets, stop).await
+}
+
+/// Runs a server that ends by itself after `stop`. Closes its connections if that takes too long.
+async fn serve_until<E: std::error::Error>(
+    serving: impl Future<Output = Result<(), E>>,
+    sockets: Sockets,
+    stop: Stop,
+) -> Result<()> {
+    tokio::pin!(serving);
+    let grace_over = async {
+        stop.token.cancelled().await;
+        tokio::time::sleep(stop.grace).await;
+    };
+    tokio::select! {
+        biased;
+        served = &mut serving => return served.map_err(failed),
+        () = grace_over => sockets.cut_off(),
+    }
+    match timeout(CUT_OFF_TIMEOUT, serving).await {
+        Ok(served) => served.map_err(failed),
+        Err(_elapsed) => {
+            Err(Error::Internal("connections did not end after their sockets were closed".to_owned()))
+        }
+    }
+}
+
+async fn follow_readiness(
+    reporter: HealthReporter,
+    mut ready: watch::Receiver<bool>,
+) -> std::convert::Infallible {
+    loop {
+        let status = match *ready.borrow_and_update() {
+            true => ServingStatus::Serving,
+            false => ServingStatus::NotServing,
+        };
+        for name in HEALTH_NAMES {
+            reporter.set_service_status(name, status).await;
+        }
+        if ready.changed().await.is_err() {
+            // The sender was dropped. Keep the last status.
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+fn failed(error: impl std::error::Error) -> Error {
+    Error::Internal(format!("serve gRPC: {}", sentence(&error)))
+}

@@ -1,0 +1,141 @@
+//! Waits until a node that has started may be ready for the first time, with the rules of `server/health/startup.rs`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use crate::env::tasks::TaskResult;
+use crate::error::Result;
+use crate::health::startup::{KnownGroup, Startup, Wait};
+use crate::host::Host;
+use crate::host_cell::HostCell;
+use crate::node::replicas::barrier;
+use crate::raft::Group;
+use crate::readiness_driver::answering;
+use crate::types::overview::Overview;
+use crate::types::rule::{Rule, rule_of};
+use crate::types::{GroupId, NodeId, ReplicaId, ShardId};
+
+/// The pause while the node cannot serve reads. Looking that up costs nothing.
+const UNSERVED_PAUSE: Duration = Duration::from_millis(20);
+/// The pause after the first round of questions to other nodes.
+const ROUND_PAUSE_MIN: Duration = Duration::from_millis(50);
+/// The pause doubles up to this, since each round makes placement list all shards.
+const ROUND_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// A replica has caught up if it takes at most this long to get and apply all that its leader has committed.
+const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+/// Replicas that are checked concurrently.
+const CHECKS_MAX: usize = 256;
+/// How long placement may take to answer. A node that starts while placement is down is ready this much later.
+const PLACEMENT_MAX: Duration = Duration::from_secs(1);
+/// How long the node waits for groups with too few voters while placement changes none of them.
+const GROWTH_PATIENCE: Duration = Duration::from_secs(10);
+
+/// The groups that need a voter on this node, according to the last answer of placement.
+#[derive(Default)]
+struct Growth {
+    groups: BTreeSet<GroupId>,
+    /// When the node stops waiting for them.
+    until: Option<Instant>,
+}
+
+impl Growth {
+    fn update(&mut self, startup: &Startup, overview: &Overview) {
+        let default = Rule::default();
+        let needing = overview.shards.iter().filter(|group| {
+            let rule = match group.shard.id {
+                ShardId::PLACEMENT => &default,
+                _ => rule_of(&overview.rules, &default, &group.shard.range),
+            };
+            !overview.paused && startup.is_needed_by(&startup.recorded(group), rule)
+        });
+        self.groups = needing.map(|group| group.shard.id.group()).collect();
+        let is_growing =
+            overview.operators.iter().any(|operator| self.groups.contains(&operator.shard.group()));
+        if is_growing || self.until.is_none() {
+            self.until = Some(Instant::now() + GROWTH_PATIENCE);
+        }
+    }
+
+    fn wait(&self) -> Option<Wait> {
+        let is_patient = self.until.is_some_and(|until| Instant::now() < until);
+        (is_patient && !self.groups.is_empty()).then(|| Wait::Growth(self.groups.clone()))
+    }
+}
+
+/// Lets the node become ready when it has nothing more to wait for. Returns at `stop`.
+pub(crate) async fn run(node: HostCell, stop: CancellationToken) -> TaskResult {
+    stop.run_until_cancelled(wait(node.get()?)).await;
+    stop.cancelled().await;
+    Ok(())
+}
+
+async fn wait(host: &Host) {
+    let mut startup = Startup { node: host.identity.node, ..Startup::default() };
+    // A node counts as silent when it has not answered twice in a row: the first connections can be slow.
+    let mut answered: BTreeSet<NodeId> = host.members.list().iter().map(|member| member.id).collect();
+    let (mut pause, mut growth) = (ROUND_PAUSE_MIN, Growth::default());
+    loop {
+        // A node that is cut off finds no majority and so nothing to wait for. It must wait when the others return.
+        while !host.readiness.report().is_ready() {
+            host.readiness.set_waits(Vec::new());
+            sleep(UNSERVED_PAUSE).await;
+        }
+        let before = std::mem::replace(&mut answered, answering(host).await);
+        startup.answering = &before | &answered;
+        let waits = round(host, &mut startup, &mut growth).await;
+        if waits.is_empty() && host.readiness.report().is_ready() {
+            info!(
+                duration_ms = host.started.elapsed().as_millis() as u64,
+                "replicas caught up; node is ready"
+            );
+            return host.readiness.end_startup();
+        }
+        host.readiness.set_waits(waits);
+        sleep(pause).await;
+        pause = ROUND_PAUSE_MAX.min(pause * 2);
+    }
+}
+
+async fn round(host: &Host, startup: &mut Startup, growth: &mut Growth) -> Vec<Wait> {
+    let members = host.members.list().into_iter();
+    startup.replaced = members.filter(|member| host.member.can_replace(member)).map(|it| it.id).collect();
+    let mut unchecked = host.registry.groups();
+    unchecked.retain(|group| !startup.caught_up.contains(&group.replica()) && group.has_heard_leader());
+    startup.caught_up.extend(caught_up(host, unchecked).await);
+    let (mut groups, is_paused) = match overview(host).await {
+        Ok(overview) => {
+            growth.update(startup, &overview);
+            (overview.shards.iter().map(|group| startup.recorded(group)).collect(), overview.paused)
+        }
+        // Keys are served without placement.
+        Err(_) if startup.replaced.is_empty() => (Vec::new(), false),
+        Err(error) => return vec![Wait::Placement { reason: error.to_string() }],
+    };
+    let local =
+        |group: &Group| KnownGroup { id: group.id(), membership: group.membership(), may_be_outdated: false };
+    groups.extend(host.registry.groups().iter().map(local));
+    startup.waits(&groups, is_paused).into_iter().chain(growth.wait()).collect()
+}
+
+/// The replicas of these groups that have caught up.
+async fn caught_up(host: &Host, groups: Vec<Group>) -> Vec<ReplicaId> {
+    let checks = groups.into_iter().map(|group| async move {
+        let checked = timeout(CATCH_UP_MAX, barrier::catch_up(&group, &host.channel)).await;
+        matches!(checked, Ok(Ok(()))).then(|| group.replica())
+    });
+    let checked: Vec<_> = stream::iter(checks).buffer_unordered(CHECKS_MAX).collect().await;
+    checked.into_iter().flatten().collect()
+}
+
+/// The overview of placement, with its own group among the shards.
+async fn overview(host: &Host) -> Result<Box<Overview>> {
+    let until = Instant::now() + PLACEMENT_MAX;
+    let mut overview = host.placement.overview(until).await?;
+    overview.shards.push(host.placement.explain(ShardId::PLACEMENT, until).await?.shard);
+    Ok(overview)
+}
