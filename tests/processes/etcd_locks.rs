@@ -8,17 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use futures::{TryStreamExt, stream};
-use quorate::client::kv::ScanOptions;
-use quorate::client::{Admin, Kv, RequestIds, Sender, sender};
-use quorate::env::clock::Clock;
-use quorate::env::rng::Randomness;
-use quorate::error::Result as Answer;
-use quorate::etcd::names;
+use futures::stream;
 use quorate::testkit::processes::Processes;
 use quorate::testkit::relay::{Link, Relay, Rule};
-use quorate::types::NodeId;
-use quorate::types::overview::Arrangement;
 use quorate::wire::proto::etcd::lease_client::LeaseClient;
 use quorate::wire::proto::etcd::maintenance_client::MaintenanceClient;
 use quorate::wire::proto::etcd::{
@@ -26,15 +18,11 @@ use quorate::wire::proto::etcd::{
 };
 use quorate::wire::proto::etcd_lock::LockRequest;
 use quorate::wire::proto::etcd_lock::lock_client::LockClient;
-use quorate::wire::request::{Call, EtcdCommand, EtcdRequest, InternalRequest, Request, Response};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use crate::etcd::{connect, newest, open_watch, start_with, write};
-use crate::levels::simulated;
-use crate::simulation::net;
-use crate::simulation::net::Net;
-use crate::support::{READY, Rig};
+use crate::support::Rig;
 
 const CLIENTS: usize = 6;
 const KILLS: usize = 3;
@@ -47,8 +35,6 @@ const LEASE_ID: i64 = 7;
 const LEASE_TTL: Duration = Duration::from_secs(2);
 /// A renewal that takes longer is repeated at the next node.
 const RENEWAL_MAX: Duration = Duration::from_millis(300);
-/// Simulated time in which a new keyspace has got its shard.
-const SETTLED: Duration = Duration::from_secs(10);
 /// No client holds the lock.
 const FREE: usize = usize::MAX;
 
@@ -236,72 +222,4 @@ async fn locks_never_overlap_and_watches_miss_nothing_when_leaders_are_suspended
         rig.ready(&[0, 1, 2]).await;
     })
     .await;
-}
-
-/// Asks the writer of the keyspace `etcd` on a simulated node.
-async fn ask(net: &Arc<Net>, node: NodeId, command: EtcdCommand) -> Answer<Response> {
-    let id = new_ids().next();
-    let request = EtcdRequest { id, keyspace: names::keyspace().name, command, foreign: Vec::new() };
-    let request = Request::Internal(InternalRequest::Etcd(Box::new(request)));
-    let call = Call { request, deadline: LOCK_MAX, forwarded: true, cluster: None };
-    net.channel(net::CLIENTS).node(node).call(call).await
-}
-
-fn new_ids() -> RequestIds {
-    let clock = Clock::virtual_from(1_750_000_000_000, 0);
-    RequestIds::new(move || clock.wall_ms(), || Randomness.bytes())
-}
-
-fn grant(id: i64) -> EtcdCommand {
-    EtcdCommand::LeaseGrant(LeaseGrantRequest { ttl: LEASE_TTL.as_secs() as i64, id })
-}
-
-/// Returns when no lease is stored.
-async fn wait_for_the_end_of_leases(kv: &Kv) {
-    let leases = ScanOptions::of(names::keyspace().stored_range(&names::leases()));
-    let ended = async {
-        loop {
-            let first = kv.scan(leases.clone()).try_next().await;
-            if first.is_ok_and(|page| page.is_none_or(|page| page.items.is_empty())) {
-                return;
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(Duration::from_secs(20), ended).await.expect("a lease has not ended");
-}
-
-/// In simulated time. The write of the lease arrives after the next leader has looked for leases.
-#[test]
-fn no_lease_stays_if_its_leader_was_isolated_while_it_was_stored() {
-    simulated(async |cluster| {
-        let (nodes, net) = (cluster.ids(), Arc::clone(&cluster.net));
-        let addresses = nodes.iter().map(NodeId::to_string).collect();
-        let options = sender::Options { deadline: READY, ..sender::Options::default() };
-        let sender = Sender::new(net.channel(net::CLIENTS), addresses, Arc::new(new_ids()), options).unwrap();
-        let sender = Arc::new(sender);
-        let create = Arrangement::CreateKeyspace(names::keyspace());
-        Admin::new(Arc::clone(&sender)).arrange(create, Some(READY)).await.unwrap();
-        let kv = Kv::new(sender);
-        // The keyspace gets a shard of its own, perhaps with another leader.
-        sleep(SETTLED).await;
-        let mut leader = None;
-        for node in &nodes {
-            leader = leader.or(ask(&net, *node, grant(1)).await.is_ok().then_some(*node));
-        }
-        let leader = leader.expect("a node leads the keyspace");
-        wait_for_the_end_of_leases(&kv).await;
-        let others = nodes.iter().filter(|node| **node != leader);
-        let cut = others.flat_map(|other| [(leader, *other), (*other, leader)]).collect();
-        net.change(|links| links.cut = cut);
-        let granted = tokio::spawn({
-            let net = Arc::clone(&net);
-            async move { ask(&net, leader, grant(2)).await }
-        });
-        sleep(ABSENCE + Duration::from_secs(1)).await;
-        net.change(|links| links.cut.clear());
-        // The next leader has taken the token, so the write comes too late. If it did not, the lease would have to end.
-        let _ = granted.await.unwrap();
-        wait_for_the_end_of_leases(&kv).await;
-    });
 }

@@ -1,12 +1,9 @@
-//! Clusters of real processes, and single scenarios in simulated time. `tests/all` runs them; `cargo test` does not.
+//! Clusters of real processes. `tests/all` runs them; `cargo test` does not.
 
 #![allow(clippy::unwrap_used)]
 
 #[path = "../support/mod.rs"]
 mod support;
-#[path = "../simulation/mod.rs"]
-#[allow(dead_code, unreachable_pub)]
-mod simulation;
 
 mod auto_join;
 mod backup;
@@ -14,7 +11,6 @@ mod backup_run;
 mod chaos;
 mod cluster;
 mod console;
-mod contention;
 mod decoders;
 mod docs;
 mod engines;
@@ -26,18 +22,15 @@ mod etcd_locks;
 mod etcd_users;
 mod examples;
 mod expiry;
-mod history;
 mod hostile;
 mod http_api;
 mod keyspace;
-mod levels;
 mod limits;
 mod lock;
 mod members;
 mod moves;
 mod numbers;
 mod proxy;
-mod ranges;
 mod readiness;
 mod reads;
 mod recovery;
@@ -48,7 +41,6 @@ mod service;
 mod split;
 mod standby;
 mod tenants;
-mod time_limits;
 mod tls;
 mod traces;
 mod transactions;

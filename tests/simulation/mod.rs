@@ -1,4 +1,4 @@
-//! A simulated cluster, for the programs `simulation`, `smoke` and `processes`.
+//! A simulated cluster, for the programs `simulation`, `smoke` and `scenarios`.
 
 pub mod invariants;
 pub mod bank;

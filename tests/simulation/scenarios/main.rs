@@ -1,0 +1,14 @@
+//! Single scenarios on a simulated cluster, in simulated time. `tests/all` runs them; `cargo test` does not.
+
+#![allow(clippy::unwrap_used)]
+
+#[path = "../mod.rs"]
+#[allow(dead_code, unreachable_pub)]
+mod simulation;
+
+mod contention;
+mod etcd_leases;
+mod history;
+mod levels;
+mod ranges;
+mod time_limits;
