@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use crate::types::number::NoSum;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{ClusterId, GroupId, Incarnation, Key, NodeId, RequestId};
+use quorate_base::types::number::NoSum;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{ClusterId, GroupId, Incarnation, Key, NodeId, RequestId};
 
 /// The result of a request.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -4,5 +4,3 @@ pub mod error;
 pub mod wire;
 pub mod etcd;
 pub mod standby_record;
-
-use quorate_base::{codec, env, telemetry, types};

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use quorate_base::types::keyspace::{KeyspaceName, in_etcd_keyspace};
+use quorate_base::types::request::{Condition, KeyVersion, WriteKind};
+use quorate_base::types::standby::is_internal_key;
+
 use crate::error::{Error, Result};
 use crate::etcd::names;
-use crate::types::keyspace::{KeyspaceName, in_etcd_keyspace};
-use crate::types::request::{Condition, KeyVersion, WriteKind};
-use crate::types::standby::is_internal_key;
-pub use crate::types::standby::{OWNER_KEY, PROGRESS_KEY};
-use crate::types::{Key, Timestamp, Value};
+pub use quorate_base::types::standby::{OWNER_KEY, PROGRESS_KEY};
+use quorate_base::types::{Key, Timestamp, Value};
 
 /// How far a standby is.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -11,25 +11,25 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::commands::common::context::Context;
-use crate::commands::common::failure::{EXIT_ERROR, EXIT_UNREACHABLE, Failure};
-use crate::commands::common::global::parse_time;
-use crate::commands::common::progress::TimedProgress;
-use crate::commands::common::render::counted;
-use crate::env::clock::Clock;
-use crate::env::rng::Randomness;
-use crate::testkit::chaos::check::check;
-use crate::testkit::chaos::containers::Containers;
-use crate::testkit::chaos::driver::{Plan, RunProgress};
-use crate::testkit::chaos::evaluation::{Evaluation, Findings, Linearizability, RunOutcome, evaluate};
-use crate::testkit::chaos::fault::{GROUPS, Kind};
-use crate::testkit::chaos::nodes::Nodes;
-use crate::testkit::chaos::report::seconds;
-use crate::testkit::chaos::schedule::schedule;
-use crate::testkit::chaos::{driver, fault, report};
-use crate::testkit::mix;
-use crate::types::command::command_with;
-use crate::types::key::VALUE_BYTES_MAX;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::rng::Randomness;
+use quorate_base::types::command::command_with;
+use quorate_base::types::key::VALUE_BYTES_MAX;
+use quorate_testkit::chaos::check::check;
+use quorate_testkit::chaos::containers::Containers;
+use quorate_testkit::chaos::driver::{Plan, RunProgress};
+use quorate_testkit::chaos::evaluation::{Evaluation, Findings, Linearizability, RunOutcome, evaluate};
+use quorate_testkit::chaos::fault::{GROUPS, Kind};
+use quorate_testkit::chaos::nodes::Nodes;
+use quorate_testkit::chaos::report::seconds;
+use quorate_testkit::chaos::schedule::schedule;
+use quorate_testkit::chaos::{driver, fault, report};
+use quorate_testkit::mix;
+use quorate_tools::commands::common::context::Context;
+use quorate_tools::commands::common::failure::{EXIT_ERROR, EXIT_UNREACHABLE, Failure};
+use quorate_tools::commands::common::global::parse_time;
+use quorate_tools::commands::common::progress::TimedProgress;
+use quorate_tools::commands::common::render::counted;
 
 /// A shorter run has no time for a fault and the recovery from it.
 const DURATION_MIN: Duration = Duration::from_secs(10);
@@ -518,8 +518,8 @@ mod tests {
 
     use super::*;
     use crate::cli::{Cli, Command};
-    use crate::testkit::chaos::sample;
-    use crate::testkit::mix::model::StoreFault;
+    use quorate_testkit::chaos::sample;
+    use quorate_testkit::mix::model::StoreFault;
 
     fn parse(flags: &str) -> Result<ChaosArgs, String> {
         let words = ["quorate", "chaos"].into_iter().chain(flags.split_whitespace());

@@ -20,14 +20,14 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 
-use crate::commands;
-use crate::commands::common::context::Context;
-use crate::commands::common::environment::Environment;
-use crate::commands::common::failure::{EXIT_BAD_INPUT, Failure};
-use crate::commands::common::global::Global;
-use crate::commands::security::cert;
-use crate::wire::trace::settings::TraceSettings;
-use crate::wire::trace::{Exporter, Kind, Parent, Span};
+use quorate_api::wire::trace::settings::TraceSettings;
+use quorate_api::wire::trace::{Exporter, Kind, Parent, Span};
+use quorate_tools::commands;
+use quorate_tools::commands::common::context::Context;
+use quorate_tools::commands::common::environment::Environment;
+use quorate_tools::commands::common::failure::{EXIT_BAD_INPUT, Failure};
+use quorate_tools::commands::common::global::Global;
+use quorate_tools::commands::security::cert;
 
 const EXIT_CODES: &str = "\
 Exit codes:

@@ -21,19 +21,20 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{error, info, warn};
 
+use quorate_base::env::faults::{Faults, FaultsFile, POLL_INTERVAL};
+use quorate_base::env::files::keep_new_files_private;
+use quorate_base::env::tasks::offload;
+use quorate_base::telemetry::log;
+use quorate_server as server;
+use quorate_server::start::config;
+use quorate_server::start::config::ConfigError;
+use quorate_server::start::config::flags::ServeFlags;
+use quorate_server::start::config::variables::unknown_variables;
+use quorate_server::start::options::LogFormat;
+use quorate_server::{Machine, Running, StartError};
+use quorate_tools::commands::common::failure::{EXIT_ERROR, Failure};
+
 use crate::cli::Cli;
-use crate::commands::common::failure::{EXIT_ERROR, Failure};
-use crate::env::faults::{Faults, FaultsFile, POLL_INTERVAL};
-use crate::env::files::keep_new_files_private;
-use crate::env::tasks::offload;
-use crate::server;
-use crate::server::start::config;
-use crate::server::start::config::ConfigError;
-use crate::server::start::config::flags::ServeFlags;
-use crate::server::start::config::variables::unknown_variables;
-use crate::server::start::options::LogFormat;
-use crate::server::{Machine, Running, StartError};
-use crate::telemetry::log;
 
 /// The node failed while running (`EX_SOFTWARE`). The log contains the reason.
 pub const EXIT_FATAL: u8 = 70;

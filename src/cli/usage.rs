@@ -5,7 +5,8 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
 
-use crate::backup::keys::KEY_PREFIX;
+use quorate_tools::backup::keys::KEY_PREFIX;
+
 use crate::cli::arguments;
 
 /// Lets clap break the lines of all help texts at the width of the terminal. In the source they have line breaks.

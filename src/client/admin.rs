@@ -6,21 +6,22 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::error::{Error, Result};
-use crate::sender::Sender;
-use crate::shards::Shards;
-use crate::types::access::AccessOverview;
-use crate::types::keyspace::Definition;
-use crate::types::limits::KeyspaceUsage;
-use crate::types::node::Member;
-use crate::types::overview::{Arrangement, Explained, Overview};
-use crate::types::recovery::{RecoveryReport, RecoveryRequest};
-use crate::types::shard::{Replica, ShardDescriptor};
-use crate::types::{GroupId, Key, NodeId, ReplicaId, ShardId, Timestamp};
-use crate::wire::request::{
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{
     AddReplica, AdminRequest, ChangesPage, GroupStatus, HoldHistory, KeyRequest, NodeStatus, OverviewQuery,
     RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName, SplitShard, StatusQuery, TransferLeader,
 };
+use quorate_base::types::access::AccessOverview;
+use quorate_base::types::keyspace::Definition;
+use quorate_base::types::limits::KeyspaceUsage;
+use quorate_base::types::node::Member;
+use quorate_base::types::overview::{Arrangement, Explained, Overview};
+use quorate_base::types::recovery::{RecoveryReport, RecoveryRequest};
+use quorate_base::types::shard::{Replica, ShardDescriptor};
+use quorate_base::types::{GroupId, Key, NodeId, ReplicaId, ShardId, Timestamp};
+
+use crate::sender::Sender;
+use crate::shards::Shards;
 
 /// The status of all nodes that responded, and the errors of the others.
 #[derive(Debug, Clone, PartialEq)]

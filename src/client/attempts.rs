@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::error::{Advice, Error};
+use quorate_api::error::{Advice, Error};
 
 /// The attempts of a request.
 pub struct Attempts {

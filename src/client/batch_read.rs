@@ -1,9 +1,9 @@
 //! Splits the keys of a batch read by shard, and returns the results in the requested order. Pure.
 
-use crate::error::{Error, Result};
-use crate::types::request::{Answered, ReadKind, StoredValue};
-use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::request::BatchGet;
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::BatchGet;
+use quorate_base::types::request::{Answered, ReadKind, StoredValue};
+use quorate_base::types::{Key, KeyRange, Timestamp};
 
 /// A batch read in progress.
 #[derive(Debug)]
@@ -114,8 +114,8 @@ impl BatchRead {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::request::ReadKind;
-    use crate::types::{ReplicaId, ShardId};
+    use quorate_base::types::request::ReadKind;
+    use quorate_base::types::{ReplicaId, ShardId};
 
     fn shard_of(key: &Key) -> Option<KeyRange> {
         let (below, shard) = KeyRange::ALL.split_at("a".into()).unwrap();
@@ -148,7 +148,7 @@ mod tests {
     /// Responds with the keys as values.
     fn answer(batch: &mut BatchRead, group: &KeyGroup) {
         let found = group.get.keys.iter().map(|key| {
-            Some(crate::types::request::Versioned { value: key.clone(), version: Timestamp(1) }.into())
+            Some(quorate_base::types::request::Versioned { value: key.clone(), version: Timestamp(1) }.into())
         });
         batch.take(group, found.collect(), Vec::new()).unwrap();
     }

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::types::request::Operation;
-use crate::types::{Key, KeyRange, Ttl, Value};
+use quorate_base::types::request::Operation;
+use quorate_base::types::{Key, KeyRange, Ttl, Value};
 
 /// Maximum number of entries in one write.
 const BATCH_ENTRIES_MAX: usize = 256;

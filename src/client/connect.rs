@@ -4,19 +4,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::channel::GrpcChannel;
+use quorate_api::wire::tls::directory::ClientTls;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::rng::Randomness;
+use quorate_base::types::ClusterId;
+use quorate_base::types::access::is_token;
+
 use crate::admin::Admin;
 use crate::endpoints::Endpoints;
-use crate::env::clock::Clock;
-use crate::env::rng::Randomness;
-use crate::error::{Error, Result};
 use crate::ids::RequestIds;
 use crate::kv::Kv;
 use crate::sender;
 use crate::sender::Sender;
-use crate::types::ClusterId;
-use crate::types::access::is_token;
-use crate::wire::channel::GrpcChannel;
-use crate::wire::tls::directory::ClientTls;
 
 /// How a client connects. The default is without TLS, to any cluster, with 10 s for each request.
 #[derive(Clone, Default)]

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use crate::types::{RequestId, Timestamp};
+use quorate_base::types::{RequestId, Timestamp};
 
 type WallMs = Box<dyn Fn() -> u64 + Send + Sync>;
 type Randomness = Box<dyn Fn() -> [u8; 10] + Send + Sync>;

@@ -9,22 +9,23 @@ use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt};
 use tokio::time::Instant;
 
-use crate::error::{Error, Result};
-use crate::retry;
-use crate::sender::Sender;
-use crate::types::keyspace::KeyspaceName;
-use crate::types::request::{
-    Answered, Condition, Mutation, Operation, ReadKind, Requirement, StoredValue, Versioned, Write,
-    WriteAnswer, WriteKind,
-};
-use crate::types::shard::Epoch;
-use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
-use crate::watch;
-use crate::watch::{WatchBatch, WatchOptions};
-use crate::wire::request::{
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{
     BatchGet, ConsistentSnapshot, Get, KeyRequest, KeyResponse, KeyspacePosition, Page, RoutingRequest, Scan,
     TypedRequest, WatchShard,
 };
+use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::request::{
+    Answered, Condition, Mutation, Operation, ReadKind, Requirement, StoredValue, Versioned, Write,
+    WriteAnswer, WriteKind,
+};
+use quorate_base::types::shard::Epoch;
+use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
+
+use crate::retry;
+use crate::sender::Sender;
+use crate::watch;
+use crate::watch::{WatchBatch, WatchOptions};
 
 /// Options of a read.
 #[derive(Debug, Clone, Copy, Default)]
@@ -544,7 +545,7 @@ impl Kv {
     ///
     /// The stream has no end. After an error that can pass, such as the loss of a majority, the next item continues
     /// without a gap. After any other error the stream ends, for example if the history after
-    /// [`WatchStart::After`](crate::types::read::WatchStart::After) is no longer there.
+    /// [`WatchStart::After`](quorate_base::types::read::WatchStart::After) is no longer there.
     ///
     /// # Examples
     /// ```no_run

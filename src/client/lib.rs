@@ -31,7 +31,7 @@
 //! repeated under a new id if an earlier attempt may still be applied.
 //!
 //! The types in the signatures of [`Kv`], [`Admin`] and [`Sender::new`], and the types of their fields, get no new case and no
-//! new field unless they are `#[non_exhaustive]`. The enums of requests and responses behind [`Channel`](crate::wire::request::Channel) are internal: any
+//! new field unless they are `#[non_exhaustive]`. The enums of requests and responses behind [`Channel`](quorate_api::wire::request::Channel) are internal: any
 //! release can change them.
 
 #![warn(missing_docs)]
@@ -61,9 +61,6 @@ pub mod snapshot_time;
 pub mod snapshot;
 pub mod endpoints;
 mod connect;
-
-use quorate_api::wire;
-use quorate_base::{env, hlc};
 
 pub use quorate_api::error;
 pub use quorate_base::types;

@@ -11,12 +11,13 @@ use futures::stream::BoxStream;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::env::tasks::spawn;
-use crate::error::{Advice, Effect, Error, Result};
+use quorate_api::error::{Advice, Effect, Error, Result};
+use quorate_base::env::tasks::spawn;
+use quorate_base::types::request::{Condition, Operation};
+use quorate_base::types::ttl::RESTARTED_MAX;
+use quorate_base::types::{Key, KeyRange, Timestamp, Ttl, Value};
+
 use crate::kv::{Expiring, Kv, Outcome, WriteOptions};
-use crate::types::request::{Condition, Operation};
-use crate::types::ttl::RESTARTED_MAX;
-use crate::types::{Key, KeyRange, Timestamp, Ttl, Value};
 use crate::watch::{WatchBatch, WatchOptions};
 
 /// The pause after an error, so that a client whose requests fail at once does not flood the nodes.

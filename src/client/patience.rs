@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use crate::error::Error;
-use crate::wire::request::{KeyRequest, KeyspaceRequest, Request};
+use quorate_api::error::Error;
+use quorate_api::wire::request::{KeyRequest, KeyspaceRequest, Request};
 
 /// The first attempt of a write has enough time for a link of 2 Mbit/s.
 const BYTES_PER_MS: usize = 250;
@@ -64,8 +64,8 @@ pub(super) fn written_bytes(request: &Request) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::request::ReadKind;
-    use crate::wire::request::Get;
+    use quorate_api::wire::request::Get;
+    use quorate_base::types::request::ReadKind;
 
     /// The limits in seconds after each of these failures of a get, with two addresses.
     fn limits(failures: &[(&Error, u64)]) -> Vec<u64> {

@@ -11,9 +11,10 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::Request;
+
 use crate::patience::written_bytes;
-use crate::wire::request::Request;
 
 /// Permits in each set. Both together are the calls that a node accepts on one connection. Full: a request waits, and fails as
 /// `Overloaded` shortly before its deadline.

@@ -12,12 +12,13 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::env::sync::Locked;
-use crate::error::Error;
+use quorate_api::error::Error;
+use quorate_api::wire::request::{KeyRequest, KeyspaceRequest, Request};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::Key;
+use quorate_base::types::request::{ReadKind, WriteKind};
+
 use crate::retry;
-use crate::types::Key;
-use crate::types::request::{ReadKind, WriteKind};
-use crate::wire::request::{KeyRequest, KeyspaceRequest, Request};
 
 /// New requests join a line in which so many wait. Fewer cost a node little, and notice a recovery sooner by themselves.
 const LONG: usize = 8;

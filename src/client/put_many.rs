@@ -7,13 +7,14 @@
 use std::collections::HashMap;
 use std::{error, fmt};
 
+use quorate_api::error::{Error, Result};
+use quorate_base::types::key::KEY_BYTES_MAX;
+use quorate_base::types::keyspace::{Keyspace, value_bytes_max};
+use quorate_base::types::request::Operation;
+use quorate_base::types::{Key, KeyRange, RequestId, Value};
+
 use crate::batches::{Batch, Batches, Entry};
-use crate::error::{Error, Result};
 use crate::retry;
-use crate::types::key::KEY_BYTES_MAX;
-use crate::types::keyspace::{Keyspace, value_bytes_max};
-use crate::types::request::Operation;
-use crate::types::{Key, KeyRange, RequestId, Value};
 
 /// Pairs that wait or are being written. Full: the iterator is not advanced.
 const PAIRS_MAX: usize = 1_024;

@@ -5,13 +5,14 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::AdminRequest;
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::{Key, Value};
+
 use crate::batches::{Batch, Entry};
-use crate::error::{Error, Result};
 use crate::kv::{Kv, WriteOptions};
 use crate::put_many::{PutMany, PutManyError};
-use crate::types::keyspace::Keyspace;
-use crate::types::{Key, Value};
-use crate::wire::request::AdminRequest;
 
 impl Kv {
     /// Stores any number of pairs, **not atomically**, and returns their number. Pairs of one shard share writes, and writes

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::error::{Error, Result};
-use crate::types::key::merged;
-use crate::types::request::{Condition, KeyValue, RANGES_MAX, Requirement, Versioned};
-use crate::types::{Key, KeyRange, Timestamp, Value};
+use quorate_api::error::{Error, Result};
+use quorate_base::types::key::merged;
+use quorate_base::types::request::{Condition, KeyValue, RANGES_MAX, Requirement, Versioned};
+use quorate_base::types::{Key, KeyRange, Timestamp, Value};
 
 /// Most conditions on keys in one write.
 const KEYS_MAX: usize = 1_000;

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use crate::error::{Advice, Effect, Error};
-use crate::types::{NodeId, RequestId};
+use quorate_api::error::{Advice, Effect, Error};
+use quorate_base::types::{NodeId, RequestId};
 
 /// Redirects that are followed without a wait. After more than these in a row, the nodes do not agree on the
 /// leader yet.
@@ -209,8 +209,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::number::NoSum;
-    use crate::types::{ClusterId, GroupId, Incarnation};
+    use quorate_base::types::number::NoSum;
+    use quorate_base::types::{ClusterId, GroupId, Incarnation};
 
     const ID: RequestId = RequestId([7; 16]);
 

@@ -9,12 +9,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use quorate_api::wire::request::{NodeStatus, ShardRoute};
+use quorate_base::types::key::Anchor;
+use quorate_base::types::request::Answered;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{ClusterId, GroupId, KeyRange, NodeId};
+
 use crate::shards::Shards;
-use crate::types::key::Anchor;
-use crate::types::request::Answered;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{ClusterId, GroupId, KeyRange, NodeId};
-use crate::wire::request::{NodeStatus, ShardRoute};
 
 const AVOID_MS_FIRST: u64 = 1_000;
 /// A node may report an address that the client can never reach. It is tried once a minute.
@@ -263,10 +264,10 @@ impl Routes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::node::Member;
-    use crate::types::shard::{Epoch, Replica};
-    use crate::types::{ClusterId, Incarnation, KeyRange, ReplicaId, ShardId, Timestamp};
-    use crate::wire::request::GroupStatus;
+    use quorate_api::wire::request::GroupStatus;
+    use quorate_base::types::node::Member;
+    use quorate_base::types::shard::{Epoch, Replica};
+    use quorate_base::types::{ClusterId, Incarnation, KeyRange, ReplicaId, ShardId, Timestamp};
 
     const SHARD: GroupId = GroupId::Shard(ShardId(1));
 

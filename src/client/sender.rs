@@ -8,10 +8,18 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{
+    AdminRequest, AdminResponse, Audience, Call, Channel, KeyRequest, KeyspaceRequest, Request, Response,
+    RoutingRequest, StatusQuery, TypedRequest,
+};
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::spawn;
+use quorate_base::types::key::Anchor;
+use quorate_base::types::request::Answered;
+use quorate_base::types::{ClusterId, GroupId, Key, KeyRange, RequestId};
+
 use crate::attempts::Attempts;
-use crate::env::sync::Locked;
-use crate::env::tasks::spawn;
-use crate::error::{Error, Result};
 use crate::ids::RequestIds;
 use crate::patience::Patience;
 use crate::permits::Permits;
@@ -19,13 +27,6 @@ use crate::probes::{Probe, Probes};
 use crate::retry;
 use crate::retry::{AttemptState, Next, Target};
 use crate::routes::Routes;
-use crate::types::key::Anchor;
-use crate::types::request::Answered;
-use crate::types::{ClusterId, GroupId, Key, KeyRange, RequestId};
-use crate::wire::request::{
-    AdminRequest, AdminResponse, Audience, Call, Channel, KeyRequest, KeyspaceRequest, Request, Response,
-    RoutingRequest, StatusQuery, TypedRequest,
-};
 
 /// Additional time after the deadline of the node, so that its own error can still arrive.
 const ATTEMPT_GRACE: Duration = Duration::from_millis(100);

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 
-use crate::types::key::Anchor;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{Key, KeyRange, ShardId};
+use quorate_base::types::key::Anchor;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{Key, KeyRange, ShardId};
 
 /// Descriptions of shards that do not overlap. There can be gaps.
 #[derive(Debug, Clone, Default)]
@@ -94,7 +94,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::shard::Epoch;
+    use quorate_base::types::shard::Epoch;
 
     /// `s1 a..m 3` is shard 1 with the keys from a to m and the bounds epoch 3. In `3.1`, the membership
     /// epoch is 1.

@@ -9,14 +9,15 @@ use std::time::Duration;
 use futures::stream;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{Page, ReadableShard};
+use quorate_base::types::request::ReadKind;
+use quorate_base::types::{Key, KeyRange, Timestamp};
+
 use crate::admin::Admin;
-use crate::error::{Error, Result};
 use crate::kv::Kv;
 use crate::kv::{ReadOptions, ScanOptions};
 use crate::snapshot_time::{common_timestamp, gaps, is_ahead};
-use crate::types::request::ReadKind;
-use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::request::{Page, ReadableShard};
 
 /// Concurrent requests for the timestamps of shards.
 const SHARDS_AT_ONCE: usize = 64;

@@ -5,9 +5,9 @@
 //! last timestamp of any shard, or writes that were acknowledged before would be missing. It must not be below
 //! the current time either, because the history of a shard is kept relative to its last timestamp.
 
-use crate::hlc::OBSERVE_AHEAD_MS_MAX;
-use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::request::ReadableShard;
+use quorate_api::wire::request::ReadableShard;
+use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
+use quorate_base::types::{Key, KeyRange, Timestamp};
 
 /// The timestamp for all of these shards. Shards whose last timestamp is far ahead of most leaders' clocks are
 /// left out, because the others would have to wait until their clocks have passed it: see [`is_ahead`].
@@ -48,8 +48,8 @@ pub fn gaps<'a>(whole: &KeyRange, covered: impl Iterator<Item = &'a KeyRange>) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ShardId;
-    use crate::types::shard::{Epoch, ShardDescriptor};
+    use quorate_base::types::ShardId;
+    use quorate_base::types::shard::{Epoch, ShardDescriptor};
 
     fn shard(range: &str, last_ms: u64, clock_ms: u64) -> ReadableShard {
         let (start, end) = range.split_once("..").unwrap();

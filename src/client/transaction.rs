@@ -11,14 +11,15 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use tokio::time::{Instant, sleep};
 
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::number::NoSum;
+use quorate_base::types::request::{KeyValue, Mutation, Operation, ReadKind, Versioned};
+use quorate_base::types::{Key, KeyRange, Timestamp, Ttl, Value, number};
+
 use crate::kv::Kv;
 use crate::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
 use crate::read_set::ReadSet;
-use crate::types::number::NoSum;
-use crate::types::request::{KeyValue, Mutation, Operation, ReadKind, Versioned};
-use crate::types::{Key, KeyRange, Timestamp, Ttl, Value, number};
 
 /// The longest pause before the second run of a function.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);

@@ -26,11 +26,11 @@ use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
-use crate::error::{Advice, Error, Result};
-use crate::types::read::{ConsistentSnapshot, Scan, WatchShard, WatchStart, WatchedShard};
-use crate::types::request::{KeyVersion, ReadKind};
-use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::request::{KeyRequest, KeyResponse, Page};
+use quorate_api::error::{Advice, Error, Result};
+use quorate_api::wire::request::{KeyRequest, KeyResponse, Page};
+use quorate_base::types::read::{ConsistentSnapshot, Scan, WatchShard, WatchStart, WatchedShard};
+use quorate_base::types::request::{KeyVersion, ReadKind};
+use quorate_base::types::{Key, KeyRange, Timestamp};
 
 /// How often [`WatchBatch::resolved`] rises by default if some shards have no writes.
 pub const PROGRESS_DEFAULT: Duration = Duration::from_secs(60);

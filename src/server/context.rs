@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::node::members::access::{Access, Subject};
+use quorate_cluster::node::members::access::{Access, Subject};
 
 /// The caller of a request, the end of its time, and whether another node has forwarded it.
 #[derive(Clone, Copy)]

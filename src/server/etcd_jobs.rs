@@ -8,15 +8,15 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
-use crate::types::keyspace::KeyspaceName;
-use crate::types::{KeyRange, RequestId};
-use crate::wire::proto::etcd::DeleteRangeResponse;
-use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, EtcdResponse};
+use quorate_api::error::{Error, Result};
 use quorate_api::etcd::command::{Evaluated, evaluate};
 use quorate_api::etcd::rights::check_leases;
 use quorate_api::etcd::txn::{Failure, History};
+use quorate_api::wire::proto::etcd::DeleteRangeResponse;
+use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, EtcdResponse};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::{KeyRange, RequestId};
 
 /// Requests that wait for a writer. Full: rejected as Overloaded; nothing was changed.
 const JOBS_WAITING_MAX: usize = 4_096;

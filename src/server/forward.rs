@@ -8,17 +8,18 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::context::Context;
-use crate::error::{Error, Result};
-use crate::host::Host;
-use crate::node::replicas::replica::Replica;
-use crate::node::routing::routes::Target;
-use crate::raft::{Group, Leadership};
-use crate::types::{GroupId, Key, NodeId};
-use crate::wire::request::{
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{
     AdminRequest, Audience, Call, InternalRequest, KeyRequest, Request, Response, RoutingRequest,
     TypedRequest,
 };
+use quorate_base::types::{GroupId, Key, NodeId};
+use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::node::routing::routes::Target;
+use quorate_cluster::raft::{Group, Leadership};
+
+use crate::context::Context;
+use crate::host::Host;
 
 /// Minimum time to wait for another node's answer, even if a newer route points elsewhere: the route may be
 /// outdated, and a healthy node usually answers in this time.

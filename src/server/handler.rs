@@ -14,40 +14,41 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryFutureExt, stream};
 use tokio::time::{Instant, timeout};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::etcd::native;
+use quorate_api::wire::origin::Origin;
+use quorate_api::wire::request::{
+    AdminRequest, AdminResponse, AppendRequest, AppendResponse, Call, InternalRequest, InternalResponse,
+    KeyRequest, KeyResponse, RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest,
+    RoutingResponse, Service, SnapshotHeader, SplitShard, TransferLeader, TypedRequest,
+};
+use quorate_base::env::sync::Locked;
+use quorate_base::telemetry::metrics;
+use quorate_base::telemetry::metrics::{Outcome, RequestKind};
+use quorate_base::telemetry::traffic::ClientRequest;
+use quorate_base::types::access::Level;
+use quorate_base::types::caller::{Caller, Credentials};
+use quorate_base::types::log::Vote;
+use quorate_base::types::node::DiskSpace;
+use quorate_base::types::shard::{self, ShardDescriptor};
+use quorate_base::types::{ClusterId, GroupId, ShardId};
+use quorate_cluster::node::changes::membership_step::MembershipChange;
+use quorate_cluster::node::members::access::Subject;
+use quorate_cluster::node::recovery::Coordinator;
+use quorate_cluster::node::replicas::replica::Replica;
+
 use crate::access::audit::Change;
 use crate::access::{audit, rights};
 use crate::admission::fair_use::Admitted;
 use crate::context::Context;
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
 use crate::forward::Local;
 use crate::health::space_driver::{check_disk_space, while_disk_is_not_full};
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::key_requests::{has_changed, serve_keys};
 use crate::keys::{keyspace_driver, standby, transactions};
-use crate::node::changes::membership_step::MembershipChange;
-use crate::node::members::access::Subject;
-use crate::node::recovery::Coordinator;
-use crate::node::replicas::replica::Replica;
 use crate::repeat::{Repeatable, repeat};
 use crate::request_kind::{outcome_of, request_kind};
-use crate::telemetry::metrics;
-use crate::telemetry::metrics::{Outcome, RequestKind};
-use crate::telemetry::traffic::ClientRequest;
-use crate::types::access::Level;
-use crate::types::caller::{Caller, Credentials};
-use crate::types::log::Vote;
-use crate::types::node::DiskSpace;
-use crate::types::shard::{self, ShardDescriptor};
-use crate::types::{ClusterId, GroupId, ShardId};
-use crate::wire::origin::Origin;
-use crate::wire::request::{
-    AdminRequest, AdminResponse, AppendRequest, AppendResponse, Call, InternalRequest, InternalResponse,
-    KeyRequest, KeyResponse, RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest,
-    RoutingResponse, Service, SnapshotHeader, SplitShard, TransferLeader, TypedRequest,
-};
-use quorate_api::etcd::native;
 
 /// How long a vote request waits for its replica. After a split, the new shard's first leader sends vote
 /// requests before all nodes have applied the split.

@@ -6,10 +6,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::standby_record::Progress;
-use crate::types::history::{HistoryPart, HistoryQuery, NodeFacts, SAMPLE_TIME, Sample, Traffic};
-use crate::types::report::Load;
-use crate::types::{Key, NodeId, ShardId};
+use quorate_api::standby_record::Progress;
+use quorate_base::types::history::{HistoryPart, HistoryQuery, NodeFacts, SAMPLE_TIME, Sample, Traffic};
+use quorate_base::types::report::Load;
+use quorate_base::types::{Key, NodeId, ShardId};
 
 pub const SAMPLE_MS: u64 = SAMPLE_TIME.as_millis() as u64;
 const KEPT_MS: u64 = 60 * 60 * 1_000;

@@ -7,18 +7,19 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::env::sync::Locked;
-use crate::env::tasks::TaskResult;
+use quorate_api::wire::request::{AdminRequest, Audience, Call, InternalRequest, StatusQuery, TypedRequest};
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::telemetry::{process, traffic};
+use quorate_base::types::history::{HistoryPart, LAST_BACKUP_SETTING, NodeFacts, Sample};
+use quorate_base::types::report::Load;
+use quorate_base::types::{NodeId, ShardId};
+use quorate_cluster::node::replicas::replica::Replica;
+
 use crate::history::{SAMPLE_MS, busiest};
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::standby;
-use crate::node::replicas::replica::Replica;
-use crate::telemetry::{process, traffic};
-use crate::types::history::{HistoryPart, LAST_BACKUP_SETTING, NodeFacts, Sample};
-use crate::types::report::Load;
-use crate::types::{NodeId, ShardId};
-use crate::wire::request::{AdminRequest, Audience, Call, InternalRequest, StatusQuery, TypedRequest};
 
 /// Between the sample of this node and the questions for those of the others, whose clocks may be behind.
 const COPY_DELAY: Duration = Duration::from_secs(1);

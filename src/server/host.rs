@@ -7,50 +7,51 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::warn;
 
+use quorate_api::error::{Error, Result};
+use quorate_api::etcd::names;
+use quorate_api::standby_record::is_write_of_run;
+use quorate_api::wire::request::{
+    Channel, Confirmation, CreateReplica, Creation, GroupStatus, JoinRequest, JoinResponse, MembershipStatus,
+    NodeStatus, ReadableShard, ReplicaName, SplitShard, StatusQuery,
+};
+use quorate_base::env::tasks::offload;
+use quorate_base::types::node::{DiskSpace, Identity, JoiningNode, Member};
+use quorate_base::types::report::{
+    EXPIRING_COUNTER_FEATURE_LEVEL, FEATURE_LEVEL_MIN, HOLD_FEATURE_LEVEL, LIMITS_FEATURE_LEVEL, RELEASE_MIN,
+    TRANSACTION_FEATURE_LEVEL, TTL_FEATURE_LEVEL,
+};
+use quorate_base::types::request::{Mutation, Write, WriteKind};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::transaction::{Prepare, Step};
+use quorate_base::types::{GroupId, Key, NodeId, Position, ShardId, Timestamp};
+use quorate_cluster::node::changes::membership::MembershipChanges;
+use quorate_cluster::node::changes::merge::Merges;
+use quorate_cluster::node::changes::split;
+use quorate_cluster::node::members::access::Access;
+use quorate_cluster::node::members::initial_nodes::Formed;
+use quorate_cluster::node::members::member_list::Members;
+use quorate_cluster::node::members::standby::StandbyMark;
+use quorate_cluster::node::placement::client::PlacementClient;
+use quorate_cluster::node::recovery::SurvivorHandle;
+use quorate_cluster::node::replicas::cluster_clock::ClusterClock;
+use quorate_cluster::node::replicas::manager::ReplicaManagerHandle;
+use quorate_cluster::node::replicas::orphans::RemovalHints;
+use quorate_cluster::node::replicas::registry::Registry;
+use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::node::routing::keyspaces::Keyspaces;
+use quorate_cluster::node::routing::round_trips::RoundTrips;
+use quorate_cluster::node::routing::router::Router;
+use quorate_cluster::node::selfcheck::checks::Checks;
+use quorate_cluster::placement::{PlacementAnswer, PlacementCommand};
+use quorate_cluster::raft::{Group, HeardLists};
+
 use crate::admission::fair_use::FairUse;
 use crate::admission::growth::Growth;
-use crate::env::tasks::offload;
-use crate::error::{Error, Result};
 use crate::etcd_jobs::WriterQueue;
 use crate::health::readiness_state::Readiness;
 use crate::health::space::{Space, majority_has};
 use crate::history::History;
-use crate::node::changes::membership::MembershipChanges;
-use crate::node::changes::merge::Merges;
-use crate::node::changes::split;
-use crate::node::members::access::Access;
-use crate::node::members::initial_nodes::Formed;
-use crate::node::members::member_list::Members;
-use crate::node::members::standby::StandbyMark;
-use crate::node::placement::client::PlacementClient;
-use crate::node::recovery::SurvivorHandle;
-use crate::node::replicas::cluster_clock::ClusterClock;
-use crate::node::replicas::manager::ReplicaManagerHandle;
-use crate::node::replicas::orphans::RemovalHints;
-use crate::node::replicas::registry::Registry;
-use crate::node::replicas::replica::Replica;
-use crate::node::routing::keyspaces::Keyspaces;
-use crate::node::routing::round_trips::RoundTrips;
-use crate::node::routing::router::Router;
-use crate::node::selfcheck::checks::Checks;
-use crate::placement::{PlacementAnswer, PlacementCommand};
-use crate::raft::{Group, HeardLists};
-use crate::standby_record::is_write_of_run;
 use crate::transaction_jobs::Transactions;
-use crate::types::node::{DiskSpace, Identity, JoiningNode, Member};
-use crate::types::report::{
-    EXPIRING_COUNTER_FEATURE_LEVEL, FEATURE_LEVEL_MIN, HOLD_FEATURE_LEVEL, LIMITS_FEATURE_LEVEL, RELEASE_MIN,
-    TRANSACTION_FEATURE_LEVEL, TTL_FEATURE_LEVEL,
-};
-use crate::types::request::{Mutation, Write, WriteKind};
-use crate::types::shard::ShardDescriptor;
-use crate::types::transaction::{Prepare, Step};
-use crate::types::{GroupId, Key, NodeId, Position, ShardId, Timestamp};
-use crate::wire::request::{
-    Channel, Confirmation, CreateReplica, Creation, GroupStatus, JoinRequest, JoinResponse, MembershipStatus,
-    NodeStatus, ReadableShard, ReplicaName, SplitShard, StatusQuery,
-};
-use quorate_api::etcd::names;
 
 /// The parts of an open node that answer requests.
 pub struct Host {

@@ -3,9 +3,10 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_cluster::node::members::formation_driver::{FormationHandle, starting};
+
 use crate::host::Host;
-use crate::node::members::formation_driver::{FormationHandle, starting};
 use crate::slow_requests::SlowRequests;
 
 /// The open node, or the reason why it is not open yet. Clones share the state.

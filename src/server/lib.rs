@@ -24,10 +24,4 @@ mod startup_driver;
 mod history_driver;
 pub mod start;
 
-use quorate_api::{error, standby_record, wire};
-use quorate_base::{env, hlc, telemetry, types};
-use quorate_client as client;
-use quorate_cluster::{node, placement, raft};
-use quorate_storage::{engine, machine, shard, wal};
-
 pub use start::{EXIT_BROKEN, Machine, Running, StartError, start};

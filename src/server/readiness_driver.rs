@@ -8,7 +8,14 @@ use futures::future::join_all;
 use tokio::time::{Instant, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::env::tasks::TaskResult;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::telemetry::metrics;
+use quorate_base::types::node::DiskSpace;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{GroupId, NodeId};
+use quorate_cluster::raft::Group;
+use quorate_storage::machine::Membership;
+
 use crate::health::readiness::{
     Availability, AvailabilityTracker, Fault, Report, has_majority, prevents_readiness, reads_here,
 };
@@ -16,12 +23,6 @@ use crate::health::readiness_state::Phase;
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::http::Check;
-use crate::machine::Membership;
-use crate::raft::Group;
-use crate::telemetry::metrics;
-use crate::types::node::DiskSpace;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{GroupId, NodeId};
 
 /// How often the replicas are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

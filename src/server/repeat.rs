@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::client::retry;
+use quorate_api::error::{Advice, Effect, Error, Result};
+use quorate_base::types::RequestId;
+use quorate_client::retry;
+
 use crate::context::Context;
-use crate::error::{Advice, Effect, Error, Result};
-use crate::types::RequestId;
 
 /// Pause between two attempts if the error contains no retry time.
 const PAUSE_MIN: Duration = Duration::from_millis(10);

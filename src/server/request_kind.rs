@@ -1,9 +1,9 @@
 //! The kinds and outcomes of requests in the metrics. Pure.
 
-use crate::error::Error;
-use crate::telemetry::metrics::{Outcome, RequestKind};
-use crate::types::request::{Write, WriteKind};
-use crate::wire::request::{InternalRequest, KeyRequest, KeyspaceRequest, Request};
+use quorate_api::error::Error;
+use quorate_api::wire::request::{InternalRequest, KeyRequest, KeyspaceRequest, Request};
+use quorate_base::telemetry::metrics::{Outcome, RequestKind};
+use quorate_base::types::request::{Write, WriteKind};
 
 pub(super) fn request_kind(request: &Request) -> RequestKind {
     match request {

@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::env::sync::Locked;
-use crate::telemetry::metrics::{Outcome, RequestKind};
-use crate::types::caller::Caller;
+use quorate_base::env::sync::Locked;
+use quorate_base::telemetry::metrics::{Outcome, RequestKind};
+use quorate_base::types::caller::Caller;
 
 /// Requests logged in an interval. Further ones are counted, and the next line has their number: when a disk fails, all
 /// requests are slow.

@@ -8,17 +8,18 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use crate::env::tasks::TaskResult;
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::types::overview::Overview;
+use quorate_base::types::rule::{Rule, rule_of};
+use quorate_base::types::{GroupId, NodeId, ReplicaId, ShardId};
+use quorate_cluster::node::replicas::barrier;
+use quorate_cluster::raft::Group;
+
 use crate::health::startup::{KnownGroup, Startup, Wait};
 use crate::host::Host;
 use crate::host_cell::HostCell;
-use crate::node::replicas::barrier;
-use crate::raft::Group;
 use crate::readiness_driver::answering;
-use crate::types::overview::Overview;
-use crate::types::rule::{Rule, rule_of};
-use crate::types::{GroupId, NodeId, ReplicaId, ShardId};
 
 /// The pause while the node cannot serve reads. Looking that up costs nothing.
 const UNSERVED_PAUSE: Duration = Duration::from_millis(20);

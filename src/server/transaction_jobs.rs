@@ -7,12 +7,12 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
-use crate::node::replicas::replica::Replica;
-use crate::types::ShardId;
-use crate::types::request::{Answered, Write, WriteAnswer};
-use crate::types::transaction::Attempt;
+use quorate_api::error::{Error, Result};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::ShardId;
+use quorate_base::types::request::{Answered, Write, WriteAnswer};
+use quorate_base::types::transaction::Attempt;
+use quorate_cluster::node::replicas::replica::Replica;
 
 /// Full: the write is rejected as Overloaded.
 const WRITES_WAITING_MAX: usize = 1_000;

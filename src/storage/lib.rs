@@ -7,5 +7,3 @@ pub mod machine;
 pub mod wal;
 pub mod mvcc;
 pub mod shard;
-
-use quorate_base::{codec, env, telemetry, types};

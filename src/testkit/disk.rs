@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use crate::env::files::{File, Files, draft_of};
-use crate::env::rng::{Randomness, Seeded};
-use crate::env::sync::Locked;
+use quorate_base::env::files::{File, Files, draft_of};
+use quorate_base::env::rng::{Randomness, Seeded};
+use quorate_base::env::sync::Locked;
 
 const SECTOR_BYTES: u64 = 512;
 

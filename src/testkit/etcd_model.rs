@@ -5,16 +5,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::Key;
-use crate::wire::proto::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::wire::proto::etcd::range_request::{SortOrder, SortTarget};
-use crate::wire::proto::etcd::request_op::Request;
-use crate::wire::proto::etcd::response_op::Response;
-use crate::wire::proto::etcd::{
+use quorate_api::wire::proto::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
+use quorate_api::wire::proto::etcd::range_request::{SortOrder, SortTarget};
+use quorate_api::wire::proto::etcd::request_op::Request;
+use quorate_api::wire::proto::etcd::response_op::Response;
+use quorate_api::wire::proto::etcd::{
     CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse,
     RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
-use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, EtcdResponse};
+use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, EtcdResponse};
+use quorate_base::types::Key;
 
 type Keys = BTreeMap<Key, KeyValue>;
 

@@ -1,12 +1,12 @@
 //! Random requests of the etcd API, on few keys so that they meet. Pure.
 
-use crate::types::Key;
-use crate::wire::proto::etcd::compare::TargetUnion;
-use crate::wire::proto::etcd::request_op::Request;
-use crate::wire::proto::etcd::{
+use quorate_api::wire::proto::etcd::compare::TargetUnion;
+use quorate_api::wire::proto::etcd::request_op::Request;
+use quorate_api::wire::proto::etcd::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::wire::request::EtcdCommand;
+use quorate_api::wire::request::EtcdCommand;
+use quorate_base::types::Key;
 
 const KEYS: [&str; 9] = ["a", "aa", "ab", "b", "ba", "bb", "c", "ca", "d"];
 const VALUES: [&str; 4] = ["", "x", "y", "yy"];

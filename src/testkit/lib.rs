@@ -10,7 +10,3 @@ pub mod disk;
 pub mod chaos;
 pub mod etcd_model;
 pub mod etcd_requests;
-
-use quorate_api::{error, wire};
-use quorate_base::{env, types};
-use quorate_client as client;

@@ -5,10 +5,10 @@
 
 use bytes::Bytes;
 
-use crate::types::request::{
+use quorate_base::types::request::{
     Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer,
 };
-use crate::types::{Key, KeyRange, Value};
+use quorate_base::types::{Key, KeyRange, Value};
 
 /// Microseconds since the start of the run. All clients use the same clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

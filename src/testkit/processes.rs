@@ -15,8 +15,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
+use quorate_api::wire::request::{AdminRequest, Call, NodeStatus, Service, StatusQuery};
+
 use crate::relay::Relay;
-use crate::wire::request::{AdminRequest, Call, NodeStatus, Service, StatusQuery};
 
 /// The nodes of a cluster, in order. Each of them accepts requests for every key.
 pub type Nodes = Vec<Arc<dyn Service>>;
@@ -167,7 +168,7 @@ impl Processes {
         self.has_faults_files = true;
     }
 
-    /// The path of the file with a node's [`Faults`](crate::env::faults::Faults).
+    /// The path of the file with a node's [`Faults`](quorate_base::env::faults::Faults).
     pub fn faults_file(&self, node: usize) -> PathBuf {
         self.nodes[node].log.with_extension("faults")
     }

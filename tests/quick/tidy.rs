@@ -151,15 +151,6 @@ fn rank(words: &[Word], module: &str) -> Option<usize> {
     words.windows(2).position(|pair| pair[0].text == "mod" && pair[1].text == module)
 }
 
-/// Whether the root of a package imports this name from another package.
-fn is_imported(words: &[Word], name: &str) -> bool {
-    let mut imports = words.split(|word| word.text == "use").skip(1);
-    imports.any(|rest| {
-        let path: Vec<_> = rest.iter().take_while(|word| word.text != ";").collect();
-        path[0].text.starts_with("quorate_") && path[path.len() - 1].text == name
-    })
-}
-
 /// The leading `//!` lines.
 fn doc_of(text: &str) -> String {
     let lines = text.lines().take_while(|line| line.starts_with("//!"));
@@ -251,7 +242,7 @@ impl<'a> Code<'a> {
             let Some(path) = self.path_at(index, &own) else { continue };
             let Some(depth) = own.iter().zip(&path).position(|(own, used)| own != used) else { continue };
             let (user, used, location) = (own[depth], path[depth], self.location(word));
-            if depth == 0 && rank(&root, used).is_none() && !is_imported(&root, used) {
+            if depth == 0 && rank(&root, used).is_none() {
                 found.push(format!(
                     "{location}: `crate::{used}` is no module of {file}; name the module, so that its place can be checked"
                 ));
@@ -397,7 +388,7 @@ mod bad_sources {
 
     #[test]
     fn a_module_of_the_node_uses_only_those_above_it() {
-        let lib = ("src/cluster/lib.rs", "//! The map.\npub mod node;\nuse quorate_base::{env, types};\n");
+        let lib = ("src/cluster/lib.rs", "//! The map.\npub mod node;\n");
         let node = ("src/cluster/node/mod.rs", "//! The node.\npub mod first;\npub mod second;\n");
         let check = |file| {
             let sources = [lib, node, file];
@@ -406,7 +397,7 @@ mod bad_sources {
         assert!(
             check((
                 "src/cluster/node/second/a.rs",
-                "//! A file.\nuse crate::node::first::X;\nuse crate::env::Y;"
+                "//! A file.\nuse crate::node::first::X;\nuse quorate_base::env::Y;"
             ))
             .is_empty()
         );

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use quorate_base::types::{Key, KeyRange};
+
 use crate::etcd::names;
-use crate::types::{Key, KeyRange};
 use crate::wire::proto::etcd::request_op::Request;
 use crate::wire::proto::etcd::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, range_request,

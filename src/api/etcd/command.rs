@@ -1,12 +1,13 @@
 //! Evaluates any request that the writer orders, and makes the native write for it. Pure.
 
+use quorate_base::types::key::REQUEST_BYTES_MAX;
+use quorate_base::types::request::{Condition, Mutation, WriteKind};
+use quorate_base::types::{Timestamp, Value};
+
 use crate::etcd::names::{Change, Lease};
 use crate::etcd::overlay::StoredChange;
 use crate::etcd::txn::{Changes, Evaluation, Failure, History};
 use crate::etcd::{leases, names, txn};
-use crate::types::key::REQUEST_BYTES_MAX;
-use crate::types::request::{Condition, Mutation, WriteKind};
-use crate::types::{Timestamp, Value};
 use crate::wire::proto::etcd::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,

@@ -4,7 +4,8 @@
 //! key is the leader; a lock is held by the leader of an election without a value. etcd's own clients use the same keys,
 //! so they can take part without the services `Lock` and `Election`.
 
-use crate::types::{Key, KeyRange, Value};
+use quorate_base::types::{Key, KeyRange, Value};
+
 use crate::wire::proto::etcd::compare::{CompareTarget, TargetUnion};
 use crate::wire::proto::etcd::range_request::{SortOrder, SortTarget};
 use crate::wire::proto::etcd::request_op::Request;

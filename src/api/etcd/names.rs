@@ -23,11 +23,12 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::value;
-use crate::codec::value::ValueError;
-use crate::types::keyspace::{ETCD_KEYSPACE, ETCD_RECORD_BYTES_MAX, Keyspace, in_etcd_keyspace};
-use crate::types::shard::Epoch;
-use crate::types::{Key, KeyRange, NodeId, Value};
+use quorate_base::codec::value;
+use quorate_base::codec::value::ValueError;
+use quorate_base::types::keyspace::{ETCD_KEYSPACE, ETCD_RECORD_BYTES_MAX, Keyspace, in_etcd_keyspace};
+use quorate_base::types::shard::Epoch;
+use quorate_base::types::{Key, KeyRange, NodeId, Value};
+
 use crate::wire::proto::etcd::KeyValue;
 use crate::wire::request::recoveries;
 
@@ -281,9 +282,9 @@ pub fn first_revision(epoch: Epoch) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::RequestId;
-    use crate::types::request::{Mutation, Write, WriteKind};
     use crate::wire::convert::kv::{WriteOut, write_of, write_out};
+    use quorate_base::types::RequestId;
+    use quorate_base::types::request::{Mutation, Write, WriteKind};
 
     /// Stored data must be readable by all later versions.
     #[test]

@@ -2,9 +2,9 @@
 //!
 //! They are accepted as long as a keyspace has no revision at all, because a restored backup is written natively.
 
-use crate::types::Key;
-use crate::types::keyspace::{Keyspace, in_etcd_keyspace};
-use crate::types::request::{WriteAnswer, WriteKind};
+use quorate_base::types::Key;
+use quorate_base::types::keyspace::{Keyspace, in_etcd_keyspace};
+use quorate_base::types::request::{WriteAnswer, WriteKind};
 
 /// A native write would change keys of these keyspaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,8 +60,8 @@ pub fn continue_behind(outcome: WriteAnswer, behind: Option<Key>) -> WriteAnswer
 mod tests {
     use super::*;
     use crate::etcd::names;
-    use crate::types::KeyRange;
-    use crate::types::request::Mutation;
+    use quorate_base::types::KeyRange;
+    use quorate_base::types::request::Mutation;
 
     fn keyspaces() -> [Keyspace; 3] {
         // By name, `a` comes before `a.b`. By prefix it does not.

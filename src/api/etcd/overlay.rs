@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use quorate_base::types::{Key, KeyRange, Value};
+
 use crate::error::Result;
-use crate::types::{Key, KeyRange, Value};
 
 /// The stored keys at one moment.
 pub trait View {

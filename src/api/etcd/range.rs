@@ -1,6 +1,7 @@
 //! Filters, order and limit of a read. Pure.
 
-use crate::types::Key;
+use quorate_base::types::Key;
+
 use crate::wire::proto::etcd::range_request::{SortOrder, SortTarget};
 use crate::wire::proto::etcd::{KeyValue, RangeRequest, RangeResponse, ResponseHeader};
 

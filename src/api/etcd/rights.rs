@@ -8,13 +8,14 @@
 
 use std::collections::BTreeSet;
 
+use quorate_base::types::access::KeyGrant;
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::rights::{KeyAccess, Rights};
+use quorate_base::types::{Key, KeyRange};
+
 use crate::etcd::names;
 use crate::etcd::overlay::View;
 use crate::etcd::txn::Failure;
-use crate::types::access::KeyGrant;
-use crate::types::keyspace::Keyspace;
-use crate::types::rights::{KeyAccess, Rights};
-use crate::types::{Key, KeyRange};
 use crate::wire::proto::etcd::permission::Type;
 use crate::wire::proto::etcd::request_op::Request;
 use crate::wire::proto::etcd::{DeleteRangeRequest, Permission, PutRequest, TxnRequest};
@@ -227,8 +228,8 @@ fn user_range(keyspace: &Keyspace, range: &KeyRange) -> Option<KeyRange> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::access::{AccessRole, Level};
     use crate::wire::proto::etcd::{LeaseRevokeRequest, LeaseTimeToLiveRequest};
+    use quorate_base::types::access::{AccessRole, Level};
 
     fn permission(kind: Type, key: &'static str, range_end: &'static str) -> Permission {
         Permission { perm_type: kind.into(), key: key.into(), range_end: range_end.into() }

@@ -3,12 +3,13 @@
 //! In a transaction all compares, nested ones too, see the state before it. The operations run in order and see the
 //! changes of earlier ones. All changes of a request share one revision.
 
-use crate::codec::value::ValueError;
+use quorate_base::codec::value::ValueError;
+use quorate_base::types::{Key, KeyRange, Value};
+
 use crate::error::Error;
 use crate::etcd::names::{Change, Record};
 use crate::etcd::overlay::{Found, Layered, Overlay, View};
 use crate::etcd::{names, range};
-use crate::types::{Key, KeyRange, Value};
 use crate::wire::proto::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::wire::proto::etcd::request_op::Request;
 use crate::wire::proto::etcd::response_op::Response;

@@ -3,8 +3,9 @@
 //! A watch has a position: the next revision that it needs. Its client may be slow, reconnect or ask for old
 //! revisions; all of this is reading from a position.
 
+use quorate_base::types::{Key, KeyRange};
+
 use crate::etcd::names::{Change, requested_range};
-use crate::types::{Key, KeyRange};
 use crate::wire::proto::etcd::event::EventType;
 use crate::wire::proto::etcd::watch_create_request::FilterType;
 use crate::wire::proto::etcd::{Event, KeyValue, ResponseHeader, WatchCreateRequest, WatchResponse};

@@ -6,8 +6,9 @@ use tokio::time::Instant;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Status, transport};
 
+use quorate_base::types::{ClusterId, Key};
+
 use crate::error::{Error, Result};
-use crate::types::{ClusterId, Key};
 use crate::wire::connector::MESSAGE_BYTES_MAX;
 use crate::wire::convert::{
     access, admin, cluster, etcd, history, kv, merges, placement, recovery, required, transactions,

@@ -15,11 +15,12 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::env::sync::Locked;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::NodeId;
+use quorate_base::types::log::Vote;
+use quorate_base::types::node::{DiskSpace, Member};
+
 use crate::error::{Error, Result};
-use crate::types::NodeId;
-use crate::types::log::Vote;
-use crate::types::node::{DiskSpace, Member};
 use crate::wire::calls::{Failure, Outgoing};
 use crate::wire::client_connectors::ClientConnectors;
 use crate::wire::client_streams::ClientStreams;

@@ -6,7 +6,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::env::sync::Locked;
+use quorate_base::env::sync::Locked;
+
 use crate::wire::connector::{Connector, KeepAlive};
 use crate::wire::request::{Call, KeyRequest, KeyspaceRequest, Request};
 use crate::wire::tls::directory::OutgoingTls;
@@ -76,9 +77,9 @@ pub(super) fn may_be_large(request: &KeyRequest, deadline: Duration) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::request::{Mutation, ReadKind, Write, WriteKind};
-    use crate::types::{KeyRange, RequestId};
     use crate::wire::request::{Get, WatchShard};
+    use quorate_base::types::request::{Mutation, ReadKind, Write, WriteKind};
+    use quorate_base::types::{KeyRange, RequestId};
 
     fn call(request: KeyRequest, seconds: u64) -> Call {
         let deadline = request.wait() + Duration::from_secs(seconds);

@@ -13,8 +13,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, transport};
 
-use crate::env::sync::Locked;
-use crate::env::tasks::spawn_on;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::spawn_on;
+
 use crate::error::{Error, Result};
 use crate::wire::status::{from_status, is_connection_failure};
 use crate::wire::tls::connect::TlsTransport;

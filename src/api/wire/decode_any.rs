@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use prost::Message;
 
-use crate::types::RequestId;
+use quorate_base::types::RequestId;
+
 use crate::wire::batch::EncodedRequest;
 use crate::wire::convert::{
     access, admin, cluster, etcd, history, kv, placement, recovery, required, transport,

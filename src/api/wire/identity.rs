@@ -5,9 +5,10 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
+use quorate_base::types::node::{Identity, Member, StartId};
+use quorate_base::types::{ClusterId, Incarnation, NodeId};
+
 use crate::error::{Error, Result};
-use crate::types::node::{Identity, Member, StartId};
-use crate::types::{ClusterId, Incarnation, NodeId};
 
 /// Marks a forwarded request. Ignored on the client port.
 pub const FORWARDED_HEADER: &str = "quorate-forwarded";

@@ -1,7 +1,8 @@
 //! The steps of a merge of two neighbouring shards, as requests between nodes. Pure.
 
-use crate::types::shard::{Epoch, MergeAttempt, MergeResult, ShardDescriptor};
-use crate::types::{Position, ShardId, Timestamp};
+use quorate_base::types::shard::{Epoch, MergeAttempt, MergeResult, ShardDescriptor};
+use quorate_base::types::{Position, ShardId, Timestamp};
+
 use crate::wire::request::requests;
 
 requests! {

@@ -8,9 +8,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value as Json};
 
+use quorate_base::types::request::KeyVersion;
+use quorate_base::types::{RequestId, Ttl};
+
 use crate::error::{Advice, Effect, Error};
-use crate::types::request::KeyVersion;
-use crate::types::{RequestId, Ttl};
 
 /// When to retry the same request or command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

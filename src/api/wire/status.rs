@@ -13,10 +13,11 @@ use prost_types::Any;
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
 use tonic_types::pb;
 
+use quorate_base::types::number::NoSum;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{ClusterId, Incarnation, NodeId, RequestId};
+
 use crate::error::{Advice, Effect, Error};
-use crate::types::number::NoSum;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{ClusterId, Incarnation, NodeId, RequestId};
 use crate::wire::convert::cluster::{shard_of, shard_out};
 use crate::wire::convert::{group_number, group_of};
 use crate::wire::proto::v1;
@@ -536,9 +537,9 @@ fn has_cause<E: StdError + 'static>(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::key::KEY_BYTES_MAX;
-    use crate::types::shard::{Epoch, Replica};
-    use crate::types::{GroupId, Key, KeyRange, ReplicaId, ShardId};
+    use quorate_base::types::key::KEY_BYTES_MAX;
+    use quorate_base::types::shard::{Epoch, Replica};
+    use quorate_base::types::{GroupId, Key, KeyRange, ReplicaId, ShardId};
 
     fn id() -> RequestId {
         RequestId::new(1_700_000_000_000, [7; 10])

@@ -10,10 +10,11 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
+use quorate_tools::commands::common::failure::Failure;
+use quorate_tools::commands::common::render::counted;
+
 use super::plan::{Plan, Port};
 use super::readiness::{all_ready, probe};
-use crate::commands::common::failure::Failure;
-use crate::commands::common::render::counted;
 
 /// Time limit until all nodes are ready.
 const READY_WITHIN: Duration = Duration::from_secs(60);

@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use self::cluster::Cluster;
 use self::plan::Plan;
-use crate::commands::common::failure::Failure;
-use crate::env::files::{DiskFiles, Files, keep_new_files_private};
-use crate::server::start::options::DECLARATIONS;
+use quorate_base::env::files::{DiskFiles, Files, keep_new_files_private};
+use quorate_server::start::options::DECLARATIONS;
+use quorate_tools::commands::common::failure::Failure;
 
 /// The options of `quorate serve` whose variables have an effect here, or are also meant for other commands.
 const EXPECTED_VARIABLES: [&str; 4] = ["log", "engine", "tls_dir", "traces"];

@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use quorate_base::env::files::{DiskFiles, Files};
+use quorate_base::types::command::command_with;
+use quorate_tools::commands::common::failure::Failure;
+use quorate_tools::commands::security::cert::authority::Holder;
+use quorate_tools::commands::security::cert::now_s;
+use quorate_tools::commands::security::cert::store::Store;
+
 use super::Args;
-use crate::commands::common::failure::Failure;
-use crate::commands::security::cert::authority::Holder;
-use crate::commands::security::cert::now_s;
-use crate::commands::security::cert::store::Store;
-use crate::env::files::{DiskFiles, Files};
-use crate::types::command::command_with;
 
 /// Client port of the first node.
 const BASE_PORT: u16 = 7_400;

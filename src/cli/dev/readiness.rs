@@ -7,9 +7,10 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use quorate_api::wire::tls::connect::open_http;
+use quorate_api::wire::tls::directory::ClientTls;
+
 use super::plan::{Plan, Port};
-use crate::wire::tls::connect::open_http;
-use crate::wire::tls::directory::ClientTls;
 
 /// Interval between two readiness checks of a node.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);

@@ -3,16 +3,17 @@
 //! Placement's leader computes the new table and proposes it as a whole. Applying it only compares a number, so
 //! replicas do not depend on what the table means.
 
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::convert::access::{decode_table, encode_table};
+use quorate_base::types::NodeId;
+use quorate_base::types::access::{AccessChange, AccessName, AccessRole, AccessTable, AccessUser};
+use quorate_base::types::password::StoredPassword;
+use quorate_base::types::placement::PlacementCommand;
+use quorate_base::types::report::{ACCESS_FEATURE_LEVEL, PASSWORD_FEATURE_LEVEL, TOKEN_HASH_FEATURE_LEVEL};
+
 use crate::placement::features;
 use crate::placement::observed::ObservedState;
 use crate::placement::state::PlacementState;
-use crate::types::NodeId;
-use crate::types::access::{AccessChange, AccessName, AccessRole, AccessTable, AccessUser};
-use crate::types::password::StoredPassword;
-use crate::types::placement::PlacementCommand;
-use crate::types::report::{ACCESS_FEATURE_LEVEL, PASSWORD_FEATURE_LEVEL, TOKEN_HASH_FEATURE_LEVEL};
-use crate::wire::convert::access::{decode_table, encode_table};
 
 /// Users and roles, each. Enough for a user of each tenant. Full: no more are created.
 const RECORDS_MAX: usize = 1_000;
@@ -213,11 +214,11 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::types::Incarnation;
-    use crate::types::access::{AccessToken, Level, TokenHash};
-    use crate::types::node::Member;
-    use crate::types::password::PasswordHash;
-    use crate::types::report::{NodeReport, Report};
+    use quorate_base::types::Incarnation;
+    use quorate_base::types::access::{AccessToken, Level, TokenHash};
+    use quorate_base::types::node::Member;
+    use quorate_base::types::password::PasswordHash;
+    use quorate_base::types::report::{NodeReport, Report};
 
     fn name(text: &str) -> AccessName {
         text.parse().unwrap()

@@ -3,11 +3,12 @@
 //! During an upgrade, a node with an earlier program would misunderstand what a later one stores. Placement asks these
 //! functions. The leaders of shards ask `node::members::member_list`, which has the level also while placement is down.
 
-use crate::error::Error;
+use quorate_api::error::Error;
+use quorate_base::types::node::{Duty, Member};
+use quorate_base::types::report::READ_REPLICA_FEATURE_LEVEL;
+
 use crate::placement::observed::ObservedState;
 use crate::placement::state::PlacementState;
-use crate::types::node::{Duty, Member};
-use crate::types::report::READ_REPLICA_FEATURE_LEVEL;
 
 /// The nodes that have not reported this feature level, with the one that they have reported. Nodes that leave do not
 /// count, unless they run and would make read replicas vote.
@@ -66,8 +67,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::types::report::{NodeReport, Report};
-    use crate::types::{Incarnation, NodeId};
+    use quorate_base::types::report::{NodeReport, Report};
+    use quorate_base::types::{Incarnation, NodeId};
 
     #[test]
     fn a_feature_needs_a_report_of_every_node() {

@@ -1,10 +1,11 @@
 //! Compares the limits of keyspaces with the sizes that leaders report. Pure.
 
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::limits::{FullKeyspace, KeyspaceUsage, Limited, Limits};
+use quorate_base::types::shard::ShardDescriptor;
+
 use crate::placement::observed::ObservedState;
 use crate::placement::state::PlacementState;
-use crate::types::keyspace::Keyspace;
-use crate::types::limits::{FullKeyspace, KeyspaceUsage, Limited, Limits};
-use crate::types::shard::ShardDescriptor;
 
 /// The limits that nodes must enforce.
 pub fn limits(state: &PlacementState, observed: &ObservedState) -> Limits {
@@ -62,10 +63,10 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::types::keyspace::Layout;
-    use crate::types::report::{Load, Report, ShardReport};
-    use crate::types::shard::{Epoch, Size};
-    use crate::types::{KeyRange, ReplicaId, ShardId};
+    use quorate_base::types::keyspace::Layout;
+    use quorate_base::types::report::{Load, Report, ShardReport};
+    use quorate_base::types::shard::{Epoch, Size};
+    use quorate_base::types::{KeyRange, ReplicaId, ShardId};
 
     #[test]
     fn other_keys_in_the_shard_of_a_new_keyspace_do_not_count() {

@@ -9,18 +9,19 @@ use std::sync::{Arc, RwLock};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::frame::{FRAME_BYTES, FrameKind, FrameReader, FrameWriter};
-use crate::codec::{layout, value};
-use crate::engine::{Batch, Engine};
-use crate::machine::{
+use quorate_base::codec::frame::{FRAME_BYTES, FrameKind, FrameReader, FrameWriter};
+use quorate_base::codec::{layout, value};
+use quorate_base::types::access::StoredAccess;
+use quorate_base::types::log::{LogEntry, Payload};
+use quorate_base::types::placement::PlacementCommand;
+use quorate_base::types::{Position, ReplicaId};
+use quorate_storage::engine::{Batch, Engine};
+use quorate_storage::machine::{
     Applied, MachineError, Prerequisite, Received, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReceiver, SnapshotSink,
     SnapshotSource, StateMachine,
 };
+
 use crate::placement::state::PlacementState;
-use crate::types::access::StoredAccess;
-use crate::types::log::{LogEntry, Payload};
-use crate::types::placement::PlacementCommand;
-use crate::types::{Position, ReplicaId};
 
 const ROW_FORMAT: u8 = 1;
 const STATE_FORMAT: u8 = 4;
@@ -393,18 +394,18 @@ impl SnapshotSink for Sink {
 
 #[cfg(test)]
 mod tests {
-    use crate::engine::MemoryEngine;
-    use crate::types::node::Member;
-    use crate::types::placement::PlacementAnswer;
-    use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-    use crate::types::{Incarnation, KeyRange, NodeId, ShardId};
+    use quorate_base::types::node::Member;
+    use quorate_base::types::placement::PlacementAnswer;
+    use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+    use quorate_base::types::{Incarnation, KeyRange, NodeId, ShardId};
+    use quorate_storage::engine::MemoryEngine;
 
     use super::*;
-    use crate::types::Timestamp;
-    use crate::types::keyspace::{Buckets, Keyspace, Layout};
-    use crate::types::node::Duty;
-    use crate::types::operator::{Action, Goal, Operator};
-    use crate::types::rule::Rule;
+    use quorate_base::types::Timestamp;
+    use quorate_base::types::keyspace::{Buckets, Keyspace, Layout};
+    use quorate_base::types::node::Duty;
+    use quorate_base::types::operator::{Action, Goal, Operator};
+    use quorate_base::types::rule::Rule;
 
     fn member(id: u64) -> Member {
         Member {

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use quorate_base::types::operator::{Action, Goal, Operator};
+use quorate_base::types::policy::Policy;
+use quorate_base::types::{NodeId, ReplicaKind, ShardId, Timestamp};
+
 use crate::placement::node::Health;
 use crate::placement::plan::Excluded;
 use crate::placement::shard::ShardView;
 use crate::placement::view::View;
-use crate::types::operator::{Action, Goal, Operator};
-use crate::types::policy::Policy;
-use crate::types::{NodeId, ReplicaKind, ShardId, Timestamp};
 
 /// Moves a replica of a shard from one node to another. The error says why this is not possible.
 pub fn move_replica(
@@ -174,9 +175,9 @@ fn list(nodes: &BTreeSet<NodeId>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::types::rule::Rule;
-    use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-    use crate::types::{KeyRange, ReplicaId};
+    use quorate_base::types::rule::Rule;
+    use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+    use quorate_base::types::{KeyRange, ReplicaId};
 
     use super::*;
 

@@ -3,7 +3,7 @@
 //!
 //! The replicated state is in [`state`]. The leader of placement's group collects the nodes' reports in
 //! [`observed`] and combines both into a [`view`] of the cluster at one moment. From a view, the thresholds
-//! of the [`policy`](crate::types::policy) and the placement [`Rule`](crate::types::rule::Rule)s, the [`mod@plan`] derives
+//! of the [`policy`](quorate_base::types::policy) and the placement [`Rule`](quorate_base::types::rule::Rule)s, the [`mod@plan`] derives
 //! operators. Each operator is recorded and then carried out step by step by the leader of its shard. One
 //! [`round`] of scheduling does all of this; it repeats every second and keeps no derived data.
 
@@ -26,10 +26,10 @@ pub mod access;
 pub mod round;
 pub mod overview;
 
-pub use crate::types::placement::{PlacementAnswer, PlacementCommand};
 pub use machine::{PlacementMachine, PlacementReader, replicas, seed};
 pub use node::NodeView;
 pub use plan::{explain, plan};
+pub use quorate_base::types::placement::{PlacementAnswer, PlacementCommand};
 pub use shard::ShardView;
 pub use state::PlacementState;
 pub use view::View;

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use crate::types::node::{Duty, Role};
-use crate::types::policy::Policy;
-use crate::types::rule::Labels;
-use crate::types::{NodeId, ShardId};
+use quorate_base::types::node::{Duty, Role};
+use quorate_base::types::policy::Policy;
+use quorate_base::types::rule::Labels;
+use quorate_base::types::{NodeId, ShardId};
 
 /// How much longer a node that is starting keeps its replicas. Limited, since a node can fail at each start.
 const START_TIME_MAX: Duration = Duration::from_secs(3_600);

@@ -7,14 +7,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_base::types::node::{Duty, Member};
+use quorate_base::types::placement::PlacementCommand;
+use quorate_base::types::policy::Policy;
+use quorate_base::types::{NodeId, ShardId};
+
 use crate::placement::node::NodeView;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
-use crate::types::node::{Duty, Member};
-use crate::types::placement::PlacementCommand;
-use crate::types::policy::Policy;
-use crate::types::{NodeId, ShardId};
 
 /// A decommissioned or replaced node counts as permanently down after this time without reports. This is longer than a
 /// restart, and longer than it takes until a replica that was just added is reported.
@@ -117,10 +118,10 @@ fn held(view: &View, node: NodeId) -> Option<Vec<ShardId>> {
 mod tests {
     use super::*;
     use crate::placement::shard::ShardView;
-    use crate::types::node::JoiningNode;
-    use crate::types::placement::PlacementAnswer;
-    use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-    use crate::types::{Incarnation, KeyRange, ReplicaId};
+    use quorate_base::types::node::JoiningNode;
+    use quorate_base::types::placement::PlacementAnswer;
+    use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+    use quorate_base::types::{Incarnation, KeyRange, ReplicaId};
 
     fn joining_node(incarnation: u8, name: &str) -> JoiningNode {
         JoiningNode {

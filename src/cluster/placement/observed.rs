@@ -10,6 +10,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_base::types::node::{Duty, Role};
+use quorate_base::types::policy::Policy;
+use quorate_base::types::read_replicas::ReadReplicas;
+use quorate_base::types::report::{EXACT_SIZES_FEATURE_LEVEL, NodeReport, Report, ShardReport};
+use quorate_base::types::rule::{Rule, rule_of};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{Key, KeyRange, NodeId, ShardId, Timestamp};
+
 use crate::placement::node::{NodeView, slow_nodes, wrong_clocks};
 use crate::placement::operator::pending_target;
 use crate::placement::read_only;
@@ -17,13 +25,6 @@ use crate::placement::report_history::{LEADER_REPORT_AGE_MAX, MovingAverage, Nod
 use crate::placement::shard::ShardView;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
-use crate::types::node::{Duty, Role};
-use crate::types::policy::Policy;
-use crate::types::read_replicas::ReadReplicas;
-use crate::types::report::{EXACT_SIZES_FEATURE_LEVEL, NodeReport, Report, ShardReport};
-use crate::types::rule::{Rule, rule_of};
-use crate::types::shard::ShardDescriptor;
-use crate::types::{Key, KeyRange, NodeId, ShardId, Timestamp};
 
 /// A node counts as starting for so long after it has said so.
 const STARTING_AGE_MAX: Duration = Duration::from_secs(30);
@@ -334,12 +335,12 @@ pub fn placement_rule(
 #[cfg(test)]
 mod tests {
     use crate::placement::node::Health;
-    use crate::types::node::JoiningNode;
-    use crate::types::operator::{Action, Goal, Operator};
-    use crate::types::placement::{PlacementAnswer, PlacementCommand};
-    use crate::types::report::Load;
-    use crate::types::shard::{Epoch, Replica, Size};
-    use crate::types::{Incarnation, ReplicaId};
+    use quorate_base::types::node::JoiningNode;
+    use quorate_base::types::operator::{Action, Goal, Operator};
+    use quorate_base::types::placement::{PlacementAnswer, PlacementCommand};
+    use quorate_base::types::report::Load;
+    use quorate_base::types::shard::{Epoch, Replica, Size};
+    use quorate_base::types::{Incarnation, ReplicaId};
 
     use super::*;
 

@@ -17,11 +17,12 @@
 
 use std::time::Duration;
 
+use quorate_base::types::NodeId;
+use quorate_base::types::operator::{Action, Operator, Step};
+use quorate_base::types::policy::Policy;
+use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+
 use crate::placement::shard::ShardView;
-use crate::types::NodeId;
-use crate::types::operator::{Action, Operator, Step};
-use crate::types::policy::Policy;
-use crate::types::shard::{Epoch, Replica, ShardDescriptor};
 
 /// A replica that has not taken the leadership after this time will not take it: an election takes less than
 /// a second.
@@ -139,8 +140,8 @@ fn step(operator: &Operator, shard: &ShardView) -> Step {
 
 #[cfg(test)]
 mod tests {
-    use crate::types::operator::{Goal, SplitPoint};
-    use crate::types::{KeyRange, ReplicaId, ShardId, Timestamp};
+    use quorate_base::types::operator::{Goal, SplitPoint};
+    use quorate_base::types::{KeyRange, ReplicaId, ShardId, Timestamp};
 
     use super::*;
 

@@ -2,22 +2,23 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::types::limits::Limited;
+use quorate_base::types::operator::Operator;
+use quorate_base::types::overview::{
+    Explained, Finding, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
+};
+use quorate_base::types::policy::Policy;
+use quorate_base::types::report::ShardReport;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::standby::is_internal_setting;
+use quorate_base::types::{NodeId, ShardId, Timestamp, read_replicas};
+
 use crate::placement::observed::ObservedState;
 use crate::placement::operator::{Progress, progress};
 use crate::placement::plan;
 use crate::placement::plan::Finding as Found;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
-use crate::types::limits::Limited;
-use crate::types::operator::Operator;
-use crate::types::overview::{
-    Explained, Finding, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
-};
-use crate::types::policy::Policy;
-use crate::types::report::ShardReport;
-use crate::types::shard::ShardDescriptor;
-use crate::types::standby::is_internal_setting;
-use crate::types::{NodeId, ShardId, Timestamp, read_replicas};
 
 /// The data from which overviews are made.
 pub struct OverviewSource<'a> {

@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_base::types::read_replicas::ReadReplicas;
+use quorate_base::types::rule::{Label, Labels, Rule};
+use quorate_base::types::{Key, NodeId};
+
 use crate::placement::state::PlacementState;
-use crate::types::read_replicas::ReadReplicas;
-use crate::types::rule::{Label, Labels, Rule};
-use crate::types::{Key, NodeId};
 
 /// The labels that any rule names for read replicas.
 pub fn named_labels(wanted: &BTreeMap<Key, Vec<ReadReplicas>>) -> BTreeSet<&Label> {

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use crate::types::policy::Policy;
-use crate::types::report::{Load, NodeReport, ShardReport};
-use crate::types::shard::ShardDescriptor;
-use crate::types::{NodeId, ReplicaId};
+use quorate_base::types::policy::Policy;
+use quorate_base::types::report::{Load, NodeReport, ShardReport};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{NodeId, ReplicaId};
 
 /// Time constant of the average load: it covers two thirds of a lasting change in this time.
 const AVERAGING_TIME: Duration = Duration::from_secs(30);

@@ -1,6 +1,13 @@
 //! One scheduling round of placement's leader: ends operators, records which nodes report, and plans. Pure:
 //! the caller applies the returned changes in order.
 
+use quorate_base::types::node::{Duty, Member};
+use quorate_base::types::operator::{Action, Goal, Operator};
+use quorate_base::types::placement::PlacementCommand;
+use quorate_base::types::policy::Policy;
+use quorate_base::types::shard::Replica;
+use quorate_base::types::{NodeId, Timestamp};
+
 use crate::placement::node::{Health, Unfit};
 use crate::placement::observed::ObservedState;
 use crate::placement::operator::{Progress, pending_target, progress};
@@ -8,12 +15,6 @@ use crate::placement::shard::ShardView;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
 use crate::placement::{access, node_removal, plan};
-use crate::types::node::{Duty, Member};
-use crate::types::operator::{Action, Goal, Operator};
-use crate::types::placement::PlacementCommand;
-use crate::types::policy::Policy;
-use crate::types::shard::Replica;
-use crate::types::{NodeId, Timestamp};
 
 /// Operators in one log entry: some hundred kilobytes.
 const RECORDED_AT_ONCE_MAX: usize = 256;
@@ -224,10 +225,10 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::types::node::JoiningNode;
-    use crate::types::report::{NodeReport, Report, ShardReport};
-    use crate::types::shard::{Epoch, ShardDescriptor, Size};
-    use crate::types::{Incarnation, KeyRange, ReplicaId, ShardId};
+    use quorate_base::types::node::JoiningNode;
+    use quorate_base::types::report::{NodeReport, Report, ShardReport};
+    use quorate_base::types::shard::{Epoch, ShardDescriptor, Size};
+    use quorate_base::types::{Incarnation, KeyRange, ReplicaId, ShardId};
 
     const WALL: Timestamp = Timestamp::from_wall(1_000_000);
 
@@ -286,7 +287,7 @@ mod tests {
                 learners: Vec::new(),
                 lags: (1..=3).map(|id| (ReplicaId(id), 0)).collect(),
                 size: Size { keys: 9, bytes },
-                load: crate::types::report::Load::default(),
+                load: quorate_base::types::report::Load::default(),
                 sample: Vec::new(),
             };
             let report = Report {

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::types::policy::Policy;
-use crate::types::report::Load;
-use crate::types::shard::{Replica, ShardDescriptor};
-use crate::types::{Key, NodeId, ReplicaId, ShardId};
+use quorate_base::types::policy::Policy;
+use quorate_base::types::report::Load;
+use quorate_base::types::shard::{Replica, ShardDescriptor};
+use quorate_base::types::{Key, NodeId, ReplicaId, ShardId};
 
 const FIRST_LEADER_REST: Duration = Duration::from_secs(10);
 

@@ -1,9 +1,10 @@
 //! Counts the nodes and replicas that a cluster lacks, for monitoring. Pure.
 
+use quorate_base::types::policy::Policy;
+
 use crate::placement::node::Health;
 use crate::placement::shard::ShardView;
 use crate::placement::view::View;
-use crate::types::policy::Policy;
 
 /// What a cluster lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

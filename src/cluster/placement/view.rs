@@ -9,15 +9,16 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::operator::Operator;
+use quorate_base::types::policy::Policy;
+use quorate_base::types::read_replicas::ReadReplicas;
+use quorate_base::types::rule::{Label, Rule, rule_of};
+use quorate_base::types::{Key, KeyRange, NodeId, ShardId, rule};
+
 use crate::placement::node::{Health, NodeView};
 use crate::placement::read_only;
 use crate::placement::shard::ShardView;
-use crate::types::keyspace::Keyspace;
-use crate::types::operator::Operator;
-use crate::types::policy::Policy;
-use crate::types::read_replicas::ReadReplicas;
-use crate::types::rule::{Label, Rule, rule_of};
-use crate::types::{Key, KeyRange, NodeId, ShardId, rule};
 
 /// The cluster at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -16,10 +16,11 @@ use futures::{Stream, StreamExt, stream};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::env::sync::Locked;
+use quorate_api::wire::request::AppendRequest;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::ReplicaKind;
+
 use crate::raft::Group;
-use crate::types::ReplicaKind;
-use crate::wire::request::AppendRequest;
 
 /// How long a commit position waits for an entry. A client that writes without a pause sends the next one sooner.
 const WAIT_MAX: Duration = Duration::from_millis(5);
@@ -129,8 +130,8 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use crate::types::log::{LogEntry, Payload, Vote};
-    use crate::types::{Position, ReplicaId};
+    use quorate_base::types::log::{LogEntry, Payload, Vote};
+    use quorate_base::types::{Position, ReplicaId};
 
     fn request(last: u64, committed: u64, entries: u64) -> AppendRequest {
         let at = |index| Position { term: 1, index };

@@ -7,8 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::SnapshotPolicy;
 
+use quorate_base::types::{NodeId, ReplicaId};
+
 use crate::raft::runtime::Runtime;
-use crate::types::{NodeId, ReplicaId};
 
 openraft::declare_raft_types!(
     /// Commands and results are opaque bytes. Replicas are openraft's nodes.

@@ -4,11 +4,12 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::vote::{RaftLeaderId, RaftVote as _};
 
-use crate::machine::{Applied, MachineError, Membership};
+use quorate_api::wire::request::AppendRequest;
+use quorate_base::types::log::{LogEntry, Payload, Vote};
+use quorate_base::types::{NodeId, Position, ReplicaId};
+use quorate_storage::machine::{Applied, MachineError, Membership};
+
 use crate::raft::config::{Command, Entry, LogId, RaftVote, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::types::log::{LogEntry, Payload, Vote};
-use crate::types::{NodeId, Position, ReplicaId};
-use crate::wire::request::AppendRequest;
 
 type Leader = openraft::alias::LeaderIdOf<TypeConfig>;
 pub(super) type CommittedLeader = openraft::alias::CommittedLeaderIdOf<TypeConfig>;

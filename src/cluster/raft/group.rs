@@ -19,11 +19,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-use crate::env::sync::Locked;
-use crate::env::tasks;
-use crate::env::throttle::SnapshotThrottle;
-use crate::error::{Error, Result};
-use crate::machine::{Applied, MachineError, StateMachine};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::Channel;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks;
+use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::types::shard::Replica;
+use quorate_base::types::{GroupId, NodeId, Position, ReplicaId, RequestId};
+use quorate_storage::machine::{Applied, MachineError, StateMachine};
+use quorate_storage::wal::ReplicaLog;
+
 use crate::raft::config::{Command, Metrics, Options, Raft, TypeConfig};
 use crate::raft::distance::Distance;
 use crate::raft::elections::ElectionPermit;
@@ -39,10 +44,6 @@ use crate::raft::reads::LastRound;
 use crate::raft::replica_creation::DescriptorSource;
 use crate::raft::replica_creation::ReplicaCreations;
 use crate::raft::state_machine::{ApplyThreads, Fail, Flush, HostedMachine};
-use crate::types::shard::Replica;
-use crate::types::{GroupId, NodeId, Position, ReplicaId, RequestId};
-use crate::wal::ReplicaLog;
-use crate::wire::request::Channel;
 
 /// Everything that is needed to open a group.
 pub struct Opening {

@@ -22,19 +22,20 @@ use tokio::task::unconstrained;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::env::tasks;
-use crate::error::Error;
+use quorate_api::error::Error;
+use quorate_api::wire::request::{
+    Call, Channel, InternalRequest, QuietAnswer, QuietHeartbeat, QuietHeartbeats, Route, Service,
+    VoteRequest, VoteResponse,
+};
+use quorate_base::env::tasks;
+use quorate_base::types::{NodeId, Position, ReplicaId};
+
 use crate::raft::config::Metrics;
 use crate::raft::elections::{PERMITS_INTERVAL, hold_elections};
 use crate::raft::group::Inner;
 use crate::raft::lists::{HeardList, HeardLists, SentList, SentLists};
 use crate::raft::quiet::{NextHeartbeat, ObservedGroup, Timing};
 use crate::raft::{Group, Leadership, quiet};
-use crate::types::{NodeId, Position, ReplicaId};
-use crate::wire::request::{
-    Call, Channel, InternalRequest, QuietAnswer, QuietHeartbeat, QuietHeartbeats, Route, Service,
-    VoteRequest, VoteResponse,
-};
 
 /// Sends the heartbeats of these groups until `stop`.
 pub async fn send_heartbeats(

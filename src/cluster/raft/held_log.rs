@@ -14,10 +14,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
-use crate::types::{Position, ReplicaId};
-use crate::wire::request::AppendResponse;
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::AppendResponse;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::{Position, ReplicaId};
 
 /// How long the log after a snapshot is kept once the snapshot is sent: the receiver continues from there.
 const LINGER: Duration = Duration::from_secs(30);

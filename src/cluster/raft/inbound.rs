@@ -7,16 +7,17 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use openraft::raft::{AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest};
 
-use crate::env::tasks::offload;
-use crate::error::{Error, Result};
-use crate::machine::{Applied, MachineError, SnapshotSink};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{
+    AppendRequest, AppendResponse, BecomeLeader, SnapshotHeader, VoteRequest, VoteResponse,
+};
+use quorate_base::env::tasks::offload;
+use quorate_base::types::log::Vote;
+use quorate_storage::machine::{Applied, MachineError, SnapshotSink};
+
 use crate::raft::config::{Snapshot, TypeConfig};
 use crate::raft::state_machine::SnapshotData;
 use crate::raft::{Group, convert};
-use crate::types::log::Vote;
-use crate::wire::request::{
-    AppendRequest, AppendResponse, BecomeLeader, SnapshotHeader, VoteRequest, VoteResponse,
-};
 
 /// Chunks of a snapshot that share the way to a thread for blocking work, if they have arrived already.
 const CHUNKS_AT_ONCE: usize = 8;
@@ -157,7 +158,7 @@ fn lacks_entries(asked: &VoteRequest, answer: &VoteResponse) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Position, ReplicaId};
+    use quorate_base::types::{Position, ReplicaId};
 
     #[test]
     fn missing_entries_are_detected_unless_another_election_is_under_way() {

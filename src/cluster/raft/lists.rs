@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::env::rng::Randomness;
-use crate::env::sync::Locked;
-use crate::types::{NodeId, ReplicaId};
+use quorate_base::env::rng::Randomness;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::{NodeId, ReplicaId};
 
 const LIST_AGE_MAX: Duration = Duration::from_secs(2);
 

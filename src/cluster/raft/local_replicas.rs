@@ -3,8 +3,8 @@
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use crate::machine::{MachineError, Prerequisite};
-use crate::types::ReplicaId;
+use quorate_base::types::ReplicaId;
+use quorate_storage::machine::{MachineError, Prerequisite};
 
 /// What a state machine needs from the node for replicas other than its own.
 pub trait LocalReplicas: Send + Sync + 'static {

@@ -9,12 +9,13 @@ use futures::{Stream, StreamExt, stream};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 
-use crate::env::tasks::{maybe_preempt, offload};
+use quorate_base::env::tasks::{maybe_preempt, offload};
+use quorate_base::types::Position;
+use quorate_storage::wal::ReplicaLog;
+
 use crate::raft::config::{Entry, LogId, RaftVote, TypeConfig};
 use crate::raft::convert;
 use crate::raft::lists::Sleep;
-use crate::types::Position;
-use crate::wal::ReplicaLog;
 
 /// Limit of bytes for one read of the log: one message to a follower or one batch to apply.
 const READ_BYTES_MAX: usize = 1024 * 1024;

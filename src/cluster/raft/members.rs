@@ -13,13 +13,14 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::Precondition;
 
-use crate::error::{Error, Result};
-use crate::machine::Membership;
+use quorate_api::error::{Error, Result};
+use quorate_base::types::shard::Replica;
+use quorate_base::types::{NodeId, Position, ReplicaId};
+use quorate_storage::machine::Membership;
+
 use crate::raft::config::{LogId, Metrics, StoredMembership, TypeConfig};
 use crate::raft::convert;
 use crate::raft::group::Group;
-use crate::types::shard::Replica;
-use crate::types::{NodeId, Position, ReplicaId};
 
 type Change = ChangeMembers<ReplicaId, NodeId>;
 

@@ -20,22 +20,23 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::env::tasks::offload;
-use crate::env::throttle::SnapshotThrottle;
-use crate::error::Error;
-use crate::machine::SnapshotSource;
+use quorate_api::error::Error;
+use quorate_api::wire::request;
+use quorate_api::wire::request::{AppendResponse, Call, Channel, RaftRequest, Route, Service, TypedRequest};
+use quorate_base::env::tasks::offload;
+use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::telemetry::metrics;
+use quorate_base::telemetry::metrics::SnapshotWay;
+use quorate_base::types::log::Vote;
+use quorate_base::types::{GroupId, NodeId, ReplicaId, ReplicaKind, shard};
+use quorate_storage::machine::SnapshotSource;
+
 use crate::raft::commits::{FollowerReaders, join_commits};
 use crate::raft::config::{RaftVote, Snapshot, TypeConfig};
 use crate::raft::convert;
 use crate::raft::held_log::HeldLog;
 use crate::raft::replica_creation::{ReplicaCreations, ReplicaCreator};
 use crate::raft::state_machine::SnapshotData;
-use crate::telemetry::metrics;
-use crate::telemetry::metrics::SnapshotWay;
-use crate::types::log::Vote;
-use crate::types::{GroupId, NodeId, ReplicaId, ReplicaKind, shard};
-use crate::wire::request;
-use crate::wire::request::{AppendResponse, Call, Channel, RaftRequest, Route, Service, TypedRequest};
 
 /// Creates the senders of one replica.
 #[derive(Clone)]

@@ -15,9 +15,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
-use crate::error::Error;
-use crate::types::{GroupId, NodeId, Position};
-use crate::wire::request::{Call, Channel, Confirmation, InternalRequest, RaftRequest, Route, Service};
+use quorate_api::error::Error;
+use quorate_api::wire::request::{Call, Channel, Confirmation, InternalRequest, RaftRequest, Route, Service};
+use quorate_base::types::{GroupId, NodeId, Position};
 
 /// How long a leader tries to reach a majority before its reads fail. Shorter than the timeout of the node's
 /// read barrier, so that the client receives this error.
@@ -193,7 +193,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use super::*;
-    use crate::wire::channel::GrpcChannel;
+    use quorate_api::wire::channel::GrpcChannel;
 
     const NODE: NodeId = NodeId(2);
 

@@ -14,10 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::types::log::Vote;
-use crate::types::{Position, ReplicaId};
-use crate::wal::LogState;
-use crate::wire::request::QuietHeartbeat;
+use quorate_api::wire::request::QuietHeartbeat;
+use quorate_base::types::log::Vote;
+use quorate_base::types::{Position, ReplicaId};
+use quorate_storage::wal::LogState;
 
 /// After a rejected or unanswered quiet heartbeat, heartbeats go through openraft for this many intervals.
 const FULL_INTERVALS: u32 = 5;
@@ -189,8 +189,8 @@ pub(super) fn accepts(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{GroupId, ShardId};
-    use crate::wire::request::Route;
+    use quorate_api::wire::request::Route;
+    use quorate_base::types::{GroupId, ShardId};
 
     const INTERVAL: Duration = Duration::from_millis(100);
     const TIMING: Timing = Timing {

@@ -42,12 +42,13 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{Confirmation, Route};
+use quorate_base::types::{NodeId, Position, ReplicaId, ReplicaKind};
+
 use crate::raft::config::StoredMembership;
 use crate::raft::questions::CONFIRM_MAX;
 use crate::raft::{Group, convert};
-use crate::types::{NodeId, Position, ReplicaId, ReplicaKind};
-use crate::wire::request::{Confirmation, Route};
 
 /// When a round has not ended after this time, it asks the other voters too.
 const ASK_OTHERS: Duration = Duration::from_millis(5);

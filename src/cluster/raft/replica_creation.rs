@@ -12,12 +12,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::debug;
 
-use crate::env::sync::Locked;
-use crate::error::Error;
-use crate::types::ReplicaId;
-use crate::types::shard::Replica;
-use crate::types::shard::ShardDescriptor;
-use crate::wire::request::{Call, CreateReplica, Creation, InternalRequest, Service};
+use quorate_api::error::Error;
+use quorate_api::wire::request::{Call, CreateReplica, Creation, InternalRequest, Service};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::ReplicaId;
+use quorate_base::types::shard::Replica;
+use quorate_base::types::shard::ShardDescriptor;
 
 /// Returns the descriptor that another node needs to create its replica.
 pub type DescriptorSource = Arc<dyn Fn() -> Option<ShardDescriptor> + Send + Sync>;
@@ -95,13 +95,13 @@ mod tests {
     use futures::stream::BoxStream;
 
     use super::*;
-    use crate::error::Result;
-    use crate::types::log::Vote;
-    use crate::types::shard::{Epoch, ShardDescriptor};
-    use crate::types::{KeyRange, NodeId, ShardId};
-    use crate::wire::request::{
+    use quorate_api::error::Result;
+    use quorate_api::wire::request::{
         AppendRequest, AppendResponse, InternalResponse, Request, Response, Route, SnapshotHeader,
     };
+    use quorate_base::types::log::Vote;
+    use quorate_base::types::shard::{Epoch, ShardDescriptor};
+    use quorate_base::types::{KeyRange, NodeId, ShardId};
 
     const MEMBER: Replica = Replica { id: ReplicaId(7), node: NodeId(2) };
 

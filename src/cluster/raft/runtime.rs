@@ -8,8 +8,8 @@ use std::time::Duration;
 use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 
-use crate::env::rng::Randomness;
-use crate::env::tasks;
+use quorate_base::env::rng::Randomness;
+use quorate_base::env::tasks;
 
 /// Tokio with seeded randomness.
 #[derive(Debug)]

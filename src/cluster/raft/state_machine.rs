@@ -12,22 +12,23 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{OwnedMutexGuard, watch};
 
-use crate::env::disk_reads::DiskReads;
-use crate::env::sync::Locked;
-use crate::env::tasks::offload;
-use crate::env::turn::SharedOffload;
-use crate::machine::{
+use quorate_base::env::disk_reads::DiskReads;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::offload;
+use quorate_base::env::turn::SharedOffload;
+use quorate_base::telemetry::metrics;
+use quorate_base::telemetry::metrics::SnapshotWay;
+use quorate_base::types::log::LogEntry;
+use quorate_base::types::{Position, ReplicaId};
+use quorate_storage::machine::{
     Applied, EarlyReads, MachineError, Prerequisite, Received, SnapshotReceiver, SnapshotSource, StateMachine,
 };
+use quorate_storage::wal::ReplicaLog;
+
 use crate::raft::config::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::raft::convert;
 use crate::raft::last_change::LastChange;
 use crate::raft::local_replicas::LocalReplicas;
-use crate::telemetry::metrics;
-use crate::telemetry::metrics::SnapshotWay;
-use crate::types::log::LogEntry;
-use crate::types::{Position, ReplicaId};
-use crate::wal::ReplicaLog;
 
 /// Flushes the node's engine. When it returns, everything that was applied before the call survives a power
 /// failure.

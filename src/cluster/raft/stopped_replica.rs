@@ -3,14 +3,15 @@
 
 use std::sync::Arc;
 
-use crate::env::tasks::offload;
-use crate::machine::{MachineError, StateMachine};
+use quorate_base::env::tasks::offload;
+use quorate_base::types::Position;
+use quorate_base::types::log::LogEntry;
+use quorate_storage::machine::{MachineError, StateMachine};
+use quorate_storage::wal::ReplicaLog;
+
 use crate::raft::group::Group;
 use crate::raft::local_replicas::LocalReplicas;
 use crate::raft::state_machine::{Fail, Flush, HostedMachine};
-use crate::types::Position;
-use crate::types::log::LogEntry;
-use crate::wal::ReplicaLog;
 
 /// Limit of bytes in one batch of entries.
 const READ_BYTES_MAX: usize = 1024 * 1024;

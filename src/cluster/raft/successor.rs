@@ -18,10 +18,11 @@ use std::collections::BTreeSet;
 
 use tracing::debug;
 
+use quorate_base::types::ReplicaId;
+use quorate_base::types::log::Vote;
+
 use crate::raft::heartbeats::send_now;
 use crate::raft::{Group, Leadership};
-use crate::types::ReplicaId;
-use crate::types::log::Vote;
 
 impl Group {
     /// Whether this replica is the designated successor of a missing leader.

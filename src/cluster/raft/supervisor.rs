@@ -9,10 +9,11 @@ use openraft::metrics::RaftServerMetrics;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_base::telemetry::metrics;
+
 use crate::raft::config::{Metrics, TypeConfig};
 use crate::raft::group::{Inner, Instance, Leadership, locate_in, start};
-use crate::telemetry::metrics;
 
 /// How often a group is reopened within [`REOPEN_WINDOW`] before it is marked as failed.
 const REOPENS_MAX: usize = 3;

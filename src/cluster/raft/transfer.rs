@@ -22,12 +22,13 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::sleep;
 use tracing::debug;
 
-use crate::env::tasks;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{BecomeLeader, Call, RaftRequest, Route};
+use quorate_base::env::tasks;
+use quorate_base::types::shard::Replica;
+use quorate_base::types::{NodeId, ReplicaId};
+
 use crate::raft::{Group, convert};
-use crate::types::shard::Replica;
-use crate::types::{NodeId, ReplicaId};
-use crate::wire::request::{BecomeLeader, Call, RaftRequest, Route};
 
 /// Log entries that a successor may lack: it receives them while it is elected.
 const LACKS_MAX: u64 = 1_000;

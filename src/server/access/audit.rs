@@ -10,15 +10,16 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{AdminRequest, Request};
+use quorate_base::env::sync::Locked;
+use quorate_base::telemetry::metrics;
+use quorate_base::telemetry::metrics::RequestKind;
+use quorate_base::types::access::Level;
+use quorate_base::types::caller::{Caller, Credentials};
+use quorate_cluster::node::members::access::Subject;
+
 use crate::access::rights::{Need, need};
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
-use crate::node::members::access::Subject;
-use crate::telemetry::metrics;
-use crate::telemetry::metrics::RequestKind;
-use crate::types::access::Level;
-use crate::types::caller::{Caller, Credentials};
-use crate::wire::request::{AdminRequest, Request};
 
 /// Refusals of one caller that are logged in an interval. Full: further ones are counted, and the number is logged
 /// later.

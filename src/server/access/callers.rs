@@ -3,9 +3,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use crate::error::{Error, Result};
-use crate::types::access::{Level, TokenHash, is_token};
-use crate::types::caller::{Caller, Credentials};
+use quorate_api::error::{Error, Result};
+use quorate_base::types::access::{Level, TokenHash, is_token};
+use quorate_base::types::caller::{Caller, Credentials};
 
 /// Calls and paths that every client may use, so that load balancers need no certificate.
 const PUBLIC: [&str; 7] = [

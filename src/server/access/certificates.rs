@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::time::{Instant, interval, sleep};
 use tracing::{error, info, warn};
 
-use crate::env::clock::Clock;
-use crate::env::tasks::{TaskResult, TaskSet, offload};
-use crate::telemetry::metrics;
-use crate::wire::tls::certificate::Certificate;
-use crate::wire::tls::directory::{NodeTls, RELOAD_INTERVAL, TlsError};
-use crate::wire::tls::files::is_key_readable_by_others;
+use quorate_api::wire::tls::certificate::Certificate;
+use quorate_api::wire::tls::directory::{NodeTls, RELOAD_INTERVAL, TlsError};
+use quorate_api::wire::tls::files::is_key_readable_by_others;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::tasks::{TaskResult, TaskSet, offload};
+use quorate_base::telemetry::metrics;
 
 /// The files are not replaced together, so a set that does not fit is read again after this time.
 const COPY_MAX: Duration = Duration::from_secs(1);

@@ -11,11 +11,11 @@ use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::env::rng::Randomness;
-use crate::env::sync::Locked;
-use crate::env::tasks::offload;
-use crate::error::{Error, Result};
-use crate::types::password::StoredPassword;
+use quorate_api::error::{Error, Result};
+use quorate_base::env::rng::Randomness;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::offload;
+use quorate_base::types::password::StoredPassword;
 
 /// Checks that run at the same time. Further ones wait; the listener limits their number.
 const CHECKS_MAX: usize = 2;

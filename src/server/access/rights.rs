@@ -7,19 +7,19 @@
 //! Shards are divided at keys, so their bounds show keys of other users. Below the level `view`, [`visible`] removes them
 //! from the response.
 
-use crate::error::{Error, Result};
-use crate::node::members::access::Subject;
-use crate::types::KeyRange;
-use crate::types::access::Level;
-use crate::types::caller::Credentials;
-use crate::types::keyspace::in_etcd_keyspace;
-use crate::types::overview::Arrangement;
-use crate::types::request::WriteKind;
-use crate::types::rights::{KeyAccess, Rights};
-use crate::types::shard::ShardDescriptor;
-use crate::wire::request::{
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{
     AdminRequest, AdminResponse, KeyRequest, Request, Response, RoutingRequest, RoutingResponse, ShardRoute,
 };
+use quorate_base::types::KeyRange;
+use quorate_base::types::access::Level;
+use quorate_base::types::caller::Credentials;
+use quorate_base::types::keyspace::in_etcd_keyspace;
+use quorate_base::types::overview::Arrangement;
+use quorate_base::types::request::WriteKind;
+use quorate_base::types::rights::{KeyAccess, Rights};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_cluster::node::members::access::Subject;
 
 /// Ranges that an error names.
 const NAMED_MAX: usize = 5;
@@ -200,10 +200,10 @@ fn denied(subject: &Subject, reason: String) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::RequestId;
-    use crate::types::access::{AccessRole, KeyGrant};
-    use crate::types::request::{Mutation, Write};
     use quorate_api::etcd::names;
+    use quorate_base::types::RequestId;
+    use quorate_base::types::access::{AccessRole, KeyGrant};
+    use quorate_base::types::request::{Mutation, Write};
 
     #[test]
     fn a_right_on_some_keys_of_etcd_clients_allows_no_native_write() {

@@ -9,19 +9,20 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::origin::Origin;
+use quorate_api::wire::request::{Call, KeyRequest, KeyspaceRequest, Request};
+use quorate_base::env::sync::Locked;
+use quorate_base::telemetry::metrics;
+use quorate_base::telemetry::processors::Processors;
+use quorate_base::types::caller::Caller;
+use quorate_base::types::hash::hash;
+use quorate_base::types::limits::{FullKeyspace, Limits};
+use quorate_base::types::request::Mutation;
+use quorate_cluster::node::members::access::Subject;
+
 use crate::admission::floods::{Arrival, Floods};
 use crate::admission::shares::{Permits, RateBudget};
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
-use crate::node::members::access::Subject;
-use crate::telemetry::metrics;
-use crate::telemetry::processors::Processors;
-use crate::types::caller::Caller;
-use crate::types::hash::hash;
-use crate::types::limits::{FullKeyspace, Limits};
-use crate::types::request::Mutation;
-use crate::wire::origin::Origin;
-use crate::wire::request::{Call, KeyRequest, KeyspaceRequest, Request};
 
 /// Client requests in progress on a node. Full: further ones are rejected as `Overloaded`.
 pub const REQUESTS_IN_WORK_MAX: usize = 4_096;

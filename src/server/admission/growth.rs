@@ -3,12 +3,12 @@
 //! The sizes are compared before the write is proposed, so concurrent writes can count the same freed bytes. Like the delay of
 //! the limit itself, that lets a keyspace exceed its limit a little.
 
-use crate::error::Error;
-use crate::types::keyspace::in_etcd_keyspace;
-use crate::types::limits::FullKeyspace;
-use crate::types::request::Mutation;
-use crate::types::{Key, Value};
+use quorate_api::error::Error;
 use quorate_api::etcd::names;
+use quorate_base::types::keyspace::in_etcd_keyspace;
+use quorate_base::types::limits::FullKeyspace;
+use quorate_base::types::request::Mutation;
+use quorate_base::types::{Key, Value};
 
 /// The changes of a write in one full keyspace, and the space that they need as far as it is known.
 pub(crate) struct Growth<'a> {

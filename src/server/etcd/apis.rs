@@ -15,16 +15,17 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::etcd::rights::has_any;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::types::caller::Caller;
+use quorate_base::types::keyspace::{ETCD_KEYSPACE, Keyspace, KeyspaceName};
+
 use crate::access::passwords::Passwords;
-use crate::env::clock::Clock;
-use crate::env::tasks::TaskResult;
-use crate::error::{Error, Result};
 use crate::etcd::EtcdApi;
 use crate::etcd::keys::StoredKeys;
 use crate::host_cell::HostCell;
-use crate::types::caller::Caller;
-use crate::types::keyspace::{ETCD_KEYSPACE, Keyspace, KeyspaceName};
-use quorate_api::etcd::rights::has_any;
 
 /// How long a request waits for the definition of its keyspace.
 const FIND_MAX: Duration = Duration::from_secs(2);

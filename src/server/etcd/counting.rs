@@ -2,11 +2,12 @@
 
 use tokio::time::Instant;
 
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal};
+use quorate_base::telemetry::metrics::{Outcome, RequestKind};
+use quorate_base::telemetry::{metrics, traffic};
+
 use crate::request_kind::outcome_of;
-use crate::telemetry::metrics::{Outcome, RequestKind};
-use crate::telemetry::{metrics, traffic};
-use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal};
 
 /// A request in progress. It is counted when it is dropped, because a client ends its call at the deadline.
 pub(super) struct CountedRequest {

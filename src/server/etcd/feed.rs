@@ -12,18 +12,19 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use crate::env::sync::Locked;
-use crate::env::tasks::spawn;
-use crate::error::{Error, Result};
-use crate::etcd::EtcdApi;
-use crate::etcd::range::scan;
-use crate::raft::Group;
-use crate::shard::interests::{Interests, StreamNumber};
-use crate::types::request::ReadKind;
-use crate::types::{KeyRange, Timestamp};
-use crate::wire::request::Scan;
+use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names;
 use quorate_api::etcd::names::Change;
+use quorate_api::wire::request::Scan;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::spawn;
+use quorate_base::types::request::ReadKind;
+use quorate_base::types::{KeyRange, Timestamp};
+use quorate_cluster::raft::Group;
+use quorate_storage::shard::interests::{Interests, StreamNumber};
+
+use crate::etcd::EtcdApi;
+use crate::etcd::range::scan;
 
 /// Revisions whose lists are kept in memory. Streams that are further behind read the stored lists.
 const RECENT_MAX: usize = 65_536;

@@ -5,25 +5,26 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::client::retry;
+use quorate_api::error::{Error, Result};
+use quorate_api::etcd::names;
+use quorate_api::wire::request::TypedRequest;
+use quorate_api::wire::request::{Get, KeyRequest, Page, Scan};
+use quorate_base::env::clock::Clock;
+use quorate_base::env::rng::Randomness;
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::request::{
+    DELETE_RANGE_KEYS_MAX, KeyValue, ReadKind, StoredValue, Write, WriteAnswer, WriteKind,
+};
+use quorate_base::types::{Key, KeyRange, RequestId, Timestamp};
+use quorate_client::retry;
+use quorate_cluster::node::replicas::replica::Replica;
+
 use crate::context::Context;
-use crate::env::clock::Clock;
-use crate::env::rng::Randomness;
-use crate::error::{Error, Result};
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::key_requests::ask_keys;
 use crate::keys::keyspace::KeyMapper;
 use crate::keys::keyspace_driver::has_keys;
-use crate::node::replicas::replica::Replica;
-use crate::types::keyspace::Keyspace;
-use crate::types::request::{
-    DELETE_RANGE_KEYS_MAX, KeyValue, ReadKind, StoredValue, Write, WriteAnswer, WriteKind,
-};
-use crate::types::{Key, KeyRange, RequestId, Timestamp};
-use crate::wire::request::TypedRequest;
-use crate::wire::request::{Get, KeyRequest, Page, Scan};
-use quorate_api::etcd::names;
 
 /// How long one step of a deletion is tried.
 const DELETION_MAX: Duration = Duration::from_secs(60);

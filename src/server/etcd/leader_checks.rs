@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::error::Result;
+use quorate_api::error::Result;
 
 /// The time between two checks, and the limit for each.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::wire::request::{EtcdAnswer, EtcdCommand};
+use quorate_base::types::RequestId;
+
 use crate::etcd_jobs::Job;
-use crate::types::RequestId;
-use crate::wire::request::{EtcdAnswer, EtcdCommand};
 
 /// Parts that are evaluated and not committed: one is applied, and the next one waits. More would delay others.
 const PARTS_IN_FLIGHT_MAX: usize = 2;
@@ -84,9 +85,9 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::error::Error;
-    use crate::wire::proto::etcd::{DeleteRangeRequest, DeleteRangeResponse};
-    use crate::wire::request::EtcdResponse;
+    use quorate_api::error::Error;
+    use quorate_api::wire::proto::etcd::{DeleteRangeRequest, DeleteRangeResponse};
+    use quorate_api::wire::request::EtcdResponse;
 
     fn deletion_from(key: &'static str) -> EtcdCommand {
         EtcdCommand::DeleteRange(DeleteRangeRequest { key: key.into(), ..Default::default() })

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_api::etcd::names;
+use quorate_api::wire::proto::etcd::{Member, ResponseHeader, StatusResponse};
+use quorate_base::types::limits::FullKeyspace;
+use quorate_base::types::node::DiskSpace;
+use quorate_base::types::request::{Mutation, WriteKind};
+use quorate_base::types::{NodeId, Value};
+
 use crate::etcd::EtcdApi;
 use crate::etcd::range::scan;
-use crate::types::limits::FullKeyspace;
-use crate::types::node::DiskSpace;
-use crate::types::request::{Mutation, WriteKind};
-use crate::types::{NodeId, Value};
-use crate::wire::proto::etcd::{Member, ResponseHeader, StatusResponse};
-use quorate_api::etcd::names;
 
 /// How long a health check waits for a leader.
 const HEALTH_MAX: Duration = Duration::from_secs(2);

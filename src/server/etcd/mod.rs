@@ -50,12 +50,22 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, InternalRequest, TypedRequest};
+use quorate_base::env::rng::Randomness;
+use quorate_base::telemetry::metrics::RequestKind;
+use quorate_base::types::KeyRange;
+use quorate_base::types::access::{TokenHash, is_token};
+use quorate_base::types::caller::{Caller, Credentials};
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::overview::Arrangement;
+use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::raft::Group;
+
 use crate::access::audit;
 use crate::access::passwords::{Passwords, refused};
 use crate::admission::fair_use::{Admitted, origin_of, origin_of_tenant};
 use crate::context::Context;
-use crate::env::rng::Randomness;
-use crate::error::{Error, Result};
 use crate::etcd::counting::CountedRequest;
 use crate::etcd::feed::Feed;
 use crate::etcd::keys::StoredKeys;
@@ -63,16 +73,7 @@ use crate::etcd::leader_checks::LeaderChecks;
 use crate::etcd::range::Head;
 use crate::host::Host;
 use crate::keys::keyspace_driver;
-use crate::node::replicas::replica::Replica;
-use crate::raft::Group;
 use crate::repeat::{Repeatable, repeat};
-use crate::telemetry::metrics::RequestKind;
-use crate::types::KeyRange;
-use crate::types::access::{TokenHash, is_token};
-use crate::types::caller::{Caller, Credentials};
-use crate::types::keyspace::Keyspace;
-use crate::types::overview::Arrangement;
-use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, InternalRequest, TypedRequest};
 
 pub use apis::EtcdApis;
 pub(crate) use users::{Users, UsersChange, UsersError};

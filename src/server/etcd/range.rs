@@ -4,21 +4,22 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
-use crate::etcd::EtcdApi;
-use crate::etcd::counting::CountedRequest;
-use crate::telemetry::metrics::RequestKind;
-use crate::types::request::{KeyValue as StoredValue, ReadKind};
-use crate::types::{KeyRange, Timestamp, Value};
-use crate::wire::proto::etcd::range_request::SortTarget;
-use crate::wire::proto::etcd::{
-    HashKvResponse, KeyValue, LeaseStatus, RangeRequest, RangeResponse, ResponseHeader,
-};
-use crate::wire::request::{ConsistentSnapshot, EtcdRefusal, Page, Scan};
+use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names::Record;
 use quorate_api::etcd::range::{Needed, needed, respond};
 use quorate_api::etcd::{check, names};
+use quorate_api::wire::proto::etcd::range_request::SortTarget;
+use quorate_api::wire::proto::etcd::{
+    HashKvResponse, KeyValue, LeaseStatus, RangeRequest, RangeResponse, ResponseHeader,
+};
+use quorate_api::wire::request::{ConsistentSnapshot, EtcdRefusal, Page, Scan};
+use quorate_base::env::sync::Locked;
+use quorate_base::telemetry::metrics::RequestKind;
+use quorate_base::types::request::{KeyValue as StoredValue, ReadKind};
+use quorate_base::types::{KeyRange, Timestamp, Value};
+
+use crate::etcd::EtcdApi;
+use crate::etcd::counting::CountedRequest;
 
 const PAGE_KEYS_MAX: usize = 1_000;
 const PAGE_BYTES_MAX: u32 = 2 * 1024 * 1024;
@@ -335,8 +336,8 @@ mod tests {
     use std::future::ready;
 
     use super::*;
-    use crate::types::request::{Answered, Versioned};
-    use crate::types::{Key, ReplicaId, ShardId};
+    use quorate_base::types::request::{Answered, Versioned};
+    use quorate_base::types::{Key, ReplicaId, ShardId};
 
     #[tokio::test]
     async fn pages_without_keys_are_skipped() {

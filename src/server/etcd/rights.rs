@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use crate::access::audit;
-use crate::error::{Error, Result};
-use crate::etcd::EtcdApi;
-use crate::node::members::access::Subject;
-use crate::telemetry::metrics::RequestKind;
-use crate::types::caller::Caller;
-use crate::types::report::ETCD_RANGES_FEATURE_LEVEL;
-use crate::types::rights::KeyAccess;
-use crate::types::{Key, KeyRange};
-use crate::wire::request::EtcdCommand;
+use quorate_api::error::{Error, Result};
 use quorate_api::etcd::rights::{Need, foreign, has_any, needs};
+use quorate_api::wire::request::EtcdCommand;
+use quorate_base::telemetry::metrics::RequestKind;
+use quorate_base::types::caller::Caller;
+use quorate_base::types::report::ETCD_RANGES_FEATURE_LEVEL;
+use quorate_base::types::rights::KeyAccess;
+use quorate_base::types::{Key, KeyRange};
+use quorate_cluster::node::members::access::Subject;
+
+use crate::access::audit;
+use crate::etcd::EtcdApi;
 
 impl EtcdApi {
     /// Checks that a caller has some right in the keyspace, and these rights. They are computed only if the caller lacks

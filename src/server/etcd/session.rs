@@ -15,22 +15,23 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{info, warn};
 
-use crate::env::tasks::{offload, spawn};
-use crate::error::{Advice, Effect, Error, Result};
-use crate::etcd::keys::StoredKeys;
-use crate::etcd::long_requests::LongRequests;
-use crate::etcd::state::AppliedState;
-use crate::etcd_jobs::Job;
-use crate::raft::Leadership;
-use crate::types::request::{Versioned, Write, WriteAnswer};
-use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::proto::etcd::{CompactionRequest, LeaseRevokeRequest};
-use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, EtcdResponse};
+use quorate_api::error::{Advice, Effect, Error, Result};
 use quorate_api::etcd::command::{Evaluated, may_take_long, native_write};
 use quorate_api::etcd::leases::{LeaseTimes, TICKS_PER_S};
 use quorate_api::etcd::overlay::{Layered, Overlay};
 use quorate_api::etcd::txn::Failure;
 use quorate_api::etcd::{names, txn};
+use quorate_api::wire::proto::etcd::{CompactionRequest, LeaseRevokeRequest};
+use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, EtcdResponse};
+use quorate_base::env::tasks::{offload, spawn};
+use quorate_base::types::request::{Versioned, Write, WriteAnswer};
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_cluster::raft::Leadership;
+
+use crate::etcd::keys::StoredKeys;
+use crate::etcd::long_requests::LongRequests;
+use crate::etcd::state::AppliedState;
+use crate::etcd_jobs::Job;
 
 /// Requests that are evaluated and not answered. Full: further ones wait in the queue.
 const IN_FLIGHT_MAX: usize = 1_024;
@@ -503,15 +504,15 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::engine::{Engine, MemoryEngine};
-    use crate::env::clock::Clock;
     use crate::host_cell::HostCell;
-    use crate::machine::Applied;
-    use crate::shard::{Seed, ShardMachine, Slots, seed};
-    use crate::types::shard::{Epoch, ShardDescriptor};
-    use crate::types::{ReplicaId, ShardId};
-    use crate::wire::proto::etcd::LeaseRevokeResponse;
     use quorate_api::etcd::txn::Changes;
+    use quorate_api::wire::proto::etcd::LeaseRevokeResponse;
+    use quorate_base::env::clock::Clock;
+    use quorate_base::types::shard::{Epoch, ShardDescriptor};
+    use quorate_base::types::{ReplicaId, ShardId};
+    use quorate_storage::engine::{Engine, MemoryEngine};
+    use quorate_storage::machine::Applied;
+    use quorate_storage::shard::{Seed, ShardMachine, Slots, seed};
 
     /// A session on a node that is not open yet, so that it refuses all writes.
     fn session() -> Session {

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use crate::error::{Error, Result};
-use crate::node::replicas::read_error::read_failed;
-use crate::shard::{ReadError, ShardReader};
-use crate::types::keyspace::Keyspace;
-use crate::types::request::{ReadKind, Versioned};
-use crate::types::{Key, KeyRange, Timestamp, Value};
-use crate::wire::request::{ConsistentSnapshot, Scan};
+use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names;
 use quorate_api::etcd::overlay::{Found, View};
 use quorate_api::etcd::txn::History;
+use quorate_api::wire::request::{ConsistentSnapshot, Scan};
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::request::{ReadKind, Versioned};
+use quorate_base::types::{Key, KeyRange, Timestamp, Value};
+use quorate_cluster::node::replicas::read_error::read_failed;
+use quorate_storage::shard::{ReadError, ShardReader};
 
 /// Bytes of values that one scan returns.
 const SCAN_BYTES_MAX: usize = 16 * 1024 * 1024;

@@ -4,15 +4,15 @@
 //! reach only what is **local**: roles without a level whose rights are all in this keyspace, and users with only such
 //! roles. They cannot make or remove an administrator, or give the user of one tenant rights in another one.
 
-use crate::error::Error;
-use crate::placement::access;
-use crate::types::Key;
-use crate::types::access::{AccessChange, AccessName, AccessRole, AccessTable, AccessUser, Level};
-use crate::types::keyspace::Keyspace;
-use crate::types::password::StoredPassword;
-use crate::wire::proto::etcd::Permission;
-use crate::wire::request::EtcdRefusal;
+use quorate_api::error::Error;
 use quorate_api::etcd::rights::{grant_of, permission_of, range_of};
+use quorate_api::wire::proto::etcd::Permission;
+use quorate_api::wire::request::EtcdRefusal;
+use quorate_base::types::Key;
+use quorate_base::types::access::{AccessChange, AccessName, AccessRole, AccessTable, AccessUser, Level};
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::password::StoredPassword;
+use quorate_cluster::placement::access;
 
 /// In etcd, the user and the role that may do everything.
 const ROOT: &str = "root";

@@ -8,16 +8,17 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use quorate_api::error::{Error, Result};
+use quorate_base::telemetry::metrics::RequestKind;
+use quorate_base::types::access::Level;
+use quorate_base::types::caller::{Caller, Credentials};
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::placement::PlacementAnswer;
+use quorate_cluster::node::members::access::Subject;
+
 use crate::access::{audit, rights};
-use crate::error::{Error, Result};
 use crate::etcd::EtcdApi;
 use crate::etcd::users::{Users, UsersChange, UsersError, concerns_callers, has_change};
-use crate::node::members::access::Subject;
-use crate::telemetry::metrics::RequestKind;
-use crate::types::access::Level;
-use crate::types::caller::{Caller, Credentials};
-use crate::types::keyspace::Keyspace;
-use crate::types::placement::PlacementAnswer;
 
 /// How long a call waits until all nodes use its change. Connected ones do within 2 s.
 const CONFIRMED_MAX: Duration = Duration::from_millis(2_500);

@@ -9,18 +9,19 @@ use futures::{FutureExt, Stream, StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::error::{Error, Result};
-use crate::etcd::feed::{Deleted, Feed, Revision, Subscription};
-use crate::etcd::range::{Head, scan};
-use crate::etcd::{EtcdApi, leader_checks};
-use crate::telemetry::traffic::OpenWatches;
-use crate::types::request::ReadKind;
-use crate::types::{KeyRange, Timestamp};
-use crate::wire::proto::etcd::watch_request::RequestUnion;
-use crate::wire::proto::etcd::{Event, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse};
+use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names;
 use quorate_api::etcd::names::{Change, Record};
 use quorate_api::etcd::watch::{Batch, Watch, canceled, compacted, created, event, not_created, progress};
+use quorate_api::wire::proto::etcd::watch_request::RequestUnion;
+use quorate_api::wire::proto::etcd::{Event, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse};
+use quorate_base::telemetry::traffic::OpenWatches;
+use quorate_base::types::request::ReadKind;
+use quorate_base::types::{KeyRange, Timestamp};
+
+use crate::etcd::feed::{Deleted, Feed, Revision, Subscription};
+use crate::etcd::range::{Head, scan};
+use crate::etcd::{EtcdApi, leader_checks};
 
 /// Watches of one stream. Further ones are refused.
 const WATCHES_MAX: usize = 10_000;
@@ -414,9 +415,9 @@ async fn ticks(every: Duration) -> tokio::time::Interval {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::clock::Clock;
     use crate::etcd::EtcdApis;
     use crate::host_cell::HostCell;
+    use quorate_base::env::clock::Clock;
 
     #[tokio::test]
     async fn a_watch_from_now_waits_until_the_node_knows_a_revision() {

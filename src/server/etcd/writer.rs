@@ -13,21 +13,22 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
-use crate::env::tasks::{TaskResult, offload};
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::etcd::leases::LeaseTimes;
+use quorate_api::etcd::names::Lease;
+use quorate_api::etcd::overlay::View;
+use quorate_api::etcd::{command, names};
+use quorate_base::env::tasks::{TaskResult, offload};
+use quorate_base::types::request::{Condition, Mutation, WriteAnswer, WriteKind};
+use quorate_base::types::{KeyRange, Timestamp};
+use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::raft::Leadership;
+
 use crate::etcd::keys::StoredKeys;
 use crate::etcd::session::Session;
 use crate::etcd::state::AppliedState;
 use crate::etcd_jobs::Job;
 use crate::keys::standby;
-use crate::node::replicas::replica::Replica;
-use crate::raft::Leadership;
-use crate::types::request::{Condition, Mutation, WriteAnswer, WriteKind};
-use crate::types::{KeyRange, Timestamp};
-use quorate_api::etcd::leases::LeaseTimes;
-use quorate_api::etcd::names::Lease;
-use quorate_api::etcd::overlay::View;
-use quorate_api::etcd::{command, names};
 
 /// How long a writer without a session waits for a request before it checks whether there are leases, which end
 /// without one.

@@ -9,18 +9,19 @@ use tokio::time::{Instant, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::env::clock::Clock;
-use crate::env::tasks::{TaskResult, TaskSet};
-use crate::error::Error;
+use quorate_api::error::Error;
+use quorate_api::etcd::names;
+use quorate_api::etcd::overlay::View;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::tasks::{TaskResult, TaskSet};
+use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName};
+use quorate_base::types::{GroupId, KeyRange, Timestamp};
+
 use crate::etcd::keys::StoredKeys;
 use crate::etcd::state::AppliedState;
 use crate::etcd::writer::Writer;
 use crate::etcd_jobs::{Job, WriterJobs, jobs_of_writer};
 use crate::host_cell::HostCell;
-use crate::types::keyspace::{Definition, Keyspace, KeyspaceName};
-use crate::types::{GroupId, KeyRange, Timestamp};
-use quorate_api::etcd::names;
-use quorate_api::etcd::overlay::View;
 
 /// How often the node looks for keyspaces that it leads since then.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -7,10 +7,10 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use crate::engine::disk::EngineKind;
-use crate::env::tasks::TaskResult;
-use crate::node::replicas::registry::Registry;
-use crate::types::engine_advice;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::types::engine_advice;
+use quorate_cluster::node::replicas::registry::Registry;
+use quorate_storage::engine::disk::EngineKind;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
-use crate::machine::Membership;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{GroupId, Key, NodeId, ShardId};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{GroupId, Key, NodeId, ShardId};
+use quorate_storage::machine::Membership;
 
 /// How long a group may have no leader before the node is not ready. Longer than an election, and less than 3
 /// s together with the election timeout.
@@ -185,8 +185,8 @@ pub fn has_majority(membership: &Membership, answering: &BTreeSet<NodeId>) -> bo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::KeyRange;
-    use crate::types::shard::Epoch;
+    use quorate_base::types::KeyRange;
+    use quorate_base::types::shard::Epoch;
 
     /// One letter for each shard from s1 on: served, unserved, filling, failed (`x`). After a space:
     /// placement.

@@ -7,7 +7,8 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+
 use crate::health::readiness::{LostShards, Report, lost_shard};
 use crate::health::startup::Wait;
 

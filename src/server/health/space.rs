@@ -20,9 +20,9 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::machine::membership::Membership;
-use crate::types::NodeId;
-use crate::types::node::DiskSpace;
+use quorate_base::types::NodeId;
+use quorate_base::types::node::DiskSpace;
+use quorate_storage::machine::membership::Membership;
 
 /// The reserved file has this fraction (1/n) of the reserve.
 const RESERVED_FILE_SHARE: u64 = 2;
@@ -135,8 +135,8 @@ pub fn majority_has(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ReplicaId;
-    use crate::types::shard::Replica;
+    use quorate_base::types::ReplicaId;
+    use quorate_base::types::shard::Replica;
 
     #[test]
     fn disk_space_is_low_below_the_reserve_and_full_below_a_quarter() {

@@ -12,18 +12,19 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use crate::env::files::Files;
-use crate::env::tasks::{TaskResult, TaskSet, offload};
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{AppendRequest, AppendResponse, Channel, Route};
+use quorate_base::env::files::Files;
+use quorate_base::env::tasks::{TaskResult, TaskSet, offload};
+use quorate_base::telemetry::metrics;
+use quorate_base::types::log::{LogEntry, Payload};
+use quorate_base::types::node::DiskSpace;
+use quorate_base::types::{GroupId, NodeId};
+use quorate_cluster::node::members::member_list::Members;
+use quorate_cluster::node::replicas::boot::Stores;
+use quorate_cluster::node::replicas::registry::Registry;
+
 use crate::health::space::{Space, transfer_order};
-use crate::node::members::member_list::Members;
-use crate::node::replicas::boot::Stores;
-use crate::node::replicas::registry::Registry;
-use crate::telemetry::metrics;
-use crate::types::log::{LogEntry, Payload};
-use crate::types::node::DiskSpace;
-use crate::types::{GroupId, NodeId};
-use crate::wire::request::{AppendRequest, AppendResponse, Channel, Route};
 
 /// How often disk space is checked. Writes between two checks must fit in a quarter of the reserve.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

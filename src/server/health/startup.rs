@@ -18,11 +18,12 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use quorate_base::types::overview::ShardOverview;
+use quorate_base::types::rule::Rule;
+use quorate_base::types::{GroupId, NodeId, ReplicaId};
+use quorate_storage::machine::Membership;
+
 use crate::health::readiness::has_majority;
-use crate::machine::Membership;
-use crate::types::overview::ShardOverview;
-use crate::types::rule::Rule;
-use crate::types::{GroupId, NodeId, ReplicaId};
 
 /// Number of groups that a message names.
 const NAMED_MAX: usize = 5;
@@ -145,7 +146,7 @@ impl Startup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ShardId;
+    use quorate_base::types::ShardId;
 
     /// Replica `r` is on node `r`. Node 4 has started, and replaces node 3.
     fn started(

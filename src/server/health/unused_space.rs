@@ -8,10 +8,10 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::engine::disk::EngineKind;
-use crate::env::tasks::{TaskResult, offload};
-use crate::node::replicas::registry::Registry;
-use crate::types::shard::Size;
+use quorate_base::env::tasks::{TaskResult, offload};
+use quorate_base::types::shard::Size;
+use quorate_cluster::node::replicas::registry::Registry;
+use quorate_storage::engine::disk::EngineKind;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 /// What sled stores for a key besides the key and its value.

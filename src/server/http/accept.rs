@@ -18,13 +18,13 @@ use tokio::time::{Instant, Sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::{debug, error};
 
-use crate::env::sync::Locked;
-use crate::telemetry::metrics;
-use crate::telemetry::metrics::Port;
-use crate::types::caller::{Caller, Credentials};
-use crate::wire::tls;
-use crate::wire::tls::directory::NodeTls;
-use crate::wire::tls::stream::Stream;
+use quorate_api::wire::tls;
+use quorate_api::wire::tls::directory::NodeTls;
+use quorate_api::wire::tls::stream::Stream;
+use quorate_base::env::sync::Locked;
+use quorate_base::telemetry::metrics;
+use quorate_base::telemetry::metrics::Port;
+use quorate_base::types::caller::{Caller, Credentials};
 
 /// Maximum number of connections. Full: the connection that has been idle longest is closed.
 const CONNECTIONS_MAX: usize = 64;

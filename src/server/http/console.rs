@@ -16,17 +16,18 @@ use axum::routing::get;
 use futures::future::join_all;
 use serde_json::{Value as Json, json};
 
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{AdminRequest, Call, OverviewQuery, Service, TypedRequest};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::{Key, NodeId, ShardId, engine_advice};
+use quorate_storage::machine::Membership;
+
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::http::console::outage_json::{Memberships, outage_json, suspected_shards};
 use crate::http::history_json::history_json;
 use crate::http::keyspaces_json::keyspaces_json;
 use crate::http::overview_json::{explanation_json, overview_json};
-use crate::machine::Membership;
-use crate::types::{Key, NodeId, ShardId, engine_advice};
-use crate::wire::request::{AdminRequest, Call, OverviewQuery, Service, TypedRequest};
 
 /// The path below `/console/`, the type and the content of each file.
 const FILES: &[(&str, &str, &str)] = &[

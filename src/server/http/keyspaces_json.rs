@@ -2,9 +2,9 @@
 
 use serde_json::{Value as Json, json};
 
-use crate::types::keyspace::{Definition, Keyspace, Layout};
-use crate::types::limits::KeyspaceUsage;
-use crate::types::overview::ShardOverview;
+use quorate_base::types::keyspace::{Definition, Keyspace, Layout};
+use quorate_base::types::limits::KeyspaceUsage;
+use quorate_base::types::overview::ShardOverview;
 
 /// The keyspaces that exist. `shards` are in the order of their keys.
 pub(super) fn keyspaces_json(

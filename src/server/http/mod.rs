@@ -28,16 +28,17 @@ use axum::routing::get;
 use axum::serve::IncomingStream;
 use tokio::net::TcpListener;
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::Service;
+use quorate_api::wire::tls::directory::NodeTls;
+use quorate_base::telemetry::metrics;
+use quorate_base::telemetry::metrics::RequestKind;
+use quorate_base::types::caller::Caller;
+
 use crate::access::{audit, callers};
-use crate::error::{Error, Result};
 use crate::host_cell::HostCell;
 use crate::http::accept::LimitedListener;
 use crate::http::rebinding::AllowedHosts;
-use crate::telemetry::metrics;
-use crate::telemetry::metrics::RequestKind;
-use crate::types::caller::Caller;
-use crate::wire::request::Service;
-use crate::wire::tls::directory::NodeTls;
 
 pub(super) const METRICS_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// At 50,000 requests per second, samples use less than 10 MB between two runs.

@@ -5,13 +5,13 @@
 
 use serde_json::{Value as Json, json};
 
-use crate::types::overview::{
+use quorate_base::types::overview::{
     Event, Explained, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
 };
-use crate::types::read_replicas::ReadReplicas;
-use crate::types::report::ShardReport;
-use crate::types::rule::{Label, Rule, rule_of};
-use crate::types::{ClusterId, KeyRange, NodeId};
+use quorate_base::types::read_replicas::ReadReplicas;
+use quorate_base::types::report::ShardReport;
+use quorate_base::types::rule::{Label, Rule, rule_of};
+use quorate_base::types::{ClusterId, KeyRange, NodeId};
 
 /// Maximum number of characters of a key in the list of all shards.
 const KEY_CHARS_MAX: usize = 96;
@@ -177,11 +177,11 @@ fn microseconds(time: std::time::Duration) -> u64 {
 mod tests {
     use std::time::Duration;
 
-    use crate::types::node::{Duty, Member};
-    use crate::types::overview::Finding;
-    use crate::types::report::{Load, NodeReport};
-    use crate::types::shard::{Epoch, Replica, ShardDescriptor, Size};
-    use crate::types::{Incarnation, Key, ReplicaId, ShardId, Timestamp};
+    use quorate_base::types::node::{Duty, Member};
+    use quorate_base::types::overview::Finding;
+    use quorate_base::types::report::{Load, NodeReport};
+    use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
+    use quorate_base::types::{Incarnation, Key, ReplicaId, ShardId, Timestamp};
 
     use super::*;
 

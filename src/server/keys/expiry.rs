@@ -1,4 +1,4 @@
-//! Deletes the keys whose time to live is over, in the shards that this node leads. [`crate::shard::expiry`] has the rules.
+//! Deletes the keys whose time to live is over, in the shards that this node leads. [`quorate_storage::shard::expiry`] has the rules.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,16 +10,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
-use crate::env::rng::Randomness;
-use crate::env::tasks::{TaskResult, offload, spawn};
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_base::env::rng::Randomness;
+use quorate_base::env::tasks::{TaskResult, offload, spawn};
+use quorate_base::types::request::{Condition, Mutation, Write, WriteKind};
+use quorate_base::types::{Key, ReplicaId, RequestId, Timestamp};
+use quorate_cluster::node::replicas::replica::Replica;
+use quorate_storage::shard::expiry::Expiries;
+use quorate_storage::shard::recent::NewVersion;
+
 use crate::host::Host;
 use crate::host_cell::HostCell;
-use crate::node::replicas::replica::Replica;
-use crate::shard::expiry::Expiries;
-use crate::shard::recent::NewVersion;
-use crate::types::request::{Condition, Mutation, Write, WriteKind};
-use crate::types::{Key, ReplicaId, RequestId, Timestamp};
 
 /// Between two looks at the shards. A key ends up to twice this time late.
 const TICK: Duration = Duration::from_millis(500);

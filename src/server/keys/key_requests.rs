@@ -15,30 +15,31 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use tokio::time::{Instant, timeout_at};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{
+    BatchGet, ConsistentSnapshot, Get, HoldKeys, InternalRequest, KeyRequest, KeyResponse, ReadChanges, Scan,
+    TypedRequest,
+};
+use quorate_base::env::rng::Randomness;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::{maybe_preempt, offload};
+use quorate_base::types::node::DiskSpace;
+use quorate_base::types::report::{PAST_READ_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL};
+use quorate_base::types::request::{ReadKind, Write, WriteAnswer};
+use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, number};
+use quorate_client::batch_read::BatchRead;
+use quorate_cluster::node::replicas::key_waits::HOLD_MAX;
+use quorate_cluster::node::replicas::replica::Replica;
+use quorate_storage::shard::repetition;
+
 use crate::access::rights;
 use crate::admission::growth::Growth;
-use crate::client::batch_read::BatchRead;
 use crate::context::Context;
-use crate::env::rng::Randomness;
-use crate::env::sync::Locked;
-use crate::env::tasks::{maybe_preempt, offload};
-use crate::error::{Error, Result};
 use crate::forward::Local;
 use crate::host::{Host, not_supported};
 use crate::keys::transactions::Extent;
 use crate::keys::{scan_part, transactions, watch_shard};
-use crate::node::replicas::key_waits::HOLD_MAX;
-use crate::node::replicas::replica::Replica;
 use crate::repeat::{Repeatable, repeat};
-use crate::shard::repetition;
-use crate::types::node::DiskSpace;
-use crate::types::report::{PAST_READ_FEATURE_LEVEL, TRANSACTION_FEATURE_LEVEL};
-use crate::types::request::{ReadKind, Write, WriteAnswer};
-use crate::types::{Key, KeyRange, RequestId, Timestamp, number};
-use crate::wire::request::{
-    BatchGet, ConsistentSnapshot, Get, HoldKeys, InternalRequest, KeyRequest, KeyResponse, ReadChanges, Scan,
-    TypedRequest,
-};
 
 /// Attempts of a batch read before it delays writes of its keys.
 const ATTEMPTS_WITHOUT_HOLD: usize = 2;

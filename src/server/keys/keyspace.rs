@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::error::{Error, Result};
-use crate::types::bucket_scan::BucketScan;
-use crate::types::key::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
-use crate::types::keyspace::{Keyspace, Layout};
-use crate::types::read::{WatchShard, WatchedShard};
-use crate::types::request::{Answered, Condition, KeyValue, KeyVersion, Mutation, Requirement, WriteKind};
-use crate::types::{Key, KeyRange, Timestamp, Ttl};
-use crate::wire::request::{BatchGet, Get, Page, Scan, Unordered};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{BatchGet, Get, Page, Scan, Unordered};
+use quorate_base::types::bucket_scan::BucketScan;
+use quorate_base::types::key::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
+use quorate_base::types::keyspace::{Keyspace, Layout};
+use quorate_base::types::read::{WatchShard, WatchedShard};
+use quorate_base::types::request::{
+    Answered, Condition, KeyValue, KeyVersion, Mutation, Requirement, WriteKind,
+};
+use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
 
 /// Converts requests and responses of one keyspace.
 #[derive(Debug, Clone, Copy)]

@@ -4,23 +4,24 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use tokio::time::Instant;
 
+use quorate_api::error::{Error, Result};
+use quorate_api::etcd::names;
+use quorate_api::etcd::native::{ChangesEtcdKeys, may_touch, stop_before};
+use quorate_api::wire::request::{KeyRequest, KeyResponse, KeyspaceRequest, Page, Scan};
+use quorate_base::types::bucket_scan::BucketScan;
+use quorate_base::types::keyspace::{Definition, Keyspace, Layout};
+use quorate_base::types::overview::Arrangement;
+use quorate_base::types::request::{Answered, Condition, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
+use quorate_base::types::rights::KeyAccess;
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_cluster::node::members::access::Subject;
+
 use crate::access::rights::check_range;
 use crate::context::Context;
-use crate::error::{Error, Result};
 use crate::host::Host;
 use crate::keys::key_requests::{ask_keys, serve_keys};
 use crate::keys::keyspace::{BucketPage, KeyMapper, resume_of};
 use crate::keys::standby::is_copied_keyspace;
-use crate::node::members::access::Subject;
-use crate::types::bucket_scan::BucketScan;
-use crate::types::keyspace::{Definition, Keyspace, Layout};
-use crate::types::overview::Arrangement;
-use crate::types::request::{Answered, Condition, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
-use crate::types::rights::KeyAccess;
-use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::request::{KeyRequest, KeyResponse, KeyspaceRequest, Page, Scan};
-use quorate_api::etcd::names;
-use quorate_api::etcd::native::{ChangesEtcdKeys, may_touch, stop_before};
 
 /// Buckets that one scan reads concurrently.
 const BUCKETS_AT_ONCE: usize = 16;

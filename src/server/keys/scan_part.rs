@@ -7,10 +7,10 @@
 //! timestamps than the snapshot although they are older, since they came from another shard. Therefore a
 //! snapshot records the bound of its shard, and a new snapshot begins after it.
 
-use crate::error::{Error, Result};
-use crate::types::KeyRange;
-use crate::types::shard::ShardDescriptor;
-use crate::wire::request::{ChangesPage, Page, Scan};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{ChangesPage, Page, Scan};
+use quorate_base::types::KeyRange;
+use quorate_base::types::shard::ShardDescriptor;
 
 /// The range of a shard that answers for the keys from `anchor` on. Every answer that says "complete up to here" takes its
 /// range from this function.
@@ -67,9 +67,9 @@ pub(crate) fn combined_changes(requested: &KeyRange, shard: &KeyRange, page: Cha
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::request::{Answered, ReadKind};
-    use crate::types::shard::Epoch;
-    use crate::types::{Key, ReplicaId, ShardId, Timestamp};
+    use quorate_base::types::request::{Answered, ReadKind};
+    use quorate_base::types::shard::Epoch;
+    use quorate_base::types::{Key, ReplicaId, ShardId, Timestamp};
 
     const AS_OF: Timestamp = Timestamp(7);
 

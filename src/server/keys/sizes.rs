@@ -13,21 +13,22 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
-use crate::env::tasks::{TaskResult, offload};
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_api::etcd::names;
+use quorate_base::env::tasks::{TaskResult, offload};
+use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::node::DiskSpace;
+use quorate_base::types::report::EXACT_SIZES_FEATURE_LEVEL;
+use quorate_base::types::{KeyRange, ReplicaId, ShardId};
+use quorate_cluster::node::replicas::read_error::read_failed;
+use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::node::replicas::sweep::Sweep;
+use quorate_storage::shard::command::SizeCorrection;
+use quorate_storage::shard::measure::Measured;
+use quorate_storage::shard::{ReadError, ShardReader};
+
 use crate::host::Host;
 use crate::host_cell::HostCell;
-use crate::node::replicas::read_error::read_failed;
-use crate::node::replicas::replica::Replica;
-use crate::node::replicas::sweep::Sweep;
-use crate::shard::command::SizeCorrection;
-use crate::shard::measure::Measured;
-use crate::shard::{ReadError, ShardReader};
-use crate::types::keyspace::KeyspaceName;
-use crate::types::node::DiskSpace;
-use crate::types::report::EXACT_SIZES_FEATURE_LEVEL;
-use crate::types::{KeyRange, ReplicaId, ShardId};
-use quorate_api::etcd::names;
 
 /// Between two looks at the shards.
 const TICK: Duration = Duration::from_secs(1);

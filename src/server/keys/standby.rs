@@ -4,15 +4,16 @@
 
 use tokio::time::Instant;
 
+use quorate_api::error::{Error, Result};
+use quorate_api::standby_record::{Progress, is_write_of_run};
+use quorate_api::wire::request::{Get, KeyRequest, Request};
+use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::request::{ReadKind, WriteKind};
+use quorate_base::types::standby::PROGRESS_KEY;
+
 use crate::context::Context;
-use crate::error::{Error, Result};
 use crate::host::Host;
 use crate::keys::key_requests::ask_keys;
-use crate::standby_record::{Progress, is_write_of_run};
-use crate::types::keyspace::KeyspaceName;
-use crate::types::request::{ReadKind, WriteKind};
-use crate::types::standby::PROGRESS_KEY;
-use crate::wire::request::{Get, KeyRequest, Request};
 
 /// Whether the request is a write that a standby could refuse. Fast, since every request is asked.
 pub(crate) fn may_refuse(host: &Host, request: &Request) -> bool {

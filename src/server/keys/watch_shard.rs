@@ -8,14 +8,15 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use tokio::time::Instant;
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{KeyRequest, RaiseTimestamp, recoveries};
+use quorate_base::types::read::{WatchShard, WatchedShard};
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_cluster::node::replicas::replica::Replica;
+
 use crate::context::Context;
-use crate::error::{Error, Result};
 use crate::host::Host;
 use crate::keys::scan_part;
-use crate::node::replicas::replica::Replica;
-use crate::types::read::{WatchShard, WatchedShard};
-use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::request::{KeyRequest, RaiseTimestamp, recoveries};
 
 /// Reads the versions from the replica here, which may follow another leader. The short steps are boxed, so that a waiting
 /// watch does not keep their memory.

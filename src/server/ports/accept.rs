@@ -20,15 +20,16 @@ use tokio::time::{Instant, Sleep};
 use tonic::transport::server::Connected;
 use tracing::{debug, info, warn};
 
-use crate::env::open_files;
-use crate::env::sync::Locked;
+use quorate_api::wire::tls;
+use quorate_api::wire::tls::directory::NodeTls;
+use quorate_api::wire::tls::stream::Stream as Socket;
+use quorate_base::env::open_files;
+use quorate_base::env::sync::Locked;
+use quorate_base::telemetry::metrics;
+use quorate_base::telemetry::metrics::Port;
+use quorate_base::types::caller::Caller;
+
 use crate::ports::gathering::Gathering;
-use crate::telemetry::metrics;
-use crate::telemetry::metrics::Port;
-use crate::types::caller::Caller;
-use crate::wire::tls;
-use crate::wire::tls::directory::NodeTls;
-use crate::wire::tls::stream::Stream as Socket;
 
 /// Pause after a failed accept, for example when no file descriptor is free.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);

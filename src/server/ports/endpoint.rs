@@ -13,23 +13,24 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use crate::env::sync::Locked;
-use crate::env::tasks::spawn_on;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::convert::kv;
+use quorate_api::wire::convert::kv::ForCluster;
+use quorate_api::wire::identity;
+use quorate_api::wire::identity::{FORWARDED_HEADER, IdentityCell};
+use quorate_api::wire::origin::Origin;
+use quorate_api::wire::request::{Audience, Call, InternalRequest, Request, Response, Service, TypedRequest};
+use quorate_api::wire::status::SentCall;
+use quorate_api::wire::trace::{Kind, Parent, Span};
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::spawn_on;
+use quorate_base::telemetry::metrics::Queue;
+use quorate_base::telemetry::{metrics, traffic};
+use quorate_base::types::caller::{Caller, Credentials};
+use quorate_base::types::{ClusterId, RequestId};
+
 use crate::ports::REQUESTS_IN_WORK_MAX;
 use crate::request_kind::request_kind;
-use crate::telemetry::metrics::Queue;
-use crate::telemetry::{metrics, traffic};
-use crate::types::caller::{Caller, Credentials};
-use crate::types::{ClusterId, RequestId};
-use crate::wire::convert::kv;
-use crate::wire::convert::kv::ForCluster;
-use crate::wire::identity;
-use crate::wire::identity::{FORWARDED_HEADER, IdentityCell};
-use crate::wire::origin::Origin;
-use crate::wire::request::{Audience, Call, InternalRequest, Request, Response, Service, TypedRequest};
-use crate::wire::status::SentCall;
-use crate::wire::trace::{Kind, Parent, Span};
 
 /// For calls without a deadline.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures::task::AtomicWaker;
 
-use crate::env::turn::wake_after_turn;
+use quorate_base::env::turn::wake_after_turn;
 
 /// The delay of the writes of one connection.
 #[derive(Debug, Default)]

@@ -28,26 +28,29 @@ use tonic::transport::server::Router;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::connector::{
+    CONNECTION_WINDOW_BYTES, MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES, sentence,
+};
+use quorate_api::wire::identity::IdentityCell;
+use quorate_api::wire::proto::DESCRIPTORS;
+use quorate_api::wire::proto::v1::administration_server::AdministrationServer;
+use quorate_api::wire::proto::v1::cluster_server::ClusterServer;
+use quorate_api::wire::proto::v1::kv_server::KvServer;
+use quorate_api::wire::proto::v1::placement_server::PlacementServer;
+use quorate_api::wire::proto::v1::transport_server;
+use quorate_api::wire::proto::v1::transport_server::TransportServer;
+use quorate_api::wire::request::Service;
+use quorate_api::wire::status::to_status;
+use quorate_api::wire::tls::directory::NodeTls;
+use quorate_base::telemetry::metrics::Port;
+use quorate_base::types::RequestId;
+
 use crate::ports::accept::{Limit, Sockets};
 use crate::ports::endpoint::{Endpoint, Guard};
 use crate::ports::grpc::forwards::ForwardEndpoint;
 use crate::ports::grpc::{admin, cluster, kv, placement, transport};
 use crate::ports::request_budget::RequestBudget;
-use crate::telemetry::metrics::Port;
-use crate::types::RequestId;
-use crate::wire::connector::{CONNECTION_WINDOW_BYTES, MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES, sentence};
-use crate::wire::identity::IdentityCell;
-use crate::wire::proto::DESCRIPTORS;
-use crate::wire::proto::v1::administration_server::AdministrationServer;
-use crate::wire::proto::v1::cluster_server::ClusterServer;
-use crate::wire::proto::v1::kv_server::KvServer;
-use crate::wire::proto::v1::placement_server::PlacementServer;
-use crate::wire::proto::v1::transport_server;
-use crate::wire::proto::v1::transport_server::TransportServer;
-use crate::wire::request::Service;
-use crate::wire::status::to_status;
-use crate::wire::tls::directory::NodeTls;
 
 pub use crate::admission::fair_use::REQUESTS_IN_WORK_MAX;
 

@@ -24,16 +24,17 @@ use tonic::codegen::http::{Request, Response, Version};
 use tonic::codegen::{Body as HttpBody, Service};
 use tonic::server::NamedService;
 
+use quorate_api::error::Error;
+use quorate_api::wire::request::Service as Node;
+use quorate_api::wire::status::to_status;
+use quorate_base::env::sync::Locked;
+use quorate_base::telemetry::metrics::{Port, RequestKind};
+use quorate_base::types::access::Level;
+use quorate_base::types::caller::Credentials;
+
 use crate::access::{audit, callers};
-use crate::env::sync::Locked;
-use crate::error::Error;
 use crate::ports::accept::Peer;
 use crate::ports::endpoint::overloaded;
-use crate::telemetry::metrics::{Port, RequestKind};
-use crate::types::access::Level;
-use crate::types::caller::Credentials;
-use crate::wire::request::Service as Node;
-use crate::wire::status::to_status;
 
 /// Calls in progress at one listener, including idle streams and slow readers. Full: rejected with
 /// `RESOURCE_EXHAUSTED`; nothing was changed.

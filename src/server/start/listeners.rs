@@ -7,15 +7,16 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::env::tasks::TaskSet;
+use quorate_api::wire::identity::IdentityCell;
+use quorate_api::wire::tls::directory::NodeTls;
+use quorate_base::env::tasks::TaskSet;
+
 use crate::etcd::EtcdApis;
 use crate::host_cell::HostCell;
 use crate::http;
 use crate::ports::{GrpcServer, Stop};
 use crate::readiness_driver;
 use crate::start::start_error::StartError;
-use crate::wire::identity::IdentityCell;
-use crate::wire::tls::directory::NodeTls;
 
 pub(crate) async fn listen(address: SocketAddr, flag: &'static str) -> Result<TcpListener, StartError> {
     let bound = TcpListener::bind(address).await;

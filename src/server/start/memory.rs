@@ -2,9 +2,10 @@
 //!
 //! The sizes are estimates for a node with few shards. Responses, watches and connections are not counted.
 
+use quorate_base::types::size::Bytes;
+
 use crate::ports::request_budget::{BYTES_MAX, BYTES_MIN};
 use crate::start::options::Options;
-use crate::types::size::Bytes;
 
 const MIB: u64 = 1024 * 1024;
 /// The program, its threads, and the engine's buffer.

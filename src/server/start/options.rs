@@ -13,13 +13,14 @@ use std::time::Duration;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::engine::disk::EngineKind;
-use crate::node::members::initial_nodes::ListedNode;
+use quorate_base::types::command::command_with;
+use quorate_base::types::node::Role;
+use quorate_base::types::rule::{Label, Labels};
+use quorate_base::types::size::Bytes;
+use quorate_cluster::node::members::initial_nodes::ListedNode;
+use quorate_storage::engine::disk::EngineKind;
+
 use crate::ports::CLIENT_CONNECTIONS_MAX;
-use crate::types::command::command_with;
-use crate::types::node::Role;
-use crate::types::rule::{Label, Labels};
-use crate::types::size::Bytes;
 
 /// The declaration of an option, for its flag.
 #[derive(Debug, Clone, Copy)]
@@ -682,7 +683,7 @@ mod as_role {
     use serde::de::Error as _;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    use crate::types::node::Role;
+    use quorate_base::types::node::Role;
 
     pub(crate) fn serialize<S: Serializer>(role: &Role, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(role)

@@ -3,16 +3,17 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::engine::disk::OpenError;
-use crate::node::members::auto_join::AutoJoinError;
-use crate::node::members::formation_driver::FormationError;
-use crate::node::members::identity::IdentityError;
-use crate::node::members::introductions::CopiedDirectory;
-use crate::node::members::joining::JoinError;
-use crate::node::members::releases::OutdatedNode;
-use crate::node::replicas::boot::BootError;
+use quorate_api::wire::tls::directory::TlsError;
+use quorate_cluster::node::members::auto_join::AutoJoinError;
+use quorate_cluster::node::members::formation_driver::FormationError;
+use quorate_cluster::node::members::identity::IdentityError;
+use quorate_cluster::node::members::introductions::CopiedDirectory;
+use quorate_cluster::node::members::joining::JoinError;
+use quorate_cluster::node::members::releases::OutdatedNode;
+use quorate_cluster::node::replicas::boot::BootError;
+use quorate_storage::engine::disk::OpenError;
+
 use crate::start::options::OptionError;
-use crate::wire::tls::directory::TlsError;
 
 /// Why a node did not start. All its parts have been stopped.
 #[derive(Debug, thiserror::Error)]

@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
 
-use crate::env::tasks::{TaskResult, TaskSet};
-use crate::node::replicas::boot::Stores;
-use crate::node::replicas::registry::Registry;
-use crate::raft;
-use crate::telemetry::metrics;
+use quorate_base::env::tasks::{TaskResult, TaskSet};
+use quorate_base::telemetry::metrics;
+use quorate_cluster::node::replicas::boot::Stores;
+use quorate_cluster::node::replicas::registry::Registry;
+use quorate_cluster::raft;
 
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -3,8 +3,9 @@
 use std::iter;
 use std::sync::Arc;
 
+use quorate_base::env::read_delay::ReadDelay;
+
 use crate::engine::{Batch, Engine, EngineError, Pair};
-use crate::env::read_delay::ReadDelay;
 
 /// Delays each call by the reads of files that it has made.
 pub(super) struct DelayedEngine {

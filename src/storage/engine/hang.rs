@@ -1,7 +1,7 @@
 //! Detects engine calls that do not end. The node could not apply any further entries, but would remain
 //! leader.
 
-use crate::env::sync::Locked;
+use quorate_base::env::sync::Locked;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;

@@ -24,7 +24,7 @@ pub use sled::SledEngine;
 
 use std::time::Duration;
 
-use crate::types::Timestamp;
+use quorate_base::types::Timestamp;
 
 /// Why a call of the engine failed.
 #[derive(Debug, thiserror::Error)]

@@ -10,10 +10,11 @@ use std::{fs, io};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tracing::info;
 
+use quorate_base::env::files::{DiskFiles, Files as _};
+
 use crate::engine::disk::{EngineKind, OpenError, Options, io_error, sibling};
 use crate::engine::fjall::FjallEngine;
 use crate::engine::{Batch, Engine, EngineError, Pair, SledEngine};
-use crate::env::files::{DiskFiles, Files as _};
 
 const COPY_SUFFIX: &str = ".copy";
 /// The name of the copy in earlier releases.
@@ -140,8 +141,8 @@ fn remove_copies(directory: &Path) -> Result<(), OpenError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::layout;
     use crate::engine::disk::EngineKind::{Fjall, Sled};
+    use quorate_base::codec::layout;
 
     fn pairs(count: u32) -> impl Iterator<Item = Pair> {
         (0..count).map(|number| ([&[0x10], &number.to_be_bytes()[..]].concat(), vec![number as u8; 300]))

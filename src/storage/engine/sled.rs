@@ -29,7 +29,8 @@ use std::{fs, io};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::codec::layout;
+use quorate_base::codec::layout;
+
 use crate::engine::disk::DATABASE;
 use crate::engine::disk::{OpenError, Options, REMEDY, damaged};
 use crate::engine::hang::Calls;

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::value;
+use quorate_base::codec::value;
+use quorate_base::types::shard::Replica;
+use quorate_base::types::{NodeId, ReplicaId};
+
 use crate::machine::MachineError;
-use crate::types::shard::Replica;
-use crate::types::{NodeId, ReplicaId};
 
 /// Format of the encoding.
 const FORMAT: u8 = 1;

@@ -11,8 +11,8 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::types::log::LogEntry;
-use crate::types::{Position, ReplicaId, ShardId};
+use quorate_base::types::log::LogEntry;
+use quorate_base::types::{Position, ReplicaId, ShardId};
 
 pub use membership::Membership;
 

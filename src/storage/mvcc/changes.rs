@@ -8,16 +8,17 @@
 
 use std::collections::BinaryHeap;
 
-use crate::codec::layout;
-use crate::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::types::read::ReadChanges;
+use quorate_base::types::request::{DELETE_RANGE_KEYS_MAX, KeyVersion};
+use quorate_base::types::{Key, KeyRange, Timestamp};
+
 use crate::engine::overlay::View;
 use crate::machine::MachineError;
 use crate::mvcc::history;
 use crate::mvcc::read::read_chunks;
 use crate::mvcc::version::{Content, Header, Version};
-use crate::types::read::ReadChanges;
-use crate::types::request::{DELETE_RANGE_KEYS_MAX, KeyVersion};
-use crate::types::{Key, KeyRange, Timestamp};
 
 /// Most versions in one page.
 const VERSIONS_MAX: usize = 10_000;
@@ -267,7 +268,7 @@ mod tests {
     use crate::engine::{Engine, MemoryEngine, Overlay};
     use crate::mvcc::Author;
     use crate::mvcc::write::Current;
-    use crate::types::RequestId;
+    use quorate_base::types::RequestId;
 
     const SLOT: Slot = Slot(1);
 

@@ -1,11 +1,12 @@
 //! Collection: removes versions and stored results that cannot be requested any more. Pure.
 
-use crate::codec::layout;
-use crate::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::types::{Key, KeyRange, Timestamp};
+
 use crate::engine::{Batch, Engine};
 use crate::machine::MachineError;
 use crate::mvcc::version::Header;
-use crate::types::{Key, KeyRange, Timestamp};
 
 /// Lower limits of the history that is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
@@ -228,7 +229,7 @@ mod tests {
     use crate::engine::{MemoryEngine, Overlay};
     use crate::mvcc::write::Current;
     use crate::mvcc::{Author, read};
-    use crate::types::RequestId;
+    use quorate_base::types::RequestId;
 
     use super::*;
 

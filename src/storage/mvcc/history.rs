@@ -8,10 +8,11 @@
 use std::cmp::Ordering;
 use std::iter::Peekable;
 
-use crate::codec::layout;
+use quorate_base::codec::layout;
+use quorate_base::types::Timestamp;
+
 use crate::engine::overlay::View;
 use crate::engine::{EndedRange, EngineError, Pair};
-use crate::types::Timestamp;
 
 type Scan<'a> = Peekable<Box<dyn Iterator<Item = Result<Pair, EngineError>> + 'a>>;
 

@@ -1,19 +1,20 @@
 //! Stores intents and commit records of writes to several shards. Pure.
 //!
 //! An intent is a change of a key that is not decided yet. Each attempt has its own, because several writes can protect
-//! the same key. A commit record exists until the other shards have finished the write, see [`crate::types::transaction`].
+//! the same key. A commit record exists until the other shards have finished the write, see [`quorate_base::types::transaction`].
 //!
 //! Both can be longer than the engine permits, so they are stored in numbered parts.
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::layout::{STORED_BYTES_MAX, Slot};
-use crate::codec::{layout, value};
+use quorate_base::codec::layout::{STORED_BYTES_MAX, Slot};
+use quorate_base::codec::{layout, value};
+use quorate_base::types::transaction::Attempt;
+use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
+
 use crate::engine::Overlay;
 use crate::engine::overlay::View;
 use crate::machine::MachineError;
-use crate::types::transaction::Attempt;
-use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 
 const FORMAT: u8 = 1;
 /// An intent with the same fields, and [`Intent::keeps_history`].
@@ -180,8 +181,8 @@ impl<'k> RecordAddress<'k> {
 mod tests {
     use super::*;
     use crate::engine::MemoryEngine;
-    use crate::types::ShardId;
-    use crate::types::key::KEY_BYTES_MAX;
+    use quorate_base::types::ShardId;
+    use quorate_base::types::key::KEY_BYTES_MAX;
 
     #[test]
     fn long_records_are_stored_in_parts_and_removed_completely() {

@@ -35,8 +35,9 @@ pub use gc::Floors;
 pub use read::Seen;
 pub use version::{Author, Version};
 
-use crate::codec::ordered::OrderedError;
-use crate::codec::value::ValueError;
+use quorate_base::codec::ordered::OrderedError;
+use quorate_base::codec::value::ValueError;
+
 use crate::engine::EngineError;
 use crate::machine::MachineError;
 

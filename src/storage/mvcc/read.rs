@@ -15,15 +15,16 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::codec::layout;
-use crate::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::types::key::VALUE_BYTES_MAX;
+use quorate_base::types::request::{KeyValue, StoredValue, Versioned};
+use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl};
+
 use crate::engine::overlay::View;
 use crate::machine::MachineError;
 use crate::mvcc::history;
 use crate::mvcc::version::{Content, Header, Version};
-use crate::types::key::VALUE_BYTES_MAX;
-use crate::types::request::{KeyValue, StoredValue, Versioned};
-use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl};
 
 /// Result of a read. Transactions will add a third case, an undecided version.
 #[derive(Debug, Clone, PartialEq, Eq)]

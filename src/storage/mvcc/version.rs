@@ -7,8 +7,9 @@
 
 use bytes::{Buf, Bytes};
 
+use quorate_base::types::{RequestId, Timestamp, Ttl, Value};
+
 use crate::machine::MachineError;
-use crate::types::{RequestId, Timestamp, Ttl, Value};
 
 /// Older programs report another format as damage. A new format therefore needs a new format of the node's
 /// directory, which older programs refuse to open.

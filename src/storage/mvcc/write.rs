@@ -2,14 +2,15 @@
 
 use bytes::Bytes;
 
-use crate::codec::layout;
-use crate::codec::layout::{STORED_BYTES_MAX, Slot};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::{STORED_BYTES_MAX, Slot};
+use quorate_base::types::shard::Size;
+use quorate_base::types::{Timestamp, Ttl};
+
 use crate::engine::Overlay;
 use crate::engine::overlay::View;
 use crate::machine::MachineError;
 use crate::mvcc::version::{Author, Content, HEADER_BYTES_MAX, Header, TTL_BYTES, Version};
-use crate::types::shard::Size;
-use crate::types::{Timestamp, Ttl};
 
 /// The newest version of a key, read before a write.
 pub struct Current<'k> {

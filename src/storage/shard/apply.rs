@@ -10,7 +10,13 @@
 
 use bytes::Bytes;
 
-use crate::codec::layout;
+use quorate_base::codec::layout;
+use quorate_base::types::log::{LogEntry, Payload};
+use quorate_base::types::request::{Write, WriteOutcome};
+use quorate_base::types::shard::{Epoch, HashAtPosition};
+use quorate_base::types::transaction::StepOutcome;
+use quorate_base::types::{Position, ReplicaId, Timestamp};
+
 use crate::engine::overlay::View;
 use crate::engine::{Batch, Engine, Overlay};
 use crate::machine::{MachineError, Membership};
@@ -22,11 +28,6 @@ use crate::shard::recent::NewVersion;
 use crate::shard::rolling_hash::RecentHashes;
 use crate::shard::row::{MergeRole, Row, SlotRange};
 use crate::shard::{rolling_hash, slots, split};
-use crate::types::log::{LogEntry, Payload};
-use crate::types::request::{Write, WriteOutcome};
-use crate::types::shard::{Epoch, HashAtPosition};
-use crate::types::transaction::StepOutcome;
-use crate::types::{Position, ReplicaId, Timestamp};
 
 /// The state of the other replicas on this node.
 pub trait OtherReplicas: Send + Sync {

@@ -5,7 +5,13 @@
 //! A shard can absorb its right neighbour only if the neighbour's replica on this node is stopped and has
 //! applied its freeze. Otherwise the entry is not applied, and the caller receives the [`Prerequisite`].
 
-use crate::codec::layout;
+use quorate_base::codec::layout;
+use quorate_base::types::log::{LogEntry, Payload};
+use quorate_base::types::request::WriteOutcome;
+use quorate_base::types::shard::MergeAttempt;
+use quorate_base::types::transaction::StepOutcome;
+use quorate_base::types::{ReplicaId, Timestamp};
+
 use crate::engine::overlay::View;
 use crate::machine::{MachineError, Membership, Prerequisite};
 use crate::shard::apply::{Applying, all};
@@ -15,11 +21,6 @@ use crate::shard::quarantine::Quarantined;
 use crate::shard::row::{Frozen, MergeRole, Row};
 use crate::shard::undecided::Undecided;
 use crate::shard::{merge, quarantine};
-use crate::types::log::{LogEntry, Payload};
-use crate::types::request::WriteOutcome;
-use crate::types::shard::MergeAttempt;
-use crate::types::transaction::StepOutcome;
-use crate::types::{ReplicaId, Timestamp};
 
 /// The replica on this node of a shard that was absorbed.
 #[derive(Debug, Clone, Copy)]

@@ -8,13 +8,14 @@
 //! - **A split cuts a range intent in two.** Otherwise the right shard would lose it at its next start.
 //! - **The commit removes those of the first shard.** Later writes there get higher timestamps anyway, so this saves a step.
 
+use quorate_base::types::transaction::{Attempt, Protect, StepOutcome};
+use quorate_base::types::{KeyRange, Timestamp};
+
 use crate::machine::MachineError;
 use crate::mvcc::intent::{RangeIntent, RecordAddress};
 use crate::shard::apply::Applying;
 use crate::shard::row::Row;
 use crate::shard::undecided::KeyIntent;
-use crate::types::transaction::{Attempt, Protect, StepOutcome};
-use crate::types::{KeyRange, Timestamp};
 
 impl Applying<'_> {
     /// Protects the part of the range that this shard has.

@@ -1,6 +1,6 @@
 //! Applies the steps of writes to several shards. Pure.
 //!
-//! [`crate::types::transaction`] explains the steps. The rules here, each with what would happen without it:
+//! [`quorate_base::types::transaction`] explains the steps. The rules here, each with what would happen without it:
 //!
 //! - **A commit is valid only in the term and the key range in which its attempt began.** Otherwise the intents could
 //!   have been removed since: another leader answers for an attempt that it does not run.
@@ -16,7 +16,15 @@
 //!   after a long outage, and reads at that timestamp would see a part of the write.
 //! - **All records are read before the first change,** so that a read error does not leave half a step.
 
-use crate::codec::layout::Slot;
+use quorate_base::codec::layout::Slot;
+use quorate_base::types::number::NoSum;
+use quorate_base::types::request::{Mutation, WriteOutcome};
+use quorate_base::types::shard::Size;
+use quorate_base::types::transaction::{
+    Attempt, Commit, Elsewhere, Finish, Forget, Part, Prepare, Step, StepOutcome,
+};
+use quorate_base::types::{Key, KeyRange, Timestamp};
+
 use crate::machine::MachineError;
 use crate::mvcc::Author;
 use crate::mvcc::intent::{Change, CommitRecord, Intent, RecordAddress};
@@ -25,13 +33,6 @@ use crate::shard::apply::Applying;
 use crate::shard::apply_write::{ChangesElsewhere, last_operation_per_key};
 use crate::shard::recent::NewVersion;
 use crate::shard::undecided::KeyIntent;
-use crate::types::number::NoSum;
-use crate::types::request::{Mutation, WriteOutcome};
-use crate::types::shard::Size;
-use crate::types::transaction::{
-    Attempt, Commit, Elsewhere, Finish, Forget, Part, Prepare, Step, StepOutcome,
-};
-use crate::types::{Key, KeyRange, Timestamp};
 
 impl Applying<'_> {
     /// Skips a step that finds an undecodable record, as for writes.

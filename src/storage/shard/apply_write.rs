@@ -6,8 +6,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::codec::layout::{Family, KeyParts, Slot};
-use crate::codec::{layout, value};
+use quorate_base::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::codec::{layout, value};
+use quorate_base::types::number::NoSum;
+use quorate_base::types::request::{
+    Condition, DELETE_RANGE_KEYS_MAX, Mutation, Write, WriteKind, WriteOutcome,
+};
+use quorate_base::types::shard::Size;
+use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value, number};
+
 use crate::engine::overlay::View;
 use crate::machine::MachineError;
 use crate::mvcc::read::DeletedKeys;
@@ -16,10 +23,6 @@ use crate::mvcc::write::Current;
 use crate::mvcc::{Author, Seen, read};
 use crate::shard::apply::Applying;
 use crate::shard::recent::NewVersion;
-use crate::types::number::NoSum;
-use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Mutation, Write, WriteKind, WriteOutcome};
-use crate::types::shard::Size;
-use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value, number};
 
 const OUTCOME_FORMAT: u8 = 1;
 

@@ -4,8 +4,10 @@
 //! chunks, a version with the row of its replica, and the key ranges of different replicas. Nothing is
 //! changed.
 
-use crate::codec::layout;
-use crate::codec::layout::{Family, KeyParts};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::{Family, KeyParts};
+use quorate_base::types::{Key, ReplicaId, Timestamp};
+
 use crate::engine::Engine;
 use crate::machine::MachineError;
 use crate::mvcc::intent::RecordAddress;
@@ -13,7 +15,6 @@ use crate::mvcc::version::{Content, Version};
 use crate::shard::apply_write::decode_outcome;
 use crate::shard::row::{Row, SlotRange};
 use crate::shard::{destroyed, replicas};
-use crate::types::{Key, ReplicaId, Timestamp};
 
 /// The number of problems listed for one engine.
 const PROBLEMS_MAX: usize = 20;

@@ -7,8 +7,9 @@
 use std::cmp::{max, min};
 use std::collections::VecDeque;
 
-use crate::codec::layout;
-use crate::codec::layout::Family;
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::Family;
+
 use crate::engine::{Batch, Engine};
 use crate::machine::MachineError;
 use crate::shard::row::SlotRange;

@@ -5,14 +5,15 @@
 
 use bytes::Bytes;
 
-use crate::codec::value;
-use crate::codec::value::ValueError;
+use quorate_base::codec::value;
+use quorate_base::codec::value::ValueError;
+use quorate_base::types::request::{Mutation, Write, WriteOutcome};
+use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
+use quorate_base::types::transaction::{Step, StepOutcome};
+use quorate_base::types::{Key, ShardId, Timestamp};
+
 use crate::machine::MachineError;
 use crate::shard::merge_command::{MergeOutcome, MergeStep};
-use crate::types::request::{Mutation, Write, WriteOutcome};
-use crate::types::shard::{Epoch, Replica, ShardDescriptor, Size};
-use crate::types::transaction::{Step, StepOutcome};
-use crate::types::{Key, ShardId, Timestamp};
 
 /// The numbers of the command kinds. A number is never reused.
 pub mod kind {
@@ -344,9 +345,9 @@ impl Answer {
 
 #[cfg(test)]
 mod tests {
-    use crate::types::request::{Condition, Mutation, WriteKind};
-    use crate::types::shard::MergeAttempt;
-    use crate::types::{KeyRange, NodeId, Position, ReplicaId, RequestId};
+    use quorate_base::types::request::{Condition, Mutation, WriteKind};
+    use quorate_base::types::shard::MergeAttempt;
+    use quorate_base::types::{KeyRange, NodeId, Position, ReplicaId, RequestId};
 
     use crate::shard::merge_command::{Absorb, Prepare, Unfreeze};
 

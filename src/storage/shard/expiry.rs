@@ -14,15 +14,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::codec::layout;
-use crate::codec::layout::{Family, KeyParts};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::{Family, KeyParts};
+use quorate_base::types::ttl::RESTARTED_MAX;
+use quorate_base::types::{Key, Timestamp};
+
 use crate::machine::MachineError;
 use crate::mvcc::version::Header;
 use crate::shard::read::ShardReader;
 use crate::shard::recent::NewVersion;
 use crate::shard::row::{Row, SlotRange};
-use crate::types::ttl::RESTARTED_MAX;
-use crate::types::{Key, Timestamp};
 
 /// The ends of a shard's keys, in time that the leader has counted. Can contain versions that have been replaced.
 #[derive(Debug, Default)]
@@ -107,7 +108,7 @@ impl ShardReader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Ttl;
+    use quorate_base::types::Ttl;
 
     fn begin(expiries: &mut Expiries, (key, version): (&'static str, u64), ttl_s: u32, age_s: u64) {
         let new = NewVersion { key: key.into(), version: Timestamp(version), ttl: Ttl::from_seconds(ttl_s) };

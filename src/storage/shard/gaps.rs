@@ -5,8 +5,9 @@
 //!
 //! Gaps are in memory only, and differ between replicas. So the result of an entry must not depend on them.
 
+use quorate_base::types::{Key, KeyRange, Timestamp};
+
 use crate::mvcc::read::{DeletedKeys, after};
-use crate::types::{Key, KeyRange, Timestamp};
 
 /// A gap with so many deleted keys is large.
 const LARGE_COUNT_MIN: usize = 1_000;

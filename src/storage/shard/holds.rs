@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::Timestamp;
+use quorate_base::types::Timestamp;
 
 /// The row must stay small. Full: the two latest holds become one, which keeps what both have kept.
 const HOLDS_MAX: usize = 8;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::{Key, KeyRange};
+use quorate_base::types::{Key, KeyRange};
 
 /// The number of a stream of watches, or of one that waits.
 pub type StreamNumber = u64;

@@ -6,8 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tracing::error;
 
-use crate::codec::layout;
-use crate::codec::layout::{Family, Slot};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::{Family, Slot};
+use quorate_base::types::log::LogEntry;
+use quorate_base::types::shard::{RollingHash, ShardDescriptor, Size};
+use quorate_base::types::{KeyRange, ReplicaId, ShardId, Timestamp};
+
 use crate::engine::{Batch, Engine};
 use crate::machine::{
     Applied, EarlyReads, MachineError, Membership, Prerequisite, Received, SnapshotReceiver, SnapshotSource,
@@ -28,9 +32,6 @@ use crate::shard::slots::Slots;
 use crate::shard::snapshot::{Receiver, Source};
 use crate::shard::undecided::Undecided;
 use crate::shard::{quarantine, slots};
-use crate::types::log::LogEntry;
-use crate::types::shard::{RollingHash, ShardDescriptor, Size};
-use crate::types::{KeyRange, ReplicaId, ShardId, Timestamp};
 
 /// A batch ends after the entry that exceeds this size. The engine blocks readers while it writes a batch.
 const BATCH_BYTES_MAX: usize = 1024 * 1024;

@@ -3,15 +3,16 @@
 //! Both read every key, but not the values: a few hundred thousand keys per second. Concurrent writes may be
 //! counted or not, except by [`ShardReader::measure_at`].
 
-use crate::codec::layout;
-use crate::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::types::shard::Size;
+use quorate_base::types::{Key, KeyRange};
+
 use crate::machine::MachineError;
 use crate::mvcc::read;
 use crate::mvcc::version::Header;
 use crate::shard::read::{ReadError, Scope, ShardReader, is_still_valid, resolved};
 use crate::shard::row::Row;
-use crate::types::shard::Size;
-use crate::types::{Key, KeyRange};
 
 /// The keys of a range at one position.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -51,13 +51,14 @@
 
 use std::collections::BTreeSet;
 
+use quorate_base::types::shard::{Epoch, MergeAttempt, MergeResult, ShardDescriptor};
+use quorate_base::types::{NodeId, ShardId, Timestamp};
+
 use crate::machine::Membership;
 use crate::mvcc::Floors;
 use crate::shard::merge_command::{Absorb, MergeOutcome};
 use crate::shard::rolling_hash;
 use crate::shard::row::{Frozen, Merge, MergeRole, Prepared, Row, SlotRange};
-use crate::types::shard::{Epoch, MergeAttempt, MergeResult, ShardDescriptor};
-use crate::types::{NodeId, ShardId, Timestamp};
 
 /// A shard that has absorbed this many shards rejects merges until some of them have no replicas left. After
 /// a merge the list has at most the entries of both shards, about a kilobyte. An entry must not be removed

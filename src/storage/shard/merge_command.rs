@@ -9,8 +9,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::shard::{MergeAttempt, ShardDescriptor};
-use crate::types::{Position, ShardId, Timestamp};
+use quorate_base::types::shard::{MergeAttempt, ShardDescriptor};
+use quorate_base::types::{Position, ShardId, Timestamp};
 
 /// A step of a merge: one entry in the log of the left or the right shard.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::codec::layout;
-use crate::codec::layout::{KeyParts, Slot};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::{KeyParts, Slot};
+use quorate_base::types::{KeyRange, Timestamp};
+
 use crate::engine::{EndedSpan, Engine};
 use crate::machine::MachineError;
 use crate::shard::row::Row;
 use crate::shard::slots::Slots;
-use crate::types::{KeyRange, Timestamp};
 
 /// The floors of all replicas on a node, those that are not open too.
 #[derive(Debug, Default)]
@@ -53,7 +54,7 @@ impl NeededHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Key;
+    use quorate_base::types::Key;
 
     #[test]
     fn versions_are_needed_if_a_shard_among_their_keys_has_a_lower_floor() {

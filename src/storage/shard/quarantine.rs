@@ -5,10 +5,11 @@
 //! replacement continues after a restart or a change of leader. A replica created from a quarantined one by a
 //! split is quarantined too, and so is one that absorbs it.
 
-use crate::codec::{layout, value};
+use quorate_base::codec::{layout, value};
+use quorate_base::types::{ReplicaId, ShardId};
+
 use crate::engine::{Batch, Engine};
 use crate::machine::MachineError;
-use crate::types::{ReplicaId, ShardId};
 
 const FORMAT: u8 = 1;
 

@@ -8,11 +8,12 @@
 
 use xxhash_rust::xxh3::Xxh3;
 
+use quorate_base::types::read::HashedRange;
+use quorate_base::types::{Key, KeyRange, Timestamp};
+
 use crate::machine::MachineError;
 use crate::shard::read::{ReadError, ShardReader};
 use crate::shard::walk::Walk;
-use crate::types::read::HashedRange;
-use crate::types::{Key, KeyRange, Timestamp};
 
 /// The maximum number of keys in one range.
 const KEYS_MAX: usize = 20_000;

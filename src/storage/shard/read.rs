@@ -15,7 +15,13 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::codec::layout;
+use quorate_base::codec::layout;
+use quorate_base::types::key::REQUEST_BYTES_MAX;
+use quorate_base::types::read::{ChangesPage, ReadChanges, Scan};
+use quorate_base::types::request::{KeyValue, StoredValue};
+use quorate_base::types::shard::{HashAtPosition, ShardDescriptor};
+use quorate_base::types::{Key, KeyRange, Position, ReplicaId, Timestamp};
+
 use crate::engine::{Engine, overlay};
 use crate::machine::{Applied, MachineError};
 use crate::mvcc::changes::ChangedVersions;
@@ -29,11 +35,6 @@ use crate::shard::row::{Row, SlotRange};
 use crate::shard::slots::Slots;
 use crate::shard::undecided::{KeyIntent, Undecided};
 use crate::shard::walk::Walk;
-use crate::types::key::REQUEST_BYTES_MAX;
-use crate::types::read::{ChangesPage, ReadChanges, Scan};
-use crate::types::request::{KeyValue, StoredValue};
-use crate::types::shard::{HashAtPosition, ShardDescriptor};
-use crate::types::{Key, KeyRange, Position, ReplicaId, Timestamp};
 
 /// Most keys that one scan reads, including deleted ones.
 const SCAN_LOOKS_MAX: usize = 100_000;
@@ -566,12 +567,12 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use crate::codec::layout::Slot;
     use crate::engine::MemoryEngine;
     use crate::shard;
     use crate::shard::{Seed, ShardMachine};
-    use crate::types::ShardId;
-    use crate::types::shard::Epoch;
+    use quorate_base::codec::layout::Slot;
+    use quorate_base::types::ShardId;
+    use quorate_base::types::shard::Epoch;
 
     const REPLICA: ReplicaId = ReplicaId(1);
 

@@ -14,10 +14,11 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
+
 use crate::mvcc::changes::FirstVersions;
 use crate::mvcc::read::DeletedKeys;
 use crate::shard::gaps::Gaps;
-use crate::types::{Key, KeyRange, Timestamp, Ttl};
 
 /// Bytes of all lists on a node, approximately. They can take twice as much while shares are divided anew.
 const BYTES_MAX: usize = 16 * 1024 * 1024;

@@ -4,11 +4,12 @@
 //! often show the difference. A repetition must never be refused, so whatever cannot be read proves nothing: keys of other
 //! shards, undecided writes and collected versions. Conditions leave no trace.
 
+use quorate_base::types::read::{ConsistentSnapshot, Scan};
+use quorate_base::types::request::{KeyVersion, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
+use quorate_base::types::{Key, KeyRange, Timestamp, number};
+
 use crate::shard::apply_write::last_operation_per_key;
 use crate::shard::read::ShardReader;
-use crate::types::read::{ConsistentSnapshot, Scan};
-use crate::types::request::{KeyVersion, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
-use crate::types::{Key, KeyRange, Timestamp, number};
 
 /// Whether this write cannot have had this answer, whatever the shard stores.
 pub fn is_impossible(write: &Write, answer: &WriteAnswer) -> bool {

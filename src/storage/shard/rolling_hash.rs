@@ -16,11 +16,11 @@
 
 use std::collections::VecDeque;
 
-use crate::codec::layout;
-use crate::codec::layout::Family;
-use crate::types::log::Payload;
-use crate::types::shard::{HashAtPosition, RollingHash};
-use crate::types::{Position, ShardId};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::Family;
+use quorate_base::types::log::Payload;
+use quorate_base::types::shard::{HashAtPosition, RollingHash};
+use quorate_base::types::{Position, ShardId};
 
 /// Every replica keeps its hash at each multiple of this many entries, so that replicas at different
 /// positions can be compared.

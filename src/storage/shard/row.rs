@@ -3,14 +3,15 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::layout::Slot;
-use crate::codec::value;
+use quorate_base::codec::layout::Slot;
+use quorate_base::codec::value;
+use quorate_base::types::shard::{Epoch, MergeAttempt, RollingHash, ShardDescriptor, Size, SplitOrigin};
+use quorate_base::types::{KeyRange, Position, ReplicaId, ShardId, Timestamp};
+
 use crate::machine::{Applied, MachineError};
 use crate::mvcc::Floors;
 use crate::shard::holds::Holds;
 use crate::shard::undecided::Undecided;
-use crate::types::shard::{Epoch, MergeAttempt, RollingHash, ShardDescriptor, Size, SplitOrigin};
-use crate::types::{KeyRange, Position, ReplicaId, ShardId, Timestamp};
 
 const FORMAT: u8 = 3;
 /// The same fields, followed by the holds. Earlier releases share a cluster with this one only while no row has holds.
@@ -249,8 +250,8 @@ mod stored_slot_ranges {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     use super::SlotRange;
-    use crate::codec::layout::Slot;
-    use crate::types::{Key, KeyRange};
+    use quorate_base::codec::layout::Slot;
+    use quorate_base::types::{Key, KeyRange};
 
     pub(super) fn serialize<S: Serializer>(
         slot_ranges: &[SlotRange],
@@ -280,9 +281,9 @@ mod stored_slot_ranges {
 
 #[cfg(test)]
 mod tests {
-    use crate::types::ShardId;
-    use crate::types::key::KEY_BYTES_MAX;
-    use crate::types::shard::Epoch;
+    use quorate_base::types::ShardId;
+    use quorate_base::types::key::KEY_BYTES_MAX;
+    use quorate_base::types::shard::Epoch;
 
     use super::*;
 

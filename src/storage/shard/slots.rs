@@ -11,8 +11,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 
-use crate::codec::layout::Slot;
-use crate::codec::{layout, ordered, value};
+use quorate_base::codec::layout::Slot;
+use quorate_base::codec::{layout, ordered, value};
+use quorate_base::types::{KeyRange, ReplicaId, Timestamp};
+
 use crate::engine::{Batch, Engine};
 use crate::machine::MachineError;
 use crate::mvcc::Floors;
@@ -20,7 +22,6 @@ use crate::shard::clearing::Clearing;
 use crate::shard::gaps::Gaps;
 use crate::shard::recent::ListMemory;
 use crate::shard::row::SlotRange;
-use crate::types::{KeyRange, ReplicaId, Timestamp};
 
 const CLEAR_FORMAT: u8 = 1;
 

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use crate::codec::layout;
+use quorate_base::codec::layout;
+use quorate_base::types::log::{LogEntry, Payload};
+use quorate_base::types::request::Write;
+use quorate_base::types::transaction::{Part, Step};
+use quorate_base::types::{Key, Timestamp};
+
 use crate::engine::in_memory::InMemory;
 use crate::machine::EarlyRead;
 use crate::mvcc::Seen;
 use crate::shard::command::{Body, Command};
 use crate::shard::read::{ReadAt, ReadError, Scope, ShardReader, get_at};
-use crate::types::log::{LogEntry, Payload};
-use crate::types::request::Write;
-use crate::types::transaction::{Part, Step};
-use crate::types::{Key, Timestamp};
 
 impl ShardReader {
     /// Whether reads often wait for the disk at present.

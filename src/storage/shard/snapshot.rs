@@ -9,9 +9,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::codec::frame::{FRAME_BYTES, FrameError, FrameKind, FrameReader, FrameWriter};
-use crate::codec::layout::{Family, KeyParts};
-use crate::codec::{layout, value};
+use quorate_base::codec::frame::{FRAME_BYTES, FrameError, FrameKind, FrameReader, FrameWriter};
+use quorate_base::codec::layout::{Family, KeyParts};
+use quorate_base::codec::{layout, value};
+use quorate_base::types::shard::Epoch;
+
 use crate::engine::{Batch, Engine, Pair};
 use crate::machine::{
     Applied, MachineError, Received, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReceiver, SnapshotSink, SnapshotSource,
@@ -21,7 +23,6 @@ use crate::shard::read::ShardReader;
 use crate::shard::row::Row;
 use crate::shard::slots::{Fresh, Slots};
 use crate::shard::walk::Walk;
-use crate::types::shard::Epoch;
 
 const COUNT_FORMAT: u8 = 1;
 

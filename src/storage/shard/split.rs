@@ -8,12 +8,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_base::types::shard::{Epoch, ShardDescriptor, Size, SplitOrigin};
+use quorate_base::types::{NodeId, Position, ReplicaId, ShardId};
+
 use crate::machine::{Applied, Membership};
 use crate::shard::command::{Split, SplitOutcome};
 use crate::shard::rolling_hash;
 use crate::shard::row::{Merge, Row};
-use crate::types::shard::{Epoch, ShardDescriptor, Size, SplitOrigin};
-use crate::types::{NodeId, Position, ReplicaId, ShardId};
 
 /// The position of a new shard before its first entry.
 pub(super) const FIRST: Position = Position { term: 1, index: 1 };

@@ -8,8 +8,12 @@
 
 use std::sync::Arc;
 
-use crate::codec::layout;
-use crate::codec::layout::{Family, KeyParts};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::{Family, KeyParts};
+use quorate_base::types::log::{LogEntry, Payload};
+use quorate_base::types::shard::{ShardDescriptor, Size, SplitOrigin};
+use quorate_base::types::{Key, KeyRange, ReplicaId, RequestId, Timestamp, Value};
+
 use crate::engine::{Batch, Engine, Overlay};
 use crate::machine::{Applied, MachineError, Membership, StateMachine};
 use crate::mvcc::write::Current;
@@ -20,9 +24,6 @@ use crate::shard::merge_command::MergeStep;
 use crate::shard::row::{Merge, MergeRole, Row, SlotRange};
 use crate::shard::slots::Slots;
 use crate::shard::{rolling_hash, slots, split};
-use crate::types::log::{LogEntry, Payload};
-use crate::types::shard::{ShardDescriptor, Size, SplitOrigin};
-use crate::types::{Key, KeyRange, ReplicaId, RequestId, Timestamp, Value};
 
 /// A new shard.
 #[derive(Debug, Clone)]

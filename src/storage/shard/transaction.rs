@@ -1,12 +1,12 @@
 //! Decisions about writes to several shards, for the node that coordinates them. Pure.
 //!
-//! [`crate::types::transaction`] explains the steps, and `server/keys/transactions` sends them.
+//! [`quorate_base::types::transaction`] explains the steps, and `server/keys/transactions` sends them.
 
 use std::collections::BTreeMap;
 
-use crate::types::request::Write;
-use crate::types::transaction::{Elsewhere, Part, StepOutcome};
-use crate::types::{Key, KeyRange, Timestamp};
+use quorate_base::types::request::Write;
+use quorate_base::types::transaction::{Elsewhere, Part, StepOutcome};
+use quorate_base::types::{Key, KeyRange, Timestamp};
 
 /// A write, divided by shard.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -67,8 +67,8 @@ pub fn range_of(part: &Part) -> KeyRange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::RequestId;
-    use crate::types::request::{Condition, Mutation, WriteKind, WriteOutcome};
+    use quorate_base::types::RequestId;
+    use quorate_base::types::request::{Condition, Mutation, WriteKind, WriteOutcome};
 
     fn put(key: &'static str) -> Mutation {
         Mutation::Put { key: key.into(), value: "1".into() }

@@ -7,14 +7,15 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::codec::layout;
-use crate::codec::layout::{Family, KeyParts};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::{Family, KeyParts};
+use quorate_base::types::transaction::Attempt;
+use quorate_base::types::{Key, KeyRange, RequestId, Timestamp};
+
 use crate::engine::overlay::View;
 use crate::machine::MachineError;
 use crate::mvcc::intent::{Change, CommitRecord, Intent, RangeIntent, RecordAddress};
 use crate::shard::row::SlotRange;
-use crate::types::transaction::Attempt;
-use crate::types::{Key, KeyRange, RequestId, Timestamp};
 
 /// The families of their records.
 pub(super) const FAMILIES: [Family; 3] = [Family::Intent, Family::RangeIntent, Family::Commit];

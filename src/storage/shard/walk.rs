@@ -11,8 +11,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::codec::layout;
-use crate::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::types::read::HashedRange;
+use quorate_base::types::{Key, KeyRange, Timestamp};
+
 use crate::engine::{Engine, Pair};
 use crate::machine::MachineError;
 use crate::mvcc::version::Header;
@@ -22,8 +25,6 @@ use crate::shard::read::{ReadError, ShardReader};
 use crate::shard::row::{Row, SlotRange};
 use crate::shard::slots::Pin;
 use crate::shard::undecided;
-use crate::types::read::HashedRange;
-use crate::types::{Key, KeyRange, Timestamp};
 
 /// Limits of the newest versions that are read together. Each such group searches all files with ended versions. The
 /// tests of this package have few keys, and need several groups too.

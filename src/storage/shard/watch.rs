@@ -5,14 +5,15 @@
 
 use std::sync::Arc;
 
-use crate::codec::layout;
-use crate::codec::layout::Family;
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::Family;
+use quorate_base::types::request::KeyVersion;
+use quorate_base::types::{Key, KeyRange, Timestamp};
+
 use crate::machine::MachineError;
 use crate::mvcc::changes::{FirstVersions, version_at};
 use crate::shard::read::{ReadError, Scope, ShardReader, resolved};
 use crate::shard::row::{Row, SlotRange};
-use crate::types::request::KeyVersion;
-use crate::types::{Key, KeyRange, Timestamp};
 
 /// Most bytes of keys and values in one answer. All versions of one write are returned, even if they are longer.
 const BYTES_MAX: usize = 1024 * 1024;

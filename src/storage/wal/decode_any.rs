@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::codec::record;
-use crate::codec::record::{FRAME_BYTES, Frame, FrameLocation};
-use crate::types::ReplicaId;
-use crate::types::log::{LogEntry, Payload};
+use quorate_base::codec::record;
+use quorate_base::codec::record::{FRAME_BYTES, Frame, FrameLocation};
+use quorate_base::types::ReplicaId;
+use quorate_base::types::log::{LogEntry, Payload};
+
 use crate::wal::record::{FORMAT, Record};
 use crate::wal::recovery::Recovered;
 use crate::wal::segment::{HEADER_BYTES, Header};

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::types::Position;
-use crate::types::log::{LogEntry, Vote};
+use quorate_base::types::Position;
+use quorate_base::types::log::{LogEntry, Vote};
+
 use crate::wal::record::{Record, entry_bytes};
 
 /// Location of a record.

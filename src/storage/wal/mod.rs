@@ -54,10 +54,11 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::env::files::{File, Files};
-use crate::env::sync::Locked;
-use crate::types::ReplicaId;
-use crate::types::log::LogEntry;
+use quorate_base::env::files::{File, Files};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::ReplicaId;
+use quorate_base::types::log::LogEntry;
+
 use crate::wal::record::{ENTRIES_BYTES, ENTRY_BYTES, Record, WRITE_START_BYTES};
 use crate::wal::replica::Replica;
 use crate::wal::segment::{END_BYTES, HEADER_BYTES, SpareCount};

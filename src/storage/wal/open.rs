@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::env::files::{File, Files};
+use quorate_base::env::files::{File, Files};
+
 use crate::wal::recovery::{Damaged, End, Recovered};
 use crate::wal::segment::{
     END_BYTES, HEADER_BYTES, Header, HeaderError, Spares, segment_path, segment_sequence, spare_number,

@@ -17,10 +17,10 @@
 
 use bytes::{Buf as _, Bytes};
 
-use crate::codec::record;
-use crate::codec::record::{FRAME_BYTES, Frame, FrameLocation};
-use crate::types::log::{LogEntry, Payload, Vote};
-use crate::types::{Position, ReplicaId};
+use quorate_base::codec::record;
+use quorate_base::codec::record::{FRAME_BYTES, Frame, FrameLocation};
+use quorate_base::types::log::{LogEntry, Payload, Vote};
+use quorate_base::types::{Position, ReplicaId};
 
 /// Format of all records and segment headers.
 pub(super) const FORMAT: u8 = 1;

@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::codec::record;
-use crate::codec::record::FrameLocation;
-use crate::types::ReplicaId;
+use quorate_base::codec::record;
+use quorate_base::codec::record::FrameLocation;
+use quorate_base::types::ReplicaId;
+
 use crate::wal::index::{Index, Live, Location};
 use crate::wal::record::{Record, Unreadable, find_write_start};
 use crate::wal::segment::HEADER_BYTES;

@@ -12,11 +12,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::watch;
 
-use crate::codec::record;
-use crate::codec::record::FrameLocation;
-use crate::env::sync::Locked;
-use crate::types::log::{LogEntry, Vote};
-use crate::types::{Position, ReplicaId};
+use quorate_base::codec::record;
+use quorate_base::codec::record::FrameLocation;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::log::{LogEntry, Vote};
+use quorate_base::types::{Position, ReplicaId};
+
 use crate::wal::index::{Index, Location};
 use crate::wal::record::Record;
 use crate::wal::segment::segment_path;

@@ -6,7 +6,8 @@ use std::sync::{Arc, Weak, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::env::files::{File, Files};
+use quorate_base::env::files::{File, Files};
+
 use crate::wal::WalError;
 use crate::wal::record::FORMAT;
 

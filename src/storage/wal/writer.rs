@@ -16,12 +16,13 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, sleep};
 
-use crate::env::rng;
-use crate::env::sync::Locked;
-use crate::env::tasks::{offload, spawn};
-use crate::env::turn::block_until;
-use crate::telemetry::metrics;
-use crate::telemetry::metrics::Queue;
+use quorate_base::env::rng;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::{offload, spawn};
+use quorate_base::env::turn::block_until;
+use quorate_base::telemetry::metrics;
+use quorate_base::telemetry::metrics::Queue;
+
 use crate::wal::index::Live;
 use crate::wal::record::{Record, WRITE_START_BYTES, entry_bytes};
 use crate::wal::replica::Replica;

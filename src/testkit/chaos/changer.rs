@@ -7,14 +7,15 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use quorate_api::error::{Error, Result};
+use quorate_base::types::overview::Arrangement;
+use quorate_base::types::{GroupId, Key, NodeId};
+use quorate_client::admin::ShardView;
+use quorate_client::{Admin, Sender};
+
 use crate::chaos::evaluation::ExecutedChange;
 use crate::chaos::schedule::{Change, ChangeKind};
-use crate::client::admin::ShardView;
-use crate::client::{Admin, Sender};
-use crate::error::{Error, Result};
 use crate::mix::Target;
-use crate::types::overview::Arrangement;
-use crate::types::{GroupId, Key, NodeId};
 
 /// Timeout of one change with all its attempts. Some changes cannot succeed while nodes are down.
 const PATIENCE: Duration = Duration::from_secs(8);

@@ -12,6 +12,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use quorate_api::error::Error;
+use quorate_api::wire::request::Channel;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::faults::Faults;
+use quorate_base::env::rng::Randomness;
+use quorate_base::types::Key;
+use quorate_client::{RequestIds, Sender, sender};
+
 use crate::chaos::changer::Changer;
 use crate::chaos::evaluation::{ExecutedChange, Findings};
 use crate::chaos::fault::FaultAction;
@@ -20,17 +28,10 @@ use crate::chaos::nodes::Nodes;
 use crate::chaos::schedule::{Planned, Schedule};
 use crate::chaos::watcher::ObservedLeaders;
 use crate::chaos::{settled, watcher};
-use crate::client::{RequestIds, Sender, sender};
-use crate::env::clock::Clock;
-use crate::env::faults::Faults;
-use crate::env::rng::Randomness;
-use crate::error::Error;
 use crate::mix;
 use crate::mix::layout::{Kind, Layout};
 use crate::mix::{Mix, Target, final_reads};
 use crate::observed::Moment;
-use crate::types::Key;
-use crate::wire::request::Channel;
 
 /// How long the cluster may take to become ready, at the start and after the last fault.
 const READY_WITHIN: Duration = Duration::from_secs(60);

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use quorate_base::types::request::WriteAnswer;
+
 use crate::chaos::gaps;
 use crate::chaos::gaps::{Effect, InjectedFault, KindSummary, Writes};
 use crate::mix::layout::Layout;
 use crate::mix::lost;
 use crate::mix::lost::Lost;
 use crate::observed::{Answer, Asked, Moment, Observed};
-use crate::types::request::WriteAnswer;
 
 /// With fewer acknowledged writes, a run has no result.
 const WRITES_MIN: usize = 100;

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::types::request::WriteAnswer;
+
 use crate::chaos::fault::Kind;
 use crate::observed::{Answer, Asked, Moment, Observed};
-use crate::types::request::WriteAnswer;
 
 /// A fault that was injected.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,8 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
+use quorate_base::env::faults::Faults;
+
 use crate::chaos::containers::Containers;
-use crate::env::faults::Faults;
 use crate::processes;
 use crate::processes::Processes;
 use crate::relay::{Link, Relay, Rule};

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use quorate_base::env::rng::Seeded;
+
 use crate::chaos::fault::{Fault, Kind};
-use crate::env::rng::Seeded;
 
 /// A planned fault. Times are relative to the start of the fault phase.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use quorate_api::wire::request::{GroupStatus, NodeStatus};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{GroupId, NodeId};
+
 use crate::chaos::watcher::statuses;
 use crate::mix::Target;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{GroupId, NodeId};
-use crate::wire::request::{GroupStatus, NodeStatus};
 
 /// Timeout of one status request to all nodes. Hashing the whole state takes time.
 const ASK: Duration = Duration::from_secs(3);

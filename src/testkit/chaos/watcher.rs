@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
+use quorate_api::wire::request::{AdminRequest, Call, NodeStatus, StatusQuery};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::{GroupId, ShardId};
+
 use crate::chaos::evaluation::LeaderChange;
-use crate::env::sync::Locked;
 use crate::mix::Target;
-use crate::types::{GroupId, ShardId};
-use crate::wire::request::{AdminRequest, Call, NodeStatus, StatusQuery};
 
 /// Interval between polls.
 const INTERVAL: Duration = Duration::from_millis(150);

@@ -4,8 +4,9 @@
 
 use std::collections::HashMap;
 
+use quorate_base::types::{Key, Timestamp};
+
 use crate::observed::Moment;
-use crate::types::{Key, Timestamp};
 
 /// A request of one part of a history.
 #[derive(Debug, Clone)]

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use quorate_base::types::request::{
+    Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+};
+use quorate_base::types::{Key, KeyRange, Timestamp, Value};
+
 use crate::linear::call::{Call, Count, Effect, NEVER, Names, Need, RangeDelete};
 use crate::linear::groups::split;
 use crate::linear::part::Part;
 use crate::observed::{Answer, Asked, Observed, condition_at, range_against, value_left};
-use crate::types::request::{
-    Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
-};
-use crate::types::{Key, KeyRange, Timestamp, Value};
 
 /// Splits the history into parts without common keys.
 pub(super) fn parts(history: &[Observed]) -> Vec<Part> {

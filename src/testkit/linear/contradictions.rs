@@ -5,13 +5,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use quorate_base::types::request::{
+    Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+};
+use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Value};
+
 use crate::linear::compile::{Effective, effective, last_of_each_key};
 use crate::linear::show;
 use crate::observed::{Answer, Asked, Moment, Observed, condition_at, value_left};
-use crate::types::request::{
-    Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
-};
-use crate::types::{Key, KeyRange, RequestId, Timestamp, Value};
 
 /// Merges requests with the same request id, which are attempts of the same write. The first final answer
 /// counts. Records contradicting answers.

@@ -6,12 +6,13 @@
 
 use std::collections::HashMap;
 
+use quorate_base::types::request::{Mutation, ReadKind};
+use quorate_base::types::{Key, Timestamp};
+
 use crate::linear::compile::{Effective, effective};
 use crate::linear::contradictions::{Writers, seen};
 use crate::linear::show;
 use crate::observed::{Asked, Observed};
-use crate::types::request::{Mutation, ReadKind};
-use crate::types::{Key, Timestamp};
 
 /// Returns the violations found.
 pub fn check_followers(history: &[Observed]) -> Vec<String> {

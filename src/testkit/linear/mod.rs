@@ -52,10 +52,11 @@
 
 use std::fmt;
 
+use quorate_base::types::Key;
+
 use crate::linear::part::Part;
 use crate::linear::search::{Limits, Outcome, Search};
 use crate::observed::{Answer, Observed};
-use crate::types::Key;
 
 mod call;
 mod part;

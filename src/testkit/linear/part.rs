@@ -2,8 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 
+use quorate_base::types::Timestamp;
+
 use crate::linear::call::{Call, Effect, Names, Need, gather};
-use crate::types::Timestamp;
 
 /// Calls with derived data that is the same for every order.
 #[derive(Debug)]

@@ -9,12 +9,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::env::rng::Seeded;
-use crate::observed::{Answer, Asked, Moment, Observed, range_against, value_left};
-use crate::types::request::{
+use quorate_base::env::rng::Seeded;
+use quorate_base::types::request::{
     Answered, Condition, KeyValue, Mutation, ReadKind, Requirement, Versioned, Write, WriteAnswer, WriteKind,
 };
-use crate::types::{Key, KeyRange, ReplicaId, RequestId, ShardId, Timestamp, Value};
+use quorate_base::types::{Key, KeyRange, ReplicaId, RequestId, ShardId, Timestamp, Value};
+
+use crate::observed::{Answer, Asked, Moment, Observed, range_against, value_left};
 
 /// The composition of a history. The shares are per thousand requests. The rest are gets, puts, deletes and
 /// conditional writes of one key.

@@ -13,10 +13,11 @@
 
 use std::collections::HashSet;
 
+use quorate_base::types::Timestamp;
+
 use crate::linear::call::{Call, Effect, NEVER, Need};
 use crate::linear::configuration::{Blocked, Configuration, UndoPoint};
 use crate::linear::part::Part;
-use crate::types::Timestamp;
 
 /// The result of a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

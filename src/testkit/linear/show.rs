@@ -1,12 +1,15 @@
 //! Formats requests and the reasons of violations as text. Pure.
 
+use quorate_base::types::Timestamp;
+use quorate_base::types::request::{
+    Condition, Mutation, ReadKind, Requirement, Versioned, WriteAnswer, WriteKind,
+};
+
 use crate::linear::call::{Call, Need};
 use crate::linear::configuration::{Blocked, Held};
 use crate::linear::part::Part;
 use crate::linear::search::DeadEnd;
 use crate::observed::{Answer, Asked, Moment, Observed, show};
-use crate::types::Timestamp;
-use crate::types::request::{Condition, Mutation, ReadKind, Requirement, Versioned, WriteAnswer, WriteKind};
 
 /// Maximum number of entries or operations shown per request.
 const SHOWN_MAX: usize = 6;

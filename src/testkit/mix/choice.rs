@@ -1,8 +1,9 @@
 //! Chooses the next action of a client of the mixed workload. Pure: the seed determines everything.
 
-use crate::env::rng::Seeded;
+use quorate_base::env::rng::Seeded;
+use quorate_base::types::{Key, KeyRange};
+
 use crate::mix::layout::{Counts, Kind, Layout, PAIR_KEYS, SPAN_KEYS};
-use crate::types::{Key, KeyRange};
 
 /// The relative frequency of each action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,19 +8,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use crate::client::kv::ReadOptions;
-use crate::client::{Kv, Sender, retry};
-use crate::error::{Effect, Result};
+use quorate_api::error::{Effect, Result};
+use quorate_api::wire::request::{Get, KeyRequest, Page, Scan, TypedRequest};
+use quorate_base::types::request::{
+    Answered, Condition, Mutation, ReadKind, Requirement, StoredValue, Versioned, Write, WriteAnswer,
+    WriteKind,
+};
+use quorate_base::types::{Key, KeyRange, Timestamp, Value};
+use quorate_client::kv::ReadOptions;
+use quorate_client::{Kv, Sender, retry};
+
 use crate::mix::choice::{Action, Choice, Entry, Precondition};
 use crate::mix::layout::{ELEMENTS_MAX, Kind, Layout, counter_value, elements, number_in, with_element};
 use crate::mix::{Options, Progress, Target};
 use crate::observed::{Answer, Asked, Moment, Observed, value_left};
-use crate::types::request::{
-    Answered, Condition, Mutation, ReadKind, Requirement, StoredValue, Versioned, Write, WriteAnswer,
-    WriteKind,
-};
-use crate::types::{Key, KeyRange, Timestamp, Value};
-use crate::wire::request::{Get, KeyRequest, Page, Scan, TypedRequest};
 
 /// Maximum size of one page of a scan. The number of keys is the effective limit.
 const SCAN_BYTES_MAX: u32 = 1024 * 1024;

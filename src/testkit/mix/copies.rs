@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_base::types::request::{Answered, ReadKind, Versioned, WriteAnswer};
+use quorate_base::types::{Key, ReplicaId, ShardId, Timestamp};
+
 use crate::mix::keys_of;
 use crate::mix::layout::Layout;
 use crate::mix::lost::lost;
 use crate::observed::{Answer, Asked, Moment, Observed, show};
-use crate::types::request::{Answered, ReadKind, Versioned, WriteAnswer};
-use crate::types::{Key, ReplicaId, ShardId, Timestamp};
 
 /// All keys at one timestamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,8 +81,8 @@ impl KeysAt {
 mod tests {
     use super::*;
     use crate::mix::model::ANSWERED;
-    use crate::types::RequestId;
-    use crate::types::request::{Mutation, Write, WriteKind};
+    use quorate_base::types::RequestId;
+    use quorate_base::types::request::{Mutation, Write, WriteKind};
 
     /// An acknowledged write of a register, which ends at the moment `ended`.
     fn write(key: &'static str, value: &'static str, version: u64, ended: u64) -> Observed {

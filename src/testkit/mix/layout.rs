@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::types::{Key, KeyRange, Value};
+use quorate_base::types::{Key, KeyRange, Value};
 
 /// Number of keys in a group that is written together.
 pub const PAIR_KEYS: u64 = 4;

@@ -7,10 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_base::types::request::{Mutation, Versioned, WriteAnswer, WriteKind};
+use quorate_base::types::{Key, KeyRange, Timestamp, Value};
+
 use crate::mix::layout::{Kind, Layout, elements, number_in};
 use crate::observed::{Answer, Asked, Observed, show, value_left};
-use crate::types::request::{Mutation, Versioned, WriteAnswer, WriteKind};
-use crate::types::{Key, KeyRange, Timestamp, Value};
 
 /// Comparison of the final reads with the acknowledged writes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -220,8 +221,8 @@ mod tests {
     use super::*;
     use crate::mix::model::ANSWERED;
     use crate::observed::Moment;
-    use crate::types::RequestId;
-    use crate::types::request::{ReadKind, Write};
+    use quorate_base::types::RequestId;
+    use quorate_base::types::request::{ReadKind, Write};
 
     fn bytes(text: &str) -> Bytes {
         Bytes::copy_from_slice(text.as_bytes())

@@ -30,18 +30,19 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::client::{RequestIds, Sender, sender};
-use crate::env::clock::Clock;
-use crate::env::rng::Seeded;
-use crate::env::sync::Locked;
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_api::wire::request::{Channel, Get, KeyRequest};
+use quorate_base::env::clock::Clock;
+use quorate_base::env::rng::Seeded;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::Key;
+use quorate_base::types::request::ReadKind;
+use quorate_client::{RequestIds, Sender, sender};
+
 use crate::mix::choice::{Choice, Ratios};
 use crate::mix::client::Client;
 use crate::mix::layout::{Counts, Layout};
 use crate::observed::{Answer, Asked, Moment, Observed};
-use crate::types::Key;
-use crate::types::request::ReadKind;
-use crate::wire::request::{Channel, Get, KeyRequest};
 
 /// The cluster that the clients use, and the clocks.
 #[derive(Clone)]
@@ -254,7 +255,7 @@ mod tests {
     use super::*;
     use crate::mix::lost::lost;
     use crate::mix::model::{Model, StoreFault};
-    use crate::types::request::{WriteAnswer, WriteKind};
+    use quorate_base::types::request::{WriteAnswer, WriteKind};
 
     /// Runs the workload on a store with this fault. Returns its history and the final reads.
     async fn run(store_fault: StoreFault, seed: u64) -> (Vec<Observed>, Vec<Observed>) {

@@ -9,22 +9,23 @@ use futures::future::BoxFuture;
 use futures::stream;
 use futures::stream::BoxStream;
 
-use crate::env::clock::Clock;
-use crate::env::rng::Seeded;
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
-use crate::mix::Target;
-use crate::observed::{range_against, value_left};
-use crate::types::log::Vote;
-use crate::types::node::Member;
-use crate::types::request::{
-    Answered, Condition, KeyValue, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
-};
-use crate::types::{Key, NodeId, ReplicaId, RequestId, ShardId, Timestamp, Value};
-use crate::wire::request::{
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{
     AdminRequest, AppendRequest, AppendResponse, Call, Channel, ConsistentSnapshot, KeyRequest, KeyResponse,
     Page, Request, Response, Route, RoutingRequest, Scan, Service, SnapshotHeader,
 };
+use quorate_base::env::clock::Clock;
+use quorate_base::env::rng::Seeded;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::log::Vote;
+use quorate_base::types::node::Member;
+use quorate_base::types::request::{
+    Answered, Condition, KeyValue, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+};
+use quorate_base::types::{Key, NodeId, ReplicaId, RequestId, ShardId, Timestamp, Value};
+
+use crate::mix::Target;
+use crate::observed::{range_against, value_left};
 
 /// The replica named in all answers.
 pub const ANSWERED: Answered = Answered {

@@ -6,7 +6,8 @@ use std::sync::Mutex;
 
 use bytes::Bytes;
 
-use crate::env::sync::Locked;
+use quorate_base::env::sync::Locked;
+
 use crate::relay::Link;
 
 /// The selected data and links, and the number of flipped bits.

@@ -10,7 +10,8 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::env::rng::Seeded;
+use quorate_base::env::rng::Seeded;
+
 use crate::relay::bit_flips::BitFlips;
 use crate::relay::timing::Timing;
 use crate::relay::{Link, Passage, Rule, Rules, rule_of, wait_for_change};

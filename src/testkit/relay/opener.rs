@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::env::tasks::offload;
+use quorate_base::env::tasks::offload;
 
 /// The process id of each node.
 pub(super) type Processes = BTreeMap<usize, u32>;

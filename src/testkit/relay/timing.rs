@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::env::rng::Seeded;
+use quorate_base::env::rng::Seeded;
+
 use crate::relay::Rule;
 
 /// The first retransmission timeout, which is the minimum of Linux.

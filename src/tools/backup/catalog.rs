@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::UNIX_EPOCH;
 
+use quorate_base::types::{ClusterId, KeyRange, Timestamp};
+
 use crate::backup::manifest::{MANIFEST, Manifest};
-use crate::types::{ClusterId, KeyRange, Timestamp};
 
 /// An unfinished backup is deleted when a later complete one is this much newer, unless it shows that it still runs.
 pub(super) const UNFINISHED_MS_MIN: u64 = 3_600_000;

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_base::types::overview::Arrangement;
+use quorate_base::types::{Key, KeyRange, Timestamp};
+
 use crate::backup::catalog::Folder;
 use crate::backup::definitions;
 use crate::backup::keys::BackupKey;
 use crate::backup::manifest::{FileEntry, Manifest};
-use crate::types::overview::Arrangement;
-use crate::types::{Key, KeyRange, Timestamp};
 
 /// Most files that are read at the same time.
 const TOGETHER_FILES_MAX: usize = 8;

@@ -8,12 +8,13 @@ use std::iter::Peekable;
 
 use futures::future::try_join_all;
 
+use quorate_base::types::request::KeyVersion;
+use quorate_base::types::{Key, KeyRange, Timestamp};
+
 use crate::backup::chain::{FileOf, read_together};
 use crate::backup::file::FileReader;
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
-use crate::types::request::KeyVersion;
-use crate::types::{Key, KeyRange, Timestamp};
 
 /// Memory for the changes of one span. Small in unit tests, so that they have many spans.
 const SPAN_BYTES_MAX: usize = if cfg!(test) { 4 * 1024 } else { 48 * 1024 * 1024 };

@@ -14,20 +14,21 @@ use std::time::Duration;
 use futures::stream;
 use futures::stream::{StreamExt, TryStreamExt};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::ReadChanges;
+use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::types::keyspace::in_etcd_keyspace;
+use quorate_base::types::request::{KeyVersion, ReadKind};
+use quorate_base::types::{Key, KeyRange, Timestamp, standby};
+use quorate_client::kv::{ReadOptions, ScanOptions};
+use quorate_client::snapshot::{Survey, range_at, reason_ahead};
+use quorate_client::{Admin, Kv, Snapshots};
+
 use crate::backup::catalog;
 use crate::backup::file::FileWriter;
 use crate::backup::hold::Hold;
 use crate::backup::manifest::{FileEntry, Missing, Outside};
 use crate::backup::store::Store;
-use crate::client::kv::{ReadOptions, ScanOptions};
-use crate::client::snapshot::{Survey, range_at, reason_ahead};
-use crate::client::{Admin, Kv, Snapshots};
-use crate::env::throttle::SnapshotThrottle;
-use crate::error::{Error, Result};
-use crate::types::keyspace::in_etcd_keyspace;
-use crate::types::request::{KeyVersion, ReadKind};
-use crate::types::{Key, KeyRange, Timestamp, standby};
-use crate::wire::request::ReadChanges;
 
 /// Time limit for one page, for all attempts. Longer than any failover.
 const PAGE_WAIT: Duration = Duration::from_secs(60);

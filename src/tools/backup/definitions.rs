@@ -6,12 +6,12 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use crate::types::keyspace::{Definition, Keyspace, Layout};
-use crate::types::limits::Limited;
-use crate::types::overview::{Arrangement, Overview};
-use crate::types::read_replicas::{self, ReadReplicas};
-use crate::types::standby::is_internal_setting;
-use crate::wire::convert::admin;
+use quorate_api::wire::convert::admin;
+use quorate_base::types::keyspace::{Definition, Keyspace, Layout};
+use quorate_base::types::limits::Limited;
+use quorate_base::types::overview::{Arrangement, Overview};
+use quorate_base::types::read_replicas::{self, ReadReplicas};
+use quorate_base::types::standby::is_internal_setting;
 
 /// The calls that create these definitions, in the order in which they must be made.
 pub fn encode(keyspaces: Vec<Definition>, overview: Overview) -> Vec<String> {

@@ -10,9 +10,10 @@ use std::{fs, io};
 
 use bytes::Bytes;
 
+use quorate_base::env::files::{DiskFiles, Files, SharedFiles};
+use quorate_base::env::tasks::offload;
+
 use crate::backup::catalog;
-use crate::env::files::{DiskFiles, Files, SharedFiles};
-use crate::env::tasks::offload;
 
 /// A directory with backups.
 #[derive(Debug)]

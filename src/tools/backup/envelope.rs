@@ -8,9 +8,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 
+use quorate_base::types::Key;
+
 use crate::backup::keys::{BackupKey, Keys};
 use crate::backup::manifest::{FileEntry, MANIFEST, Manifest, Missing, Outside, with_checksum};
-use crate::types::Key;
 
 /// Begins the field after the clear part.
 const SEALED: &str = ",\n  \"sealed\": \"";

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use futures::TryStreamExt;
 
-use crate::client::Kv;
-use crate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
-use crate::error::Result;
-use crate::etcd::{command, names};
-use crate::types::keyspace::{Keyspace, KeyspaceName};
-use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Operation};
-use crate::types::{Key, KeyRange, Timestamp};
+use quorate_api::error::Result;
+use quorate_api::etcd::{command, names};
+use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
+use quorate_base::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Operation};
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_client::Kv;
+use quorate_client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
 
 /// Whether the cluster has revisions, which a restore would set back.
 pub async fn has_revisions(kv: &Kv, keyspace: &Keyspace) -> Result<bool> {

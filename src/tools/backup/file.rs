@@ -3,7 +3,7 @@
 //! A *full* file has all keys at one timestamp. A file with *changes* has all versions that were made in a span of time,
 //! deletions too, and the newest version of a key comes first.
 //!
-//! A file is a sequence of frames with checksums ([`crate::codec::frame`]): a head, batches of records that are
+//! A file is a sequence of frames with checksums ([`quorate_base::codec::frame`]): a head, batches of records that are
 //! compressed with LZ4, and the number of records. The manifest has the SHA-256 of the whole file, after its
 //! encryption.
 //!
@@ -14,12 +14,13 @@ use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use quorate_base::codec::frame::{FRAME_BYTES, FrameKind, FrameReader, FrameWriter};
+use quorate_base::codec::value;
+use quorate_base::types::key::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use quorate_base::types::request::KeyVersion;
+use quorate_base::types::{Key, KeyRange, Timestamp, Ttl, Value};
+
 use crate::backup::keys::BackupKey;
-use crate::codec::frame::{FRAME_BYTES, FrameKind, FrameReader, FrameWriter};
-use crate::codec::value;
-use crate::types::key::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::types::request::KeyVersion;
-use crate::types::{Key, KeyRange, Timestamp, Ttl, Value};
 
 /// Format of the head and of a batch.
 const FORMAT: u8 = 1;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::client::Snapshots;
-use crate::client::snapshot::Survey;
-use crate::error::{Error, Result};
-use crate::types::{KeyRange, Timestamp};
+use quorate_api::error::{Error, Result};
+use quorate_base::types::{KeyRange, Timestamp};
+use quorate_client::Snapshots;
+use quorate_client::snapshot::Survey;
 
 /// The first hold begins when the timestamp has this part (1/n) of the age of the usual history.
 const FIRST_PART: u64 = 4;

@@ -14,8 +14,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 
+use quorate_base::env::rng::Randomness;
+
 use crate::backup::file::sha256;
-use crate::env::rng::Randomness;
 
 /// The text of a key is this, the id, a dash, and the secret in base64.
 pub const KEY_PREFIX: &str = "QUORATE-BACKUP-KEY-";

@@ -15,10 +15,11 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use quorate_base::types::keyspace::ETCD_KEYSPACE;
+use quorate_base::types::{Key, KeyRange, Timestamp};
+
 use crate::backup::file::sha256;
 use crate::backup::recovery::Recovery;
-use crate::types::keyspace::ETCD_KEYSPACE;
-use crate::types::{Key, KeyRange, Timestamp};
 
 /// The format that this program writes, and the highest that it reads.
 pub const FORMAT: u32 = 1;

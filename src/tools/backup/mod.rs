@@ -4,7 +4,7 @@
 //! PLACE/CLUSTER-ID/20261220T020003.120Z-1597676574/    00001.data, ..; running.json meanwhile; manifest.json last
 //! ```
 //!
-//! [`copier`] reads the shards with [`crate::client::Snapshots`] while clients write, and [`restorer`] stores the
+//! [`copier`] reads the shards with [`quorate_client::Snapshots`] while clients write, and [`restorer`] stores the
 //! records of a backup in a cluster. Both are clients: nodes know only the time of the last backup.
 //!
 //! An incremental backup has the changes since another one. Together they are a [`chain`], from which [`state`] reads the

@@ -7,20 +7,21 @@ use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use quorate_api::error::Error;
+use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::types::keyspace::in_etcd_keyspace;
+use quorate_base::types::request::{KeyVersion, ReadKind};
+use quorate_base::types::standby::is_internal_key;
+use quorate_base::types::{KeyRange, Timestamp};
+use quorate_client::Snapshots;
+use quorate_client::kv::{ReadOptions, ScanOptions};
+
 use crate::backup::catalog::Folder;
 use crate::backup::chain::Chain;
 use crate::backup::hold::Hold;
 use crate::backup::reader::ReadError;
 use crate::backup::state;
 use crate::backup::store::{Store, StoreError};
-use crate::client::Snapshots;
-use crate::client::kv::{ReadOptions, ScanOptions};
-use crate::env::throttle::SnapshotThrottle;
-use crate::error::Error;
-use crate::types::keyspace::in_etcd_keyspace;
-use crate::types::request::{KeyVersion, ReadKind};
-use crate::types::standby::is_internal_key;
-use crate::types::{KeyRange, Timestamp};
 
 /// The name of the file with a [`Proof`], in the folder of the backup.
 pub const PROOF: &str = "proof.json";

@@ -8,6 +8,10 @@ use futures::future::ready;
 use futures::stream;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 
+use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::{ClusterId, KeyRange, Timestamp};
+use quorate_client::snapshot::Survey;
+
 use crate::backup::catalog::{Candidate, Content, Folder};
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::file::{FileReader, sha256};
@@ -16,9 +20,6 @@ use crate::backup::manifest::{FileEntry, MANIFEST, Manifest};
 use crate::backup::recovery::Recovery;
 use crate::backup::store::{Store, StoreError};
 use crate::backup::{catalog, definitions, envelope};
-use crate::client::snapshot::Survey;
-use crate::types::keyspace::KeyspaceName;
-use crate::types::{ClusterId, KeyRange, Timestamp};
 
 /// Manifests that are read at the same time.
 const MANIFESTS_AT_ONCE: usize = 16;
@@ -451,7 +452,7 @@ impl Backup {
 mod tests {
     use super::*;
     use crate::backup::manifest::FORMAT;
-    use crate::types::Key;
+    use quorate_base::types::Key;
 
     const CLUSTER: ClusterId = ClusterId([7; 16]);
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::client::Admin;
-use crate::error::Result;
-use crate::types::recovery::RECOVERY_SETTING;
-use crate::wire::request::OverviewQuery;
+use quorate_api::error::Result;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::recovery::RECOVERY_SETTING;
+use quorate_client::Admin;
 
 /// The id of the last recovery of a cluster. The default is that of a cluster without one. Ids have no order.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

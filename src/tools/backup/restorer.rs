@@ -10,12 +10,13 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use futures::stream::FuturesUnordered;
 
+use quorate_api::error::{Error, Result};
+use quorate_base::types::request::{Condition, KeyVersion};
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_client::Kv;
+use quorate_client::kv::{Outcome, ScanOptions, WriteOptions};
+
 use crate::backup::window::Window;
-use crate::client::Kv;
-use crate::client::kv::{Outcome, ScanOptions, WriteOptions};
-use crate::error::{Error, Result};
-use crate::types::request::{Condition, KeyVersion};
-use crate::types::{Key, KeyRange, Timestamp};
 
 /// Time limit of a request, for all attempts. Longer than any failover.
 const WAIT: Duration = Duration::from_secs(60);

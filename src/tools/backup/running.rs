@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use quorate_base::env::clock::Clock;
+use quorate_base::types::KeyRange;
+
 use crate::backup::catalog::Folder;
 use crate::backup::store::{Store, StoreError};
-use crate::env::clock::Clock;
-use crate::types::KeyRange;
 
 /// The name of the mark's file.
 pub const MARK: &str = "running.json";
@@ -98,7 +99,7 @@ async fn mark_of(store: &Store, folder: &Folder) -> Result<Option<Mark>, StoreEr
 mod tests {
     use super::*;
     use crate::backup::catalog;
-    use crate::types::Timestamp;
+    use quorate_base::types::Timestamp;
 
     #[tokio::test]
     async fn a_backup_counts_as_running_while_its_mark_is_recent() {

@@ -6,9 +6,10 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use quorate_base::types::{ClusterId, KeyRange};
+
 use crate::backup::catalog;
 use crate::backup::catalog::{Candidate, Content, Folder, UNFINISHED_MS_MIN};
-use crate::types::{ClusterId, KeyRange};
 
 /// The backups of one cluster at one time. Backups of a prefix belong to other jobs, and are ignored.
 #[derive(Debug, Clone)]
@@ -109,7 +110,7 @@ fn time_of(name: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Timestamp;
+    use quorate_base::types::Timestamp;
 
     const CLUSTER: ClusterId = ClusterId([7; 16]);
     const HOUR: Duration = Duration::from_secs(3_600);

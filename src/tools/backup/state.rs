@@ -7,13 +7,14 @@ use std::{mem, vec};
 use futures::future::try_join_all;
 use futures::{Stream, stream};
 
+use quorate_base::types::KeyRange;
+use quorate_base::types::request::KeyVersion;
+
 use crate::backup::chain::{Chain, Part, read_together};
 use crate::backup::changes::Changes;
 use crate::backup::file::{BATCH_BYTES, FileReader, RECORD_BYTES};
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
-use crate::types::KeyRange;
-use crate::types::request::KeyVersion;
 
 /// Consecutive keys.
 #[derive(Debug, Default)]
@@ -152,8 +153,8 @@ mod tests {
     use crate::backup::chain::Backup;
     use crate::backup::file::FileWriter;
     use crate::backup::manifest::{FileEntry, Manifest};
-    use crate::env::rng::Seeded;
-    use crate::types::{Key, Timestamp, Value};
+    use quorate_base::env::rng::Seeded;
+    use quorate_base::types::{Key, Timestamp, Value};
 
     const KEYS: u64 = 200;
     /// The number of changes between two backups. Each has its own timestamp.

@@ -5,12 +5,13 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
+use quorate_api::error::Error;
+
 use crate::backup::catalog::Folder;
 use crate::backup::directory::Directory;
 use crate::backup::keys::Keys;
 use crate::backup::manifest::MANIFEST;
 use crate::backup::s3::{Bucket, BucketError};
-use crate::error::Error;
 
 /// The storage at a URL, with the keys for its backups. It reads and writes files as they are.
 #[derive(Debug)]

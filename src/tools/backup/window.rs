@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::env::sync::Locked;
+use quorate_base::env::sync::Locked;
 
 const WRITES_MIN: usize = 8;
 /// Half the number of requests at which a busy node suspects a flood.

@@ -17,16 +17,17 @@ use std::time::Duration;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::sleep;
 
-use crate::client::Kv;
-use crate::error::Error;
-use crate::etcd::names;
-use crate::etcd::names::{Lease, Record};
+use quorate_api::error::Error;
+use quorate_api::etcd::names;
+use quorate_api::etcd::names::{Lease, Record};
+use quorate_api::wire::etcd_source::SourceError;
+use quorate_api::wire::proto::etcd::event::EventType;
+use quorate_api::wire::proto::etcd::{Event, KeyValue};
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::{Key, KeyRange, Value};
+use quorate_client::Kv;
+
 use crate::etcd_copy::target::Target;
-use crate::types::keyspace::Keyspace;
-use crate::types::{Key, KeyRange, Value};
-use crate::wire::etcd_source::SourceError;
-use crate::wire::proto::etcd::event::EventType;
-use crate::wire::proto::etcd::{Event, KeyValue};
 
 pub use source::Source;
 

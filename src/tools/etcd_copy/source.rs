@@ -2,9 +2,9 @@
 
 use futures::stream::BoxStream;
 
-use crate::types::{Key, KeyRange};
-use crate::wire::etcd_source::{EtcdSource, SourceError};
-use crate::wire::proto::etcd::{Event, KeyValue, RangeRequest, WatchCreateRequest};
+use quorate_api::wire::etcd_source::{EtcdSource, SourceError};
+use quorate_api::wire::proto::etcd::{Event, KeyValue, RangeRequest, WatchCreateRequest};
+use quorate_base::types::{Key, KeyRange};
 
 /// Most keys in a page. etcd limits pages by keys only, so pages of large values get fewer.
 const PAGE_KEYS_MAX: i64 = 1_000;

@@ -9,15 +9,16 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use tokio::time::sleep;
 
+use quorate_api::error::Error;
+use quorate_api::etcd::names;
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::request::{Condition, Operation};
+use quorate_base::types::{Key, KeyRange, Timestamp, Value};
+use quorate_client::Kv;
+use quorate_client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
+
 use crate::backup::etcd;
-use crate::client::Kv;
-use crate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
-use crate::error::Error;
-use crate::etcd::names;
 use crate::etcd_copy::CopyError;
-use crate::types::keyspace::Keyspace;
-use crate::types::request::{Condition, Operation};
-use crate::types::{Key, KeyRange, Timestamp, Value};
 
 /// Time limit of a request, for all attempts. Longer than any failover.
 const WAIT: Duration = Duration::from_secs(60);

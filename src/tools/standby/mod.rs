@@ -6,7 +6,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | [`standby_record`](crate::standby_record) | the record in the standby that says how far it is |
+//! | [`standby_record`](quorate_api::standby_record) | the record in the standby that says how far it is |
 //! | [`source`] | reads the changes of a round |
 //! | [`target`] | writes to the standby, as long as no other process has taken over |
 //! | [`run`] | repeats rounds |

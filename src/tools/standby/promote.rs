@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::standby_record::Progress;
+use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
+use quorate_base::types::overview::Arrangement;
+use quorate_base::types::{Key, Timestamp};
+
 use crate::backup::etcd;
-use crate::error::{Error, Result};
 use crate::standby::target::Target;
-use crate::standby_record::Progress;
-use crate::types::keyspace::{Keyspace, KeyspaceName};
-use crate::types::overview::Arrangement;
-use crate::types::{Key, Timestamp};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// Rounds after which the standby has all earlier writes. The round in progress may have begun before them.

@@ -8,15 +8,16 @@ use std::time::Duration;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
-use crate::client::kv::ReadOptions;
-use crate::client::snapshot::Survey;
-use crate::client::{Admin, Kv, Snapshots};
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_api::standby_record::Progress;
+use quorate_base::types::request::ReadKind;
+use quorate_base::types::standby::{PROGRESS_KEY, SOURCE_SETTING, is_marked};
+use quorate_base::types::{KeyRange, Timestamp};
+use quorate_client::kv::ReadOptions;
+use quorate_client::snapshot::Survey;
+use quorate_client::{Admin, Kv, Snapshots};
+
 use crate::standby::target::settings;
-use crate::standby_record::Progress;
-use crate::types::request::ReadKind;
-use crate::types::standby::{PROGRESS_KEY, SOURCE_SETTING, is_marked};
-use crate::types::{KeyRange, Timestamp};
 
 /// Time limit for asking whether a cluster is a standby. A cluster without a majority must still be read.
 const QUESTION_WAIT: Duration = Duration::from_secs(2);

@@ -11,16 +11,17 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio::try_join;
 
+use quorate_api::error::{Error, Result};
+use quorate_api::standby_record::{Progress, newest_of_clients};
+use quorate_base::types::keyspace::{Definition, in_etcd_keyspace};
+use quorate_base::types::request::KeyVersion;
+use quorate_base::types::{ClusterId, Key, KeyRange, Timestamp};
+use quorate_client::kv::ScanOptions;
+use quorate_client::snapshot::Survey;
+
 use crate::backup::etcd::has_keys;
-use crate::client::kv::ScanOptions;
-use crate::client::snapshot::Survey;
-use crate::error::{Error, Result};
 use crate::standby::source::{Found, Source};
 use crate::standby::target::{Stored, Target};
-use crate::standby_record::{Progress, newest_of_clients};
-use crate::types::keyspace::{Definition, in_etcd_keyspace};
-use crate::types::request::KeyVersion;
-use crate::types::{ClusterId, Key, KeyRange, Timestamp};
 
 /// From the start of one round to the start of the next.
 const INTERVAL: Duration = Duration::from_secs(1);

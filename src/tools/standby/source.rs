@@ -10,16 +10,17 @@ use std::time::Duration;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{Semaphore, mpsc};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{OverviewQuery, ReadChanges};
+use quorate_base::types::keyspace::Definition;
+use quorate_base::types::recovery::RECOVERY_SETTING;
+use quorate_base::types::request::KeyVersion;
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_client::kv::ScanOptions;
+use quorate_client::snapshot::Survey;
+use quorate_client::{Admin, Kv, Sender, Snapshots};
+
 use crate::backup::hold::Hold;
-use crate::client::kv::ScanOptions;
-use crate::client::snapshot::Survey;
-use crate::client::{Admin, Kv, Sender, Snapshots};
-use crate::error::{Error, Result};
-use crate::types::keyspace::Definition;
-use crate::types::recovery::RECOVERY_SETTING;
-use crate::types::request::KeyVersion;
-use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::request::{OverviewQuery, ReadChanges};
 
 /// Shards that are read at the same time. Each takes some round trips to another region.
 const SHARDS_AT_ONCE: usize = 64;

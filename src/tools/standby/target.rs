@@ -17,19 +17,22 @@ use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::task::JoinSet;
 
+use quorate_api::error::{Error, Result};
+use quorate_api::etcd::names;
+use quorate_api::standby_record::{
+    OWNER_KEY, PROGRESS_KEY, Progress, etcd_keyspace_of, is_copied, revisions_in,
+};
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
+use quorate_base::types::overview::Arrangement;
+use quorate_base::types::request::{Condition, KeyVersion, Operation};
+use quorate_base::types::standby::{PROMOTION_SETTING, SOURCE_SETTING};
+use quorate_base::types::{Key, KeyRange, Timestamp, Value};
+use quorate_client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
+use quorate_client::{Admin, Kv, Sender};
+
 use crate::backup::etcd;
 use crate::backup::window::Window;
-use crate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
-use crate::client::{Admin, Kv, Sender};
-use crate::error::{Error, Result};
-use crate::etcd::names;
-use crate::standby_record::{OWNER_KEY, PROGRESS_KEY, Progress, etcd_keyspace_of, is_copied, revisions_in};
-use crate::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
-use crate::types::overview::Arrangement;
-use crate::types::request::{Condition, KeyVersion, Operation};
-use crate::types::standby::{PROMOTION_SETTING, SOURCE_SETTING};
-use crate::types::{Key, KeyRange, Timestamp, Value};
-use crate::wire::request::OverviewQuery;
 
 /// Most keys in one write.
 const BATCH_KEYS_MAX: usize = 256;

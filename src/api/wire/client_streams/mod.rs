@@ -12,7 +12,8 @@ use std::time::Duration;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::env::sync::Locked;
+use quorate_base::env::sync::Locked;
+
 use crate::error::{Error, Result};
 use crate::wire::client_connectors::{SMALL_BYTES_MAX, may_be_large};
 use crate::wire::client_streams::schedule::Schedule;

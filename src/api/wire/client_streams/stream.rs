@@ -12,7 +12,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, Streaming};
 
-use crate::env::tasks::spawn;
+use quorate_base::env::tasks::spawn;
+
 use crate::error::{Error, Result};
 use crate::wire::batch::RequestBatch;
 use crate::wire::client_streams::schedule::Ending;

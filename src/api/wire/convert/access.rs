@@ -4,13 +4,14 @@
 
 use prost::Message;
 
-use crate::error::{Error, Result};
-use crate::types::access::{
+use quorate_base::types::access::{
     AccessChange, AccessName, AccessOverview, AccessRole, AccessTable, AccessToken, AccessUser, KeyGrant,
     Level, StoredAccess, TokenHash,
 };
-use crate::types::password::{PasswordHash, StoredPassword};
-use crate::types::{ClusterId, Key, NodeId};
+use quorate_base::types::password::{PasswordHash, StoredPassword};
+use quorate_base::types::{ClusterId, Key, NodeId};
+
+use crate::error::{Error, Result};
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{at_most, cluster_bytes, cluster_of, range_of, range_out, required, sixteen};
 use crate::wire::proto::v1;

@@ -4,18 +4,19 @@ use std::time::Duration;
 
 use prost::Message as _;
 
-use crate::error::{Error, Result};
-use crate::types::access::AccessChange;
-use crate::types::keyspace::{Buckets, Definition, Keyspace, KeyspaceName, Layout};
-use crate::types::limits::KeyspaceUsage;
-use crate::types::node::{Duty, Role};
-use crate::types::overview::{
+use quorate_base::types::access::AccessChange;
+use quorate_base::types::keyspace::{Buckets, Definition, Keyspace, KeyspaceName, Layout};
+use quorate_base::types::limits::KeyspaceUsage;
+use quorate_base::types::node::{Duty, Role};
+use quorate_base::types::overview::{
     Arrangement, Event, Explained, Finding, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
 };
-use crate::types::report::{Load, NodeReport, ShardReport};
-use crate::types::rule::{LABEL_CHARS_MAX, LABELS_MAX, Label, Labels, Rule};
-use crate::types::shard::{Epoch, Size as ShardSize};
-use crate::types::{ClusterId, NodeId, ReplicaId, ShardId, Timestamp};
+use quorate_base::types::report::{Load, NodeReport, ShardReport};
+use quorate_base::types::rule::{LABEL_CHARS_MAX, LABELS_MAX, Label, Labels, Rule};
+use quorate_base::types::shard::{Epoch, Size as ShardSize};
+use quorate_base::types::{ClusterId, NodeId, ReplicaId, ShardId, Timestamp};
+
+use crate::error::{Error, Result};
 use crate::wire::convert::access::{change_out, name_of, role_of as access_role_of, user_of};
 use crate::wire::convert::cluster::{member_of, member_out, numbered, shard_of, shard_out};
 use crate::wire::convert::kv::ForCluster;

@@ -1,9 +1,10 @@
 //! Converts the messages of `cluster.proto`. Pure.
 
+use quorate_base::types::node::Member;
+use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+use quorate_base::types::{ClusterId, Incarnation, Key, NodeId, ReplicaId, ShardId, Timestamp};
+
 use crate::error::{Error, Result};
-use crate::types::node::Member;
-use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-use crate::types::{ClusterId, Incarnation, Key, NodeId, ReplicaId, ShardId, Timestamp};
 use crate::wire::convert::kv;
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{

@@ -4,9 +4,10 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::{Code, Status};
 
+use quorate_base::types::RequestId;
+use quorate_base::types::keyspace::ETCD_KEYSPACE;
+
 use crate::error::{Effect, Error, Result};
-use crate::types::RequestId;
-use crate::types::keyspace::ETCD_KEYSPACE;
 use crate::wire::convert::{range_of, range_out, required};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::etcd_request::Request;

@@ -1,10 +1,11 @@
 //! Converts the history that nodes exchange for the console. Pure.
 
+use quorate_base::types::history::{Answers, HistoryPart, HistoryQuery, NodeFacts, Sample, Traffic};
+use quorate_base::types::latencies::Latencies;
+use quorate_base::types::report::Load;
+use quorate_base::types::{Key, NodeId, ShardId};
+
 use crate::error::{Error, Result};
-use crate::types::history::{Answers, HistoryPart, HistoryQuery, NodeFacts, Sample, Traffic};
-use crate::types::latencies::Latencies;
-use crate::types::report::Load;
-use crate::types::{Key, NodeId, ShardId};
 use crate::wire::convert::required;
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::history_sample::ShardLoad;

@@ -1,8 +1,9 @@
 //! Converts the messages for merges in `transport.proto`. Pure.
 
+use quorate_base::types::shard::{Epoch, MergeAttempt, MergeResult};
+use quorate_base::types::{ShardId, Timestamp};
+
 use crate::error::{Error, Result};
-use crate::types::shard::{Epoch, MergeAttempt, MergeResult};
-use crate::types::{ShardId, Timestamp};
 use crate::wire::convert::transport::{position_of, position_out};
 use crate::wire::convert::{cluster, required};
 use crate::wire::merge::{FrozenShard, MergeReadiness, MergeReply, MergeRequest};

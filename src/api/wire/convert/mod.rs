@@ -19,10 +19,11 @@ mod tests;
 
 use bytes::Bytes;
 
+use quorate_base::types::key::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
+use quorate_base::types::keyspace::value_bytes_max;
+use quorate_base::types::{ClusterId, GroupId, Key, KeyRange, NodeId, ShardId, Value};
+
 use crate::error::{Error, Result};
-use crate::types::key::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
-use crate::types::keyspace::value_bytes_max;
-use crate::types::{ClusterId, GroupId, Key, KeyRange, NodeId, ShardId, Value};
 use crate::wire::proto::v1;
 
 /// Maximum number of keys in a BatchGet, and of conditions or operations in a Write.

@@ -1,17 +1,18 @@
 //! Converts the messages of `placement.proto`, and the messages for placement in `transport.proto`. Pure.
 
-use crate::codec::value;
+use quorate_base::codec::value;
+use quorate_base::types::access::AccessChange;
+use quorate_base::types::keyspace::Definition;
+use quorate_base::types::limits::{FullKeyspace, Limits};
+use quorate_base::types::node::{JoiningNode, Member};
+use quorate_base::types::operator::{SplitPoint, Step};
+use quorate_base::types::overview::Arrangement;
+use quorate_base::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
+use quorate_base::types::report::{Report, ShardStep};
+use quorate_base::types::shard::{Epoch, ShardDescriptor};
+use quorate_base::types::{ClusterId, Incarnation, Key, NodeId, ShardId};
+
 use crate::error::{Error, Result};
-use crate::types::access::AccessChange;
-use crate::types::keyspace::Definition;
-use crate::types::limits::{FullKeyspace, Limits};
-use crate::types::node::{JoiningNode, Member};
-use crate::types::operator::{SplitPoint, Step};
-use crate::types::overview::Arrangement;
-use crate::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
-use crate::types::report::{Report, ShardStep};
-use crate::types::shard::{Epoch, ShardDescriptor};
-use crate::types::{ClusterId, Incarnation, Key, NodeId, ShardId};
 use crate::wire::convert::access::{stored_of, stored_out};
 use crate::wire::convert::admin::{
     arrangement_bytes, arrangement_in, definition_of, definition_out, node_report_of, node_report_out,

@@ -4,10 +4,11 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::value;
+use quorate_base::codec::value;
+use quorate_base::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
+use quorate_base::types::{ClusterId, NodeId, ShardId, Timestamp};
+
 use crate::error::{Error, Result};
-use crate::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
-use crate::types::{ClusterId, NodeId, ShardId, Timestamp};
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{at_most, cluster_bytes, cluster_of, range_of, range_out, required};
 use crate::wire::proto::v1;

@@ -6,19 +6,20 @@ use proptest::option;
 use proptest::prelude::*;
 use prost::Message;
 
-use crate::error::Error;
-use crate::types::keyspace::{Buckets, Definition, Keyspace, Layout};
-use crate::types::log::{LogEntry, Payload, Vote};
-use crate::types::node::DiskSpace;
-use crate::types::placement::PlacementCommand;
-use crate::types::request::{
+use quorate_base::types::keyspace::{Buckets, Definition, Keyspace, Layout};
+use quorate_base::types::log::{LogEntry, Payload, Vote};
+use quorate_base::types::node::DiskSpace;
+use quorate_base::types::placement::PlacementCommand;
+use quorate_base::types::request::{
     Answered, Condition, KeyValue, Mutation, RANGES_MAX, ReadKind, Requirement, Versioned, Write,
     WriteAnswer, WriteKind,
 };
-use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-use crate::types::{
+use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+use quorate_base::types::{
     ClusterId, GroupId, Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp,
 };
+
+use crate::error::Error;
 use crate::wire::convert::{KEYS_MAX, admin, cluster, kv, placement, transport};
 use crate::wire::decode_any;
 use crate::wire::request::{
@@ -87,11 +88,11 @@ fn operation() -> impl Strategy<Value = Mutation> {
         (key(), value(), 1..u32::MAX).prop_map(|(key, value, ttl)| Mutation::put(
             key,
             value,
-            crate::types::Ttl::from_seconds(ttl)
+            quorate_base::types::Ttl::from_seconds(ttl)
         )),
         (key(), any::<i64>()).prop_map(|(key, amount)| Mutation::Add { key, amount }),
         (key(), any::<i64>(), 1..u32::MAX).prop_map(|(key, amount, ttl)| {
-            Mutation::AddWithTtl { key, amount, ttl: crate::types::Ttl::from_seconds(ttl).unwrap() }
+            Mutation::AddWithTtl { key, amount, ttl: quorate_base::types::Ttl::from_seconds(ttl).unwrap() }
         }),
     ]
 }
@@ -265,7 +266,7 @@ proptest! {
         bucketed in any::<bool>(),
     ) {
         let unordered = bucketed.then(|| Unordered { resume: resume.clone() });
-        let with_ttl = |found| crate::types::request::StoredValue::new(found, crate::types::Ttl::from_seconds(number));
+        let with_ttl = |found| quorate_base::types::request::StoredValue::new(found, quorate_base::types::Ttl::from_seconds(number));
         let found: Vec<_> = found.into_iter().map(|found| found.map(with_ttl)).collect();
         let one = found[0].clone();
         let came = kv::got_of(sent(&kv::got_out((one.clone(), answered))));

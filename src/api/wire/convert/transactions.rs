@@ -5,10 +5,11 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::value;
+use quorate_base::codec::value;
+use quorate_base::types::transaction::{Attempt, AttemptState, StepOutcome};
+use quorate_base::types::{RequestId, ShardId, Timestamp};
+
 use crate::error::{Error, Result};
-use crate::types::transaction::{Attempt, AttemptState, StepOutcome};
-use crate::types::{RequestId, ShardId, Timestamp};
 use crate::wire::proto::v1;
 use crate::wire::request::{AttemptQuestion, HoldKeys, StepRequest};
 

@@ -21,10 +21,11 @@ use tokio::task::AbortHandle;
 use tonic::Streaming;
 use tonic::metadata::MetadataMap;
 
-use crate::env::sync::Locked;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::node::DiskSpace;
+use quorate_base::types::{GroupId, Position};
+
 use crate::error::{Error, Result};
-use crate::types::node::DiskSpace;
-use crate::types::{GroupId, Position};
 use crate::wire::connector::Connector;
 use crate::wire::convert::transport;
 use crate::wire::proto::v1;

@@ -14,8 +14,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 use tonic::metadata::MetadataMap;
 
+use quorate_base::types::request::WriteKind;
+
 use crate::error::{Error, Result};
-use crate::types::request::WriteKind;
 use crate::wire::connector::Connector;
 use crate::wire::convert::{kv, required, transactions, transport};
 use crate::wire::origin::Origin;

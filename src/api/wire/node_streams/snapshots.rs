@@ -11,8 +11,9 @@ use futures::{Stream, StreamExt, future, stream};
 use tokio::sync::oneshot;
 use tonic::metadata::MetadataMap;
 
+use quorate_base::types::log::Vote;
+
 use crate::error::{Error, Result};
-use crate::types::log::Vote;
 use crate::wire::connector::Connector;
 use crate::wire::convert::transport as convert;
 use crate::wire::proto::v1;

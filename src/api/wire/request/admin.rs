@@ -1,13 +1,14 @@
 //! Requests of administrators, and their responses. Pure.
 
-use crate::types::access::{AccessOverview, Level};
-use crate::types::keyspace::Definition;
-use crate::types::limits::KeyspaceUsage;
-use crate::types::node::Member;
-use crate::types::overview::{Arrangement, Explained, Overview};
-use crate::types::recovery::{RecoveryReport, RecoveryRequest};
-use crate::types::shard::ShardDescriptor;
-use crate::types::{ClusterId, GroupId, Key, NodeId, ReplicaId, ShardId};
+use quorate_base::types::access::{AccessOverview, Level};
+use quorate_base::types::keyspace::Definition;
+use quorate_base::types::limits::KeyspaceUsage;
+use quorate_base::types::node::Member;
+use quorate_base::types::overview::{Arrangement, Explained, Overview};
+use quorate_base::types::recovery::{RecoveryReport, RecoveryRequest};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{ClusterId, GroupId, Key, NodeId, ReplicaId, ShardId};
+
 use crate::wire::request::{ReplicaName, requests};
 
 requests! {

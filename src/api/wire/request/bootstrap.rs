@@ -1,7 +1,7 @@
 //! Requests with which nodes form a cluster or join one. Pure.
 
-use crate::types::node::{JoiningNode, Member, StartId};
-use crate::types::{ClusterId, Incarnation, NodeId};
+use quorate_base::types::node::{JoiningNode, Member, StartId};
+use quorate_base::types::{ClusterId, Incarnation, NodeId};
 
 /// One node of `--initial-cluster`, as it describes itself while the cluster forms.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -87,7 +87,7 @@ pub struct JoinRequest {
     /// The `--initial-cluster-token` of the cluster.
     pub token: String,
     pub joining_node: JoiningNode,
-    /// What its program supports, as in [`NodeReport`](crate::types::report::NodeReport::feature_level).
+    /// What its program supports, as in [`NodeReport`](quorate_base::types::report::NodeReport::feature_level).
     pub feature_level: u32,
 }
 

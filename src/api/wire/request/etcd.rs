@@ -2,8 +2,9 @@
 //!
 //! The messages of `proto/etcd` are the data model of the API, so they are used without conversion.
 
-use crate::types::keyspace::KeyspaceName;
-use crate::types::{KeyRange, RequestId};
+use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::{KeyRange, RequestId};
+
 use crate::wire::proto::etcd;
 use crate::wire::request::requests;
 

@@ -1,12 +1,13 @@
 //! Requests between nodes, except Raft messages, and their responses. Pure.
 
-use crate::types::access::AccessChange;
-use crate::types::history::{HistoryPart, HistoryQuery};
-use crate::types::placement::{PlacementAnswer, PlacementCommand, ReportReply};
-use crate::types::report::Report;
-use crate::types::shard::ShardDescriptor;
-use crate::types::transaction::{AttemptState, StepOutcome};
-use crate::types::{GroupId, Key, NodeId, Position, Timestamp};
+use quorate_base::types::access::AccessChange;
+use quorate_base::types::history::{HistoryPart, HistoryQuery};
+use quorate_base::types::placement::{PlacementAnswer, PlacementCommand, ReportReply};
+use quorate_base::types::report::Report;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::transaction::{AttemptState, StepOutcome};
+use quorate_base::types::{GroupId, Key, NodeId, Position, Timestamp};
+
 use crate::wire::merge::{MergeReply, MergeRequest};
 use crate::wire::request::{
     AttemptQuestion, Check, CheckResult, Confirmation, CreateReplica, Creation, EtcdAnswer, EtcdRequest,

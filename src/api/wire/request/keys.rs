@@ -4,12 +4,17 @@ use std::collections::BTreeMap;
 use std::slice;
 use std::time::Duration;
 
-use crate::types::key::Anchor;
-use crate::types::keyspace::KeyspaceName;
-use crate::types::read::{ChangesPage, ConsistentSnapshot, ReadChanges, Scan, WatchShard, WatchedShard};
-use crate::types::request::{Answered, KeyValue, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer};
-use crate::types::shard::ShardDescriptor;
-use crate::types::{Key, KeyRange, Timestamp, Ttl};
+use quorate_base::types::key::Anchor;
+use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::read::{
+    ChangesPage, ConsistentSnapshot, ReadChanges, Scan, WatchShard, WatchedShard,
+};
+use quorate_base::types::request::{
+    Answered, KeyValue, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer,
+};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
+
 use crate::wire::request::{Audience, Request, Requests, Response, TypedRequest, requests};
 
 /// Reads one key.

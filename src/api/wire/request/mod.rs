@@ -32,10 +32,10 @@ pub use typed::{Audience, Requests, TypedRequest};
 
 use std::time::Duration;
 
-use crate::types::RequestId;
-use crate::types::key::Anchor;
+use quorate_base::types::RequestId;
+use quorate_base::types::key::Anchor;
 /// Parts of requests that the storage uses too.
-pub use crate::types::read::{
+pub use quorate_base::types::read::{
     ChangesPage, ConsistentSnapshot, HashedRange, ReadChanges, Scan, WatchShard, WatchStart, WatchedShard,
 };
 

@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::types::log::{LogEntry, Vote};
-use crate::types::{GroupId, Position, ReplicaId};
+use quorate_base::types::log::{LogEntry, Vote};
+use quorate_base::types::{GroupId, Position, ReplicaId};
+
 use crate::wire::request::{Audience, Request, Requests, Response, TypedRequest, requests};
 
 /// Sender and receiver of a Raft message.

@@ -5,11 +5,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::access::StoredAccess;
-use crate::types::keyspace::{Definition, Keyspace};
-use crate::types::node::Member;
-use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-use crate::types::{Key, NodeId, Position, ReplicaId, ShardId, Timestamp};
+use quorate_base::types::access::StoredAccess;
+use quorate_base::types::keyspace::{Definition, Keyspace};
+use quorate_base::types::node::Member;
+use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+use quorate_base::types::{Key, NodeId, Position, ReplicaId, ShardId, Timestamp};
 
 /// Bounds epochs that a recovery skips. Placement and clients can know shards that no survivor has seen, and keep the one with the
 /// higher epoch.

@@ -1,8 +1,8 @@
 //! Requests between nodes that create, check and remove replicas. Pure.
 
-use crate::types::read::HashedRange;
-use crate::types::shard::{HashAtPosition, ShardDescriptor};
-use crate::types::{ReplicaId, ShardId};
+use quorate_base::types::read::HashedRange;
+use quorate_base::types::shard::{HashAtPosition, ShardDescriptor};
+use quorate_base::types::{ReplicaId, ShardId};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaName {

@@ -1,7 +1,8 @@
 //! Requests for the locations of shards, and their responses. Pure.
 
-use crate::types::shard::ShardDescriptor;
-use crate::types::{Key, NodeId};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{Key, NodeId};
+
 use crate::wire::request::requests;
 
 requests! {

@@ -12,12 +12,13 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 
+use quorate_base::types::access::Level;
+use quorate_base::types::caller::Caller;
+use quorate_base::types::log::Vote;
+use quorate_base::types::node::{DiskSpace, Member};
+use quorate_base::types::{ClusterId, NodeId};
+
 use crate::error::Result;
-use crate::types::access::Level;
-use crate::types::caller::Caller;
-use crate::types::log::Vote;
-use crate::types::node::{DiskSpace, Member};
-use crate::types::{ClusterId, NodeId};
 use crate::wire::request::{
     AdminRequest, AppendRequest, AppendResponse, Audience, Request, Response, Route, SnapshotHeader,
     StatusQuery, TypedRequest,

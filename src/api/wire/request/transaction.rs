@@ -1,7 +1,7 @@
 //! Requests between nodes for writes and reads of several shards. Pure.
 
-use crate::types::transaction::{Attempt, Step};
-use crate::types::{Key, RequestId};
+use quorate_base::types::transaction::{Attempt, Step};
+use quorate_base::types::{Key, RequestId};
 
 /// Applies a step. For the leader of the shard with its first key.
 #[derive(Debug, Clone, PartialEq, Eq)]

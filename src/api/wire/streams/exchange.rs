@@ -11,7 +11,8 @@ use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::env::sync::Locked;
+use quorate_base::env::sync::Locked;
+
 use crate::error::{Error, Result};
 use crate::wire::status::SentCall;
 use crate::wire::streams::outbox::{Discarded, Outbox, WaitingFrames};

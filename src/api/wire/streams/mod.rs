@@ -13,8 +13,9 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
-use crate::env::sync::Locked;
-use crate::env::tasks::spawn_on;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::spawn_on;
+
 use crate::error::{Error, Result};
 use crate::wire::connector::{Connection, Connector, MESSAGE_BYTES_MAX};
 use crate::wire::proto::v1::transport_client::TransportClient;

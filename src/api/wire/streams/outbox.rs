@@ -9,10 +9,10 @@ use std::task::{Context, Poll, Waker};
 use futures::Stream;
 use prost::Message;
 
-use crate::env::sync::Locked;
-use crate::env::turn::wake_after_turn;
-use crate::telemetry::metrics;
-use crate::telemetry::metrics::Queue;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::turn::wake_after_turn;
+use quorate_base::telemetry::metrics;
+use quorate_base::telemetry::metrics::Queue;
 
 /// Maximum size of the waiting frames in bytes. Full: streams take no further requests from their senders
 /// until the network has accepted some frames.

@@ -8,8 +8,9 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::server::{StartHandshake, TlsStream};
 
-use crate::telemetry::metrics::Port;
-use crate::types::caller::Credentials;
+use quorate_base::telemetry::metrics::Port;
+use quorate_base::types::caller::Credentials;
+
 use crate::wire::status::REQUIRES_TLS;
 use crate::wire::tls::certificate::Certificate;
 use crate::wire::tls::directory::NodeTls;

@@ -15,7 +15,8 @@ use rustls::{
     InconsistentKeys, RootCertStore, ServerConfig, SignatureScheme, SupportedProtocolVersion,
 };
 
-use crate::telemetry::metrics::Port;
+use quorate_base::telemetry::metrics::Port;
+
 use crate::wire::tls::certificate::{Certificate, NODE_NAME, first_to_expire, read_pem};
 use crate::wire::tls::failure::fault;
 use crate::wire::tls::files::{AUTHORITIES_FILE, CERTIFICATE_FILE, KEY_FILE, OwnFiles, TlsFiles};

@@ -10,10 +10,11 @@ use rustls::pki_types::UnixTime;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::time::Instant;
 
-use crate::env::clock::Clock;
-use crate::env::tasks::offload;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::tasks::offload;
+use quorate_base::telemetry::metrics::Port;
+
 use crate::error::Error;
-use crate::telemetry::metrics::Port;
 use crate::wire::tls::certificate::Certificate;
 use crate::wire::tls::configs;
 use crate::wire::tls::configs::NodeConfigs;

@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use crate::env::files::{DiskFiles, Files as _};
+use quorate_base::env::files::{DiskFiles, Files as _};
 
 /// The certificate of the node or client, followed by intermediate ones.
 pub const CERTIFICATE_FILE: &str = "tls.crt";

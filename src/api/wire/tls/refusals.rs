@@ -9,8 +9,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::env::sync::Locked;
-use crate::telemetry::metrics::Port;
+use quorate_base::env::sync::Locked;
+use quorate_base::telemetry::metrics::Port;
+
 use crate::wire::tls::failure::explain_refusal;
 
 /// Refusals that are logged in one interval, so that clients cannot fill the disk. Full: further ones are not logged.

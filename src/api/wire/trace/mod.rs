@@ -17,9 +17,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tracing::warn;
 
-use crate::env::clock::system_ns;
-use crate::env::rng::Randomness;
-use crate::env::sync::Locked;
+use quorate_base::env::clock::system_ns;
+use quorate_base::env::rng::Randomness;
+use quorate_base::env::sync::Locked;
+
 use crate::wire::http_client::{HttpClient, HttpRequest, HttpResponse};
 use crate::wire::trace::settings::TraceSettings;
 

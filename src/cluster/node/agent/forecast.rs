@@ -9,9 +9,10 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::env::clock::Clock;
-use crate::env::files::Files;
-use crate::env::tasks::{TaskResult, offload};
+use quorate_base::env::clock::Clock;
+use quorate_base::env::files::Files;
+use quorate_base::env::tasks::{TaskResult, offload};
+
 use crate::node::members::saved_list::SavedList;
 
 const FILE: &str = "free-space";

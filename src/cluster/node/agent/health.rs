@@ -7,11 +7,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
+use quorate_api::wire::request::{Call, Channel, RaftRequest, Route};
+use quorate_base::types::NodeId;
+use quorate_storage::wal::SyncStats;
+
 use crate::node::replicas::registry::Registry;
 use crate::raft;
-use crate::types::NodeId;
-use crate::wal::SyncStats;
-use crate::wire::request::{Call, Channel, RaftRequest, Route};
 
 /// How long a peer may take to answer.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);

@@ -10,10 +10,19 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::env::clock::Clock;
-use crate::env::tasks::TaskResult;
-use crate::env::throttle::SnapshotThrottle;
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::telemetry::metrics;
+use quorate_base::types::limits::Limits;
+use quorate_base::types::node::{Member, Role};
+use quorate_base::types::report::{FEATURE_LEVEL, NodeReport, Report, ShardReport};
+use quorate_base::types::rule::Labels;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{NodeId, ShardId};
+use quorate_storage::wal::SyncStats;
+
 use crate::node::agent::health::NodeHealth;
 use crate::node::agent::stepper::StepQueue;
 use crate::node::members::access::Access;
@@ -29,14 +38,6 @@ use crate::node::routing::round_trips::RoundTrips;
 use crate::node::routing::router::Router;
 use crate::placement::PlacementCommand;
 use crate::placement::state::removal_notice;
-use crate::telemetry::metrics;
-use crate::types::limits::Limits;
-use crate::types::node::{Member, Role};
-use crate::types::report::{FEATURE_LEVEL, NodeReport, Report, ShardReport};
-use crate::types::rule::Labels;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{NodeId, ShardId};
-use crate::wal::SyncStats;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Shards in one report. The rest follows at once in further reports.
@@ -338,8 +339,8 @@ impl Acknowledged {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::KeyRange;
-    use crate::types::shard::Epoch;
+    use quorate_base::types::KeyRange;
+    use quorate_base::types::shard::Epoch;
 
     fn shard(id: u64, bounds: u64) -> ShardDescriptor {
         ShardDescriptor {

@@ -18,8 +18,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::env::tasks::{TaskResult, offload};
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::Channel;
+use quorate_base::env::tasks::{TaskResult, offload};
+use quorate_base::types::node::DiskSpace;
+use quorate_base::types::operator::{SplitPoint, Step};
+use quorate_base::types::report::ShardStep;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{GroupId, NodeId, ShardId};
+
 use crate::node::changes::membership::MembershipChanges;
 use crate::node::changes::membership_step::MembershipChange;
 use crate::node::changes::merge::{MergePlan, Merges};
@@ -28,12 +35,6 @@ use crate::node::placement::client::PlacementClient;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
 use crate::node::routing::router::Router;
-use crate::types::node::DiskSpace;
-use crate::types::operator::{SplitPoint, Step};
-use crate::types::report::ShardStep;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{GroupId, NodeId, ShardId};
-use crate::wire::request::Channel;
 
 /// Steps that wait. Full: further steps are dropped, and placement sends them again.
 const STEPS_WAITING_MAX: usize = 256;
@@ -261,8 +262,8 @@ impl Worker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::KeyRange;
-    use crate::types::shard::Epoch;
+    use quorate_base::types::KeyRange;
+    use quorate_base::types::shard::Epoch;
 
     #[test]
     fn leadership_transfers_run_beside_other_steps_and_those_run_one_at_a_time() {

@@ -17,16 +17,17 @@ use tokio_util::sync::CancellationToken;
 use tracing::field::display;
 use tracing::{info, warn};
 
-use crate::env::tasks::TaskResult;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::Channel;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{GroupId, ReplicaId};
+
 use crate::node::changes::membership_step::{MembershipChange, next_step};
 use crate::node::changes::membership_worker::{Candidates, Worker, is_recent, refused};
 use crate::node::placement::client::PlacementClient;
 use crate::node::replicas::registry::Registry;
 use crate::raft::Group;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{GroupId, ReplicaId};
-use crate::wire::request::Channel;
 
 /// Concurrent changes, and waiting requests. Full: rejected as Overloaded.
 const CHANGES_MAX: usize = 64;

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::machine::Membership;
-use crate::types::{NodeId, ReplicaId, ReplicaKind};
+use quorate_base::types::{NodeId, ReplicaId, ReplicaKind};
+use quorate_storage::machine::Membership;
 
 /// A requested change of a group's replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

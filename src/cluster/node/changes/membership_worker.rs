@@ -7,19 +7,20 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{
+    Call, Channel, CreateReplica, Creation, InternalRequest, ReplicaName, TypedRequest,
+};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{GroupId, NodeId, ReplicaId, ShardId, shard};
+use quorate_storage::shard::row::MergeRole;
+
 use crate::node::changes::membership_step::{ChangeRefusal, MembershipChange, NextStep, next_step};
 use crate::node::placement::client::PlacementClient;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::merge_in_progress;
 use crate::raft::{Group, Leadership, ObservedMembership};
-use crate::shard::row::MergeRole;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{GroupId, NodeId, ReplicaId, ShardId, shard};
-use crate::wire::request::{
-    Call, Channel, CreateReplica, Creation, InternalRequest, ReplicaName, TypedRequest,
-};
 
 /// How long a completed change is remembered. Meanwhile a repeated request gets its outcome, and the added
 /// replica counts as a possible member.

@@ -1,12 +1,13 @@
 //! Splits a shard at a key: allocates ids for the new shard and proposes the split.
 
-use crate::env::tasks::offload;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_base::env::tasks::offload;
+use quorate_base::types::shard::{ShardDescriptor, Size};
+use quorate_base::types::{Key, ReplicaId, ShardId, keyspace, shard};
+use quorate_storage::shard::command::{Split, SplitOutcome};
+
 use crate::node::placement::client::PlacementClient;
 use crate::node::replicas::replica::{Replica, merge_in_progress};
-use crate::shard::command::{Split, SplitOutcome};
-use crate::types::shard::{ShardDescriptor, Size};
-use crate::types::{Key, ReplicaId, ShardId, keyspace, shard};
 
 /// Splits the shard of a replica that is the leader, and returns both halves. Fails if the shard has changed
 /// since it was read here. `left` is the size below `at`, if it is known. Not cancel-safe: a dropped call may have taken effect.

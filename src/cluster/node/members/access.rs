@@ -12,16 +12,17 @@ use std::sync::{Arc, RwLock};
 
 use tracing::warn;
 
-use crate::env::clock::Clock;
-use crate::env::files::Files;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::convert::access::decode_table;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::files::Files;
+use quorate_base::types::access::{AccessName, AccessTable, AccessToken, Level, StoredAccess, TokenHash};
+use quorate_base::types::caller::Credentials;
+use quorate_base::types::password::StoredPassword;
+use quorate_base::types::rights::Rights;
+
 use crate::node::members::saved_list;
 use crate::node::members::saved_list::SavedList;
-use crate::types::access::{AccessName, AccessTable, AccessToken, Level, StoredAccess, TokenHash};
-use crate::types::caller::Credentials;
-use crate::types::password::StoredPassword;
-use crate::types::rights::Rights;
-use crate::wire::convert::access::decode_table;
 
 const FILE: &str = "access";
 
@@ -270,10 +271,10 @@ pub fn is_access(bytes: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::files::DiskFiles;
-    use crate::types::access::{AccessRole, AccessUser};
-    use crate::types::password::PasswordHash;
-    use crate::wire::convert::access::encode_table;
+    use quorate_api::wire::convert::access::encode_table;
+    use quorate_base::env::files::DiskFiles;
+    use quorate_base::types::access::{AccessRole, AccessUser};
+    use quorate_base::types::password::PasswordHash;
 
     fn open(directory: &Path) -> Access {
         Access::open(Arc::new(DiskFiles), directory, Clock::manual(100)).unwrap()

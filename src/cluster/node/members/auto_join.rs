@@ -15,15 +15,16 @@ use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
+use quorate_api::wire::request::{Call, Channel, FormRequest, FormResponse, InternalRequest};
+use quorate_base::types::ClusterId;
+use quorate_base::types::node::Member;
+
 use crate::node::members::formation_driver::{FormationDriver, FormationError, FormationHandle, Setup};
 use crate::node::members::identity::DataDirectory;
 use crate::node::members::initial_nodes::{Formed, InitialNodeList};
 use crate::node::members::introductions::ALL_INTRODUCED;
 use crate::node::members::joining;
 use crate::node::members::joining::JoinError;
-use crate::types::ClusterId;
-use crate::types::node::Member;
-use crate::wire::request::{Call, Channel, FormRequest, FormResponse, InternalRequest};
 
 /// How long a node may take to answer. A new connection may take one second of it.
 const ANSWER_MAX: Duration = Duration::from_secs(2);

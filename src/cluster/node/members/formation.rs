@@ -24,14 +24,15 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::wire::request::{FormRequest, FormResponse, InitialNode};
+use quorate_base::types::ClusterId;
+use quorate_base::types::command::command_with;
+
 use crate::node::members::formation_refusal::{FormationRefusal, WaitReason};
 use crate::node::members::initial_nodes::{
     FormationRecord, Formed, INITIAL_NODES_MAX, InitialNodeList, ListedNode, hash_of_listed, listed_of,
     text_of,
 };
-use crate::types::ClusterId;
-use crate::types::command::command_with;
-use crate::wire::request::{FormRequest, FormResponse, InitialNode};
 
 /// What the driver does next.
 #[derive(Debug, Clone, PartialEq, Eq)]

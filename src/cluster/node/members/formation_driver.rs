@@ -12,15 +12,16 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info, warn};
 
-use crate::env::sync::Locked;
-use crate::error::Error;
+use quorate_api::error::Error;
+use quorate_api::wire::request::{Call, Channel, FormRequest, FormResponse, InitialNode, InternalRequest};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::Incarnation;
+
 use crate::node::members::formation::{Formation, NextAction};
 use crate::node::members::formation_refusal::{FormationRefusal, WaitReason};
 use crate::node::members::identity::{DataDirectory, IdentityError};
 use crate::node::members::initial_nodes::{FormationRecord, Formed, ListedNode, hash_of_listed};
 use crate::node::members::introductions::Introductions;
-use crate::types::Incarnation;
-use crate::wire::request::{Call, Channel, FormRequest, FormResponse, InitialNode, InternalRequest};
 
 /// How often a listed node without a pending call is called.
 const DIAL_INTERVAL: Duration = Duration::from_millis(200);

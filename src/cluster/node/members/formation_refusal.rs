@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use quorate_base::types::{ClusterId, Incarnation};
+
 use crate::node::members::initial_nodes::ListedNode;
-use crate::types::{ClusterId, Incarnation};
 
 /// Why this node stops instead of forming a cluster. No data is lost.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

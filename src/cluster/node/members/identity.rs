@@ -17,11 +17,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs, io};
 
-use crate::env::files::Files;
+use quorate_base::env::files::Files;
+use quorate_base::types::{Incarnation, NodeId};
+
 use crate::node::members::identity_file::{DecodeError, FORMAT, FORMAT_READ_MIN, Identity};
 use crate::node::members::initial_nodes::{FormationRecord, Formed};
 use crate::node::members::starts::{STARTS_MAX, Start};
-use crate::types::{Incarnation, NodeId};
 
 const LOCK: &str = "lock";
 const IDENTITY: &str = "identity";

@@ -7,11 +7,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use quorate_api::wire::request::InitialNode;
+use quorate_base::types::node::StartId;
+use quorate_base::types::{Incarnation, NodeId};
+
 use crate::node::members::initial_nodes::{FormationRecord, Formed, InitialNodeList};
 use crate::node::members::starts::Start;
-use crate::types::node::StartId;
-use crate::types::{Incarnation, NodeId};
-use crate::wire::request::InitialNode;
 
 /// Format of the whole data directory. It rises when any format in the directory changes, so that an
 /// incompatible directory is refused at the start and not at the first unreadable record. 2: the row of a

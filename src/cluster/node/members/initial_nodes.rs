@@ -5,8 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::types::{ClusterId, Incarnation, NodeId};
-use crate::wire::request::{FormResponse, InitialNode};
+use quorate_api::wire::request::{FormResponse, InitialNode};
+use quorate_base::types::{ClusterId, Incarnation, NodeId};
 
 /// The most nodes that a cluster can be formed of. More can join later.
 pub const INITIAL_NODES_MAX: usize = 32;

@@ -11,21 +11,22 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::env::rng::Randomness;
-use crate::env::tasks::TaskResult;
+use quorate_api::wire::identity::IdentityCell;
+use quorate_api::wire::request::{
+    AdminRequest, Call, Channel, FormRequest, FormResponse, InitialNode, InternalRequest, Introduction,
+    Objection, Service, StatusQuery, Welcome,
+};
+use quorate_base::env::rng::Randomness;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::types::node::{Member, StartId};
+use quorate_base::types::{ClusterId, NodeId};
+
 use crate::node::members::identity::{DataDirectory, IdentityError};
 use crate::node::members::member_list::Members;
 use crate::node::members::starts;
 use crate::node::members::starts::{Claim, Introduced, Start, check_claim};
 use crate::placement::state::removal_notice;
 use crate::raft::Fail;
-use crate::types::node::{Member, StartId};
-use crate::types::{ClusterId, NodeId};
-use crate::wire::identity::IdentityCell;
-use crate::wire::request::{
-    AdminRequest, Call, Channel, FormRequest, FormResponse, InitialNode, InternalRequest, Introduction,
-    Objection, Service, StatusQuery, Welcome,
-};
 
 /// How often the node introduces itself again: another node may have been away, or may have taken this one
 /// for dead.

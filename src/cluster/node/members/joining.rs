@@ -10,15 +10,16 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::env::tasks::offload;
-use crate::error::Error;
+use quorate_api::error::Error;
+use quorate_api::wire::request::{Call, Channel, InternalRequest, JoinRequest, JoinResponse};
+use quorate_base::env::tasks::offload;
+use quorate_base::types::NodeId;
+use quorate_base::types::node::{JoiningNode, Member};
+use quorate_base::types::report::FEATURE_LEVEL;
+
 use crate::node::members::formation_driver::Setup;
 use crate::node::members::identity::{DataDirectory, IdentityError};
 use crate::node::members::initial_nodes::InitialNodeList;
-use crate::types::NodeId;
-use crate::types::node::{JoiningNode, Member};
-use crate::types::report::FEATURE_LEVEL;
-use crate::wire::request::{Call, Channel, InternalRequest, JoinRequest, JoinResponse};
 
 /// How long the node tries to join: the cluster's nodes may be starting too.
 const JOIN_MAX: Duration = Duration::from_secs(60);
@@ -166,15 +167,15 @@ mod tests {
     use futures::stream::BoxStream;
 
     use super::*;
-    use crate::env::files::DiskFiles;
-    use crate::error::Result;
-    use crate::types::Incarnation;
-    use crate::types::log::Vote;
-    use crate::wire::channel::GrpcChannel;
-    use crate::wire::request::{
+    use quorate_api::error::Result;
+    use quorate_api::wire::channel::GrpcChannel;
+    use quorate_api::wire::request::{
         AppendRequest, AppendResponse, InitialNode, InternalResponse, Request, Response, Route, Service,
         SnapshotHeader,
     };
+    use quorate_base::env::files::DiskFiles;
+    use quorate_base::types::Incarnation;
+    use quorate_base::types::log::Vote;
 
     /// Returns the prepared answers in order, whatever the address, and then connection errors. Records the
     /// requests.
@@ -301,7 +302,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_inconsistent_response_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let forged = JoinResponse { cluster: crate::types::ClusterId([7; 16]), ..joined(9) };
+        let forged = JoinResponse { cluster: quorate_base::types::ClusterId([7; 16]), ..joined(9) };
         for answer in [forged, joined(1), joined(0)] {
             let answers = vec![Ok(Response::Internal(InternalResponse::Join(answer)))];
             let (ended, _) = joins(opened_again(dir.path()).await, answers).await;

@@ -1,9 +1,10 @@
 //! The members, groups and shard with which a cluster begins. Pure.
 
+use quorate_base::types::node::Member;
+use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+use quorate_base::types::{KeyRange, NodeId, ReplicaId, ShardId};
+
 use crate::node::members::initial_nodes::Formed;
-use crate::types::node::Member;
-use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-use crate::types::{KeyRange, NodeId, ReplicaId, ShardId};
 
 /// The initial state of a cluster. Every node computes the same one from the list of initial nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]

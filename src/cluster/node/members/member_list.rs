@@ -20,14 +20,15 @@ use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use tracing::info;
 
-use crate::env::files::Files;
+use quorate_api::wire::request::Channel;
+use quorate_base::env::files::Files;
+use quorate_base::types::NodeId;
+use quorate_base::types::node::{Member, StartId};
+
 use crate::node::members::identity::REMOVED;
 use crate::node::members::saved_list;
 use crate::node::members::saved_list::SavedList;
 use crate::node::members::starts::Introduced;
-use crate::types::NodeId;
-use crate::types::node::{Member, StartId};
-use crate::wire::request::Channel;
 
 const FILE: &str = "members";
 const INTRODUCED: &str = "introduced";
@@ -267,10 +268,10 @@ mod tests {
     use std::sync::Mutex;
 
     use super::*;
-    use crate::env::files::DiskFiles;
-    use crate::types::Incarnation;
-    use crate::wire::channel::GrpcChannel;
-    use crate::wire::request::Service;
+    use quorate_api::wire::channel::GrpcChannel;
+    use quorate_api::wire::request::Service;
+    use quorate_base::env::files::DiskFiles;
+    use quorate_base::types::Incarnation;
 
     /// Records the addresses of the members that it receives.
     #[derive(Default)]

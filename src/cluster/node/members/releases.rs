@@ -10,15 +10,16 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::env::files::Files;
-use crate::env::tasks::offload;
-use crate::error::Error;
+use quorate_api::error::Error;
+use quorate_api::wire::request::{Call, Channel, FormResponse, InternalRequest, Service};
+use quorate_base::env::files::Files;
+use quorate_base::env::tasks::offload;
+use quorate_base::types::report::{FEATURE_LEVEL_MIN, RELEASE_MIN};
+use quorate_base::types::{ClusterId, Incarnation};
+
 use crate::node::members::formation_driver::Setup;
 use crate::node::members::identity;
 use crate::node::members::member_list;
-use crate::types::report::{FEATURE_LEVEL_MIN, RELEASE_MIN};
-use crate::types::{ClusterId, Incarnation};
-use crate::wire::request::{Call, Channel, FormResponse, InternalRequest, Service};
 
 /// How long a node may take to answer. A new connection may take one second of it.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -101,14 +102,14 @@ mod tests {
     use futures::stream::BoxStream;
 
     use super::*;
-    use crate::env::files::DiskFiles;
-    use crate::error::Result;
-    use crate::types::NodeId;
-    use crate::types::log::Vote;
-    use crate::types::node::Member;
-    use crate::wire::request::{
+    use quorate_api::error::Result;
+    use quorate_api::wire::request::{
         AppendRequest, AppendResponse, InternalResponse, Request, Response, Route, SnapshotHeader,
     };
+    use quorate_base::env::files::DiskFiles;
+    use quorate_base::types::NodeId;
+    use quorate_base::types::log::Vote;
+    use quorate_base::types::node::Member;
 
     /// A node of a cluster with this token, which answers `SurveyNode` with this error.
     #[derive(Clone)]

@@ -12,9 +12,9 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use tracing::warn;
 
-use crate::codec::value;
-use crate::env::files::Files;
-use crate::env::tasks::offload;
+use quorate_base::codec::value;
+use quorate_base::env::files::Files;
+use quorate_base::env::tasks::offload;
 
 const FORMAT: u8 = 1;
 /// Bytes of the checksum after the list.
@@ -103,7 +103,7 @@ pub(in crate::node) fn decode<T: DeserializeOwned>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::files::DiskFiles;
+    use quorate_base::env::files::DiskFiles;
 
     fn open(directory: &Path) -> SavedList {
         SavedList::new(Arc::new(DiskFiles), directory, "numbers")

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tracing::{info, warn};
 
-use crate::env::files::Files;
+use quorate_base::env::files::Files;
+
 use crate::node::members::saved_list::SavedList;
 
 const FILE: &str = "standby";

@@ -12,8 +12,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::node::{Member, StartId};
-use crate::wire::request::Introduction;
+use quorate_api::wire::request::Introduction;
+use quorate_base::types::node::{Member, StartId};
 
 /// Starts that a data directory stores. A node that missed more starts than these accepts any start.
 pub const STARTS_MAX: usize = 256;
@@ -93,7 +93,7 @@ pub fn earlier_address(starts: &[Start]) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{ClusterId, Incarnation, NodeId};
+    use quorate_base::types::{ClusterId, Incarnation, NodeId};
 
     fn member(address: &str) -> Member {
         Member {

@@ -8,8 +8,28 @@ use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use crate::env::sync::Locked;
-use crate::error::{Advice, Error, Result};
+use quorate_api::error::{Advice, Error, Result};
+use quorate_api::wire::convert::access::{decode_table, encode_table};
+use quorate_api::wire::request::{
+    AdminRequest, AdminResponse, Audience, Call, Channel, InternalRequest, InternalResponse, OverviewQuery,
+    Request, Response, TypedRequest,
+};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::access::{AccessChange, AccessOverview};
+use quorate_base::types::history::LAST_BACKUP_SETTING;
+use quorate_base::types::keyspace::{Definition, KeyspaceName};
+use quorate_base::types::limits::Limited;
+use quorate_base::types::node::{Identity, Member};
+use quorate_base::types::overview::{Arrangement, Explained, Overview};
+use quorate_base::types::placement::{Changes, ReportReply};
+use quorate_base::types::policy::Policy;
+use quorate_base::types::report::{
+    Load, READ_REPLICA_FEATURE_LEVEL, Report, ShardReport, TENANT_FEATURE_LEVEL,
+};
+use quorate_base::types::shard::{ShardDescriptor, Size};
+use quorate_base::types::{GroupId, NodeId, ShardId};
+use quorate_base::types::{read_replicas, standby};
+
 use crate::node::members::member_list::Nodes;
 use crate::node::placement::observed::ObservedCluster;
 use crate::node::replicas::registry::Registry;
@@ -18,23 +38,6 @@ use crate::placement::{
     read_only,
 };
 use crate::raft::Group;
-use crate::types::access::{AccessChange, AccessOverview};
-use crate::types::history::LAST_BACKUP_SETTING;
-use crate::types::keyspace::{Definition, KeyspaceName};
-use crate::types::limits::Limited;
-use crate::types::node::{Identity, Member};
-use crate::types::overview::{Arrangement, Explained, Overview};
-use crate::types::placement::{Changes, ReportReply};
-use crate::types::policy::Policy;
-use crate::types::report::{Load, READ_REPLICA_FEATURE_LEVEL, Report, ShardReport, TENANT_FEATURE_LEVEL};
-use crate::types::shard::{ShardDescriptor, Size};
-use crate::types::{GroupId, NodeId, ShardId};
-use crate::types::{read_replicas, standby};
-use crate::wire::convert::access::{decode_table, encode_table};
-use crate::wire::request::{
-    AdminRequest, AdminResponse, Audience, Call, Channel, InternalRequest, InternalResponse, OverviewQuery,
-    Request, Response, TypedRequest,
-};
 
 /// How long placement may take to answer. Long enough for an election.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -630,9 +633,9 @@ impl LeaderCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::clock::Clock;
     use crate::node::replicas::opener::tests::NoNetwork;
-    use crate::types::{ClusterId, Incarnation};
+    use quorate_base::env::clock::Clock;
+    use quorate_base::types::{ClusterId, Incarnation};
 
     fn leader_cache(me: u64) -> LeaderCache {
         LeaderCache::new(vec![NodeId(1), NodeId(2), NodeId(3)], NodeId(me))

@@ -8,12 +8,13 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error};
 
-use crate::env::tasks::TaskResult;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::telemetry::metrics;
+use quorate_base::types::placement::PlacementAnswer;
+
 use crate::node::placement::client::PlacementClient;
 use crate::node::placement::observed::ObservedCluster;
-use crate::telemetry::metrics;
-use crate::types::placement::PlacementAnswer;
 
 /// How often placement plans changes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,19 +12,20 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::info;
 
-use crate::env::clock::Clock;
+use quorate_base::env::clock::Clock;
+use quorate_base::telemetry::metrics;
+use quorate_base::types::limits::{KeyspaceUsage, Limits};
+use quorate_base::types::overview::Event;
+use quorate_base::types::report::{Report, ShardReport, ShardStep};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{NodeId, Timestamp};
+
 use crate::placement::observed::ObservedState;
 use crate::placement::operator::{Progress, progress};
 use crate::placement::overview::OverviewSource;
 use crate::placement::shortage::Shortage;
 use crate::placement::view::View;
 use crate::placement::{PlacementState, features, limits, round};
-use crate::telemetry::metrics;
-use crate::types::limits::{KeyspaceUsage, Limits};
-use crate::types::overview::Event;
-use crate::types::report::{Report, ShardReport, ShardStep};
-use crate::types::shard::ShardDescriptor;
-use crate::types::{NodeId, Timestamp};
 
 /// Events that are kept. Full: the oldest one is dropped.
 const EVENTS_MAX: usize = 200;

@@ -8,12 +8,13 @@ use futures::future::join_all;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::env::tasks::TaskResult;
+use quorate_api::wire::request::{AdminRequest, Call, Channel, StatusQuery};
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::types::NodeId;
+
 use crate::node::members::formation_driver::starting;
 use crate::node::placement::client::PlacementClient;
 use crate::node::placement::observed::ObservedCluster;
-use crate::types::NodeId;
-use crate::wire::request::{AdminRequest, Call, Channel, StatusQuery};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const ANSWER_MAX: Duration = Duration::from_secs(2);

@@ -7,20 +7,21 @@ use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::info;
 
-use crate::env::rng::Randomness;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{
+    Call, Fence, InternalRequest, NodeSurvey, RecoveryRun, RecoveryStep, ReplicaChange, Takeover,
+};
+use quorate_base::env::rng::Randomness;
+use quorate_base::types::node::Member;
+use quorate_base::types::placement::PlacementCommand;
+use quorate_base::types::recovery::{RECOVERY_SETTING, RecoveryReport, RecoveryRequest};
+use quorate_base::types::{NodeId, ReplicaId, RequestId};
+
 use crate::node::members::introductions::ALL_INTRODUCED;
 use crate::node::placement::client::PlacementClient;
 use crate::node::recovery::plan::Plan;
 use crate::node::recovery::surveys::Surveys;
 use crate::node::recovery::survivor::SurvivorHandle;
-use crate::types::node::Member;
-use crate::types::placement::PlacementCommand;
-use crate::types::recovery::{RECOVERY_SETTING, RecoveryReport, RecoveryRequest};
-use crate::types::{NodeId, ReplicaId, RequestId};
-use crate::wire::request::{
-    Call, Fence, InternalRequest, NodeSurvey, RecoveryRun, RecoveryStep, ReplicaChange, Takeover,
-};
 
 /// A member that has not answered the first survey after this time is silent.
 const SILENT_AFTER: Duration = Duration::from_secs(5);

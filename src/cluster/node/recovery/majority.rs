@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::wire::request::SurveyedReplica;
+use quorate_base::types::ShardId;
+use quorate_base::types::shard::Replica;
+
 use crate::node::recovery::surveys::Surveys;
-use crate::types::ShardId;
-use crate::types::shard::Replica;
-use crate::wire::request::SurveyedReplica;
 
 /// The groups that need no recovery, each with the replica that has applied the latest epoch.
 pub(super) fn intact_groups(surveys: &Surveys) -> BTreeMap<ShardId, &SurveyedReplica> {

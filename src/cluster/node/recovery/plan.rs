@@ -7,16 +7,17 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use crate::codec::value;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{BOUNDS_SKIPPED, SurveyedReplica, Takeover};
+use quorate_base::codec::value;
+use quorate_base::types::hash::hash;
+use quorate_base::types::node::Member;
+use quorate_base::types::recovery::{RecoveredShard, RecoveryReport};
+use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+use quorate_base::types::{Key, KeyRange, NodeId, ReplicaId, ShardId};
+
 use crate::node::recovery::majority::intact_groups;
 use crate::node::recovery::surveys::Surveys;
-use crate::types::hash::hash;
-use crate::types::node::Member;
-use crate::types::recovery::{RecoveredShard, RecoveryReport};
-use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-use crate::types::{Key, KeyRange, NodeId, ReplicaId, ShardId};
-use crate::wire::request::{BOUNDS_SKIPPED, SurveyedReplica, Takeover};
 
 /// Keys of undecided writes that a report lists.
 const UNDECIDED_KEYS_MAX: usize = 100;

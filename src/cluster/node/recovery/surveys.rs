@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::error::{Error, Result};
-use crate::types::keyspace::{Definition, Keyspace};
-use crate::types::node::Member;
-use crate::types::shard::{Replica, ShardDescriptor};
-use crate::types::{NodeId, Timestamp};
-use crate::wire::request::{Fence, NodeSurvey, PlacementTakeover, SurveyedReplica};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{Fence, NodeSurvey, PlacementTakeover, SurveyedReplica};
+use quorate_base::types::keyspace::{Definition, Keyspace};
+use quorate_base::types::node::Member;
+use quorate_base::types::shard::{Replica, ShardDescriptor};
+use quorate_base::types::{NodeId, Timestamp};
 
 /// The surveys by node. They were not made at one moment.
 #[derive(Debug, Clone, Default)]

@@ -13,9 +13,19 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::env::files::Files;
-use crate::env::tasks::{TaskResult, offload};
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{
+    Call, Channel, Fence, FormResponse, InternalRequest, Introduction, NodeSurvey, RecoveryStep,
+    SurveyedReplica,
+};
+use quorate_base::env::files::Files;
+use quorate_base::env::tasks::{TaskResult, offload};
+use quorate_base::types::node::Member;
+use quorate_base::types::shard::Replica;
+use quorate_base::types::{GroupId, NodeId, Timestamp};
+use quorate_storage::shard::ShardReader;
+use quorate_storage::wal::Wal;
+
 use crate::node::members::access::Access;
 use crate::node::members::initial_nodes::Formed;
 use crate::node::members::introductions::identification;
@@ -28,15 +38,6 @@ use crate::node::replicas::registry::Registry;
 use crate::node::routing::keyspaces::Keyspaces;
 use crate::node::routing::router::Router;
 use crate::raft::Group;
-use crate::shard::ShardReader;
-use crate::types::node::Member;
-use crate::types::shard::Replica;
-use crate::types::{GroupId, NodeId, Timestamp};
-use crate::wal::Wal;
-use crate::wire::request::{
-    Call, Channel, Fence, FormResponse, InternalRequest, Introduction, NodeSurvey, RecoveryStep,
-    SurveyedReplica,
-};
 
 const FILE: &str = "recovery";
 /// Requests that wait. Full: the caller waits.

@@ -1,11 +1,12 @@
 //! Plans for survivors that have missed splits, merges and changes of members.
 
+use quorate_api::wire::request::{NodeSurvey, SurveyedReplica};
+use quorate_base::types::node::Member;
+use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+use quorate_base::types::{Incarnation, Key, KeyRange, NodeId, Position, ReplicaId, ShardId, Timestamp};
+
 use crate::node::recovery::plan::Plan;
 use crate::node::recovery::surveys::Surveys;
-use crate::types::node::Member;
-use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-use crate::types::{Incarnation, Key, KeyRange, NodeId, Position, ReplicaId, ShardId, Timestamp};
-use crate::wire::request::{NodeSurvey, SurveyedReplica};
 
 fn replica(shard: u64, node: u64) -> Replica {
     Replica { id: ReplicaId(shard * 10 + node), node: NodeId(node) }

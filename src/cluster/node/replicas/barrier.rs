@@ -13,10 +13,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{Call, Channel, Confirmation, InternalRequest};
+use quorate_base::types::{NodeId, Position};
+
 use crate::raft::Group;
-use crate::types::{NodeId, Position};
-use crate::wire::request::{Call, Channel, Confirmation, InternalRequest};
 
 /// Full: the read fails as Overloaded.
 const READERS_WAITING_MAX: usize = 16_384;

@@ -17,12 +17,19 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
-use crate::engine::{Engine, EngineError};
-use crate::env::clock::Clock;
-use crate::env::files::Files;
-use crate::env::tasks::{TaskSet, offload, spawn_on};
-use crate::env::throttle::SnapshotThrottle;
-use crate::machine::{MachineError, Membership};
+use quorate_api::wire::request::{Channel, CreateReplica};
+use quorate_base::env::clock::Clock;
+use quorate_base::env::files::Files;
+use quorate_base::env::tasks::{TaskSet, offload, spawn_on};
+use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::types::{NodeId, Position, ReplicaId};
+use quorate_storage::engine::{Engine, EngineError};
+use quorate_storage::machine::{MachineError, Membership};
+use quorate_storage::shard;
+use quorate_storage::shard::Slots;
+use quorate_storage::wal;
+use quorate_storage::wal::{Wal, WalError, Writer};
+
 use crate::node::members::layout::InitialLayout;
 use crate::node::replicas::checkpoint::{Checkpointer, Checkpoints, work_off};
 use crate::node::replicas::cluster_clock::ClusterClock;
@@ -32,13 +39,10 @@ use crate::node::replicas::merge_preparer::MergePreparer;
 use crate::node::replicas::opener::{OpenError, Opener, ReadyReplica, ReplicaStores};
 use crate::node::replicas::origin::Origin;
 use crate::node::replicas::registry::Registry;
+use crate::placement;
 use crate::placement::state::PlacementState;
+use crate::raft;
 use crate::raft::Fail;
-use crate::shard::Slots;
-use crate::types::{NodeId, Position, ReplicaId};
-use crate::wal::{Wal, WalError, Writer};
-use crate::wire::request::{Channel, CreateReplica};
-use crate::{placement, raft, shard, wal};
 
 /// The file that exists once this node has created its initial replicas.
 pub const INITIALIZED: &str = "founded";
@@ -293,7 +297,7 @@ impl Boot {
 
     fn origins(&self) -> Vec<(ReplicaId, Origin)> {
         let layout = &self.layout;
-        let here = |replicas: &[crate::types::shard::Replica]| {
+        let here = |replicas: &[quorate_base::types::shard::Replica]| {
             replicas.iter().find(|replica| replica.node == self.node).map(|replica| replica.id)
         };
         let placement = here(&layout.placement).map(|id| {
@@ -436,11 +440,11 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::codec::layout;
-    use crate::engine::{Batch, MemoryEngine};
-    use crate::env::files::DiskFiles;
     use crate::node::replicas::opener::tests::{CHILD, NoNetwork, REPLICA, apply_split, first_shard, opener};
-    use crate::shard::{Quarantined, quarantine};
+    use quorate_base::codec::layout;
+    use quorate_base::env::files::DiskFiles;
+    use quorate_storage::engine::{Batch, MemoryEngine};
+    use quorate_storage::shard::{Quarantined, quarantine};
 
     fn ids(ready: &[ReadyReplica]) -> Vec<ReplicaId> {
         ready.iter().map(|ready| ready.replica).collect()

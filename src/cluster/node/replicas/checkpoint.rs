@@ -16,13 +16,14 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::engine::{Backlog, Engine, EngineError};
-use crate::env::tasks::{TaskResult, background, offload};
-use crate::machine::{Applied, MachineError};
+use quorate_base::env::tasks::{TaskResult, background, offload};
+use quorate_base::telemetry::metrics;
+use quorate_storage::engine::{Backlog, Engine, EngineError};
+use quorate_storage::machine::{Applied, MachineError};
+use quorate_storage::shard::{NeededHistory, Slots};
+
 use crate::node::replicas::registry::Registry;
 use crate::raft::{Flush, Group, LogShare};
-use crate::shard::{NeededHistory, Slots};
-use crate::telemetry::metrics;
 
 /// Full: the caller waits.
 const FLUSHES_WAITING_MAX: usize = 64;
@@ -195,13 +196,13 @@ mod tests {
     use tokio::task::yield_now;
 
     use super::*;
-    use crate::engine::{Batch, MemoryEngine, Pair};
-    use crate::env::clock::Clock;
-    use crate::env::tasks::TaskSet;
     use crate::node::replicas::opener::tests::{REPLICA, first_origin, first_shard, opener};
     use crate::node::replicas::replica::Replica;
-    use crate::types::request::{Mutation, Write, WriteKind};
-    use crate::types::{Key, RequestId};
+    use quorate_base::env::clock::Clock;
+    use quorate_base::env::tasks::TaskSet;
+    use quorate_base::types::request::{Mutation, Write, WriteKind};
+    use quorate_base::types::{Key, RequestId};
+    use quorate_storage::engine::{Batch, MemoryEngine, Pair};
 
     type Work = Box<dyn FnOnce() + Send>;
 

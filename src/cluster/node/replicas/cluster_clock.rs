@@ -18,15 +18,16 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::env::clock::Clock;
-use crate::env::files::Files;
-use crate::env::tasks::{TaskResult, offload};
-use crate::hlc::{Now, OBSERVE_AHEAD_MS_MAX};
+use quorate_api::wire::request::{Call, Channel, InternalRequest};
+use quorate_base::env::clock::Clock;
+use quorate_base::env::files::Files;
+use quorate_base::env::tasks::{TaskResult, offload};
+use quorate_base::hlc::{Now, OBSERVE_AHEAD_MS_MAX};
+use quorate_base::types::NodeId;
+
 use crate::node::members::member_list::Nodes;
 use crate::node::members::saved_list::SavedList;
 use crate::node::replicas::clock_error::ClockError;
-use crate::types::NodeId;
-use crate::wire::request::{Call, Channel, InternalRequest};
 
 const FILE: &str = "clock-error";
 /// How far the wall clock may be from the median. Any two nodes then accept each other's timestamps.

@@ -9,12 +9,13 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::env::tasks::{TaskResult, background};
-use crate::machine::MachineError;
+use quorate_base::env::tasks::{TaskResult, background};
+use quorate_storage::machine::MachineError;
+use quorate_storage::shard::Slots;
+
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
 use crate::node::replicas::sweep::Sweep;
-use crate::shard::Slots;
 
 /// The pause between two rounds over all replicas.
 const ROUND: Duration = Duration::from_secs(1);

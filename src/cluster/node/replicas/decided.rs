@@ -10,11 +10,12 @@ use std::time::Duration;
 use tokio::sync::watch::error::RecvError;
 use tokio::time::timeout;
 
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_base::types::Timestamp;
+use quorate_base::types::request::ReadKind;
+use quorate_storage::shard::read::Scope;
+
 use crate::node::replicas::replica::{Replica, undecided};
-use crate::shard::read::Scope;
-use crate::types::Timestamp;
-use crate::types::request::ReadKind;
 
 /// How long a request waits for other writes. They take longer only if another shard has no leader.
 pub(super) const DECISION_MAX: Duration = Duration::from_secs(1);

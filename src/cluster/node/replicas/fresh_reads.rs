@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::env::sync::Locked;
-use crate::env::tasks::spawn;
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::spawn;
+use quorate_base::types::Position;
+
 use crate::node::replicas::freshness::{Confirmed, Wanted};
 use crate::node::replicas::replica::Replica;
-use crate::types::Position;
 
 /// A read replica stays fresh for so long after its last read with a bound.
 const KEPT_FRESH: Duration = Duration::from_secs(600);

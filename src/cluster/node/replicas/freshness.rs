@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::types::Position;
+use quorate_base::types::Position;
 
 #[derive(Default)]
 pub(super) struct Freshness {

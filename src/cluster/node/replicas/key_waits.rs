@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_base::types::request::Write;
+use quorate_base::types::transaction::{Attempt, Part, Protect, Step, StepOutcome};
+use quorate_base::types::{Key, RequestId};
+
 use crate::node::replicas::decided::DECISION_MAX;
 use crate::node::replicas::replica::{Replica, undecided};
 use crate::node::replicas::reservations::{Claim, Reserved};
-use crate::types::request::Write;
-use crate::types::transaction::{Attempt, Part, Protect, Step, StepOutcome};
-use crate::types::{Key, RequestId};
 
 /// How long a part of a write waits for other writes. Then its coordinator repeats it.
 const PREPARE_WAIT: Duration = Duration::from_millis(400);

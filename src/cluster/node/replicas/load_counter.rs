@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::env::rng::Randomness;
-use crate::env::sync::Locked;
-use crate::types::Key;
-use crate::types::report::Load;
+use quorate_base::env::rng::Randomness;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::Key;
+use quorate_base::types::report::Load;
 
 /// Keys in a sample: enough to estimate shares to within a few percent.
 const SAMPLE_KEYS: usize = 64;
@@ -174,7 +174,7 @@ impl Rates {
 mod tests {
     use std::collections::BTreeMap;
 
-    use crate::env::rng::seed_thread;
+    use quorate_base::env::rng::seed_thread;
 
     use super::*;
 

@@ -9,13 +9,14 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::env::tasks::{TaskResult, TaskSet, offload};
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{CreateReplica, Creation, PlacementTakeover, ReplicaChange, Takeover};
+use quorate_base::env::tasks::{TaskResult, TaskSet, offload};
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::{GroupId, Position, ReplicaId, ShardId, Timestamp};
+
 use crate::node::replicas::opener::{OpenError, Opener, ReadyReplica};
 use crate::raft::Group;
-use crate::types::keyspace::Keyspace;
-use crate::types::{GroupId, Position, ReplicaId, ShardId, Timestamp};
-use crate::wire::request::{CreateReplica, Creation, PlacementTakeover, ReplicaChange, Takeover};
 
 /// Events of splits and merges that wait for the manager. Full: the replica that applies the split or merge
 /// waits.

@@ -17,14 +17,15 @@ use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tracing::info;
 
-use crate::env::sync::Locked;
-use crate::env::tasks::{offload, send_blocking};
-use crate::machine::{MachineError, Prerequisite};
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::{offload, send_blocking};
+use quorate_base::types::ReplicaId;
+use quorate_storage::machine::{MachineError, Prerequisite};
+use quorate_storage::shard::ShardMachine;
+
 use crate::node::replicas::manager::ReplicaEvent;
 use crate::node::replicas::opener::ReplicaStores;
 use crate::raft::{Fail, Flush, Group, LocalReplicas, StoppedReplica};
-use crate::shard::ShardMachine;
-use crate::types::ReplicaId;
 
 /// Gives the state machines of this node access to other replicas.
 pub struct MergePreparer {

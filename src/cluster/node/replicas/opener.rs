@@ -17,26 +17,30 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
-use crate::engine::{Engine, EngineError};
-use crate::env::disk_reads::DiskReads;
-use crate::env::tasks::{TaskSet, offload, spawn_on};
-use crate::env::throttle::SnapshotThrottle;
-use crate::error::Error;
-use crate::machine::{Applied, MachineError, StateMachine};
+use quorate_api::error::Error;
+use quorate_api::wire::request::Channel;
+use quorate_base::env::disk_reads::DiskReads;
+use quorate_base::env::tasks::{TaskSet, offload, spawn_on};
+use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::types::log::Vote;
+use quorate_base::types::shard::{ShardDescriptor, SplitOrigin};
+use quorate_base::types::{GroupId, KeyRange, Position, ReplicaId};
+use quorate_storage::engine::{Engine, EngineError};
+use quorate_storage::machine::{Applied, MachineError, StateMachine};
+use quorate_storage::shard;
+use quorate_storage::shard::{
+    OtherReplicas, Quarantined, Seed, ShardMachine, ShardReader, Slots, quarantine,
+};
+use quorate_storage::wal::{ReplicaLog, Wal, WalError};
+
 use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::origin::{INITIAL_POSITION, Origin, OriginError};
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
 use crate::placement::machine::PlacementMachine;
 use crate::placement::{PlacementReader, machine as placement};
+use crate::raft;
 use crate::raft::{DescriptorSource, Fail, Flush, Group, Leadership, LocalReplicas, Opening, ReadQuestions};
-use crate::shard::{OtherReplicas, Quarantined, Seed, ShardMachine, ShardReader, Slots, quarantine};
-use crate::types::log::Vote;
-use crate::types::shard::{ShardDescriptor, SplitOrigin};
-use crate::types::{GroupId, KeyRange, Position, ReplicaId};
-use crate::wal::{ReplicaLog, Wal, WalError};
-use crate::wire::request::Channel;
-use crate::{raft, shard};
 
 /// Why a replica cannot be opened.
 #[derive(Debug, thiserror::Error)]

@@ -2,10 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::value;
+use quorate_base::codec::value;
+use quorate_base::types::shard::{ShardDescriptor, SplitOrigin};
+use quorate_base::types::{Position, ReplicaId};
+
 use crate::placement::state::PlacementState;
-use crate::types::shard::{ShardDescriptor, SplitOrigin};
-use crate::types::{Position, ReplicaId};
 
 /// The applied position with which all first replicas of a group begin.
 pub const INITIAL_POSITION: Position = Position { term: 1, index: 1 };

@@ -19,21 +19,22 @@ use tokio::time::{Instant, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
-use crate::engine::Engine;
-use crate::env::tasks::{TaskResult, offload};
-use crate::error::Error;
+use quorate_api::error::Error;
+use quorate_api::wire::request::{
+    Call, Channel, InternalRequest, MembershipStatus, ReplicaName, RoutingRequest, ShardRoute,
+};
+use quorate_base::env::tasks::{TaskResult, offload};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{NodeId, ReplicaId, ShardId};
+use quorate_storage::engine::Engine;
+use quorate_storage::shard;
+use quorate_storage::shard::merge;
+
 use crate::node::members::member_list::Nodes;
 use crate::node::replicas::manager::ReplicaManagerHandle;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::removal_checks::{CheckSchedule, ReplicaStatus, may_be_removed};
 use crate::raft::Group;
-use crate::shard;
-use crate::shard::merge;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{NodeId, ReplicaId, ShardId};
-use crate::wire::request::{
-    Call, Channel, InternalRequest, MembershipStatus, ReplicaName, RoutingRequest, ShardRoute,
-};
 
 /// How often the replicas are examined.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

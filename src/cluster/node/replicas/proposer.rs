@@ -25,18 +25,19 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::error::{Effect, Error, Result};
-use crate::hlc;
+use quorate_api::error::{Effect, Error, Result};
+use quorate_base::hlc;
+use quorate_base::telemetry::metrics;
+use quorate_base::telemetry::metrics::{ProposalOutcome, Queue};
+use quorate_base::types::request::{Write, WriteKind, WriteOutcome};
+use quorate_base::types::shard::Epoch;
+use quorate_base::types::transaction::Step;
+use quorate_base::types::{RequestId, Timestamp};
+use quorate_storage::shard::ShardReader;
+use quorate_storage::shard::command::{Answer, Body, Command, Header};
+
 use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::raft::{Group, Leadership};
-use crate::shard::ShardReader;
-use crate::shard::command::{Answer, Body, Command, Header};
-use crate::telemetry::metrics;
-use crate::telemetry::metrics::{ProposalOutcome, Queue};
-use crate::types::request::{Write, WriteKind, WriteOutcome};
-use crate::types::shard::Epoch;
-use crate::types::transaction::Step;
-use crate::types::{RequestId, Timestamp};
 
 /// Full: the write is rejected as Overloaded.
 pub const WRITES_WAITING_MAX: usize = 4_096;

@@ -1,8 +1,8 @@
 //! What a client is told when a replica cannot be read. Pure.
 
-use crate::error::Error;
-use crate::shard::read::ReadError;
-use crate::types::GroupId;
+use quorate_api::error::Error;
+use quorate_base::types::GroupId;
+use quorate_storage::shard::read::ReadError;
 
 /// Converts to the error that clients receive.
 pub fn read_failed(error: ReadError, group: GroupId) -> Error {

@@ -8,14 +8,15 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::error::{Error, Result};
-use crate::machine::Membership;
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::Route;
+use quorate_base::types::shard::{Epoch, ShardDescriptor};
+use quorate_base::types::{GroupId, Key, KeyRange, ReplicaId, ShardId};
+use quorate_storage::machine::Membership;
+
 use crate::node::replicas::replica::Replica;
 use crate::placement::PlacementReader;
 use crate::raft::Group;
-use crate::types::shard::{Epoch, ShardDescriptor};
-use crate::types::{GroupId, Key, KeyRange, ReplicaId, ShardId};
-use crate::wire::request::Route;
 
 /// The open replicas of a node.
 #[derive(Default)]

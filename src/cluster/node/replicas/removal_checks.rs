@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::ReplicaId;
+use quorate_base::types::ReplicaId;
 
 /// Without a message from a leader for this long, a replica may have been removed. Much longer than an
 /// election.

@@ -8,12 +8,28 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
-use crate::env::disk_reads::DiskReads;
-use crate::env::tasks::{TaskSet, offload};
-use crate::error::{Error, Result};
-use crate::hlc::OBSERVE_AHEAD_MS_MAX;
-use crate::mvcc::Seen;
-use crate::mvcc::read::ScanPage;
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{
+    BatchGet, ChangesPage, Channel, Confirmation, ConsistentSnapshot, Get, Page, ReadChanges, ReadableShard,
+    Scan,
+};
+use quorate_api::wire::trace::{Kind, Span};
+use quorate_base::env::disk_reads::DiskReads;
+use quorate_base::env::tasks::{TaskSet, offload};
+use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
+use quorate_base::types::request::{
+    Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer, WriteOutcome,
+};
+use quorate_base::types::shard::{Epoch, ShardDescriptor};
+use quorate_base::types::transaction::{Step, StepOutcome};
+use quorate_base::types::{Key, Position, RequestId, Timestamp};
+use quorate_storage::mvcc::Seen;
+use quorate_storage::mvcc::read::ScanPage;
+use quorate_storage::shard::command::{Answer, Body, SizeCorrection, Split, SplitOutcome};
+use quorate_storage::shard::merge_command::{MergeOutcome, MergeStep};
+use quorate_storage::shard::read::Scope;
+use quorate_storage::shard::{ReadAt, ReadError, ShardReader};
+
 use crate::node::replicas::barrier::Barrier;
 use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::freshness::Freshness;
@@ -26,19 +42,6 @@ use crate::node::replicas::read_error::read_failed;
 use crate::node::replicas::reservations::{Claim, Reservations};
 use crate::node::replicas::watchers::Watchers;
 use crate::raft::Group;
-use crate::shard::command::{Answer, Body, SizeCorrection, Split, SplitOutcome};
-use crate::shard::merge_command::{MergeOutcome, MergeStep};
-use crate::shard::read::Scope;
-use crate::shard::{ReadAt, ReadError, ShardReader};
-use crate::types::request::{Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer, WriteOutcome};
-use crate::types::shard::{Epoch, ShardDescriptor};
-use crate::types::transaction::{Step, StepOutcome};
-use crate::types::{Key, Position, RequestId, Timestamp};
-use crate::wire::request::{
-    BatchGet, ChangesPage, Channel, Confirmation, ConsistentSnapshot, Get, Page, ReadChanges, ReadableShard,
-    Scan,
-};
-use crate::wire::trace::{Kind, Span};
 
 /// Clones share the replica; a clone costs one reference count.
 #[derive(Clone)]
@@ -523,7 +526,7 @@ impl Replica {
         }
     }
 
-    /// Keeps the history from a timestamp on for [`hold_ms`](crate::shard::Row::hold_ms), if this replica is the leader.
+    /// Keeps the history from a timestamp on for [`hold_ms`](quorate_storage::shard::Row::hold_ms), if this replica is the leader.
     /// Cancel-safe.
     pub async fn hold_history(&self, from: Timestamp) -> Result<ShardDescriptor> {
         let before = self.reader().row();

@@ -18,12 +18,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::env::sync::Locked;
-use crate::env::tasks::spawn;
-use crate::shard::undecided::{KeyIntent, Undecided};
-use crate::types::request::{Condition, Mutation, Write, WriteKind};
-use crate::types::transaction::{Prepare, Protect};
-use crate::types::{Key, KeyRange, RequestId};
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::spawn;
+use quorate_base::types::request::{Condition, Mutation, Write, WriteKind};
+use quorate_base::types::transaction::{Prepare, Protect};
+use quorate_base::types::{Key, KeyRange, RequestId};
+use quorate_storage::shard::undecided::{KeyIntent, Undecided};
 
 /// The keys that a request needs.
 pub struct Claim {

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use quorate_api::etcd::{command, names};
 
-use crate::engine::Engine;
-use crate::machine::MachineError;
-use crate::shard::{Row, takeover};
-use crate::types::keyspace::Keyspace;
-use crate::types::{Key, Timestamp, Value};
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::{Key, Timestamp, Value};
+use quorate_storage::engine::Engine;
+use quorate_storage::machine::MachineError;
+use quorate_storage::shard::{Row, takeover};
 
 /// The values that continue a keyspace with the keys of a replica. None if it has no revision of the keyspace: the
 /// writer then chooses a high first one.

@@ -8,19 +8,20 @@ use futures::future::join_all;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::engine::buffer::Options;
-use crate::engine::{Batch, BufferedEngine, Engine, EngineError, MemoryEngine, Pair};
-use crate::env::clock::Clock;
-use crate::env::disk_reads::READS_MAX;
-use crate::env::files::DiskFiles;
-use crate::env::sync::Locked;
-use crate::env::tasks::{TaskSet, offload, spawn};
-use crate::error::Error;
+use quorate_api::error::Error;
+use quorate_api::wire::request::{BatchGet, Get};
+use quorate_base::env::clock::Clock;
+use quorate_base::env::disk_reads::READS_MAX;
+use quorate_base::env::files::DiskFiles;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::{TaskSet, offload, spawn};
+use quorate_base::types::request::{Mutation, ReadKind, Write, WriteKind};
+use quorate_base::types::{Key, RequestId, Value};
+use quorate_storage::engine::buffer::Options;
+use quorate_storage::engine::{Batch, BufferedEngine, Engine, EngineError, MemoryEngine, Pair};
+
 use crate::node::replicas::opener::tests::{REPLICA, first_origin, first_shard, opener};
 use crate::node::replicas::replica::Replica;
-use crate::types::request::{Mutation, ReadKind, Write, WriteKind};
-use crate::types::{Key, RequestId, Value};
-use crate::wire::request::{BatchGet, Get};
 
 /// Only a failing test waits so long.
 const HANG: Duration = Duration::from_secs(20);

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use quorate_base::types::ReplicaId;
+
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
-use crate::types::ReplicaId;
 
 /// All shards are visited so often, in case that something else has changed.
 const ALL_INTERVAL: Duration = Duration::from_secs(10);

@@ -7,19 +7,20 @@ use std::sync::Arc;
 
 use tracing::warn;
 
-use crate::machine::{Applied, MachineError, Membership, StateMachine};
+use quorate_api::wire::request::{PlacementTakeover, Takeover};
+use quorate_base::types::keyspace::Keyspace;
+use quorate_base::types::log::LogEntry;
+use quorate_base::types::shard::{Replica, ShardDescriptor};
+use quorate_base::types::{Position, ReplicaId, Timestamp};
+use quorate_storage::machine::{Applied, MachineError, Membership, StateMachine};
+use quorate_storage::shard;
+use quorate_storage::shard::takeover;
+use quorate_storage::shard::takeover::NewShard;
+
 use crate::node::replicas::opener::ReplicaStores;
 use crate::node::replicas::revisions;
 use crate::placement::machine as placement;
 use crate::placement::machine::PlacementMachine;
-use crate::shard;
-use crate::shard::takeover;
-use crate::shard::takeover::NewShard;
-use crate::types::keyspace::Keyspace;
-use crate::types::log::LogEntry;
-use crate::types::shard::{Replica, ShardDescriptor};
-use crate::types::{Position, ReplicaId, Timestamp};
-use crate::wire::request::{PlacementTakeover, Takeover};
 
 /// Limit of bytes in one batch of entries.
 const READ_BYTES_MAX: usize = 1024 * 1024;

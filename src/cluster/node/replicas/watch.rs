@@ -12,14 +12,15 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::env::tasks::{offload, spawn};
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_base::env::tasks::{offload, spawn};
+use quorate_base::types::request::{KeyVersion, ReadKind};
+use quorate_base::types::{KeyRange, Position, Timestamp};
+use quorate_storage::shard::ReadError;
+use quorate_storage::shard::read::Scope;
+use quorate_storage::shard::watch::{NextVersions, Search};
+
 use crate::node::replicas::replica::Replica;
-use crate::shard::ReadError;
-use crate::shard::read::Scope;
-use crate::shard::watch::{NextVersions, Search};
-use crate::types::request::{KeyVersion, ReadKind};
-use crate::types::{KeyRange, Position, Timestamp};
 
 /// How long the leader may be silent.
 const SILENCE_MAX: Duration = Duration::from_secs(3);

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
 
-use crate::env::sync::Locked;
-use crate::shard::interests::{Interests, StreamNumber};
-use crate::types::{Key, KeyRange};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::{Key, KeyRange};
+use quorate_storage::shard::interests::{Interests, StreamNumber};
 
 /// The waiting reads of a replica.
 #[derive(Default)]

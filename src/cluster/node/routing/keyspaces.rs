@@ -14,13 +14,14 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
 
-use crate::env::files::Files;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_base::env::files::Files;
+use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
+use quorate_base::types::{GroupId, Key};
+
 use crate::node::members::saved_list;
 use crate::node::members::saved_list::SavedList;
 use crate::node::placement::client::PlacementClient;
-use crate::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
-use crate::types::{GroupId, Key};
 
 const FILE: &str = "keyspaces";
 /// Concurrent requests to placement. Full: further requests wait, and usually find the definitions that
@@ -193,8 +194,8 @@ pub fn is_keyspaces(bytes: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::files::DiskFiles;
-    use crate::types::keyspace::{Buckets, Layout};
+    use quorate_base::env::files::DiskFiles;
+    use quorate_base::types::keyspace::{Buckets, Layout};
 
     fn definition(name: &str, retired: bool) -> Definition {
         let layout = Layout::Hash(Buckets { count: 4, parts: 2 });

@@ -14,15 +14,16 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::env::files::Files;
-use crate::env::sync::Locked;
-use crate::env::tasks::TaskResult;
-use crate::error::Error;
+use quorate_api::error::Error;
+use quorate_api::wire::request::{Call, Channel, RoutingRequest};
+use quorate_base::env::files::Files;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::types::{Key, NodeId};
+
 use crate::node::members::member_list::Members;
 use crate::node::members::saved_list::SavedList;
 use crate::raft;
-use crate::types::{Key, NodeId};
-use crate::wire::request::{Call, Channel, RoutingRequest};
 
 const FILE: &str = "round-trips";
 const READ_ONLY_FILE: &str = "read-only-nodes";

@@ -12,18 +12,19 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{Call, Channel, RoutingRequest, ShardRoute};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::node::Identity;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{Key, NodeId, ShardId};
+
 use crate::node::members::member_list::Members;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
 use crate::node::replicas::sweep::Sweep;
 use crate::node::routing::round_trips::RoundTrips;
 use crate::node::routing::routes::{Routes, Target};
-use crate::types::node::Identity;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{Key, NodeId, ShardId};
-use crate::wire::request::{Call, Channel, RoutingRequest, ShardRoute};
 
 /// How long the other nodes may take to answer.
 const LOCATE_MAX: Duration = Duration::from_millis(500);

@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use crate::error::Error;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{GroupId, Key, KeyRange, NodeId, ShardId};
-use crate::wire::request::ShardRoute;
+use quorate_api::error::Error;
+use quorate_api::wire::request::ShardRoute;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{GroupId, Key, KeyRange, NodeId, ShardId};
 
 /// The known routes of a node.
 #[derive(Debug)]
@@ -260,8 +260,8 @@ impl KnownShard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ReplicaId;
-    use crate::types::shard::{Epoch, Replica};
+    use quorate_base::types::ReplicaId;
+    use quorate_base::types::shard::{Epoch, Replica};
 
     const ME: NodeId = NodeId(9);
 

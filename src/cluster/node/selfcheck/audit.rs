@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::types::{Position, ReplicaId};
+use quorate_storage::shard::row::Row;
+use quorate_storage::wal;
+use quorate_storage::wal::{LogState, LoggedReplica};
+
 use crate::node::replicas::origin::Origin;
-use crate::shard::row::Row;
-use crate::types::{Position, ReplicaId};
-use crate::wal;
-use crate::wal::{LogState, LoggedReplica};
 
 /// What to do with a node whose stores contradict each other.
 pub const REPLACE_NODE_ADVICE: &str = "move the data directory away and start the node with --join; \
@@ -118,9 +119,9 @@ fn index(position: Option<Position>) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ShardId;
-    use crate::types::log::Vote;
-    use crate::types::shard::SplitOrigin;
+    use quorate_base::types::ShardId;
+    use quorate_base::types::log::Vote;
+    use quorate_base::types::shard::SplitOrigin;
 
     fn at(index: u64) -> Option<Position> {
         Some(Position { term: 1, index }).filter(|_| index > 0)

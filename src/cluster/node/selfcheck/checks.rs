@@ -5,21 +5,22 @@ use std::time::Duration;
 
 use tracing::error;
 
-use crate::codec::layout;
-use crate::engine::{Batch, Engine};
-use crate::env::tasks::offload;
-use crate::error::{Error, Result};
-use crate::machine::MachineError;
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{Check, CheckResult, HashedRange, ReplicaName};
+use quorate_base::codec::layout;
+use quorate_base::env::tasks::offload;
+use quorate_base::telemetry::metrics;
+use quorate_base::types::{GroupId, ReplicaId};
+use quorate_storage::engine::{Batch, Engine};
+use quorate_storage::machine::MachineError;
+use quorate_storage::shard::{Quarantined, ReadError, quarantine};
+
 use crate::node::replicas::boot::Stores;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
 use crate::node::selfcheck::pace::Pace;
 use crate::node::selfcheck::rounds::ScrubProgress;
 use crate::raft::Flush;
-use crate::shard::{Quarantined, ReadError, quarantine};
-use crate::telemetry::metrics;
-use crate::types::{GroupId, ReplicaId};
-use crate::wire::request::{Check, CheckResult, HashedRange, ReplicaName};
 
 /// The pause before a replica is asked again for the hash of a page.
 pub(super) const PAGE_PAUSE: Duration = Duration::from_millis(200);

@@ -14,8 +14,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::ReplicaId;
-use crate::types::shard::HashAtPosition;
+use quorate_base::types::ReplicaId;
+use quorate_base::types::shard::HashAtPosition;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ComparisonResult<T> {
@@ -161,12 +161,12 @@ pub fn removal_obstacle(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Position;
-    use crate::types::shard::RollingHash;
+    use quorate_base::types::Position;
+    use quorate_base::types::shard::RollingHash;
 
     #[test]
     fn read_replicas_are_compared_but_cannot_outvote_a_voter() {
-        let reader = |number| ReplicaId::new(number, crate::types::ReplicaKind::ReadReplica);
+        let reader = |number| ReplicaId::new(number, quorate_base::types::ReplicaKind::ReadReplica);
         let values = [(ReplicaId(1), 'a'), (reader(2), 'b'), (reader(3), 'b')];
         let diverged = values[1..].to_vec();
         assert_eq!(compare(&values, 1), ComparisonResult::Diverged { expected: 'a', diverged });

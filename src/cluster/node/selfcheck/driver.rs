@@ -9,10 +9,15 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use crate::env::clock::Clock;
-use crate::env::sync::Locked;
-use crate::env::tasks::TaskResult;
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_api::wire::request::{Call, Channel, Check, CheckResult, InternalRequest, ReplicaName};
+use quorate_base::env::clock::Clock;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::telemetry::metrics;
+use quorate_base::types::shard::HashAtPosition;
+use quorate_base::types::{NodeId, ReplicaId, shard};
+
 use crate::node::members::member_list::Nodes;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
@@ -20,10 +25,6 @@ use crate::node::selfcheck::checks::Checks;
 use crate::node::selfcheck::comparison;
 use crate::node::selfcheck::comparison::ComparisonResult;
 use crate::raft::Leadership;
-use crate::telemetry::metrics;
-use crate::types::shard::HashAtPosition;
-use crate::types::{NodeId, ReplicaId, shard};
-use crate::wire::request::{Call, Channel, Check, CheckResult, InternalRequest, ReplicaName};
 
 /// How long one replica may take to answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);

@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::env::rng;
-use crate::env::tasks::{background, processor_time};
-use crate::telemetry::processors::Processors;
+use quorate_base::env::rng;
+use quorate_base::env::tasks::{background, processor_time};
+use quorate_base::telemetry::processors::Processors;
 
 /// From this use on, the processors are busy. The scrubbing of three idle nodes on two cores stays below it.
 const BUSY_PERCENT: u64 = 60;

@@ -6,16 +6,17 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::env::tasks::TaskResult;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{AddReplica, AdminRequest, Call, ReplicaName, TypedRequest};
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::telemetry::metrics;
+use quorate_base::types::ReplicaId;
+use quorate_storage::shard::Quarantined;
+
 use crate::node::replicas::replica::Replica;
 use crate::node::selfcheck::comparison;
 use crate::node::selfcheck::retries::RebuildRetries;
 use crate::raft::Leadership;
-use crate::shard::Quarantined;
-use crate::telemetry::metrics;
-use crate::types::ReplicaId;
-use crate::wire::request::{AddReplica, AdminRequest, Call, ReplicaName, TypedRequest};
 
 use crate::node::selfcheck::driver::SelfCheck;
 

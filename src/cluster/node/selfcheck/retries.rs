@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::ReplicaId;
+use quorate_base::types::ReplicaId;
 
 /// The pause after the first failure, in milliseconds. It doubles with each further one.
 const PAUSE_MS_MIN: u64 = 1_000;

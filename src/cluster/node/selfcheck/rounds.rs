@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::types::{Key, KeyRange};
+use quorate_base::types::{Key, KeyRange};
 
 /// The pause before a page with a difference is compared again, and before a node without led shards checks
 /// again.

@@ -7,10 +7,15 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use crate::env::sync::Locked;
-use crate::env::tasks::TaskResult;
-use crate::error::{Error, Result};
-use crate::machine::MachineError;
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{Check, CheckResult, HashedRange};
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::telemetry::metrics;
+use quorate_base::types::{Key, KeyRange, ReplicaId, shard};
+use quorate_storage::machine::MachineError;
+use quorate_storage::shard::{RangeHash, ReadError, ShardReader};
+
 use crate::node::replicas::read_error::read_failed;
 use crate::node::replicas::replica::Replica;
 use crate::node::selfcheck::checks::PAGE_PAUSE;
@@ -18,10 +23,6 @@ use crate::node::selfcheck::comparison;
 use crate::node::selfcheck::comparison::ComparisonResult;
 use crate::node::selfcheck::rounds;
 use crate::node::selfcheck::rounds::{NextScrub, ScrubRounds};
-use crate::shard::{RangeHash, ReadError, ShardReader};
-use crate::telemetry::metrics;
-use crate::types::{Key, KeyRange, ReplicaId, shard};
-use crate::wire::request::{Check, CheckResult, HashedRange};
 
 use crate::node::selfcheck::driver::{SelfCheck, voters};
 

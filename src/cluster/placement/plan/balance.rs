@@ -12,6 +12,10 @@
 
 use std::collections::BTreeSet;
 
+use quorate_base::types::NodeId;
+use quorate_base::types::operator::{Action, Goal};
+use quorate_base::types::shard::Replica;
+
 use crate::placement::plan::draft::{Draft, Forecast, Proposal};
 use crate::placement::plan::hold::{Finding, Hold, Unit};
 use crate::placement::plan::leaders::{can_lead, leader};
@@ -19,9 +23,6 @@ use crate::placement::plan::merge::shards_in_pairs;
 use crate::placement::plan::replicas::{check_no_learner, has_surplus, nodes, without};
 use crate::placement::plan::targets::{exclusion, replicas_in_zone};
 use crate::placement::shard::ShardView;
-use crate::types::NodeId;
-use crate::types::operator::{Action, Goal};
-use crate::types::shard::Replica;
 
 /// What is moved between two nodes.
 #[derive(Clone, Copy)]

@@ -6,15 +6,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_base::types::operator::{Action, Goal, Operator};
+use quorate_base::types::policy::Policy;
+use quorate_base::types::rule::Rule;
+use quorate_base::types::shard::Replica;
+use quorate_base::types::{NodeId, ReplicaKind, ShardId, Timestamp};
+
 use crate::placement::node::{Health, NodeView, Unfit};
 use crate::placement::plan::hold::{Explanation, Finding, Hold, Limit};
 use crate::placement::shard::ShardView;
 use crate::placement::view::View;
-use crate::types::operator::{Action, Goal, Operator};
-use crate::types::policy::Policy;
-use crate::types::rule::Rule;
-use crate::types::shard::Replica;
-use crate::types::{NodeId, ReplicaKind, ShardId, Timestamp};
 
 /// The result for one goal and shard: nothing to do, a proposal, or a reason why nothing can be done now.
 pub(super) type Decision = Result<Option<Proposal>, Hold>;

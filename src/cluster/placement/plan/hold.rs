@@ -4,13 +4,14 @@
 use std::fmt;
 use std::time::Duration;
 
+use quorate_base::types::operator::{Action, Goal};
+use quorate_base::types::read_replicas::ReadReplicas;
+use quorate_base::types::rule::{Label, Labels, Rule};
+use quorate_base::types::shard::Replica;
+use quorate_base::types::{Key, NodeId, ShardId};
+
 use crate::placement::node::Unfit;
 use crate::placement::view::View;
-use crate::types::operator::{Action, Goal};
-use crate::types::read_replicas::ReadReplicas;
-use crate::types::rule::{Label, Labels, Rule};
-use crate::types::shard::Replica;
-use crate::types::{Key, NodeId, ShardId};
 
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;

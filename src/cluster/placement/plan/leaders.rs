@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use quorate_base::types::operator::Action;
+use quorate_base::types::shard::Replica;
+
 use crate::placement::node::{Health, NodeView, Unfit};
 use crate::placement::plan::draft::{Decision, Draft, Forecast, Proposal};
 use crate::placement::plan::hold::Hold;
 use crate::placement::shard::ShardView;
-use crate::types::operator::Action;
-use crate::types::shard::Replica;
 
 /// Relieve: no leader on a node that is being drained or decommissioned, holds no shards, is slow or has a
 /// wrong clock.

@@ -14,14 +14,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_base::types::operator::{Action, Goal, Operator};
+use quorate_base::types::{Key, NodeId, ReplicaKind, ShardId};
+
 use crate::placement::plan::draft::{Decision, Draft, Proposal};
 use crate::placement::plan::hold::{Excluded, Finding, Hold, Unit};
 use crate::placement::plan::read_replicas::behind;
 use crate::placement::plan::replicas::without;
 use crate::placement::plan::targets::{exclusion, read_exclusion, replicas_in_zone};
 use crate::placement::shard::ShardView;
-use crate::types::operator::{Action, Goal, Operator};
-use crate::types::{Key, NodeId, ReplicaKind, ShardId};
 
 /// Two neighbours that can be merged.
 #[derive(Clone, Copy)]

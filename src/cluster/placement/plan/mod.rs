@@ -25,12 +25,13 @@ mod targets;
 
 pub use hold::{Excluded, Explanation, Finding, Hold, Limit, Unit};
 
+use quorate_base::types::operator::{Goal, Operator};
+use quorate_base::types::policy::Policy;
+use quorate_base::types::{ShardId, Timestamp};
+
 use crate::placement::plan::draft::{Decision, Draft};
 use crate::placement::shard::ShardView;
 use crate::placement::view::View;
-use crate::types::operator::{Goal, Operator};
-use crate::types::policy::Policy;
-use crate::types::{ShardId, Timestamp};
 
 /// The operators to record next, the most urgent first. At most one per shard, and none for a shard that has
 /// one.

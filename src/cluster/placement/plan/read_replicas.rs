@@ -6,6 +6,11 @@
 //!
 //! Read replicas are not moved for balance. They only count for the bytes of their nodes.
 
+use quorate_base::types::NodeId;
+use quorate_base::types::operator::Action;
+use quorate_base::types::read_replicas::ReadReplicas;
+use quorate_base::types::shard::Replica;
+
 use crate::placement::node::Health;
 use crate::placement::operator::can_replace;
 use crate::placement::plan::draft::{Decision, Draft, Proposal};
@@ -13,10 +18,6 @@ use crate::placement::plan::hold::Hold;
 use crate::placement::plan::replicas::{remove, why_vacated};
 use crate::placement::plan::targets::{read_targets, replicas_in_zone};
 use crate::placement::shard::ShardView;
-use crate::types::NodeId;
-use crate::types::operator::Action;
-use crate::types::read_replicas::ReadReplicas;
-use crate::types::shard::Replica;
 
 /// Read replicas: as many as the rule asks for on each label, and no others.
 pub(super) fn provide(draft: &Draft<'_>, shard: &ShardView) -> Decision {

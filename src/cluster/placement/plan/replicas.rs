@@ -11,6 +11,12 @@
 
 use std::cmp::Reverse;
 
+use quorate_base::types::NodeId;
+use quorate_base::types::node::Duty;
+use quorate_base::types::operator::Action;
+use quorate_base::types::rule::Rule;
+use quorate_base::types::shard::Replica;
+
 use crate::placement::node::{Health, NodeView, Unfit};
 use crate::placement::plan::draft::{Decision, Draft, Proposal};
 use crate::placement::plan::hold::{Excluded, Hold, replicas_instead_of};
@@ -18,11 +24,6 @@ use crate::placement::plan::targets::{
     replaceable_read_replica, replicas_in_zone, targets, targets_with_fallback,
 };
 use crate::placement::shard::ShardView;
-use crate::types::NodeId;
-use crate::types::node::Duty;
-use crate::types::operator::Action;
-use crate::types::rule::Rule;
-use crate::types::shard::Replica;
 
 /// How many replicas can fail before the majority is lost; negative when it is lost already.
 pub(super) fn tolerated_failures(draft: &Draft<'_>, shard: &ShardView) -> i64 {

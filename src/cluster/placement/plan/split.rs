@@ -7,12 +7,13 @@
 //! A split by load also needs a node with free processors. Two groups can use more processors than one, but need more
 //! processor time for the same requests.
 
+use quorate_base::types::Key;
+use quorate_base::types::operator::{Action, SplitPoint};
+use quorate_base::types::policy::Policy;
+
 use crate::placement::plan::draft::{Decision, Draft, Proposal};
 use crate::placement::plan::hold::{Hold, Unit};
 use crate::placement::shard::ShardView;
-use crate::types::Key;
-use crate::types::operator::{Action, SplitPoint};
-use crate::types::policy::Policy;
 
 /// Part: no keys of two placement rules in one shard, and no required boundary of a keyspace inside one.
 pub(super) fn part(draft: &Draft<'_>, shard: &ShardView) -> Decision {
@@ -121,8 +122,8 @@ fn split(at: SplitPoint, reason: String) -> Proposal {
 
 #[cfg(test)]
 mod tests {
-    use crate::types::shard::{Epoch, ShardDescriptor};
-    use crate::types::{KeyRange, ShardId};
+    use quorate_base::types::shard::{Epoch, ShardDescriptor};
+    use quorate_base::types::{KeyRange, ShardId};
 
     use super::*;
 

@@ -6,13 +6,14 @@
 //! wrong clock or recently did not accept the replica are used only when no other node is suitable, since a
 //! slow replica is better than none.
 
+use quorate_base::types::rule::{Label, Rule};
+use quorate_base::types::shard::Replica;
+use quorate_base::types::{NodeId, ReplicaKind};
+
 use crate::placement::node::{Health, Unfit};
 use crate::placement::plan::draft::{Draft, Forecast};
 use crate::placement::plan::hold::{Excluded, Hold};
 use crate::placement::shard::ShardView;
-use crate::types::rule::{Label, Rule};
-use crate::types::shard::Replica;
-use crate::types::{NodeId, ReplicaKind};
 
 /// Suitable nodes, all in zones with the same number of the shard's replicas.
 pub(super) struct Targets<'d, 'a> {

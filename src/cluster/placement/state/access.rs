@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 
+use quorate_base::types::access::StoredAccess;
+use quorate_base::types::placement::PlacementAnswer;
+
 use crate::placement::state::PlacementState;
-use crate::types::access::StoredAccess;
-use crate::types::placement::PlacementAnswer;
 
 impl PlacementState {
     /// The encoded users and roles with the number of their last change.
@@ -30,7 +31,7 @@ impl PlacementState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::placement::PlacementCommand;
+    use quorate_base::types::placement::PlacementCommand;
 
     #[test]
     fn a_table_replaces_only_the_one_that_it_was_computed_from() {

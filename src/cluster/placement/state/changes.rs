@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use quorate_base::types::placement::Changes;
+
 use crate::placement::state::PlacementState;
-use crate::types::placement::Changes;
 
 /// Limit of records in one answer to [`PlacementState::changes_since`]: some hundred kilobytes.
 const CHANGES_MAX: usize = 1_000;
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
     use crate::placement::state::members::tests::add;
     use crate::placement::state::tests::shard;
-    use crate::types::placement::PlacementCommand;
+    use quorate_base::types::placement::PlacementCommand;
 
     #[test]
     fn a_changed_record_is_returned_once_in_its_latest_state() {

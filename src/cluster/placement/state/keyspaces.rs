@@ -1,9 +1,10 @@
 //! The keyspaces. Pure.
 
+use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName};
+use quorate_base::types::placement::PlacementAnswer;
+
 use crate::placement::state::PlacementState;
 use crate::placement::state::changes::put;
-use crate::types::keyspace::{Definition, Keyspace, KeyspaceName};
-use crate::types::placement::PlacementAnswer;
 
 /// Limit of keyspaces, including deleted ones: each change writes the whole state. Full: no more are created.
 const KEYSPACES_MAX: usize = 4_096;
@@ -65,9 +66,9 @@ impl PlacementState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Key;
-    use crate::types::keyspace::Layout;
-    use crate::types::placement::PlacementCommand;
+    use quorate_base::types::Key;
+    use quorate_base::types::keyspace::Layout;
+    use quorate_base::types::placement::PlacementCommand;
 
     fn keyspace(name: &str, prefix: &'static str) -> Keyspace {
         let prefix = Some(Key::from(prefix));

@@ -1,10 +1,11 @@
 //! The members of the cluster and the records of their nodes. Pure.
 
+use quorate_base::types::NodeId;
+use quorate_base::types::node::{JoiningNode, Member, NodeRecord};
+use quorate_base::types::placement::{PlacementAnswer, PlacementCommand};
+
 use crate::placement::state::PlacementState;
 use crate::placement::state::changes::put;
-use crate::types::NodeId;
-use crate::types::node::{JoiningNode, Member, NodeRecord};
-use crate::types::placement::{PlacementAnswer, PlacementCommand};
 
 impl PlacementState {
     /// The nodes by id, without removed ones.
@@ -110,8 +111,8 @@ pub fn removal_notice(node: NodeId) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::types::Incarnation;
-    use crate::types::node::Duty;
+    use quorate_base::types::Incarnation;
+    use quorate_base::types::node::Duty;
 
     fn joining_node(incarnation: u8, name: &str) -> JoiningNode {
         JoiningNode {

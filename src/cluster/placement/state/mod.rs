@@ -15,16 +15,17 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use quorate_base::types::Key;
+use quorate_base::types::access::StoredAccess;
+use quorate_base::types::keyspace::Definition;
+use quorate_base::types::node::{Member, NodeRecord};
+use quorate_base::types::operator::Operator;
+use quorate_base::types::placement::{PlacementAnswer, PlacementCommand};
+use quorate_base::types::read_replicas::{self, ReadReplicas};
+use quorate_base::types::rule::Rule;
+use quorate_base::types::shard::ShardDescriptor;
+
 use crate::placement::state::changes::Recorded;
-use crate::types::Key;
-use crate::types::access::StoredAccess;
-use crate::types::keyspace::Definition;
-use crate::types::node::{Member, NodeRecord};
-use crate::types::operator::Operator;
-use crate::types::placement::{PlacementAnswer, PlacementCommand};
-use crate::types::read_replicas::{self, ReadReplicas};
-use crate::types::rule::Rule;
-use crate::types::shard::ShardDescriptor;
 
 pub use members::removal_notice;
 
@@ -163,8 +164,8 @@ impl PlacementState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::shard::{Epoch, Replica};
-    use crate::types::{KeyRange, NodeId, ReplicaId, ShardId};
+    use quorate_base::types::shard::{Epoch, Replica};
+    use quorate_base::types::{KeyRange, NodeId, ReplicaId, ShardId};
 
     /// A shard with all keys and one replica, r41 on n2.
     pub(super) fn shard(id: u64, conf: u64, bounds: u64) -> ShardDescriptor {

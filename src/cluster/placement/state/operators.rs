@@ -1,10 +1,11 @@
 //! The operators in progress. Pure.
 
+use quorate_base::types::ShardId;
+use quorate_base::types::operator::Operator;
+use quorate_base::types::placement::PlacementAnswer;
+
 use crate::placement::state::PlacementState;
 use crate::placement::state::changes::put;
-use crate::types::ShardId;
-use crate::types::operator::Operator;
-use crate::types::placement::PlacementAnswer;
 
 impl PlacementState {
     /// The operators in progress, by shard, each with the number of the change that recorded it.
@@ -68,10 +69,10 @@ impl PlacementState {
 mod tests {
     use super::*;
     use crate::placement::state::tests::{part, shard};
-    use crate::types::operator::{Action, Goal};
-    use crate::types::placement::PlacementCommand;
-    use crate::types::shard::Epoch;
-    use crate::types::{NodeId, Timestamp};
+    use quorate_base::types::operator::{Action, Goal};
+    use quorate_base::types::placement::PlacementCommand;
+    use quorate_base::types::shard::Epoch;
+    use quorate_base::types::{NodeId, Timestamp};
 
     #[test]
     fn a_merge_occupies_both_shards() {

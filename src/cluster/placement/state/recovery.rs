@@ -3,9 +3,10 @@
 //! The surviving replica may lack changes that nodes have received from the lost ones. Members, shards, keyspaces and users
 //! are taken from the survivors. Rules and settings stay as the replica has them.
 
+use quorate_api::wire::request::PlacementTakeover;
+use quorate_base::types::ReplicaId;
+
 use crate::placement::state::PlacementState;
-use crate::types::ReplicaId;
-use crate::wire::request::PlacementTakeover;
 
 /// Ids that are skipped, because lost replicas may have allocated them for changes that no survivor has seen.
 const IDS_SKIPPED: u64 = 10_000;
@@ -57,11 +58,11 @@ mod tests {
     use super::*;
     use crate::placement::state::members::tests::add;
     use crate::placement::state::tests::part;
-    use crate::types::access::StoredAccess;
-    use crate::types::keyspace::{Definition, Keyspace};
-    use crate::types::node::Member;
-    use crate::types::shard::Replica;
-    use crate::types::{Incarnation, NodeId};
+    use quorate_base::types::access::StoredAccess;
+    use quorate_base::types::keyspace::{Definition, Keyspace};
+    use quorate_base::types::node::Member;
+    use quorate_base::types::shard::Replica;
+    use quorate_base::types::{Incarnation, NodeId};
 
     #[test]
     fn an_outdated_replica_gets_what_the_survivors_have_received() {

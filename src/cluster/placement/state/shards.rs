@@ -10,11 +10,12 @@
 //! higher bounds. So a shard no longer exists if another one contains its first key and has higher bounds.
 //! Late reports of it are ignored.
 
+use quorate_base::types::ShardId;
+use quorate_base::types::placement::PlacementAnswer;
+use quorate_base::types::shard::ShardDescriptor;
+
 use crate::placement::state::PlacementState;
 use crate::placement::state::changes::put;
-use crate::types::ShardId;
-use crate::types::placement::PlacementAnswer;
-use crate::types::shard::ShardDescriptor;
 
 impl PlacementState {
     pub fn shards(&self) -> impl Iterator<Item = &ShardDescriptor> {
@@ -65,8 +66,8 @@ fn is_merged_into(shard: &ShardDescriptor, other: &ShardDescriptor) -> bool {
 mod tests {
     use super::*;
     use crate::placement::state::tests::{part, shard};
-    use crate::types::KeyRange;
-    use crate::types::placement::PlacementCommand;
+    use quorate_base::types::KeyRange;
+    use quorate_base::types::placement::PlacementCommand;
 
     fn record(state: &mut PlacementState, shard: ShardDescriptor) -> PlacementAnswer {
         state.apply(PlacementCommand::RecordShard(shard))

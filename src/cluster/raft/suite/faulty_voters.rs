@@ -14,21 +14,22 @@ use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
-use crate::error::{Effect, Error, Result};
-use crate::machine::Membership;
+use quorate_api::error::{Effect, Error, Result};
+use quorate_api::wire::request::{
+    AppendRequest, AppendResponse, Call, Channel, RaftRequest, RaftResponse, Request, Response, Route,
+    Service, SnapshotHeader, VoteResponse,
+};
+use quorate_base::types::log::{LogEntry, Payload, Vote};
+use quorate_base::types::shard::Replica;
+use quorate_base::types::{GroupId, NodeId, Position, ReplicaId};
+use quorate_storage::machine::Membership;
+use quorate_storage::wal::Wal;
+
 use crate::raft::config::TypeConfig;
 use crate::raft::network::Network;
 use crate::raft::replica_creation::ReplicaCreations;
 use crate::raft::suite::{group_with, leading, new_storage, put};
 use crate::raft::{Group, Leadership, convert};
-use crate::types::log::{LogEntry, Payload, Vote};
-use crate::types::shard::Replica;
-use crate::types::{GroupId, NodeId, Position, ReplicaId};
-use crate::wal::Wal;
-use crate::wire::request::{
-    AppendRequest, AppendResponse, Call, Channel, RaftRequest, RaftResponse, Request, Response, Route,
-    Service, SnapshotHeader, VoteResponse,
-};
 
 /// See `Group::elected_within`.
 const ELECTED_WITHIN: Duration = Duration::from_millis(150);
@@ -58,7 +59,7 @@ impl Channel for FaultyVoter {
         unreachable!("unexpected connection to {address}")
     }
 
-    fn learn(&self, _member: crate::types::node::Member) {}
+    fn learn(&self, _member: quorate_base::types::node::Member) {}
 }
 
 impl Service for FaultyVoter {

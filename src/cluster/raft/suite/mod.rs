@@ -14,28 +14,30 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{OptionalSend, StorageError};
 use tempfile::TempDir;
 
-use crate::engine::memory::MemoryEngine;
-use crate::engine::sled::SledEngine;
-use crate::engine::{Engine, disk};
-use crate::env::files::DiskFiles;
-use crate::error::{Error, Result};
-use crate::machine::{Applied, Membership};
-use crate::mvcc::Seen;
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{AppendRequest, BecomeLeader, Channel, Service};
+use quorate_base::env::files::DiskFiles;
+use quorate_base::types::log::{LogEntry, Payload, Vote};
+use quorate_base::types::request::{Mutation, Write, WriteKind};
+use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+use quorate_base::types::{
+    GroupId, Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp, Value,
+};
+use quorate_storage::engine::memory::MemoryEngine;
+use quorate_storage::engine::sled::SledEngine;
+use quorate_storage::engine::{Engine, disk};
+use quorate_storage::machine::{Applied, Membership};
+use quorate_storage::mvcc::Seen;
+use quorate_storage::shard;
+use quorate_storage::shard::command::{Body, Header};
+use quorate_storage::shard::{Seed, ShardMachine, ShardReader, Slots};
+use quorate_storage::wal;
+use quorate_storage::wal::{ReplicaLog, Wal};
+
 use crate::raft::config::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::raft::log_store::LogStore;
 use crate::raft::state_machine::{Applier, CheckpointBuilder, HostedMachine, SnapshotData};
 use crate::raft::{Group, Leadership, NoLocalReplicas, Opening, Options, convert};
-use crate::shard::command::{Body, Header};
-use crate::shard::{Seed, ShardMachine, ShardReader, Slots};
-use crate::types::log::{LogEntry, Payload, Vote};
-use crate::types::request::{Mutation, Write, WriteKind};
-use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-use crate::types::{
-    GroupId, Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp, Value,
-};
-use crate::wal::{ReplicaLog, Wal};
-use crate::wire::request::{AppendRequest, BecomeLeader, Channel, Service};
-use crate::{shard, wal};
 
 const REPLICA: ReplicaId = ReplicaId(1);
 const OTHER: ReplicaId = ReplicaId(2);
@@ -236,7 +238,7 @@ impl Channel for NoNetwork {
         unreachable!("unexpected connection to {address}")
     }
 
-    fn learn(&self, _member: crate::types::node::Member) {}
+    fn learn(&self, _member: quorate_base::types::node::Member) {}
 }
 
 /// An engine and a log with one new replica, in a temporary directory.

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value as Json, json};
 
+use quorate_base::types::node::Member;
+use quorate_base::types::overview::Overview;
+use quorate_base::types::{GroupId, NodeId};
+use quorate_storage::machine::Membership;
+
 use crate::health::readiness::has_majority;
-use crate::machine::Membership;
-use crate::types::node::Member;
-use crate::types::overview::Overview;
-use crate::types::{GroupId, NodeId};
 
 pub(super) type Memberships = BTreeMap<GroupId, Membership>;
 
@@ -48,8 +49,8 @@ pub(super) fn outage_json(members: &[Member], answering: &BTreeSet<NodeId>, grou
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::shard::Replica;
-    use crate::types::{Incarnation, ReplicaId, ShardId};
+    use quorate_base::types::shard::Replica;
+    use quorate_base::types::{Incarnation, ReplicaId, ShardId};
 
     fn outage(answering: &[u64]) -> Json {
         let members = [1, 2, 3, 4].map(|id| Member {

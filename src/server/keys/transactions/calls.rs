@@ -4,14 +4,15 @@ use std::future::pending;
 
 use tokio::time::{Instant, timeout_at};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{AttemptQuestion, HoldKeys, InternalRequest, StepRequest};
+use quorate_base::types::transaction::{AttemptState, Step, StepOutcome};
+use quorate_base::types::{Key, RequestId};
+use quorate_cluster::node::replicas::replica::{Replica, merge_in_progress};
+
 use crate::context::Context;
-use crate::error::{Error, Result};
 use crate::host::Host;
-use crate::node::replicas::replica::{Replica, merge_in_progress};
 use crate::repeat::{Repeatable, repeat};
-use crate::types::transaction::{AttemptState, Step, StepOutcome};
-use crate::types::{Key, RequestId};
-use crate::wire::request::{AttemptQuestion, HoldKeys, InternalRequest, StepRequest};
 
 /// Applies a step in the shard with its first key. Repeats it until the shard's leader has answered or the time is over.
 pub(super) async fn send_step(host: &Host, request: StepRequest, until: Instant) -> Result<StepOutcome> {

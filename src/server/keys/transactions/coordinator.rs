@@ -2,7 +2,7 @@
 //!
 //! An attempt stores intents in all other shards, in parallel, and then commits in the first one. It waits for younger
 //! writes that are in the way. For an older one, it removes its intents and begins again after a random time. Its keys in
-//! the first shard stay reserved meanwhile. [`crate::node::replicas::reservations`] explains why every write ends.
+//! the first shard stay reserved meanwhile. [`quorate_cluster::node::replicas::reservations`] explains why every write ends.
 //!
 //! A write with conditions on ranges protects them and looks at them before that, see `ranges.rs`.
 //!
@@ -15,26 +15,27 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
-use crate::env::rng::Randomness;
-use crate::error::{Effect, Error, Result};
-use crate::hlc::OBSERVE_AHEAD_MS_MAX;
+use quorate_api::error::{Effect, Error, Result};
+use quorate_api::wire::request::StepRequest;
+use quorate_base::env::rng::Randomness;
+use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
+use quorate_base::types::key::KEY_BYTES_MAX;
+use quorate_base::types::report::KEPT_HISTORY_FEATURE_LEVEL;
+use quorate_base::types::request::{Answered, Write, WriteAnswer, WriteOutcome};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::transaction::{
+    Attempt, Commit, Elsewhere, Finish, Forget, Part, Prepare, Protect, Step, StepOutcome,
+};
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::node::replicas::reservations::{Claim, Reserved};
+use quorate_storage::shard::transaction::{Divided, range_of};
+
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::transactions::calls::send_step;
 use crate::keys::transactions::ranges;
-use crate::node::replicas::replica::Replica;
-use crate::node::replicas::reservations::{Claim, Reserved};
-use crate::shard::transaction::{Divided, range_of};
 use crate::transaction_jobs::{PendingWrite, RunningAttempt};
-use crate::types::key::KEY_BYTES_MAX;
-use crate::types::report::KEPT_HISTORY_FEATURE_LEVEL;
-use crate::types::request::{Answered, Write, WriteAnswer, WriteOutcome};
-use crate::types::shard::ShardDescriptor;
-use crate::types::transaction::{
-    Attempt, Commit, Elsewhere, Finish, Forget, Part, Prepare, Protect, Step, StepOutcome,
-};
-use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::request::StepRequest;
 
 /// How long another shard has to store its intents. Meanwhile, intents block keys in the other shards.
 const PREPARE_MAX: Duration = Duration::from_secs(1);

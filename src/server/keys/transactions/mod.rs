@@ -2,7 +2,7 @@
 //!
 //! Each shard has its own log, so no single entry can change them all. Instead, one entry in the *first
 //! shard*, which has the key of the first operation, decides the write. Before that, the other shards store
-//! *intents*: undecided changes. [`crate::types::transaction`] defines the steps. With `alice` in s1 and
+//! *intents*: undecided changes. [`quorate_base::types::transaction`] defines the steps. With `alice` in s1 and
 //! `bob` in s2:
 //!
 //! ```text
@@ -43,14 +43,15 @@ pub(crate) use calls::{apply_step, attempt_state, hold};
 pub(crate) use ranges::check_ranges;
 pub(crate) use recovery::recover;
 
-use crate::env::tasks::{TaskResult, spawn};
+use quorate_base::env::tasks::{TaskResult, spawn};
+use quorate_base::types::keyspace::is_inside_whole;
+use quorate_base::types::report::TRANSACTION_FEATURE_LEVEL;
+use quorate_base::types::request::{Condition, Mutation, Write, WriteKind};
+use quorate_cluster::node::replicas::replica::Replica;
+
 use crate::host::Host;
 use crate::host_cell::HostCell;
-use crate::node::replicas::replica::Replica;
 use crate::transaction_jobs::PendingWrite;
-use crate::types::keyspace::is_inside_whole;
-use crate::types::report::TRANSACTION_FEATURE_LEVEL;
-use crate::types::request::{Condition, Mutation, Write, WriteKind};
 
 /// Writes that a node coordinates at once. Others wait.
 const WRITES_MAX: usize = 1_000;

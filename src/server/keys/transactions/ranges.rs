@@ -10,20 +10,21 @@ use futures::FutureExt as _;
 use futures::future::try_join_all;
 use tokio::time::{Instant, timeout_at};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{KeyRequest, Page, Scan, StepRequest};
+use quorate_base::types::key::merged;
+use quorate_base::types::keyspace::in_etcd_keyspace;
+use quorate_base::types::report::RANGE_FEATURE_LEVEL;
+use quorate_base::types::request::{KeyValue, ReadKind, Write, WriteOutcome};
+use quorate_base::types::transaction::{Protect, Step, StepOutcome};
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_cluster::node::replicas::replica::Replica;
+
 use crate::context::Context;
-use crate::error::{Error, Result};
 use crate::host::{Host, not_supported};
 use crate::keys::scan_part;
 use crate::keys::transactions::calls::send_step;
-use crate::node::replicas::replica::Replica;
 use crate::repeat::{Repeatable, repeat};
-use crate::types::key::merged;
-use crate::types::keyspace::in_etcd_keyspace;
-use crate::types::report::RANGE_FEATURE_LEVEL;
-use crate::types::request::{KeyValue, ReadKind, Write, WriteOutcome};
-use crate::types::transaction::{Protect, Step, StepOutcome};
-use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::request::{KeyRequest, Page, Scan, StepRequest};
 
 /// Most parts of the ranges of one write, each in one shard. Each costs two log entries.
 const PARTS_MAX: usize = 64;

@@ -12,19 +12,20 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
+use quorate_api::error::Result;
+use quorate_api::wire::request::{AttemptQuestion, KeyRequest, RaiseTimestamp};
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
+use quorate_base::types::Timestamp;
+use quorate_base::types::transaction::{Attempt, AttemptState, Finish, Step};
+use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::node::replicas::sweep::Sweep;
+
 use crate::context::Context;
-use crate::env::tasks::TaskResult;
-use crate::error::Result;
-use crate::hlc::OBSERVE_AHEAD_MS_MAX;
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::transactions::calls::attempt_state;
 use crate::keys::transactions::coordinator::finish;
-use crate::node::replicas::replica::Replica;
-use crate::node::replicas::sweep::Sweep;
-use crate::types::Timestamp;
-use crate::types::transaction::{Attempt, AttemptState, Finish, Step};
-use crate::wire::request::{AttemptQuestion, KeyRequest, RaiseTimestamp};
 
 /// Time between two searches while there are undecided writes. An intent is asked about when two searches have met it.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);

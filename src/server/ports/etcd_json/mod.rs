@@ -1,4 +1,5 @@
-//! The pages that etcd serves on the port of its gRPC calls: `/health`, `/version` and `/metrics`.
+//! What etcd serves over HTTP on the port of its gRPC calls: the JSON API (`routes.rs`, `translation.rs`), and the pages
+//! `/health`, `/version` and `/metrics` (this file).
 //!
 //! Kubernetes, load balancers and other clients ask them with HTTP/1.1 or HTTP/2. The keyspace of a tenant has pages of
 //! its own, whose metrics are about this keyspace alone.
@@ -22,15 +23,16 @@ use futures::StreamExt;
 use serde_json::json;
 use tokio::time::timeout;
 
+use quorate_api::etcd::rights::Need;
+use quorate_api::wire::request::Service;
+use quorate_base::telemetry::metrics;
+use quorate_base::types::caller::Caller;
+use quorate_base::types::rights::KeyAccess;
+
 use crate::etcd::EtcdApi;
 use crate::http::{Check, METRICS_FORMAT, admit, livez, refusal, report};
 use crate::ports::accept::Peer;
 use crate::ports::grpc::etcd::Calls;
-use crate::telemetry::metrics;
-use crate::types::caller::Caller;
-use crate::types::rights::KeyAccess;
-use crate::wire::request::Service;
-use quorate_api::etcd::rights::Need;
 
 /// The content type of a gRPC call begins with this.
 const GRPC: &str = "application/grpc";

@@ -11,10 +11,11 @@ use axum::routing::post;
 use axum::{Extension, Router};
 use futures::{StreamExt, TryStreamExt};
 
+use quorate_api::wire::etcd_json::JsonMethod;
+
 use crate::ports::accept::Peer;
 use crate::ports::etcd_json::not_found;
 use crate::ports::etcd_json::translation::{JsonApi, JsonBody};
-use crate::wire::etcd_json::JsonMethod;
 
 /// Some clients still use the prefixes of etcd 3.3 and earlier.
 const PREFIXES: [&str; 3] = ["/v3", "/v3beta", "/v3alpha"];

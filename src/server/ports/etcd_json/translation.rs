@@ -15,13 +15,14 @@ use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, 
 use tonic::service::Routes;
 use tonic::{Code, Status, Streaming};
 
+use quorate_api::wire::convert::etcd::refusal_status;
+use quorate_api::wire::etcd_json::JsonMethod;
+use quorate_api::wire::request::EtcdRefusal;
+
 use crate::access::callers;
 use crate::ports::accept::Peer;
 use crate::ports::grpc::etcd::MESSAGE_BYTES_MAX;
 use crate::ports::request_budget::RequestBudget;
-use crate::wire::convert::etcd::refusal_status;
-use crate::wire::etcd_json::JsonMethod;
-use crate::wire::request::EtcdRefusal;
 
 /// Longest request. Base64 makes keys and values a third longer.
 const JSON_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status, async_trait};
 
+use quorate_api::wire::convert::{access, admin};
+use quorate_api::wire::proto::v1;
+use quorate_api::wire::proto::v1::administration_server::Administration;
+use quorate_api::wire::request::AdminRequest;
+
 use crate::ports::endpoint::Endpoint;
-use crate::wire::convert::{access, admin};
-use crate::wire::proto::v1;
-use crate::wire::proto::v1::administration_server::Administration;
-use crate::wire::request::AdminRequest;
 
 /// Implements `Administration`.
 pub struct AdminService {

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status, async_trait};
 
+use quorate_api::wire::convert::{cluster, recovery};
+use quorate_api::wire::proto::v1;
+use quorate_api::wire::proto::v1::cluster_server::Cluster;
+use quorate_api::wire::request::{AdminRequest, KeyRequest};
+
 use crate::ports::endpoint::Endpoint;
-use crate::wire::convert::{cluster, recovery};
-use crate::wire::proto::v1;
-use crate::wire::proto::v1::cluster_server::Cluster;
-use crate::wire::request::{AdminRequest, KeyRequest};
 
 /// Implements `Cluster`. Its calls do not count towards the limit of requests, so that an overloaded node can
 /// be examined. The exception is `ReadChanges`.

@@ -17,21 +17,22 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
 
-use crate::env::tasks::{spawn, spawn_on};
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::convert::{kv, transactions, transport as convert};
+use quorate_api::wire::origin::Origin;
+use quorate_api::wire::proto::v1;
+use quorate_api::wire::proto::v1::forward_request;
+use quorate_api::wire::proto::v1::forward_request::frame::Body;
+use quorate_api::wire::proto::v1::forward_response::Frame;
+use quorate_api::wire::proto::v1::forward_response::frame::Body as Answer;
+use quorate_api::wire::request::{InternalRequest, KeyRequest};
+use quorate_api::wire::status::to_detail;
+use quorate_api::wire::streams::outbox::{Outbox, WaitingFrames};
+use quorate_base::env::tasks::{spawn, spawn_on};
+use quorate_base::types::caller::Caller;
+
 use crate::ports::CALLS_PER_NODE_MAX;
 use crate::ports::endpoint::{CallContext, Endpoint, OVERLOADED_RETRY, overloaded};
-use crate::types::caller::Caller;
-use crate::wire::convert::{kv, transactions, transport as convert};
-use crate::wire::origin::Origin;
-use crate::wire::proto::v1;
-use crate::wire::proto::v1::forward_request;
-use crate::wire::proto::v1::forward_request::frame::Body;
-use crate::wire::proto::v1::forward_response::Frame;
-use crate::wire::proto::v1::forward_response::frame::Body as Answer;
-use crate::wire::request::{InternalRequest, KeyRequest};
-use crate::wire::status::to_detail;
-use crate::wire::streams::outbox::{Outbox, WaitingFrames};
 
 /// Answers forwarded requests.
 pub struct ForwardEndpoint {

@@ -7,18 +7,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::client::retry;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::convert::kv;
+use quorate_api::wire::convert::kv::ForCluster;
+use quorate_api::wire::proto::v1;
+use quorate_api::wire::request::{KeyRequest, KeyspacePosition};
+use quorate_api::wire::status::to_status;
+use quorate_base::telemetry::traffic::OpenWatches;
+use quorate_base::types::request::{Answered, Write, WriteAnswer};
+use quorate_base::types::{ClusterId, Key, RequestId};
+use quorate_client::retry;
+
 use crate::ports::WATCHES_OPEN_MAX;
 use crate::ports::endpoint::{CallContext, Endpoint, overloaded};
-use crate::telemetry::traffic::OpenWatches;
-use crate::types::request::{Answered, Write, WriteAnswer};
-use crate::types::{ClusterId, Key, RequestId};
-use crate::wire::convert::kv;
-use crate::wire::convert::kv::ForCluster;
-use crate::wire::proto::v1;
-use crate::wire::request::{KeyRequest, KeyspacePosition};
-use crate::wire::status::to_status;
 
 /// When to retry while too many watches are open.
 const WATCH_RETRY: Duration = Duration::from_secs(1);

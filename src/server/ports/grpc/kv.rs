@@ -11,8 +11,16 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-use crate::client::WatchOptions;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::batch::RequestBatch;
+use quorate_api::wire::convert::kv;
+use quorate_api::wire::convert::kv::WholeScan;
+use quorate_api::wire::proto::v1;
+use quorate_api::wire::proto::v1::kv_server::Kv;
+use quorate_api::wire::request::{KeyRequest, KeyspacePosition, Page};
+use quorate_base::types::ClusterId;
+use quorate_client::WatchOptions;
+
 use crate::ports::SCANS_OPEN_MAX;
 use crate::ports::endpoint::{CallContext, DEADLINE_DEFAULT, Endpoint, OVERLOADED_RETRY, overloaded};
 use crate::ports::grpc::key_calls::{KeyCalls, keyspace_position_of, stopping};
@@ -20,13 +28,6 @@ use crate::ports::grpc::request_stream;
 use crate::ports::grpc::watches;
 use crate::ports::grpc::watches::Watcher;
 use crate::ports::request_budget::RequestBudget;
-use crate::types::ClusterId;
-use crate::wire::batch::RequestBatch;
-use crate::wire::convert::kv;
-use crate::wire::convert::kv::WholeScan;
-use crate::wire::proto::v1;
-use crate::wire::proto::v1::kv_server::Kv;
-use crate::wire::request::{KeyRequest, KeyspacePosition, Page};
 
 /// Maximum number of keys in one page of a scan. Between pages other requests are served.
 pub const PAGE_KEYS_MAX: u32 = 1_000;

@@ -9,12 +9,13 @@ use futures::{Stream, StreamExt, stream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, async_trait};
 
+use quorate_api::wire::convert::placement;
+use quorate_api::wire::proto::v1;
+use quorate_api::wire::proto::v1::placement_server::Placement;
+use quorate_api::wire::request::RoutingRequest;
+use quorate_base::types::ClusterId;
+
 use crate::ports::endpoint::{CallContext, Endpoint};
-use crate::types::ClusterId;
-use crate::wire::convert::placement;
-use crate::wire::proto::v1;
-use crate::wire::proto::v1::placement_server::Placement;
-use crate::wire::request::RoutingRequest;
 
 /// How long a node may wait for a change of routes. Afterwards it returns an empty answer and is asked again.
 const CHANGE_WAIT: Duration = Duration::from_secs(60);
@@ -93,10 +94,10 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::types::key::KEY_BYTES_MAX;
-    use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-    use crate::types::{KeyRange, NodeId, ReplicaId, ShardId};
-    use crate::wire::request::ShardRoute;
+    use quorate_api::wire::request::ShardRoute;
+    use quorate_base::types::key::KEY_BYTES_MAX;
+    use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+    use quorate_base::types::{KeyRange, NodeId, ReplicaId, ShardId};
 
     #[test]
     fn the_longest_routes_fit_in_the_default_message_limit() {

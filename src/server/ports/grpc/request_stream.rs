@@ -23,20 +23,21 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, Streaming};
 
-use crate::env::sync::Locked;
-use crate::env::tasks::spawn;
-use crate::error::Error;
+use quorate_api::error::Error;
+use quorate_api::wire::batch::{Encoded, EncodedRequest, RequestBatch};
+use quorate_api::wire::codec::decode;
+use quorate_api::wire::proto::v1::AnswerBatch;
+use quorate_api::wire::proto::v1::numbered_answer::Kind as Answer;
+use quorate_api::wire::status::to_failure;
+use quorate_api::wire::trace::Parent;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::spawn;
+use quorate_base::telemetry::metrics;
+
 use crate::ports::endpoint::CallContext;
 use crate::ports::grpc::key_calls::KeyCalls;
 use crate::ports::grpc::stream_answers::{Answers, stream_full};
 use crate::ports::request_budget::RequestBudget;
-use crate::telemetry::metrics;
-use crate::wire::batch::{Encoded, EncodedRequest, RequestBatch};
-use crate::wire::codec::decode;
-use crate::wire::proto::v1::AnswerBatch;
-use crate::wire::proto::v1::numbered_answer::Kind as Answer;
-use crate::wire::status::to_failure;
-use crate::wire::trace::Parent;
 
 /// Requests in progress in one stream, without those of watches. Full: further ones get `OVERLOADED`.
 pub const REQUESTS_MAX: usize = 1_024;

@@ -14,13 +14,14 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use crate::env::sync::Locked;
-use crate::env::turn::wake_after_turn;
+use quorate_api::wire::proto::v1::numbered_answer::{Failure, Kind};
+use quorate_api::wire::proto::v1::{AnswerBatch, NumberedAnswer};
+use quorate_api::wire::status::{to_failure, to_status};
+use quorate_base::env::sync::Locked;
+use quorate_base::env::turn::wake_after_turn;
+
 use crate::ports::endpoint::{OVERLOADED_RETRY, overloaded};
 use crate::ports::request_budget::RequestBudget;
-use crate::wire::proto::v1::numbered_answer::{Failure, Kind};
-use crate::wire::proto::v1::{AnswerBatch, NumberedAnswer};
-use crate::wire::status::{to_failure, to_status};
 
 /// Bytes of unread answers in one stream. Full: a read whose answer does not fit gets `OVERLOADED`.
 pub const UNREAD_BYTES_MAX: usize = 16 * 1024 * 1024;

@@ -21,21 +21,24 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-use crate::error::{Error, Result};
-use crate::ports::endpoint::Endpoint;
-use crate::ports::grpc::forwards::ForwardEndpoint;
-use crate::types::Timestamp;
-use crate::wire::convert::{etcd, history, merges, placement, recovery, transactions, transport as convert};
-use crate::wire::node_streams::forwards::STEPS_HEADER;
-use crate::wire::proto::v1;
-use crate::wire::proto::v1::append_frame::{Beat, Body, End};
-use crate::wire::proto::v1::transport_server::Transport;
-use crate::wire::request::{
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::convert::{
+    etcd, history, merges, placement, recovery, transactions, transport as convert,
+};
+use quorate_api::wire::node_streams::forwards::STEPS_HEADER;
+use quorate_api::wire::proto::v1;
+use quorate_api::wire::proto::v1::append_frame::{Beat, Body, End};
+use quorate_api::wire::proto::v1::transport_server::Transport;
+use quorate_api::wire::request::{
     APPENDS_IN_FLIGHT_MAX, AppendRequest, Audience, Call, InternalRequest, RaftRequest, Route, Service,
     TypedRequest,
 };
-use crate::wire::status::to_detail;
-use crate::wire::streams::outbox::{Discarded, Outbox, WaitingFrames};
+use quorate_api::wire::status::to_detail;
+use quorate_api::wire::streams::outbox::{Discarded, Outbox, WaitingFrames};
+use quorate_base::types::Timestamp;
+
+use crate::ports::endpoint::Endpoint;
+use crate::ports::grpc::forwards::ForwardEndpoint;
 
 /// Time limit for heartbeats and term queries. The sender does not wait longer.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(1);

@@ -8,15 +8,16 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, stream};
 use tonic::Status;
 
-use crate::client::watch;
-use crate::client::watch::{Source, WatchBatch, WatchOptions};
-use crate::error::Result;
+use quorate_api::error::Result;
+use quorate_api::wire::convert::kv;
+use quorate_api::wire::proto::v1::WatchResponse;
+use quorate_api::wire::request::{KeyRequest, KeyResponse, KeyspacePosition, TypedRequest};
+use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::{ClusterId, Key};
+use quorate_client::watch;
+use quorate_client::watch::{Source, WatchBatch, WatchOptions};
+
 use crate::ports::endpoint::{CallContext, Endpoint};
-use crate::types::keyspace::KeyspaceName;
-use crate::types::{ClusterId, Key};
-use crate::wire::convert::kv;
-use crate::wire::proto::v1::WatchResponse;
-use crate::wire::request::{KeyRequest, KeyResponse, KeyspacePosition, TypedRequest};
 
 /// Time limit of a request, in addition to the time that it waits on purpose.
 const ANSWER_MAX: Duration = Duration::from_secs(5);

@@ -17,10 +17,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected as _;
 use tracing::debug;
 
+use quorate_api::wire::connector::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
+
 use crate::http::accept::IDLE_MAX;
 use crate::ports::accept::Accepted;
 use crate::ports::{CALLS_PER_CLIENT_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
-use crate::wire::connector::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 
 /// Accepts connections until `closing` is cancelled. Returns when their requests have ended.
 pub(super) async fn serve_all(

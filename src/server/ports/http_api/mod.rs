@@ -29,7 +29,10 @@ use tokio::net::TcpListener;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::Service;
+use quorate_base::telemetry::metrics::Port;
+
 use crate::http::admit;
 use crate::http::rebinding::{AllowedHosts, WRONG_HOST};
 use crate::ports::accept::{Limit, Peer, Sockets, incoming};
@@ -40,8 +43,6 @@ use crate::ports::http_api::refusal::Refusal;
 use crate::ports::http_api::routes::{Call, Route};
 use crate::ports::request_budget::{ARRIVAL_MAX, RequestBudget, check_limit};
 use crate::ports::{GrpcServer, Stop, failed, serve_until};
-use crate::telemetry::metrics::Port;
-use crate::wire::request::Service;
 
 /// How long a refusal waits for the rest of the request. A client that is still sending can lose an earlier answer.
 const REST_MAX: Duration = Duration::from_secs(1);

@@ -8,10 +8,10 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 
-use crate::error::{Error, Result};
-use crate::types::{Key, KeyRange};
-use crate::wire::proto::v1;
-use crate::wire::proto::v1::freshness::Bound;
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::proto::v1;
+use quorate_api::wire::proto::v1::freshness::Bound;
+use quorate_base::types::{Key, KeyRange};
 
 pub(super) struct Query {
     left: BTreeMap<String, Bytes>,

@@ -6,10 +6,10 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value as Json};
 use tonic::Status;
 
-use crate::error::{Effect, Error};
-use crate::types::RequestId;
-use crate::wire::output::{Retry, error_object, retry_after};
-use crate::wire::status;
+use quorate_api::error::{Effect, Error};
+use quorate_api::wire::output::{Retry, error_object, retry_after};
+use quorate_api::wire::status;
+use quorate_base::types::RequestId;
 
 #[derive(Debug)]
 pub(super) struct Refusal {

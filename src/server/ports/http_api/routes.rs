@@ -13,23 +13,24 @@ use serde_json::{Value as Json, json};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::convert::kv::version_of;
+use quorate_api::wire::output::{change_object, insert_bytes};
+use quorate_api::wire::proto::v1;
+use quorate_api::wire::proto::v1::condition::Must;
+use quorate_api::wire::proto::v1::kv_server::Kv;
+use quorate_api::wire::proto::v1::write_response::Outcome;
+use quorate_base::types::caller::Caller;
+use quorate_base::types::key::VALUE_BYTES_MAX;
+use quorate_base::types::keyspace::outside_etcd;
+use quorate_base::types::{Key, KeyRange, RequestId};
+
 use crate::ports::grpc::kv::{KvService, PAGE_KEYS_MAX};
 use crate::ports::http_api::query::{Query, decoded, number_in};
 use crate::ports::http_api::refusal::{Refusal, json_response};
 use crate::ports::http_api::scan::{Cursor, range_message};
 use crate::ports::http_api::{watch_lines, write_body};
 use crate::ports::request_budget::BYTES_MIN;
-use crate::types::caller::Caller;
-use crate::types::key::VALUE_BYTES_MAX;
-use crate::types::keyspace::outside_etcd;
-use crate::types::{Key, KeyRange, RequestId};
-use crate::wire::convert::kv::version_of;
-use crate::wire::output::{change_object, insert_bytes};
-use crate::wire::proto::v1;
-use crate::wire::proto::v1::condition::Must;
-use crate::wire::proto::v1::kv_server::Kv;
-use crate::wire::proto::v1::write_response::Outcome;
 
 const TIMEOUT_MS_MAX: u64 = 3_600_000;
 /// A scan returns no further key after so many bytes of keys and values.

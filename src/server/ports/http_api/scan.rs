@@ -4,9 +4,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use prost::Message;
 
-use crate::error::{Error, Result};
-use crate::types::KeyRange;
-use crate::wire::proto::v1;
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::proto::v1;
+use quorate_base::types::KeyRange;
 
 /// A position in the parts of a range. A range has two parts if it contains the keys of etcd clients, which are left out.
 #[derive(Debug, Clone, Default, PartialEq)]

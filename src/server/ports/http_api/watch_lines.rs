@@ -8,10 +8,11 @@ use serde_json::{Value as Json, json};
 use tokio::time::timeout;
 use tonic::Status;
 
+use quorate_api::wire::convert::kv::version_of;
+use quorate_api::wire::output::change_object;
+use quorate_api::wire::proto::v1::WatchResponse;
+
 use crate::ports::http_api::refusal::Refusal;
-use crate::wire::convert::kv::version_of;
-use crate::wire::output::change_object;
-use crate::wire::proto::v1::WatchResponse;
 
 /// Proxies close a response that is silent, usually after 30 or 60 s.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
@@ -49,7 +50,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::wire::proto::v1::KeyVersion;
+    use quorate_api::wire::proto::v1::KeyVersion;
 
     fn silent_after(messages: Vec<WatchResponse>) -> BoxStream<'static, String> {
         lines(stream::iter(messages).map(Ok::<_, Status>).chain(stream::pending()).boxed())

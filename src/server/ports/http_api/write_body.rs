@@ -12,15 +12,16 @@ use bytes::Bytes;
 use serde::de::{Error as _, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::convert::KEYS_MAX;
+use quorate_api::wire::proto::v1;
+use quorate_api::wire::proto::v1::condition::Must;
+use quorate_api::wire::proto::v1::operation::{Add, AddWithTtl, Delete, Kind, Put, PutWithTtl};
+use quorate_base::types::request::RANGES_MAX;
+use quorate_base::types::{KeyRange, Ttl};
+
 use crate::ports::http_api::query::range_of;
 use crate::ports::http_api::scan::range_message;
-use crate::types::request::RANGES_MAX;
-use crate::types::{KeyRange, Ttl};
-use crate::wire::convert::KEYS_MAX;
-use crate::wire::proto::v1;
-use crate::wire::proto::v1::condition::Must;
-use crate::wire::proto::v1::operation::{Add, AddWithTtl, Delete, Kind, Put, PutWithTtl};
 
 /// Errors of the parser quote the input.
 const REASON_LETTERS_MAX: usize = 300;

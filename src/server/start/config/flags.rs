@@ -7,9 +7,10 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Args, Command, Error, FromArgMatches, value_parser};
 use figment::value::{Dict, Value};
 
+use quorate_base::types::size::Bytes;
+
 use crate::start::config::table;
 use crate::start::options::{DECLARATIONS, Declaration, Options};
-use crate::types::size::Bytes;
 
 /// The given flags and environment variables.
 #[derive(Debug, Clone, Default)]

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread;
 
+use quorate_base::types::Timestamp;
+
 use crate::engine::buffer::ended::{KeptFile, spans_of};
 use crate::engine::buffer::file::{ReadError, Written};
 use crate::engine::buffer::filter::KeyHash;
@@ -14,7 +16,6 @@ use crate::engine::buffer::layer::{Changes, Layer, Range};
 use crate::engine::buffer::opening::record;
 use crate::engine::buffer::{BufferedEngine, Layers, file};
 use crate::engine::{Batch, Change, Engine, EngineError, IsNeeded};
-use crate::types::Timestamp;
 
 /// Frozen layers are emptied when there are so many. Waiting for them avoids the insertion of values that are
 /// soon replaced.

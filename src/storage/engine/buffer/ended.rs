@@ -13,14 +13,15 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::{iter, vec};
 
-use crate::codec::layout;
+use quorate_base::codec::layout;
+use quorate_base::env::files::{File, Files};
+use quorate_base::types::Timestamp;
+
 use crate::engine::buffer::file;
 use crate::engine::buffer::file::{Block, ReadError, Written};
 use crate::engine::buffer::filter::{Filter, KeyHash};
 use crate::engine::buffer::layer::Layer;
 use crate::engine::{Batch, EndedRange, EndedSpan, EngineError, IsNeeded, Pair};
-use crate::env::files::{File, Files};
-use crate::types::Timestamp;
 
 type Scan<'a> = Box<dyn Iterator<Item = Result<Pair, EngineError>> + Send + 'a>;
 

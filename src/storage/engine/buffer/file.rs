@@ -16,11 +16,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::layout;
+use quorate_base::codec::layout;
+use quorate_base::env::files::{File, Files};
+use quorate_base::types::Timestamp;
+
 use crate::engine::Batch;
 use crate::engine::buffer::layer::Map;
-use crate::env::files::{File, Files};
-use crate::types::Timestamp;
 
 const MAGIC: &[u8; 7] = b"quorbuf";
 const FORMAT: u8 = 1;
@@ -230,7 +231,7 @@ mod tests {
     use super::*;
     use crate::engine::Change;
     use crate::engine::buffer::layer::Stored;
-    use crate::env::files::DiskFiles;
+    use quorate_base::env::files::DiskFiles;
 
     fn map_of(changes: impl IntoIterator<Item = Change>, file: u64) -> Map {
         changes.into_iter().map(|(key, value)| (key.into(), Stored { value, file })).collect()

@@ -1,7 +1,8 @@
 //! How frozen layers and the merged layer are emptied. Pure.
 
-use crate::codec::ordered::OrderedError;
-use crate::codec::{layout, ordered};
+use quorate_base::codec::ordered::OrderedError;
+use quorate_base::codec::{layout, ordered};
+
 use crate::engine::buffer::file::Written;
 use crate::engine::buffer::layer::{Changes, Layer};
 use crate::engine::{Batch, Change};

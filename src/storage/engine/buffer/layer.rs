@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering as Memory};
 use std::sync::{Arc, RwLock, RwLockReadGuard};
 use std::{iter, vec};
 
-use crate::codec::layout;
+use quorate_base::codec::layout;
+
 use crate::engine::buffer::filter::{Filter, KeyHash};
 use crate::engine::buffer::key::LayerKey;
 use crate::engine::{Batch, Change};

@@ -12,10 +12,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::value;
+use quorate_base::codec::value;
+use quorate_base::env::files::{File, Files};
+
 use crate::engine::buffer::file::Written;
 use crate::engine::buffer::reserve::remove;
-use crate::env::files::{File, Files};
 
 /// The name of the file in the buffer's directory.
 pub(super) const NAME: &str = "manifest";
@@ -191,7 +192,7 @@ mod tests {
     use std::sync::Mutex;
 
     use super::*;
-    use crate::env::files::DiskFiles;
+    use quorate_base::env::files::DiskFiles;
 
     fn found(directory: &Path) -> Option<Content> {
         match Manifest::open(&DiskFiles, directory).unwrap() {

@@ -69,6 +69,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
+use quorate_base::env::file_shares::KEPT_FILES_MAX;
+use quorate_base::env::files::{DiskFiles, Files, copying_file_system};
+use quorate_base::env::read_delay::ReadDelay;
+use quorate_base::types::Timestamp;
+
 use crate::engine::buffer::emptying::Extent;
 use crate::engine::buffer::ended::{EndedVersions, KeptFile};
 use crate::engine::buffer::filter::KeyHash;
@@ -83,10 +88,6 @@ use crate::engine::disk::{EngineKind, OpenError, Options as DiskOptions, io_erro
 use crate::engine::hang::Calls;
 use crate::engine::overlay::Merged;
 use crate::engine::{Backlog, Batch, EndedRange, Engine, EngineError, IsNeeded, Pair, hang};
-use crate::env::file_shares::KEPT_FILES_MAX;
-use crate::env::files::{DiskFiles, Files, copying_file_system};
-use crate::env::read_delay::ReadDelay;
-use crate::types::Timestamp;
 
 /// The buffer has memory for this many full layers. A full layer is frozen.
 const LAYERS_PER_BUFFER: usize = 4;

@@ -5,7 +5,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::codec::layout;
+use quorate_base::codec::layout;
+use quorate_base::env::files::Files;
+
 use crate::engine::buffer::ended::KeptFile;
 use crate::engine::buffer::file;
 use crate::engine::buffer::file::{ReadError, Written};
@@ -14,7 +16,6 @@ use crate::engine::buffer::layer::Layer;
 use crate::engine::buffer::manifest::{Content, Found, Manifest};
 use crate::engine::disk::{OpenError, damaged, io_error};
 use crate::engine::{Batch, Engine, EngineError};
-use crate::env::files::Files;
 
 /// Opens the manifest, and checks that it belongs to the engine below.
 pub(super) fn open_manifest(

@@ -8,8 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use quorate_base::env::files::{File, Files};
+
 use crate::engine::buffer::manifest;
-use crate::env::files::{File, Files};
 
 /// The name of the file in the buffer's directory.
 const NAME: &str = "reserve";

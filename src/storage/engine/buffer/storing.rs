@@ -5,13 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_base::env::files::File;
+
 use crate::engine::EngineError;
 use crate::engine::buffer::emptying::Extent;
 use crate::engine::buffer::file::Written;
 use crate::engine::buffer::layer::Layer;
 use crate::engine::buffer::manifest::Manifest;
 use crate::engine::buffer::{BufferedEngine, file, reserve};
-use crate::env::files::File;
 
 /// The number of blocks in the file of a full layer. Each block is synced separately.
 const BLOCKS_PER_FILE: usize = 16;

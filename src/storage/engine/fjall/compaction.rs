@@ -13,13 +13,14 @@ use lsm_tree::compaction::{Leveled, PullDown};
 use lsm_tree::{AbstractTree as _, Table, TableId};
 use tracing::warn;
 
+use quorate_base::env::sync::Locked as _;
+
 use crate::engine::EngineError;
 use crate::engine::fjall::open::{TABLES, current_list};
 use crate::engine::fjall::plan::{
     Compaction, DELETED_MIN, RUNS_LIMIT, RUNS_WAITED_FOR, SECOND_LEVEL_TABLES, Shape, TABLE_BYTES,
 };
 use crate::engine::fjall::{NEWEST, Shared, is_disk_full, plan};
-use crate::env::sync::Locked as _;
 
 /// How often a tree without flushes is looked at. Disk space may have become free.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -26,13 +26,14 @@ use std::{fmt, io, thread};
 
 use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, IterGuardImpl, SeqNo, SequenceNumberCounter};
 
+use quorate_base::env::sync::Locked as _;
+
 use crate::engine::disk::{DATABASE, OpenError, Options, REMEDY, io_error};
 use crate::engine::fjall::open::Compressed;
 use crate::engine::fjall::plan::Unfinished;
 use crate::engine::fjall::reserve::Reserve;
 use crate::engine::hang::Calls;
 use crate::engine::{Batch, Engine, EngineError, Pair};
-use crate::env::sync::Locked as _;
 
 /// A write flushes when the changes in memory have this size.
 const UNFLUSHED_BYTES_MAX: u64 = 32 * 1024 * 1024;

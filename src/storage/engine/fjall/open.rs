@@ -13,9 +13,10 @@ use lsm_tree::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
+use quorate_base::env::files::{DiskFiles, Files as _};
+use quorate_base::env::open_files;
+
 use crate::engine::disk::{DATABASE, OpenError, Options, damaged, io_error};
-use crate::env::files::{DiskFiles, Files as _};
-use crate::env::open_files;
 
 pub(super) const CURRENT: &str = "current";
 pub(super) const TABLES: &str = "tables";

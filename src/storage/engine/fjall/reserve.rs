@@ -6,8 +6,9 @@ use std::{fs, io};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
+use quorate_base::env::files::{DiskFiles, Files as _};
+
 use crate::engine::fjall::is_disk_full;
-use crate::env::files::{DiskFiles, Files as _};
 
 const FILE: &str = "reserve";
 /// The unit of `st_blocks`.

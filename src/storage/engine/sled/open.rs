@@ -10,7 +10,8 @@ use rustix::fs::{Advice, fadvise};
 use rustix::io::{ReadWriteFlags, preadv2};
 use tracing::warn;
 
-use crate::codec::layout;
+use quorate_base::codec::layout;
+
 use crate::engine::disk::{DATABASE, EngineKind, OpenError, Options, damaged, io_error};
 use crate::engine::rewrite::EngineCopy;
 use crate::engine::sled::flush_count::FlushCount;

@@ -3,14 +3,15 @@
 use std::os::unix::fs::FileExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use quorate_base::codec::ordered;
+use quorate_base::types::key::KEY_BYTES_MAX;
+
 use super::*;
-use crate::codec::ordered;
 use crate::engine::format::{HEADER_BYTES, Segment};
 use crate::engine::inspect;
 use crate::engine::sled::open::{
     FORMER_SEGMENT_BYTES, SEGMENT_BYTES, drop_cached_pages, segment_bytes, sync_files,
 };
-use crate::types::key::KEY_BYTES_MAX;
 
 fn open(directory: &Path) -> Result<SledEngine, OpenError> {
     let options = Options { cache_bytes: 1024 * 1024 };

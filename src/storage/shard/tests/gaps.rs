@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use quorate_base::types::transaction::{Attempt, Finish, Part, Prepare, Step};
+
 use super::*;
 use crate::shard::tests::model::scan_all;
 use crate::shard::tests::split::{Run, put};
-use crate::types::transaction::{Attempt, Finish, Part, Prepare, Step};
 
 struct Queue {
     machine: ShardMachine,

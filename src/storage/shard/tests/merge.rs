@@ -1,12 +1,13 @@
 //! Merges of shards, in random runs against the model, after crashes, and step by step.
 
+use quorate_base::types::shard::{MergeAttempt, MergeResult, RollingHash};
+
 use crate::machine::Prerequisite;
 use crate::shard::merge_command::{Absorb, MergeOutcome, MergeStep, Prepare, Unfreeze};
 use crate::shard::read::ReadError;
 use crate::shard::row::{Frozen, MergeRole};
 use crate::shard::tests::split::{Node, Run, put, replayed_after_crash, stored_in};
 use crate::shard::{destroy, empty, merge, quarantine};
-use crate::types::shard::{MergeAttempt, MergeResult, RollingHash};
 
 use super::*;
 

@@ -27,8 +27,14 @@ use proptest::prelude::*;
 
 use model::{Model, check_answers, check_reads};
 
-use crate::codec::layout;
-use crate::codec::layout::Family;
+use quorate_base::codec::layout;
+use quorate_base::codec::layout::Family;
+use quorate_base::types::log::{LogEntry, Payload};
+use quorate_base::types::read::{ConsistentSnapshot, Scan};
+use quorate_base::types::request::{Condition, Mutation, ReadKind, Write, WriteKind, WriteOutcome};
+use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
+use quorate_base::types::{Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp, Value};
+
 use crate::engine::disk::Options;
 use crate::engine::{Batch, Engine, EngineError, MemoryEngine, Pair, SledEngine};
 use crate::machine::{Applied, Membership, SnapshotSource, StateMachine};
@@ -36,11 +42,6 @@ use crate::mvcc::Floors;
 use crate::shard::command::{Answer, Body, Header};
 use crate::shard::row::{Row, SlotRange};
 use crate::shard::{Command, OtherReplicas, Seed, ShardMachine, ShardReader, Slots, seed};
-use crate::types::log::{LogEntry, Payload};
-use crate::types::read::{ConsistentSnapshot, Scan};
-use crate::types::request::{Condition, Mutation, ReadKind, Write, WriteKind, WriteOutcome};
-use crate::types::shard::{Epoch, Replica, ShardDescriptor, Size};
-use crate::types::{Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp, Value};
 
 const HISTORY_MS: u64 = 400;
 const WINDOW_MS: u64 = 200;

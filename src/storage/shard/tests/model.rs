@@ -1,8 +1,9 @@
 //! A simple model of a shard, which stores every version and every answer, and checks of a replica against it.
 
+use quorate_base::types::number;
+use quorate_base::types::number::NoSum;
+
 use super::*;
-use crate::types::number;
-use crate::types::number::NoSum;
 
 /// Every version and every answer of a shard.
 #[derive(Default)]

@@ -1,11 +1,12 @@
 //! Range intents: what they block, and that they last until their attempt is decided.
 
+use quorate_base::types::transaction::{
+    Attempt, Commit, Elsewhere, Finish, Part, Prepare, Protect, Step, StepOutcome,
+};
+
 use crate::shard::merge_command::MergeOutcome;
 use crate::shard::tests::merge::audited;
 use crate::shard::tests::split::{Node, Run, put};
-use crate::types::transaction::{
-    Attempt, Commit, Elsewhere, Finish, Part, Prepare, Protect, Step, StepOutcome,
-};
 
 use super::*;
 

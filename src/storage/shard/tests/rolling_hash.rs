@@ -1,7 +1,8 @@
 //! Rolling hashes, range hashes and quarantine.
 
+use quorate_base::types::shard::HashAtPosition;
+
 use crate::shard::{Quarantined, ReadError, quarantine};
-use crate::types::shard::HashAtPosition;
 
 use super::*;
 

@@ -1,8 +1,9 @@
 //! Splits of shards, in random runs against the model, after crashes, and step by step.
 
+use quorate_base::types::shard::{Size, SplitOrigin};
+
 use crate::shard::command::{Split, SplitOutcome};
 use crate::shard::{destroy, empty};
-use crate::types::shard::{Size, SplitOrigin};
 
 use super::*;
 

@@ -3,13 +3,16 @@
 //!
 //! Accounts in all shards transfer money. At any timestamp, the sum must be the same.
 
+use quorate_base::types::transaction::{
+    Attempt, AttemptState, Commit, Finish, Forget, Prepare, Step, StepOutcome,
+};
+
 use crate::shard::merge_command::MergeOutcome;
 use crate::shard::read::ReadError;
 use crate::shard::tests::merge::audited;
 use crate::shard::tests::split::{Run, put};
 use crate::shard::transaction::{Divided, range_of};
 use crate::shard::undecided::Undecided;
-use crate::types::transaction::{Attempt, AttemptState, Commit, Finish, Forget, Prepare, Step, StepOutcome};
 
 use super::*;
 

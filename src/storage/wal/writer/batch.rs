@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::codec::record::FrameLocation;
-use crate::env::files::File;
-use crate::types::ReplicaId;
-use crate::types::log::LogEntry;
+use quorate_base::codec::record::FrameLocation;
+use quorate_base::env::files::File;
+use quorate_base::types::ReplicaId;
+use quorate_base::types::log::LogEntry;
+
 use crate::wal::index::Location;
 use crate::wal::record::{ENTRIES_BYTES, Record, WRITE_START_BYTES, entry_bytes};
 use crate::wal::replica::Replica;

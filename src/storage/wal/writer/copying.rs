@@ -2,8 +2,9 @@
 
 use std::io;
 
-use crate::types::ReplicaId;
-use crate::types::log::LogEntry;
+use quorate_base::types::ReplicaId;
+use quorate_base::types::log::LogEntry;
+
 use crate::wal::WalError;
 use crate::wal::index::{Location, Slot};
 use crate::wal::record::{ENTRIES_BYTES, Record};

@@ -1,7 +1,8 @@
 //! Divides a history into time slices with the number of answers and their latency. Pure.
 
+use quorate_base::types::request::WriteAnswer;
+
 use crate::observed::{Answer, Observed};
-use crate::types::request::WriteAnswer;
 
 /// Minimum length of a slice in microseconds.
 const SLICE_US: u64 = 100_000;
@@ -79,7 +80,7 @@ mod tests {
     use super::*;
     use crate::mix::model::ANSWERED;
     use crate::observed::{Asked, Moment};
-    use crate::types::request::ReadKind;
+    use quorate_base::types::request::ReadKind;
 
     fn read(began: u64, ended: u64, answer: Answer) -> Observed {
         Observed {

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use quorate_base::types::request::{Condition, Mutation, Requirement, Write, WriteAnswer, WriteKind};
+use quorate_base::types::{Key, Timestamp, Value};
+
 use crate::observed::{Answer, Asked, Observed, value_left};
-use crate::types::request::{Condition, Mutation, Requirement, Write, WriteAnswer, WriteKind};
-use crate::types::{Key, Timestamp, Value};
 
 /// A version: reported by an answer, or the version of the unknown write with this index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

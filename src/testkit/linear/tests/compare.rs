@@ -1,14 +1,15 @@
 //! The checker and a simple checker that tries every order must agree on small histories. Some of the
 //! histories are modified at random. Pure.
 
-use crate::env::rng::Seeded;
+use quorate_base::env::rng::Seeded;
+use quorate_base::types::Timestamp;
+use quorate_base::types::request::{ReadKind, Versioned, WriteAnswer};
+
 use crate::linear::contradictions::{alone, made_version, puts, seen};
 use crate::linear::sample::{Shape, sample};
 use crate::linear::tests::brute_force;
 use crate::linear::{CheckResult, Options, check};
 use crate::observed::{Answer, Moment, Observed};
-use crate::types::Timestamp;
-use crate::types::request::{ReadKind, Versioned, WriteAnswer};
 
 const HISTORIES: u64 = 6_000;
 

@@ -16,11 +16,12 @@
 
 use bytes::Bytes;
 
-use crate::observed::{Answer, Asked, Moment, Observed};
-use crate::types::request::{
+use quorate_base::types::request::{
     Answered, Condition, KeyValue, Mutation, ReadKind, Requirement, Versioned, Write, WriteAnswer, WriteKind,
 };
-use crate::types::{KeyRange, ReplicaId, RequestId, ShardId, Timestamp};
+use quorate_base::types::{KeyRange, ReplicaId, RequestId, ShardId, Timestamp};
+
+use crate::observed::{Answer, Asked, Moment, Observed};
 
 pub(super) fn history(text: &str) -> Vec<Observed> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());

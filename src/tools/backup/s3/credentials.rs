@@ -11,12 +11,13 @@ use std::time::UNIX_EPOCH;
 use bytes::Bytes;
 use serde::Deserialize;
 
+use quorate_api::wire::http_client::{HttpClient, HttpRequest};
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::offload;
+
 use crate::backup::s3::address::{Variable, token_service};
 use crate::backup::s3::signature::{Credentials, query};
 use crate::backup::s3::{Cause, answer, is_temporary};
-use crate::env::sync::Locked;
-use crate::env::tasks::offload;
-use crate::wire::http_client::{HttpClient, HttpRequest};
 
 /// Temporary credentials are replaced so long before their end. A request takes no longer.
 const RENEWAL_MS: u64 = 5 * 60 * 1_000;

@@ -12,13 +12,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::sleep;
 
+use quorate_api::wire::http_client::{HttpClient, HttpRequest, HttpResponse};
+use quorate_base::env::clock::Clock;
+use quorate_base::env::rng::Randomness;
+
 use crate::backup::s3::address::Address;
 use crate::backup::s3::answer::Listing;
 use crate::backup::s3::credentials::Source;
 use crate::backup::s3::signature::{Request, encode, headers, query};
-use crate::env::clock::Clock;
-use crate::env::rng::Randomness;
-use crate::wire::http_client::{HttpClient, HttpRequest, HttpResponse};
 
 /// Attempts of a request, with pauses of about 3 s in total.
 const ATTEMPTS_MAX: u32 = 5;

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::client::Admin;
+use quorate_api::error::Error;
+use quorate_base::types::access::{AccessChange, Level};
+use quorate_base::types::overview::Arrangement;
+use quorate_client::Admin;
+
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::error::Error;
-use crate::types::access::{AccessChange, Level};
-use crate::types::overview::Arrangement;
 
 /// How long a command waits for the nodes. They report every second.
 const CONFIRMED_MAX: Duration = Duration::from_secs(5);

@@ -11,16 +11,17 @@ use comfy_table::Table;
 use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
-use crate::client::admin::ClusterStatus;
+use quorate_api::error::Error;
+use quorate_api::wire::request::NodeStatus;
+use quorate_base::types::GroupId;
+use quorate_client::admin::ClusterStatus;
+
 use crate::commands::admin::cluster::groups::{GroupView, Groups, leaderless, outage, without_majority};
 use crate::commands::admin::cluster::survey::survey;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{Failure, Retry};
 use crate::commands::common::render::{self, counted, table};
-use crate::error::Error;
 use crate::standby::reading;
-use crate::types::GroupId;
-use crate::wire::request::NodeStatus;
 
 pub(crate) use engines::engines_of;
 pub(crate) use groups::LEADER;

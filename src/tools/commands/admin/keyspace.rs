@@ -6,15 +6,16 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value as Json, json};
 
+use quorate_base::types::keyspace::{Buckets, Definition, Keyspace, KeyspaceName, Layout};
+use quorate_base::types::limits::KeyspaceUsage;
+use quorate_base::types::overview::Arrangement;
+
 use crate::commands::admin::limit;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::{counted, table};
 use crate::commands::common::{records, render};
 use crate::commands::data::keys::EncodingArgs;
-use crate::types::keyspace::{Buckets, Definition, Keyspace, KeyspaceName, Layout};
-use crate::types::limits::KeyspaceUsage;
-use crate::types::overview::Arrangement;
 
 /// How long the list waits for the sizes, after placement has answered with the names.
 const USAGE_WAIT_MAX: Duration = Duration::from_secs(3);

@@ -3,13 +3,14 @@
 use clap::Args;
 use serde_json::json;
 
+use quorate_base::types::access::{AccessName, AccessTable, Level};
+use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::limits::Limited;
+use quorate_base::types::overview::Arrangement;
+use quorate_base::types::size::Bytes;
+
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::types::access::{AccessName, AccessTable, Level};
-use crate::types::keyspace::KeyspaceName;
-use crate::types::limits::Limited;
-use crate::types::overview::Arrangement;
-use crate::types::size::Bytes;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -2,16 +2,17 @@
 
 use clap::Args;
 
-use crate::client::Admin;
-use crate::client::admin::ClusterStatus;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::NodeId;
+use quorate_base::types::node::Member;
+use quorate_base::types::overview::Overview;
+use quorate_client::Admin;
+use quorate_client::admin::ClusterStatus;
+
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
-use crate::types::NodeId;
-use crate::types::node::Member;
-use crate::types::overview::Overview;
-use crate::wire::request::OverviewQuery;
 
 /// How the command selects nodes.
 #[derive(Debug, Clone, Copy, Args)]
@@ -123,7 +124,7 @@ fn list<'a>(members: impl Iterator<Item = &'a Member>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Incarnation;
+    use quorate_base::types::Incarnation;
 
     fn nodes(names: &[&str]) -> Nodes {
         let members = (1..).zip(names).map(|(id, name)| Member {

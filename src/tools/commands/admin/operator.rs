@@ -3,17 +3,18 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value as Json, json};
 
+use quorate_api::error::Error;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::ShardId;
+use quorate_base::types::access::Level;
+use quorate_base::types::operator::Goal;
+use quorate_base::types::overview::{Arrangement, OperatorOverview, Overview};
+
 use crate::commands::admin::access;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::table;
 use crate::commands::common::{render, text};
-use crate::error::Error;
-use crate::types::ShardId;
-use crate::types::access::Level;
-use crate::types::operator::Goal;
-use crate::types::overview::{Arrangement, OperatorOverview, Overview};
-use crate::wire::request::OverviewQuery;
 
 #[derive(Debug, Subcommand)]
 pub enum OperatorCommand {

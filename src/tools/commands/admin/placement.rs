@@ -7,17 +7,18 @@ use clap::{Args, Subcommand};
 use comfy_table::ContentArrangement;
 use serde_json::{Value as Json, json};
 
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::operator::Goal;
+use quorate_base::types::overview::{Arrangement, Event, Overview, Setting};
+use quorate_base::types::policy::Policy;
+use quorate_base::types::read_replicas;
+use quorate_base::types::size::Bytes;
+use quorate_base::types::standby::is_internal_setting;
+
 use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::{self, table};
-use crate::types::operator::Goal;
-use crate::types::overview::{Arrangement, Event, Overview, Setting};
-use crate::types::policy::Policy;
-use crate::types::read_replicas;
-use crate::types::size::Bytes;
-use crate::types::standby::is_internal_setting;
-use crate::wire::request::OverviewQuery;
 
 /// The width of a usual terminal.
 const TABLE_COLUMNS: u16 = 80;
@@ -271,7 +272,7 @@ async fn set(name: String, value: Option<String>, context: &Context) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Timestamp;
+    use quorate_base::types::Timestamp;
 
     #[test]
     fn the_last_events_are_selected() {

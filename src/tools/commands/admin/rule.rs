@@ -5,7 +5,16 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde_json::{Value as Json, json};
 
-use crate::client::Admin;
+use quorate_api::error::Error;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::Key;
+use quorate_base::types::access::Level;
+use quorate_base::types::node::Duty;
+use quorate_base::types::overview::{Arrangement, Overview};
+use quorate_base::types::read_replicas::{self, ReadReplicas};
+use quorate_base::types::rule::{Label, Labels, Rule};
+use quorate_client::Admin;
+
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::rule_file::GivenRule;
 use crate::commands::admin::{access, rule_file};
@@ -14,14 +23,6 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::render::table;
 use crate::commands::common::{input, render};
 use crate::commands::data::keys::EncodingArgs;
-use crate::error::Error;
-use crate::types::Key;
-use crate::types::access::Level;
-use crate::types::node::Duty;
-use crate::types::overview::{Arrangement, Overview};
-use crate::types::read_replicas::{self, ReadReplicas};
-use crate::types::rule::{Label, Labels, Rule};
-use crate::wire::request::OverviewQuery;
 
 #[derive(Debug, Subcommand)]
 pub enum RuleCommand {

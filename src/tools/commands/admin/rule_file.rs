@@ -8,11 +8,12 @@ use std::ops::Range;
 use serde::Deserialize;
 use toml::Spanned;
 
+use quorate_base::types::Key;
+use quorate_base::types::key::KEY_BYTES_MAX;
+use quorate_base::types::read_replicas::{self, ReadReplicas};
+use quorate_base::types::rule::{LABEL_CHARS_MAX, LABELS_MAX, Label, Rule};
+
 use crate::commands::common::text::lines;
-use crate::types::Key;
-use crate::types::key::KEY_BYTES_MAX;
-use crate::types::read_replicas::{self, ReadReplicas};
-use crate::types::rule::{LABEL_CHARS_MAX, LABELS_MAX, Label, Rule};
 
 /// A rule as an administrator gives it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::client::Kv;
-use crate::client::kv::ReadOptions;
+use quorate_base::types::request::ReadKind;
+use quorate_base::types::{KeyRange, Timestamp};
+use quorate_client::Kv;
+use quorate_client::kv::ReadOptions;
+
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_time;
 use crate::commands::common::text;
-use crate::types::request::ReadKind;
-use crate::types::{KeyRange, Timestamp};
 
 /// Consistency of `get` and `scan`; linearizable by default.
 #[derive(Debug, Clone, Copy, Args)]

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use serde_json::Value as Json;
 
-use crate::client::sender::Options;
-use crate::client::{Admin, Kv, Sender, Snapshots};
+use quorate_base::types::ClusterId;
+use quorate_base::types::command::command_with;
+use quorate_client::sender::Options;
+use quorate_client::{Admin, Kv, Sender, Snapshots};
+
 use crate::commands::common::environment::Environment;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::Global;
 use crate::commands::common::text::Format;
-use crate::types::ClusterId;
-use crate::types::command::command_with;
 
 /// Time limit of each request including retries, unless `--timeout` is given.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,14 +6,15 @@ use std::io;
 use std::io::{BufWriter, IsTerminal, Read, Write};
 use std::sync::{Arc, Mutex};
 
-use crate::client::RequestIds;
+use quorate_api::wire::request::Channel;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::rng::Randomness;
+use quorate_base::env::sync::Locked;
+use quorate_base::telemetry::log::StandardError;
+use quorate_client::RequestIds;
+
 use crate::commands::common::environment::silence::{AnnouncedChannel, Silence};
 use crate::commands::common::failure::Failure;
-use crate::env::clock::Clock;
-use crate::env::rng::Randomness;
-use crate::env::sync::Locked;
-use crate::telemetry::log::StandardError;
-use crate::wire::request::Channel;
 
 type MakeChannel = Box<dyn Fn() -> Arc<dyn Channel> + Send + Sync>;
 type MakeIds = Box<dyn Fn() -> RequestIds + Send + Sync>;

@@ -2,11 +2,11 @@
 
 use std::{fmt, io};
 
-use crate::error::{Advice, Effect, Error};
-use crate::types::RequestId;
-pub use crate::wire::output::Retry;
-use crate::wire::output::{error_object, retry_after};
-use crate::wire::status;
+use quorate_api::error::{Advice, Effect, Error};
+pub use quorate_api::wire::output::Retry;
+use quorate_api::wire::output::{error_object, retry_after};
+use quorate_api::wire::status;
+use quorate_base::types::RequestId;
 
 /// Error.
 pub const EXIT_ERROR: u8 = 1;

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::client::endpoints::Endpoints;
+use quorate_base::types::ClusterId;
+use quorate_client::endpoints::Endpoints;
+
 use crate::commands::common::text::Format;
 use crate::commands::common::token::Token;
 use crate::commands::common::{text, token};
-use crate::types::ClusterId;
 
 /// Options of every command.
 #[derive(Debug, Clone, clap::Args)]

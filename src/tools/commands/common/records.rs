@@ -10,12 +10,13 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value as Json};
 
-use crate::commands::common::text;
-use crate::types::key::KEY_BYTES_MAX;
-use crate::types::keyspace::{
+use quorate_base::types::key::KEY_BYTES_MAX;
+use quorate_base::types::keyspace::{
     Buckets, ETCD_RECORD_BYTES_MAX, Keyspace, KeyspaceName, Layout, value_bytes_max,
 };
-use crate::types::{Key, Ttl, Value};
+use quorate_base::types::{Key, Ttl, Value};
+
+use crate::commands::common::text;
 
 /// Maximum line length: the longest value with every byte written as `\u0000`, plus 64 KiB for the key.
 pub const LINE_BYTES_MAX: usize = 6 * ETCD_RECORD_BYTES_MAX + 64 * 1024;

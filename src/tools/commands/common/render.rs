@@ -6,11 +6,12 @@ use std::time::Duration;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde_json::{Map, Value as Json, json};
 
+use quorate_base::types::read_replicas::ReadReplicas;
+use quorate_base::types::rule::{Label, Labels, Rule};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{Key, KeyRange, ReplicaId, Timestamp};
+
 use crate::commands::common::text;
-use crate::types::read_replicas::ReadReplicas;
-use crate::types::rule::{Label, Labels, Rule};
-use crate::types::shard::ShardDescriptor;
-use crate::types::{Key, KeyRange, ReplicaId, Timestamp};
 
 /// A missing or unknown value in a table.
 pub(crate) const NONE: &str = "-";

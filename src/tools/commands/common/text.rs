@@ -7,8 +7,8 @@ use clap::ValueEnum;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::types::{GroupId, NodeId, RequestId, ShardId, Timestamp, Ttl};
-pub use crate::wire::output::{insert_bytes, insert_ttl};
+pub use quorate_api::wire::output::{insert_bytes, insert_ttl};
+use quorate_base::types::{GroupId, NodeId, RequestId, ShardId, Timestamp, Ttl};
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Default)]

@@ -4,8 +4,9 @@
 use std::fmt;
 use std::path::Path;
 
+use quorate_base::types::access::is_token;
+
 use crate::commands::common::input;
-use crate::types::access::is_token;
 
 /// A variable with a token.
 const VARIABLE: &str = "QUORATE_ACCESS_TOKEN";

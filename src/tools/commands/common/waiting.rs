@@ -6,14 +6,15 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
-use crate::client::Admin;
+use quorate_api::error::{Advice, Error};
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::overview::Overview;
+use quorate_client::Admin;
+
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::LINE_INTERVAL;
 use crate::commands::common::render;
-use crate::error::{Advice, Error};
-use crate::types::overview::Overview;
-use crate::wire::request::OverviewQuery;
 
 /// Interval between two polls.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);

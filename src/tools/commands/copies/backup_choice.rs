@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use quorate_base::types::{ClusterId, Timestamp};
+
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::reader;
 use crate::backup::reader::{ReadError, Wanted, WantedKeys};
@@ -12,7 +14,6 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_cluster;
 use crate::commands::common::text;
 use crate::commands::copies::backup_common::open_store;
-use crate::types::{ClusterId, Timestamp};
 
 /// The backup that a command reads.
 #[derive(Debug, Clone, Args)]

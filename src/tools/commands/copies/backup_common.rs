@@ -7,6 +7,9 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use tokio::time::sleep;
 
+use quorate_base::types::KeyRange;
+use quorate_base::types::keyspace::{Definition, Layout};
+
 use crate::backup::catalog;
 use crate::backup::chain::{FileOf, read_together};
 use crate::backup::manifest::Manifest;
@@ -16,8 +19,6 @@ use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
 use crate::commands::copies::backup_keys;
-use crate::types::KeyRange;
-use crate::types::keyspace::{Definition, Layout};
 
 const TICK_INTERVAL: Duration = Duration::from_secs(5);
 

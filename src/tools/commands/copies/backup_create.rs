@@ -10,6 +10,20 @@ use indicatif::HumanBytes;
 use serde_json::json;
 use tokio::time::Instant;
 
+use quorate_api::error::Error;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::files::keep_new_files_private;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::types::history::LAST_BACKUP_SETTING;
+use quorate_base::types::keyspace::{Definition, ETCD_KEYSPACE};
+use quorate_base::types::overview::Arrangement;
+use quorate_base::types::size::Bytes;
+use quorate_base::types::{ClusterId, KeyRange, Timestamp};
+use quorate_client::snapshot::{Survey, reason_ahead};
+use quorate_client::{Admin, Snapshots};
+
 use crate::backup::catalog::Folder;
 use crate::backup::chain::Backup;
 use crate::backup::copier::{Copied, Copier, Node};
@@ -21,8 +35,6 @@ use crate::backup::reader::{NotContinued, ReadError};
 use crate::backup::recovery::Recovery;
 use crate::backup::store::Store;
 use crate::backup::{catalog, definitions, envelope, reader, running};
-use crate::client::snapshot::{Survey, reason_ahead};
-use crate::client::{Admin, Snapshots};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_PARTIAL, Failure};
 use crate::commands::common::progress::Progress;
@@ -31,18 +43,7 @@ use crate::commands::common::text;
 use crate::commands::copies::backup_common::{open_store, problems, warn_of_hash_keyspace, with_ticks};
 use crate::commands::copies::backup_keys::EncryptionArgs;
 use crate::commands::copies::gauges;
-use crate::env::clock::Clock;
-use crate::env::files::keep_new_files_private;
-use crate::env::sync::Locked;
-use crate::env::throttle::SnapshotThrottle;
-use crate::error::Error;
 use crate::standby::reading;
-use crate::types::history::LAST_BACKUP_SETTING;
-use crate::types::keyspace::{Definition, ETCD_KEYSPACE};
-use crate::types::overview::Arrangement;
-use crate::types::size::Bytes;
-use crate::types::{ClusterId, KeyRange, Timestamp};
-use crate::wire::request::OverviewQuery;
 
 /// Time limit for the status of a node.
 const STATUS_WAIT: Duration = Duration::from_secs(2);
@@ -546,7 +547,7 @@ struct Defined {
     bytes: u64,
 }
 
-async fn definitions_of(admin: &Admin, range: &KeyRange) -> crate::error::Result<Defined> {
+async fn definitions_of(admin: &Admin, range: &KeyRange) -> quorate_api::error::Result<Defined> {
     let keyspaces = admin.keyspaces(None).await?;
     let overview = admin.overview(OverviewQuery { shards: true }, None).await?;
     let shards = overview.shards.iter().filter(|shard| shard.shard.range.overlaps(range));

@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde_json::json;
 
+use quorate_base::env::files::{DiskFiles, Files, keep_new_files_private};
+
 use crate::backup::keys::Keys;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::input;
-use crate::env::files::{DiskFiles, Files, keep_new_files_private};
 
 /// How new backups are encrypted.
 #[derive(Debug, Clone, Args)]

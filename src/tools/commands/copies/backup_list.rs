@@ -6,6 +6,8 @@ use futures::StreamExt as _;
 use indicatif::HumanBytes;
 use serde_json::{Value as Json, json};
 
+use quorate_base::types::{KeyRange, Timestamp};
+
 use crate::backup::catalog::Folder;
 use crate::backup::manifest::Manifest;
 use crate::backup::proof::Proof;
@@ -16,7 +18,6 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::render::table;
 use crate::commands::common::{render, text};
 use crate::commands::copies::backup_common::open_store;
-use crate::types::{KeyRange, Timestamp};
 
 /// The moments at which an incremental backup of the same cluster and keys can begin.
 type Moments<'a> = HashMap<(&'a str, KeyRange), BTreeSet<Timestamp>>;

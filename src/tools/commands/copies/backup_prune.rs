@@ -3,6 +3,8 @@
 use clap::Args;
 use serde_json::json;
 
+use quorate_base::env::clock::Clock;
+
 use crate::backup::catalog::Folder;
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
@@ -11,7 +13,6 @@ use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
 use crate::commands::copies::backup_common::open_store;
-use crate::env::clock::Clock;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

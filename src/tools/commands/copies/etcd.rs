@@ -7,17 +7,18 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tokio::sync::oneshot;
 
-use crate::client::Admin;
+use quorate_api::wire::etcd_source::{EtcdSource, SourceError};
+use quorate_api::wire::tls::other_server::TlsPaths;
+use quorate_base::types::keyspace::{ETCD_KEYSPACE, Keyspace, KeyspaceName};
+use quorate_base::types::overview::Arrangement;
+use quorate_client::Admin;
+
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::copies::etcd_import::IN_USE;
 use crate::etcd_copy::{CopyError, EtcdCopy, Finished, Pass, Source};
-use crate::types::keyspace::{ETCD_KEYSPACE, Keyspace, KeyspaceName};
-use crate::types::overview::Arrangement;
-use crate::wire::etcd_source::{EtcdSource, SourceError};
-use crate::wire::tls::other_server::TlsPaths;
 
 /// `quorate etcd`.
 #[derive(Debug, Subcommand)]

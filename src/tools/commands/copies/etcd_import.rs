@@ -4,15 +4,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_api::etcd::names;
+use quorate_api::standby_record::{etcd_keyspace_of, revisions_in};
+use quorate_base::types::Key;
+use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
+use quorate_base::types::standby::is_internal_key;
+use quorate_client::Kv;
+
 use crate::backup::etcd;
-use crate::client::Kv;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::etcd::names;
-use crate::standby_record::{etcd_keyspace_of, revisions_in};
-use crate::types::Key;
-use crate::types::keyspace::{Keyspace, KeyspaceName};
-use crate::types::standby::is_internal_key;
 
 /// The kind of the error for a keyspace that etcd clients have used already.
 pub const IN_USE: &str = "ETCD_KEYSPACE_IN_USE";

@@ -10,9 +10,15 @@ use clap::Args;
 use futures::stream::StreamExt;
 use futures::{FutureExt, stream};
 
+use quorate_base::types::command::shell_word;
+use quorate_base::types::keyspace::{Keyspace, KeyspaceName, Layout, outside_etcd};
+use quorate_base::types::request::{KeyVersion, ReadKind};
+use quorate_base::types::standby::is_internal_key;
+use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
+use quorate_client::kv::{ReadOptions, ScanOptions};
+use quorate_client::snapshot::first_key;
+
 use crate::backup::hold::Hold;
-use crate::client::kv::{ReadOptions, ScanOptions};
-use crate::client::snapshot::first_key;
 use crate::commands::common::consistency::Moment;
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::{Failure, Retry};
@@ -25,11 +31,6 @@ use crate::commands::copies::output::Output;
 use crate::commands::copies::record_mapper;
 use crate::commands::data::keys::{EncodingArgs, RangeArgs};
 use crate::standby::reading;
-use crate::types::command::shell_word;
-use crate::types::keyspace::{Keyspace, KeyspaceName, Layout, outside_etcd};
-use crate::types::request::{KeyVersion, ReadKind};
-use crate::types::standby::is_internal_key;
-use crate::types::{Key, KeyRange, Timestamp, Ttl};
 
 /// Time limit for loading the keyspaces, if they are needed only for a warning.
 const KEYSPACES_WAIT: Duration = Duration::from_secs(3);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
-use crate::env::files::{DiskFiles, Files};
+use quorate_base::env::files::{DiskFiles, Files};
 
 /// The name without `quorate_`, the help text, and the value.
 pub(super) type Gauge = (&'static str, &'static str, f64);

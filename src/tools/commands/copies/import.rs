@@ -21,10 +21,15 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval, sleep_until};
 
+use quorate_api::error::{Advice, Effect, Error};
+use quorate_base::types::Key;
+use quorate_base::types::command::shell_word;
+use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
+use quorate_client::Kv;
+use quorate_client::batches::{Batch, Batches, Entry};
+use quorate_client::kv::WriteOptions;
+
 use crate::backup::window::Window;
-use crate::client::Kv;
-use crate::client::batches::{Batch, Batches, Entry};
-use crate::client::kv::WriteOptions;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_ERROR, Failure};
 use crate::commands::common::progress::Progress;
@@ -34,10 +39,6 @@ use crate::commands::copies::etcd_import::EtcdImport;
 use crate::commands::copies::lines::Item;
 use crate::commands::copies::record_mapper::RecordMapper;
 use crate::commands::copies::{etcd_import, lines};
-use crate::error::{Advice, Effect, Error};
-use crate::types::Key;
-use crate::types::command::shell_word;
-use crate::types::keyspace::{Keyspace, KeyspaceName};
 
 /// Time limit of a write including retries. Longer than any failover.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,8 +1,9 @@
 //! Finds the keyspace of a stored key. Pure.
 
+use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
+use quorate_base::types::{Key, KeyRange};
+
 use crate::commands::common::records::Record;
-use crate::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
-use crate::types::{Key, KeyRange};
 
 /// The keyspaces of a cluster, without deleted ones, sorted by prefix.
 #[derive(Debug, Default)]
@@ -91,7 +92,7 @@ pub fn has_same_layout(one: &Keyspace, other: &Keyspace) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::keyspace::Buckets;
+    use quorate_base::types::keyspace::Buckets;
 
     fn hash(name: &str, count: u32) -> Keyspace {
         let layout = Layout::Hash(Buckets::of(Some(count), None));

@@ -9,11 +9,12 @@ use std::path::Path;
 use serde::de::IgnoredAny;
 use tokio::sync::mpsc;
 
+use quorate_api::standby_record::etcd_keyspace_of;
+use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
+
 use crate::commands::common::records::Line;
 use crate::commands::common::{input, records};
 use crate::commands::copies::keyspace_map::KeyspaceMap;
-use crate::standby_record::etcd_keyspace_of;
-use crate::types::keyspace::{Keyspace, KeyspaceName};
 
 const BAD_LINES_SHOWN_MAX: usize = 10;
 /// How far to look for the end of the next line. Longer lines gain little from being sent together.

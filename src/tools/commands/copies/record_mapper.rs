@@ -1,13 +1,14 @@
 //! Maps imported records to their stored keys, and creates the keyspaces that the file defines.
 
+use quorate_base::types::keyspace::{Definition, ETCD_KEYSPACE, Keyspace, KeyspaceName};
+use quorate_base::types::overview::Arrangement;
+
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_NOT_FOUND, Failure};
 use crate::commands::common::records::{Line, Record};
 use crate::commands::copies::etcd_import::EtcdImport;
 use crate::commands::copies::keyspace_map;
 use crate::commands::copies::keyspace_map::KeyspaceMap;
-use crate::types::keyspace::{Definition, ETCD_KEYSPACE, Keyspace, KeyspaceName};
-use crate::types::overview::Arrangement;
 
 /// The keyspaces of the cluster, as an import needs them.
 pub struct RecordMapper {

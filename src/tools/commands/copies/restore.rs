@@ -13,6 +13,15 @@ use futures::stream::{StreamExt, TryStreamExt};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::command::shell_word;
+use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
+use quorate_base::types::overview::Arrangement;
+use quorate_base::types::rule::Rule;
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_client::{Admin, Kv};
+
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::reader::{ReadError, WantedKeys};
 use crate::backup::restorer::{Stored, store_absent};
@@ -20,7 +29,6 @@ use crate::backup::state::Batch;
 use crate::backup::store::Store;
 use crate::backup::window::Window;
 use crate::backup::{catalog, definitions, etcd, state};
-use crate::client::{Admin, Kv};
 use crate::commands::admin::rule;
 use crate::commands::admin::rule_file::GivenRule;
 use crate::commands::common::context::{Context, until_interrupted};
@@ -32,13 +40,6 @@ use crate::commands::copies::backup_choice::BackupArgs;
 use crate::commands::copies::backup_common::{check_files, problems, warn_of_hash_keyspace, with_ticks};
 use crate::commands::copies::restore_as::Renaming;
 use crate::commands::copies::restore_selection::Selection;
-use crate::env::sync::Locked;
-use crate::types::command::shell_word;
-use crate::types::keyspace::{Keyspace, KeyspaceName};
-use crate::types::overview::Arrangement;
-use crate::types::rule::Rule;
-use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::request::OverviewQuery;
 
 /// Batches of about 1 MiB that are stored at the same time. They are neighbors, because engines store ascending keys faster.
 const BATCHES_AT_ONCE: usize = 8;

@@ -7,27 +7,28 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::key::KEY_BYTES_MAX;
+use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName};
+use quorate_base::types::overview::{Arrangement, Overview};
+use quorate_base::types::request::{Condition, KeyValue, KeyVersion, Operation};
+use quorate_base::types::rule::{Rule, bounds_inside, rule_of};
+use quorate_base::types::shard::Replica;
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_client::kv::{ScanOptions, WriteOptions};
+use quorate_client::{Admin, Kv};
+
 use crate::backup::chain::{Chain, Files};
 use crate::backup::definitions::read_replicas_of;
 use crate::backup::etcd::has_keys;
 use crate::backup::state;
 use crate::backup::store::Store;
-use crate::client::kv::{ScanOptions, WriteOptions};
-use crate::client::{Admin, Kv};
 use crate::commands::admin::rule;
 use crate::commands::admin::rule_file::GivenRule;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
 use crate::commands::common::waiting::{POLL_INTERVAL, with_progress};
-use crate::types::key::KEY_BYTES_MAX;
-use crate::types::keyspace::{Definition, Keyspace, KeyspaceName};
-use crate::types::overview::{Arrangement, Overview};
-use crate::types::request::{Condition, KeyValue, KeyVersion, Operation};
-use crate::types::rule::{Rule, bounds_inside, rule_of};
-use crate::types::shard::Replica;
-use crate::types::{Key, KeyRange, Timestamp};
-use crate::wire::request::OverviewQuery;
 
 /// Time limit for moving the empty shards of the new keyspace to the nodes that its rules allow.
 const PLACEMENT_WAIT: Duration = Duration::from_secs(60);
@@ -229,7 +230,7 @@ fn refused(reason: String) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::keyspace::Layout;
+    use quorate_base::types::keyspace::Layout;
 
     fn renaming() -> Renaming {
         let original =

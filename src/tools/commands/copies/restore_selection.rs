@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use quorate_api::etcd::names;
+use quorate_api::standby_record::revisions_in;
+use quorate_base::types::keyspace::{Keyspace, in_etcd_keyspace};
+use quorate_base::types::overview::Arrangement;
+use quorate_base::types::request::KeyVersion;
+use quorate_base::types::standby::is_internal_key;
+use quorate_base::types::{KeyRange, Timestamp};
+
 use crate::backup::chain::Chain;
 use crate::backup::definitions;
 use crate::commands::common::failure::Failure;
-use crate::etcd::names;
-use crate::standby_record::revisions_in;
-use crate::types::keyspace::{Keyspace, in_etcd_keyspace};
-use crate::types::overview::Arrangement;
-use crate::types::request::KeyVersion;
-use crate::types::standby::is_internal_key;
-use crate::types::{KeyRange, Timestamp};
 
 /// The keys to restore.
 pub(super) struct Selection {

@@ -7,26 +7,27 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Value as Json, json};
 
+use quorate_api::error::Error;
+use quorate_api::standby_record::Progress;
+use quorate_api::wire::channel::GrpcChannel;
+use quorate_api::wire::request::Channel;
+use quorate_api::wire::tls::directory::ClientTls;
+use quorate_base::types::{ClusterId, Timestamp};
+use quorate_client::endpoints::Endpoints;
+use quorate_client::{Admin, Sender, sender};
+
 use crate::backup::catalog::time_of;
 use crate::backup::etcd::stays_closed;
-use crate::client::endpoints::Endpoints;
-use crate::client::{Admin, Sender, sender};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_time;
 use crate::commands::common::token::Token;
 use crate::commands::common::{text, token};
 use crate::commands::copies::gauges;
-use crate::error::Error;
 use crate::standby::promote;
 use crate::standby::run::{Ended, Run};
 use crate::standby::source::Source;
 use crate::standby::target::Target;
-use crate::standby_record::Progress;
-use crate::types::{ClusterId, Timestamp};
-use crate::wire::channel::GrpcChannel;
-use crate::wire::request::Channel;
-use crate::wire::tls::directory::ClientTls;
 
 /// `quorate standby`. `--endpoints` names the standby.
 #[derive(Debug, Subcommand)]

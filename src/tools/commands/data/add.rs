@@ -2,18 +2,19 @@
 
 use clap::Args;
 
-use crate::client::Kv;
-use crate::client::kv::ReadOptions;
+use quorate_api::error::Error;
+use quorate_base::types::Ttl;
+use quorate_base::types::number;
+use quorate_base::types::number::NoSum;
+use quorate_client::Kv;
+use quorate_client::kv::ReadOptions;
+
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
 use crate::commands::data::keys::{
     EncodingArgs, KeyspaceArgs, RetryArgs, failure_of_unrepeatable, key_object,
 };
-use crate::error::Error;
-use crate::types::Ttl;
-use crate::types::number;
-use crate::types::number::NoSum;
 
 /// Most bytes of a value that an error shows.
 const SHOWN_BYTES_MAX: usize = 40;

@@ -14,8 +14,16 @@ use futures::StreamExt;
 use serde_json::{Map, Value as Json, json};
 use tokio::time::Instant;
 
-use crate::client::Kv;
-use crate::client::kv::{Expiring, Outcome, ReadOptions, ScanOptions, WriteOptions, Written};
+use quorate_api::error::{Effect, Error};
+use quorate_api::wire::request::Page;
+use quorate_base::types::key::VALUE_BYTES_MAX;
+use quorate_base::types::keyspace::{KeyspaceName, outside_etcd};
+use quorate_base::types::request::{Condition, DELETE_RANGE_KEYS_MAX, KeyValue, Operation};
+use quorate_base::types::ttl::RESTARTED_MAX;
+use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
+use quorate_client::Kv;
+use quorate_client::kv::{Expiring, Outcome, ReadOptions, ScanOptions, WriteOptions, Written};
+
 use crate::commands::common::consistency::ConsistencyArgs;
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::{EXIT_UNKNOWN, Failure, Retry};
@@ -23,13 +31,6 @@ use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::common::text::Encoding;
 use crate::commands::common::waiting::with_progress;
-use crate::error::{Effect, Error};
-use crate::types::key::VALUE_BYTES_MAX;
-use crate::types::keyspace::{KeyspaceName, outside_etcd};
-use crate::types::request::{Condition, DELETE_RANGE_KEYS_MAX, KeyValue, Operation};
-use crate::types::ttl::RESTARTED_MAX;
-use crate::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
-use crate::wire::request::Page;
 
 /// Limits for showing a value in an error.
 const VALUE_READ_MAX: Duration = Duration::from_secs(1);

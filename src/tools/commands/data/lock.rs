@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::client::Lock;
+use quorate_base::types::Ttl;
+use quorate_client::Lock;
+
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
@@ -15,7 +17,6 @@ use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs};
 use crate::commands::data::lock_guard;
 use crate::commands::data::lock_guard::{EXIT_LOST, Guard};
 use crate::commands::data::lock_signals::{Signals, is_from_terminal};
-use crate::types::Ttl;
 
 /// The lock did not become free in time (`EX_TEMPFAIL`).
 const EXIT_NOT_FREE: u8 = 75;

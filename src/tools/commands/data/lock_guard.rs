@@ -22,9 +22,10 @@ use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
+use quorate_base::types::{Timestamp, Ttl};
+
 use crate::commands::common::failure::Failure;
 use crate::commands::data::lock_signals::{Signals, for_command};
-use crate::types::{Timestamp, Ttl};
 
 /// The lock was lost. Commands rarely use this code themselves.
 pub(super) const EXIT_LOST: u8 = 76;

@@ -13,16 +13,17 @@ use futures::TryStreamExt as _;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::client::Kv;
-use crate::client::kv::{Outcome, ScanOptions};
+use quorate_api::error::{Effect, Error};
+use quorate_base::types::request::{Condition, Mutation, Requirement};
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_client::Kv;
+use quorate_client::kv::{Outcome, ScanOptions};
+
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{Failure, Retry};
 use crate::commands::common::{input, text};
 use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs, RetryArgs};
 use crate::commands::data::{add, keys};
-use crate::error::{Effect, Error};
-use crate::types::request::{Condition, Mutation, Requirement};
-use crate::types::{Key, KeyRange, Timestamp};
 
 /// Longest input. A write has at most 4 MiB, which are 8 MiB as hexadecimal text.
 const INPUT_BYTES_MAX: u64 = 16 * 1024 * 1024;

@@ -7,19 +7,20 @@ use clap::Args;
 use futures::StreamExt;
 use serde_json::{Map, Value as Json};
 
-use crate::client::watch::{PROGRESS_DEFAULT, Resolve};
-use crate::client::{WatchOptions, watch};
+use quorate_api::error::Advice;
+use quorate_api::wire::output::change_object;
+use quorate_base::types::read::WatchStart;
+use quorate_base::types::request::KeyVersion;
+use quorate_base::types::{KeyRange, Timestamp};
+use quorate_client::watch::{PROGRESS_DEFAULT, Resolve};
+use quorate_client::{WatchOptions, watch};
+
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_time;
 use crate::commands::common::text;
 use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs, RangeArgs};
 use crate::commands::data::watch_portion::Portion;
-use crate::error::Advice;
-use crate::types::read::WatchStart;
-use crate::types::request::KeyVersion;
-use crate::types::{KeyRange, Timestamp};
-use crate::wire::output::change_object;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

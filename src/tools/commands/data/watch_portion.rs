@@ -3,8 +3,8 @@
 //! Shards return their changes independently. So changes wait here until they are resolved, and leave in the order of their
 //! versions.
 
-use crate::client::watch::WatchBatch;
-use crate::types::request::KeyVersion;
+use quorate_base::types::request::KeyVersion;
+use quorate_client::watch::WatchBatch;
 
 /// The changes that `watch --limit` prints.
 pub(crate) struct Portion {
@@ -49,7 +49,7 @@ impl Portion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Timestamp;
+    use quorate_base::types::Timestamp;
 
     fn batch(versions: &[u64], resolved: Option<u64>) -> WatchBatch {
         let change =

@@ -11,8 +11,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::client::Kv;
-use crate::client::kv::{ReadOptions, ScanOptions, WriteOptions};
+use quorate_api::error::Result;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::KeyRange;
+use quorate_base::types::key::VALUE_BYTES_MAX;
+use quorate_base::types::request::ReadKind;
+use quorate_client::Kv;
+use quorate_client::kv::{ReadOptions, ScanOptions, WriteOptions};
+
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_time;
@@ -20,11 +26,6 @@ use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::measure::load;
 use crate::commands::measure::load::{Action, Kind, Sequence, Tally};
-use crate::env::sync::Locked;
-use crate::error::Result;
-use crate::types::KeyRange;
-use crate::types::key::VALUE_BYTES_MAX;
-use crate::types::request::ReadKind;
 
 /// A connection handles this many clients without becoming the bottleneck.
 const CLIENTS_PER_CONNECTION: usize = 32;

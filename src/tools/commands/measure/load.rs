@@ -7,8 +7,8 @@ use clap::ValueEnum;
 use hdrhistogram::Histogram;
 use serde_json::{Value as Json, json};
 
-use crate::error::Error;
-use crate::types::{Key, Value};
+use quorate_api::error::Error;
+use quorate_base::types::{Key, Value};
 
 /// Longer latencies are recorded as this value.
 const LATENCY_US_MAX: u64 = 600_000_000;

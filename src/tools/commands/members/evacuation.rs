@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use crate::client::admin::ClusterStatus;
+use quorate_base::types::node::{Duty, Role};
+use quorate_base::types::overview::{NodeOverview, Overview, ShardOverview};
+use quorate_base::types::{GroupId, NodeId, ShardId};
+use quorate_client::admin::ClusterStatus;
+
 use crate::commands::common::render::counted;
-use crate::types::node::{Duty, Role};
-use crate::types::overview::{NodeOverview, Overview, ShardOverview};
-use crate::types::{GroupId, NodeId, ShardId};
 
 /// Replicas that placement ordered before the decommission may still appear within this time.
 const CERTAIN_AFTER: Duration = Duration::from_secs(12);
@@ -158,13 +159,13 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::error::Error;
-    use crate::types::node::Member;
-    use crate::types::overview::OperatorOverview;
-    use crate::types::report::NodeReport;
-    use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-    use crate::types::{ClusterId, Incarnation, ReplicaId};
-    use crate::wire::request::{GroupStatus, NodeStatus};
+    use quorate_api::error::Error;
+    use quorate_api::wire::request::{GroupStatus, NodeStatus};
+    use quorate_base::types::node::Member;
+    use quorate_base::types::overview::OperatorOverview;
+    use quorate_base::types::report::NodeReport;
+    use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+    use quorate_base::types::{ClusterId, Incarnation, ReplicaId};
 
     const NODE: NodeId = NodeId(4);
 
@@ -195,7 +196,7 @@ mod tests {
             nodes.iter().map(|node| Replica { id: ReplicaId(10 * id + node), node: NodeId(*node) });
         ShardDescriptor {
             id: ShardId(id),
-            range: crate::types::KeyRange::of_prefix(&[id as u8]),
+            range: quorate_base::types::KeyRange::of_prefix(&[id as u8]),
             epoch: Epoch { conf: 1, bounds: 1 },
             replicas: replicas.collect(),
         }
@@ -309,7 +310,7 @@ mod tests {
             step: String::new(),
             progress: String::new(),
             bytes: 0,
-            expires: crate::types::Timestamp::ZERO,
+            expires: quorate_base::types::Timestamp::ZERO,
             from_node: None,
             to_node: None,
             right_shard: None,

@@ -7,17 +7,18 @@ use clap::{Args, Subcommand};
 use comfy_table::Table;
 use serde_json::{Value as Json, json};
 
-use crate::client::admin::ClusterStatus;
+use quorate_api::wire::request::{NodeStatus, OverviewQuery};
+use quorate_base::types::NodeId;
+use quorate_base::types::node::Member;
+use quorate_base::types::overview::{NodeOverview, Overview};
+use quorate_base::types::report::NodeReport;
+use quorate_client::admin::ClusterStatus;
+
 use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, engines_of};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::{self, table};
 use crate::commands::members::node_state;
-use crate::types::NodeId;
-use crate::types::node::Member;
-use crate::types::overview::{NodeOverview, Overview};
-use crate::types::report::NodeReport;
-use crate::wire::request::{NodeStatus, OverviewQuery};
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {

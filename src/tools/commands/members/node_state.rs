@@ -8,7 +8,14 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use crate::client::Admin;
+use quorate_api::error::Error;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::NodeId;
+use quorate_base::types::access::Level;
+use quorate_base::types::node::Duty;
+use quorate_base::types::overview::{Arrangement, NodeOverview, Overview};
+use quorate_client::Admin;
+
 use crate::commands::admin::access;
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::nodes::{NodeArgs, Nodes};
@@ -19,12 +26,6 @@ use crate::commands::common::waiting::Waiting;
 use crate::commands::members::evacuation;
 use crate::commands::members::evacuation::{Evacuation, STANDSTILL, Standstill};
 use crate::commands::shards::{explain, manual_operators};
-use crate::error::Error;
-use crate::types::NodeId;
-use crate::types::access::Level;
-use crate::types::node::Duty;
-use crate::types::overview::{Arrangement, NodeOverview, Overview};
-use crate::wire::request::OverviewQuery;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

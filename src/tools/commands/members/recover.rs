@@ -8,18 +8,19 @@ use futures::future::select_ok;
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep};
 
-use crate::client::Admin;
+use quorate_api::error::{Advice, Effect, Error};
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::keyspace::outside_etcd;
+use quorate_base::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
+use quorate_base::types::rule::{Labels, Rule};
+use quorate_base::types::{KeyRange, Timestamp};
+use quorate_client::Admin;
+
 use crate::commands::admin::rule;
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
 use crate::commands::common::waiting::POLL_INTERVAL;
-use crate::error::{Advice, Effect, Error};
-use crate::types::keyspace::outside_etcd;
-use crate::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
-use crate::types::rule::{Labels, Rule};
-use crate::types::{KeyRange, Timestamp};
-use crate::wire::request::OverviewQuery;
 
 /// Time limit of the recovery, unless `--timeout` is given.
 const RECOVERY_MAX: Duration = Duration::from_secs(600);

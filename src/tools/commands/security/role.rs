@@ -3,16 +3,17 @@
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value as Json, json};
 
-use crate::client::Admin;
+use quorate_base::types::KeyRange;
+use quorate_base::types::access::{AccessChange, AccessName, AccessRole, KeyGrant, Level};
+use quorate_base::types::keyspace::{ETCD_KEYSPACE, KeyspaceName};
+use quorate_client::Admin;
+
 use crate::commands::admin::access;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::table;
 use crate::commands::common::{render, text};
 use crate::commands::data::keys::{EncodingArgs, RangeArgs};
-use crate::types::KeyRange;
-use crate::types::access::{AccessChange, AccessName, AccessRole, KeyGrant, Level};
-use crate::types::keyspace::{ETCD_KEYSPACE, KeyspaceName};
 
 #[derive(Debug, Subcommand)]
 pub enum RoleCommand {

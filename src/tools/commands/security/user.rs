@@ -10,18 +10,19 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value as Json, json};
 
-use crate::client::Admin;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::rng::Randomness;
+use quorate_base::types::access::{
+    AccessChange, AccessName, AccessTable, AccessToken, AccessUser, Level, TokenHash, is_token, new_token,
+};
+use quorate_base::types::password::StoredPassword;
+use quorate_client::Admin;
+
 use crate::commands::admin::access;
 use crate::commands::admin::limit;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::{NONE, table};
-use crate::env::clock::Clock;
-use crate::env::rng::Randomness;
-use crate::types::access::{
-    AccessChange, AccessName, AccessTable, AccessToken, AccessUser, Level, TokenHash, is_token, new_token,
-};
-use crate::types::password::StoredPassword;
 
 /// Longer than any password. The first line of another file is refused.
 const PASSWORD_BYTES_MAX: usize = 1_024;

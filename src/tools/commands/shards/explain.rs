@@ -6,7 +6,15 @@ use clap::Args;
 use comfy_table::Table;
 use serde_json::{Value as Json, json};
 
-use crate::client::Admin;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::ShardId;
+use quorate_base::types::operator::Goal;
+use quorate_base::types::overview::{Explained, Finding};
+use quorate_base::types::read_replicas::ReadReplicas;
+use quorate_base::types::report::ShardReport;
+use quorate_base::types::shard::Replica;
+use quorate_client::Admin;
+
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
@@ -14,13 +22,6 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::render::table;
 use crate::commands::common::{render, text};
 use crate::commands::shards::target::TargetArgs;
-use crate::types::ShardId;
-use crate::types::operator::Goal;
-use crate::types::overview::{Explained, Finding};
-use crate::types::read_replicas::ReadReplicas;
-use crate::types::report::ShardReport;
-use crate::types::shard::Replica;
-use crate::wire::request::OverviewQuery;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -1,6 +1,6 @@
 //! Keys that divide a long sorted sequence into equal parts, with limited memory. Pure.
 
-use crate::types::Key;
+use quorate_base::types::Key;
 
 /// Most keys in memory.
 const KEYS_MAX: usize = 100_000;

@@ -3,16 +3,17 @@
 
 use std::time::Duration;
 
-use crate::client::Admin;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::ShardId;
+use quorate_base::types::operator::Goal;
+use quorate_base::types::overview::{Arrangement, NodeOverview, OperatorOverview, Overview};
+use quorate_client::Admin;
+
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::LINE_INTERVAL;
 use crate::commands::common::render;
 use crate::commands::common::waiting::Waiting;
-use crate::types::ShardId;
-use crate::types::operator::Goal;
-use crate::types::overview::{Arrangement, NodeOverview, OperatorOverview, Overview};
-use crate::wire::request::OverviewQuery;
 
 /// Number of events in the error of a failed operator.
 const EVENTS_SHOWN: usize = 3;
@@ -121,8 +122,8 @@ fn events_of(overview: &Overview, shard: ShardId) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Timestamp;
-    use crate::types::overview::Event;
+    use quorate_base::types::Timestamp;
+    use quorate_base::types::overview::Event;
 
     fn overview(texts: &[&str]) -> Overview {
         let events =

@@ -5,17 +5,18 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use crate::client::Admin;
-use crate::client::admin::ShardView;
+use quorate_base::types::ShardId;
+use quorate_base::types::overview::{Arrangement, OperatorOverview, Overview};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_client::Admin;
+use quorate_client::admin::ShardView;
+
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::waiting::POLL_INTERVAL;
 use crate::commands::shards::manual_operators;
 use crate::commands::shards::target::TargetArgs;
-use crate::types::ShardId;
-use crate::types::overview::{Arrangement, OperatorOverview, Overview};
-use crate::types::shard::ShardDescriptor;
 
 /// How often the result is checked: nodes other than the leader learn of the merge later.
 const CHECKS_MAX: u32 = 5;
@@ -126,8 +127,8 @@ fn each(context: &Context) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::KeyRange;
-    use crate::types::shard::Epoch;
+    use quorate_base::types::KeyRange;
+    use quorate_base::types::shard::Epoch;
 
     fn shard(id: u64, start: &'static str, end: &'static str) -> ShardView {
         ShardView {

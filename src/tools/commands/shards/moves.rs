@@ -3,8 +3,12 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::client::Admin;
-use crate::client::admin::ShardView;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::overview::{Arrangement, OperatorOverview, Overview};
+use quorate_base::types::{NodeId, ShardId};
+use quorate_client::Admin;
+use quorate_client::admin::ShardView;
+
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::Context;
@@ -12,9 +16,6 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
 use crate::commands::common::waiting::POLL_INTERVAL;
 use crate::commands::shards::manual_operators;
-use crate::types::overview::{Arrangement, OperatorOverview, Overview};
-use crate::types::{NodeId, ShardId};
-use crate::wire::request::OverviewQuery;
 
 /// How often the result is checked. Placement learns of the move from the shard's leader; the nodes that
 /// answer first may learn of it later.
@@ -127,8 +128,8 @@ fn locate(shards: &[ShardView], wanted: Move) -> Location {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::shard::{Epoch, Replica, ShardDescriptor};
-    use crate::types::{KeyRange, ReplicaId};
+    use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+    use quorate_base::types::{KeyRange, ReplicaId};
 
     fn on(nodes: &[u64]) -> Vec<ShardView> {
         let replicas = nodes.iter().map(|node| Replica { id: ReplicaId(*node), node: NodeId(*node) });

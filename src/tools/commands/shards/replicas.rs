@@ -5,16 +5,17 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use crate::client::Admin;
+use quorate_api::error::Error;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{NodeId, ReplicaId, ShardId};
+use quorate_client::Admin;
+
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
 use crate::commands::common::waiting::with_progress;
-use crate::error::Error;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{NodeId, ReplicaId, ShardId};
 
 /// Time limit of the change. A new replica first receives a snapshot of the shard.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(120);

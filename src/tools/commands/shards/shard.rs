@@ -10,10 +10,16 @@ use futures::StreamExt;
 use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
-use crate::client::Admin;
-use crate::client::admin::{ClusterStatus, ShardView};
-use crate::client::kv::ScanOptions;
-use crate::client::shards::Shards;
+use quorate_api::error::{Advice, Error};
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::key::{Anchor, KEY_BYTES_MAX};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{GroupId, Key, KeyRange, NodeId, ShardId};
+use quorate_client::Admin;
+use quorate_client::admin::{ClusterStatus, ShardView};
+use quorate_client::kv::ScanOptions;
+use quorate_client::shards::Shards;
+
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::{Context, until_interrupted};
@@ -24,11 +30,6 @@ use crate::commands::common::text;
 use crate::commands::data::keys::EncodingArgs;
 use crate::commands::shards::key_sample::KeySample;
 use crate::commands::shards::{explain, merges, moves, replicas};
-use crate::error::{Advice, Error};
-use crate::types::key::{Anchor, KEY_BYTES_MAX};
-use crate::types::shard::ShardDescriptor;
-use crate::types::{GroupId, Key, KeyRange, NodeId, ShardId};
-use crate::wire::request::OverviewQuery;
 
 /// The nodes answer at different moments, so a smaller lag of a read replica means nothing.
 const LAG_HIDDEN_MAX: u64 = 100;

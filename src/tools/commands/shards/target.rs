@@ -2,11 +2,12 @@
 
 use clap::Args;
 
-use crate::client::admin::ClusterStatus;
+use quorate_base::types::{Key, ShardId};
+use quorate_client::admin::ClusterStatus;
+
 use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
 use crate::commands::data::keys::EncodingArgs;
-use crate::types::{Key, ShardId};
 
 /// The argument SHARD|KEY. Text that looks like a shard id is one, unless an option says that it is a key.
 #[derive(Debug, Args)]

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::error::{Error, Result};
-use crate::types::key::KEY_BYTES_MAX;
-use crate::types::keyspace::KeyspaceName;
-use crate::types::request::{
+use quorate_base::types::key::KEY_BYTES_MAX;
+use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::request::{
     Condition, DELETE_RANGE_KEYS_MAX, Mutation, RANGES_MAX, ReadKind, Requirement, Write, WriteKind,
 };
-use crate::types::{ClusterId, Key, KeyRange, RequestId, Timestamp, Ttl};
+use quorate_base::types::{ClusterId, Key, KeyRange, RequestId, Timestamp, Ttl};
+
+use crate::error::{Error, Result};
 use crate::wire::convert::{
     KEYS_MAX, Size, at_most, check_bound, cluster_bytes, cluster_of, range_of, range_out, required, sixteen,
     sixteen_bytes,

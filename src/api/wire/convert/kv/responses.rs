@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 
+use quorate_base::types::request::{Answered, KeyValue, StoredValue, Versioned, WriteAnswer};
+use quorate_base::types::{ReplicaId, RequestId, ShardId, Timestamp, Ttl};
+
 use crate::error::{Error, Result};
-use crate::types::request::{Answered, KeyValue, StoredValue, Versioned, WriteAnswer};
-use crate::types::{ReplicaId, RequestId, ShardId, Timestamp, Ttl};
 use crate::wire::convert::kv::requests::{resume_of, snapshot_of, snapshot_out};
 use crate::wire::convert::{range_of, range_out, required, sixteen_bytes};
 use crate::wire::proto::v1;

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use quorate_base::types::key::KEY_BYTES_MAX;
+use quorate_base::types::read::{WatchShard, WatchStart, WatchedShard};
+use quorate_base::types::request::KeyVersion;
+use quorate_base::types::{ClusterId, KeyRange, Timestamp, Ttl};
+
 use crate::error::{Error, Result};
-use crate::types::key::KEY_BYTES_MAX;
-use crate::types::read::{WatchShard, WatchStart, WatchedShard};
-use crate::types::request::KeyVersion;
-use crate::types::{ClusterId, KeyRange, Timestamp, Ttl};
 use crate::wire::convert::kv::requests::ForCluster;
 use crate::wire::convert::{KEYS_MAX, at_most, check_bound, cluster_bytes, cluster_of, range_of, range_out};
 use crate::wire::proto::v1;

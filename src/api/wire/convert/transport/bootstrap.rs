@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 
+use quorate_base::types::node::StartId;
+use quorate_base::types::{ClusterId, Incarnation};
+
 use crate::error::Result;
-use crate::types::node::StartId;
-use crate::types::{ClusterId, Incarnation};
 use crate::wire::convert::{cluster, optional_sixteen, required, sixteen, sixteen_bytes};
 use crate::wire::proto::v1;
 use crate::wire::request::{FormRequest, FormResponse, InitialNode, Introduction, Objection, Welcome};

@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 
+use quorate_base::types::log::{LogEntry, Payload, Vote};
+use quorate_base::types::node::DiskSpace;
+use quorate_base::types::{GroupId, Position, ReplicaId};
+
 use crate::error::{Error, Result};
-use crate::types::log::{LogEntry, Payload, Vote};
-use crate::types::node::DiskSpace;
-use crate::types::{GroupId, Position, ReplicaId};
 use crate::wire::convert::{group_number, group_of, required};
 use crate::wire::proto::v1;
 use crate::wire::request::{

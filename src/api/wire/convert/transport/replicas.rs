@@ -1,8 +1,9 @@
 //! Converts the messages that create, check and remove replicas in `transport.proto`. Pure.
 
+use quorate_base::types::shard::{HashAtPosition, RollingHash, ShardDescriptor};
+use quorate_base::types::{ReplicaId, ShardId, Timestamp};
+
 use crate::error::{Error, Result};
-use crate::types::shard::{HashAtPosition, RollingHash, ShardDescriptor};
-use crate::types::{ReplicaId, ShardId, Timestamp};
 use crate::wire::convert::transport::raft::{position_of, position_out};
 use crate::wire::convert::{cluster, range_of, range_out, required};
 use crate::wire::proto::v1;

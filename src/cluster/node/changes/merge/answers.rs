@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use tracing::info;
 
-use crate::env::tasks::offload;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::merge::{FrozenShard, MergeReadiness, MergeReply, MergeRequest};
+use quorate_base::env::tasks::offload;
+use quorate_base::types::shard::{Epoch, MergeAttempt, MergeResult};
+use quorate_base::types::{Position, ShardId};
+use quorate_storage::shard;
+use quorate_storage::shard::merge_command::{MergeOutcome, MergeStep};
+use quorate_storage::shard::{Row, merge};
+
 use crate::node::changes::merge::{Merges, barrier, check_replicas_keep_up, refused, unfreeze};
 use crate::node::replicas::replica::Replica;
-use crate::shard;
-use crate::shard::merge_command::{MergeOutcome, MergeStep};
-use crate::shard::{Row, merge};
-use crate::types::shard::{Epoch, MergeAttempt, MergeResult};
-use crate::types::{Position, ShardId};
-use crate::wire::merge::{FrozenShard, MergeReadiness, MergeReply, MergeRequest};
 
 /// The most bytes of both shards' rows on one node. The engine keeps sixteen values in one leaf, which must
 /// stay small.

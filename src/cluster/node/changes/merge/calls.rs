@@ -9,11 +9,12 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::merge::MergeRequest;
+use quorate_api::wire::request::{Call, InternalRequest, TypedRequest};
+use quorate_base::types::{NodeId, ShardId};
+
 use crate::node::changes::merge::Merges;
-use crate::types::{NodeId, ShardId};
-use crate::wire::merge::MergeRequest;
-use crate::wire::request::{Call, InternalRequest, TypedRequest};
 
 /// How long one call to another node may take.
 const CALL_MAX: Duration = Duration::from_secs(1);

@@ -25,20 +25,21 @@ use futures::future::join_all;
 use tokio::time::{Instant, timeout_at};
 use tracing::{debug, info};
 
-use crate::engine::Engine;
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::merge::{MergeReadiness, MergeRequest};
+use quorate_api::wire::request::Channel;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::shard::{Epoch, MergeAttempt, MergeResult, ShardDescriptor};
+use quorate_base::types::{NodeId, Position, ShardId};
+use quorate_storage::engine::Engine;
+use quorate_storage::shard::merge_command::{Absorb, MergeOutcome, MergeStep, Prepare, Unfreeze};
+use quorate_storage::shard::{Row, merge};
+
 use crate::node::changes::membership::MembershipChanges;
 use crate::node::members::member_list::Nodes;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::{Replica, merge_in_progress};
 use crate::raft::{Flush, Group};
-use crate::shard::merge_command::{Absorb, MergeOutcome, MergeStep, Prepare, Unfreeze};
-use crate::shard::{Row, merge};
-use crate::types::shard::{Epoch, MergeAttempt, MergeResult, ShardDescriptor};
-use crate::types::{NodeId, Position, ShardId};
-use crate::wire::merge::{MergeReadiness, MergeRequest};
-use crate::wire::request::Channel;
 
 /// How long the left shard waits for the freeze before it cancels the merge.
 pub const FREEZE_MAX: Duration = Duration::from_millis(500);

@@ -10,16 +10,17 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::env::tasks::TaskResult;
-use crate::error::{Error, Result};
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::merge::MergeRequest;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::types::ShardId;
+use quorate_base::types::shard::{MergeAttempt, MergeResult};
+use quorate_storage::shard::row::MergeRole;
+
 use crate::node::changes::merge::{Merges, barrier, unfreeze};
 use crate::node::replicas::replica::Replica;
 use crate::node::replicas::sweep::Sweep;
 use crate::raft::Leadership;
-use crate::shard::row::MergeRole;
-use crate::types::ShardId;
-use crate::types::shard::{MergeAttempt, MergeResult};
-use crate::wire::merge::MergeRequest;
 
 /// How long a shard stays frozen before its leader asks for the result of the merge.
 const ASK_AFTER: Duration = Duration::from_millis(300);

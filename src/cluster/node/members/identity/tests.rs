@@ -2,12 +2,13 @@
 
 use std::fs;
 
+use quorate_api::wire::request::InitialNode;
+use quorate_base::env::files::DiskFiles;
+use quorate_base::types::node::StartId;
+
 use super::*;
-use crate::env::files::DiskFiles;
 use crate::node::members::identity_file::header;
 use crate::node::members::initial_nodes::InitialNodeList;
-use crate::types::node::StartId;
-use crate::wire::request::InitialNode;
 
 fn opened(path: &Path, name: &str, number: u8) -> Result<DataDirectory, IdentityError> {
     DataDirectory::open(Arc::new(DiskFiles), path, name, Incarnation([number; 16]))

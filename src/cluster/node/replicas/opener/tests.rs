@@ -4,17 +4,18 @@ use std::sync::Mutex;
 
 use futures::FutureExt;
 
+use quorate_api::wire::request::{Route, Service};
+use quorate_base::env::clock::Clock;
+use quorate_base::env::files::DiskFiles;
+use quorate_base::types::log::{LogEntry, Payload};
+use quorate_base::types::shard::{Epoch, Replica as Member, Size};
+use quorate_base::types::{Key, KeyRange, NodeId, ShardId, Timestamp};
+use quorate_storage::engine::memory::MemoryEngine;
+use quorate_storage::machine::Membership;
+use quorate_storage::shard::Command;
+use quorate_storage::shard::command::{Body, Header, Split};
+
 use super::*;
-use crate::engine::memory::MemoryEngine;
-use crate::env::clock::Clock;
-use crate::env::files::DiskFiles;
-use crate::machine::Membership;
-use crate::shard::Command;
-use crate::shard::command::{Body, Header, Split};
-use crate::types::log::{LogEntry, Payload};
-use crate::types::shard::{Epoch, Replica as Member, Size};
-use crate::types::{Key, KeyRange, NodeId, ShardId, Timestamp};
-use crate::wire::request::{Route, Service};
 
 pub(in crate::node) const REPLICA: ReplicaId = ReplicaId(7);
 /// The child that [`apply_split`] creates.
@@ -31,11 +32,11 @@ impl Channel for NoNetwork {
         unreachable!("{address} was asked")
     }
 
-    fn learn(&self, _member: crate::types::node::Member) {}
+    fn learn(&self, _member: quorate_base::types::node::Member) {}
 }
 
 pub(in crate::node) fn opener(directory: &std::path::Path, engine: &Arc<dyn Engine>) -> Opener {
-    let options = crate::wal::Options { segment_bytes: 2 * 1024 * 1024, ..Default::default() };
+    let options = quorate_storage::wal::Options { segment_bytes: 2 * 1024 * 1024, ..Default::default() };
     let (wal, writer) = Wal::open(Arc::new(DiskFiles), directory, options).unwrap();
     writer.spawn(&wal).unwrap();
     let flushed = Arc::clone(engine);
@@ -224,8 +225,8 @@ async fn an_empty_replica_has_no_vote_and_opens_again_while_it_has_its_row() {
     let origin = Origin::decode(REPLICA, &known[0].description).unwrap();
     assert!(opener.open_created(REPLICA, origin.clone()).await.unwrap().is_some());
     // The row is lost. The manager creates the replica again with the same creation record.
-    let mut batch = crate::engine::Batch::default();
-    batch.delete(crate::codec::layout::row(REPLICA));
+    let mut batch = quorate_storage::engine::Batch::default();
+    batch.delete(quorate_base::codec::layout::row(REPLICA));
     engine.write(batch).unwrap();
     assert!(opener.open_created(REPLICA, origin).await.unwrap().is_none());
     opener.create_empty(REPLICA, descriptor()).await.unwrap();
@@ -236,11 +237,11 @@ async fn an_empty_replica_has_no_vote_and_opens_again_while_it_has_its_row() {
 fn write_child_row(engine: &Arc<dyn Engine>, opener: &Opener) {
     let begins = Applied { position: Some(INITIAL_POSITION), ..Default::default() };
     shard::seed(engine, &opener.stores.slots, REPLICA, Seed::new(descriptor(), begins)).unwrap();
-    let engine_key = crate::codec::layout::row(REPLICA);
+    let engine_key = quorate_base::codec::layout::row(REPLICA);
     let mut row = shard::Row::decode(&engine.get(&engine_key).unwrap().unwrap()).unwrap();
     row.split_origin =
         Some(SplitOrigin { parent: ShardId(9), replica: ReplicaId(1), position: INITIAL_POSITION });
-    let mut batch = crate::engine::Batch::default();
+    let mut batch = quorate_storage::engine::Batch::default();
     batch.put(engine_key, row.encode());
     engine.write(batch).unwrap();
 }

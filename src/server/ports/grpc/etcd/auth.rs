@@ -2,25 +2,26 @@
 
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::env::rng::Randomness;
-use crate::env::tasks::offload;
-use crate::error::Error;
-use crate::etcd::{Users, UsersChange, UsersError};
-use crate::ports::endpoint::{caller_of, deadline_of};
-use crate::ports::grpc::etcd::{EtcdService, refused};
-use crate::types::access::is_token;
-use crate::types::caller::Credentials;
-use crate::types::password::StoredPassword;
-use crate::wire::convert::etcd::{error_status, refusal_status};
-use crate::wire::proto::etcd::auth_server::Auth;
-use crate::wire::proto::etcd::{
+use quorate_api::error::Error;
+use quorate_api::wire::convert::etcd::{error_status, refusal_status};
+use quorate_api::wire::proto::etcd::auth_server::Auth;
+use quorate_api::wire::proto::etcd::{
     AuthChangeResponse, AuthRoleAddRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
     AuthRoleRequest, AuthRoleRevokePermissionRequest, AuthRolesResponse, AuthStatusRequest,
     AuthStatusResponse, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
     AuthUserListResponse, AuthUserRequest, AuthUserRevokeRoleRequest, AuthenticateRequest,
     AuthenticateResponse, EmptyRequest,
 };
-use crate::wire::request::EtcdRefusal;
+use quorate_api::wire::request::EtcdRefusal;
+use quorate_base::env::rng::Randomness;
+use quorate_base::env::tasks::offload;
+use quorate_base::types::access::is_token;
+use quorate_base::types::caller::Credentials;
+use quorate_base::types::password::StoredPassword;
+
+use crate::etcd::{Users, UsersChange, UsersError};
+use crate::ports::endpoint::{caller_of, deadline_of};
+use crate::ports::grpc::etcd::{EtcdService, refused};
 
 /// Longest password, as for `quorate user password`.
 const PASSWORD_BYTES_MAX: usize = 1_023;

@@ -18,10 +18,11 @@ use tonic::codegen::{Body as HttpBody, Service};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 
-use crate::env::sync::Locked;
+use quorate_api::wire::convert::etcd::invalid_token;
+use quorate_api::wire::etcd_json::GrpcMethod;
+use quorate_base::env::sync::Locked;
+
 use crate::ports::grpc::etcd::not_offered;
-use crate::wire::convert::etcd::invalid_token;
-use crate::wire::etcd_json::GrpcMethod;
 
 /// The calls of a keyspace's clients. Clones share the numbers.
 #[derive(Clone, Default)]

@@ -2,11 +2,12 @@
 
 use tonic::{Request, Response, Status, async_trait};
 
+use quorate_api::wire::convert::etcd::error_status;
+use quorate_api::wire::proto::etcd::cluster_server::Cluster;
+use quorate_api::wire::proto::etcd::{EmptyRequest, EmptyResponse, MemberListRequest, MemberListResponse};
+
 use crate::ports::endpoint::deadline_of;
 use crate::ports::grpc::etcd::{EtcdService, not_offered};
-use crate::wire::convert::etcd::error_status;
-use crate::wire::proto::etcd::cluster_server::Cluster;
-use crate::wire::proto::etcd::{EmptyRequest, EmptyResponse, MemberListRequest, MemberListResponse};
 
 #[async_trait]
 impl Cluster for EtcdService {

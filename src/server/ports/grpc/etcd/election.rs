@@ -4,18 +4,19 @@ use futures::stream::BoxStream;
 use futures::{TryStreamExt, stream};
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::ports::grpc::etcd::EtcdService;
-use crate::ports::grpc::etcd::session::Session;
-use crate::types::{Key, Value};
-use crate::wire::proto::etcd::event::EventType;
-use crate::wire::proto::etcd::{Event, ResponseHeader, WatchCreateRequest};
-use crate::wire::proto::etcd_election::election_server::Election;
-use crate::wire::proto::etcd_election::{
+use quorate_api::etcd::election;
+use quorate_api::etcd::election::Candidate;
+use quorate_api::wire::proto::etcd::event::EventType;
+use quorate_api::wire::proto::etcd::{Event, ResponseHeader, WatchCreateRequest};
+use quorate_api::wire::proto::etcd_election::election_server::Election;
+use quorate_api::wire::proto::etcd_election::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use quorate_api::etcd::election;
-use quorate_api::etcd::election::Candidate;
+use quorate_base::types::{Key, Value};
+
+use crate::ports::grpc::etcd::EtcdService;
+use crate::ports::grpc::etcd::session::Session;
 
 /// The texts of etcd.
 const NO_LEADER: &str = "election: no leader";

@@ -18,16 +18,17 @@ use tonic::codegen::{Body as HttpBody, Service, StdError};
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
+use quorate_api::error::{Error, Result};
+use quorate_api::etcd::names;
+use quorate_api::wire::convert::etcd::error_status;
+use quorate_base::env::sync::Locked;
+use quorate_base::types::caller::Caller;
+use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
+
 use crate::access::callers;
-use crate::env::sync::Locked;
-use crate::error::{Error, Result};
 use crate::etcd::EtcdApis;
 use crate::ports::accept::Peer;
 use crate::ports::grpc::etcd::Services;
-use crate::types::caller::Caller;
-use crate::types::keyspace::{Keyspace, KeyspaceName};
-use crate::wire::convert::etcd::error_status;
-use quorate_api::etcd::names;
 
 /// The header with which clients of etcd send the token of a user, without a scheme.
 const ETCD_TOKEN_HEADER: &str = "token";

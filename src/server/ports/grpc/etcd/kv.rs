@@ -2,17 +2,18 @@
 
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::ports::endpoint::caller_of;
-use crate::ports::grpc::etcd::{EtcdService, refused};
-use crate::wire::convert::etcd::{error_status, refusal_status};
-use crate::wire::proto::etcd::kv_server::Kv;
-use crate::wire::proto::etcd::{
+use quorate_api::etcd::check;
+use quorate_api::etcd::rights::Need;
+use quorate_api::wire::convert::etcd::{error_status, refusal_status};
+use quorate_api::wire::proto::etcd::kv_server::Kv;
+use quorate_api::wire::proto::etcd::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
-use crate::wire::request::EtcdCommand;
-use quorate_api::etcd::check;
-use quorate_api::etcd::rights::Need;
+use quorate_api::wire::request::EtcdCommand;
+
+use crate::ports::endpoint::caller_of;
+use crate::ports::grpc::etcd::{EtcdService, refused};
 
 #[async_trait]
 impl Kv for EtcdService {

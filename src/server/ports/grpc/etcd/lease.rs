@@ -4,19 +4,20 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-use crate::ports::endpoint::{caller_of, deadline_of};
-use crate::ports::grpc::etcd::{EtcdService, in_open_stream};
-use crate::types::caller::Caller;
-use crate::types::rights::KeyAccess;
-use crate::wire::convert::etcd::error_status;
-use crate::wire::proto::etcd::lease_server::Lease;
-use crate::wire::proto::etcd::{
+use quorate_api::etcd::rights::Need;
+use quorate_api::wire::convert::etcd::error_status;
+use quorate_api::wire::proto::etcd::lease_server::Lease;
+use quorate_api::wire::proto::etcd::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
-use crate::wire::request::EtcdCommand;
-use quorate_api::etcd::rights::Need;
+use quorate_api::wire::request::EtcdCommand;
+use quorate_base::types::caller::Caller;
+use quorate_base::types::rights::KeyAccess;
+
+use crate::ports::endpoint::{caller_of, deadline_of};
+use crate::ports::grpc::etcd::{EtcdService, in_open_stream};
 
 #[async_trait]
 impl Lease for EtcdService {

@@ -2,13 +2,14 @@
 
 use tonic::{Request, Response, Status, async_trait};
 
+use quorate_api::wire::proto::etcd::DeleteRangeRequest;
+use quorate_api::wire::proto::etcd::kv_server::Kv as _;
+use quorate_api::wire::proto::etcd_lock::lock_server::Lock;
+use quorate_api::wire::proto::etcd_lock::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use quorate_base::types::Value;
+
 use crate::ports::grpc::etcd::EtcdService;
 use crate::ports::grpc::etcd::session::Session;
-use crate::types::Value;
-use crate::wire::proto::etcd::DeleteRangeRequest;
-use crate::wire::proto::etcd::kv_server::Kv as _;
-use crate::wire::proto::etcd_lock::lock_server::Lock;
-use crate::wire::proto::etcd_lock::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 /// The text of etcd when a lease has ended during the wait.
 const SESSION_EXPIRED: &str = "mutex: session is expired";

@@ -3,15 +3,16 @@
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::ports::endpoint::deadline_of;
-use crate::ports::grpc::etcd::{EtcdService, not_offered};
-use crate::wire::convert::etcd::{error_status, refusal_status};
-use crate::wire::proto::etcd::alarm_request::AlarmAction;
-use crate::wire::proto::etcd::maintenance_server::Maintenance;
-use crate::wire::proto::etcd::{
+use quorate_api::wire::convert::etcd::{error_status, refusal_status};
+use quorate_api::wire::proto::etcd::alarm_request::AlarmAction;
+use quorate_api::wire::proto::etcd::maintenance_server::Maintenance;
+use quorate_api::wire::proto::etcd::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, EmptyRequest,
     EmptyResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, StatusRequest, StatusResponse,
 };
+
+use crate::ports::endpoint::deadline_of;
+use crate::ports::grpc::etcd::{EtcdService, not_offered};
 
 #[async_trait]
 impl Maintenance for EtcdService {

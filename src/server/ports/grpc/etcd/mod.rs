@@ -26,8 +26,23 @@ use tonic::{Code, Request, Response, Status};
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
+use quorate_api::error::Result;
+use quorate_api::etcd::rights::Need;
+use quorate_api::wire::convert::etcd::{error_status, invalid_token, refusal_status, stopped};
+use quorate_api::wire::proto::etcd::auth_server::AuthServer;
+use quorate_api::wire::proto::etcd::cluster_server::ClusterServer;
+use quorate_api::wire::proto::etcd::kv_server::KvServer;
+use quorate_api::wire::proto::etcd::lease_server::LeaseServer;
+use quorate_api::wire::proto::etcd::maintenance_server::MaintenanceServer;
+use quorate_api::wire::proto::etcd::watch_server::WatchServer;
+use quorate_api::wire::proto::etcd_election::election_server::ElectionServer;
+use quorate_api::wire::proto::etcd_lock::lock_server::LockServer;
+use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, Service, TypedRequest};
+use quorate_base::telemetry::metrics::Port;
+use quorate_base::types::caller::Caller;
+use quorate_base::types::rights::KeyAccess;
+
 use crate::admission::fair_use::Admitted;
-use crate::error::Result;
 use crate::etcd::{EtcdApi, EtcdApis};
 use crate::ports::accept::Limit;
 use crate::ports::endpoint::{caller_of, deadline_of};
@@ -36,20 +51,6 @@ use crate::ports::etcd_json::routes::add_json;
 use crate::ports::etcd_json::translation::JsonApi;
 use crate::ports::request_budget::RequestBudget;
 use crate::ports::{GrpcServer, HEALTH_NAMES, Stop, follow_readiness, serve, server};
-use crate::telemetry::metrics::Port;
-use crate::types::caller::Caller;
-use crate::types::rights::KeyAccess;
-use crate::wire::convert::etcd::{error_status, invalid_token, refusal_status, stopped};
-use crate::wire::proto::etcd::auth_server::AuthServer;
-use crate::wire::proto::etcd::cluster_server::ClusterServer;
-use crate::wire::proto::etcd::kv_server::KvServer;
-use crate::wire::proto::etcd::lease_server::LeaseServer;
-use crate::wire::proto::etcd::maintenance_server::MaintenanceServer;
-use crate::wire::proto::etcd::watch_server::WatchServer;
-use crate::wire::proto::etcd_election::election_server::ElectionServer;
-use crate::wire::proto::etcd_lock::lock_server::LockServer;
-use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, Service, TypedRequest};
-use quorate_api::etcd::rights::Need;
 
 pub(in crate::ports) use calls::Calls;
 

@@ -6,22 +6,23 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Request, Status};
 
-use crate::env::tasks::spawn;
-use crate::ports::endpoint::caller_of;
-use crate::ports::grpc::etcd::EtcdService;
-use crate::types::caller::Caller;
-use crate::types::{Key, Value};
-use crate::wire::proto::etcd::kv_server::Kv as _;
-use crate::wire::proto::etcd::lease_server::Lease as _;
-use crate::wire::proto::etcd::watch_create_request::FilterType;
-use crate::wire::proto::etcd::watch_request::RequestUnion;
-use crate::wire::proto::etcd::{
+use quorate_api::etcd::election;
+use quorate_api::etcd::election::{Candidate, Entered};
+use quorate_api::wire::proto::etcd::kv_server::Kv as _;
+use quorate_api::wire::proto::etcd::lease_server::Lease as _;
+use quorate_api::wire::proto::etcd::watch_create_request::FilterType;
+use quorate_api::wire::proto::etcd::watch_request::RequestUnion;
+use quorate_api::wire::proto::etcd::{
     Event, KeyValue, LeaseGrantRequest, RangeRequest, ResponseHeader, TxnRequest, TxnResponse,
     WatchCreateRequest, WatchRequest,
 };
-use crate::wire::request::EtcdCommand;
-use quorate_api::etcd::election;
-use quorate_api::etcd::election::{Candidate, Entered};
+use quorate_api::wire::request::EtcdCommand;
+use quorate_base::env::tasks::spawn;
+use quorate_base::types::caller::Caller;
+use quorate_base::types::{Key, Value};
+
+use crate::ports::endpoint::caller_of;
+use crate::ports::grpc::etcd::EtcdService;
 
 /// Time to live of a lease that a client leaves to the node, as in etcd.
 const LEASE_TTL_S: i64 = 60;

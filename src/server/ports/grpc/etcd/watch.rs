@@ -8,20 +8,21 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming, async_trait};
 
-use crate::env::tasks::spawn;
+use quorate_api::etcd::rights::Need;
+use quorate_api::etcd::watch::{Watch as OneWatch, not_created};
+use quorate_api::wire::convert::etcd::no_leader;
+use quorate_api::wire::proto::etcd::watch_request::RequestUnion;
+use quorate_api::wire::proto::etcd::watch_server::Watch;
+use quorate_api::wire::proto::etcd::{WatchRequest, WatchResponse};
+use quorate_api::wire::request::EtcdRefusal;
+use quorate_base::env::tasks::spawn;
+use quorate_base::types::KeyRange;
+use quorate_base::types::caller::Caller;
+use quorate_base::types::rights::KeyAccess;
+
 use crate::etcd::{StreamEnd, WatchStream};
 use crate::ports::endpoint::caller_of;
 use crate::ports::grpc::etcd::{EtcdService, in_open_stream};
-use crate::types::KeyRange;
-use crate::types::caller::Caller;
-use crate::types::rights::KeyAccess;
-use crate::wire::convert::etcd::no_leader;
-use crate::wire::proto::etcd::watch_request::RequestUnion;
-use crate::wire::proto::etcd::watch_server::Watch;
-use crate::wire::proto::etcd::{WatchRequest, WatchResponse};
-use crate::wire::request::EtcdRefusal;
-use quorate_api::etcd::rights::Need;
-use quorate_api::etcd::watch::{Watch as OneWatch, not_created};
 
 /// Responses that wait for a slow client. The stream reads no further events meanwhile.
 const RESPONSES_WAITING_MAX: usize = 4;

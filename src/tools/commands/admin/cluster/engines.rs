@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::client::Admin;
-use crate::client::admin::ClusterStatus;
-use crate::types::node::Member;
-use crate::types::{NodeId, engine_advice};
-use crate::wire::request::OverviewQuery;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::node::Member;
+use quorate_base::types::{NodeId, engine_advice};
+use quorate_client::Admin;
+use quorate_client::admin::ClusterStatus;
 
 /// The storage engines of the nodes that answer. A node of an earlier release refuses the question.
 pub(crate) async fn engines_of(

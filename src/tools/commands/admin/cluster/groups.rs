@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::client::admin::ClusterStatus;
-use crate::types::shard::ShardDescriptor;
-use crate::types::{GroupId, Key, NodeId};
-use crate::wire::request::GroupStatus;
+use quorate_api::wire::request::GroupStatus;
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{GroupId, Key, NodeId};
+use quorate_client::admin::ClusterStatus;
 
 /// The role of a leading replica.
 pub(crate) const LEADER: &str = "leader";
@@ -185,11 +185,11 @@ pub(super) fn outage(cluster: &ClusterStatus, groups: &Groups) -> Option<String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Error;
-    use crate::types::node::Member;
-    use crate::types::shard::{Epoch, Replica};
-    use crate::types::{ClusterId, Incarnation, KeyRange, ReplicaId, ShardId};
-    use crate::wire::request::NodeStatus;
+    use quorate_api::error::Error;
+    use quorate_api::wire::request::NodeStatus;
+    use quorate_base::types::node::Member;
+    use quorate_base::types::shard::{Epoch, Replica};
+    use quorate_base::types::{ClusterId, Incarnation, KeyRange, ReplicaId, ShardId};
 
     const SHARD: GroupId = GroupId::Shard(ShardId(1));
 

@@ -7,18 +7,19 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 
-use crate::client::admin::ClusterStatus;
-use crate::client::kv::ReadOptions;
-use crate::client::{Admin, Kv, Sender};
+use quorate_api::error::Error;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::overview::Overview;
+use quorate_base::types::{GroupId, Key};
+use quorate_client::admin::ClusterStatus;
+use quorate_client::kv::ReadOptions;
+use quorate_client::{Admin, Kv, Sender};
+
 use crate::commands::admin::cluster::groups::{
     GroupView, Groups, Leadership, may_be_incomplete, view_groups,
 };
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::error::Error;
-use crate::types::overview::Overview;
-use crate::types::{GroupId, Key};
-use crate::wire::request::OverviewQuery;
 
 /// Reads in progress. Each read of a shard without a majority takes its whole time limit.
 const READS_MAX: usize = 256;

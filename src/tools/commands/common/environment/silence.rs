@@ -10,14 +10,14 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tokio::time::Instant;
 
-use crate::error::{Error, Result};
-use crate::types::NodeId;
-use crate::types::log::Vote;
-use crate::types::node::{DiskSpace, Member};
-use crate::wire::connector::NO_NODE;
-use crate::wire::request::{
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::connector::NO_NODE;
+use quorate_api::wire::request::{
     AppendRequest, AppendResponse, Call, Channel, Response, Route, Service, SnapshotHeader,
 };
+use quorate_base::types::NodeId;
+use quorate_base::types::log::Vote;
+use quorate_base::types::node::{DiskSpace, Member};
 
 /// Longer than it takes a command to try several nodes.
 const SILENCE_MAX: Duration = Duration::from_secs(1);

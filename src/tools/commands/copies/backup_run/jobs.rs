@@ -12,13 +12,18 @@ use serde_json::json;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use quorate_base::env::clock::Clock;
+use quorate_base::env::rng::Randomness;
+use quorate_base::env::tasks::offload;
+use quorate_base::types::KeyRange;
+use quorate_client::Snapshots;
+
 use crate::backup::catalog::Folder;
 use crate::backup::proof::Proof;
 use crate::backup::reader::{ReadError, Wanted, WantedKeys};
 use crate::backup::schedule::{Retention, Stock};
 use crate::backup::store::Store;
 use crate::backup::{catalog, reader, running};
-use crate::client::Snapshots;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
@@ -28,10 +33,6 @@ use crate::commands::copies::backup_run::metrics::{Metrics, Values};
 use crate::commands::copies::backup_run::prove::WRONG_BACKUP;
 use crate::commands::copies::backup_run::{RunArgs, node, prove};
 use crate::commands::copies::{backup_create, backup_prune};
-use crate::env::clock::Clock;
-use crate::env::rng::Randomness;
-use crate::env::tasks::offload;
-use crate::types::KeyRange;
 
 /// The pause after a failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);

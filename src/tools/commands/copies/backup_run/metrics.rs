@@ -12,12 +12,13 @@ use axum::routing::get;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
+use quorate_base::env::files::draft_of;
+use quorate_base::env::sync::Locked;
+
 use crate::commands::common::failure::Failure;
 use crate::commands::copies::backup_run::RunArgs;
 use crate::commands::copies::gauges;
 use crate::commands::copies::gauges::Gauge;
-use crate::env::files::draft_of;
-use crate::env::sync::Locked;
 
 /// The names of all gauges.
 pub const NAMES: [&str; 6] = [

@@ -15,6 +15,9 @@ use clap::Args;
 use humantime::format_duration;
 use tokio::signal::unix::{SignalKind, signal};
 
+use quorate_base::env::files::keep_new_files_private;
+use quorate_base::types::size::Bytes;
+
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_time;
@@ -22,8 +25,6 @@ use crate::commands::copies::backup_common::open_store;
 use crate::commands::copies::backup_keys::EncryptionArgs;
 use crate::commands::copies::backup_run::jobs::Jobs;
 use crate::commands::copies::backup_run::metrics::Metrics;
-use crate::env::files::keep_new_files_private;
-use crate::types::size::Bytes;
 
 /// A backup can be continued for 9 minutes. The rest is for delays and one retry.
 const CHANGES_INTERVAL_MAX: Duration = Duration::from_secs(8 * 60);

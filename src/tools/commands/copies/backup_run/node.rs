@@ -19,8 +19,15 @@ use std::{fs, io};
 
 use tokio::time::{Instant, sleep};
 
-use crate::client::RequestIds;
-use crate::client::endpoints::Endpoints;
+use quorate_api::wire::channel::GrpcChannel;
+use quorate_api::wire::tls::directory::ClientTls;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::rng::Randomness;
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::offload;
+use quorate_client::RequestIds;
+use quorate_client::endpoints::Endpoints;
+
 use crate::commands::common::context::Context;
 use crate::commands::common::environment::Environment;
 use crate::commands::common::failure::Failure;
@@ -28,12 +35,6 @@ use crate::commands::common::global::Global;
 use crate::commands::security::cert::authority::Holder;
 use crate::commands::security::cert::now_s;
 use crate::commands::security::cert::store::Store;
-use crate::env::clock::Clock;
-use crate::env::rng::Randomness;
-use crate::env::sync::Locked;
-use crate::env::tasks::offload;
-use crate::wire::channel::GrpcChannel;
-use crate::wire::tls::directory::ClientTls;
 
 const FOLDER_PREFIX: &str = "quorate-proof-";
 const LOG: &str = "log";

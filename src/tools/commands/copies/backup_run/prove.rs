@@ -6,19 +6,20 @@ use std::time::Duration;
 use indicatif::HumanBytes;
 use tokio::time::Instant;
 
+use quorate_base::env::files::{DiskFiles, Files};
+use quorate_base::types::{ClusterId, KeyRange};
+use quorate_client::{Admin, Snapshots};
+
 use crate::backup::chain::Chain;
 use crate::backup::proof::{Digest, Proof};
 use crate::backup::reader::ReadError;
 use crate::backup::recovery::Recovery;
 use crate::backup::store::Store;
-use crate::client::{Admin, Snapshots};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
 use crate::commands::copies::backup_run::node::TemporaryNode;
 use crate::commands::copies::restore;
-use crate::env::files::{DiskFiles, Files};
-use crate::types::{ClusterId, KeyRange};
 
 /// The kind of failure after which a backup must not be trusted.
 pub(super) const WRONG_BACKUP: &str = "WRONG_BACKUP";

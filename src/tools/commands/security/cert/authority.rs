@@ -7,7 +7,7 @@ use rcgen::{
 };
 use time::{Duration, OffsetDateTime};
 
-use crate::wire::tls::certificate::{NODE_NAME, public_key};
+use quorate_api::wire::tls::certificate::{NODE_NAME, public_key};
 
 /// How long a certificate is valid. Browsers and some libraries reject longer ones.
 const CERTIFICATE_DAYS: i64 = 825;

@@ -12,13 +12,14 @@ use std::str::FromStr;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+use quorate_api::wire::tls::certificate::Certificate;
+use quorate_base::env::clock::Clock;
+use quorate_base::env::files::keep_new_files_private;
+
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::security::cert::authority::Holder;
 use crate::commands::security::cert::store::{Authority, Outcome, Store};
-use crate::env::clock::Clock;
-use crate::env::files::keep_new_files_private;
-use crate::wire::tls::certificate::Certificate;
 
 #[derive(Debug, Subcommand)]
 pub enum CertCommand {

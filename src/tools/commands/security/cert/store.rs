@@ -6,12 +6,13 @@ use std::{fs, io};
 
 use sha2::{Digest, Sha256};
 
+use quorate_api::wire::tls::certificate::{Certificate, is_signed_by, read_pem};
+use quorate_api::wire::tls::files::{AUTHORITIES_FILE, CERTIFICATE_FILE, KEY_FILE};
+use quorate_base::env::files::{DiskFiles, Files};
+
 use crate::commands::common::failure::Failure;
 use crate::commands::security::cert::authority;
 use crate::commands::security::cert::authority::{Holder, Issued};
-use crate::env::files::{DiskFiles, Files};
-use crate::wire::tls::certificate::{Certificate, is_signed_by, read_pem};
-use crate::wire::tls::files::{AUTHORITIES_FILE, CERTIFICATE_FILE, KEY_FILE};
 
 /// The private key of the CA.
 const AUTHORITY_KEY_FILE: &str = "ca.key";
