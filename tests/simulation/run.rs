@@ -134,8 +134,6 @@ struct Run {
     /// The permanent errors of clocks, in milliseconds.
     clock_steps: BTreeMap<NodeId, i64>,
     read_nodes: Option<ReadNodes>,
-    /// Shards that lack a read replica, because its node recently did not accept it.
-    not_accepted: Vec<ShardId>,
 }
 
 /// The active faults of one node.
@@ -168,7 +166,6 @@ impl Run {
             active: Vec::new(),
             clock_steps: BTreeMap::new(),
             read_nodes: plan.read_nodes,
-            not_accepted: Vec::new(),
         }
     }
 
@@ -801,8 +798,8 @@ impl Run {
         let is_due = move |run: &Run| if Instant::now() < asks_at { run.placed() } else { Ok(()) };
         self.wait_for(WHAT, PATIENCE, is_due).await;
         if self.placed().is_err() {
-            self.note_unaccepted_read_replicas().await;
-            self.wait_for(WHAT, more, Run::placed).await;
+            let pause = self.pause_after_rejection().await;
+            self.wait_for(WHAT, more + pause, Run::placed).await;
         }
     }
 
@@ -823,7 +820,7 @@ impl Run {
             if has != wanted {
                 return Err(format!("{id} has {has} replicas of {wanted}"));
             }
-            self.has_read_replicas(shard.id, view, &rule.prefix)?;
+            self.has_read_replicas(view, &rule.prefix)?;
         }
         Ok(())
     }

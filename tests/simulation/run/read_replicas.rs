@@ -1,11 +1,13 @@
 //! The rules of a run with read replicas, and the checks that only such a run has.
 
+use std::time::Duration;
+
 use quorate::raft::{Group, GroupView};
 use quorate::types::overview::Arrangement;
 use quorate::types::read_replicas::{self, ReadReplicas};
 use quorate::types::rule::Rule;
 use quorate::types::shard::Replica;
-use quorate::types::{Key, NodeId, ShardId};
+use quorate::types::{Key, NodeId};
 use tokio::time::Instant;
 
 use super::super::cluster::read_label;
@@ -29,12 +31,7 @@ impl Run {
     }
 
     /// Checks that a shard under the rule with this prefix has all read replicas for which there are nodes, and no others.
-    pub(super) fn has_read_replicas(
-        &self,
-        shard: ShardId,
-        view: &GroupView,
-        prefix: &Key,
-    ) -> Result<(), String> {
+    pub(super) fn has_read_replicas(&self, view: &GroupView, prefix: &Key) -> Result<(), String> {
         let state = self.placement()?;
         let (read_replicas, voters): (Vec<&Replica>, Vec<_>) =
             view.replicas.iter().partition(|it| it.id.is_read_replica());
@@ -45,24 +42,24 @@ impl Run {
             .count();
         let wanted =
             state.read_replicas().get(prefix).map_or(0, |wanted| wanted[0].count.unwrap_or(free).min(free));
-        let is_postponed = read_replicas.len() < wanted && self.not_accepted.contains(&shard);
-        if read_replicas.len() == wanted || is_postponed {
+        if read_replicas.len() == wanted {
             return Ok(());
         }
         Err(format!("a shard has the read replicas {read_replicas:?} instead of {wanted}"))
     }
 
-    /// Placement asks a node that did not accept a read replica again after five minutes. That is too long to simulate.
-    pub(super) async fn note_unaccepted_read_replicas(&mut self) {
-        let (Some(_), Ok(state)) = (self.read_nodes, self.placement()) else { return };
+    /// Placement asks a node that did not accept a read replica again after five minutes. Returns that time if it is waiting.
+    pub(super) async fn pause_after_rejection(&mut self) -> Duration {
+        let (Some(_), Ok(state)) = (self.read_nodes, self.placement()) else { return Duration::ZERO };
         let is_reason =
             |text: &str| text.contains("read replicas on") && text.contains("recently did not accept it");
         for shard in state.shards() {
             let explained = self.admin().explain(shard.id, None).await;
             if explained.is_ok_and(|it| it.findings.iter().any(|finding| is_reason(&finding.text))) {
-                self.not_accepted.push(shard.id);
+                return Duration::from_secs(300);
             }
         }
+        Duration::ZERO
     }
 
     /// Pauses a node with read replicas. The groups of which it has no voter must still sleep.
