@@ -77,10 +77,10 @@ fn the_documented_rust_examples_equal_the_tested_ones() {
 }
 
 #[test]
-fn every_page_is_linked_from_readme() {
-    let readme = read("README.md");
-    for page in &pages()[1..] {
-        assert!(readme.contains(&format!("]({page})")), "{page}");
+fn every_page_is_in_the_table_of_contents() {
+    let contents = read("docs/README.md");
+    for page in pages().iter().filter_map(|page| page.strip_prefix("docs/")).filter(|it| *it != "README.md") {
+        assert!(contents.contains(&format!("]({page})")), "{page}");
     }
 }
 
@@ -95,9 +95,8 @@ fn links_paths_and_metrics_exist() {
         let text = read(&page);
         let folder = root().join(&page).parent().unwrap().to_owned();
         for link in text.split("](").skip(1) {
-            let link = link.split([')', '#']).next().unwrap();
-            let exists = link.starts_with("http") || folder.join(link).exists();
-            assert!(exists, "{page} links to {link}");
+            let link = link.split(')').next().unwrap();
+            assert!(link.starts_with("http") || exists(&folder, &text, link), "{page} links to {link}");
         }
         for word in text.split(['`', ' ', '\n', '(', ')', '[', '{']) {
             let is_path = word.starts_with("src/") || word.starts_with("tests/");
@@ -122,6 +121,23 @@ fn alerts_for_backups_use_metrics_that_exist() {
             assert!(BACKUP_METRICS.contains(&word), "{file}: {word}");
         }
     }
+}
+
+/// Whether the file and the heading exist to which a page in `folder` links.
+fn exists(folder: &Path, page: &str, link: &str) -> bool {
+    let Some((file, anchor)) = link.split_once('#') else {
+        return folder.join(link).exists();
+    };
+    let target = if file.is_empty() {
+        page.to_owned()
+    } else {
+        fs::read_to_string(folder.join(file)).unwrap_or_default()
+    };
+    target.lines().filter(|line| line.starts_with('#')).any(|line| {
+        let mut heading = line.trim_start_matches(['#', ' ']).to_lowercase().replace(' ', "-");
+        heading.retain(|letter| letter.is_alphanumeric() || "-_".contains(letter));
+        heading == anchor
+    })
 }
 
 /// README and the pages in docs/, as paths from the repository's root.
