@@ -343,7 +343,9 @@ fn next(draft: &Draft<'_>, pair: Pair<'_>) -> Decision {
     };
     let from = mover.descriptor.replica_on(from);
     let from = from.expect("the shard has no operator, so its replicas are on these nodes");
-    if mover.moved_recently(from.id, draft.policy) {
+    // The leadership moves with its replica, perhaps to the node that has just given it away.
+    let is_recent_leader = mover.leader == Some(from.id) && mover.has_recent_leader(draft.policy);
+    if mover.moved_recently(from.id, draft.policy) || is_recent_leader {
         return Err(Hold::RecentChange);
     }
     Ok(Some(Proposal {
