@@ -123,6 +123,13 @@ pub(super) struct RangeDelete {
     pub(super) limit: u32,
 }
 
+impl RangeDelete {
+    /// The keys whose absence lets it reach further ones: none, unless it can stop at its limit.
+    pub(super) fn limited_by(&self) -> &[usize] {
+        if self.keys.len() > self.limit as usize { &self.keys } else { &[] }
+    }
+}
+
 impl Call {
     /// All keys that the request reads or changes, sorted and without duplicates.
     pub(super) fn keys(&self) -> Vec<usize> {

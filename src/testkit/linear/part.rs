@@ -224,6 +224,9 @@ impl Unexplained {
                 enabling.absent[*key] = true;
                 enabling.present[*key] = true;
             }
+            for key in call.range_delete.iter().flat_map(|range_delete| range_delete.limited_by()) {
+                enabling.absent[*key] = true;
+            }
             for (key, need) in &call.needs {
                 // A version that a write reported needs no other explanation.
                 if need.slot().is_some_and(|slot| makers[slot as usize] != Maker::NotReported) {

@@ -335,6 +335,9 @@ impl<'p> Candidates<'_, 'p> {
     fn add_wide(&mut self, number: usize) {
         let call = &self.part.calls[number];
         self.add_enabling(call, Timestamp::MAX);
+        for key in call.range_delete.iter().flat_map(|range_delete| range_delete.limited_by()) {
+            self.add_optional(*key, Some(Need::Absent), Timestamp::MAX);
+        }
         if !self.configuration.fits(number) {
             return;
         }

@@ -450,6 +450,20 @@ fn an_unknown_range_delete_deletes_a_prefix_of_the_keys() {
 }
 
 #[test]
+fn an_unknown_delete_lets_an_unknown_range_delete_reach_a_further_key() {
+    let removed = |key: &str| {
+        format!(
+            "1 0-10 put a=x b=x c=x → 5
+             2 20-30 delete a → ?
+             3 20-30 clear a..z limit 1 → ?
+             1 40-50 get {key} → none"
+        )
+    };
+    linearizable(&removed("b"));
+    has_no_order(&removed("c"));
+}
+
+#[test]
 fn falling_versions_are_a_contradiction_but_do_not_prevent_an_order() {
     // Two concurrent writes, ordered differently than their versions: an order exists, but there is a
     // contradiction.
