@@ -6,6 +6,7 @@
 
 pub mod arguments;
 pub mod usage;
+mod manual_pages;
 pub mod decoders;
 pub mod verify;
 pub mod chaos;
@@ -13,7 +14,7 @@ pub mod serve;
 pub mod dev;
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -168,7 +169,7 @@ async fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Dev(args) => dev::run(args).await,
         Command::MakeDataDirectory { path } => serve::make_data_directory(&path),
         Command::Completions { shell } => completions(shell, context),
-        Command::ManualPages { directory } => manual_pages(&directory),
+        Command::ManualPages { directory } => manual_pages::write(Cli::command(), &directory),
     }
 }
 
@@ -191,13 +192,6 @@ fn completions(shell: clap_complete::Shell, context: &Context) -> Result<(), Fai
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut script);
     context.environment.print(script)
-}
-
-fn manual_pages(directory: &Path) -> Result<(), Failure> {
-    let command = usage::with_flowing_help(Cli::command());
-    let written =
-        std::fs::create_dir_all(directory).and_then(|()| clap_mangen::generate_to(command, directory));
-    written.map_err(|error| Failure::error(format!("write manual pages to {}: {error}", directory.display())))
 }
 
 /// The version, with the commit if `deploy/build` or `deploy/release` has named it.
