@@ -4,8 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use quorate::commands::common::failure::EXIT_BAD_INPUT;
+use quorate::testkit::processes::{TOKEN, free_ports};
+use tokio::time::timeout;
 
-use crate::support::{READY, Rig, run};
+use crate::support::{READY, Rig, command, run};
 use crate::upgrade::{check_commands, earlier_program};
 
 const ALL: [usize; 3] = [0, 1, 2];
@@ -39,4 +41,42 @@ async fn a_node_is_refused_unchanged_until_all_nodes_are_stopped() {
     rig.ready(&ALL).await;
     assert_eq!(run(&rig.endpoints(), "get greeting").await.trim(), "hello");
     check_commands(&earlier, &rig.endpoints()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_was_down_is_found_by_joining_nodes_and_stops_no_upgraded_one() {
+    let Some(earlier) = earlier_program() else {
+        return;
+    };
+    let this = Path::new(env!("CARGO_BIN_EXE_quorate"));
+    let directory = tempfile::tempdir().unwrap();
+    let mut rig = Rig::new(&earlier, directory.path(), &[]);
+    rig.processes.start_all().unwrap();
+    rig.ready(&ALL).await;
+    rig.processes.kill_all().unwrap();
+    rig.processes.use_binary(this);
+    rig.processes.start(0).unwrap();
+    rig.processes.start(1).unwrap();
+    rig.ready(&[0, 1]).await;
+    rig.processes.use_binary(&earlier);
+    rig.processes.start(2).unwrap();
+    rig.ready(&ALL).await;
+
+    rig.processes.use_binary(this);
+    rig.processes.terminate(0, READY).await.unwrap();
+    rig.processes.start(0).unwrap();
+    rig.ready(&ALL).await;
+    assert!(rig.processes.log(0).contains("from before 8c7a7db"), "{}", rig.processes.log(0));
+
+    // It names only an upgraded node.
+    let mut joining = command("", "serve --name n4");
+    let ports = free_ports(3).unwrap();
+    for (flag, port) in ["--listen-client", "--listen-node", "--listen-http"].into_iter().zip(ports) {
+        joining.args([flag, &format!("127.0.0.1:{port}")]);
+    }
+    joining.args(["--join", &rig.processes.node_address(0), "--initial-cluster-token", TOKEN]);
+    joining.arg("--data-dir").arg(directory.path().join("joining")).env_remove("QUORATE_ENDPOINTS");
+    let output = timeout(READY, joining.output()).await.expect("n4 has joined").unwrap();
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(log.contains(&rig.processes.node_address(2)) && log.contains("8c7a7db first"), "{log}");
 }

@@ -20,7 +20,7 @@ use std::{fmt, fs, io};
 use quorate_base::env::files::Files;
 use quorate_base::types::{Incarnation, NodeId};
 
-use crate::node::members::identity_file::{DecodeError, FORMAT, FORMAT_READ_MIN, Identity};
+use crate::node::members::identity_file::{DecodeError, FORMAT, FORMAT_READ_MIN, Identity, format_of};
 use crate::node::members::initial_nodes::{FormationRecord, Formed};
 use crate::node::members::starts::{STARTS_MAX, Start};
 
@@ -307,6 +307,11 @@ pub fn inspect(files: Arc<dyn Files>, path: &Path) -> Result<Option<Inspected>, 
 /// The cluster of a data directory. Does not lock or change the directory. Blocks on the disk.
 pub(super) fn saved_cluster(files: &dyn Files, path: &Path) -> Result<Option<Formed>, IdentityError> {
     Ok(read(files, path)?.and_then(|identity| identity.formed()))
+}
+
+/// Whether this release has opened the data directory before. Blocks on the disk.
+pub(super) fn has_present_format(files: &dyn Files, path: &Path) -> bool {
+    matches!(files.read(&path.join(IDENTITY)), Ok(Some(bytes)) if format_of(&bytes) == Some(FORMAT))
 }
 
 fn lock(files: &dyn Files, directory: &Path) -> Result<Box<dyn Any + Send + Sync>, IdentityError> {

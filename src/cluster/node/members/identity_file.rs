@@ -105,6 +105,12 @@ impl Identity {
     }
 }
 
+/// The format that an intact identity file names.
+pub(super) fn format_of(bytes: &[u8]) -> Option<u32> {
+    let (format, _) = parse_header(checked_body(bytes).ok()?.lines().next()?)?;
+    Some(format)
+}
+
 /// The JSON of the identity file: [`Identity`] with readable ids.
 #[derive(Debug, Serialize, Deserialize)]
 struct StoredIdentity {

@@ -1,7 +1,8 @@
 //! Refuses to start beside a running node from before [`RELEASE_MIN`]. This happens before the data directory gets the
 //! present format, so the node can still return to its former program.
 //!
-//! Nodes that are down are not found. That is deliberate: a cluster of any release is upgraded by stopping all its nodes.
+//! Nodes that do not answer are not found. That is deliberate: a cluster of any release is upgraded by stopping all its nodes.
+//! If such a node returns, the others only warn at their next start, since they have no former program to return to.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use tracing::warn;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::{Call, Channel, FormResponse, InternalRequest, Service};
@@ -40,8 +42,19 @@ pub struct OutdatedNode {
 #[derive(Default)]
 struct Saved {
     cluster: Option<ClusterId>,
+    has_present_format: bool,
     feature_level: u32,
     addresses: Vec<String>,
+}
+
+/// What runs at an address.
+enum Answer {
+    NoMember,
+    Outdated,
+    /// With the addresses of the members that it knows.
+    Recent {
+        members: Vec<String>,
+    },
 }
 
 /// Asks the nodes that the options or the data directory name, unless the directory proves that all are recent enough.
@@ -56,38 +69,78 @@ pub async fn check(
     if saved.feature_level >= FEATURE_LEVEL_MIN {
         return Ok(());
     }
-    let mut addresses: BTreeSet<String> = saved.addresses.into_iter().chain(setup.hints()).collect();
-    addresses.remove(&setup.node_address);
-    let asked = addresses.into_iter().map(async |address| {
-        let node = channel.address(&address);
-        let is_outdated = lacks_recent_calls(&node).await && is_member(&node, setup, saved.cluster).await;
-        is_outdated.then_some(OutdatedNode { address })
-    });
-    join_all(asked).await.into_iter().flatten().next().map_or(Ok(()), Err)
+    let addresses = saved.addresses.into_iter().chain(setup.hints()).collect();
+    match find_outdated(addresses, setup, saved.cluster, channel).await {
+        Some(address) if saved.has_present_format => {
+            warn!(
+                address,
+                "node runs a release from before {RELEASE_MIN}, which is not supported here; upgrade it"
+            );
+            Ok(())
+        }
+        Some(address) => Err(OutdatedNode { address }),
+        None => Ok(()),
+    }
+}
+
+/// Asks at these addresses, and then the members that the answers name.
+async fn find_outdated(
+    mut due: BTreeSet<String>,
+    setup: &Setup,
+    cluster: Option<ClusterId>,
+    channel: &dyn Channel,
+) -> Option<String> {
+    let mut asked = BTreeSet::from([setup.node_address.clone()]);
+    loop {
+        let round: Vec<String> = due.difference(&asked).cloned().collect();
+        if round.is_empty() {
+            return None;
+        }
+        let answers =
+            join_all(round.iter().map(|address| ask(channel.address(address), setup, cluster))).await;
+        for (address, answer) in round.into_iter().zip(answers) {
+            match answer {
+                Answer::Outdated => return Some(address),
+                Answer::Recent { members } => due.extend(members),
+                Answer::NoMember => {}
+            }
+            asked.insert(address);
+        }
+    }
 }
 
 /// `None` for a directory without a cluster. Blocks on the disk.
 fn read(files: Arc<dyn Files>, directory: &Path) -> Option<Saved> {
     let formed = identity::saved_cluster(files.as_ref(), directory).ok()??;
+    let has_present_format = identity::has_present_format(files.as_ref(), directory);
     let feature_level = member_list::saved_feature_level(Arc::clone(&files), directory).ok()?;
     let mut addresses = member_list::saved_addresses(files, directory).ok()?;
     addresses.extend(formed.initial_nodes.into_iter().map(|node| node.node_address));
-    Some(Saved { cluster: Some(formed.cluster), feature_level, addresses })
+    Some(Saved { cluster: Some(formed.cluster), has_present_format, feature_level, addresses })
 }
 
-/// Nodes tell their feature level only to placement, but `SurveyNode` came with [`FEATURE_LEVEL_MIN`]. A node that has the
-/// call rejects it as invalid or unavailable, because it does not name its receiver.
-async fn lacks_recent_calls(node: &Arc<dyn Service>) -> bool {
-    matches!(node.ask(call(InternalRequest::survey_node(Vec::new()))).await, Err(Error::Internal(_)))
-}
-
-/// Whether the node belongs to `cluster` or, without one, to a cluster that this node would join.
-async fn is_member(node: &Arc<dyn Service>, setup: &Setup, cluster: Option<ClusterId>) -> bool {
-    let question = InternalRequest::form(setup.question(Incarnation([0; 16])));
-    let Ok(FormResponse::Formed { token, cluster: theirs, .. }) = node.ask(call(question)).await else {
-        return false;
+/// Only members of `cluster` count or, without one, those of a cluster that this node would join.
+async fn ask(node: Arc<dyn Service>, setup: &Setup, cluster: Option<ClusterId>) -> Answer {
+    // Nodes tell their feature level only to placement, but `SurveyNode` came with `FEATURE_LEVEL_MIN`. A member that has
+    // the call rejects it as invalid, because it does not name its receiver.
+    let lacks_call = match node.ask(call(InternalRequest::survey_node(Vec::new()))).await {
+        Err(Error::Internal(_)) => true,
+        Err(Error::Invalid { .. }) => false,
+        _ => return Answer::NoMember,
     };
-    cluster.map_or(token == setup.token, |own| own == theirs)
+    let question = InternalRequest::form(setup.question(Incarnation([0; 16])));
+    let Ok(FormResponse::Formed { token, cluster: theirs, welcome, .. }) = node.ask(call(question)).await
+    else {
+        return Answer::NoMember;
+    };
+    if cluster.map_or(token != setup.token, |own| own != theirs) {
+        return Answer::NoMember;
+    }
+    if lacks_call {
+        return Answer::Outdated;
+    }
+    let members = welcome.into_iter().flat_map(|welcome| welcome.members);
+    Answer::Recent { members: members.map(|member| member.node_address).collect() }
 }
 
 fn call<Q>(request: Q) -> Call<Q> {
