@@ -120,6 +120,31 @@ async fn the_survivor_keeps_what_the_plan_promises_and_new_nodes_replace_the_los
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_is_refused_until_the_survivor_knows_all_running_endpoints() {
+    let mut rig = Rig::start(&[]).await;
+    rig.processes.kill(0).unwrap();
+    let joined = rig.add(TOKEN);
+    rig.processes.start(joined).unwrap();
+    rig.ready(&[joined]).await;
+    rig.processes.kill_these(&[1, 2]).unwrap();
+    // The node that has joined does not find it there.
+    rig.processes.change_ports(0).unwrap();
+    rig.processes.start(0).unwrap();
+    let (survivor, other) = (rig.processes.client_address(0), rig.processes.client_address(joined));
+    let both = format!("{survivor},{other}");
+    until("the survivor answers", async || try_run(&survivor, RECOVER).await.is_ok()).await;
+    let join = rig.processes.node_address(joined);
+    assert_refused(&both, RECOVER, &format!("Restart n1 with --join {join}")).await;
+
+    rig.processes.kill(0).unwrap();
+    rig.processes.set_arguments(0, &["--join", &join]);
+    rig.processes.start(0).unwrap();
+    until("the survivor answers", async || try_run(&survivor, RECOVER).await.is_ok()).await;
+    run(&both, &plan(&both).await.1).await;
+    run(&other, "put k v").await;
+}
+
 async fn single_node(directory: &Path) -> Processes {
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_quorate"));
     let mut node =

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use clap::Args;
-use futures::FutureExt;
-use futures::future::select_ok;
+use futures::future::join_all;
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Advice, Effect, Error};
-use quorate_api::wire::request::OverviewQuery;
+use quorate_api::wire::request::{NodeStatus, OverviewQuery};
 use quorate_base::types::keyspace::outside_etcd;
 use quorate_base::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
 use quorate_base::types::rule::{Labels, Rule};
@@ -26,13 +25,18 @@ use crate::commands::common::waiting::POLL_INTERVAL;
 const RECOVERY_MAX: Duration = Duration::from_secs(600);
 /// How long the survivors may take to report their labels afterwards.
 const REPORTS_MAX: Duration = Duration::from_secs(10);
+/// How long an endpoint may take to answer. Those of lost nodes can stay silent, and the recovery has a long time limit.
+const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// Running nodes that reach each other have introduced themselves after this time.
+const INTRODUCED_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Without --plan, prints what would be kept and changes nothing. With --plan, each shard without a majority
 continues with the data of one surviving replica, and the lost nodes are removed from the cluster. This
 cannot be undone, and acknowledged writes can be lost. If the lost nodes can return, wait for them instead.
-After an interruption, repeat the command. With users, it needs the level admin.
+After an interruption, repeat the command. With users, it needs the level admin. Name all running nodes in
+--endpoints, so that the recovery misses none.
 
 Example:
   quorate recover --lost n2,n3
@@ -89,12 +93,53 @@ fn rule_warning(rule: &Rule, survivors: &[&Labels]) -> Option<String> {
     })
 }
 
-/// The endpoint that answers first. Others can be lost nodes, and the recovery has a long time limit.
-async fn survivor(admin: &Admin, context: &Context) -> Result<String, Error> {
-    let asked = context.endpoints().into_iter().map(|address| {
-        async move { admin.status_of(&address, context.timeout()).await.map(|_| address) }.boxed_local()
-    });
-    Ok(select_ok(asked).await?.0)
+/// The first endpoint that answers, once all that answer know each other. A recovery that misses a running node could give
+/// the keys of its shards to a second group.
+async fn survivor(admin: &Admin, context: &Context) -> Result<String, Failure> {
+    let until = Instant::now() + INTRODUCED_MAX;
+    loop {
+        let (address, running) = running_nodes(admin, context).await?;
+        match stranger(&running) {
+            None => return Ok(address),
+            Some(reason) if Instant::now() >= until => {
+                return Err(failure(Error::invalid("endpoints", reason), false));
+            }
+            Some(_) => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// The first endpoint that answers, and all answers.
+async fn running_nodes(admin: &Admin, context: &Context) -> Result<(String, Vec<NodeStatus>), Error> {
+    let (endpoints, limit) = (context.endpoints(), context.timeout().min(ANSWER_MAX));
+    let answers = join_all(endpoints.iter().map(|address| admin.status_of(address, limit))).await;
+    let first = answers.iter().position(Result::is_ok).unwrap_or(0);
+    if let Some(Err(error)) = answers.get(first) {
+        return Err(error.clone());
+    }
+    Ok((endpoints[first].clone(), answers.into_iter().flatten().collect()))
+}
+
+/// Describes a running node that another one does not know.
+fn stranger(running: &[NodeStatus]) -> Option<String> {
+    let mut pairs = running.iter().flat_map(|node| running.iter().map(move |other| (node, other)));
+    pairs.find_map(|(node, other)| {
+        let (name, other_name) = (&node.member.name, &other.member.name);
+        if node.cluster != other.cluster {
+            return Some(format!(
+                "{name} at {} and {other_name} at {} belong to different clusters; name only nodes of one in --endpoints",
+                node.member.client_address, other.member.client_address
+            ));
+        }
+        node.members.iter().all(|known| known.id != other.member.id).then(|| {
+            format!(
+                "{other_name} is running, but {name} does not know it, so both could serve the same keys after a \
+                 recovery. Restart {name} with --join {}, and request the plan again. If {other_name} was removed from \
+                 the cluster, stop it instead",
+                other.member.node_address
+            )
+        })
+    })
 }
 
 async fn ask(request: &RecoveryRequest, context: &Context) -> Result<RecoveryReport, Failure> {
