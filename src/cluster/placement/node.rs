@@ -201,24 +201,28 @@ fn are_in_different_regions(one: &NodeView, other: &NodeView) -> bool {
 const CLOCKS_APART_MS_MAX: u64 = 1_000;
 
 /// The nodes whose clocks differ from the clocks of most nodes, and by how many milliseconds they are ahead.
-/// Empty when no majority of the reported clocks agrees, since the correct time is unknown then.
-pub fn wrong_clocks(nodes: &BTreeMap<NodeId, NodeView>, policy: &Policy) -> BTreeMap<NodeId, i64> {
+/// Empty when no majority of the reported clocks agrees, since the correct time is unknown then. The clocks of `read_only`
+/// nodes are checked, but are no part of that majority.
+pub fn wrong_clocks(
+    nodes: &BTreeMap<NodeId, NodeView>,
+    read_only: &[NodeId],
+    policy: &Policy,
+) -> BTreeMap<NodeId, i64> {
     let reporting = nodes.values().filter(|node| node.silent_for < policy.suspect_after);
-    let with_clock = reporting.filter_map(|node| Some((node.id, node.clock_ms?)));
-    let mut clocks: Vec<(NodeId, i64)> = with_clock.collect();
-    clocks.sort_by_key(|(_, clock_ms)| *clock_ms);
+    let clocks = reporting.filter_map(|node| Some((node.id, node.clock_ms?)));
+    let mut counted: Vec<(NodeId, i64)> =
+        clocks.clone().filter(|(node, _)| !read_only.contains(node)).collect();
+    counted.sort_by_key(|(_, clock_ms)| *clock_ms);
     // If most clocks agree, the median is one of them.
-    let Some((_, middle_ms)) = clocks.get(clocks.len() / 2).copied() else {
+    let Some((_, middle_ms)) = counted.get(counted.len() / 2).copied() else {
         return BTreeMap::new();
     };
-    let (right, wrong): (Vec<_>, Vec<_>) = clocks
-        .iter()
-        .map(|(node, clock_ms)| (*node, clock_ms.saturating_sub(middle_ms)))
-        .partition(|(_, ahead_ms)| ahead_ms.unsigned_abs() <= CLOCKS_APART_MS_MAX);
-    match right.len() > wrong.len() {
-        true => wrong.into_iter().collect(),
-        false => BTreeMap::new(),
-    }
+    let wrong: BTreeMap<NodeId, i64> = clocks
+        .map(|(node, clock_ms)| (node, clock_ms.saturating_sub(middle_ms)))
+        .filter(|(_, ahead_ms)| ahead_ms.unsigned_abs() > CLOCKS_APART_MS_MAX)
+        .collect();
+    let outliers = counted.iter().filter(|(node, _)| wrong.contains_key(node)).count();
+    if 2 * outliers < counted.len() { wrong } else { BTreeMap::new() }
 }
 
 /// The lower one of two middle values.
@@ -278,7 +282,8 @@ mod tests {
                 let node = NodeView { id: NodeId(id), clock_ms: *clock_ms, ..NodeView::default() };
                 (node.id, node)
             });
-            let wrong = wrong_clocks(&nodes.collect(), &policy).into_iter();
+            let wrong =
+                wrong_clocks(&nodes.collect(), &[NodeId(5), NodeId(6), NodeId(7)], &policy).into_iter();
             wrong.map(|(node, ahead_ms)| (node.0, ahead_ms)).collect()
         };
         let hour_ms = 3_600_000;
@@ -291,6 +296,8 @@ mod tests {
         // Nodes of earlier versions do not report their time.
         assert_eq!(wrong(&[None, None, Some(hour_ms)]), []);
         assert_eq!(wrong(&[None, Some(0), Some(0), Some(hour_ms)]), [(4, hour_ms)]);
+        let outnumbered = [Some(0), Some(0), None, None, Some(hour_ms), Some(hour_ms), Some(hour_ms)];
+        assert_eq!(wrong(&outnumbered), [5, 6, 7].map(|read_only| (read_only, hour_ms)));
     }
 
     #[test]

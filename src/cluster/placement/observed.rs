@@ -151,7 +151,7 @@ impl ObservedState {
         let members = state.members();
         let nodes = members.map(|member| (member.id, self.node_view(state, policy, member.id, (now, wall))));
         let mut nodes: BTreeMap<NodeId, NodeView> = nodes.collect();
-        self.remember_outliers(&mut nodes, policy, now);
+        self.remember_outliers(&mut nodes, &read_only::nodes(state), policy, now);
         let shards = state.shards();
         let operators = state.operators();
         let read_replicas = state.read_replicas();
@@ -193,13 +193,19 @@ impl ObservedState {
     }
 
     /// Marks nodes that are slow or have a wrong clock, or were so recently.
-    fn remember_outliers(&mut self, nodes: &mut BTreeMap<NodeId, NodeView>, policy: &Policy, now: Duration) {
+    fn remember_outliers(
+        &mut self,
+        nodes: &mut BTreeMap<NodeId, NodeView>,
+        read_only: &[NodeId],
+        policy: &Policy,
+        now: Duration,
+    ) {
         for slow in slow_nodes(nodes, policy) {
             if let Some(history) = self.nodes.get_mut(&slow) {
                 history.slow = Some(now);
             }
         }
-        for (wrong, ahead_ms) in wrong_clocks(nodes, policy) {
+        for (wrong, ahead_ms) in wrong_clocks(nodes, read_only, policy) {
             if let Some(history) = self.nodes.get_mut(&wrong) {
                 history.wrong_clock = Some((now, ahead_ms));
             }

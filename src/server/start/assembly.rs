@@ -119,8 +119,8 @@ impl Assembly {
         let known_members = Arc::clone(&members);
         let nodes: Nodes =
             Arc::new(move || known_members.list().into_iter().map(|member| member.id).collect());
-        let (cluster_clock, clock_nodes) = (stores.clock.clone(), Arc::clone(&nodes));
-        tasks.spawn("clock", |stop| cluster_clock.run(clock_nodes, stop));
+        let (cluster_clock, clock_members) = (stores.clock.clone(), Arc::clone(&members));
+        tasks.spawn("clock", |stop| cluster_clock.run(Arc::new(move || clock_members.timekeepers()), stop));
         let driver = ObservedCluster::new(clock.clone());
         let placement = PlacementClient::new(
             identity,

@@ -184,9 +184,7 @@ impl Reporter {
             metrics::limited_keyspaces(&orders.limits.usage);
             self.reported.limits.send_replace(orders.limits);
             self.reported.standby.learn(orders.is_standby).await;
-            if let Some(round_trips) = &self.reported.round_trips {
-                round_trips.learn_read_only(orders.read_only_nodes).await;
-            }
+            self.members.read_only().learn(orders.read_only_nodes).await;
             let changes = orders.changes;
             for shard in changes.shards {
                 self.router.learn(&shard, None);

@@ -26,6 +26,7 @@ use quorate_base::types::NodeId;
 use quorate_base::types::node::{Member, StartId};
 
 use crate::node::members::identity::REMOVED;
+use crate::node::members::read_only_nodes::ReadOnlyNodes;
 use crate::node::members::saved_list;
 use crate::node::members::saved_list::SavedList;
 use crate::node::members::starts::Introduced;
@@ -51,6 +52,7 @@ pub struct Members {
     /// Whether this node had learned of its own removal before it started.
     was_removed: AtomicBool,
     saved_removal: SavedList,
+    read_only: ReadOnlyNodes,
 }
 
 #[derive(Default)]
@@ -74,6 +76,7 @@ impl Members {
         let saved_list = SavedList::new(Arc::clone(&files), directory, FILE);
         let introductions = SavedList::new(Arc::clone(&files), directory, INTRODUCED);
         let saved_removal = SavedList::new(Arc::clone(&files), directory, REMOVED);
+        let read_only = ReadOnlyNodes::open(Arc::clone(&files), directory)?;
         let saved_feature_level = SavedList::new(files, directory, FEATURE_LEVEL);
         let feature_level = saved_feature_level.read()?.pop().unwrap_or(0);
         let earlier = saved_list.read()?;
@@ -93,6 +96,7 @@ impl Members {
             saved_feature_level,
             was_removed: saved_removal.read::<NodeId>()?.contains(&own.id).into(),
             saved_removal,
+            read_only,
         };
         members.update_all(initial);
         members.update_all(earlier);
@@ -132,6 +136,17 @@ impl Members {
     /// The record of a node that was removed from the cluster.
     pub fn removed(&self, node: NodeId) -> Option<Member> {
         self.read().members.get(&node).filter(|member| member.is_removed()).cloned()
+    }
+
+    pub fn read_only(&self) -> &ReadOnlyNodes {
+        &self.read_only
+    }
+
+    /// The members whose clocks determine the time of the cluster. After a recovery, only nodes for read replicas may be left.
+    pub fn timekeepers(&self) -> Vec<NodeId> {
+        let (read_only, others): (Vec<_>, Vec<_>) =
+            self.list().iter().map(|member| member.id).partition(|node| self.read_only.contains(*node));
+        if others.is_empty() { read_only } else { others }
     }
 
     /// Whether every node supports this feature level. Ask before proposing a command that needs it. Commands that finish

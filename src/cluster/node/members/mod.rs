@@ -5,7 +5,9 @@
 //! | `initial_nodes.rs`, `layout.rs` | the nodes that form a cluster; its first groups and shard (pure) |
 //! | `formation.rs`, `formation_refusal.rs` | how the initial nodes agree on a list; why they cannot (pure) |
 //! | `starts.rs` | detects outdated copies of a data directory (pure) |
-//! | `saved_list.rs`, `member_list.rs` | a list in a checksummed file; the known nodes and their addresses |
+//! | `saved_list.rs` | a list in a checksummed file |
+//! | `read_only_nodes.rs` | the nodes that may have only read replicas |
+//! | `member_list.rs` | the known nodes and their addresses |
 //! | `identity_file.rs` | the format of the identity file (pure) |
 //! | `identity.rs` | the data directory: its lock and the identity of the node |
 //! | `access.rs` | the users and roles that this node enforces |
@@ -22,6 +24,7 @@ pub mod formation_refusal;
 pub mod formation;
 pub mod starts;
 pub(in crate::node) mod saved_list;
+pub mod read_only_nodes;
 pub mod member_list;
 pub mod identity_file;
 pub mod identity;

@@ -3,6 +3,7 @@
 //! Timestamps of a shard never fall. So one entry with a timestamp that is an hour ahead would keep the shard ahead of all
 //! others for hours, and writes to several shards would fail. Therefore each node measures the median of all clocks from
 //! time to time, and continues it with its monotonic clock. While its wall clock is far from that time, it uses that time.
+//! Nodes that may have only read replicas take the time too, but their clocks do not count: they can outnumber the others.
 //!
 //! The nodes cannot tell a jump of most clocks from a pause of all machines, so they follow it. A node that is left
 //! alone keeps the error that it has measured until its clock jumps, also across a short restart.
@@ -119,7 +120,7 @@ impl ClusterClock {
         }
     }
 
-    /// Measures until `stop`.
+    /// Measures the clocks of `nodes` until `stop`.
     pub async fn run(self, nodes: Nodes, stop: CancellationToken) -> TaskResult {
         let measuring = async {
             let (mut was_wrong, mut saved) = (false, self.saved_error().await);
@@ -176,8 +177,9 @@ impl ClusterClock {
         }
     }
 
-    /// Returns whether another node has answered.
+    /// Returns whether another node has answered. The own clock counts only if this node is among `nodes`.
     async fn measure(&self, mut nodes: Vec<NodeId>) -> bool {
+        let (majority, counts) = (nodes.len() / 2 + 1, nodes.contains(&self.0.me));
         nodes.retain(|node| *node != self.0.me);
         let jump_ms = self.origin(self.unchecked_ms()).abs_diff(self.0.measured_own.load(Ordering::Relaxed));
         if nodes.is_empty() && (jump_ms > TOLERANCE_MS || !self.is_wrong()) {
@@ -185,13 +187,13 @@ impl ClusterClock {
         }
         let mut answers: FuturesUnordered<_> = nodes.iter().map(|node| self.ask(*node)).collect();
         let mut others = Vec::new();
-        // With this node, half of the others are a majority. Slow nodes need not be awaited then.
-        while agreeing(self.origin(self.unchecked_ms()), &others) * 2 < nodes.len()
+        // Slow nodes need not be awaited once a majority agrees with the own clock.
+        while agreeing(self.origin(self.unchecked_ms()), &others) + usize::from(counts) < majority
             && let Some(answer) = answers.next().await
         {
             others.extend(answer);
         }
-        let measured = median(self.origin(self.unchecked_ms()), &others, self.median());
+        let measured = median(counts.then(|| self.origin(self.unchecked_ms())), &others, self.median());
         measured.inspect(|median| self.set_median(*median)).is_some()
     }
 
@@ -242,12 +244,12 @@ fn agreeing(own: Origin, others: &[Reading]) -> usize {
 /// The median of all clocks; `None` if no other one is known. Between two middle ones, the median `before` decides, so the
 /// clock that has not jumped wins. After a start, the median of another node does. Without any, the lower clock wins: a
 /// timestamp that is too low does no lasting harm.
-fn median(own: Origin, others: &[Reading], before: Option<Origin>) -> Option<Origin> {
+fn median(own: Option<Origin>, others: &[Reading], before: Option<Origin>) -> Option<Origin> {
     if others.is_empty() {
         return None;
     }
     let before = before.or_else(|| others.iter().find_map(|other| other.median));
-    let mut clocks: Vec<Origin> = others.iter().map(|other| other.clock).chain([own]).collect();
+    let mut clocks: Vec<Origin> = others.iter().map(|other| other.clock).chain(own).collect();
     clocks.sort_unstable();
     let (lower, upper) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
     let is_upper_closer = before.is_some_and(|before| before.abs_diff(upper) < before.abs_diff(lower));
@@ -262,14 +264,14 @@ mod tests {
 
     fn median(own: Origin, clocks: Vec<Origin>, before: Option<Origin>) -> Option<Origin> {
         let others: Vec<Reading> = clocks.into_iter().map(|clock| Reading { clock, median: None }).collect();
-        super::median(own, &others, before)
+        super::median(Some(own), &others, before)
     }
 
     #[test]
     fn a_node_that_starts_beside_one_other_takes_the_clock_that_the_other_knows_to_be_right() {
         for wrong in [HOUR, -HOUR] {
-            assert_eq!(super::median(0, &[Reading { clock: wrong, median: Some(1) }], None), Some(0));
-            assert_eq!(super::median(wrong, &[Reading { clock: 0, median: Some(1) }], None), Some(0));
+            assert_eq!(super::median(Some(0), &[Reading { clock: wrong, median: Some(1) }], None), Some(0));
+            assert_eq!(super::median(Some(wrong), &[Reading { clock: 0, median: Some(1) }], None), Some(0));
         }
     }
 

@@ -26,7 +26,6 @@ use crate::node::members::saved_list::SavedList;
 use crate::raft;
 
 const FILE: &str = "round-trips";
-const READ_ONLY_FILE: &str = "read-only-nodes";
 /// Between two measurements. A node that has failed is avoided after this time.
 const INTERVAL: Duration = Duration::from_secs(3);
 const ANSWER_MAX: Duration = Duration::from_secs(1);
@@ -39,8 +38,6 @@ pub struct RoundTrips {
     channel: Arc<dyn Channel>,
     saved: SavedList,
     known: Mutex<BTreeMap<NodeId, RoundTrip>>,
-    saved_read_only: SavedList,
-    read_only: Mutex<Vec<NodeId>>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -58,37 +55,16 @@ impl RoundTrips {
         members: Arc<Members>,
         channel: Arc<dyn Channel>,
     ) -> io::Result<RoundTrips> {
-        let saved_read_only = SavedList::new(Arc::clone(&files), directory, READ_ONLY_FILE);
-        let read_only = Mutex::new(saved_read_only.read()?);
         let saved = SavedList::new(files, directory, FILE);
         let known =
             saved.read()?.into_iter().map(|(node, time)| (node, RoundTrip { time, is_serving: false }));
-        Ok(RoundTrips {
-            me,
-            members,
-            channel,
-            known: Mutex::new(known.collect()),
-            saved,
-            saved_read_only,
-            read_only,
-        })
-    }
-
-    /// Saves which nodes may have only read replicas. Cancel-safe.
-    pub async fn learn_read_only(&self, nodes: Vec<NodeId>) {
-        if *self.read_only.locked() == nodes {
-            return;
-        }
-        match self.saved_read_only.write(|| nodes.clone()).await {
-            Ok(()) => *self.read_only.locked() = nodes,
-            Err(error) => warn!(%error, "nodes with only read replicas not saved; retrying"),
-        }
+        Ok(RoundTrips { me, members, channel, known: Mutex::new(known.collect()), saved })
     }
 
     /// The round trips to the nodes that may have voters.
     fn to_voters(&self) -> Vec<RoundTrip> {
-        let (read_only, known) = (self.read_only.locked(), self.known.locked());
-        known.iter().filter(|(node, _)| !read_only.contains(node)).map(|(_, known)| *known).collect()
+        let (read_only, known) = (self.members.read_only(), self.known.locked());
+        known.iter().filter(|(node, _)| !read_only.contains(**node)).map(|(_, known)| *known).collect()
     }
 
     /// The time to the farthest node that may have voters. After the loss of a region, a majority can need it.
