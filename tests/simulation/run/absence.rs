@@ -141,9 +141,15 @@ impl Run {
     /// Together they have the majority of a shard whose keys the recovery has given to another one.
     async fn check_missed_nodes_stop(&mut self, missed: &[NodeId]) {
         missed.iter().for_each(|node| self.cluster.start_lost(*node));
-        let have_stopped = |run: &Run| match missed.iter().find(|node| run.cluster.runs(**node)) {
-            Some(node) => Err(format!("{node} runs")),
-            None => Ok(()),
+        let have_stopped = |run: &Run| {
+            for (node, _) in run.cluster.open().into_iter().filter(|(node, _)| missed.contains(node)) {
+                run.watch
+                    .report(format!("{node} has opened its replicas, although the recovery has missed it"));
+            }
+            match missed.iter().find(|node| run.cluster.runs(**node)) {
+                Some(node) => Err(format!("{node} runs")),
+                None => Ok(()),
+            }
         };
         self.wait_for("the nodes that the recovery has missed stop", 3 * NOTICED, have_stopped).await;
     }

@@ -151,6 +151,9 @@ impl Reporter {
 
     /// Sends reports until neither side has anything new.
     async fn round(&mut self) -> Result<Standing> {
+        if let Some(placement) = self.registry.placement() {
+            self.members.roster().learn(&placement.state()).await;
+        }
         self.placement.remove_forgotten(self.members.list()).await?;
         let node = self.node().await;
         let led = self.led();

@@ -258,8 +258,8 @@ impl Shared {
             return (!is_me).then(|| Objection::Runs(own.clone()));
         }
         // Sent as an outdated copy, so that nodes of earlier releases stop too.
-        if let Some(removed) = self.members.removed(id) {
-            return Some(Objection::Outdated(removed));
+        if self.members.removed(id).is_some() || self.members.roster().excludes(id) {
+            return Some(Objection::Outdated(Member::removed(id, process.member.incarnation)));
         }
         loop {
             let introduced = self.members.introduction_of(id);

@@ -27,6 +27,7 @@ use quorate_base::types::node::{Member, StartId};
 
 use crate::node::members::identity::REMOVED;
 use crate::node::members::read_only_nodes::ReadOnlyNodes;
+use crate::node::members::roster::Roster;
 use crate::node::members::saved_list;
 use crate::node::members::saved_list::SavedList;
 use crate::node::members::starts::Introduced;
@@ -52,6 +53,7 @@ pub struct Members {
     /// Whether this node had learned of its own removal before it started.
     was_removed: AtomicBool,
     saved_removal: SavedList,
+    roster: Roster,
     read_only: ReadOnlyNodes,
 }
 
@@ -76,6 +78,7 @@ impl Members {
         let saved_list = SavedList::new(Arc::clone(&files), directory, FILE);
         let introductions = SavedList::new(Arc::clone(&files), directory, INTRODUCED);
         let saved_removal = SavedList::new(Arc::clone(&files), directory, REMOVED);
+        let roster = Roster::open(Arc::clone(&files), directory)?;
         let read_only = ReadOnlyNodes::open(Arc::clone(&files), directory)?;
         let saved_feature_level = SavedList::new(files, directory, FEATURE_LEVEL);
         let feature_level = saved_feature_level.read()?.pop().unwrap_or(0);
@@ -96,6 +99,7 @@ impl Members {
             saved_feature_level,
             was_removed: saved_removal.read::<NodeId>()?.contains(&own.id).into(),
             saved_removal,
+            roster,
             read_only,
         };
         members.update_all(initial);
@@ -136,6 +140,10 @@ impl Members {
     /// The record of a node that was removed from the cluster.
     pub fn removed(&self, node: NodeId) -> Option<Member> {
         self.read().members.get(&node).filter(|member| member.is_removed()).cloned()
+    }
+
+    pub fn roster(&self) -> &Roster {
+        &self.roster
     }
 
     pub fn read_only(&self) -> &ReadOnlyNodes {

@@ -6,6 +6,7 @@
 //! | `formation.rs`, `formation_refusal.rs` | how the initial nodes agree on a list; why they cannot (pure) |
 //! | `starts.rs` | detects outdated copies of a data directory (pure) |
 //! | `saved_list.rs` | a list in a checksummed file |
+//! | `roster.rs` | the members after the last recovery |
 //! | `read_only_nodes.rs` | the nodes that may have only read replicas |
 //! | `member_list.rs` | the known nodes and their addresses |
 //! | `identity_file.rs` | the format of the identity file (pure) |
@@ -24,6 +25,7 @@ pub mod formation_refusal;
 pub mod formation;
 pub mod starts;
 pub(in crate::node) mod saved_list;
+pub mod roster;
 pub mod read_only_nodes;
 pub mod member_list;
 pub mod identity_file;

@@ -233,8 +233,8 @@ impl PlacementClient {
         })
     }
 
-    /// Removes the known nodes that a recovery has missed, if this node leads the placement group. Their replicas could
-    /// otherwise serve keys that the recovery has given to new shards. They stop at their next introduction.
+    /// Removes the known nodes that a recovery has missed, if this node leads the placement group. Only nodes with a
+    /// roster refuse them at once. Others accept their introductions until they receive this removal.
     pub async fn remove_forgotten(&self, known: Vec<Member>) -> Result<()> {
         let Some(local) = self.shared.registry.placement().map(|reader| reader.state()) else {
             return Ok(());

@@ -149,7 +149,11 @@ impl Survivor {
         match step {
             RecoveryStep::Fence(fence) if Some(fence.run) >= current => self.set_fence(fence).await,
             RecoveryStep::Change(run, change) if Some(run) == current => {
-                self.parts.replica_manager.recover(change).await
+                self.parts.replica_manager.recover(change).await?;
+                if let Some(placement) = self.parts.registry.placement() {
+                    self.parts.members.roster().learn(&placement.state()).await;
+                }
+                Ok(())
             }
             RecoveryStep::Fence(_) | RecoveryStep::Change(..) => {
                 Err(Error::unavailable(&self.parts.own.name, "another recovery has begun there"))

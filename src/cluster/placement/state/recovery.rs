@@ -40,6 +40,11 @@ impl PlacementState {
         ReplicaId(self.allocate_ids(1))
     }
 
+    /// The next id, if it has risen as much since `earlier` as a recovery raises it.
+    pub fn next_id_after_recovery(&self, earlier: u64) -> Option<u64> {
+        (self.next_id.saturating_sub(earlier) >= IDS_SKIPPED).then_some(self.next_id)
+    }
+
     /// Makes every record new for every node.
     fn renumber_changes(&mut self) {
         self.changes += CHANGES_SKIPPED;
