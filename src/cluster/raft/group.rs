@@ -33,11 +33,12 @@ use crate::raft::config::{Command, Metrics, Options, Raft, TypeConfig};
 use crate::raft::distance::Distance;
 use crate::raft::elections::ElectionPermit;
 use crate::raft::heartbeats::LeaderMessages;
+use crate::raft::held_log::{Compaction, SnapshotLimits};
 use crate::raft::lists::Listed;
 use crate::raft::local_replicas::LocalReplicas;
 use crate::raft::log_share::LogShare;
 use crate::raft::log_store::LogStore;
-use crate::raft::network::Network;
+use crate::raft::network::{Network, STALLED_AFTER};
 use crate::raft::questions::ReadQuestions;
 use crate::raft::quiet::Heartbeats;
 use crate::raft::reads::LastRound;
@@ -178,19 +179,20 @@ impl Group {
     /// Opens the group on its store and supervises it until [`Group::stop`]. It runs on the current runtime.
     pub async fn open(opening: Opening) -> Result<Group> {
         let config = opening.options.build(opening.group.to_string()).map_err(Error::Internal)?;
+        let (machine, local_replicas) = (opening.machine, opening.local_replicas);
+        let hosted =
+            HostedMachine::new(machine, opening.flush, opening.fail, local_replicas, opening.apply_threads);
         let network = Network {
             group: opening.group,
             from: opening.replica,
             channel: opening.channel,
             held_log: Arc::default(),
+            applied: hosted.applied(),
             creations: Arc::new(ReplicaCreations::new(opening.descriptor_source)),
             snapshot_throttle: opening.snapshot_throttle,
             voter_readers: Arc::default(),
             read_replica_readers: Arc::default(),
         };
-        let (machine, local_replicas) = (opening.machine, opening.local_replicas);
-        let hosted =
-            HostedMachine::new(machine, opening.flush, opening.fail, local_replicas, opening.apply_threads);
         let store = LogStore::new(opening.log, opening.committed);
         let elects = !opening.refuses_leadership;
         let raft = start(opening.replica, &config, elects, &network, &store, &hosted).await?;
@@ -382,8 +384,10 @@ impl Group {
         let log = self.inner.store.log();
         let (usual, lagging) = share.limits(self.inner.kept);
         let mut spare = log.purgeable(usual.0, usual.1).min(position.index);
+        let mut due_at_voters = 0;
         if let Some(matched) = self.lowest_matched().filter(|matched| *matched < spare) {
             spare = log.purgeable(lagging.0, lagging.1).clamp(matched, spare);
+            due_at_voters = log.purgeable(u64::MAX, share.slow_replica_bytes_max(self.inner.kept));
         }
         let outgoing = self.purgeable_beside_snapshots(share);
         let upto = spare.min(outgoing.unwrap_or(u64::MAX));
@@ -394,7 +398,12 @@ impl Group {
         }
         if upto > purged {
             let _ = raft.trigger().purge_log(upto).await;
-            self.inner.network.held_log.record_compaction(upto);
+            self.inner.network.held_log.record_compaction(Compaction {
+                upto,
+                due_at_voters: due_at_voters.min(upto),
+                last: log.state().last.map_or(0, |last| last.index),
+                is_stalled: self.is_stalled(),
+            });
         }
     }
 
@@ -404,11 +413,20 @@ impl Group {
         let held_log = &self.inner.network.held_log;
         // Most groups send none, and need not count their log.
         held_log.purgeable()?;
-        let first_kept = |bytes_max| self.inner.store.log().purgeable(u64::MAX, bytes_max);
-        let for_voters = share.snapshot_bytes_max(self.inner.kept).map_or(0, first_kept);
-        let for_read_replicas = first_kept(share.read_replica_bytes_max(self.inner.kept));
-        held_log.cancel_before(|to| if to.is_read_replica() { for_read_replicas } else { for_voters });
+        let limits = SnapshotLimits {
+            disk_bytes: share.snapshot_bytes_max(self.inner.kept),
+            usual_bytes: share.slow_replica_bytes_max(self.inner.kept),
+            is_stalled: self.is_stalled(),
+        };
+        held_log.cancel_beyond(&limits, |bytes| self.inner.store.log().purgeable(u64::MAX, bytes));
         held_log.purgeable()
+    }
+
+    /// Whether entries wait for a majority, and none has been applied for a while.
+    fn is_stalled(&self) -> bool {
+        let has_waiting = self.inner.store.log().state().last > *self.applied().borrow();
+        has_waiting
+            && Instant::now().checked_sub(STALLED_AFTER).is_some_and(|since| !self.has_changed_since(since))
     }
 
     /// The last entry that all replicas are known to have; `None` if this replica does not lead.

@@ -2,7 +2,8 @@
 //!
 //! The log after a snapshot is kept while the snapshot is sent, and a little longer. Otherwise, under continuous writes, the
 //! receiver would need another snapshot as soon as it has this one. openraft also keeps the entries that a stream of appends
-//! has not delivered yet. A slow read replica must not fill the leader's disk in either way.
+//! has not delivered yet. A slow replica must not fill the leader's disk in either way. So its transfer is ended, and its next
+//! snapshot begins after a pause. `slow_voter.rs` decides that for a voter. A voter that its group waits for is always spared.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -19,45 +20,139 @@ use quorate_api::wire::request::AppendResponse;
 use quorate_base::env::sync::Locked;
 use quorate_base::types::{Position, ReplicaId};
 
+use crate::raft::slow_voter::{Lag, Transfer};
+
 /// How long the log after a snapshot is kept once the snapshot is sent: the receiver continues from there.
 const LINGER: Duration = Duration::from_secs(30);
-/// The pause after a cancelled snapshot for a read replica. It doubles with each further one.
+/// The first pause before a snapshot for a replica that was too slow. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
-const PAUSE_MAX: Duration = Duration::from_secs(600);
+const READ_REPLICA_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Shorter, because the group has one copy less meanwhile.
+const VOTER_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// How long after its pause a replica counts as slow.
+const REMEMBERED: Duration = Duration::from_secs(600);
 
 /// The transfers of one leader that need its log.
 #[derive(Default)]
 pub(super) struct HeldLog {
     snapshots: Mutex<Vec<Held>>,
-    /// The pause after the last snapshot for a read replica, if that was cancelled.
-    pauses: Mutex<BTreeMap<ReplicaId, Duration>>,
-    /// Changes with each log compaction, and has its last entry.
-    compactions: watch::Sender<u64>,
+    slow_replicas: Mutex<BTreeMap<ReplicaId, SlowReplica>>,
+    /// Changes with each log compaction.
+    compactions: watch::Sender<Compaction>,
 }
 
 struct Held {
     index: u64,
     to: ReplicaId,
+    began: Instant,
+    taken: watch::Receiver<Taken>,
     /// `None` while the snapshot is being sent.
     until: Option<Instant>,
     cancel: CancellationToken,
 }
 
+/// How much of a snapshot the receiver has taken, and how long the sender has waited for that.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Taken {
+    pub(super) bytes: u64,
+    waited: Duration,
+    /// `None` while the sender is not ready to send more.
+    waiting_since: Option<Instant>,
+}
+
+impl Taken {
+    /// The sender has offered these further bytes, and waits for the receiver.
+    pub(super) fn offer(&mut self, bytes: usize) {
+        self.bytes += bytes as u64;
+        self.waiting_since = Some(Instant::now());
+    }
+
+    /// The receiver has asked for more.
+    pub(super) fn end_wait(&mut self) {
+        self.waited += self.waiting();
+        self.waiting_since = None;
+    }
+
+    /// The length of the present wait.
+    pub(super) fn waiting(&self) -> Duration {
+        self.waiting_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+}
+
+struct SlowReplica {
+    noticed: Instant,
+    pause: Duration,
+    is_pause_due: bool,
+}
+
+/// A log compaction that openraft was asked for.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Compaction {
+    /// Its last entry.
+    pub(super) upto: u64,
+    /// The log is too long for a voter that lacks this entry.
+    pub(super) due_at_voters: u64,
+    /// The end of the log.
+    pub(super) last: u64,
+    /// Whether the group waits for a majority. It may need any voter then.
+    pub(super) is_stalled: bool,
+}
+
+/// The most bytes of log that are kept after a snapshot.
+pub(super) struct SnapshotLimits {
+    /// For any receiver; `None` without a limit.
+    pub(super) disk_bytes: Option<u64>,
+    /// For a read replica, and at least for a slow voter.
+    pub(super) usual_bytes: u64,
+    /// As in [`Compaction`].
+    pub(super) is_stalled: bool,
+}
+
 impl HeldLog {
     /// Keeps the log after the position of a snapshot until the guard is dropped, and for [`LINGER`] longer.
-    pub(super) fn hold(self: &Arc<Self>, position: Option<Position>, to: ReplicaId) -> SnapshotHold {
+    pub(super) fn hold(
+        self: &Arc<Self>,
+        position: Option<Position>,
+        to: ReplicaId,
+        taken: watch::Receiver<Taken>,
+    ) -> SnapshotHold {
         let index = position.map_or(0, |position| position.index);
         let cancelled = CancellationToken::new();
-        self.snapshots.locked().push(Held { index, to, until: None, cancel: cancelled.clone() });
+        let held = Held { index, to, began: Instant::now(), taken, until: None, cancel: cancelled.clone() };
+        self.snapshots.locked().push(held);
         SnapshotHold { log: Arc::clone(self), index, to, cancelled }
     }
 
-    /// Cancels the snapshots that need the entry which `first_kept` returns for their receiver, and releases their log at once.
-    pub(super) fn cancel_before(&self, first_kept: impl Fn(ReplicaId) -> u64) {
-        let mut snapshots = self.snapshots.locked();
-        snapshots
-            .extract_if(.., |held| held.index < first_kept(held.to))
-            .for_each(|held| held.cancel.cancel());
+    /// Cancels the snapshots whose log is too long, and releases that log at once. `first_kept` returns the entry after which
+    /// the log has a given size.
+    pub(super) fn cancel_beyond(&self, limits: &SnapshotLimits, first_kept: impl Fn(u64) -> u64) {
+        self.snapshots.locked().retain(|held| {
+            let exceeds = |bytes: Option<u64>| bytes.is_some_and(|bytes| held.index < first_kept(bytes));
+            let is_slow = exceeds(self.slow_beyond_bytes(held, limits));
+            if is_slow && held.until.is_none() {
+                self.record_slow(held.to);
+            }
+            let is_kept = !is_slow && !exceeds(limits.disk_bytes);
+            if !is_kept {
+                held.cancel.cancel();
+            }
+            is_kept
+        });
+    }
+
+    /// The size of the log that shows the receiver of a snapshot to be too slow.
+    fn slow_beyond_bytes(&self, held: &Held, limits: &SnapshotLimits) -> Option<u64> {
+        if held.to.is_read_replica() {
+            return Some(limits.usual_bytes);
+        }
+        let taken = *held.taken.borrow();
+        let transfer = Transfer {
+            age: held.began.elapsed(),
+            waited: taken.waited + taken.waiting(),
+            taken_bytes: taken.bytes,
+            was_slow: self.last_pause(held.to).is_some(),
+        };
+        transfer.log_bytes_max(limits.usual_bytes).filter(|_| !limits.is_stalled)
     }
 
     /// The last entry that may be purged; `None` when there is no limit.
@@ -67,51 +162,83 @@ impl HeldLog {
         snapshots.iter().map(|held| held.index).min()
     }
 
-    /// Records a cancelled snapshot, and returns the pause before the next one.
-    pub(super) fn record_cancelled(&self, to: ReplicaId) -> Duration {
-        if !to.is_read_replica() {
-            return Duration::ZERO;
-        }
-        let mut pauses = self.pauses.locked();
-        *pauses.entry(to).and_modify(|pause| *pause = PAUSE_MAX.min(2 * *pause)).or_insert(PAUSE_MIN)
+    /// The pause before the next snapshot, if the replica was too slow for its last transfer.
+    pub(super) fn take_pause(&self, to: ReplicaId) -> Option<Duration> {
+        let mut slow_replicas = self.slow_replicas.locked();
+        let slow = slow_replicas.get_mut(&to)?;
+        std::mem::take(&mut slow.is_pause_due).then_some(slow.pause)
     }
 
-    pub(super) fn record_sent(&self, to: ReplicaId) {
-        self.pauses.locked().remove(&to);
+    fn record_slow(&self, to: ReplicaId) {
+        let longest = if to.is_read_replica() { READ_REPLICA_PAUSE_MAX } else { VOTER_PAUSE_MAX };
+        let pause = self.last_pause(to).map_or(PAUSE_MIN, |pause| longest.min(2 * pause));
+        let slow = SlowReplica { noticed: Instant::now(), pause, is_pause_due: true };
+        self.slow_replicas.locked().insert(to, slow);
     }
 
-    /// Records that the log is to be compacted up to this entry.
-    pub(super) fn record_compaction(&self, index: u64) {
-        self.compactions.send_replace(index);
+    fn last_pause(&self, to: ReplicaId) -> Option<Duration> {
+        let mut slow_replicas = self.slow_replicas.locked();
+        slow_replicas.retain(|_, slow| slow.noticed.elapsed() < slow.pause + REMEMBERED);
+        slow_replicas.get(&to).map(|slow| slow.pause)
     }
 
-    /// The answers of a read replica that has the entries up to `matched`. They end with an error when a log compaction includes
-    /// entries that it lacks. openraft then compacts the log, and sends a snapshot.
+    pub(super) fn record_compaction(&self, compaction: Compaction) {
+        self.compactions.send_replace(compaction);
+    }
+
+    /// The answers of a replica that has the entries up to `matched`. They end with an error when a log compaction must no
+    /// longer wait for the replica. openraft then compacts the log, and sends a snapshot.
     pub(super) fn until_compacted(
-        &self,
+        self: Arc<Self>,
         answers: BoxStream<'static, Result<AppendResponse>>,
+        to: ReplicaId,
         matched: u64,
     ) -> BoxStream<'static, Result<AppendResponse>> {
-        let state = Some((answers, matched, self.compactions.subscribe()));
-        let answers = stream::unfold(state, async |state| {
-            let (mut answers, mut matched, mut compactions) = state?;
+        let compactions = self.compactions.subscribe();
+        let follower = Follower { log: self, to, matched, opened: Instant::now(), lag: Lag::default() };
+        let answers = stream::unfold(Some((answers, compactions, follower)), async |state| {
+            let (mut answers, mut compactions, mut follower) = state?;
             // Both branches are cancel-safe.
             let answer = loop {
                 tokio::select! {
                     biased;
-                    Ok(()) = compactions.changed() => if *compactions.borrow() > matched {
-                        let error = Error::unavailable("the read replica", "it lags behind the log that is kept");
+                    Ok(()) = compactions.changed() => if follower.is_left_behind(*compactions.borrow()) {
+                        let error = Error::unavailable(follower.to, "it lags behind the log that is kept");
                         return Some((Err(error), None));
                     },
                     answer = answers.next() => break answer?,
                 }
             };
             if let Ok(AppendResponse::Matched(Some(position))) = &answer {
-                matched = position.index;
+                follower.matched = position.index;
             }
-            Some((answer, Some((answers, matched, compactions))))
+            Some((answer, Some((answers, compactions, follower))))
         });
         answers.boxed()
+    }
+}
+
+/// The receiver of a stream of appends.
+struct Follower {
+    log: Arc<HeldLog>,
+    to: ReplicaId,
+    matched: u64,
+    opened: Instant,
+    lag: Lag,
+}
+
+impl Follower {
+    fn is_left_behind(&mut self, compaction: Compaction) -> bool {
+        if self.to.is_read_replica() {
+            return self.matched < compaction.upto;
+        }
+        let lacks =
+            (self.matched < compaction.due_at_voters).then(|| compaction.last.saturating_sub(self.matched));
+        let is_slow = self.lag.record(lacks, self.opened.elapsed()) && !compaction.is_stalled;
+        if is_slow {
+            self.log.record_slow(self.to);
+        }
+        is_slow
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The kept log takes disk space, and each start reads it. So all groups of a node share a fixed amount. Only a leader keeps
 //! more, for a follower that lags or is silent: the larger the shard, the more a snapshot would cost instead.
-//! For a snapshot that is being sent, it keeps as much as the disk allows, but for a read replica no more than a
+//! For a snapshot that is being sent, it keeps as much as the disk allows, but for a slow replica no more than a
 //! new snapshot would cost.
 
 /// What all groups keep together while their followers are up to date.
@@ -39,8 +39,8 @@ impl LogShare {
         self.spare_disk_bytes.map(|spare| spare.max(lagging_bytes))
     }
 
-    /// The same for a snapshot to a read replica.
-    pub(super) fn read_replica_bytes_max(self, configured: LogLimits) -> u64 {
+    /// The most bytes that are kept for a replica that does not catch up.
+    pub(super) fn slow_replica_bytes_max(self, configured: LogLimits) -> u64 {
         let (_, bytes) = configured;
         bytes.max(self.shard_bytes).min(self.snapshot_bytes_max(configured).unwrap_or(u64::MAX))
     }

@@ -56,6 +56,7 @@ mod log_share;
 mod log_store;
 mod members;
 mod local_replicas;
+mod slow_voter;
 mod held_log;
 mod network;
 mod questions;

@@ -28,15 +28,18 @@ use quorate_base::env::throttle::SnapshotThrottle;
 use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::metrics::SnapshotWay;
 use quorate_base::types::log::Vote;
-use quorate_base::types::{GroupId, NodeId, ReplicaId, ReplicaKind, shard};
+use quorate_base::types::{GroupId, NodeId, Position, ReplicaId, ReplicaKind, shard};
 use quorate_storage::machine::SnapshotSource;
 
 use crate::raft::commits::{FollowerReaders, join_commits};
 use crate::raft::config::{RaftVote, Snapshot, TypeConfig};
 use crate::raft::convert;
-use crate::raft::held_log::HeldLog;
+use crate::raft::held_log::{HeldLog, Taken};
 use crate::raft::replica_creation::{ReplicaCreations, ReplicaCreator};
 use crate::raft::state_machine::SnapshotData;
+
+/// A group that applies no entry for this time is idle, or waits for a majority.
+pub(super) const STALLED_AFTER: Duration = Duration::from_millis(500);
 
 /// Creates the senders of one replica.
 #[derive(Clone)]
@@ -45,6 +48,8 @@ pub(super) struct Network {
     pub(super) from: ReplicaId,
     pub(super) channel: Arc<dyn Channel>,
     pub(super) held_log: Arc<HeldLog>,
+    /// The last entry that this replica has applied.
+    pub(super) applied: watch::Receiver<Option<Position>>,
     pub(super) creations: Arc<ReplicaCreations>,
     pub(super) snapshot_throttle: Arc<SnapshotThrottle>,
     pub(super) voter_readers: Arc<FollowerReaders>,
@@ -69,6 +74,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             route,
             service: self.channel.node(*node),
             held_log: Arc::clone(&self.held_log),
+            applied: self.applied.clone(),
             snapshot_throttle: Arc::clone(&self.snapshot_throttle),
             follower_readers: Arc::clone(self.readers_at(target.kind())),
             creator: ReplicaCreator {
@@ -92,6 +98,7 @@ pub(super) struct Sender {
     route: Route,
     service: Arc<dyn Service>,
     held_log: Arc<HeldLog>,
+    applied: watch::Receiver<Option<Position>>,
     snapshot_throttle: Arc<SnapshotThrottle>,
     follower_readers: Arc<FollowerReaders>,
     creator: ReplicaCreator,
@@ -117,39 +124,77 @@ impl Sender {
         }
     }
 
+    /// Sends a snapshot, and keeps the log after it.
+    async fn send_with_log(
+        &self,
+        header: request::SnapshotHeader,
+        source: Box<dyn SnapshotSource>,
+    ) -> Result<Vote, Error> {
+        let Route { group, to, .. } = self.route;
+        if let Some(pause) = self.held_log.take_pause(to) {
+            // It would be outdated after the pause. openraft asks for another one.
+            drop(source);
+            return Err(self.pause(pause).await);
+        }
+        let (taken, progress) = watch::channel(Taken::default());
+        let held = self.held_log.hold(header.position, to, progress);
+        if let Some(answer) =
+            held.cancelled.run_until_cancelled(self.send_snapshot(header, source, taken)).await
+        {
+            return answer;
+        }
+        if let Some(pause) = self.held_log.take_pause(to) {
+            return Err(self.pause(pause).await);
+        }
+        warn!(
+            %group, %to,
+            "snapshot cancelled and sent again, because the log written meanwhile would fill the disk; add \
+             disk space, or raise snapshot_bytes_per_second"
+        );
+        Err(Error::unavailable(group, "the log after a snapshot has become too long"))
+    }
+
     async fn send_snapshot(
         &self,
         header: request::SnapshotHeader,
         source: Box<dyn SnapshotSource>,
+        taken: watch::Sender<Taken>,
     ) -> Result<Vote, Error> {
         let _permit = match self.route.to.kind() {
             ReplicaKind::Voter => self.snapshot_throttle.acquire().await,
             ReplicaKind::ReadReplica => self.snapshot_throttle.acquire_for_read_replica().await,
         };
-        let (taken, last) = watch::channel(Taken { bytes: 0, at: Instant::now() });
+        taken.send_modify(|taken| taken.offer(0));
+        let progress = taken.subscribe();
         // There is no time limit, because a shard can have any size.
         tokio::select! {
             sent = self.service.snapshot(header, chunks(source, &self.snapshot_throttle, taken)) => sent,
-            () = stalled(self.route, last) => Err(timed_out(STALL_MAX)),
+            () = stalled(self.route, progress) => Err(timed_out(STALL_MAX)),
         }
     }
 
-    async fn pause_after_cancel(&self) -> Error {
-        let Route { group, to, .. } = self.route;
-        let pause = self.held_log.record_cancelled(to);
+    /// Waits before the next snapshot for a replica that was too slow. Ends early if the group applies nothing: then it either
+    /// needs the replica, or its log no longer grows.
+    async fn pause(&self, pause: Duration) -> Error {
+        let (Route { group, to, .. }, node, pause_s) = (self.route, self.creator.to.node, pause.as_secs());
         match to.kind() {
             ReplicaKind::Voter => warn!(
-                %group, %to,
-                "snapshot cancelled and sent again, because the log written meanwhile would fill the disk; add \
-                 disk space, or raise snapshot_bytes_per_second"
+                %group, %to, %node, pause_s,
+                "voter receives less than the shard writes, and gets a snapshot after a pause; check the disk and the \
+                 network of its node"
             ),
             ReplicaKind::ReadReplica => warn!(
-                %group, %to, pause_s = pause.as_secs(),
+                %group, %to, %node, pause_s,
                 "snapshot cancelled, because the read replica receives less than the shard writes; retrying after a pause"
             ),
         }
-        sleep(pause).await;
-        Error::unavailable(group, "the log after a snapshot has become too long")
+        let (until, mut applied) = (Instant::now() + pause, self.applied.clone());
+        applied.mark_changed();
+        while Instant::now() < until && applied.has_changed().unwrap_or(false) {
+            applied.mark_unchanged();
+            sleep(STALLED_AFTER).await;
+        }
+        Error::unavailable(to, "it receives less than the shard writes")
     }
 
     async fn ask_vote(
@@ -241,7 +286,7 @@ impl RaftNetworkV2<TypeConfig> for Sender {
             };
             let matched = first.previous.map_or(0, |previous| previous.index);
             let answers = service.append(route, stream::iter([first]).chain(requests).boxed());
-            if route.to.is_read_replica() { held_log.until_compacted(answers, matched) } else { answers }
+            held_log.until_compacted(answers, route.to, matched)
         };
         let answers = answers.flatten_stream();
         let creator: &'s ReplicaCreator = &self.creator;
@@ -289,21 +334,13 @@ impl RaftNetworkV2<TypeConfig> for Sender {
             membership_position: applied.membership_position,
             membership: applied.membership,
         };
-        let held = self.held_log.hold(header.position, self.route.to);
-        let sent = async {
-            match held.cancelled.run_until_cancelled(self.send_snapshot(header, source)).await {
-                Some(answer) => answer,
-                None => Err(self.pause_after_cancel().await),
-            }
-        };
         let answer = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),
-            answer = sent => answer,
+            answer = self.send_with_log(header, source) => answer,
         };
         match answer {
             Ok(vote) => {
-                self.held_log.record_sent(self.route.to);
                 metrics::snapshot_done(SnapshotWay::Sent);
                 Ok(SnapshotResponse::new(convert::to_raft_vote(vote)))
             }
@@ -354,19 +391,12 @@ fn timed_out(after: Duration) -> Error {
     )
 }
 
-/// How much of a snapshot the receiver has taken, and when it took the last chunk.
-#[derive(Clone, Copy)]
-struct Taken {
-    bytes: usize,
-    at: Instant,
-}
-
 /// Logs the progress of a snapshot. Returns when the receiver has taken no chunk for [`STALL_MAX`].
 async fn stalled(route: Route, last: watch::Receiver<Taken>) {
     loop {
         sleep(PROGRESS_INTERVAL).await;
         let taken = *last.borrow();
-        if taken.at.elapsed() >= STALL_MAX {
+        if taken.waiting() >= STALL_MAX {
             return;
         }
         info!(group = %route.group, to = %route.to, sent_bytes = taken.bytes, "still sending a snapshot");
@@ -374,7 +404,7 @@ async fn stalled(route: Route, last: watch::Receiver<Taken>) {
 }
 
 /// Reads a snapshot's chunks on threads that may block. The receiver and the node's rate limit determine the
-/// speed. Records in `taken` when the last chunk was taken.
+/// speed. Records the progress in `taken`.
 fn chunks(
     source: Box<dyn SnapshotSource>,
     snapshot_throttle: &Arc<SnapshotThrottle>,
@@ -383,14 +413,15 @@ fn chunks(
     let snapshot_throttle = Arc::clone(snapshot_throttle);
     stream::unfold(Some((source, snapshot_throttle, taken)), |sending| async move {
         let (mut source, snapshot_throttle, taken) = sending?;
+        taken.send_modify(Taken::end_wait);
         let (next, source) = offload(move || (source.next(), source)).await;
         let bytes = next.iter().flatten().map(Bytes::len).sum::<usize>();
-        taken.send_modify(|taken| *taken = Taken { bytes: taken.bytes + bytes, at: Instant::now() });
+        if bytes > 0 {
+            snapshot_throttle.wait_for(bytes).await;
+        }
+        taken.send_modify(|taken| taken.offer(bytes));
         match next {
-            Ok(Some(chunk)) => {
-                snapshot_throttle.wait_for(chunk.len()).await;
-                Some((Ok(chunk), Some((source, snapshot_throttle, taken))))
-            }
+            Ok(Some(chunk)) => Some((Ok(chunk), Some((source, snapshot_throttle, taken)))),
             Ok(None) => None,
             Err(error) => Some((Err(Error::Internal(format!("read a snapshot: {error}"))), None)),
         }

@@ -269,6 +269,7 @@ fn network() -> (Network, FaultyVoter) {
         from: ReplicaId(1),
         channel: Arc::new(voter.clone()),
         held_log: Arc::default(),
+        applied: tokio::sync::watch::channel(None).1,
         creations: Arc::new(ReplicaCreations::new(Arc::new(|| None))),
         snapshot_throttle: Arc::default(),
         voter_readers: Arc::default(),
