@@ -1,6 +1,6 @@
 //! Takes a request to the node that can answer it: this one, the leader, or a node with a replica of the key.
 //!
-//! A request is forwarded at most once. The functions that send it are private, so that this holds everywhere.
+//! A node does not forward a request that was forwarded to it. The functions that send it are private, so that this holds everywhere.
 
 use std::future::pending;
 use std::time::Duration;
@@ -26,6 +26,8 @@ use crate::host::Host;
 const ANSWER_WAIT_MIN: Duration = Duration::from_millis(250);
 /// How long a request that cannot be repeated waits for the old leader's answer after another node has become the leader.
 const OLD_LEADER_WAIT: Duration = Duration::from_secs(1);
+/// A replica usually knows the next leader this long after the last message of the previous one.
+const ELECTED_WITHIN: Duration = Duration::from_secs(1);
 /// How long a node has to show that it is running.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
@@ -43,7 +45,7 @@ impl<A> From<Result<A>> for Local<A> {
 }
 
 impl<A> Local<A> {
-    /// A read stays on this node during an election. But a read replica that lags leaves it to the leader.
+    /// A read stays on this node during an election. But a replica that lags leaves it to the leader.
     pub(crate) fn of_read(replica: &Replica, answer: Result<A>) -> Local<A> {
         if replica.is_lagging() { Local::OrAtLeader(answer) } else { Local::Final(answer) }
     }
@@ -51,11 +53,11 @@ impl<A> Local<A> {
 
 impl Host {
     /// Makes one attempt of a request for the shard with this key: `here` if the node has a replica, then at the leader if
-    /// that replica names one. Without a replica, it uses the routes. Only a request that is forwarded is built.
+    /// that replica names one. Without a replica, or if the replica is outdated, it uses the routes. Only a request that is forwarded is built.
     pub(crate) async fn answer<A: Send, Q: Audience + Send, Here: Future<Output: Into<Local<A>>>>(
         &self,
         key: &[u8],
-        request: impl FnOnce() -> TypedRequest<A, Q>,
+        request: impl Fn() -> TypedRequest<A, Q>,
         context: Context<'_>,
         here: impl FnOnce(Replica) -> Here,
     ) -> Result<A> {
@@ -72,7 +74,14 @@ impl Host {
             }
             Local::OrAtLeader(answer) | Local::Final(answer) => return answer,
         };
-        self.forward_to_leader(&replica, leader, request(), context.until).boxed().await
+        match self.forward_to_leader(&replica, leader, request(), context.until).boxed().await {
+            Err(refusal) if is_outdated(replica.group(), &refusal) => {
+                self.router
+                    .refused(Target { shard: replica.group().id().as_shard(), node: leader }, &refusal);
+                self.forward_by_key(key, request(), context.until).boxed().await
+            }
+            answer => answer,
+        }
     }
 
     /// Returns the outcome of an administrator's request on this node. If another node must answer it, forwards it there
@@ -169,7 +178,7 @@ impl Host {
         answer_of(self.send_to_leader(target, request, left, replaced).await?)
     }
 
-    /// Forwards a request for a key without a replica here, and updates the routes from the answer. Makes one
+    /// Forwards a request by the routes, and updates the routes from the answer. Makes one
     /// attempt; after an error, the next call uses the corrected route.
     async fn forward_by_key<A, Q: Audience>(
         &self,
@@ -223,6 +232,16 @@ impl Host {
     async fn route_changed(&self, target: Target) {
         sleep(ANSWER_WAIT_MIN).await;
         self.router.target_changed(target).await;
+    }
+}
+
+/// Whether the refusal of the node that a replica follows shows that the replica has missed a split, a merge or an election. A
+/// replica with a slow disk can take minutes to apply those. Such a refusal had no effect.
+fn is_outdated(group: &Group, refusal: &Error) -> bool {
+    match refusal {
+        Error::NotLeader { leader: Some(_), .. } | Error::NotFound { .. } => true,
+        Error::NotLeader { leader: None, .. } | Error::Unavailable { .. } => !group.is_served(ELECTED_WITHIN),
+        _ => false,
     }
 }
 

@@ -11,4 +11,5 @@ mod etcd_leases;
 mod history;
 mod levels;
 mod ranges;
+mod read_replicas;
 mod time_limits;

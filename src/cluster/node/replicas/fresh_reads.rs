@@ -1,10 +1,11 @@
-//! Reads that may be outdated by a given time, and read replicas that lag.
+//! Reads that may be outdated by a given time, and replicas that lag.
 //!
 //! After a linearizable read, a replica has every write that was acknowledged before the read began. It remembers that
 //! moment. So the bound needs no synchronized clocks, and holds in idle shards and during elections.
 //!
-//! A read replica can be far from its leader. So it keeps that moment recent between rare reads too. It can also fall behind
-//! without slowing down the writes. Then it leaves the reads that would have to wait to the leader.
+//! A read replica can be far from its leader. So it keeps that moment recent between rare reads too.
+//!
+//! A follower can fall behind without slowing down the writes. Then it leaves the reads that would have to wait to the leader.
 
 use std::sync::MutexGuard;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::node::replicas::replica::Replica;
 const KEPT_FRESH: Duration = Duration::from_secs(600);
 /// How often it checks its age meanwhile. This suits bounds of at least four times as much.
 const AGE_CHECK: Duration = Duration::from_millis(500);
-/// How long a read waits for a read replica to catch up.
+/// How long a read waits for a follower to catch up.
 const LAG_MAX: Duration = Duration::from_secs(1);
 
 impl Replica {
@@ -62,13 +63,13 @@ impl Replica {
         }
     }
 
-    /// Whether this is a read replica that has not applied the position of an earlier read yet.
+    /// Whether this is a follower that has not applied the position of an earlier read yet.
     pub fn is_lagging(&self) -> bool {
         let is_missing = |overdue: Position| *self.group().applied().borrow() < Some(overdue);
-        self.is_read_replica() && self.confirmed().overdue.is_some_and(is_missing)
+        self.confirmed().overdue.is_some_and(is_missing) && !self.leads()
     }
 
-    /// Waits until a read replica has applied a read position. Cancel-safe.
+    /// Waits until a follower has applied a read position. Cancel-safe.
     ///
     /// # Errors
     /// `NotLeader` with the leader if that takes too long.

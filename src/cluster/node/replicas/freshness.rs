@@ -22,7 +22,7 @@ pub(super) struct Confirmed {
     pub(super) is_renewing: bool,
     /// For a read replica: what its recent readers have asked for.
     pub(super) wanted: Option<Wanted>,
-    /// For a read replica: the last read position that it has not applied in time.
+    /// For a follower: the last read position that it has not applied in time.
     pub(super) overdue: Option<Position>,
 }
 

@@ -574,7 +574,7 @@ impl Replica {
         }
     }
 
-    /// Returns when the replica has applied every write that was acknowledged before this call. A read replica that
+    /// Returns when the replica has applied every write that was acknowledged before this call. A follower that
     /// lags returns `NotLeader` instead.
     pub(super) async fn wait_current(&self) -> Result<()> {
         if self.is_lagging() {
@@ -582,7 +582,7 @@ impl Replica {
         }
         let _span = Span::child("confirm with a majority", Kind::Internal);
         let position = self.inner.barrier.quickest_position(self.group()).await?;
-        if self.is_read_replica() {
+        if *self.group().applied().borrow() < Some(position) && !self.leads() {
             return Box::pin(self.wait_unless_lagging(position)).await;
         }
         self.group().wait_applied(position).await

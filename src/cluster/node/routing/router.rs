@@ -123,12 +123,14 @@ impl Router {
         self.with_routes(|routes| routes.refused(target, error));
     }
 
-    /// The shard with a key, from this node's replicas or else from its routes.
+    /// The shard with a key, from this node's replicas or else from its routes. The routes also know of splits that a replica
+    /// here has not applied yet.
     pub fn locate(&self, key: &[u8]) -> Result<ShardRoute> {
-        if let Ok(replica) = self.registry.shard_of(key) {
-            return Ok(self.own_route(&replica));
-        }
-        let known = self.with_routes(|routes| routes.locate(key));
+        let own = self.registry.shard_of(key).ok().map(|replica| self.own_route(&replica));
+        let known = self.with_routes(|routes| match own {
+            Some(own) => routes.split_from(&own.shard, key).or(Some(own)),
+            None => routes.locate(key),
+        });
         known.ok_or_else(|| Error::NotFound { what: format!("the shard with key {:?}", shown(key)) })
     }
 

@@ -104,6 +104,12 @@ impl Routes {
     /// The target has failed. Changes to the leader that it reports, or to another replica. Drops a shard
     /// that was not where the route points, or all of whose replicas have failed.
     pub fn refused(&mut self, target: Target, error: &Error) {
+        // The target's replica is of another shard after a split or a merge.
+        if let Error::NotLeader { group: GroupId::Shard(shard), leader } = error
+            && *shard != target.shard
+        {
+            self.set_leader(*shard, *leader);
+        }
         let Some(known) = self.shards.get_mut(&target.shard) else {
             return;
         };
@@ -159,6 +165,13 @@ impl Routes {
     pub fn locate(&self, key: &[u8]) -> Option<ShardRoute> {
         let known = self.shards.get(&self.shard_of(key)?)?;
         Some(known.route())
+    }
+
+    /// The route of a key, if its shard is a newer part of `whole`.
+    pub fn split_from(&self, whole: &ShardDescriptor, key: &[u8]) -> Option<ShardRoute> {
+        let known = self.shards.get(&self.shard_of(key)?)?;
+        let is_part = known.shard.epoch.bounds > whole.epoch.bounds && whole.range.covers(&known.shard.range);
+        is_part.then(|| known.route())
     }
 
     /// The number of the last change, at least 1.

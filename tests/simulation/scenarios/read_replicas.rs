@@ -1,0 +1,88 @@
+//! Nodes with only read replicas that are slow or have wrong clocks, in simulated time.
+
+use std::time::Duration;
+
+use quorate::client::kv::{Outcome, ReadOptions, WriteOptions};
+use quorate::client::{Admin, Kv};
+use quorate::env::clock::Clock;
+use quorate::types::overview::Arrangement;
+use quorate::types::read_replicas::{self, ReadReplicas};
+use quorate::types::rule::Rule;
+use quorate::types::{Key, NodeId};
+use tokio::time::{Instant, sleep};
+
+use crate::contention::{SETTLED, client, leader_of};
+use crate::levels::simulated_with_read_nodes;
+use crate::simulation::cluster::{Cluster, EPOCH_MS, read_label};
+use crate::time_limits::{FAILOVER_MAX, NODES, PATIENCE, clients, kill, let_lead, wait};
+
+const READ_NODE: NodeId = NodeId(4);
+
+/// Gives all nodes with the label a read replica, and no voter. Returns a clock with the true time.
+async fn add_read_replicas(cluster: &Cluster) -> Clock {
+    let clock = Clock::virtual_from(EPOCH_MS, 0);
+    sleep(SETTLED).await;
+    let (_, admin) = clients(cluster, &clock);
+    let rule = Rule { forbidden: [read_label()].into(), ..Rule::default() };
+    let value = read_replicas::encode(&[ReadReplicas { count: None, label: read_label() }]);
+    admin
+        .arrange(Arrangement::SetSetting { name: read_replicas::setting(&rule.prefix), value }, None)
+        .await
+        .unwrap();
+    admin.arrange(Arrangement::SetRule(rule), None).await.unwrap();
+    wait(PATIENCE, || cluster.open().iter().all(|(_, node)| node.registry.shard_of(b"a").is_ok())).await;
+    sleep(SETTLED).await;
+    admin.arrange(Arrangement::SetPaused(true), None).await.unwrap();
+    clock
+}
+
+#[test]
+fn nodes_with_only_read_replicas_do_not_set_the_time() {
+    simulated_with_read_nodes(4, async |cluster| {
+        let clock = add_read_replicas(cluster).await;
+        (4..=7).for_each(|node| cluster.clock(NodeId(node)).set_offset_ms(3_600_000));
+        sleep(Duration::from_secs(25)).await;
+        let kv = Kv::new(client(&NODES, cluster, &clock));
+        let written = kv.put("a".into(), "1".into(), WriteOptions::default()).await.unwrap();
+        let Outcome::Done { version, .. } = written.outcome else { panic!("{written:?}") };
+        assert!(version.wall_ms().abs_diff(clock.wall_ms()) < 1_000, "{version}");
+        for (node, opened) in cluster.open() {
+            let now = opened.registry.shard_of(b"a").unwrap().time_ago(Duration::ZERO);
+            assert!(now.wall_ms().abs_diff(clock.wall_ms()) < 1_000, "{node} has the time {now}");
+        }
+    });
+}
+
+#[test]
+fn a_lagging_read_replica_does_not_delay_requests_after_a_split_or_an_election() {
+    simulated_with_read_nodes(1, async |cluster| {
+        let clock = add_read_replicas(cluster).await;
+        let (admin, kv) =
+            (Admin::new(client(&NODES, cluster, &clock)), Kv::new(client(&[READ_NODE], cluster, &clock)));
+        let_lead(cluster, &admin, "a", NodeId(1)).await;
+        cluster.slow_disk(READ_NODE, 10_000_000);
+        assert_fast(&kv, "nothing").await;
+        admin
+            .split_shard(leader_of(cluster, "a").1.reader().descriptor().id, "m".into(), None)
+            .await
+            .unwrap();
+        sleep(SETTLED).await;
+        let_lead(cluster, &admin, "z", NodeId(2)).await;
+        assert_fast(&kv, "a split").await;
+        let_lead(cluster, &admin, "a", NodeId(3)).await;
+        assert_fast(&kv, "a transfer").await;
+        kill(cluster, NodeId(1));
+        sleep(SETTLED).await;
+        assert_fast(&kv, "the loss of the former leader").await;
+    });
+}
+
+async fn assert_fast(kv: &Kv, after: &'static str) {
+    let (keys, began) = (["a", "z"].map(Key::from), Instant::now());
+    for key in &keys {
+        kv.put(key.clone(), after.into(), WriteOptions::default()).await.expect(after);
+    }
+    let found = kv.batch_get(keys.into(), ReadOptions::default()).await.expect(after).found;
+    assert!(found.into_iter().all(|found| found.unwrap().value == after));
+    assert!(began.elapsed() < FAILOVER_MAX, "after {after}: {:?}", began.elapsed());
+}
