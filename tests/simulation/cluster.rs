@@ -47,6 +47,8 @@ const RESERVE_BYTES: u64 = 1_000;
 /// Size of the engine's buffer: small enough that it is full now and then.
 const BUFFER: buffer::Options =
     buffer::Options { bytes: 64 * 1024, merged_bytes: 64 * 1024, kept_files: 1_000 };
+/// The log that a group keeps before a checkpoint.
+pub const LOG_BYTES_KEPT: u64 = 16 * 1024;
 /// Delay before restarting a node whose disk failed.
 const REPAIR: Duration = Duration::from_millis(700);
 /// Errors that a node may report after a simulated disk fault.
@@ -100,6 +102,7 @@ pub struct Opened {
     pub registry: Arc<Registry>,
     /// Weak, so that the engine ends with its node.
     pub engine: Weak<dyn Engine>,
+    pub wal: wal::Wal,
     pub members: Arc<Members>,
     pub placement: PlacementClient,
     #[allow(dead_code, reason = "the program `processes` also contains this file, and reads the field")]
@@ -195,6 +198,7 @@ impl Cluster {
                     *lock(&opened) = Some(Opened {
                         registry: Arc::clone(&stores.registry),
                         engine,
+                        wal: stores.wal(),
                         members: Arc::clone(&host.members),
                         placement: host.placement.clone(),
                         access: Arc::clone(&host.access),
@@ -496,7 +500,7 @@ impl Machine {
                 },
                 raft: raft::Options {
                     entries_kept: sizes.entries_kept,
-                    bytes_kept: 16 * 1024,
+                    bytes_kept: LOG_BYTES_KEPT,
                     // So groups are idle several times in a run.
                     idle_after: Duration::from_millis(300),
                     ..raft::Options::default()

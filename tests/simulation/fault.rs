@@ -97,7 +97,7 @@ pub struct Sizes {
 /// An event at a certain time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// Milliseconds since the start of the clients.
+    /// Milliseconds since the start of the first clients.
     pub at_ms: u64,
     /// The event.
     pub what: What,
@@ -116,6 +116,8 @@ pub enum What {
     Cut { links: Vec<(u64, u64)>, for_ms: u64 },
     /// Slows down all links of a node, or only those to other nodes.
     Slow { node: u64, delay_ms: u64, clients: bool, for_ms: u64 },
+    /// Limits the rate at which a node receives entries and snapshots.
+    NarrowLink { node: u64, bytes_per_s: u64, for_ms: u64 },
     /// Loses and duplicates messages between nodes.
     Lossy { lost_per_mille: u64, doubled_per_mille: u64, for_ms: u64 },
     /// Delays each batch of log writes of a node.
@@ -169,6 +171,12 @@ pub const FIRST_OF_BANK: u64 = 1_000_000;
 pub const FIRST_OF_RECOVERY: u64 = 2_000_000;
 /// Seeds from this one on recover through a node that was down. Twelve seeds in a row have all cases.
 pub const FIRST_OF_ABSENCE: u64 = 3_000_000;
+/// Seeds from this one on have the mixed workload with lasting slowness. Five seeds in a row have all cases.
+pub const FIRST_OF_SLOWNESS: u64 = 4_000_000;
+/// How long that slowness lasts.
+const LASTING_MS: u64 = 120_000;
+/// The last key of a plan before those of the probes.
+const BEFORE_PROBES: u64 = 62;
 /// The time in which placement adds the first read replicas.
 const READ_REPLICAS_MS: u64 = 2_500;
 /// The time in which each node of the bank ends once.
@@ -184,6 +192,7 @@ impl Plan {
     pub fn of(seed: u64) -> Plan {
         let mut randomness = Seeded::new(seed);
         let plan = match seed % MERGES {
+            _ if seed >= FIRST_OF_SLOWNESS => return Plan::slowness(seed, &mut randomness),
             _ if seed >= FIRST_OF_ABSENCE => return Plan::absence(seed, &mut randomness),
             _ if seed >= FIRST_OF_RECOVERY => Plan::recovery(&mut randomness),
             _ if seed >= FIRST_OF_BANK => Plan::bank(&mut randomness).with_faults_of_time(&mut randomness),
@@ -376,6 +385,71 @@ impl Plan {
             read_nodes: None,
             scenario: Scenario::Absence(absence),
         }
+    }
+
+    /// A voter or a read replica has a slow disk or link for minutes, or all disks are slow. Meanwhile shards are split,
+    /// merged and moved, and get other leaders. The slow replicas learn of that late.
+    fn slowness(seed: u64, randomness: &mut Seeded) -> Plan {
+        const NODES: u64 = 4;
+        const BEGINS_MS: u64 = 2 * READ_REPLICAS_MS;
+        let slow_disk = |node, busy_ms| What::SlowDisk { node, busy_ms, for_ms: LASTING_MS };
+        let narrow_link = |node| What::NarrowLink { node, bytes_per_s: 1_000, for_ms: LASTING_MS };
+        // The last node has only read replicas.
+        let slowness = match seed % 5 {
+            0 => vec![narrow_link(3)],
+            1 => vec![slow_disk(3, 12_000)],
+            2 => vec![narrow_link(NODES)],
+            3 => vec![slow_disk(NODES, 12_000)],
+            _ => (1..=NODES).map(|node| slow_disk(node, 200)).collect(),
+        };
+        let mut faults = vec![Fault { at_ms: 0, what: What::Rule { prefix: "", replicas: 3 } }];
+        faults.extend(slowness.into_iter().map(|what| Fault { at_ms: BEGINS_MS, what }));
+        let changes = [
+            What::Transfer { key: BEFORE_PROBES, to: 1 },
+            What::Split { key: BEFORE_PROBES },
+            What::Transfer { key: BEFORE_PROBES, to: 2 },
+        ];
+        faults.extend(
+            (1..).zip(changes).map(|(number, what)| Fault { at_ms: BEGINS_MS + number * 3_000, what }),
+        );
+        for number in 0..12 {
+            let (key, to) = (randomness.below(KEYS), 1 + randomness.below(NODES));
+            let what = match randomness.below(4) {
+                0 => What::Split { key },
+                1 => What::Merge { key },
+                2 => What::Transfer { key, to },
+                _ => What::Order { key, to },
+            };
+            let period_ms = if number % 2 == 0 { LASTING_MS } else { LASTING_MS / 12 };
+            faults.push(Fault { at_ms: BEGINS_MS + LASTING_MS - randomness.below(period_ms), what });
+        }
+        faults.sort_by_key(|fault| fault.at_ms);
+        Plan {
+            nodes: NODES,
+            drifts_ppm: vec![0; NODES as usize],
+            sizes: sizes(randomness),
+            settings: Vec::new(),
+            faults,
+            has_only_crashes: false,
+            read_nodes: Some(ReadNodes { first: NODES, count: None, are_read_only: true }),
+            scenario: Scenario::Mixed,
+        }
+    }
+
+    /// When the clients start. The checks of a long history take too long, so during lasting slowness only the probes run at
+    /// first. The other clients then meet replicas that are far behind.
+    pub fn clients_from_ms(&self) -> u64 {
+        if self.slow_nodes().is_empty() { 0 } else { LASTING_MS - 5_000 }
+    }
+
+    /// The nodes that are slow for minutes. A plan with such nodes has no other faults.
+    pub fn slow_nodes(&self) -> Vec<u64> {
+        let slow = self.faults.iter().filter_map(|fault| match fault.what {
+            What::SlowDisk { node, for_ms: LASTING_MS, .. }
+            | What::NarrowLink { node, for_ms: LASTING_MS, .. } => Some(node),
+            _ => None,
+        });
+        slow.collect()
     }
 
     /// Merges one pair of shards after the other. During each merge, one node ends at a random step.
@@ -642,6 +716,7 @@ impl What {
             | What::ClockJump { for_ms, .. }
             | What::Cut { for_ms, .. }
             | What::Slow { for_ms, .. }
+            | What::NarrowLink { for_ms, .. }
             | What::Lossy { for_ms, .. }
             | What::SlowDisk { for_ms, .. }
             | What::FullDisk { for_ms, .. } => *for_ms,

@@ -7,6 +7,7 @@
 //! cargo test --test simulation -- --first 1000000       short runs with only the bank
 //! cargo test --test simulation -- --first 2000000       short runs that lose a majority and recover
 //! cargo test --test simulation -- --first 3000000       short runs that recover through a node that was down
+//! cargo test --test simulation -- --first 4000000       long runs in which nodes are slow for minutes
 //! cargo test --test simulation -- --seed 17             one seed, with the events before a failure
 //! cargo test --test simulation -- --seed 17 --shrink    the fewest faults that still cause the failure
 //! cargo test --test simulation -- --seed 17 --trace     all events
@@ -19,7 +20,7 @@
 //! and `quorate::testkit::linear` afterwards. During the fault phase, all keys are also read at one timestamp after the
 //! other, as by a backup, and compared with the acknowledged writes. So are the changes that a watch of all keys returns.
 //! `claims` requires of every reader of changes that nothing is missing up to the timestamp that it reports.
-//! `bank`, `counters`, `crowds`, `locks` and `weak_reads` check their own promises.
+//! `bank`, `counters`, `crowds`, `locks`, `slowness` and `weak_reads` check their own promises.
 //!
 //! Simulated are time (tokio's paused clock, which advances when no task can run), random numbers
 //! (`env::rng`, and the generators of openraft and tokio use the seed), the network (`net`, which implements

@@ -15,6 +15,7 @@ pub mod net;
 pub mod run;
 pub mod seats;
 pub mod seeds;
+pub mod slowness;
 pub mod standby;
 #[path = "../steps/cluster/steps.rs"]
 #[allow(dead_code)]

@@ -29,7 +29,7 @@ use quorate::wire::request::{
     SnapshotHeader,
 };
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -42,6 +42,8 @@ pub const CLIENTS: NodeId = NodeId(0);
 const STREAM_MESSAGES: usize = 8;
 /// Maximum time until the loss of a connection is noticed.
 const LOSS_NOTICED_MAX_MS: u64 = 1_500;
+/// Streams take a narrow link one after the other, each for this many bytes.
+const PACKET_BYTES: usize = 200;
 
 /// The current state of all links.
 #[derive(Debug, Clone, Default)]
@@ -50,6 +52,8 @@ pub struct LinkState {
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// Nodes with slow links.
     pub slow: BTreeMap<NodeId, Slow>,
+    /// Nodes that receive only so many bytes of entries and snapshots per second.
+    pub narrow: BTreeMap<NodeId, u64>,
     /// Share of lost messages, in thousandths.
     pub lost_per_mille: u64,
     /// Share of calls between nodes that arrive twice, in thousandths.
@@ -91,6 +95,8 @@ struct State {
     /// Each running node with the members that it knows to be removed. It exchanges only introductions with them.
     removed: BTreeSet<(NodeId, NodeId)>,
     links: LinkState,
+    /// When the narrow link to each node is free again.
+    free_at: BTreeMap<NodeId, Instant>,
 }
 
 /// The fate of one message.
@@ -156,6 +162,36 @@ impl Net {
             _ => 1 + Randomness.below(2),
         };
         Delivery::Arrives(Duration::from_millis(usual + Randomness.below(slowest + 1)))
+    }
+
+    /// Delays each message until a narrow link to the node has carried its bytes.
+    fn carried<T: Send + 'static>(
+        self: &Arc<Net>,
+        to: NodeId,
+        messages: BoxStream<'static, T>,
+        bytes: fn(&T) -> usize,
+    ) -> BoxStream<'static, T> {
+        let net = Arc::clone(self);
+        let carry = move |message| {
+            let net = Arc::clone(&net);
+            async move {
+                for _ in 0..bytes(&message).div_ceil(PACKET_BYTES) {
+                    let Some(arrival) = net.reserve_packet(to) else { break };
+                    sleep_until(arrival).await;
+                }
+                message
+            }
+        };
+        messages.then(carry).boxed()
+    }
+
+    /// When a further packet has arrived; `None` unless the link is narrow.
+    fn reserve_packet(&self, to: NodeId) -> Option<Instant> {
+        let mut state = self.state();
+        let takes = Duration::from_millis(PACKET_BYTES as u64 * 1_000 / state.links.narrow.get(&to)?);
+        let free_at = state.free_at.entry(to).or_insert_with(Instant::now);
+        *free_at = Instant::now().max(*free_at) + takes;
+        Some(*free_at)
     }
 
     /// Whether a call arrives twice.
@@ -398,7 +434,8 @@ impl Service for Connection {
         // The term of the leader that opened the stream.
         let term = Arc::new(AtomicU64::new(0));
         let (sent, answering) = (Arc::clone(&term), Arc::clone(&self.net.watch));
-        let requests = self.stream((from, to), requests, &broken);
+        let bytes = |request: &AppendRequest| request.entries.iter().map(|it| it.payload.bytes().len()).sum();
+        let requests = self.stream((from, to), self.net.carried(to, requests, bytes), &broken);
         let requests = requests
             .take_while(|request| std::future::ready(request.is_some()))
             .filter_map(std::future::ready)
@@ -468,6 +505,7 @@ impl Service for Connection {
             let (from, to) = (connection.from, connection.to);
             connection.net.travel(from, to).await?;
             let broken = CancellationToken::new();
+            let chunks = connection.net.carried(to, chunks, |chunk| chunk.as_ref().map_or(0, Bytes::len));
             let chunks = connection.stream((from, to), chunks, &broken);
             let chunks = chunks
                 .map(move |chunk| {

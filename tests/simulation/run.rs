@@ -7,6 +7,7 @@ mod recovery;
 mod absence;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,6 +50,7 @@ use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
 use super::seats::{self, Seats};
 use super::seeds;
+use super::slowness::{self, Slowness};
 use super::standby::Standby;
 use super::trace::Trace;
 use super::watch::{Event, Statistics, Watch};
@@ -59,6 +61,8 @@ use super::weak_reads::{self, WeakReads};
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(25);
 /// One in this number of observations also compares the states of all shards.
 const DEEP: u64 = 8;
+/// The same during minutes of slowness. A comparison reads the whole history.
+const DEEP_WHILE_SLOW: u64 = 80;
 /// Time limit for events in a healthy cluster.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Time limit for the first leaders.
@@ -134,6 +138,7 @@ struct Run {
     /// The permanent errors of clocks, in milliseconds.
     clock_steps: BTreeMap<NodeId, i64>,
     read_nodes: Option<ReadNodes>,
+    slowness: Option<Slowness>,
 }
 
 /// The active faults of one node.
@@ -166,6 +171,7 @@ impl Run {
             active: Vec::new(),
             clock_steps: BTreeMap::new(),
             read_nodes: plan.read_nodes,
+            slowness: None,
         }
     }
 
@@ -181,6 +187,8 @@ impl Run {
             .map(|(name, value)| Arrangement::SetSetting { name: name.to_owned(), value: Some(value) });
         self.arrange(settings.collect());
         let target = self.target();
+        self.slowness = Slowness::start(&target, plan);
+        self.inject_during(plan, 0..plan.clients_from_ms()).await;
         let options = mix::Options {
             clients: 5,
             seed: self.seed,
@@ -198,6 +206,11 @@ impl Run {
         let change_readers = ChangeReaders::start(&target, plan);
         bank::borders().into_iter().for_each(|border| self.split_at(border));
         self.inject_faults(plan).await;
+        self.slowness
+            .take()
+            .into_iter()
+            .flat_map(Slowness::stop)
+            .for_each(|violation| self.watch.report(violation));
         let (mut copies, mut claims) = copies.stop();
         claims.extend(change_readers.stop());
         self.trace.log(format_args!("all faults have ended"));
@@ -253,6 +266,7 @@ impl Run {
             copy.keys.remove(&locks::KEY);
             copy.keys.remove(&counters::KEY);
             copy.keys.remove(&weak_reads::KEY);
+            copy.keys.retain(|key, _| !slowness::is_of_probe(key));
             let overbooked = seats::take_seats(&mut copy.keys);
             let violation = bank::take_accounts(&mut copy.keys).or(overbooked)?;
             Some(format!("copy at {}: {violation}", copy.at))
@@ -300,15 +314,22 @@ impl Run {
         }
     }
 
-    /// Injects all faults of the plan at their times.
+    /// Injects all faults of the plan at their times, from the start of its clients on.
     async fn inject_faults(&mut self, plan: &Plan) {
+        self.inject_during(plan, plan.clients_from_ms()..plan.ends_ms() + 500).await;
+        if plan.has_most_clocks_right() {
+            self.check_timestamps();
+        }
+    }
+
+    async fn inject_during(&mut self, plan: &Plan, period_ms: Range<u64>) {
         let began = Instant::now();
-        let mut faults = plan.faults.iter().peekable();
-        let ends = began + Duration::from_millis(plan.ends_ms() + 500);
+        let time_of = |at_ms: u64| began + Duration::from_millis(at_ms - period_ms.start);
+        let mut faults = plan.faults.iter().filter(|fault| period_ms.contains(&fault.at_ms)).peekable();
+        let ends = time_of(period_ms.end);
         while Instant::now() < ends {
             let now = Instant::now();
-            while let Some(fault) = faults.next_if(|fault| began + Duration::from_millis(fault.at_ms) <= now)
-            {
+            while let Some(fault) = faults.next_if(|fault| time_of(fault.at_ms) <= now) {
                 self.inject(fault);
             }
             self.repair();
@@ -317,9 +338,6 @@ impl Run {
                 self.observe();
             }
             sleep(OBSERVE_INTERVAL).await;
-        }
-        if plan.has_most_clocks_right() {
-            self.check_timestamps();
         }
     }
 
@@ -347,6 +365,7 @@ impl Run {
             | What::ClockJump { for_ms, .. }
             | What::Cut { for_ms, .. }
             | What::Slow { for_ms, .. }
+            | What::NarrowLink { for_ms, .. }
             | What::Lossy { for_ms, .. }
             | What::SlowDisk { for_ms, .. }
             | What::FullDisk { for_ms, .. } => {
@@ -414,6 +433,9 @@ impl Run {
                     known.delay_ms = known.delay_ms.max(*delay_ms);
                     known.clients |= clients;
                 }
+                What::NarrowLink { node, bytes_per_s, .. } => {
+                    link_state.narrow.insert(NodeId(*node), *bytes_per_s);
+                }
                 What::Lossy { lost_per_mille, doubled_per_mille, .. } => {
                     link_state.lost_per_mille = link_state.lost_per_mille.max(*lost_per_mille);
                     link_state.doubled_per_mille = link_state.doubled_per_mille.max(*doubled_per_mille);
@@ -456,12 +478,16 @@ impl Run {
             self.watch.report(error);
         }
         self.observations += 1;
-        let deep = self.observations.is_multiple_of(DEEP);
+        let deep =
+            self.observations.is_multiple_of(if self.slowness.is_some() { DEEP_WHILE_SLOW } else { DEEP });
         let open = self.cluster.open();
         let registries = open.iter().map(|(_, opened)| &*opened.registry);
         self.watch.leaders(registries);
         for (id, opened) in open {
             self.watch.node(id, &opened.registry, deep);
+            if let Some(slowness) = &mut self.slowness {
+                slowness.observe(id, &opened);
+            }
             if let Some(engine) = opened.engine.upgrade() {
                 self.watch.range_intents(id, &opened.registry, &*engine);
             }

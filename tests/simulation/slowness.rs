@@ -1,0 +1,186 @@
+//! Checks that the healthy part of a cluster keeps working while nodes are slow for minutes.
+//!
+//! 1. No log passes its limit.
+//! 2. Requests that need no slow replica keep their speed at every node, and their keys expire in time.
+//! 3. If all nodes are slow, requests with a long time limit succeed.
+//!
+//! Probes with keys of their own run beside the mixed workload, one through each node. One more client writes more than a narrow
+//! link carries.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate::client::Kv;
+use quorate::client::kv::{ReadOptions, WriteOptions};
+use quorate::env::sync::Locked;
+use quorate::error::Result;
+use quorate::testkit::mix::Target;
+use quorate::types::request::Operation;
+use quorate::types::{Key, NodeId, ReplicaId, Ttl};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::cluster::{LOG_BYTES_KEPT, Opened};
+use super::copies;
+use super::fault::Plan;
+
+/// The keys of the probes begin with one of these, which are in different shards.
+const PREFIXES: [&str; 2] = ["a-probe/", "slow/"];
+const PAUSE: Duration = Duration::from_millis(500);
+/// The time limit of a probe.
+const DEADLINE: Duration = Duration::from_secs(60);
+/// For a request without slow replicas. A read waits for a second before it leaves a lagging replica.
+const FAST_MAX: Duration = Duration::from_secs(2);
+const TTL_S: u32 = 2;
+/// How much later than its time to live a key may end. A new leader may count that time again.
+const EXPIRY_LATE_MAX: Duration = Duration::from_secs(4);
+/// How long an entry may stay in a log that is too long. In this time, a leader finds that a voter does not catch up.
+const OVERDUE_MAX: Duration = Duration::from_secs(50);
+
+/// Running probes and their observations. Dropping it stops them.
+pub struct Slowness {
+    slow_nodes: Vec<NodeId>,
+    are_all_slow: bool,
+    _probes: JoinSet<()>,
+    late: Arc<Mutex<Vec<Late>>>,
+    /// When a slow node led a shard of the probes.
+    led_slowly: Vec<Instant>,
+    /// For each log, the last entry beyond its limit at moments of the last [`OVERDUE_MAX`].
+    due: BTreeMap<ReplicaId, VecDeque<(Instant, u64)>>,
+    long_logs: BTreeMap<ReplicaId, String>,
+}
+
+/// A probe that was slow or has failed.
+struct Late {
+    what: String,
+    began: Instant,
+    has_failed: bool,
+    ended: Instant,
+}
+
+/// Whether a key belongs to the probes.
+pub fn is_of_probe(key: &Key) -> bool {
+    PREFIXES.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+}
+
+impl Slowness {
+    /// `None` if the plan has no lasting slowness.
+    pub fn start(target: &Target, plan: &Plan) -> Option<Slowness> {
+        let slow_nodes: Vec<NodeId> = plan.slow_nodes().into_iter().map(NodeId).collect();
+        if slow_nodes.is_empty() {
+            return None;
+        }
+        let (mut probes, late) = (JoinSet::new(), Arc::default());
+        for address in &target.addresses {
+            let one = Target { addresses: vec![address.clone()], ..target.clone() };
+            let (kv, node) = (Kv::new(copies::sender(&one, 0)), address.clone());
+            probes.spawn(Probe { kv, node, started: target.started, late: Arc::clone(&late) }.run());
+        }
+        probes.spawn(write_much(Kv::new(copies::sender(target, 0))));
+        Some(Slowness {
+            are_all_slow: slow_nodes.len() == target.addresses.len(),
+            slow_nodes,
+            _probes: probes,
+            late,
+            led_slowly: Vec::new(),
+            due: BTreeMap::new(),
+            long_logs: BTreeMap::new(),
+        })
+    }
+
+    pub fn observe(&mut self, node: NodeId, opened: &Opened) {
+        let leads = |prefix: &&str| opened.registry.shard_of(prefix.as_bytes()).is_ok_and(|it| it.leads());
+        if self.slow_nodes.contains(&node) && PREFIXES.iter().any(leads) {
+            self.led_slowly.push(Instant::now());
+        }
+        for group in opened.registry.groups() {
+            let Some(log) = opened.wal.log(group.replica()) else { continue };
+            let due = self.due.entry(group.replica()).or_default();
+            if due.back().is_none_or(|(at, _)| at.elapsed() >= PAUSE) {
+                let bytes_max = LOG_BYTES_KEPT.max(opened.registry.bytes_of(group.id()));
+                due.push_back((Instant::now(), log.purgeable(u64::MAX, bytes_max)));
+            }
+            let purged = log.state().purged.map_or(0, |purged| purged.index);
+            if due.pop_front_if(|(at, _)| at.elapsed() > OVERDUE_MAX).is_some_and(|(_, entry)| purged < entry)
+            {
+                let (id, view) = (group.id(), group.view());
+                let violation = format!("the log of {id} on {node} stays above its limit: {view:?}");
+                self.long_logs.entry(group.replica()).or_insert(violation);
+            }
+        }
+    }
+
+    /// Stops the probes and returns the violations.
+    pub fn stop(self) -> Vec<String> {
+        let is_excused = |late: &Late| match self.are_all_slow {
+            true => !late.has_failed,
+            false => self.led_slowly.iter().any(|at| *at + FAST_MAX >= late.began && *at <= late.ended),
+        };
+        let late = self.late.locked();
+        let late = late.iter().filter(|late| !is_excused(late)).map(|late| late.what.clone());
+        self.long_logs.values().cloned().chain(late).collect()
+    }
+}
+
+async fn write_much(kv: Kv) {
+    loop {
+        sleep(PAUSE / 2).await;
+        // The probes report errors.
+        let _ = kv
+            .put(format!("{}large", PREFIXES[1]).into(), vec![b'x'; 1_000].into(), WriteOptions::default())
+            .await;
+    }
+}
+
+/// A client that uses one node.
+struct Probe {
+    kv: Kv,
+    node: String,
+    started: Instant,
+    late: Arc<Mutex<Vec<Late>>>,
+}
+
+impl Probe {
+    async fn run(self) {
+        let [first, second] = PREFIXES.map(|prefix| Key::from(format!("{prefix}{}", self.node)));
+        let expiring = Key::from(format!("{}{}/expiring", PREFIXES[1], self.node));
+        let write = WriteOptions { deadline: Some(DEADLINE), ..WriteOptions::default() };
+        let read = ReadOptions { deadline: Some(DEADLINE), ..ReadOptions::default() };
+        let ttl = Ttl::from_seconds(TTL_S).expect("it is not 0");
+        loop {
+            sleep(PAUSE).await;
+            self.measure("a put", FAST_MAX, self.kv.put(second.clone(), "1".into(), write)).await;
+            self.measure("a get", FAST_MAX, self.kv.get(second.clone(), read)).await;
+            let puts = [&first, &second].map(|key| Operation::Put { key: key.clone(), value: "2".into() });
+            self.measure("a write to two shards", FAST_MAX, self.kv.write(Vec::new(), puts.into(), write))
+                .await;
+            let both = self.kv.batch_get(vec![first.clone(), second.clone()], read);
+            self.measure("a read of two shards", FAST_MAX, both).await;
+            let put = self.kv.put_with_ttl(Vec::new(), (expiring.clone(), "3".into()), ttl, write);
+            self.measure("a put with a time to live", FAST_MAX, put).await;
+            let expired = async {
+                while self.kv.get(expiring.clone(), read).await?.found.is_some() {
+                    sleep(PAUSE / 2).await;
+                }
+                Ok(())
+            };
+            self.measure("the end of a key", ttl.duration() + EXPIRY_LATE_MAX, expired).await;
+        }
+    }
+
+    async fn measure<T>(&self, what: &str, limit: Duration, request: impl Future<Output = Result<T>>) {
+        let began = Instant::now();
+        let error = match tokio::time::timeout(DEADLINE + limit, request).await {
+            Ok(answer) => answer.err().map(|error| error.to_string()),
+            Err(_) => Some("it has not ended".to_owned()),
+        };
+        let ended = Instant::now();
+        if error.is_some() || ended - began > limit {
+            let (node, at, took) = (&self.node, began - self.started, ended - began);
+            let what =
+                format!("{what} through {node} at {at:?} has taken {took:?}, with the error {error:?}");
+            self.late.locked().push(Late { what, began, has_failed: error.is_some(), ended });
+        }
+    }
+}
