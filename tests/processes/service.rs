@@ -17,13 +17,13 @@ use std::time::Duration;
 
 use crate::support::{READY, Rig};
 use bytes::Bytes;
-use quorate::testkit::processes::TOKEN;
+use quorate::testkit::processes::{TOKEN, free_ports};
 use quorate::wire::proto::v1;
 use quorate::wire::proto::v1::kv_client::KvClient;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use tonic::transport::Channel;
 use tonic_health::pb::HealthCheckRequest;
@@ -193,6 +193,62 @@ fn a_node_tells_its_service_manager_that_it_is_ready_and_ignores_sighup() {
     kill_process(pid, Signal::HUP).unwrap();
     kill_process(pid, Signal::TERM).unwrap();
     assert_eq!(node.wait().unwrap().code(), Some(0));
+}
+
+/// A single node and its log.
+struct LoggingNode {
+    process: tokio::process::Child,
+    log: tokio::io::Lines<tokio::io::BufReader<tokio::process::ChildStderr>>,
+}
+
+impl LoggingNode {
+    fn start(data: &Path, http: &str, arguments: &[&str]) -> LoggingNode {
+        let mut node = tokio::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+        node.args(["serve", "--insecure", "--log-format=json", "--listen-http", http, "--data-dir"])
+            .arg(data)
+            .args(["--listen-client=127.0.0.1:0", "--listen-node=127.0.0.1:0"])
+            .args(arguments);
+        let mut process = node.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let log = tokio::io::BufReader::new(process.stderr.take().unwrap()).lines();
+        LoggingNode { process, log }
+    }
+
+    /// The next line of the log that has this text.
+    async fn line_with(&mut self, text: &str) -> String {
+        loop {
+            let line = timeout(READY, self.log.next_line()).await.expect("the node logs nothing");
+            let line = line.unwrap().unwrap_or_else(|| panic!("the node has ended without {text:?}"));
+            if line.contains(text) {
+                return line;
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_waits_for_a_missing_address_and_on_request_for_a_used_port() {
+    let _permit = support::machine::take_permit();
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("n1");
+
+    // This address is reserved for documentation.
+    let mut node = LoggingNode::start(&data, "203.0.113.1:7402", &[]);
+    assert!(node.line_with("waiting for the address").await.contains("203.0.113.1:7402"));
+    let pid = Pid::from_raw(node.process.id().unwrap().try_into().unwrap()).unwrap();
+    kill_process(pid, Signal::TERM).unwrap();
+    assert_eq!(node.process.wait().await.unwrap().code(), Some(0));
+
+    let address = format!("127.0.0.1:{}", free_ports(1).unwrap()[0]);
+    let other_program = std::net::TcpListener::bind(&address).unwrap();
+    let mut node = LoggingNode::start(&data, &address, &[]);
+    node.line_with("choose another address with --listen-http").await;
+    assert_eq!(node.process.wait().await.unwrap().code(), Some(3));
+
+    let mut node = LoggingNode::start(&data, &address, &["--wait-for-addresses"]);
+    node.line_with("waiting for the address").await;
+    drop(other_program);
+    node.line_with("node started").await;
+    support::until("the node is ready", async || readyz(&address).await.starts_with("HTTP/1.1 200")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

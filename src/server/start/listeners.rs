@@ -1,11 +1,14 @@
 //! Opens the ports of a node, and starts a server on each.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
 
 use quorate_api::wire::identity::IdentityCell;
 use quorate_api::wire::tls::directory::NodeTls;
@@ -16,14 +19,67 @@ use crate::host_cell::HostCell;
 use crate::http;
 use crate::ports::{GrpcServer, Stop};
 use crate::readiness_driver;
+use crate::start::options::Options;
 use crate::start::start_error::StartError;
 
-pub(crate) async fn listen(address: SocketAddr, flag: &'static str) -> Result<TcpListener, StartError> {
+/// At boot, a machine can get its address after the node has started. A longer wait would hide a mistyped address.
+const MISSING_ADDRESS_MAX: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The open ports of a node.
+pub(crate) struct Ports {
+    pub(crate) clients: TcpListener,
+    pub(crate) nodes: TcpListener,
+    pub(crate) http: TcpListener,
+    pub(crate) api: Option<TcpListener>,
+    pub(crate) etcd: Option<TcpListener>,
+}
+
+impl Ports {
+    /// Opens all ports. While it waits for one, the others are closed, so that callers try another node at once.
+    pub(crate) async fn open(options: &Options) -> Result<Ports, StartError> {
+        let (began, mut logged) = (Instant::now(), None);
+        loop {
+            let opened = Ports::try_open(options).await;
+            let Err(StartError::Listen { address, flag, source }) = &opened else {
+                return opened;
+            };
+            if !is_worth_waiting(source.kind(), began.elapsed(), options.wait_for_addresses) {
+                return opened;
+            }
+            let cause = (*address, source.kind());
+            if logged.replace(cause) != Some(cause) {
+                warn!(%address, flag, error = %source, "cannot listen yet; waiting for the address");
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn try_open(options: &Options) -> Result<Ports, StartError> {
+        Ok(Ports {
+            clients: listen(options.listen_client, "--listen-client").await?,
+            nodes: listen(options.listen_node, "--listen-node").await?,
+            http: listen(options.listen_http, "--listen-http").await?,
+            api: maybe_listen(options.listen_api, "--listen-api").await?,
+            etcd: maybe_listen(options.listen_etcd, "--listen-etcd").await?,
+        })
+    }
+}
+
+fn is_worth_waiting(error: ErrorKind, waited: Duration, is_unlimited: bool) -> bool {
+    match error {
+        ErrorKind::AddrNotAvailable => is_unlimited || waited < MISSING_ADDRESS_MAX,
+        ErrorKind::AddrInUse => is_unlimited,
+        _ => false,
+    }
+}
+
+async fn listen(address: SocketAddr, flag: &'static str) -> Result<TcpListener, StartError> {
     let bound = TcpListener::bind(address).await;
     bound.map_err(|source| StartError::Listen { address, flag, source })
 }
 
-pub(crate) async fn maybe_listen(
+async fn maybe_listen(
     address: Option<SocketAddr>,
     flag: &'static str,
 ) -> Result<Option<TcpListener>, StartError> {

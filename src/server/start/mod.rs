@@ -54,7 +54,7 @@ use crate::ports::{GrpcServer, request_budget};
 use crate::start::assembly::Assembly;
 use crate::start::consensus::{Consensus, consensus_runtime};
 use crate::start::listeners::{
-    address, listen, maybe_listen, serve_api, serve_clients, serve_etcd, serve_http, serve_nodes,
+    Ports, address, serve_api, serve_clients, serve_etcd, serve_http, serve_nodes,
 };
 use crate::start::options::Options;
 pub use crate::start::start_error::StartError;
@@ -157,11 +157,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     let setup = formation_setup(&options);
     releases::check(&setup, Arc::clone(files), options.data_dir.clone(), channel.as_ref()).await?;
     let directory = open_directory(&options, files).await?;
-    let clients = listen(options.listen_client, "--listen-client").await?;
-    let nodes = listen(options.listen_node, "--listen-node").await?;
-    let http = listen(options.listen_http, "--listen-http").await?;
-    let api = maybe_listen(options.listen_api, "--listen-api").await?;
-    let etcd = maybe_listen(options.listen_etcd, "--listen-etcd").await?;
+    let Ports { clients, nodes, http, api, etcd } = Ports::open(&options).await?;
     let addresses = (address(&clients)?, address(&nodes)?, address(&http)?);
 
     let node = HostCell::logging_slow_requests(options.log_slow_requests);

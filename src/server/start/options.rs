@@ -141,6 +141,10 @@ options! {
         /// Address and port for keys over HTTP with JSON, usually with port 7404 [default: the API is off]
         listen_api: Option<SocketAddr> = None, "IP:PORT";
 
+        /// Wait without a time limit until the machine has each listen address and its port is free [default: wait up to
+        /// a minute for an address, and not for a port]
+        wait_for_addresses: bool = false, "BOOL";
+
         /// Host names that requests to the console and to --listen-api may use without TLS, besides localhost and IP
         /// addresses: kv.example.com,n1. Other names are refused, so that no website can read data through its own
         /// [default: none on loopback, all on other addresses]
