@@ -21,6 +21,7 @@ use tikv_jemallocator::Jemalloc;
 static ALLOCATOR: Jemalloc = Jemalloc;
 
 fn main() -> ExitCode {
+    cli::host_names::use_built_in_sources();
     let typed: Vec<OsString> = std::env::args_os().collect();
     let cli = match cli::parse(typed.clone()) {
         Ok(cli) => cli,

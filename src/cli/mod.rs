@@ -6,6 +6,7 @@
 
 pub mod arguments;
 pub mod usage;
+pub mod host_names;
 mod manual_pages;
 pub mod decoders;
 pub mod verify;

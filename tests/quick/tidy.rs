@@ -86,7 +86,7 @@ const IMPURE_PATHS: &[&str] = &["fs", "net", "thread", "process", "env"];
 const VALUES: &[&str] =
     &["IpAddr", "Ipv4Addr", "Ipv6Addr", "SocketAddr", "SocketAddrV4", "SocketAddrV6", "AddrParseError"];
 
-const UNSAFE_HOME: &str = "src/storage/engine/sled.rs";
+const UNSAFE_HOMES: &[&str] = &["src/storage/engine/sled.rs", "src/cli/host_names.rs"];
 
 /// Besides the packages, the folders in which a module uses only the modules that are declared above it.
 const ORDERED: &[&str] = &[
@@ -117,7 +117,6 @@ fn tools_and_tests_use_a_cluster_only_as_clients() {
 
 fn complaints(sources: &[Source]) -> Vec<String> {
     let mut found = Vec::new();
-    let mut unsafe_allowed = Vec::new();
     for source in sources {
         states_its_purpose(source, &mut found);
         let code = Code::of(source);
@@ -133,9 +132,8 @@ fn complaints(sources: &[Source]) -> Vec<String> {
         if doc_of(&source.text).contains("Pure") {
             code.without_tests().is_pure(&mut found);
         }
-        unsafe_allowed.extend(code.unsafe_allowed());
+        unsafe_only_at_home(source, &code.unsafe_allowed(), &mut found);
     }
-    one_unsafe(sources, &unsafe_allowed, &mut found);
     found
 }
 
@@ -167,18 +165,16 @@ fn states_its_purpose(source: &Source, found: &mut Vec<String>) {
     }
 }
 
-fn one_unsafe(sources: &[Source], allowed: &[String], found: &mut Vec<String>) {
-    let wanted = usize::from(sources.iter().any(|source| source.path == UNSAFE_HOME));
-    if allowed.len() != wanted {
+fn unsafe_only_at_home(source: &Source, allowed: &[String], found: &mut Vec<String>) {
+    if !UNSAFE_HOMES.contains(&source.path.as_str()) {
+        let homes = UNSAFE_HOMES.join(" and ");
+        found.extend(allowed.iter().map(|at| format!("{at}: `allow(unsafe_code)` belongs only in {homes}")));
+    } else if allowed.len() != 1 {
         found.push(format!(
-            "`allow(unsafe_code)` must stand once, in {UNSAFE_HOME}; it stands at: [{}]",
+            "`allow(unsafe_code)` must stand once in {}; it stands at: [{}]",
+            source.path,
             allowed.join(", ")
         ));
-    }
-    for location in allowed {
-        if !location.starts_with(UNSAFE_HOME) {
-            found.push(format!("{location}: `allow(unsafe_code)` belongs in {UNSAFE_HOME} alone"));
-        }
     }
 }
 
@@ -462,7 +458,7 @@ mod bad_sources {
     }
 
     #[test]
-    fn the_one_allowance_for_unsafe_code() {
+    fn unsafe_code_is_allowed_once_in_each_of_its_homes() {
         accepted("src/storage/engine/sled.rs", "#[allow(unsafe_code)]\nfn f() {}");
         refused("src/storage/engine/sled.rs", "fn f() {}", "must stand once");
         refused(
@@ -470,8 +466,7 @@ mod bad_sources {
             "#[allow(unsafe_code)]\nfn f() {}\n#[allow(unsafe_code)]\nfn g() {}",
             "must stand once",
         );
-        let said = check("src/high.rs", "//! A file.\n#![allow(unsafe_code)]\n");
-        assert_eq!(said.len(), 2, "{said:?}");
+        refused("src/high.rs", "#![allow(unsafe_code)]", "belongs only in");
     }
 
     #[test]
