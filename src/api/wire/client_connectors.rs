@@ -1,6 +1,6 @@
 //! The connections of a client for calls that would disturb its other calls to the same node.
 //!
-//! - **Watches** wait for a long time, and a node accepts only 1,024 calls on one connection.
+//! - **Watches** wait for a long time, and a connection takes only a limited number of calls.
 //! - **Large messages** delay small ones on a slow link. They also delay pings, so that the node would seem to be paused.
 
 use std::sync::{Arc, Mutex};
@@ -12,8 +12,9 @@ use crate::wire::connector::{Connector, KeepAlive};
 use crate::wire::request::{Call, KeyRequest, KeyspaceRequest, Request};
 use crate::wire::tls::directory::OutgoingTls;
 
-/// Calls on one connection. Full: another connection is opened.
-const CALLS_MAX: usize = 1_000;
+/// Calls on one connection. A node accepts 1,024, but proxies only 100 or 128, and further calls wait without an error. Full:
+/// another connection is opened.
+const CALLS_MAX: usize = 100;
 /// The longest write that shares the connection of small requests. It takes a quarter of a second at 2 Mbit/s.
 pub(super) const SMALL_BYTES_MAX: usize = 64 * 1024;
 /// The time of a first attempt. The size of an answer is not known in advance, but a client allows more time for a read that
@@ -87,17 +88,18 @@ mod tests {
     }
 
     #[test]
-    fn watches_never_fill_a_connection() {
+    fn watches_never_exceed_the_calls_that_a_proxy_accepts() {
+        const ACCEPTED: usize = 100;
         let connectors = ClientConnectors::new("n1:7400", "n1", None);
         let wait = Duration::from_secs(20);
         let watch =
             WatchShard { range: KeyRange::ALL, part: KeyRange::ALL, after: None, wait, age_max: wait };
         let watch = call(KeyRequest::WatchShard(watch), 2);
-        let calls: Vec<_> = (0..=CALLS_MAX).map(|_| connectors.of(&watch).unwrap()).collect();
-        assert!(Arc::ptr_eq(&calls[0], &calls[CALLS_MAX - 1]));
-        assert!(!Arc::ptr_eq(&calls[0], &calls[CALLS_MAX]));
+        let calls: Vec<_> = (0..=ACCEPTED).map(|_| connectors.of(&watch).unwrap()).collect();
+        assert!(Arc::ptr_eq(&calls[0], &calls[ACCEPTED - 1]));
+        assert!(!Arc::ptr_eq(&calls[0], &calls[ACCEPTED]));
         drop(calls);
-        let _calls: Vec<_> = (0..=CALLS_MAX).map(|_| connectors.of(&watch)).collect();
+        let _calls: Vec<_> = (0..=ACCEPTED).map(|_| connectors.of(&watch)).collect();
         assert_eq!(connectors.watches.locked().len(), 2, "the connections are used again");
     }
 

@@ -8,11 +8,9 @@ from quorate._rules.effects import Method
 from quorate._rules.failures import Failure
 from quorate._transport import Certificates, Transport, Use
 
-# A node takes 1,024 calls on one connection, and gRPC delays further ones without an error.
-CALLS_MAX = 1_000
-# Watches use the connection of small requests while it has fewer calls. A watch on a connection of its own
-# makes gRPC crash in many forked children.
-SHARED_CALLS_MAX = 100
+# Calls on one connection. A node takes 1,024, but proxies only 100 or 128, and gRPC delays further ones
+# without an error. Full: another connection is opened.
+CALLS_MAX = 100
 
 
 @dataclass(eq=False)
@@ -51,7 +49,8 @@ class Connections:
         with self._mutex:
             if self.is_closed:
                 return None
-            if use is Use.WATCHES and self._calls(address, Use.SMALL) < SHARED_CALLS_MAX:
+            # A watch on a connection of its own makes gRPC crash in many forked children.
+            if use is Use.WATCHES and self._calls(address, Use.SMALL) < CALLS_MAX:
                 use = Use.SMALL
             known = self._open.setdefault((address, use), [])
             found = next((each for each in known if not each.is_retired and each.calls < CALLS_MAX), None)

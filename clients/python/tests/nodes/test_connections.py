@@ -1,8 +1,15 @@
 """When a client opens connections."""
 
 import socket
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+
+import grpc
+
+from quorate._connections import Connections
+from quorate._rules.settings import settings_of
+from quorate._transport import Transport, Use
 
 from .cluster import PATIENCE
 from .relay import Relay
@@ -27,3 +34,13 @@ def test_client_keeps_trying_a_failed_node_at_short_intervals(connect):
             for _ in range(15):
                 listener.accept()[0].close()
         assert request.exception(PATIENCE).reason == "CLOSED"
+
+
+def test_no_connection_gets_more_calls_than_a_proxy_takes():
+    address = "127.0.0.1:7400"
+    # A channel connects only at its first call.
+    connections = Connections(Transport(settings_of({}, address, None, None, None, None)), grpc)
+    calls = Counter(connections.take(address, use) for use in Use for _ in range(250))
+    for channel in connections.close():
+        channel.close()
+    assert max(calls.values()) == 100

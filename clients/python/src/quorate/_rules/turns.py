@@ -6,7 +6,7 @@ from collections.abc import Callable
 from itertools import count
 
 BYTES_MAX = 4 * 2**20
-# An attempt counts at least this much, which allows 256. A node takes 1,024 calls on one connection.
+# An attempt counts at least this much, which allows 256.
 BYTES_LEAST = 16 * 2**10
 
 
