@@ -130,6 +130,14 @@ def test_bad_pairs_fail_alone():
     assert error.stopped_by is None
 
 
+@pytest.mark.parametrize("row", [{"key": "k", "value": "v"}, {"k", "v"}])
+def test_mapping_or_set_is_no_pair(row):
+    store = Store()
+    error = store.incomplete([row, ["a", "1"]])
+    assert [(key, type(cause)) for key, cause in error.failed] == [(row, TypeError)]
+    assert store.stored() == [(b"a", b"1")]
+
+
 def test_message_names_the_first_failed_key_of_the_input():
     store = Store(refuse=lambda keys: refusal("invalid", field="operations.key") if b"b" in keys else None)
     error = store.incomplete([("a", "v"), ("b", "v"), ("c", 5)])

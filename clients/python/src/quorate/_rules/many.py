@@ -5,7 +5,7 @@ An overload stops it only if no write succeeds meanwhile: under a rate limit, it
 """
 
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, NamedTuple
@@ -257,8 +257,8 @@ def _is_caused_by_a_pair(error: QuorateError) -> bool:
 
 
 def _unpack(given: Any) -> tuple[Any, Any]:
-    """A text of two characters would pass as a pair."""
-    if isinstance(given, str | bytes):
+    """Two characters, the two keys of a mapping, or a set of two in any order would pass as a pair."""
+    if isinstance(given, str | bytes | Mapping | Set):
         raise TypeError(f"a pair must be a key and a value, not {type(given).__name__}")
     key, value = given
     return key, value
