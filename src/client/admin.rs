@@ -144,12 +144,13 @@ impl Admin {
     /// for each, with the time limit `each`. Cancel-safe.
     ///
     /// # Errors
-    /// The first error if no node responds.
+    /// The first error if no node responds. [`Error::Invalid`] if nodes of two clusters do.
     pub async fn cluster(&self, each: Duration) -> Result<ClusterStatus> {
-        let given = self.sender.addresses();
+        let given = self.ask_all(self.sender.addresses(), each).await;
+        check_one_cluster(&given)?;
         let mut cluster =
             ClusterStatus { nodes: BTreeMap::new(), silent: BTreeMap::new(), unreachable: BTreeMap::new() };
-        for (address, answer) in self.ask_all(given, each).await {
+        for (address, answer) in given {
             match answer {
                 Ok(status) => {
                     cluster.nodes.insert(status.member.id, status);
@@ -325,6 +326,18 @@ impl Admin {
         });
         join_all(questions).await
     }
+}
+
+/// Each cluster numbers its own nodes and groups, so the answers of two clusters cannot be combined.
+fn check_one_cluster(answers: &[(String, Result<NodeStatus>)]) -> Result<()> {
+    let mut clusters =
+        answers.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?.cluster)));
+    let Some((first, cluster)) = clusters.next() else { return Ok(()) };
+    let Some((second, other)) = clusters.find(|(_, other)| *other != cluster) else { return Ok(()) };
+    let reason = format!(
+        "{first} belongs to cluster {cluster}, but {second} belongs to cluster {other}; give only nodes of one cluster"
+    );
+    Err(Error::invalid("endpoints", reason))
 }
 
 fn missing_members(cluster: &ClusterStatus) -> Vec<Member> {

@@ -47,3 +47,4 @@ mod transactions;
 mod users;
 mod verify;
 mod watch;
+mod wrong_endpoints;

@@ -35,7 +35,7 @@ use crate::wire::request::{
     AdminRequest, AppendRequest, AppendResponse, Call, Channel, InternalRequest, InternalResponse,
     RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest, Service, SnapshotHeader,
 };
-use crate::wire::status::{REQUIRES_TLS, SentCall};
+use crate::wire::status::{HTTP_PORT, REQUIRES_TLS, SentCall};
 use crate::wire::streams::StreamTarget;
 use crate::wire::tls::directory::{ClientTls, NodeTls, OutgoingTls};
 use crate::wire::trace::{Kind, Span};
@@ -266,11 +266,14 @@ impl Peer {
     }
 
     /// Makes an error final if a retry of the client cannot succeed. A node retries, because the other node may be
-    /// restarted without TLS.
+    /// restarted without TLS. A node also needs another port than a client.
     fn error_of_call(&self, error: Error) -> Error {
         match error {
             Error::Unavailable { reason, .. } if self.is_of_client && reason == REQUIRES_TLS => {
                 Error::Unauthenticated { reason: format!("{}: {reason}", self.what) }
+            }
+            Error::Invalid { field, reason } if !self.is_of_client && reason == HTTP_PORT => {
+                Error::invalid(field, "this is a port for HTTP; use the one for other nodes, 7401 by default")
             }
             error => error,
         }

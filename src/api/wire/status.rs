@@ -27,6 +27,9 @@ use crate::wire::proto::v1::numbered_answer::Failure;
 /// What a client without TLS is told when it connects to a port with TLS.
 pub const REQUIRES_TLS: &str = "this port requires TLS; use --tls-dir";
 
+/// What a client is told when it connects to a port for HTTP, such as that of the console.
+pub(super) const HTTP_PORT: &str = "this is a port for HTTP; use the one for clients, 7400 by default";
+
 /// How tonic describes an answer of HTTP without gRPC.
 const NOT_FOUND: &str = "status: 404 Not Found";
 
@@ -340,8 +343,7 @@ impl SentCall<'_> {
         }
         // A port for HTTP, such as the port of the console, has not executed the call.
         if status.message().contains(NOT_FOUND) {
-            let reason = "this port does not serve clients; use another one, 7400 by default";
-            return Error::invalid(self.what, reason);
+            return Error::invalid(self.what, HTTP_PORT);
         }
         if is_timeout(status) {
             return self.timed_out();

@@ -6,7 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import grpc
+import pytest
 
+import quorate
 from quorate._connections import Connections
 from quorate._rules.settings import settings_of
 from quorate._transport import Transport, Use
@@ -44,3 +46,9 @@ def test_no_connection_gets_more_calls_than_a_proxy_takes():
     for channel in connections.close():
         channel.close()
     assert max(calls.values()) == 100
+
+
+def test_error_at_the_http_port_names_the_right_port(cluster, connect, kind):
+    db = connect(kind, cluster.nodes[0].http_address, timeout=3)
+    with pytest.raises(quorate.Unavailable, match=r"port for HTTP .*; use the port for clients, 7400"):
+        db.get("k")

@@ -523,12 +523,7 @@ fn unfinished(error: Error) -> Failure {
 async fn nodes(context: &Context) -> Result<(ClusterId, Vec<Node>), Failure> {
     let status = context.admin()?.cluster(STATUS_WAIT).await?;
     let given = context.endpoints();
-    let mut clusters = status.nodes.values().map(|node| node.cluster);
-    let cluster = clusters.next().expect("the status has at least one node");
-    if clusters.any(|other| other != cluster) {
-        let reason = "the nodes in --endpoints belong to different clusters; nothing was written";
-        return Err(Failure::bad_input(reason));
-    }
+    let cluster = status.nodes.values().next().expect("the status has at least one node").cluster;
     let nodes = status.nodes.values().map(|node| {
         let address = node.member.client_address.clone();
         let endpoints = [vec![address.clone()], given.clone()].concat();

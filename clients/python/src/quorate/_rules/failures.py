@@ -76,7 +76,7 @@ def of_status(address: str, text: str, trailer: bytes) -> Failure:
     """The failure of a call, from its text and its trailer `grpc-status-details-bin`."""
     detail = _find_detail(trailer)
     if detail is None:
-        return no_answer(address, text)
+        return no_answer(address, _with_advice_on_port(text))
     kind = detail.WhichOneof("kind") or "other"
     is_behind = detail.too_late_to_know.HasField("behind_ms")
     return Failure(
@@ -102,6 +102,16 @@ def of_write(request: WriteRequest | DeleteRangeRequest, failure: Failure) -> Fa
     field = "conditions.no_other_keys"
     reason = "a node of the cluster does not support conditions on ranges; upgrade all nodes"
     return replace(failure, message=f"{field}: {reason}; nothing was changed", subject=field)
+
+
+def _with_advice_on_port(text: str) -> str:
+    """The request is still retried, because another endpoint may be right, or a proxy may recover."""
+    advice = "use the port for clients, 7400 by default"
+    if text.endswith("status: 404"):
+        return f"this is a port for HTTP (status 404); {advice}"
+    if text == "UNIMPLEMENTED":
+        return f"UNIMPLEMENTED: this is a port of another API, such as etcd's, or an old node; {advice}"
+    return text
 
 
 def _find_detail(trailer: bytes) -> ErrorDetail | None:

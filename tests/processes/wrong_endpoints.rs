@@ -1,0 +1,54 @@
+//! An address of the wrong port or of another cluster gives an error that says which one is right.
+
+#![allow(clippy::unwrap_used)]
+
+use serde_json::Value as Json;
+use tokio::process::Command;
+
+use crate::support::{Rig, run, try_run};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_http_port_refers_clients_and_joining_nodes_to_their_own_ports() {
+    let rig = Rig::start_nodes(1, &[]).await;
+    let http = rig.processes.http_address(0);
+    let (code, error) = try_run(&http, "get key").await.unwrap_err();
+    assert!(code == 3 && error.contains("port for HTTP; use the one for clients, 7400"), "{code}: {error}");
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    node.args(["serve", "--name=n2", "--join", &http, "--data-dir"]).arg(dir.path().join("n2")).args([
+        "--listen-client=127.0.0.1:0",
+        "--listen-node=127.0.0.1:0",
+        "--listen-http=127.0.0.1:0",
+    ]);
+    let ended = node.kill_on_drop(true).output().await.unwrap();
+    let error = String::from_utf8(ended.stderr).unwrap();
+    assert_eq!(ended.status.code(), Some(3), "{error}");
+    assert!(error.contains("port for HTTP; use the one for other nodes, 7401"), "{error}");
+}
+
+async fn cluster_at(endpoints: &str, options: &str) -> String {
+    let status: Json =
+        serde_json::from_str(&run(endpoints, &format!("status -o json{options}")).await).unwrap();
+    status["cluster"].as_str().unwrap().to_owned()
+}
+
+/// Both nodes have the same id.
+#[tokio::test(flavor = "multi_thread")]
+async fn endpoints_of_two_clusters_are_refused_unless_one_is_chosen() {
+    let (first, second) = (Rig::start_nodes(1, &[]).await, Rig::start_nodes(1, &[]).await);
+    let endpoints = [first.endpoints(), second.endpoints()];
+    let clusters = [cluster_at(&endpoints[0], "").await, cluster_at(&endpoints[1], "").await];
+    let both = endpoints.join(",");
+    for command in ["status", "node list", "shard list"] {
+        let (code, error) = try_run(&both, command).await.unwrap_err();
+        assert_eq!(code, 3, "{command}: {error}");
+        for (endpoint, cluster) in endpoints.iter().zip(&clusters) {
+            assert!(
+                error.contains(&format!("{endpoint} belongs to cluster {cluster}")),
+                "{command}: {error}"
+            );
+        }
+    }
+    assert_eq!(cluster_at(&both, &format!(" --cluster {}", clusters[1])).await, clusters[1]);
+}
