@@ -3,6 +3,8 @@
 #   QUORATE_COMPOSE_EXTRA=deploy/compose.tls.yaml deploy/up
 #   docker compose -f deploy/compose.yaml -f deploy/compose.tls.yaml up -d
 #
+# docker-compose 1 needs `build` before its first `up`.
+#
 # The service `certs` creates the certificates at the first start and renews them at later ones. The volume `ca`
 # contains the key of the certificate authority and the certificate for clients on this machine. docs/security.md
 # shows how to copy it.
@@ -10,9 +12,7 @@
 services:
   certs: &certs
     image: quorate:${QUORATE_TAG:-latest}
-    build:
-      context: ..
-      dockerfile: ${QUORATE_DOCKERFILE:-deploy/Dockerfile}
+    pull_policy: never
     command: [cert, node, --dir, /certs, n1, n2, n3]
     network_mode: none
     read_only: true

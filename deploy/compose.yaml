@@ -25,9 +25,8 @@ x-environment: &environment
 
 x-container: &container
   image: quorate:${QUORATE_TAG:-latest}
-  build:
-    context: ..
-    dockerfile: ${QUORATE_DOCKERFILE:-deploy/Dockerfile}
+  # The service n1 builds the image. If several services built it at once, all but one could fail.
+  pull_policy: never
   networks: [quorate]
   restart: unless-stopped
   read_only: true
@@ -48,6 +47,9 @@ x-node: &node
 services:
   n1:
     <<: *node
+    build:
+      context: ..
+      dockerfile: ${QUORATE_DOCKERFILE:-deploy/Dockerfile}
     hostname: n1
     environment:
       <<: *environment
@@ -92,6 +94,7 @@ services:
   # Makes backups, proves them, and keeps them for 7 days. QUORATE_BACKUP_OPTIONS replaces `--keep 7d`. To encrypt them,
   # create a key, and keep a copy of it elsewhere:
   #
+  #   deploy/build
   #   docker compose -f deploy/compose.yaml run --name new-key backup backup new-key /keys/backup.keys
   #   docker cp new-key:/keys/backup.keys . && docker rm new-key
   #   COMPOSE_PROFILES=backup QUORATE_BACKUP_OPTIONS="--keep 7d --key-file /keys/backup.keys" deploy/up

@@ -136,6 +136,9 @@ async fn a_cluster_with_tls_loses_no_write_when_its_leader_is_killed() {
         return;
     }
     let mut containers = Containers::up_with_profile(Path::new("deploy/compose.tls.yaml"), "backup");
+    // Services that build one tag at once can fail with "already exists".
+    let services = output_text(&containers.compose(&["--profile", "backup", "config"]));
+    assert_eq!(services.matches(" build:\n").count(), 1, "{services}");
     docker(&["exec", &containers.id(0), "/quorate", "put", "greeting", "hello"]);
     let directory = tempfile::tempdir().unwrap();
     let certificate = containers.create_certificate(directory.path());
