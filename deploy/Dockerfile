@@ -3,6 +3,8 @@ ARG RUST_IMAGE=rust:1.95-bookworm
 FROM ${RUST_IMAGE} AS build
 WORKDIR /build
 COPY Cargo.toml Cargo.lock ./
+# Has the page size for ARM.
+COPY .cargo .cargo
 # Not built, but Cargo.toml refers to files in these folders.
 COPY benches benches
 COPY tests tests
