@@ -84,10 +84,70 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: quorate, namespace: down }
             exp_annotations: &down
-              summary: No node of the cluster answers
+              summary: No node of the cluster answers, or none that answers leads a group
               description: Start the nodes. If they are running, check the network and the targets of Prometheus.
           - exp_labels: { severity: critical, job: quorate, namespace: gone }
             exp_annotations: *down
+
+  - name: a cluster is down when only nodes without voters answer, and not when it has lost one shard or has its leaders elsewhere
+    interval: 30s
+    input_series:
+      - series: up{job="quorate", namespace="down", instance="reader"}
+        values: 1x10
+      - series: quorate_groups{job="quorate", namespace="down", instance="reader"}
+        values: 3x10
+      - series: quorate_leaders{job="quorate", namespace="down", instance="reader"}
+        values: 0x10
+      - series: quorate_groups_without_leader{job="quorate", namespace="down", instance="reader"}
+        values: 3x10
+      - series: up{job="quorate", namespace="down", instance="empty"}
+        values: 1x10
+      - series: quorate_groups{job="quorate", namespace="down", instance="empty"}
+        values: 0x10
+      - series: quorate_leaders{job="quorate", namespace="down", instance="empty"}
+        values: 0x10
+      - series: quorate_groups_without_leader{job="quorate", namespace="down", instance="empty"}
+        values: 0x10
+      - series: up{job="quorate", namespace="one-shard", instance="n1"}
+        values: 1x10
+      - series: quorate_groups{job="quorate", namespace="one-shard", instance="n1"}
+        values: 3x10
+      - series: quorate_leaders{job="quorate", namespace="one-shard", instance="n1"}
+        values: 2x10
+      - series: quorate_groups_without_leader{job="quorate", namespace="one-shard", instance="n1"}
+        values: 1x10
+      - series: up{job="quorate", namespace="elsewhere", instance="reader"}
+        values: 1x10
+      - series: quorate_groups{job="quorate", namespace="elsewhere", instance="reader"}
+        values: 3x10
+      - series: quorate_leaders{job="quorate", namespace="elsewhere", instance="reader"}
+        values: 0x10
+      - series: quorate_groups_without_leader{job="quorate", namespace="elsewhere", instance="reader"}
+        values: 0x10
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: QuorateClusterDown
+        exp_alerts:
+          - exp_labels: { severity: critical, job: quorate, namespace: down }
+            exp_annotations: *down
+
+  - name: a certificate is reported after its renewal is overdue
+    interval: 1m
+    input_series:
+      - series: quorate_certificate_expires_seconds{instance="due"}
+        values: 2505600x70
+      - series: quorate_certificate_expires_seconds{instance="overdue"}
+        values: 1728000x70
+    alert_rule_test:
+      - eval_time: 50m
+        alertname: QuorateCertificateExpires
+      - eval_time: 65m
+        alertname: QuorateCertificateExpires
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: overdue }
+            exp_annotations:
+              summary: The certificate of overdue or its CA expires in 20d 0h 0m 0s
+              description: Renew it. The manual says how, in the chapter on security.
 
   - name: a cluster is down when Prometheus has no target at all
     interval: 30s

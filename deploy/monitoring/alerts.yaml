@@ -12,18 +12,23 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: Start the node again. After 5 minutes, its replicas are replaced by others.
 
-      # Service discovery drops a node without an address, and then `up` has no value for it.
+      # Service discovery drops a node without an address, and then `up` has no value for it. A node does not count if it has no
+      # replica, or if it leads no group and lacks leaders, as one with only read replicas does while all voters are down.
       - alert: QuorateClusterDown
         expr: >-
           (
           group by (job, namespace, cluster) (last_over_time(up{job="quorate"}[6h]))
-          unless group by (job, namespace, cluster) (up{job="quorate"} == 1)
+          unless group by (job, namespace, cluster) (
+          up{job="quorate"} == 1
+          unless on (job, namespace, cluster, instance)
+          (quorate_groups == 0 or (quorate_leaders == 0 and quorate_groups_without_leader > 0))
+          )
           )
           or absent_over_time(up{job="quorate"}[6h])
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: No node of the cluster answers
+          summary: No node of the cluster answers, or none that answers leads a group
           description: Start the nodes. If they are running, check the network and the targets of Prometheus.
 
       - alert: QuorateNodeSilent
@@ -171,8 +176,10 @@ groups:
           summary: "{{ $labels.instance }} refuses connections or requests"
           description: A limit of the node is reached. The errors of the clients and the log name it.
 
+      # By default, cert-manager renews a certificate when 30 days are left.
       - alert: QuorateCertificateExpires
-        expr: quorate_certificate_expires_seconds < 30 * 86400
+        expr: quorate_certificate_expires_seconds < 21 * 86400
+        for: 1h
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} or its CA expires in {{ $value | humanizeDuration }}"

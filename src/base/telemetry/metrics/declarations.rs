@@ -282,7 +282,7 @@ pub(super) const DECLARED: &[Declared] = &[
         CERTIFICATE_EXPIRES,
         Kind::Gauge,
         Unit::Seconds,
-        "Time until the node's certificate or its CA expires, whichever is first, with --tls-dir. Alert below 30 days.",
+        "Time until the node's certificate or its CA expires, whichever is first, with --tls-dir. Alert below 21 days.",
     ),
     Declared(
         LOG_LINES_DROPPED,
