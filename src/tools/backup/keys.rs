@@ -13,6 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::rand::{SecureRandom as _, SystemRandom};
 
 use quorate_base::env::rng::Randomness;
 
@@ -62,7 +63,9 @@ impl BackupKey {
 
     /// Encrypts `content`. [`BackupKey::open`] will need the same `context`, which is not stored.
     pub fn seal(&self, mut content: Vec<u8>, context: &[u8]) -> Vec<u8> {
-        let salt: [u8; SALT_BYTES] = Randomness.bytes();
+        // Not from a generator in this process: a clone of the machine would have its state too, and repeat the salts.
+        let mut salt = [0; SALT_BYTES];
+        SystemRandom::new().fill(&mut salt).expect("the operating system has random numbers");
         let (key, nonce) = self.of_file(&salt);
         let sealed = key.seal_in_place_append_tag(nonce, Aad::from(context), &mut content);
         sealed.expect("files are far shorter than the 64 GiB that the cipher allows");
@@ -146,6 +149,16 @@ mod tests {
             assert_eq!(key.open(flipped, b"context"), None, "byte {at}");
             assert_eq!(key.open(sealed[..at].to_vec(), b"context"), None, "{at} bytes");
         }
+    }
+
+    #[test]
+    fn processes_with_the_same_memory_use_different_salts() {
+        let key = Keys::default().another();
+        let sealed = || {
+            let _same_state = quorate_base::env::rng::seed_thread(1);
+            key.seal(b"marker".to_vec(), b"")
+        };
+        assert_ne!(sealed(), sealed());
     }
 
     #[test]
