@@ -5,7 +5,7 @@
 //! reason.
 //!
 //! An incremental copy reads only the changes since an earlier timestamp. Where a shard no longer keeps the history of
-//! that time, it reads all keys.
+//! that time, it reads all keys. Neighboring ranges without changes share one empty file.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -87,6 +87,8 @@ pub struct Copied {
     pub etcd_keyspaces: BTreeSet<String>,
     /// Whether some records have a time to live.
     pub has_ttls: bool,
+    /// Ranges without changes that have no file yet, in the order of their keys.
+    unchanged: Vec<KeyRange>,
 }
 
 /// Where and when a part of the range is read.
@@ -114,7 +116,7 @@ impl Copier<'_> {
         });
         let copies =
             stream::iter(copies).buffered(GROUPS_AT_ONCE_MAX.min(GROUPS_OF_A_NODE * self.nodes.len()));
-        copies
+        let mut all = copies
             .try_fold(Copied::default(), async |mut all, group| {
                 all.files.extend(group.files);
                 all.missing.extend(group.missing);
@@ -122,9 +124,37 @@ impl Copier<'_> {
                 all.in_full.extend(group.in_full);
                 all.etcd_keyspaces.extend(group.etcd_keyspaces);
                 all.has_ttls |= group.has_ttls;
+                all.unchanged.extend(group.unchanged);
                 Ok(all)
             })
-            .await
+            .await?;
+        for KeyRange { start, end } in joined(std::mem::take(&mut all.unchanged)) {
+            all.files.push(self.write(Draft::new(start, self.after, self.survey.at), end).await?);
+        }
+        all.files.sort_by(|one, other| one.start.cmp(&other.start));
+        Ok(all)
+    }
+
+    /// Stores a file that ends before the key `end`.
+    async fn write(&self, draft: Draft, end: Option<Key>) -> Result<FileEntry> {
+        let file = draft.writer.finish(self.store.keys().newest());
+        let number = self.last_file.fetch_add(1, Ordering::Relaxed) + 1;
+        let name = format!("{number:05}.data");
+        let (cluster, backup) = &self.folder;
+        let path = catalog::path(cluster, backup, &name);
+        let written = self.store.write(&path, file.bytes.clone()).await;
+        written.map_err(|error| error.of_copy(&format!("write {path}")))?;
+        Ok(FileEntry {
+            name,
+            start: draft.start,
+            end,
+            from: draft.from,
+            to: draft.at,
+            records: file.records,
+            bytes: file.bytes.len() as u64,
+            longest_key: file.longest_key,
+            sha256: file.sha256(),
+        })
     }
 
     /// Waits as long as the rate requires.
@@ -150,6 +180,18 @@ fn groups(range: &KeyRange, mut starts: Vec<Key>) -> Vec<KeyRange> {
     }
     groups.push(rest);
     groups
+}
+
+/// Joins each range with the next one, if that begins at its end.
+fn joined(ranges: Vec<KeyRange>) -> Vec<KeyRange> {
+    let mut joined: Vec<KeyRange> = Vec::new();
+    for range in ranges {
+        match joined.last_mut() {
+            Some(last) if last.end.as_ref() == Some(&range.start) => last.end = range.end,
+            Some(_) | None => joined.push(range),
+        }
+    }
+    joined
 }
 
 /// Copies consecutive shards.
@@ -343,24 +385,12 @@ impl Group<'_> {
         let Some(draft) = self.draft.take() else {
             return Ok(());
         };
-        let file = draft.writer.finish(self.copier.store.keys().newest());
-        let number = self.copier.last_file.fetch_add(1, Ordering::Relaxed) + 1;
-        let name = format!("{number:05}.data");
-        let (cluster, backup) = &self.copier.folder;
-        let path = catalog::path(cluster, backup, &name);
-        let written = self.copier.store.write(&path, file.bytes.clone()).await;
-        written.map_err(|error| error.of_copy(&format!("write {path}")))?;
-        self.copied.files.push(FileEntry {
-            name,
-            start: draft.start,
-            end,
-            from: draft.from,
-            to: draft.at,
-            records: file.records,
-            bytes: file.bytes.len() as u64,
-            longest_key: file.longest_key,
-            sha256: file.sha256(),
-        });
+        // Changes are only read up to the timestamp of the backup, so all of these files have the same span of time.
+        if draft.from != Timestamp::ZERO && draft.last_key.is_none() {
+            self.copied.unchanged.push(KeyRange { start: draft.start, end });
+        } else {
+            self.copied.files.push(self.copier.write(draft, end).await?);
+        }
         Ok(())
     }
 }

@@ -38,6 +38,26 @@ async fn the_state_at_every_moment_between_backups_can_be_restored() {
 }
 
 #[tokio::test]
+async fn neighboring_shards_without_changes_share_a_file() {
+    let (cluster, place) = (Cluster::new(), Place::new());
+    for key in ["b", "c", "d", "e"] {
+        cluster.store(key, "old");
+        cluster.split(key);
+    }
+    place.create(&cluster, &[]).await;
+    for (changed, data_files) in [(&[][..], 1), (&["c"], 3), (&["a", "e"], 3)] {
+        for key in changed {
+            cluster.store(*key, "new");
+        }
+        cluster.state().timestamp.0 += 1;
+        let (name, previous) = place.create(&cluster, &["--incremental"]).await;
+        assert!(previous.is_some());
+        assert_eq!(std::fs::read_dir(place.folder(&cluster, &name)).unwrap().count(), data_files + 1);
+        assert_eq!(place.restored(&[]).await, values(&cluster));
+    }
+}
+
+#[tokio::test]
 async fn a_full_copy_replaces_changes_that_are_not_known_any_more() {
     let (cluster, place) = (Cluster::new(), Place::new());
     change(&cluster, 0).await;

@@ -25,6 +25,11 @@ impl Place {
         self.backups.path().to_str().unwrap()
     }
 
+    /// The folder of a backup.
+    pub(super) fn folder(&self, cluster: &Cluster, backup: &str) -> std::path::PathBuf {
+        self.backups.path().join(cluster.state().cluster.to_string()).join(backup)
+    }
+
     /// The path of a file outside the backups.
     pub(super) fn file(&self, name: &str) -> String {
         self.others.path().join(name).to_str().unwrap().to_owned()
