@@ -2,7 +2,7 @@
 //! the path.
 
 use std::fs::{DirEntry, FileType, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,10 +64,19 @@ impl Directory {
     /// Writes a file. It is complete on return, or does not exist under its name. It is also durable, if the file system
     /// can do that.
     pub(super) async fn write(&self, name: &str, content: Bytes) -> io::Result<()> {
-        let (path, is_exposed) = (self.path.join(name), Arc::clone(&self.is_exposed));
+        let (mut folder, name) = (self.path.clone(), PathBuf::from(name));
+        let (path, is_exposed) = (self.path.join(&name), Arc::clone(&self.is_exposed));
         offload(move || {
-            path.parent().map_or(Ok(()), |folder| create(folder, &is_exposed))?;
-            SharedFiles.write_atomically(&path, &content).map_err(|error| at(&path, error))
+            for part in name.parent().into_iter().flatten() {
+                folder.push(part);
+                if !folder.exists() {
+                    create(&folder, &is_exposed)?;
+                    hand_over(&folder);
+                }
+            }
+            SharedFiles.write_atomically(&path, &content).map_err(|error| at(&path, error))?;
+            hand_over(&path);
+            Ok(())
         })
         .await
     }
@@ -107,6 +116,17 @@ fn create(folder: &Path, is_exposed: &AtomicBool) -> io::Result<()> {
         is_exposed.store(true, Ordering::Relaxed);
     }
     Ok(())
+}
+
+/// Gives what root has created to the owner of the folder around it, who could otherwise neither read nor delete it. Not
+/// every file system allows that.
+fn hand_over(path: &Path) {
+    if rustix::process::geteuid().is_root()
+        && let Some(Ok(around)) = path.parent().map(fs::metadata)
+        && around.uid() != 0
+    {
+        let _ = lchown(path, Some(around.uid()), Some(around.gid()));
+    }
 }
 
 /// Whether only the owner can use a folder from now on. Not every file system keeps access rights.
@@ -163,6 +183,18 @@ mod tests {
         directory.write(&format!("{CLUSTER}/@meta/a"), Bytes::new()).await.unwrap();
         assert_eq!(directory.list().await.unwrap(), [file]);
         assert_eq!(directory.exposure(), None);
+    }
+
+    #[tokio::test]
+    async fn a_backup_belongs_to_the_owner_of_the_place() {
+        let place = tempfile::tempdir().unwrap();
+        // Only root can do this. For other users, the place stays their own.
+        let _ = lchown(place.path(), Some(65_534), None);
+        let file = format!("{CLUSTER}/20261220T020003.120Z-1597676574/00001.data");
+        Directory::new(place.path().to_owned()).write(&file, Bytes::new()).await.unwrap();
+        let owner = |path: &Path| fs::metadata(path).unwrap().uid();
+        let owners: Vec<u32> = place.path().join(file).ancestors().take(3).map(owner).collect();
+        assert_eq!(owners, [owner(place.path()); 3]);
     }
 
     /// A folder can be deleted between the reading of its name and of its content.
