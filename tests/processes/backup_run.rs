@@ -2,24 +2,28 @@
 //!
 //! The backups may be in a bucket, so the tests reach them only through commands and [`Store`].
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
 use quorate::backup::catalog;
+use quorate::backup::catalog::Scope;
 use quorate::backup::file::{FileReader, FileWriter};
 use quorate::backup::manifest::{MANIFEST, Manifest};
 use quorate::backup::proof::PROOF;
 use quorate::backup::store::Store;
 use quorate::env::clock::Clock;
 use quorate::testkit::processes::free_ports;
+use quorate::types::Timestamp;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 use tempfile::{NamedTempFile, TempDir};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::support::s3::Storage;
 use crate::support::{self, READY, Rig, run, until};
 use crate::{backup, etcd, recovery};
 
@@ -39,10 +43,15 @@ pub(crate) struct BackupRun {
 impl BackupRun {
     /// `words` are the place and further options.
     pub(crate) fn start(endpoints: &str, words: &str) -> BackupRun {
+        BackupRun::start_with(endpoints, words, BTreeMap::new())
+    }
+
+    fn start_with(endpoints: &str, words: &str, variables: BTreeMap<&str, String>) -> BackupRun {
         let output = NamedTempFile::new().unwrap();
         let file = || output.as_file().try_clone().unwrap();
         let words = format!("backup run {words} --changes-every 1s --timeout 60s -o json");
         let mut command = support::command(endpoints, &words);
+        command.envs(variables);
         let process = command.stdin(Stdio::null()).stdout(file()).stderr(file()).spawn().unwrap();
         BackupRun { process, output, lines_read: 0 }
     }
@@ -210,7 +219,7 @@ async fn an_encrypted_backup_is_proved_during_writes_and_splits() {
 
 /// Removes the first record of the only backup, and corrects all counts and checksums.
 async fn drop_one_record(store: &Store) {
-    let folder = catalog::folders(store.list().await.unwrap()).remove(0);
+    let folder = store.folders(&Scope::default()).await.unwrap().remove(0);
     let content = store.read(&folder.path(MANIFEST)).await.unwrap().unwrap();
     let mut manifest = Manifest::decode(&content).unwrap();
     let entry = &mut manifest.files[0];
@@ -250,9 +259,40 @@ async fn a_missing_record_fails_the_proof_and_causes_a_new_full_backup() {
     let full = backups.next_full_backup().await;
     backups.terminate().await;
     assert_eq!(verified_records(&format!("--backup {full} -o json")).await, 3);
-    for folder in catalog::folders(store.list().await.unwrap()) {
-        assert!(folder.name >= full || !folder.files.contains(&folder.path(PROOF)), "{folder:?}");
+    for folder in store.folders(&Scope::default()).await.unwrap() {
+        assert!(folder.name >= full || !folder.has(PROOF), "{folder:?}");
     }
+}
+
+/// The bucket has a thousand old backups of the cluster, and the manifest of the last one is in an archive class.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_incremental_backup_needs_few_requests_in_a_bucket_with_100_000_objects() {
+    let (rig, paths, storage) = (Rig::start_nodes(1, &[]).await, Paths::new(), Storage::start().await);
+    let node = rig.endpoints();
+    for shard in 1..12 {
+        run(&node, &format!("shard split --at {shard:02}")).await;
+    }
+    let cluster =
+        quorate::client::Admin::new(rig.client(&[0])).status(None).await.unwrap().cluster.to_string();
+    let old = |number: u64| catalog::name_of(Timestamp::from_wall(1_700_000_000_000 + number), 1);
+    for name in (0..1_000).map(old) {
+        let files = (1..100).map(|number| format!("{number:05}.data")).chain([MANIFEST.to_owned()]);
+        files.for_each(|file| storage.add(&catalog::path(&cluster, &name, &file)));
+    }
+    storage.archive(&catalog::path(&cluster, &old(999), MANIFEST));
+    storage.make_reliable();
+
+    let words = format!("s3://backups --keep 7d --prove never --prove-dir {}", paths.prove_dir().display());
+    let mut backups = BackupRun::start_with(&node, &words, storage.variables());
+    backups.next_full_backup().await;
+    for _ in 0..5 {
+        assert!(backups.next_backup().await["previous"].is_string());
+    }
+    backups.terminate().await;
+    let requests = storage.requests_between_manifests();
+    println!("requests for each backup after the first: {requests:?}");
+    assert!(requests.len() >= 5 && requests.iter().all(|count| *count <= 20), "{requests:?}");
+    assert_eq!(backups.output().matches("InvalidObjectState").count(), 1);
 }
 
 /// In a container, a process without its parent can remain as a zombie.

@@ -5,6 +5,7 @@
 
 use crate::fake;
 mod backup;
+mod bad_backups;
 mod beside;
 mod encrypted;
 mod incremental;

@@ -2,9 +2,10 @@
 //! moment and cuts some connections. Like buckets with Object Lock, it needs a checksum of each upload, and like Google's
 //! storage, it does not delete what is already gone.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -33,6 +34,8 @@ const REGION: &str = "test-1";
 const SECRET: &str = "correct horse";
 /// Objects in a page of a list.
 const PAGE: usize = 2;
+/// The same after [`Storage::make_reliable`], as at AWS.
+const USUAL_PAGE: usize = 1_000;
 /// Every request with a multiple of these numbers fails.
 const REFUSED: u64 = 7;
 const CUT: u64 = 11;
@@ -53,7 +56,12 @@ pub struct Storage {
 #[derive(Default)]
 struct Content {
     objects: BTreeMap<String, Bytes>,
+    /// Objects that are listed, but cannot be read.
+    archived: BTreeSet<String>,
+    is_reliable: bool,
     requests: u64,
+    /// The number of requests so far, at each upload of a manifest.
+    requests_at_manifests: Vec<u64>,
     tokens_refused: usize,
     issued: u64,
 }
@@ -106,6 +114,22 @@ impl Storage {
     /// Adds an empty object.
     pub fn add(&self, key: &str) {
         self.content.lock().unwrap().objects.insert(key.to_owned(), Bytes::new());
+    }
+
+    /// Moves an object to an archive class.
+    pub fn archive(&self, key: &str) {
+        self.content.lock().unwrap().archived.insert(key.to_owned());
+    }
+
+    /// Ends the failures and the short pages, so that requests can be counted.
+    pub fn make_reliable(&self) {
+        self.content.lock().unwrap().is_reliable = true;
+    }
+
+    /// The number of all requests from the end of each backup to the end of the next one.
+    pub fn requests_between_manifests(&self) -> Vec<u64> {
+        let content = self.content.lock().unwrap();
+        content.requests_at_manifests.windows(2).map(|pair| pair[1] - pair[0]).collect()
     }
 
     /// The keys of all objects.
@@ -189,12 +213,12 @@ async fn answer(
 ) -> Response {
     let mut content = content.lock().unwrap();
     content.requests += 1;
-    if content.requests.is_multiple_of(CUT) {
+    if !content.is_reliable && content.requests.is_multiple_of(CUT) {
         let parts = [Ok(Bytes::from_static(b"<")), Err(io::Error::other("cut"))];
         return Response::new(Body::from_stream(stream::iter(parts)));
     }
     let (status, code) = REFUSALS[(content.requests / REFUSED) as usize % REFUSALS.len()];
-    let (status, body) = match content.requests.is_multiple_of(REFUSED) {
+    let (status, body) = match !content.is_reliable && content.requests.is_multiple_of(REFUSED) {
         true => error(status, code),
         false if method == Method::PUT && !headers.contains_key("content-md5") => {
             error(400, "InvalidRequest")
@@ -247,11 +271,13 @@ impl Content {
         };
         match *method {
             Method::GET if key.is_empty() => (200, self.list(uri)),
+            Method::GET if self.archived.contains(key) => error(403, "InvalidObjectState"),
             Method::GET => match self.objects.get(key) {
                 Some(object) => (200, object.clone()),
                 None => error(404, "NoSuchKey"),
             },
             Method::PUT => {
+                self.requests_at_manifests.extend(key.ends_with("/manifest.json").then_some(self.requests));
                 self.objects.insert(key.to_owned(), body);
                 (200, Bytes::new())
             }
@@ -265,16 +291,18 @@ impl Content {
     fn list(&self, uri: &Uri) -> Bytes {
         let Query(query) = Query::<HashMap<String, String>>::try_from_uri(uri).unwrap();
         assert_eq!(query["list-type"], "2");
-        let after = query.get("continuation-token").cloned().unwrap_or_default();
-        let keys = self.objects.keys().filter(|key| key.starts_with(&query["prefix"]) && **key > after);
-        let keys: Vec<&String> = keys.take(PAGE + 1).collect();
-        let is_truncated = keys.len() > PAGE;
+        let after = query.get("continuation-token").or(query.get("start-after")).cloned().unwrap_or_default();
+        let page = if self.is_reliable { USUAL_PAGE } else { PAGE };
+        let keys = self.objects.range((Bound::Excluded(after), Bound::Unbounded)).map(|(key, _)| key);
+        let keys: Vec<&String> =
+            keys.filter(|key| key.starts_with(&query["prefix"])).take(page + 1).collect();
+        let is_truncated = keys.len() > page;
         let mut xml = format!("<ListBucketResult><IsTruncated>{is_truncated}</IsTruncated>");
-        for key in keys.iter().take(PAGE) {
-            xml += &format!("<Contents><Key>{key}</Key></Contents>");
+        for key in keys.iter().take(page) {
+            xml += &format!("<Contents><Key>{key}</Key><Size>{}</Size></Contents>", self.objects[*key].len());
         }
         if is_truncated {
-            xml += &format!("<NextContinuationToken>{}</NextContinuationToken>", keys[PAGE - 1]);
+            xml += &format!("<NextContinuationToken>{}</NextContinuationToken>", keys[page - 1]);
         }
         xml.into()
     }

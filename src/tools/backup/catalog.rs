@@ -1,7 +1,7 @@
 //! The backups in a storage, by the names of their files, and which of them may be deleted. Pure.
 //!
-//! Names sort in the order in which the backups began. A name is usually the time of its backup. After a recovery the time
-//! can be lower than before, and then the name is `EARLIER_OWN`, where `EARLIER` is the last name before the recovery.
+//! Names sort in the order in which the backups began. A name is usually the time of its backup. After a recovery or a change
+//! of the clocks, the time can be lower than before. Then the name is `EARLIER_OWN`, where `EARLIER` is the last name before that.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::UNIX_EPOCH;
@@ -15,14 +15,58 @@ pub(super) const UNFINISHED_MS_MIN: u64 = 3_600_000;
 /// Joins the name of an earlier backup and the usual name.
 const AFTER: char = '_';
 
+/// A file in a listing of the storage.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredFile {
+    /// Its name in the storage.
+    pub name: String,
+    /// Its length, if the storage says it.
+    pub bytes: Option<u64>,
+}
+
+/// The part of a storage that is listed. The default is all of it.
+#[derive(Debug, Clone, Default)]
+pub struct Scope {
+    /// What the names of the files begin with.
+    pub prefix: String,
+    /// The names of the files sort after this text.
+    pub after: String,
+}
+
+impl Scope {
+    pub fn of_cluster(cluster: &str) -> Scope {
+        Scope { prefix: format!("{cluster}/"), after: String::new() }
+    }
+
+    pub fn of_backup(cluster: &str, name: &str) -> Scope {
+        Scope { prefix: path(cluster, name, ""), after: String::new() }
+    }
+
+    /// A backup and the later ones of its cluster.
+    pub fn from_backup(cluster: &str, name: &str) -> Scope {
+        Scope { after: format!("{cluster}/{name}"), ..Scope::of_cluster(cluster) }
+    }
+
+    /// Only the later ones.
+    pub fn after_backup(cluster: &str, name: &str) -> Scope {
+        // `0` is the character after `/`.
+        Scope { after: format!("{cluster}/{name}0"), ..Scope::of_cluster(cluster) }
+    }
+
+    /// Whether it has a file, or the folder of a backup with a slash at its end.
+    pub fn contains(&self, path: &str) -> bool {
+        path.starts_with(&self.prefix) && *path > *self.after
+    }
+}
+
 /// A folder with the files of one backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Folder {
     pub cluster: String,
     /// The name of the backup, which has its time.
     pub name: String,
-    /// The names of its files in the storage.
-    pub files: Vec<String>,
+    /// The names of the files in it, with their lengths as far as they are known.
+    pub files: BTreeMap<String, Option<u64>>,
     /// Whether it has a manifest, which is written last.
     pub is_finished: bool,
 }
@@ -31,6 +75,22 @@ impl Folder {
     /// The name of a file in the storage.
     pub fn path(&self, file: &str) -> String {
         path(&self.cluster, &self.name, file)
+    }
+
+    pub fn has(&self, file: &str) -> bool {
+        self.files.contains_key(file)
+    }
+
+    /// Fails unless the manifest was written for this folder. Otherwise a backup that was moved or renamed would pass for that
+    /// of another cluster or time. The error is a message for the user.
+    pub fn check_is_home_of(&self, manifest: &Manifest) -> Result<(), String> {
+        if manifest.cluster == self.cluster && time_in(&self.name) == Some(manifest.timestamp.wall_ms()) {
+            return Ok(());
+        }
+        let (cluster, name) = (&manifest.cluster, name_of(manifest.timestamp, 0));
+        Err(format!(
+            "its {MANIFEST} is that of another cluster or time, and belongs in a folder such as {cluster}/{name}"
+        ))
     }
 }
 
@@ -45,18 +105,18 @@ pub fn name_of(at: Timestamp, random: u32) -> String {
     format!("{time}-{random:010}")
 }
 
-/// Changes a name from [`name_of`] so that it sorts after all backups before the last recovery. `higher` has the names that
-/// sort after it, each with whether the cluster was recovered since that backup.
-pub fn name_after_recovery(name: String, higher: &[(&str, bool)]) -> String {
-    // The backups before the recovery may have been deleted. Then only the names of later ones tell of them.
-    let before_recovery = higher.iter().filter_map(|&(other, is_recovered)| match is_recovered {
-        true => Some(other),
-        false => other.rsplit_once(AFTER).map(|(earlier, _)| earlier),
-    });
-    match before_recovery.max() {
-        Some(earlier) => format!("{earlier}{AFTER}{name}"),
-        None => name,
-    }
+/// Changes a name from [`name_of`] so that it sorts after the finished backups of its cluster, which are given oldest first.
+/// They must have been listed before its timestamp was selected, so that it really is the newer one.
+pub fn name_after(name: String, folders: &[Folder]) -> String {
+    let Some(Folder { name: last, .. }) = folders.iter().rfind(|folder| folder.is_finished) else {
+        return name;
+    };
+    // Backups of the same millisecond have no order.
+    let is_late_enough =
+        |name: &String| name > last || name.len() == last.len() && time_in(name) == time_in(last);
+    let longer = last.match_indices(AFTER).map(|(end, _)| format!("{}{AFTER}{name}", &last[..end]));
+    let shortest = [name.clone()].into_iter().chain(longer).find(is_late_enough);
+    shortest.unwrap_or_else(|| format!("{last}{AFTER}{name}"))
 }
 
 /// A timestamp as a date, such as `2026-12-20T02:00:03.120Z`.
@@ -84,28 +144,26 @@ pub fn time_in(name: &str) -> Option<u64> {
 }
 
 /// The backups in a storage, oldest first. Other files are ignored.
-pub fn folders(files: Vec<String>) -> Vec<Folder> {
-    let mut folders: BTreeMap<(String, String), Folder> = BTreeMap::new();
-    for file in files {
-        let mut parts = file.split('/');
+pub fn folders(files: Vec<StoredFile>) -> Vec<Folder> {
+    let mut folders: BTreeMap<(&str, &str), Folder> = BTreeMap::new();
+    for file in &files {
+        let mut parts = file.name.split('/');
         let (Some(cluster), Some(name), Some(last), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
             continue;
         };
-        if time_in(name).is_none() || cluster.len() != 32 {
+        if !folders.contains_key(&(name, cluster)) && (time_in(name).is_none() || cluster.len() != 32) {
             continue;
         }
-        let (cluster, name) = (cluster.to_owned(), name.to_owned());
-        let is_finished = last == MANIFEST;
-        let folder = folders.entry((name.clone(), cluster.clone())).or_insert(Folder {
-            cluster,
-            name,
-            files: Vec::new(),
+        let folder = folders.entry((name, cluster)).or_insert_with(|| Folder {
+            cluster: cluster.to_owned(),
+            name: name.to_owned(),
+            files: BTreeMap::new(),
             is_finished: false,
         });
-        folder.is_finished |= is_finished;
-        folder.files.push(file);
+        folder.is_finished |= last == MANIFEST;
+        folder.files.insert(last.to_owned(), file.bytes);
     }
     folders.into_values().collect()
 }
@@ -115,8 +173,26 @@ pub fn folders(files: Vec<String>) -> Vec<Folder> {
 pub struct Candidate {
     /// The backup.
     pub folder: Folder,
-    /// What its manifest says; `None` if the backup is unfinished, or if this program cannot read the manifest.
-    pub content: Option<Content>,
+    pub finding: Finding,
+}
+
+/// The result of reading the manifest of a backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Finding {
+    Read(Content),
+    /// The backup is unfinished, or this program cannot decode the manifest.
+    Unusable,
+    /// The manifest cannot be fetched, or belongs in another folder. The backup may be a good one, so it is never deleted.
+    Unknown(String),
+}
+
+impl Candidate {
+    pub fn content(&self) -> Option<&Content> {
+        match &self.finding {
+            Finding::Read(content) => Some(content),
+            Finding::Unusable | Finding::Unknown(_) => None,
+        }
+    }
 }
 
 /// What a backup contains.
@@ -124,22 +200,45 @@ pub struct Candidate {
 pub struct Content {
     /// The keys that it covers.
     pub range: KeyRange,
-    /// Whether it has all data of one moment.
+    pub at: Timestamp,
+    /// See [`Manifest::changes_since`].
+    pub changes_since: Option<Timestamp>,
+    /// Whether it has all data of one moment, and still has its files.
     pub is_complete: bool,
-    /// Whether it can be restored without an earlier one.
-    pub is_full: bool,
     /// Length of its data files.
     pub bytes: u64,
 }
 
 impl Content {
-    pub fn of(manifest: &Manifest) -> Content {
+    pub fn of(manifest: &Manifest, has_files: bool) -> Content {
         Content {
             range: manifest.range(),
-            is_complete: manifest.is_complete(),
-            is_full: manifest.changes_since().is_none(),
+            at: manifest.timestamp,
+            changes_since: manifest.changes_since(),
+            is_complete: manifest.is_complete() && has_files,
             bytes: manifest.bytes(),
         }
+    }
+
+    /// Whether it can be restored without an earlier one.
+    pub fn is_full(&self) -> bool {
+        self.changes_since.is_none()
+    }
+}
+
+/// The latest moment that can be restored, for each key range of one cluster.
+#[derive(Debug, Default)]
+pub struct Moments(HashMap<KeyRange, Timestamp>);
+
+impl Moments {
+    /// Must be called for the oldest backup first. Returns false if an earlier backup that this one needs is not there.
+    pub fn add(&mut self, content: &Content) -> bool {
+        let latest = self.0.get(&content.range).copied();
+        let is_connected = content.changes_since <= latest;
+        if is_connected && content.is_complete {
+            self.0.insert(content.range.clone(), content.at.max(latest.unwrap_or_default()));
+        }
+        is_connected
     }
 }
 
@@ -152,10 +251,10 @@ pub fn deletable(backups: &[Candidate], cluster: ClusterId, keep: usize) -> Vec<
     let own = || backups.iter().filter(|backup| backup.folder.cluster == cluster);
     let mut newest_ms = 0;
     let mut full: HashMap<&KeyRange, Vec<&str>> = HashMap::new();
-    for Candidate { folder, content } in own() {
-        if let Some(content) = content.as_ref().filter(|content| content.is_complete) {
+    for backup @ Candidate { folder, .. } in own() {
+        if let Some(content) = backup.content().filter(|content| content.is_complete) {
             newest_ms = time_in(&folder.name).unwrap_or(newest_ms);
-            full.entry(&content.range).or_default().extend(content.is_full.then_some(&*folder.name));
+            full.entry(&content.range).or_default().extend(content.is_full().then_some(&*folder.name));
         }
     }
     let oldest_kept = |range: &KeyRange| {
@@ -163,12 +262,15 @@ pub fn deletable(backups: &[Candidate], cluster: ClusterId, keep: usize) -> Vec<
         names.nth_back(keep.max(1) - 1).copied().unwrap_or_default()
     };
     let oldest_of_all = full.keys().map(|range| oldest_kept(range)).min().unwrap_or_default();
-    let is_deletable = |backup: &&Candidate| match &backup.content {
+    let is_deletable = |backup: &&Candidate| match &backup.finding {
         // Incomplete ones are kept as long as the complete ones around them.
-        Some(content) => *backup.folder.name < *oldest_kept(&content.range),
+        Finding::Read(content) => *backup.folder.name < *oldest_kept(&content.range),
         // It can have any keys.
-        None if backup.folder.is_finished => *backup.folder.name < *oldest_of_all,
-        None => time_in(&backup.folder.name).is_some_and(|time| time + UNFINISHED_MS_MIN < newest_ms),
+        Finding::Unusable if backup.folder.is_finished => *backup.folder.name < *oldest_of_all,
+        Finding::Unusable => {
+            time_in(&backup.folder.name).is_some_and(|time| time + UNFINISHED_MS_MIN < newest_ms)
+        }
+        Finding::Unknown(_) => false,
     };
     own().filter(is_deletable).map(|backup| &backup.folder).collect()
 }
@@ -197,40 +299,45 @@ mod tests {
     }
 
     #[test]
-    fn names_keep_their_order_when_the_time_falls_in_a_recovery() {
-        // The hour of each backup, and the number of recoveries before it.
-        let backups = [(5, 0), (3, 1), (4, 1), (1, 2), (2, 2), (6, 2)];
-        for kept in [1, backups.len()] {
-            let mut names: Vec<(String, u32)> = Vec::new();
-            for (hour, recoveries) in backups {
-                let usual = name_of(at(hour), 1);
-                let higher = names.iter().rev().take(kept).filter(|(name, _)| *name > usual);
-                let higher: Vec<_> =
-                    higher.map(|(name, before)| (name.as_str(), *before != recoveries)).collect();
-                let name = name_after_recovery(usual, &higher);
+    fn names_keep_their_order_when_the_time_falls() {
+        let hours = [5, 3, 4, 1, 2, 2, 6];
+        for kept in [1, hours.len()] {
+            let mut folders: Vec<Folder> = Vec::new();
+            for hour in hours {
+                let name = name_after(name_of(at(hour), 1), &folders[folders.len().saturating_sub(kept)..]);
                 assert_eq!(time_in(&name), Some(at(hour).wall_ms()));
-                names.push((name, recoveries));
+                folders.push(Folder {
+                    cluster: String::new(),
+                    name,
+                    files: BTreeMap::new(),
+                    is_finished: true,
+                });
             }
-            assert!(names.is_sorted(), "{names:?}");
-            assert_eq!(names[5].0, name_of(at(6), 1));
+            assert!(folders.is_sorted_by_key(|folder| &folder.name), "{folders:?}");
+            let parts: Vec<usize> = folders.iter().map(|folder| folder.name.split(AFTER).count()).collect();
+            assert_eq!(parts, [1, 2, 2, 3, 3, 3, 1]);
         }
     }
 
-    /// Each letter is a backup, one per hour: full, incremental, partial, unreadable or unfinished. Capital letters are
-    /// backups of one prefix.
+    /// Each letter is a backup, one per hour: full, incremental, partial, damaged (`x`), unknown (`?`) or unfinished. Capital
+    /// letters are backups of one prefix.
     fn candidates(backups: &str, cluster: ClusterId) -> Vec<Candidate> {
         let backups = backups.chars().zip(0..).map(|(kind, hour)| {
             let range = if kind.is_uppercase() { KeyRange::of_prefix(b"config/") } else { KeyRange::ALL };
             let kind = kind.to_ascii_lowercase();
-            let (is_complete, is_full) = (kind != 'p', kind != 'i');
+            let (is_complete, changes_since) = (kind != 'p', (kind == 'i').then(|| at(0)));
             Candidate {
                 folder: Folder {
                     cluster: cluster.to_string(),
                     name: name_of(at(hour), 1),
-                    files: Vec::new(),
+                    files: BTreeMap::new(),
                     is_finished: kind != 'u',
                 },
-                content: "fip".contains(kind).then_some(Content { range, is_complete, is_full, bytes: 0 }),
+                finding: match kind {
+                    'x' | 'u' => Finding::Unusable,
+                    '?' => Finding::Unknown(String::new()),
+                    _ => Finding::Read(Content { range, at: at(hour), changes_since, is_complete, bytes: 0 }),
+                },
             }
         });
         backups.collect()
@@ -258,6 +365,7 @@ mod tests {
         check("fu", 1, &[]);
         check("uff", 5, &[0]);
         check("fuf", 5, &[]);
+        check("?ff?", 1, &[1]);
         check("f", 0, &[]);
         check("", 1, &[]);
     }

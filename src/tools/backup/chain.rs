@@ -219,8 +219,12 @@ mod tests {
             etcd_keyspaces: Vec::new(),
             definitions_complete: true,
         };
-        let folder =
-            Folder { cluster: String::new(), name: name.to_owned(), files: Vec::new(), is_finished: true };
+        let folder = Folder {
+            cluster: String::new(),
+            name: name.to_owned(),
+            files: BTreeMap::new(),
+            is_finished: true,
+        };
         Backup { folder, manifest, key: None }
     }
 

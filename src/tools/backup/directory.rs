@@ -14,6 +14,8 @@ use quorate_base::env::files::{DiskFiles, Files, SharedFiles};
 use quorate_base::env::tasks::offload;
 
 use crate::backup::catalog;
+use crate::backup::catalog::{Scope, StoredFile};
+use crate::backup::manifest::MANIFEST;
 
 /// A directory with backups.
 #[derive(Debug)]
@@ -21,6 +23,14 @@ pub(super) struct Directory {
     path: PathBuf,
     /// Whether other users may be able to read a folder that was created.
     is_exposed: Arc<AtomicBool>,
+}
+
+/// The files in a part of a storage.
+#[derive(Debug, Default)]
+pub struct Listing {
+    pub files: Vec<StoredFile>,
+    /// Why folders of clusters could not be read. Only in a listing of all clusters: otherwise that is an error.
+    pub unread_clusters: Vec<io::Error>,
 }
 
 impl Directory {
@@ -34,22 +44,23 @@ impl Directory {
         offload(move || create(&path, &is_exposed)).await
     }
 
-    /// The names of all files of backups. Other folders are not read, such as `lost+found`.
-    pub(super) async fn list(&self) -> io::Result<Vec<String>> {
-        let directory = self.path.clone();
+    /// The files of backups. Other folders are not read, such as `lost+found`.
+    pub(super) async fn list(&self, scope: &Scope) -> io::Result<Listing> {
+        let (directory, scope) = (self.path.clone(), scope.clone());
         offload(move || {
-            let mut names = Vec::new();
+            let (mut listing, is_of_all) = (Listing::default(), scope.prefix.is_empty());
             let is_cluster =
                 |name: &String| name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-            for cluster in entries(&directory, FileType::is_dir)?.into_iter().filter(is_cluster) {
-                let folder = directory.join(&cluster);
-                let backups = unless_deleted(entries(&folder, FileType::is_dir))?;
-                for backup in backups.into_iter().filter(|name| catalog::time_in(name).is_some()) {
-                    let files = unless_deleted(entries(&folder.join(&backup), |found| !found.is_dir()))?;
-                    names.extend(files.iter().map(|file| catalog::path(&cluster, &backup, file)));
+            let clusters = entries(&directory, FileType::is_dir)?.into_iter().filter(is_cluster);
+            for cluster in clusters.filter(|cluster| is_of_all || scope.prefix.starts_with(cluster.as_str()))
+            {
+                match files_of_cluster(&directory, &cluster, &scope) {
+                    Ok(files) => listing.files.extend(files),
+                    Err(error) if is_of_all => listing.unread_clusters.push(error),
+                    Err(error) => return Err(error),
                 }
             }
-            Ok(names)
+            Ok(listing)
         })
         .await
     }
@@ -103,6 +114,24 @@ impl Directory {
             format!("other users may be able to read the backup: the file system of {path} does not keep access rights")
         })
     }
+}
+
+fn files_of_cluster(directory: &Path, cluster: &str, scope: &Scope) -> io::Result<Vec<StoredFile>> {
+    let mut files = Vec::new();
+    for backup in unless_deleted(entries(&directory.join(cluster), FileType::is_dir))? {
+        let folder = catalog::path(cluster, &backup, "");
+        if !scope.contains(&folder) || catalog::time_in(&backup).is_none() {
+            continue;
+        }
+        // A folder that cannot be read may have a finished backup. Reading its manifest then fails with the reason.
+        let names = unless_deleted(entries(&directory.join(&folder), |found| !found.is_dir()));
+        for name in names.unwrap_or_else(|_| vec![MANIFEST.to_owned()]) {
+            let name = format!("{folder}{name}");
+            let bytes = fs::metadata(directory.join(&name)).ok().map(|found| found.len());
+            files.push(StoredFile { name, bytes });
+        }
+    }
+    Ok(files)
 }
 
 /// Creates a folder, unless it exists. The data must not be readable for other users, whatever the process allows for new
@@ -168,10 +197,10 @@ mod tests {
     async fn only_files_of_backups_are_listed() {
         let place = tempfile::tempdir().unwrap();
         let directory = Directory::new(place.path().join("new"));
-        let error = directory.list().await.unwrap_err().to_string();
+        let error = directory.list(&Scope::default()).await.unwrap_err().to_string();
         assert!(error.starts_with(place.path().join("new").to_str().unwrap()), "{error}");
         directory.create().await.unwrap();
-        assert_eq!(directory.list().await.unwrap(), Vec::<String>::new());
+        assert_eq!(directory.list(&Scope::default()).await.unwrap().files, []);
         let file = format!("{CLUSTER}/20261220T020003.120Z-1597676574/00001.data");
         directory.write(&file, Bytes::from_static(b"data")).await.unwrap();
         directory.write("lost+found/20261220T020003.120Z-1597676574/00001.data", Bytes::new()).await.unwrap();
@@ -181,7 +210,8 @@ mod tests {
             .await
             .unwrap();
         directory.write(&format!("{CLUSTER}/@meta/a"), Bytes::new()).await.unwrap();
-        assert_eq!(directory.list().await.unwrap(), [file]);
+        let listing = directory.list(&Scope::default()).await.unwrap();
+        assert_eq!(listing.files, [StoredFile { name: file, bytes: Some(4) }]);
         assert_eq!(directory.exposure(), None);
     }
 

@@ -28,6 +28,7 @@ pub mod hold;
 pub mod copier;
 pub mod chain;
 pub mod reader;
+pub mod inventory;
 mod changes;
 pub mod state;
 pub mod proof;

@@ -55,11 +55,11 @@ impl Proof {
 
     /// The proof of a backup; `None` if it has none that can be read.
     pub async fn read(store: &Store, folder: &Folder) -> Result<Option<Proof>, StoreError> {
-        let path = folder.path(PROOF);
-        if !folder.is_finished || !folder.files.contains(&path) {
+        if !folder.is_finished || !folder.has(PROOF) {
             return Ok(None);
         }
-        let proof = store.read(&path).await?.and_then(|text| serde_json::from_slice::<Proof>(&text).ok());
+        let text = store.read_if_possible(&folder.path(PROOF)).await?;
+        let proof = text.and_then(|text| serde_json::from_slice::<Proof>(&text).ok());
         Ok(proof.filter(|proof| proof.backup == folder.name))
     }
 }

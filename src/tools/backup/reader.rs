@@ -1,5 +1,9 @@
 //! Finds and reads backups. Every file is compared with the manifest before its records are used.
+//!
+//! Other users, lifecycle rules and persons change a place. So a backup that cannot be used is an error only if it is the
+//! wanted one, and its manifest counts only in its own folder and with its files.
 
+use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -12,7 +16,7 @@ use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::{ClusterId, KeyRange, Timestamp};
 use quorate_client::snapshot::Survey;
 
-use crate::backup::catalog::{Candidate, Content, Folder};
+use crate::backup::catalog::{Candidate, Content, Finding, Folder};
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::file::{FileReader, sha256};
 use crate::backup::keys::BackupKey;
@@ -23,6 +27,8 @@ use crate::backup::{catalog, definitions, envelope};
 
 /// Manifests that are read at the same time.
 const MANIFESTS_AT_ONCE: usize = 16;
+/// Most searches end within this number of manifests, so these are read one after the other.
+const MANIFESTS_ALONE: usize = 2;
 
 /// Why a backup cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -40,6 +46,12 @@ pub enum ReadError {
         /// What is wrong.
         reason: String,
     },
+    /// The storage does not return the manifest.
+    #[error("backup {backup} cannot be read: {reason}")]
+    Unreadable { backup: String, reason: String },
+    /// The manifest was written for another folder.
+    #[error("backup {backup}: {reason}")]
+    Misplaced { backup: String, reason: String },
     /// The backup is encrypted with a key that the reader does not have.
     #[error("backup {backup} needs key {key}")]
     NeedsKey {
@@ -50,6 +62,13 @@ pub enum ReadError {
     /// The storage failed.
     #[error("read the backups: {0}")]
     Storage(#[from] StoreError),
+}
+
+impl ReadError {
+    /// Whether one backup is bad, so that others may still be used.
+    pub fn is_of_bad_backup(&self) -> bool {
+        matches!(self, ReadError::Damaged { .. } | ReadError::Unreadable { .. } | ReadError::Misplaced { .. })
+    }
 }
 
 /// Selects a backup.
@@ -74,24 +93,42 @@ pub enum WantedKeys {
     Keyspace(KeyspaceName),
 }
 
-/// Opens a backup, with the earlier ones that it needs. They may [lack their keys](Backup::lacking_key).
-pub async fn open(store: &Store, wanted: &Wanted) -> Result<Chain, ReadError> {
-    let folders = of_one_cluster(catalog::folders(store.list().await?), wanted)?;
+/// Opens one of these backups, with the earlier ones that it needs. They may [lack their keys](Backup::lacking_key). `warn` gets
+/// the first backup that was skipped although it may be the wanted one.
+pub async fn open(
+    store: &Store,
+    all: &[Folder],
+    wanted: &Wanted,
+    warn: &dyn Fn(String),
+) -> Result<Chain, ReadError> {
+    let warn = Cell::new(Some(warn));
+    let skip = |error: ReadError| {
+        if let Some(warn) = warn.take() {
+            warn(format!("warning: skipped {error}"));
+        }
+    };
+    let folders = of_one_cluster(all.to_vec(), wanted)?;
     let is_named = |folder: &&Folder| wanted.name.as_ref().is_none_or(|name| folder.name == *name);
     let newest_first: Vec<&Folder> = folders.iter().rev().filter(is_named).collect();
     let range = match &wanted.keys {
-        WantedKeys::All => widest_range(store, &newest_first).await?,
+        WantedKeys::All => widest_range(store, &newest_first, &skip).await?,
         WantedKeys::Range(range) => range.clone(),
         WantedKeys::Keyspace(name) => range_of_keyspace(store, &newest_first, name).await?,
     };
     if let Some(at) = wanted.at {
-        return open_at(store, &folders, &range, at).await;
+        return open_at(store, &folders, &range, at, &skip).await;
     }
     let mut backups = backups(store, newest_first);
     while let Some((_, backup)) = backups.next().await {
         let backup = backup?;
         if backup.manifest.range().covers(&range) {
-            let at = backup.manifest.timestamp;
+            let (Folder { cluster, name, .. }, at) = (&backup.folder, backup.manifest.timestamp);
+            // It may also have lost its manifest, for example in an interrupted copy of the place.
+            let unfinished = all.iter().rfind(|other| !other.is_finished && other.cluster == *cluster);
+            if let Some(newer) = unfinished.filter(|other| wanted.name.is_none() && other.name > *name) {
+                let reason = "it is newer, but unfinished".to_owned();
+                skip(ReadError::Damaged { backup: newer.name.clone(), reason });
+            }
             return chain(store, &folders, backup, at).await;
         }
     }
@@ -135,10 +172,21 @@ fn of_one_cluster(mut folders: Vec<Folder>, wanted: &Wanted) -> Result<Vec<Folde
 }
 
 /// The range that contains the ranges of all backups.
-async fn widest_range(store: &Store, newest_first: &[&Folder]) -> Result<KeyRange, ReadError> {
-    let mut newest_of: Vec<(KeyRange, String)> = Vec::new();
-    let mut backups = readable(store, newest_first.to_vec());
-    while let Some(Backup { folder, manifest, .. }) = backups.try_next().await? {
+async fn widest_range(
+    store: &Store,
+    newest_first: &[&Folder],
+    skip: &dyn Fn(ReadError),
+) -> Result<KeyRange, ReadError> {
+    let (mut newest_of, mut first_bad): (Vec<(KeyRange, String)>, _) = (Vec::new(), None);
+    let mut backups = backups(store, newest_first.to_vec());
+    while let Some((_, backup)) = backups.next().await {
+        let Backup { folder, manifest, .. } = match backup {
+            Err(error) if error.is_of_bad_backup() => {
+                first_bad.get_or_insert(error);
+                continue;
+            }
+            backup => backup?,
+        };
         let range = manifest.range();
         if range == KeyRange::ALL {
             return Ok(range);
@@ -149,6 +197,8 @@ async fn widest_range(store: &Store, newest_first: &[&Folder]) -> Result<KeyRang
     }
     let is_widest = |range: &KeyRange| newest_of.iter().all(|(other, _)| range.covers(other));
     if let Some((range, _)) = newest_of.iter().find(|(range, _)| is_widest(range)) {
+        // It may have more keys.
+        first_bad.into_iter().for_each(skip);
         return Ok(range.clone());
     }
     if newest_of.is_empty() {
@@ -171,7 +221,7 @@ async fn range_of_keyspace(
     let (mut backups, mut unreadable) = (backups(store, newest_first.to_vec()), None);
     while let Some((_, backup)) = backups.next().await {
         let backup = match backup.and_then(|backup| backup.check_key().map(|()| backup)) {
-            Err(error @ (ReadError::Damaged { .. } | ReadError::NeedsKey { .. })) => {
+            Err(error) if error.is_of_bad_backup() || matches!(error, ReadError::NeedsKey { .. }) => {
                 unreadable.get_or_insert(error);
                 continue;
             }
@@ -193,22 +243,35 @@ async fn open_at(
     folders: &[Folder],
     range: &KeyRange,
     at: Timestamp,
+    skip: &dyn Fn(ReadError),
 ) -> Result<Chain, ReadError> {
     let time = |folder: &Folder| catalog::time_in(&folder.name);
     let is_before = |folder: &&Folder| time(folder) < Some(at.wall_ms());
     let rising: Vec<&[Folder]> = folders.chunk_by(|one, next| time(one) <= time(next)).collect();
     let begun = rising.into_iter().rev().filter(|part| time(&part[0]) <= Some(at.wall_ms()));
     let later: Vec<&Folder> = begun.flatten().filter(|folder| !is_before(folder)).collect();
-    let mut later = readable(store, later);
-    while let Some(later) = later.try_next().await? {
-        if !later.manifest.has_moment(at) || !later.manifest.range().covers(range) {
-            continue;
+    let (mut later, mut lacking_files) = (backups(store, later), None);
+    while let Some((_, later)) = later.next().await {
+        let opened = match later {
+            Ok(later) if !later.manifest.has_moment(at) || !later.manifest.range().covers(range) => continue,
+            Ok(later) => chain(store, folders, later, at).await,
+            Err(error) => Err(error),
+        };
+        // Another one can have the same moment.
+        match opened {
+            Err(error) if error.is_of_bad_backup() => skip(error),
+            Err(error) => return Err(error),
+            Ok(opened) => {
+                if opened.last().has_files(store).await? {
+                    lacking_files.iter().for_each(|first: &Chain| skip(first.last().without_files()));
+                    return Ok(opened);
+                }
+                lacking_files.get_or_insert(opened);
+            }
         }
-        match chain(store, folders, later, at).await {
-            // Another one can have the same moment.
-            Err(ReadError::Damaged { .. }) => {}
-            opened => return opened,
-        }
+    }
+    if let Some(opened) = lacking_files {
+        return Ok(opened);
     }
     let (mut before, mut after): (Vec<&Folder>, Vec<&Folder>) = folders.iter().partition(is_before);
     before.sort_by_key(|folder| Reverse(time(folder)));
@@ -237,16 +300,49 @@ async fn first_complete(
     Ok(None)
 }
 
-/// Adds the earlier backups that `last` needs.
+/// Which earlier backups a chain may have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Links {
+    WithAllFiles,
+    Any,
+}
+
+/// Adds the earlier backups that `last` needs. They lack files only if there is no other way: the wanted keys may be in the rest.
 async fn chain(store: &Store, folders: &[Folder], last: Backup, at: Timestamp) -> Result<Chain, ReadError> {
-    let earlier = folders.iter().rev().filter(|folder| folder.name < last.folder.name);
-    let mut earlier = readable(store, earlier.collect());
-    let mut chain = Chain { backups: vec![last], at };
+    match chain_of(Links::WithAllFiles, store, folders, last.clone(), at).await {
+        Err(ReadError::Damaged { .. }) => chain_of(Links::Any, store, folders, last, at).await,
+        opened => opened,
+    }
+}
+
+async fn chain_of(
+    links: Links,
+    store: &Store,
+    folders: &[Folder],
+    last: Backup,
+    at: Timestamp,
+) -> Result<Chain, ReadError> {
+    let earlier = folders.iter().rev().filter(|folder| folder.is_finished && folder.name < last.folder.name);
+    let mut earlier = backups(store, earlier.collect());
+    let (mut chain, mut causes) = (Chain { backups: vec![last], at }, BTreeMap::new());
     while chain.changes_since().is_some() {
-        if !earlier.try_next().await?.is_some_and(|earlier| chain.add(earlier)) {
+        let may_complete = match earlier.next().await {
+            None => false,
+            Some((folder, Err(error))) if error.is_of_bad_backup() => {
+                causes.insert(folder.name.as_str(), error);
+                true
+            }
+            Some((_, backup)) => {
+                let backup = backup?;
+                let is_skipped = links == Links::WithAllFiles && !backup.has_files(store).await?;
+                is_skipped || chain.add(backup)
+            }
+        };
+        if !may_complete {
             let Backup { folder, manifest, .. } = &chain.backups[0];
             let previous = manifest.previous.as_deref().unwrap_or_default();
-            let reason = format!("backup {previous}, which it continues, is missing or damaged");
+            let cause = causes.get(previous).map(|error| format!(": {error}")).unwrap_or_default();
+            let reason = format!("backup {previous}, which it continues, is missing or damaged{cause}");
             return Err(ReadError::Damaged { backup: folder.name.clone(), reason });
         }
     }
@@ -256,17 +352,17 @@ async fn chain(store: &Store, folders: &[Folder], last: Backup, at: Timestamp) -
 /// Reads the manifests of backups in the given order.
 pub fn backups<'a>(
     store: &'a Store,
-    folders: Vec<&'a Folder>,
+    mut folders: Vec<&'a Folder>,
 ) -> BoxStream<'a, (&'a Folder, Result<Backup, ReadError>)> {
-    let backups =
-        stream::iter(folders).map(move |folder| async move { (folder, backup(store, folder).await) });
-    backups.buffered(MANIFESTS_AT_ONCE).boxed()
+    let read = move |folder: &'a Folder| async move { (folder, backup(store, folder).await) };
+    let rest = folders.split_off(MANIFESTS_ALONE.min(folders.len()));
+    stream::iter(folders).then(read).chain(stream::iter(rest).map(read).buffered(MANIFESTS_AT_ONCE)).boxed()
 }
 
-/// Leaves out those that are damaged.
+/// Leaves out the bad ones.
 fn readable<'a>(store: &'a Store, folders: Vec<&'a Folder>) -> BoxStream<'a, Result<Backup, ReadError>> {
     let backups = backups(store, folders).filter_map(|(_, backup)| {
-        ready(Some(backup).filter(|backup| !matches!(backup, Err(ReadError::Damaged { .. }))))
+        ready(Some(backup).filter(|backup| !backup.as_ref().is_err_and(ReadError::is_of_bad_backup)))
     });
     backups.boxed()
 }
@@ -276,32 +372,38 @@ async fn backup(store: &Store, folder: &Folder) -> Result<Backup, ReadError> {
     if !folder.is_finished {
         return Err(damaged("it is unfinished".to_owned()));
     }
-    let content = store.read(&folder.path(MANIFEST)).await?;
-    let content = content.ok_or_else(|| damaged(format!("{MANIFEST} is missing")))?;
+    let content = match store.read(&folder.path(MANIFEST)).await {
+        Err(error) if error.concerns_one_file() => {
+            return Err(ReadError::Unreadable { backup: folder.name.clone(), reason: error.to_string() });
+        }
+        content => content?.ok_or_else(|| damaged(format!("{MANIFEST} is missing")))?,
+    };
     let (manifest, key) = envelope::decode(&content, store.keys()).map_err(damaged)?;
+    let misplaced = |reason| ReadError::Misplaced { backup: folder.name.clone(), reason };
+    folder.check_is_home_of(&manifest).map_err(misplaced)?;
     Ok(Backup { folder: folder.clone(), manifest, key })
 }
 
-/// What `prune` must know of these backups. Manifests never change, so those in `known` are not read again. Both are in the
-/// order of their names.
+/// What `prune` must know of these backups. A manifest in `known` is read again only if the listing of its folder has changed.
+/// Both are of one cluster, in the order of their names.
 pub async fn candidates(
     store: &Store,
     folders: Vec<Folder>,
-    known: &[Candidate],
+    known: &[&Candidate],
 ) -> Result<Vec<Candidate>, ReadError> {
     let candidates = stream::iter(folders).map(|folder| async move {
-        let found = known.binary_search_by_key(&(&folder.name, &folder.cluster), |known| {
-            (&known.folder.name, &known.folder.cluster)
-        });
-        let content = match found.ok().and_then(|at| known[at].content.clone()) {
-            Some(content) if folder.is_finished => Some(content),
-            Some(_) | None => match backup(store, &folder).await {
-                Ok(backup) => Some(Content::of(&backup.manifest)),
-                Err(ReadError::Damaged { .. }) => None,
+        let index = known.binary_search_by_key(&&folder.name, |known| &known.folder.name).ok();
+        let same = index.map(|index| known[index]).filter(|known| known.folder == folder);
+        let finding = match same.and_then(Candidate::content) {
+            Some(content) => Finding::Read(content.clone()),
+            None => match backup(store, &folder).await {
+                Ok(backup) => Finding::Read(Content::of(&backup.manifest, backup.has_files(store).await?)),
+                Err(ReadError::Damaged { .. }) => Finding::Unusable,
+                Err(error) if error.is_of_bad_backup() => Finding::Unknown(error.to_string()),
                 Err(error) => return Err(error),
             },
         };
-        Ok(Candidate { folder, content })
+        Ok(Candidate { folder, finding })
     });
     candidates.buffered(MANIFESTS_AT_ONCE).try_collect().await
 }
@@ -323,28 +425,6 @@ pub async fn key_in_use(
     Ok(key)
 }
 
-/// The backups of a cluster, oldest first.
-pub async fn folders_of(store: &Store, cluster: &str) -> Result<Vec<Folder>, StoreError> {
-    let mut folders = catalog::folders(store.list().await?);
-    folders.retain(|folder| folder.cluster == cluster);
-    Ok(folders)
-}
-
-/// The name of a new backup, given its usual one and the backups of its cluster. `recovery` is `None` if it is not known.
-pub async fn next_name(
-    store: &Store,
-    folders: &[Folder],
-    name: String,
-    recovery: Option<&Recovery>,
-) -> Result<String, ReadError> {
-    let higher: Vec<&Folder> = folders.iter().filter(|folder| folder.name > name).collect();
-    let higher: Vec<Backup> = readable(store, higher).try_collect().await?;
-    let higher = higher.iter().map(|Backup { folder, manifest, .. }| {
-        (folder.name.as_str(), recovery.is_some_and(|last| !last.continues(manifest.recovery.as_ref())))
-    });
-    Ok(catalog::name_after_recovery(name, &higher.collect::<Vec<_>>()))
-}
-
 /// Why a backup that should be incremental is a full copy.
 #[derive(Debug, thiserror::Error)]
 pub enum NotContinued {
@@ -358,6 +438,31 @@ pub enum NotContinued {
     UnknownRecovery,
     #[error("backup {0} has another encryption")]
     OtherKey(String),
+    #[error("backup {0} needs an earlier one that is missing or damaged")]
+    Broken(String),
+}
+
+/// Whether the newest complete backup of a range can be restored, among the backups of one cluster. Otherwise, one that continues
+/// it would be useless too. Reads the manifests of its whole chain.
+pub async fn check_chain(
+    store: &Store,
+    folders: &[Folder],
+    range: &KeyRange,
+) -> Result<Result<(), NotContinued>, ReadError> {
+    let mut backups = readable(store, folders.iter().rev().collect());
+    while let Some(backup) = backups.try_next().await? {
+        if backup.manifest.is_complete()
+            && backup.manifest.range() == *range
+            && backup.has_files(store).await?
+        {
+            let at = backup.manifest.timestamp;
+            return match chain_of(Links::WithAllFiles, store, folders, backup, at).await {
+                Err(ReadError::Damaged { backup, .. }) => Ok(Err(NotContinued::Broken(backup))),
+                opened => opened.map(|_| Ok(())),
+            };
+        }
+    }
+    Ok(Ok(()))
 }
 
 /// The backup at which the changes of the next incremental one begin, among the backups of the cluster. That is the newest
@@ -383,7 +488,10 @@ pub async fn to_continue(
     let mut found: Option<Backup> = None;
     while let Some(backup) = backups.try_next().await? {
         let Manifest { timestamp, .. } = backup.manifest;
-        if !backup.manifest.is_complete() || backup.manifest.range() != *range {
+        if !backup.manifest.is_complete()
+            || backup.manifest.range() != *range
+            || !backup.has_files(store).await?
+        {
             continue;
         }
         if !recovery.continues(backup.manifest.recovery.as_ref()) {
@@ -416,6 +524,28 @@ impl Backup {
     /// An error about this backup.
     pub fn damaged(&self, file: &FileEntry, reason: impl ToString) -> ReadError {
         let reason = format!("{}: {}", file.name, reason.to_string());
+        ReadError::Damaged { backup: self.folder.name.clone(), reason }
+    }
+
+    /// Whether the folder has all data files, with the right lengths. Reads only those about which the listing disagrees, since
+    /// it can be older than the manifest.
+    pub async fn has_files(&self, store: &Store) -> Result<bool, StoreError> {
+        for file in &self.manifest.files {
+            let listed = self.folder.files.get(&file.name);
+            if listed.is_some_and(|bytes| bytes.is_none_or(|bytes| bytes == file.bytes)) {
+                continue;
+            }
+            let content = store.read_if_possible(&self.folder.path(&file.name)).await?;
+            if content.is_none_or(|content| content.len() as u64 != file.bytes) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The error of a backup that does not [have its files](Backup::has_files).
+    pub fn without_files(&self) -> ReadError {
+        let reason = "a data file is missing or has the wrong length".to_owned();
         ReadError::Damaged { backup: self.folder.name.clone(), reason }
     }
 
@@ -464,19 +594,24 @@ mod tests {
         Store::open(place.path().to_str().unwrap(), &|_| None).unwrap()
     }
 
+    async fn folders_in(store: &Store) -> Vec<Folder> {
+        store.folders(&catalog::Scope::default()).await.unwrap()
+    }
+
     /// Writes the manifest of `backup create --incremental`. Without `recovery`, it is not complete.
     async fn back_up(store: &Store, second: u64, recovery: Option<&str>) -> Result<Backup, NotContinued> {
         let (at, cluster) = (at(second), CLUSTER.to_string());
         let recovery = recovery.map(|id| Recovery(id.to_owned()));
         let survey =
             Survey { at, shards: Vec::new(), ahead: Vec::new(), silent: Vec::new(), history_ms: 600_000 };
-        let folders = folders_of(store, &cluster).await.unwrap();
+        let folders = folders_in(store).await;
         let previous =
             to_continue(store, &folders, &KeyRange::ALL, &survey, recovery.as_ref()).await.unwrap();
-        let name = next_name(store, &folders, catalog::name_of(at, 1), recovery.as_ref()).await.unwrap();
+        let name = catalog::name_after(catalog::name_of(at, 1), &folders);
+        store.write(&catalog::path(&cluster, &name, "data"), Bytes::new()).await.unwrap();
         let path = catalog::path(&cluster, &name, MANIFEST);
         let file = FileEntry {
-            name: String::new(),
+            name: "data".to_owned(),
             start: Key::new(),
             end: None,
             from: previous.as_ref().map_or(Timestamp::ZERO, |previous| previous.manifest.timestamp),
@@ -512,7 +647,8 @@ mod tests {
     /// The timestamps of the backups that a restore reads.
     async fn opened(store: &Store, second: Option<u64>) -> Result<Vec<Timestamp>, ReadError> {
         let wanted = Wanted { cluster: None, name: None, at: second.map(at), keys: WantedKeys::All };
-        Ok(open(store, &wanted).await?.backups.iter().map(|backup| backup.manifest.timestamp).collect())
+        let chain = open(store, &folders_in(store).await, &wanted, &|warning| panic!("{warning}")).await?;
+        Ok(chain.backups.iter().map(|backup| backup.manifest.timestamp).collect())
     }
 
     #[tokio::test]
@@ -530,8 +666,7 @@ mod tests {
         assert_eq!(opened(&store, Some(25)).await.unwrap(), [20, 30].map(at));
         assert_eq!(opened(&store, Some(15)).await.unwrap(), [10, 50].map(at));
 
-        let all =
-            candidates(&store, folders_of(&store, &CLUSTER.to_string()).await.unwrap(), &[]).await.unwrap();
+        let all = candidates(&store, folders_in(&store).await, &[]).await.unwrap();
         let deleted = catalog::deletable(&all, CLUSTER, 1).into_iter().map(|folder| folder.name.clone());
         assert_eq!(deleted.collect::<Vec<_>>(), [10, 50].map(|second| catalog::name_of(at(second), 1)));
     }

@@ -88,11 +88,13 @@ pub async fn full_copy_of(
 }
 
 async fn mark_of(store: &Store, folder: &Folder) -> Result<Option<Mark>, StoreError> {
-    let path = folder.path(MARK);
-    if folder.is_finished || !folder.files.contains(&path) {
+    if folder.is_finished || !folder.has(MARK) {
         return Ok(None);
     }
-    Ok(store.read(&path).await?.and_then(|content| serde_json::from_slice(&content).ok()))
+    Ok(store
+        .read_if_possible(&folder.path(MARK))
+        .await?
+        .and_then(|content| serde_json::from_slice(&content).ok()))
 }
 
 #[cfg(test)]
@@ -111,7 +113,7 @@ mod tests {
             while store.read(&path).await.unwrap().is_none() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            let folders = catalog::folders(store.list().await.unwrap());
+            let folders = store.folders(&catalog::Scope::default()).await.unwrap();
             for (range, now_ms, is_found) in [
                 (all.clone(), 59_000, true),
                 (all.clone(), 61_000, false),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_base::types::{ClusterId, KeyRange};
 
 use crate::backup::catalog;
-use crate::backup::catalog::{Candidate, Content, Folder, UNFINISHED_MS_MIN};
+use crate::backup::catalog::{Candidate, Content, Finding, Folder, Moments, UNFINISHED_MS_MIN};
 
 /// The backups of one cluster at one time. Backups of a prefix belong to other jobs, and are ignored.
 #[derive(Debug, Clone)]
@@ -31,6 +31,10 @@ pub struct Retention {
 }
 
 impl Stock {
+    pub fn folders(&self) -> Vec<Folder> {
+        self.backups.iter().map(|backup| backup.folder.clone()).collect()
+    }
+
     /// The newest complete backup of all keys.
     pub fn newest(&self) -> Option<(&Folder, &Content)> {
         self.newest_first(|content| content.is_complete).next()
@@ -43,20 +47,35 @@ impl Stock {
     pub fn until_changes(&self, interval: Duration) -> Option<Duration> {
         let mut last_two = self.newest_first(|content| content.is_complete).take(2).peekable();
         let newest = *last_two.peek()?;
-        let (folder, _) = last_two.find(|(_, content)| !content.is_full).unwrap_or(newest);
+        let (folder, _) = last_two.find(|(_, content)| !content.is_full()).unwrap_or(newest);
         Some(self.until_after(&folder.name, interval))
     }
 
     /// The time until the next full backup is due.
     pub fn until_full(&self, every: Duration) -> Duration {
-        let newest = self.newest_first(is_complete_and_full).next();
-        newest.map_or(Duration::ZERO, |(folder, _)| self.until_after(&folder.name, every))
+        self.start_of_chain().map_or(Duration::ZERO, |folder| self.until_after(&folder.name, every))
+    }
+
+    /// The full backup that the newest ones continue.
+    pub fn start_of_chain(&self) -> Option<&Folder> {
+        self.newest_first(is_complete_and_full).next().map(|(folder, _)| folder)
+    }
+
+    /// Whether the newest backup needs one that is gone or damaged. Then only a new full backup makes later ones useful.
+    pub fn is_chain_broken(&self) -> bool {
+        let (mut moments, mut is_broken) = (Moments::default(), false);
+        for content in self.backups.iter().filter_map(Candidate::content) {
+            if content.is_complete && content.range == KeyRange::ALL {
+                is_broken = !moments.add(content);
+            }
+        }
+        is_broken
     }
 
     /// Whether a full backup that lacks something is worth keeping. One for each interval saves the healthy shards during a
     /// long failure. One for each attempt would fill the place.
     pub fn accepts_incomplete(&self, every: Duration) -> bool {
-        let newest = self.newest_first(|content| !content.is_complete && content.is_full).next();
+        let newest = self.newest_first(|content| !content.is_complete && content.is_full()).next();
         newest.is_none_or(|(folder, _)| self.until_after(&folder.name, every).is_zero())
     }
 
@@ -69,11 +88,11 @@ impl Stock {
     pub fn deletable(&self, retention: Option<Retention>, spared: &[RangeInclusive<String>]) -> Vec<&Folder> {
         let count = retention.map_or(usize::MAX, |retention| self.full_ones_to_keep(retention));
         let old = catalog::deletable(&self.backups, self.cluster, count);
-        let is_deletable = |Candidate { folder, content }: &&Candidate| match content {
+        let is_deletable = |Candidate { folder, finding }: &&Candidate| match finding {
             // Their files could fill the place, so that no later backup becomes complete.
             _ if !folder.is_finished => time_of(&folder.name) + UNFINISHED_MS_MIN < self.now_ms,
-            Some(content) if content.range != KeyRange::ALL => false,
-            Some(_) | None => {
+            Finding::Read(content) if content.range != KeyRange::ALL => false,
+            Finding::Read(_) | Finding::Unusable | Finding::Unknown(_) => {
                 old.binary_search_by_key(&&folder.name, |old| &old.name).is_ok()
                     && !spared.iter().any(|chain| chain.contains(&folder.name))
             }
@@ -94,13 +113,13 @@ impl Stock {
 
     fn newest_first(&self, is_wanted: fn(&Content) -> bool) -> impl Iterator<Item = (&Folder, &Content)> {
         let finished =
-            self.backups.iter().rev().filter_map(|backup| Some((&backup.folder, backup.content.as_ref()?)));
+            self.backups.iter().rev().filter_map(|backup| Some((&backup.folder, backup.content()?)));
         finished.filter(move |(_, content)| content.range == KeyRange::ALL && is_wanted(content))
     }
 }
 
 fn is_complete_and_full(content: &Content) -> bool {
-    content.is_complete && content.is_full
+    content.is_complete && content.is_full()
 }
 
 fn time_of(name: &str) -> u64 {
@@ -128,11 +147,16 @@ mod tests {
     fn stock(hours: &str) -> Stock {
         let backups = hours.chars().zip(0..).filter(|(kind, _)| *kind != '.').map(|(kind, hour)| {
             let range = if kind == 'k' { KeyRange::of_prefix(b"k") } else { KeyRange::ALL };
-            let content = Content { range, is_complete: kind != 'p', is_full: kind != 'i', bytes: 0 };
+            let at = Timestamp::from_wall(time_ms(hour));
+            let changes_since = (kind == 'i').then(|| Timestamp::from_wall(at.wall_ms() - 3_600_000));
+            let content = Content { range, at, changes_since, is_complete: kind != 'p', bytes: 0 };
             let is_finished = kind != 'u';
             let folder =
-                Folder { cluster: CLUSTER.to_string(), name: name(hour), files: Vec::new(), is_finished };
-            Candidate { folder, content: is_finished.then_some(content) }
+                Folder { cluster: CLUSTER.to_string(), name: name(hour), files: [].into(), is_finished };
+            Candidate {
+                folder,
+                finding: if is_finished { Finding::Read(content) } else { Finding::Unusable },
+            }
         });
         Stock { cluster: CLUSTER, now_ms: time_ms(hours.len() as u64 - 1), backups: backups.collect() }
     }
@@ -154,6 +178,15 @@ mod tests {
         assert_eq!(waits("fiff"), (4 * HOUR, Some(2 * HOUR)));
         assert_eq!(waits("fipuk"), (Duration::ZERO, Some(Duration::ZERO)));
         assert_eq!(Stock { now_ms: 0, ..stock("f") }.until_full(HOUR), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_chain_is_broken_until_the_next_full_backup() {
+        for (hours, is_broken) in
+            [("", false), ("fii", false), ("fip", false), ("pii", true), ("f.iik", true), ("f.ifi", false)]
+        {
+            assert_eq!(stock(&format!(".{hours}")).is_chain_broken(), is_broken, "{hours}");
+        }
     }
 
     #[test]

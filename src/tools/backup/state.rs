@@ -176,7 +176,7 @@ mod tests {
         let folder = Folder {
             cluster: "c".to_owned(),
             name: number.to_string(),
-            files: Vec::new(),
+            files: BTreeMap::new(),
             is_finished: true,
         };
         let bounds = [key(1 + random.below(KEYS / 2)), key(KEYS / 2 + 1 + random.below(KEYS / 2))];

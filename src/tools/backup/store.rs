@@ -1,5 +1,6 @@
 //! Where backups are stored: a directory or a bucket. Names of files have slashes between their parts.
 
+use std::collections::HashSet;
 use std::io;
 use std::path::PathBuf;
 
@@ -7,11 +8,13 @@ use bytes::Bytes;
 
 use quorate_api::error::Error;
 
-use crate::backup::catalog::Folder;
+use crate::backup::catalog;
+use crate::backup::catalog::{Folder, Scope};
 use crate::backup::directory::Directory;
+pub use crate::backup::directory::Listing;
 use crate::backup::keys::Keys;
 use crate::backup::manifest::MANIFEST;
-use crate::backup::s3::{Bucket, BucketError};
+use crate::backup::s3::{Bucket, BucketError, Cause};
 
 /// The storage at a URL, with the keys for its backups. It reads and writes files as they are.
 #[derive(Debug)]
@@ -51,6 +54,16 @@ impl StoreError {
             StoreError::Bucket(error) => error.is_temporary(),
         }
     }
+
+    /// Whether a read has failed for good, and other files may still be readable. Reasons are access rights and archive classes.
+    pub fn concerns_one_file(&self) -> bool {
+        match self {
+            StoreError::Directory(_) => true,
+            StoreError::Bucket(error) => {
+                matches!(error.cause, Cause::Refused { .. }) && !error.is_temporary()
+            }
+        }
+    }
 }
 
 impl Store {
@@ -86,12 +99,6 @@ impl Store {
         }
     }
 
-    /// Prepares the storage for a new backup, and checks that it answers.
-    pub async fn prepare(&self) -> Result<(), StoreError> {
-        self.create().await?;
-        self.list().await.map(drop)
-    }
-
     /// What the user should know after a backup was written.
     pub fn warning(&self) -> Option<String> {
         match &self.kind {
@@ -100,26 +107,50 @@ impl Store {
         }
     }
 
-    /// The names of all files of backups, sorted.
+    /// The files in a scope, in any order.
+    pub async fn listing(&self, scope: &Scope) -> Result<Listing, StoreError> {
+        match &self.kind {
+            Kind::Directory(directory) => Ok(directory.list(scope).await?),
+            Kind::Bucket(bucket) => Ok(Listing { files: bucket.list(scope).await?, ..Listing::default() }),
+        }
+    }
+
+    /// The backups in a scope, oldest first.
+    pub async fn folders(&self, scope: &Scope) -> Result<Vec<Folder>, StoreError> {
+        Ok(catalog::folders(self.listing(scope).await?.files))
+    }
+
+    /// The names of all files, sorted.
     pub async fn list(&self) -> Result<Vec<String>, StoreError> {
-        let mut names = match &self.kind {
-            Kind::Directory(directory) => directory.list().await?,
-            Kind::Bucket(bucket) => bucket.list().await?,
-        };
+        let files = self.listing(&Scope::default()).await?.files;
+        let mut names: Vec<String> = files.into_iter().map(|file| file.name).collect();
         names.sort();
         Ok(names)
     }
 
-    /// The first of these files that does not exist.
-    pub async fn first_missing(&self, names: Vec<String>) -> Result<Option<String>, StoreError> {
-        let listed = self.list().await?;
+    /// The first of these files that does not exist. Those outside of the scope are read.
+    pub async fn first_missing(
+        &self,
+        scope: &Scope,
+        names: Vec<String>,
+    ) -> Result<Option<String>, StoreError> {
+        let listed: HashSet<String> =
+            self.listing(scope).await?.files.into_iter().map(|file| file.name).collect();
         for name in names {
             // Some storages list a new file only after a while.
-            if listed.binary_search(&name).is_err() && self.read(&name).await?.is_none() {
+            if !listed.contains(&name) && self.read(&name).await?.is_none() {
                 return Ok(Some(name));
             }
         }
         Ok(None)
+    }
+
+    /// Like [`Store::read`], but a file that can never be read counts as missing.
+    pub async fn read_if_possible(&self, name: &str) -> Result<Option<Bytes>, StoreError> {
+        match self.read(name).await {
+            Err(error) if error.concerns_one_file() => Ok(None),
+            read => read,
+        }
     }
 
     /// The content of a file; `None` if it does not exist.
@@ -149,9 +180,9 @@ impl Store {
     /// Deletes all files of a backup. The error has the name of the file at which that has failed.
     pub async fn delete_backup(&self, folder: &Folder) -> Result<(), (String, StoreError)> {
         // Without its manifest, a backup that is half deleted cannot be taken for a complete one.
-        let manifest = folder.path(MANIFEST);
-        for file in [&manifest].into_iter().chain(folder.files.iter().filter(|file| **file != manifest)) {
-            self.delete(file).await.map_err(|error| (file.clone(), error))?;
+        let others = folder.files.keys().map(String::as_str).filter(|file| *file != MANIFEST);
+        for file in [MANIFEST].into_iter().chain(others).map(|file| folder.path(file)) {
+            self.delete(&file).await.map_err(|error| (file.clone(), error))?;
         }
         Ok(())
     }

@@ -216,6 +216,18 @@ async fn a_full_copy_follows_an_outage_that_outlasts_the_history() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_full_backup_follows_the_loss_of_a_file_that_the_chain_needs() {
+    let site = Site::new();
+    let mut run = site.start(&[]);
+    pass(&mut run, 32 * MINUTE).await;
+    let full = site.place.folder(&site.cluster, site.made()[0]["backup"].as_str().unwrap());
+    std::fs::remove_file(full.join("00001.data")).unwrap();
+    pass(&mut run, HOUR).await;
+    assert_eq!(site.kinds().matches('F').count(), 2, "{}: {}", site.kinds(), site.err.text());
+    assert_eq!(site.place.restored(&[]).await, values(&site.cluster));
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_key_file_is_read_for_each_backup() {
     let mut site = Site::new();
     let old = site.place.new_key().await;

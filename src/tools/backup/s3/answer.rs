@@ -2,11 +2,13 @@
 //!
 //! Only the text of some elements is needed, which have no attributes and do not contain each other.
 
+use crate::backup::catalog::StoredFile;
+
 /// One page of a list of objects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Listing {
-    /// The keys of the objects.
-    pub(super) keys: Vec<String>,
+    /// The objects, with their whole keys as names.
+    pub(super) objects: Vec<StoredFile>,
     /// Where the next page begins; `None` at the end.
     pub(super) next: Option<String>,
 }
@@ -19,7 +21,14 @@ impl Listing {
         if !is_last && next.is_none() {
             return None;
         }
-        Some(Listing { keys: texts(xml, "Key").collect(), next: next.filter(|_| !is_last) })
+        let (keys, sizes): (Vec<String>, Vec<String>) =
+            (texts(xml, "Key").collect(), texts(xml, "Size").collect());
+        let has_sizes = sizes.len() == keys.len();
+        let objects = keys.into_iter().enumerate().map(|(index, name)| StoredFile {
+            name,
+            bytes: sizes.get(index).filter(|_| has_sizes).and_then(|size| size.parse().ok()),
+        });
+        Some(Listing { objects: objects.collect(), next: next.filter(|_| !is_last) })
     }
 }
 
@@ -78,11 +87,14 @@ mod tests {
                 r#"<?xml version="1.0"?><ListBucketResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/">"#;
             Listing::read(&format!("{start}<Prefix>a/</Prefix><IsTruncated>{truncated}</IsTruncated>{rest}"))
         };
-        let objects = "<Contents><Key>a/&lt;1&amp;2&#x3e;</Key><Size>1</Size></Contents><Contents><Key>b</Key></Contents>";
-        let keys = vec!["a/<1&2>".to_owned(), "b".to_owned()];
-        assert_eq!(page("false", objects), Some(Listing { keys: keys.clone(), next: None }));
+        let objects = "<Contents><Key>a/&lt;1&amp;2&#x3e;</Key><Size>1</Size></Contents><Contents><Key>b</Key><Size>2</Size></Contents>";
+        let file = |name: &str, bytes| StoredFile { name: name.to_owned(), bytes };
+        let files = vec![file("a/<1&2>", Some(1)), file("b", Some(2))];
+        assert_eq!(page("false", objects), Some(Listing { objects: files.clone(), next: None }));
+        let without_size = page("false", &objects.replace("<Size>1</Size>", "")).unwrap();
+        assert_eq!(without_size.objects, [file("a/<1&2>", None), file("b", None)]);
         let token = format!("{objects}<NextContinuationToken>1/x==</NextContinuationToken>");
-        assert_eq!(page("true", &token), Some(Listing { keys, next: Some("1/x==".to_owned()) }));
+        assert_eq!(page("true", &token), Some(Listing { objects: files, next: Some("1/x==".to_owned()) }));
         // A list that is cut off must not look like a short one.
         assert_eq!(page("true", objects), None);
         assert_eq!(Listing::read("<html>Log in</html>"), None);

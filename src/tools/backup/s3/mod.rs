@@ -16,6 +16,7 @@ use quorate_api::wire::http_client::{HttpClient, HttpRequest, HttpResponse};
 use quorate_base::env::clock::Clock;
 use quorate_base::env::rng::Randomness;
 
+use crate::backup::catalog::{Scope, StoredFile};
 use crate::backup::s3::address::Address;
 use crate::backup::s3::answer::Listing;
 use crate::backup::s3::credentials::Source;
@@ -147,22 +148,30 @@ impl Bucket {
         })
     }
 
-    pub(super) async fn list(&self) -> Result<Vec<String>, BucketError> {
-        let (mut names, mut next) = (Vec::new(), None::<String>);
+    pub(super) async fn list(&self, scope: &Scope) -> Result<Vec<StoredFile>, BucketError> {
+        let [prefix, after] = [&scope.prefix, &scope.after].map(|text| format!("{}{text}", self.folder));
+        let (mut files, mut next) = (Vec::new(), None::<String>);
         loop {
-            let mut parameters = vec![("list-type", "2"), ("prefix", self.folder.as_str())];
-            parameters.extend(next.as_deref().map(|next| ("continuation-token", next)));
+            let mut parameters = vec![("list-type", "2"), ("prefix", prefix.as_str())];
+            match &next {
+                Some(next) => parameters.push(("continuation-token", next.as_str())),
+                None if scope.after.is_empty() => {}
+                None => parameters.push(("start-after", after.as_str())),
+            }
             let answer = self.send("GET", "", &query(&parameters), Bytes::new()).await?;
             let listing = Listing::read(&String::from_utf8_lossy(&self.accepted(answer)?));
             let listing = listing.ok_or_else(|| {
                 let endpoint = self.address.endpoint.clone();
                 self.error(Cause::NoListing { endpoint })
             })?;
-            let keys = listing.keys.iter().filter_map(|key| key.strip_prefix(&self.folder));
-            names.extend(keys.map(str::to_owned));
+            files.extend(listing.objects.iter().filter_map(|object| {
+                // A storage may ignore `start-after`.
+                let name = object.name.strip_prefix(&self.folder).filter(|name| scope.contains(name))?;
+                Some(StoredFile { name: name.to_owned(), bytes: object.bytes })
+            }));
             next = listing.next;
             if next.is_none() {
-                return Ok(names);
+                return Ok(files);
             }
         }
     }

@@ -6,14 +6,18 @@ use clap::Args;
 
 use quorate_base::types::{ClusterId, Timestamp};
 
+use crate::backup::catalog::{Folder, Scope};
 use crate::backup::chain::{Backup, Chain};
-use crate::backup::reader;
 use crate::backup::reader::{ReadError, Wanted, WantedKeys};
 use crate::backup::store::Store;
+use crate::backup::{catalog, reader};
+use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_cluster;
 use crate::commands::common::text;
 use crate::commands::copies::backup_common::open_store;
+
+const CHOOSE_ANOTHER: &str = "; nothing was changed; `quorate backup list` shows the others for --backup";
 
 /// The backup that a command reads.
 #[derive(Debug, Clone, Args)]
@@ -38,13 +42,21 @@ pub struct BackupArgs {
 
 impl BackupArgs {
     /// Opens the backup, with the earlier ones that it needs. Without a key file, they may lack their keys.
-    pub async fn open(&self, place: &str, keys: WantedKeys) -> Result<(Store, Chain), Failure> {
+    pub async fn open(
+        &self,
+        place: &str,
+        keys: WantedKeys,
+        context: &Context,
+    ) -> Result<(Store, Chain), Failure> {
         let store = open_store(place, self.key_file.as_deref())?;
         let wanted = Wanted { cluster: self.from_cluster, name: self.backup.clone(), at: self.to, keys };
-        let chain = reader::open(&store, &wanted).await.map_err(|error| {
+        let (folders, warn) =
+            (self.folders(&store).await?, |warning: String| context.environment.notify(warning));
+        let chain = reader::open(&store, &folders, &wanted, &warn).await.map_err(|error| {
             let is_named = matches!(error, ReadError::Storage(_));
+            let advice = if error.is_of_bad_backup() { CHOOSE_ANOTHER } else { "" };
             let failure = Failure::from(error);
-            let name = |message| if is_named { message } else { format!("{place}: {message}") };
+            let name = |message| if is_named { message } else { format!("{place}: {message}{advice}") };
             Failure { message: failure.message.map(name), ..failure }
         })?;
         if self.key_file.is_some() {
@@ -69,6 +81,18 @@ impl BackupArgs {
         flags.extend(self.from_cluster.map(|cluster| ("from-cluster", cluster.to_string())));
         flags.extend(self.key_file.as_ref().map(|file| ("key-file", file.display().to_string())));
         (if self.unencrypted { " --unencrypted" } else { "" }, flags)
+    }
+
+    /// The backups from which one is chosen.
+    async fn folders(&self, store: &Store) -> Result<Vec<Folder>, Failure> {
+        let scope = self.from_cluster.map(|cluster| Scope::of_cluster(&cluster.to_string()));
+        let listing = store.listing(&scope.unwrap_or_default()).await.map_err(ReadError::from)?;
+        match listing.unread_clusters.first().filter(|_| self.backup.is_none()) {
+            None => Ok(catalog::folders(listing.files)),
+            Some(error) => Err(Failure::error(format!(
+                "read the backups: {error}; nothing was changed; for those of another cluster, add --from-cluster"
+            ))),
+        }
     }
 
     /// Anyone who can write to the place can forge a backup in clear text.

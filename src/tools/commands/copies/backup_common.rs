@@ -47,7 +47,9 @@ impl From<ReadError> for Failure {
         match error {
             ReadError::NotFound(reason) => Failure::not_found(reason),
             ReadError::Ambiguous(reason) => Failure::bad_input(reason).with_kind("SEVERAL_BACKUPS"),
-            ReadError::Damaged { .. } => Failure::error(error.to_string()),
+            ReadError::Damaged { .. } | ReadError::Unreadable { .. } | ReadError::Misplaced { .. } => {
+                Failure::error(error.to_string())
+            }
             ReadError::NeedsKey { .. } => {
                 Failure::bad_input(format!("{error}; use a --key-file that has it; nothing was changed"))
                     .with_kind("NEEDS_KEY")

@@ -24,7 +24,7 @@ use quorate_base::types::{ClusterId, KeyRange, Timestamp};
 use quorate_client::snapshot::{Survey, reason_ahead};
 use quorate_client::{Admin, Snapshots};
 
-use crate::backup::catalog::Folder;
+use crate::backup::catalog::{Folder, Scope};
 use crate::backup::chain::Backup;
 use crate::backup::copier::{Copied, Copier, Node};
 use crate::backup::manifest::{
@@ -66,8 +66,8 @@ Shards keep the values that are replaced during the backup, which needs disk spa
 With --incremental, the backup continues the last ones of the same keys. It has all versions that
 were made since then, so that every moment in between can be restored. If the last one began more
 than 9 minutes ago and ended more than 4 minutes ago, it can be a full copy again. The first backup
-after `quorate recover` or with a new key is always a full copy. If another full copy of the same keys
-is running in these cases, the command exits with 1 instead.
+after `quorate recover`, with a new key or after the loss of a needed file is always a full copy. If
+another full copy of the same keys is running in these cases, the command exits with 1 instead.
 
 Exits with 0 if the backup is complete. Exits with 6 if it was written, but lacks something: for
 example, a shard without a majority is copied as far as a replica has it, and is listed.
@@ -123,6 +123,8 @@ pub(super) struct Order {
     pub(super) is_clear_text_wanted: bool,
     /// Show no progress.
     pub(super) is_quiet: bool,
+    /// The backups of the cluster, if the caller has just listed them and makes a full backup itself when their chain is broken.
+    pub(super) listed: Option<Vec<Folder>>,
 }
 
 /// A finished backup.
@@ -150,7 +152,7 @@ struct Plan {
 pub async fn run(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     keep_new_files_private();
     let store = open_store(&args.place, args.encryption.key_file.as_deref())?;
-    store.prepare().await?;
+    store.create().await?;
     let order = Order {
         range: args.prefix.map_or(KeyRange::ALL, |prefix| KeyRange::of_prefix(prefix.as_bytes())),
         kind: if args.incremental { Kind::ChangesOrFull } else { Kind::Full },
@@ -158,6 +160,7 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), Failure> {
         must_be_complete: false,
         is_clear_text_wanted: args.encryption.unencrypted,
         is_quiet: args.quiet,
+        listed: None,
     };
     let created = create(&store, &order, context).await?;
     let Created { manifest, took, .. } = &created;
@@ -218,8 +221,8 @@ pub(super) async fn create(store: &Store, order: &Order, context: &Context) -> R
 
 /// Otherwise a full place would stay full. What remains is left to `prune`.
 async fn remove_unfinished(store: &Store, cluster: &str, name: &str) {
-    let folders = reader::folders_of(store, cluster).await.unwrap_or_default();
-    if let Some(folder) = folders.iter().find(|folder| folder.name == name && !folder.is_finished) {
+    let folders = store.folders(&Scope::of_backup(cluster, name)).await.unwrap_or_default();
+    if let Some(folder) = folders.iter().find(|folder| !folder.is_finished) {
         let _ = store.delete_backup(folder).await;
     }
 }
@@ -244,6 +247,11 @@ async fn plan(
     context: &Context,
 ) -> Result<(Plan, Survey), Failure> {
     let range = order.range.clone();
+    // Before the survey, so that the new backup is the latest of them whatever its timestamp says.
+    let folders = match &order.listed {
+        Some(listed) => listed.iter().filter(|folder| folder.cluster == cluster).cloned().collect(),
+        None => store.folders(&Scope::of_cluster(&cluster)).await.map_err(ReadError::from)?,
+    };
     let recovery = Recovery::last(&node.admin, None).await;
     let mut survey = Snapshots::new(node.kv.clone(), node.admin.clone()).survey(&range).await?;
     // A shard without a quorum is copied as it is, but not one that the caller may not read.
@@ -265,11 +273,14 @@ async fn plan(
             context.environment.notify(format!("the backup will lack keyspaces, rules and settings: {error}"))
         }
     }
-    let folders = reader::folders_of(store, &cluster).await.map_err(ReadError::from)?;
     check_encryption(store, &folders, &range, order.is_clear_text_wanted).await?;
     let mut previous = None;
     if order.kind != Kind::Full {
-        match reader::to_continue(store, &folders, &range, &survey, recovery.as_ref()).await? {
+        let mut found = reader::to_continue(store, &folders, &range, &survey, recovery.as_ref()).await?;
+        if found.is_ok() && order.listed.is_none() {
+            found = reader::check_chain(store, &folders, &range).await?.and(found);
+        }
+        match found {
             Ok(found) => previous = Some(found),
             Err(reason) if order.kind == Kind::Changes => {
                 return Err(Failure::error(reason.to_string()).with_kind(NOT_CONTINUED));
@@ -280,7 +291,7 @@ async fn plan(
     let random = context.environment.ids().next().0;
     let random = u32::from_be_bytes(random[12..].try_into().expect("four bytes were sliced"));
     let at = survey.at;
-    let name = reader::next_name(store, &folders, catalog::name_of(at, random), recovery.as_ref()).await?;
+    let name = catalog::name_after(catalog::name_of(at, random), &folders);
     Ok((Plan { cluster, name, range, at, recovery, defined: defined.ok(), previous, mixed }, survey))
 }
 
@@ -403,7 +414,7 @@ async fn finish(
     let continued =
         plan.previous.iter().map(|previous| catalog::path(&plan.cluster, &previous.folder.name, MANIFEST));
     let files: Vec<String> = copied.files.iter().map(|file| plan.path(&file.name)).chain(continued).collect();
-    let missing = store.first_missing(files).await;
+    let missing = store.first_missing(&Scope::of_backup(&plan.cluster, &plan.name), files).await;
     if let Some(file) = missing.map_err(|error| unfinished(error.of_copy("list the files")))? {
         return Err(Failure::error(format!("{file} was deleted during the backup; {REPEAT}")));
     }

@@ -6,12 +6,14 @@ use futures::StreamExt as _;
 use indicatif::HumanBytes;
 use serde_json::{Value as Json, json};
 
-use quorate_base::types::{KeyRange, Timestamp};
+use quorate_base::types::KeyRange;
 
-use crate::backup::catalog::Folder;
+use crate::backup::catalog::{Content, Folder, Moments, Scope};
+use crate::backup::chain::Backup;
 use crate::backup::manifest::Manifest;
 use crate::backup::proof::Proof;
 use crate::backup::reader::ReadError;
+use crate::backup::store::Store;
 use crate::backup::{catalog, reader};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
@@ -19,29 +21,41 @@ use crate::commands::common::render::table;
 use crate::commands::common::{render, text};
 use crate::commands::copies::backup_common::open_store;
 
-/// The moments at which an incremental backup of the same cluster and keys can begin.
-type Moments<'a> = HashMap<(&'a str, KeyRange), BTreeSet<Timestamp>>;
-
 pub async fn run(place: &str, context: &Context) -> Result<(), Failure> {
     let store = open_store(place, None)?;
-    let folders = catalog::folders(store.list().await.map_err(ReadError::from)?);
+    let listing = store.listing(&Scope::default()).await.map_err(ReadError::from)?;
+    for error in listing.unread_clusters {
+        context.environment.notify(format!("warning: the backups of a cluster are not listed: {error}"));
+    }
+    let folders = catalog::folders(listing.files);
     if folders.is_empty() {
         context.environment.notify(format!("{place}: there is no backup"));
     }
     let mut table =
         table(&["BACKUP", "STATE", "RECORDS", "SIZE", "KIND", "KEYS", "CLUSTER", "ENCRYPTION", "PROVED"]);
-    let (mut objects, mut moments, mut needed_keys) = (Vec::new(), Moments::new(), BTreeSet::new());
+    let (mut objects, mut moments, mut needed_keys) = (Vec::new(), HashMap::new(), BTreeSet::new());
+    let mut last_problem = None;
     let mut backups = reader::backups(&store, folders.iter().collect());
     while let Some((folder, backup)) = backups.next().await {
-        let manifest = match backup {
-            Err(ReadError::Damaged { .. }) => None,
-            backup => Some(backup?.manifest),
+        let moments: &mut Moments = moments.entry(&folder.cluster).or_default();
+        let (state, manifest) = match backup {
+            Ok(backup) => (state_of(&backup, &store, moments).await?, Some(backup.manifest)),
+            Err(_) if !folder.is_finished => ("unfinished", None),
+            Err(error) if error.is_of_bad_backup() => {
+                let state =
+                    if matches!(error, ReadError::Unreadable { .. }) { "unreadable" } else { "damaged" };
+                last_problem = Some(error);
+                (state, None)
+            }
+            Err(error) => return Err(error.into()),
         };
-        let state = state_of(folder, manifest.as_ref(), &mut moments);
         let is_proved = Proof::read(&store, folder).await?.is_some();
         objects.push(object(folder, state, manifest.as_ref(), is_proved));
         table.add_row(row(folder, state, manifest.as_ref(), is_proved));
         needed_keys.extend(manifest.and_then(|manifest| manifest.key));
+    }
+    if let Some(problem) = last_problem {
+        context.environment.notify(format!("warning: {problem}"));
     }
     let needed_keys = Vec::from_iter(needed_keys);
     let footer = match needed_keys.is_empty() {
@@ -53,19 +67,13 @@ pub async fn run(place: &str, context: &Context) -> Result<(), Failure> {
 }
 
 /// Must be called for the oldest backup first.
-fn state_of<'a>(folder: &'a Folder, manifest: Option<&Manifest>, moments: &mut Moments<'a>) -> &'static str {
-    let Some(manifest) = manifest else {
-        return if folder.is_finished { "damaged" } else { "unfinished" };
-    };
-    let moments = moments.entry((&folder.cluster, manifest.range())).or_default();
-    match manifest.changes_since().is_none_or(|since| moments.range(since..).next().is_some()) {
-        false => "damaged",
-        true if manifest.is_complete() => {
-            moments.insert(manifest.timestamp);
-            "complete"
-        }
-        true => "partial",
+async fn state_of(backup: &Backup, store: &Store, moments: &mut Moments) -> Result<&'static str, ReadError> {
+    let has_files = backup.has_files(store).await?;
+    let is_connected = moments.add(&Content::of(&backup.manifest, has_files));
+    if !has_files || !is_connected {
+        return Ok("damaged");
     }
+    Ok(if backup.manifest.is_complete() { "complete" } else { "partial" })
 }
 
 fn row(folder: &Folder, state: &str, manifest: Option<&Manifest>, is_proved: bool) -> [String; 9] {

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use quorate_base::env::clock::Clock;
 
-use crate::backup::catalog::Folder;
+use crate::backup::catalog::{Candidate, Finding, Folder, Scope};
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
 use crate::backup::{catalog, reader, running};
@@ -19,7 +19,8 @@ use crate::commands::copies::backup_common::open_store;
 Keeps the newest complete backups, whatever their age, and everything that is newer than the oldest
 of them. Incremental backups do not count. Backups of different key ranges are counted separately.
 Deletes unfinished backups when a complete one is an hour newer, unless they have run within the last
-hour. Backups of other clusters in the same place are not touched.
+hour. Backups of other clusters in the same place are not touched. A backup that lacks a file does
+not count, and one whose manifest cannot be fetched stays.
 
 Example:
   quorate backup prune /backups --keep 14")]
@@ -43,13 +44,27 @@ pub async fn run(args: PruneArgs, context: &Context) -> Result<(), Failure> {
         Some(cluster) => cluster,
         None => context.admin()?.status(None).await?.cluster,
     };
-    let folders = reader::folders_of(&store, &cluster.to_string()).await.map_err(ReadError::from)?;
+    let folders = store.folders(&Scope::of_cluster(&cluster.to_string())).await.map_err(ReadError::from)?;
     let candidates = reader::candidates(&store, folders, &[]).await?;
     let deletable = not_running(&store, catalog::deletable(&candidates, cluster, args.keep as usize)).await?;
+    if let Some(warning) = warning_of_unknown(&candidates).filter(|_| !args.quiet) {
+        context.environment.notify(warning);
+    }
     if !args.dry_run {
-        delete(&store, &deletable).await?;
+        delete(&store, &deletable).await.result?;
     }
     if args.quiet { Ok(()) } else { print(&deletable, args.dry_run, context) }
+}
+
+/// Tells of the backups that are [`Finding::Unknown`], with the reason of the newest one.
+pub(super) fn warning_of_unknown(backups: &[Candidate]) -> Option<String> {
+    let reasons = backups.iter().filter_map(|backup| match &backup.finding {
+        Finding::Unknown(reason) => Some(reason),
+        Finding::Read(_) | Finding::Unusable => None,
+    });
+    let reasons: Vec<&String> = reasons.collect();
+    let (count, reason) = (counted(reasons.len(), "backup"), reasons.last()?);
+    Some(format!("warning: {count} can be neither used nor deleted: {reason}"))
 }
 
 /// Leaves out the backups that may still be running.
@@ -66,12 +81,28 @@ pub(super) async fn not_running<'a>(
     Ok(ended)
 }
 
-pub(super) async fn delete(store: &Store, folders: &[&Folder]) -> Result<(), Failure> {
-    for folder in folders {
-        let deleted = store.delete_backup(folder).await;
-        deleted.map_err(|(file, error)| Failure::from(error).with_context(format!("delete {file}")))?;
+/// What [`delete`] has done.
+pub(super) struct Deletion<'a> {
+    pub(super) deleted: Vec<&'a Folder>,
+    /// The first failure.
+    pub(super) result: Result<(), Failure>,
+}
+
+/// Continues after a backup that the storage refuses to delete, or that one would keep all later ones.
+pub(super) async fn delete<'a>(store: &Store, folders: &[&'a Folder]) -> Deletion<'a> {
+    let (mut deleted, mut result) = (Vec::new(), Ok(()));
+    for &folder in folders {
+        let Err((file, error)) = store.delete_backup(folder).await else {
+            deleted.push(folder);
+            continue;
+        };
+        let can_continue = error.concerns_one_file();
+        result = result.and(Err(Failure::from(error).with_context(format!("delete {file}"))));
+        if !can_continue {
+            break;
+        }
     }
-    Ok(())
+    Deletion { deleted, result }
 }
 
 pub(super) fn print(folders: &[&Folder], is_dry_run: bool, context: &Context) -> Result<(), Failure> {

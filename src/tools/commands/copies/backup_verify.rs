@@ -36,7 +36,7 @@ pub struct VerifyArgs {
 }
 
 pub async fn run(args: VerifyArgs, context: &Context) -> Result<(), Failure> {
-    let (store, chain) = args.backup.open(&args.place, WantedKeys::All).await?;
+    let (store, chain) = args.backup.open(&args.place, WantedKeys::All, context).await?;
     if let Some(key) = chain.backups.iter().find_map(Backup::lacking_key) {
         return check_without_key(&store, &chain, key, context).await;
     }

@@ -127,7 +127,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
         let reason = "--resume needs the --to or --backup of the interrupted restore; nothing was changed";
         return Err(Failure::bad_input(reason));
     }
-    let (store, chain) = args.backup.open(&args.place, args.wanted_keys()).await?;
+    let (store, chain) = args.backup.open(&args.place, args.wanted_keys(), context).await?;
     chain.backups.iter().try_for_each(Backup::check_key)?;
     let problems = problems(&chain.last().manifest);
     if !problems.is_empty() && !args.accept_incomplete && !args.dry_run {

@@ -19,8 +19,9 @@ use quorate_base::types::KeyRange;
 use quorate_client::Snapshots;
 
 use crate::backup::catalog::Folder;
-use crate::backup::proof::Proof;
-use crate::backup::reader::{ReadError, Wanted, WantedKeys};
+use crate::backup::inventory::{Depth, Inventory};
+use crate::backup::proof::{PROOF, Proof};
+use crate::backup::reader::{Wanted, WantedKeys};
 use crate::backup::schedule::{Retention, Stock};
 use crate::backup::store::Store;
 use crate::backup::{catalog, reader, running};
@@ -29,6 +30,7 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
 use crate::commands::copies::backup_common::open_store;
 use crate::commands::copies::backup_create::{Created, Kind, NOT_CONTINUED, Order};
+use crate::commands::copies::backup_prune::Deletion;
 use crate::commands::copies::backup_run::metrics::{Metrics, Values};
 use crate::commands::copies::backup_run::prove::WRONG_BACKUP;
 use crate::commands::copies::backup_run::{RunArgs, node, prove};
@@ -40,6 +42,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(30);
 const REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
 /// A backup is late by a random time up to this, so that the later one of two runs finds it done.
 const SPREAD_MAX: Duration = Duration::from_secs(5);
+/// The interval at which the files of the newest chain are listed, and a deletion that has failed is repeated.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The interval of looks at a folder of a proof that another process uses.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -47,8 +51,13 @@ pub(super) struct Jobs<'a> {
     args: &'a RunArgs,
     context: &'a Context,
     metrics: &'a Metrics,
-    /// The result of the last look. Its manifests are not read again.
-    known: RefCell<Option<Rc<Stock>>>,
+    inventory: Inventory,
+    /// The proof that the last look has found. It is not read again.
+    proof: RefCell<Option<Proof>>,
+    /// The last warning about backups that cannot be used. It is not repeated.
+    warning: RefCell<Option<String>>,
+    /// When the storage has last refused a deletion.
+    refused_at: Cell<Option<Instant>>,
     /// One permit: for the job that may copy all keys.
     full_copy: Semaphore,
     /// The name of the last backup that this run has made, and whether it is a full one.
@@ -74,7 +83,10 @@ impl<'a> Jobs<'a> {
             args,
             context,
             metrics,
-            known: RefCell::default(),
+            inventory: Inventory::default(),
+            proof: RefCell::default(),
+            warning: RefCell::default(),
+            refused_at: Cell::new(None),
             full_copy: Semaphore::new(1),
             made: watch::Sender::default(),
             proving: RefCell::default(),
@@ -104,13 +116,13 @@ impl<'a> Jobs<'a> {
 
     async fn maybe_back_up_all(&self) -> Result<Duration, Failure> {
         let (every, _permit) = (self.args.every, self.full_copy.acquire().await);
-        let Seen { store, stock, .. } = self.look().await?;
-        let folders: Vec<Folder> = stock.backups.iter().map(|backup| backup.folder.clone()).collect();
+        let Seen { store, stock, .. } = self.look(Depth::Recent).await?;
+        let folders = stock.folders();
         // At the start, and not only when a backup is due.
         backup_create::check_encryption(&store, &folders, &KeyRange::ALL, self.args.encryption.unencrypted)
             .await?;
         let wait = stock.until_full(every);
-        if !wait.is_zero() && !self.is_chain_wrong.get() {
+        if !wait.is_zero() && !self.is_chain_wrong.get() && !stock.is_chain_broken() {
             return Ok(wait);
         }
         let now_ms = Clock::system().wall_ms();
@@ -120,7 +132,7 @@ impl<'a> Jobs<'a> {
                 .notify(format!("waiting for the full backup {other}, which runs or was just stopped"));
             return Ok(RETRY_PAUSE.min(every));
         }
-        self.back_up(&store, Kind::Full, !stock.accepts_incomplete(every), every).await
+        self.back_up(&store, folders, Kind::Full, !stock.accepts_incomplete(every), every).await
     }
 
     async fn incremental_backups(&self) {
@@ -134,14 +146,17 @@ impl<'a> Jobs<'a> {
     }
 
     async fn maybe_back_up_changes(&self, interval: Duration) -> Result<Duration, Failure> {
-        let (Seen { store, stock, .. }, soon) = (self.look().await?, RETRY_PAUSE.min(interval));
+        let (Seen { store, stock, .. }, soon) = (self.look(Depth::Recent).await?, RETRY_PAUSE.min(interval));
+        if stock.is_chain_broken() {
+            self.chain_is_wrong.notify_one();
+        }
         let wait = stock.until_changes(interval).unwrap_or(soon);
         if !wait.is_zero() {
             return Ok(wait);
         }
         let permit = self.full_copy.try_acquire();
         let kind = if permit.is_ok() { Kind::ChangesOrFull } else { Kind::Changes };
-        match self.back_up(&store, kind, true, interval).await {
+        match self.back_up(&store, stock.folders(), kind, true, interval).await {
             // The full backup that runs will be continued.
             Err(failure) if failure.kind == NOT_CONTINUED => Ok(soon),
             // See [`Stock::until_changes`].
@@ -154,6 +169,7 @@ impl<'a> Jobs<'a> {
     async fn back_up(
         &self,
         store: &Store,
+        listed: Vec<Folder>,
         kind: Kind,
         must_be_complete: bool,
         interval: Duration,
@@ -166,6 +182,7 @@ impl<'a> Jobs<'a> {
             must_be_complete,
             is_clear_text_wanted: encryption.unencrypted,
             is_quiet: true,
+            listed: Some(listed),
         };
         let created = backup_create::create(store, &order, self.context).await?;
         self.print(|| created.print(self.context));
@@ -186,23 +203,43 @@ impl<'a> Jobs<'a> {
 
     async fn deletions(&self) {
         let (mut reporter, mut made) = (Reporter::new("deletion", self.context), self.made.subscribe());
+        let mut checked_at = Instant::now();
         loop {
+            let mut depth = Depth::Recent;
+            if checked_at.elapsed() >= CHECK_INTERVAL {
+                (depth, checked_at) = (Depth::Chain, Instant::now());
+            }
             // Backups that fail leave files too.
-            let pause = reporter.pause_after(self.delete().await.map(|()| Duration::from_secs(3_600)));
+            let pause = reporter.pause_after(self.maybe_delete(depth).await.map(|()| CHECK_INTERVAL));
             let _ = timeout(pause, made.changed()).await;
         }
     }
 
-    async fn delete(&self) -> Result<(), Failure> {
-        let Seen { store, stock, proof } = self.look().await?;
+    /// Lists the whole place only if there seems to be something to delete.
+    async fn maybe_delete(&self, depth: Depth<'_>) -> Result<(), Failure> {
+        let seen = self.look(depth).await?;
+        let is_paused = self.refused_at.get().is_some_and(|at| at.elapsed() < CHECK_INTERVAL);
+        if is_paused || self.deletable(&seen).await?.is_empty() {
+            return Ok(());
+        }
+        let seen = self.look(Depth::All).await?;
+        let Deletion { deleted, result } =
+            backup_prune::delete(&seen.store, &self.deletable(&seen).await?).await;
+        self.inventory.forget(&deleted);
+        self.refused_at.set(result.is_err().then(Instant::now));
+        if !deleted.is_empty() {
+            self.print(|| backup_prune::print(&deleted, false, self.context));
+        }
+        result
+    }
+
+    async fn deletable<'s>(
+        &self,
+        Seen { store, stock, proof }: &'s Seen,
+    ) -> Result<Vec<&'s Folder>, Failure> {
         let retention = self.args.keep.map(|keep| Retention { keep, every: self.args.every });
         let spared: Vec<_> = proof.iter().map(Proof::chain).chain(self.proving.borrow().clone()).collect();
-        let folders = backup_prune::not_running(&store, stock.deletable(retention, &spared)).await?;
-        if !folders.is_empty() {
-            backup_prune::delete(&store, &folders).await?;
-            self.print(|| backup_prune::print(&folders, false, self.context));
-        }
-        Ok(())
+        backup_prune::not_running(store, stock.deletable(retention, &spared)).await
     }
 
     async fn proofs(&self) {
@@ -240,7 +277,7 @@ impl<'a> Jobs<'a> {
         is_full: bool,
         interval: Duration,
     ) -> Result<Option<Duration>, Failure> {
-        let (Seen { store, stock, proof }, started) = (self.look().await?, Instant::now());
+        let (Seen { store, stock, proof }, started) = (self.look(Depth::Recent).await?, Instant::now());
         if let Some(proof) = proof {
             let wait = stock.until_after(&proof.backup, interval);
             // An incremental backup proves its whole chain.
@@ -260,7 +297,8 @@ impl<'a> Jobs<'a> {
             keys: WantedKeys::All,
         };
         let proved = async {
-            let chain = reader::open(&store, &wanted).await.map_err(prove::unreadable)?;
+            let chain =
+                reader::open(&store, &stock.folders(), &wanted, &|_| {}).await.map_err(prove::unreadable)?;
             self.proving.replace(Some(chain.backups[0].folder.name.clone()..=name.clone()));
             self.remove_abandoned().await;
             prove::prove(
@@ -272,7 +310,10 @@ impl<'a> Jobs<'a> {
             )
             .await
         };
-        let proof = proved.await.map_err(|failure| failure.with_context(format!("backup {name}")))?;
+        let proof = proved.await;
+        // A long proof has changed a folder that is no longer among the recent ones.
+        let _ = self.look(Depth::From(&name)).await;
+        let proof = proof.map_err(|failure| failure.with_context(format!("backup {name}")))?;
         self.publish(|values| values.proof_ms = catalog::time_in(&name).unwrap_or_default());
         self.print(|| print_proof(&proof, self.context));
         Ok(Some(stock.until_after(&name, interval).saturating_sub(started.elapsed())))
@@ -296,9 +337,9 @@ impl<'a> Jobs<'a> {
     }
 
     /// Reads the key file, the time of the cluster and the backups, and publishes what it has found.
-    async fn look(&self) -> Result<Seen, Failure> {
+    async fn look(&self, depth: Depth<'_>) -> Result<Seen, Failure> {
         let before = self.metrics.values();
-        let seen = self.find().await;
+        let seen = self.find(depth).await;
         self.publish(|values| {
             // Otherwise another job has published something newer than the listing.
             if *values == before
@@ -313,26 +354,39 @@ impl<'a> Jobs<'a> {
         seen
     }
 
-    async fn find(&self) -> Result<Seen, Failure> {
+    async fn find(&self, depth: Depth<'_>) -> Result<Seen, Failure> {
         let store = open_store(&self.args.place, self.args.encryption.key_file.as_deref())?;
         let cluster = self.context.admin()?.status(None).await?.cluster;
         let (kv, admin) = self.context.clients_of(cluster, self.context.endpoints())?;
         let now_ms = Snapshots::new(kv, admin).survey(&KeyRange::ALL).await?.at.wall_ms();
         store.create().await?;
-        let folders = reader::folders_of(&store, &cluster.to_string()).await.map_err(ReadError::from)?;
-        let known = self.known.borrow().clone();
-        let backups =
-            reader::candidates(&store, folders, known.as_ref().map_or(&[], |known| &known.backups)).await?;
-        let stock = Rc::new(Stock { cluster, now_ms, backups });
-        self.known.replace(Some(Rc::clone(&stock)));
-        let mut proof = None;
-        for backup in stock.backups.iter().rev().filter(|_| self.args.prove.0.is_some()) {
-            proof = Proof::read(&store, &backup.folder).await?;
-            if proof.is_some() {
-                break;
+        let stock = self.inventory.look(&store, cluster, now_ms, depth).await?;
+        let warning = backup_prune::warning_of_unknown(&stock.backups);
+        if self.warning.replace(warning.clone()) != warning
+            && let Some(warning) = warning
+        {
+            self.context.environment.notify(warning);
+        }
+        let proof = if self.args.prove.0.is_some() { self.newest_proof(&store, &stock).await? } else { None };
+        self.proof.replace(proof.clone());
+        Ok(Seen { store, stock, proof })
+    }
+
+    /// The proof of a backup that has lost a file since then does not count.
+    async fn newest_proof(&self, store: &Store, stock: &Stock) -> Result<Option<Proof>, Failure> {
+        let known = self.proof.borrow().clone();
+        for backup in stock.backups.iter().rev().filter(|backup| backup.folder.has(PROOF)) {
+            if backup.content().is_none_or(|content| !content.is_complete) {
+                continue;
+            }
+            if known.as_ref().is_some_and(|known| known.backup == backup.folder.name) {
+                return Ok(known);
+            }
+            if let Some(proof) = Proof::read(store, &backup.folder).await? {
+                return Ok(Some(proof));
             }
         }
-        Ok(Seen { store, stock, proof })
+        Ok(None)
     }
 
     fn publish(&self, change: impl FnOnce(&mut Values)) {

@@ -36,8 +36,9 @@ const TEMPORARY_DIR: &str = "/var/tmp";
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Runs until it is stopped. After a failure it prints the cause, and tries again in 30 seconds; a
-proof waits for the next backup. The backups in the place are its only state, so a restart continues the schedule, and a second run on the
-same place shares the work. The key file is read again for each backup.
+proof waits for the next backup, and a deletion for an hour. The backups in the place are its only
+state, so a restart continues the schedule, and a second run on the same place shares the work. The
+key file is read again for each backup.
 
 --keep counts back from the newest complete backup, so failures never delete the last good one. The
 last proved backup is kept in any case, and so are as many full ones as --keep divided by --every.
