@@ -319,3 +319,18 @@ async fn a_killed_run_leaves_no_node_and_the_next_one_removes_its_data() {
     assert!(restarted.next_backup().await["previous"].is_string(), "the chain is continued");
     restarted.terminate().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proof_that_has_ended_the_run_is_not_repeated_at_its_next_start() {
+    let (rig, paths) = (Rig::start_nodes(1, &[]).await, Paths::new());
+    let words = format!("{} --prove-dir {}", paths.place, paths.prove_dir().display());
+    let mut killed = BackupRun::start(&rig.endpoints(), &words);
+    killed.pause_in_proof().await;
+    killed.process.kill().await.unwrap();
+
+    let mut restarted = BackupRun::start(&rig.endpoints(), &words);
+    until("the proof is put off", async || restarted.output().contains("the next one begins in 11h")).await;
+    restarted.next_backup().await;
+    assert_eq!(restarted.child(), None);
+    restarted.terminate().await;
+}

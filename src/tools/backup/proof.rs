@@ -25,6 +25,8 @@ use crate::backup::store::{Store, StoreError};
 
 /// The name of the file with a [`Proof`], in the folder of the backup.
 pub const PROOF: &str = "proof.json";
+/// The name of an empty file in the same folder. It exists while the temporary node runs, and stays if that or `run` is killed.
+pub const ATTEMPT: &str = "proof-attempt";
 /// Time limit for one page, for all attempts. Longer than any failover.
 const PAGE_WAIT: Duration = Duration::from_secs(60);
 

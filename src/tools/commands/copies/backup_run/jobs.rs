@@ -20,7 +20,7 @@ use quorate_client::Snapshots;
 
 use crate::backup::catalog::Folder;
 use crate::backup::inventory::{Depth, Inventory};
-use crate::backup::proof::{PROOF, Proof};
+use crate::backup::proof::{ATTEMPT, PROOF, Proof};
 use crate::backup::reader::{Wanted, WantedKeys};
 use crate::backup::schedule::{Retention, Stock};
 use crate::backup::store::Store;
@@ -289,6 +289,19 @@ impl<'a> Jobs<'a> {
             {
                 return Ok(Some(wait).filter(|wait| !wait.is_zero()));
             }
+        }
+        // A proof that runs out of memory can end this process too, and must not do so after each start.
+        if let Some(attempted) =
+            stock.backups.iter().map(|backup| &backup.folder).rfind(|folder| folder.has(ATTEMPT))
+            && let wait = stock.until_after(&attempted.name, interval / 2)
+            && !wait.is_zero()
+        {
+            self.context.environment.notify(format!(
+                "the proof of backup {} was killed, for example for lack of memory, or is still running; the next one begins in {}",
+                attempted.name,
+                humantime::format_duration(Duration::from_secs(wait.as_secs()))
+            ));
+            return Ok(Some(wait));
         }
         let wanted = Wanted {
             cluster: Some(stock.cluster),

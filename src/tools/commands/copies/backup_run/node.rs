@@ -10,7 +10,7 @@
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::MetadataExt as _;
-use std::os::unix::process::CommandExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
@@ -107,6 +107,11 @@ impl TemporaryNode {
             "the node has ended ({status}); its last line: {}",
             log.lines().last().unwrap_or("none")
         ))
+    }
+
+    /// Whether a signal has ended the process, as it does when memory runs out.
+    pub(super) fn was_killed(&mut self) -> bool {
+        self.child.try_wait().is_ok_and(|status| status.is_some_and(|status| status.signal().is_some()))
     }
 
     /// Like dropping it, but on another thread: large files take long to delete. If the call is dropped, that waits for the

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use bytes::Bytes;
 use indicatif::HumanBytes;
 use tokio::time::Instant;
 
@@ -11,7 +12,7 @@ use quorate_base::types::{ClusterId, KeyRange};
 use quorate_client::{Admin, Snapshots};
 
 use crate::backup::chain::Chain;
-use crate::backup::proof::{Digest, Proof};
+use crate::backup::proof::{ATTEMPT, Digest, Proof};
 use crate::backup::reader::ReadError;
 use crate::backup::recovery::Recovery;
 use crate::backup::store::Store;
@@ -27,6 +28,8 @@ pub(super) const WRONG_BACKUP: &str = "WRONG_BACKUP";
 const SPACE_FACTOR: u64 = 3;
 /// For the reserve and the empty files of the node.
 const SPACE_BYTES_MIN: u64 = 1 << 30;
+/// More keys and values are restored with fjall, since the memory of sled grows with them.
+const SLED_BYTES_MAX: u64 = 1 << 30;
 /// Time limit for asking a node for its engine.
 const ENGINE_WAIT: Duration = Duration::from_secs(2);
 
@@ -50,7 +53,8 @@ pub(super) async fn prove(
         return Err(differs("its files", in_files.count(), expected.count()));
     }
     check_space(dir, expected.bytes())?;
-    let restored = restored(store, chain, dir, engine(&admin, context).await, context).await;
+    let restored =
+        restored(store, chain, dir, engine(expected.bytes(), &admin, context).await, context).await;
     let restored = restored.map_err(|failure| failure.with_context("restore it into a temporary node"))?;
     if restored.lasting != expected.lasting {
         return Err(differs("the restored records", restored.lasting.count, expected.lasting.count));
@@ -95,8 +99,11 @@ fn check_space(dir: &Path, bytes: u64) -> Result<(), Failure> {
     )))
 }
 
-/// The engine of the cluster, which is known to cope with its data.
-async fn engine(admin: &Admin, context: &Context) -> Option<String> {
+/// The engine for this many bytes in one node. That of the cluster may cope only with the share of each of its nodes.
+async fn engine(bytes: u64, admin: &Admin, context: &Context) -> Option<String> {
+    if bytes > SLED_BYTES_MAX {
+        return Some("fjall".to_owned());
+    }
     for address in context.endpoints() {
         if let Ok(Some(engine)) = admin.engine_of(&address, ENGINE_WAIT).await {
             return Some(engine);
@@ -113,14 +120,34 @@ async fn restored(
     engine: Option<String>,
     parent: &Context,
 ) -> Result<Digest, Failure> {
-    let mut node = TemporaryNode::spawn(dir, engine.as_deref())?;
+    let attempt = chain.last().folder.path(ATTEMPT);
+    let written = store.write(&attempt, Bytes::new()).await;
+    written.map_err(|error| Failure::from(error).with_context("record the attempt"))?;
+    let mut was_killed = false;
     let digest = async {
-        let context = node.ready(parent).await?;
-        restore::all(store, chain, &context).await?;
-        let snapshots = context.snapshots()?;
-        Ok::<_, Failure>(Digest::of_cluster(&snapshots, snapshots.now(&KeyRange::ALL).await?, 0).await?)
+        let mut node = TemporaryNode::spawn(dir, engine.as_deref())?;
+        let digest = Box::pin(restore_into(&mut node, store, chain, parent)).await;
+        let digest = digest.map_err(|failure| node.end().map_or(failure, Failure::error));
+        was_killed = node.was_killed();
+        node.remove().await;
+        digest
     };
-    let digest = Box::pin(digest).await.map_err(|failure| node.end().map_or(failure, Failure::error));
-    node.remove().await;
+    let digest = digest.await;
+    if !was_killed {
+        // A file that stays only delays the next proof.
+        let _ = store.delete(&attempt).await;
+    }
     digest
+}
+
+async fn restore_into(
+    node: &mut TemporaryNode,
+    store: &Store,
+    chain: &Chain,
+    parent: &Context,
+) -> Result<Digest, Failure> {
+    let context = node.ready(parent).await?;
+    restore::all(store, chain, &context).await?;
+    let snapshots = context.snapshots()?;
+    Ok(Digest::of_cluster(&snapshots, snapshots.now(&KeyRange::ALL).await?, 0).await?)
 }
