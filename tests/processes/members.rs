@@ -72,6 +72,32 @@ async fn the_leader_can_be_removed() {
     assert_same_state(&mut rig).await;
 }
 
+/// The first node leaves, so the leadership of both groups has to move too.
+#[tokio::test(flavor = "multi_thread")]
+async fn one_of_two_nodes_is_decommissioned_and_the_other_one_continues_alone() {
+    let mut rig = Rig::start_nodes(1, &[]).await;
+    let added = rig.add(quorate::testkit::processes::TOKEN);
+    rig.processes.start(added).unwrap();
+    rig.ready(&[0, added]).await;
+    let (both, remaining) = (rig.endpoints(), rig.processes.client_address(added));
+    support::run(&both, "put greeting hello").await;
+    support::until("status warns of two voters", async || {
+        let status = support::command(&both, "status").output().await.unwrap();
+        String::from_utf8_lossy(&status.stderr).contains("placement, s1: two voters survive no failure")
+    })
+    .await;
+
+    // Two spaces stand for the empty prefix.
+    support::run(&both, "rule set  --replicas 1").await;
+    let decommission = support::run(&both, "node decommission --id n1");
+    tokio::time::timeout(2 * READY, decommission).await.expect("the decommission ends");
+    rig.processes.kill_all().unwrap();
+    rig.processes.start(added).unwrap();
+    rig.ready(&[added]).await;
+    support::run(&remaining, "keyspace create later").await;
+    assert_eq!(support::run(&remaining, "get greeting").await.trim_end(), "hello");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removal_that_would_lose_the_majority_is_rejected() {
     let mut rig = Rig::start(support::SMALL_LOG).await;

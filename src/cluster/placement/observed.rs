@@ -18,7 +18,7 @@ use quorate_base::types::rule::{Rule, rule_of};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{Key, KeyRange, NodeId, ShardId, Timestamp};
 
-use crate::placement::node::{NodeView, slow_nodes, wrong_clocks};
+use crate::placement::node::{Health, NodeView, slow_nodes, wrong_clocks};
 use crate::placement::operator::pending_target;
 use crate::placement::read_only;
 use crate::placement::report_history::{LEADER_REPORT_AGE_MAX, MovingAverage, NodeHistory, ShardHistory};
@@ -316,7 +316,8 @@ impl ObservedState {
 }
 
 /// The rule for placement's group: three replicas, or five if at least five suitable nodes are not dead. They
-/// are spread as the rule for all keys says, and avoid the nodes that are meant for read replicas only.
+/// are spread as the rule for all keys says, and avoid the nodes that are meant for read replicas only. Only a
+/// decommission can ask for fewer than three.
 pub fn placement_rule(
     nodes: &BTreeMap<NodeId, NodeView>,
     rules: &[Rule],
@@ -325,10 +326,12 @@ pub fn placement_rule(
 ) -> Rule {
     let labels: Vec<_> = nodes.values().map(|node| &node.labels).collect();
     let forbidden = read_only::labels(&labels, rules, read_replicas);
-    let hosts = nodes.values().filter(|node| node.keeps(ShardId::PLACEMENT, policy));
-    let hosts = hosts.filter(|node| !forbidden.iter().any(|label| label.is_on(&node.labels)));
+    let voting = nodes.values().filter(|node| !forbidden.iter().any(|label| label.is_on(&node.labels)));
+    let voting: Vec<&NodeView> = voting.collect();
+    let hosts = voting.iter().filter(|node| node.keeps(ShardId::PLACEMENT, policy));
     Rule {
         replicas: match hosts.count() {
+            hosts @ 1..3 if may_shrink(&voting, rules, policy) => hosts,
             0..5 => 3,
             5.. => 5,
         },
@@ -338,9 +341,20 @@ pub fn placement_rule(
     }
 }
 
+/// Whether a decommission leaves fewer than three of these nodes, and no rule needs more than remain. All that remain
+/// must report: a failure must never shrink the group, or leave it on the nodes that are about to stop.
+fn may_shrink(nodes: &[&NodeView], rules: &[Rule], policy: &Policy) -> bool {
+    let (leaving, staying): (Vec<&NodeView>, Vec<&NodeView>) =
+        nodes.iter().copied().partition(|node| node.duty == Duty::Leave);
+    let general = rule_of(rules, &policy.rule, &KeyRange::ALL);
+    leaving.iter().any(|node| node.is_for(ShardId::PLACEMENT))
+        && staying.len() < 3
+        && staying.iter().all(|node| node.health(policy) < Health::Suspect)
+        && rules.iter().chain([general]).all(|rule| rule.replicas <= staying.len())
+}
+
 #[cfg(test)]
 mod tests {
-    use crate::placement::node::Health;
     use quorate_base::types::node::JoiningNode;
     use quorate_base::types::operator::{Action, Goal, Operator};
     use quorate_base::types::placement::{PlacementAnswer, PlacementCommand};

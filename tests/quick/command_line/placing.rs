@@ -93,8 +93,34 @@ async fn a_decommission_waits_for_placements_replica_too() {
     assert!(cluster.state().placement.left.contains(&1));
     cluster.state().leader = Some(2);
     cluster.state().down.insert(1);
-    let result = run_command(&cluster, &["node", "decommission", "n1"]).await;
-    check(&result, 1, "", &["n1 does not answer"]);
+    check(&run_command(&cluster, &["node", "decommission", "n1"]).await, 0, out, &[]);
+
+    // Of a node that does not answer, placement says whether it has one.
+    cluster.state().placement.left.clear();
+    cluster.state().placement.held = Some("for the test".to_owned());
+    let result = decommission_for_a_while(&cluster, "n1").await;
+    check(&result, 1, "", &["0 leaders left, and a replica of placement", "was canceled by another command"]);
+}
+
+/// Runs a decommission that cannot end, and cancels it.
+async fn decommission_for_a_while(cluster: &Cluster, node: &str) -> CommandResult {
+    let cancel = async {
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        run_command(cluster, &["node", "recommission", node]).await
+    };
+    let words = ["node", "decommission", node];
+    tokio::join!(run_command(cluster, &words), cancel).0
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_decommission_names_the_rule_that_needs_more_nodes_and_a_command_that_keeps_its_options() {
+    let cluster = Cluster::new();
+    let rule = ["rule", "set", "", "--forbid", "disk=hdd", "--prefer-leader", "zone=z1", "--spread", "rack"];
+    assert_eq!(run_command(&cluster, &rule).await.code, 0);
+    let advice = "the rule for every key needs 3 replicas, but 2 suitable nodes would remain; add 1 node, or keep only \
+                  1 replica of these keys: quorate --endpoints n1:7400,n2:7400,n3:7400 rule set '' --replicas 1 \
+                  --forbid disk=hdd --prefer-leader zone=z1 --spread rack\n";
+    check(&decommission_for_a_while(&cluster, "n3").await, 1, "", &[advice]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,7 +18,7 @@ use quorate::types::shard::{Replica, ShardDescriptor, Size};
 use quorate::types::{NodeId, ReplicaId, ShardId, Timestamp};
 use quorate::wire::request::{AdminResponse, OverviewQuery, Response};
 
-use super::State;
+use super::{PLACEMENT, State};
 
 /// The state of placement.
 #[derive(Default)]
@@ -96,7 +96,10 @@ impl State {
 
     pub(super) fn explain(&self, id: ShardId) -> Result<Response> {
         self.driver()?;
-        let shard = self.shards.iter().find(|shard| shard.id == id);
+        let hosts = PLACEMENT.filter(|node| !self.placement.left.contains(node));
+        let replicas = hosts.map(|node| Replica { id: ReplicaId(node), node: NodeId(node) }).collect();
+        let own = ShardDescriptor { id: ShardId::PLACEMENT, replicas, ..self.shards[0].clone() };
+        let shard = self.shards.iter().chain([&own]).find(|shard| shard.id == id);
         let shard = shard.ok_or_else(|| Error::NotFound { what: id.to_string() })?;
         let held = self.placement.held.as_ref();
         let move_one_replica = held.map_or("in order".to_owned(), |held| format!("held: {held}"));

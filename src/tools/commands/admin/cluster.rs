@@ -149,6 +149,9 @@ fn print_status(
             ))?;
         }
     }
+    if let Some(warning) = groups::two_voters(cluster, groups) {
+        context.environment.notify(format!("warning: {warning}"));
+    }
     for (address, error) in &cluster.unreachable {
         context.environment.notify(format!("{address}: {error}"));
     }

@@ -1,6 +1,7 @@
 //! Commands that list, drain, decommission and remove nodes, and recover from their loss.
 
 pub mod evacuation;
+mod lack;
 pub mod node_state;
 pub mod node;
 pub mod recover;

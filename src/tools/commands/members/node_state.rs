@@ -10,10 +10,10 @@ use serde_json::json;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::OverviewQuery;
-use quorate_base::types::NodeId;
 use quorate_base::types::access::Level;
 use quorate_base::types::node::Duty;
 use quorate_base::types::overview::{Arrangement, NodeOverview, Overview};
+use quorate_base::types::{NodeId, ShardId};
 use quorate_client::Admin;
 
 use crate::commands::admin::access;
@@ -25,6 +25,7 @@ use crate::commands::common::progress::Countdown;
 use crate::commands::common::waiting::Waiting;
 use crate::commands::members::evacuation;
 use crate::commands::members::evacuation::{Evacuation, STANDSTILL, Standstill};
+use crate::commands::members::lack::Lack;
 use crate::commands::shards::{explain, manual_operators};
 
 #[derive(Debug, Args)]
@@ -50,8 +51,11 @@ Moves all replicas of the node to others and waits until it can be stopped safel
 for 10 s, it prints the reason. Ctrl-C ends only the waiting. Then stop the node: 30 s later it is
 removed from the cluster.
 
-It also works for a dead node. The command exits with 1 if the node does not answer and may still
-have a replica of the placement group.
+As many nodes must remain as the placement rules have replicas. To keep only one or two nodes, give
+every rule one replica: `quorate rule set '' --replicas 1`. Two nodes survive no failure.
+
+It also works for a dead node. The command exits with 1 if neither the node nor placement says
+whether it still has a replica of the placement group.
 
 Several nodes are emptied together, so that no replica moves from one of them to another. The
 command prints one line or JSON object for each node.
@@ -150,7 +154,7 @@ async fn await_decommission(node: NodeId, all: &[NodeId], context: &Context) -> 
     if !done.is_known {
         return Err(Failure::error(format!(
             "{node} does not answer: it has no replicas of shards, but may still have one of the placement group; \
-             repeat the command when it answers, or use `node remove` if it will not return"
+             repeat the command"
         )));
     }
     let duty = Duty::Leave.as_str();
@@ -300,12 +304,18 @@ async fn wait_with(
             && let Ok(cluster) = admin.cluster(each).await
         {
             remaining = evacuation::reported_by_nodes(&cluster, id);
+            let mut is_known = evacuation::has_no_placement_replica(&cluster, node);
+            // The node does not answer, but placement knows its own group.
+            if !is_known
+                && evacuation == Evacuation::Decommission
+                && let Ok(group) = admin.explain(ShardId::PLACEMENT, Some(each)).await
+            {
+                remaining.placement = group.shard.shard.replica_on(id).is_some();
+                is_known = true;
+            }
             let since = *done_since.get_or_insert(waiting.elapsed());
             if evacuation.is_done(remaining) && evacuation.is_certain(waiting.elapsed() - since) {
-                return Ok(Done {
-                    leads_placement: overview.driver == id,
-                    is_known: evacuation::has_no_placement_replica(&cluster, node),
-                });
+                return Ok(Done { leads_placement: overview.driver == id, is_known });
             }
         }
         let (count, line) = evacuation.progress(remaining);
@@ -365,8 +375,25 @@ async fn reason(node: NodeId, evacuation: Evacuation, admin: &Admin, context: &C
     let Some(shard) = evacuation.remaining_shard(&overview, node) else {
         return "placement has not received all reports yet".to_owned();
     };
-    match explain::held_back(admin, shard, each).await {
-        Ok(held) => format!("{shard}: {held}"),
-        Err(failure) => format!("{shard}: {failure}"),
+    let held = explain::held_back(admin, shard, each).await.unwrap_or_else(|failure| failure.to_string());
+    let group = shard.group();
+    match lack(node, evacuation, shard, &overview) {
+        Some(lack) => {
+            format!("{group}: {held}\n{}", lack.advice(&overview, |words| context.command(words, &[])))
+        }
+        None => format!("{group}: {held}"),
+    }
+}
+
+/// What the cluster lacks for one of the remaining shards, or for placement's group.
+fn lack(node: NodeId, evacuation: Evacuation, shard: ShardId, overview: &Overview) -> Option<Lack> {
+    let Some(shard) = overview.shards.iter().map(|known| &known.shard).find(|known| known.id == shard) else {
+        return Lack::of_placement(overview);
+    };
+    match evacuation {
+        Evacuation::Drain => Lack::of_drain(shard),
+        // A read replica needs no replacement.
+        Evacuation::Decommission if shard.read_replicas().any(|replica| replica.node == node) => None,
+        Evacuation::Decommission => Lack::of_shard(overview, shard),
     }
 }

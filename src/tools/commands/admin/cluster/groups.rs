@@ -14,7 +14,7 @@ use quorate_client::admin::ClusterStatus;
 pub(crate) const LEADER: &str = "leader";
 const FOLLOWER: &str = "follower";
 const LEARNER: &str = "learner";
-/// Further groups without a majority are only counted.
+/// Further groups in a message are only counted.
 const GROUPS_NAMED_MAX: usize = 10;
 
 pub(super) type Groups = BTreeMap<GroupId, GroupView>;
@@ -167,19 +167,40 @@ pub(super) fn outage(cluster: &ClusterStatus, groups: &Groups) -> Option<String>
     }
     let names: Vec<&str> = cluster.silent.values().map(|(member, _)| member.name.as_str()).collect();
     let silent = format!("no answer from {}", names.join(", "));
-    let mut lost = without_majority(cluster, groups);
+    let lost = without_majority(cluster, groups);
     if lost.is_empty() {
         return Some(silent);
-    }
-    if lost.len() > GROUPS_NAMED_MAX {
-        let more = lost.split_off(GROUPS_NAMED_MAX).len();
-        lost.push(format!("and {more} more"));
     }
     Some(format!(
         "{silent}, which leaves {} without a majority; start or reconnect the nodes, or see `quorate recover --help` if \
          they are lost permanently",
-        lost.join(", ")
+        named(lost)
     ))
+}
+
+/// A warning about the groups with two voters, which are less available than those with one.
+pub(super) fn two_voters(cluster: &ClusterStatus, groups: &Groups) -> Option<String> {
+    let has_two = |view: &GroupView| match &view.shard {
+        Some(shard) => shard.voting_replicas().count() == 2,
+        None => view.voters().count() == 2 && cluster.silent.is_empty(),
+    };
+    let fragile: Vec<String> =
+        groups.iter().filter(|(_, view)| has_two(view)).map(|(group, _)| group.to_string()).collect();
+    (!fragile.is_empty()).then(|| {
+        format!(
+            "{}: two voters survive no failure, since a majority needs both; add a third node, or see \
+             `quorate node decommission --help` before you stop one for good",
+            named(fragile)
+        )
+    })
+}
+
+fn named(mut groups: Vec<String>) -> String {
+    if groups.len() > GROUPS_NAMED_MAX {
+        let more = groups.split_off(GROUPS_NAMED_MAX).len();
+        groups.push(format!("and {more} more"));
+    }
+    groups.join(", ")
 }
 
 #[cfg(test)]
