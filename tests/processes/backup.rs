@@ -34,7 +34,7 @@ use support::connect::connect;
 use support::s3::Storage;
 use support::{READY, Rig};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -224,11 +224,7 @@ async fn the_state_at_moments_between_incremental_backups_can_be_restored() {
     let mut moments = vec![moment(&sender, &endpoints).await];
     succeed(&endpoints, &["shard", "split", "--at", "3/"]);
     moments.push(moment(&sender, &endpoints).await);
-    let deadline = Instant::now() + READY;
-    while !quorate(&endpoints, &["shard", "merge", "0/"]).status.success() {
-        assert!(Instant::now() < deadline, "the shards are not merged");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    succeed(&endpoints, &["shard", "merge", "0/"]);
     moments.push(moment(&sender, &endpoints).await);
     create(true).await;
     changes.iter().for_each(JoinHandle::abort);

@@ -145,9 +145,12 @@ fn check_nodes(left: &ShardView, right: &ShardView) -> Result<(), String> {
     );
     Err(match relocation {
         Some((from, to)) => {
-            format!("{not_together}; first run `quorate shard move {right} --id --from {from} --to {to}`")
+            format!(
+                "{not_together}; first run `quorate shard move {right} --id --from {from} --to {to}`, and see \
+                 `quorate shard merge --help` if balancing separates them again"
+            )
         }
-        None => not_together,
+        None => format!("{not_together}; see `quorate shard explain` for each of them"),
     })
 }
 
@@ -228,7 +231,8 @@ mod tests {
         assert_eq!(
             error_for(&view, 2),
             "s2 is on n1, n2, n3 and s3 is on n1, n4, n5, but both must be on the same nodes; first run \
-             `quorate shard move s3 --id --from n4 --to n2`"
+             `quorate shard move s3 --id --from n4 --to n2`, and see `quorate shard merge --help` if balancing \
+             separates them again"
         );
         view.rules = vec![Rule { prefix: "g".into(), ..Rule::default() }];
         let crosses_rule = "a placement rule begins or ends at g, so s1 and s2 cannot be merged";

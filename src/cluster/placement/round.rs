@@ -64,9 +64,11 @@ fn outcome(operator: &Operator, view: &View, policy: &Policy, now: Timestamp) ->
     let Some(shard) = view.shard(operator.shard) else {
         return Some("cancelled, the shard no longer exists");
     };
+    // A split raises the bounds as a merge does, but leaves the right neighbour.
+    let is_unmerged = operator.action.absorbed().is_some_and(|right| view.shard(right).is_some());
     match progress(operator, shard) {
-        Progress::Done => Some("done"),
-        Progress::Stale => Some("cancelled, the shard has changed"),
+        Progress::Done if !is_unmerged => Some("done"),
+        Progress::Done | Progress::Stale => Some("cancelled, the shard has changed"),
         Progress::Next(..) if operator.has_expired(now) => Some("timed out"),
         Progress::Next(..) if is_not_accepted(operator, shard, policy) => {
             Some("failed, the target node did not accept it")
@@ -547,6 +549,12 @@ mod tests {
         setup.state.apply(PlacementCommand::RecordShard(shard(8)));
         assert_eq!(setup.round(0), ["done: s9: merge with s10 (merge: cold)"]);
         assert_eq!(setup.state.shard(ShardId(10)), None);
+        let mut setup = Setup::new(1);
+        begin(&mut setup);
+        let left_half =
+            ShardDescriptor { range: KeyRange { start: "".into(), end: Some("g".into()) }, ..shard(8) };
+        setup.state.apply(PlacementCommand::RecordShard(left_half));
+        assert_eq!(setup.round(0), ["cancelled, the shard has changed: s9: merge with s10 (merge: cold)"]);
     }
 
     #[test]

@@ -380,6 +380,29 @@ async fn a_merge_waits_until_the_shards_are_merged() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_merge_waits_for_another_operator_and_for_the_report_of_a_split() {
+    let cluster = four_nodes(false);
+    cluster.state().placement.held = Some("for the test".to_owned());
+    assert_eq!(run_command(&cluster, &[&MOVE[..], &["--no-wait"]].concat()).await.code, 0);
+    let before = cluster.state().shards.clone();
+    cluster.state().placement.reported = Some(before);
+    cluster.split("g");
+    let moving = "waiting: s1: move r11 from n1 to n4 is in progress\n";
+    let refused = run_command(&cluster, &["shard", "merge", "s1", "--timeout", "3s"]).await;
+    check(&refused, 3, "", &[moving, "another operator is in progress; nothing was changed"]);
+
+    let lets_go = async {
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        cluster.state().placement.held = None;
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        assert_eq!(cluster.state().shards.len(), 4);
+        cluster.state().placement.reported = None;
+    };
+    let (result, ()) = tokio::join!(run_command(&cluster, &["shard", "merge", "s1"]), lets_go);
+    check(&result, 0, "merged s4 into s1\n", &[moving, "s1 has not been reported to placement yet"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_merge_can_run_without_waiting_and_reports_a_failure() {
     let cluster = four_nodes(false);
     cluster.state().placement.gives_up = true;

@@ -41,6 +41,8 @@ pub(crate) struct Placement {
     pub(crate) removed: BTreeSet<u64>,
     /// Placement has no reports yet, as after a change of its leader.
     pub(crate) has_heard_nothing: bool,
+    /// The shards in the overview, if placement has not heard of later changes.
+    pub(crate) reported: Option<Vec<ShardDescriptor>>,
 }
 
 /// The change that an operator makes.
@@ -60,7 +62,7 @@ fn is_of_subject(name: &str) -> bool {
 impl State {
     pub(super) fn overview(&mut self, query: OverviewQuery) -> Result<Response> {
         let driver = self.driver()?;
-        let shards = self.shards.clone();
+        let shards = self.placement.reported.clone().unwrap_or_else(|| self.shards.clone());
         let shards = shards.iter().filter(|_| query.shards);
         let policy = Policy::of(&self.placement.settings);
         let settings = policy.settings().into_iter();
@@ -187,6 +189,9 @@ impl State {
     }
 
     fn order_merge(&mut self, id: ShardId) -> Result<()> {
+        if self.placement.orders.iter().any(|(order, _)| order.shard == id) {
+            return Err(Error::invalid("merge_shard", "another operator is in progress"));
+        }
         let left = self.shards.iter().find(|shard| shard.id == id);
         let end = left.and_then(|left| left.range.end.clone());
         let mut shards = self.shards.iter();

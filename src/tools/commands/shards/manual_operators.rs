@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use quorate_api::wire::request::OverviewQuery;
-use quorate_base::types::ShardId;
 use quorate_base::types::operator::Goal;
 use quorate_base::types::overview::{Arrangement, NodeOverview, OperatorOverview, Overview};
+use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{ShardId, Timestamp};
 use quorate_client::Admin;
 
 use crate::commands::common::context::Context;
@@ -38,6 +39,15 @@ pub(crate) async fn submit(
         true => Ok(()),
         false => Err(error.into()),
     }
+}
+
+/// Whether placement knows a shard as its nodes do. It learns of a split only with their next reports, and until then
+/// would refuse a request, or plan it for the former shard. The overview must have the shards.
+pub(crate) fn is_reported(shard: &ShardDescriptor, overview: &Overview) -> bool {
+    overview
+        .shards
+        .iter()
+        .any(|known| known.shard.id == shard.id && !known.shard.epoch.is_before(shard.epoch))
 }
 
 /// The operator of a shard that an administrator requested.
@@ -96,9 +106,14 @@ pub(crate) fn activity(operator: &OperatorOverview, overview: &Overview) -> Stri
     }
 }
 
-/// The error of a failed operator, with the latest events of the shard.
-pub(crate) fn failure_with_events(mut message: String, shard: ShardId, ended: &Overview) -> Failure {
-    let named = events_of(ended, shard);
+/// The error of a failed operator, with the latest events of the shard. Those before `since` are of other operators.
+pub(crate) fn failure_with_events(
+    mut message: String,
+    shard: ShardId,
+    since: Timestamp,
+    ended: &Overview,
+) -> Failure {
+    let named = events_of(ended, shard, since);
     let last = named.len().saturating_sub(EVENTS_SHOWN);
     for event in &named[last..] {
         message.push_str("\n  ");
@@ -108,21 +123,20 @@ pub(crate) fn failure_with_events(mut message: String, shard: ShardId, ended: &O
 }
 
 /// The events that mention a shard, oldest first.
-fn events_of(overview: &Overview, shard: ShardId) -> Vec<String> {
+fn events_of(overview: &Overview, shard: ShardId, since: Timestamp) -> Vec<String> {
     let name = shard.to_string();
     let is_named = |text: &str| {
         let mut words = text.split(|letter: char| !letter.is_alphanumeric());
         words.any(|word| word == name)
     };
     let events = overview.events.iter();
-    let named = events.filter(|event| is_named(&event.text));
+    let named = events.filter(|event| event.at >= since && is_named(&event.text));
     named.map(|event| format!("{}: {}", render::ago(event.at, overview.at), event.text)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_base::types::Timestamp;
     use quorate_base::types::overview::Event;
 
     fn overview(texts: &[&str]) -> Overview {
@@ -155,14 +169,15 @@ mod tests {
     #[test]
     fn events_belong_to_the_shard_that_they_mention() {
         let seen = overview(&["s1: a", "done: s12: b", "given up: s1: c", "n1 is silent"]);
-        let named = events_of(&seen, ShardId(1));
+        let named = events_of(&seen, ShardId(1), Timestamp::from_wall(1_000));
         assert_eq!(named, ["3s ago: s1: a", "3s ago: given up: s1: c"]);
+        assert_eq!(events_of(&seen, ShardId(1), Timestamp::from_wall(1_001)), [""; 0]);
     }
 
     #[test]
     fn a_failure_contains_the_latest_events() {
         let seen = overview(&["s1: one", "s1: two", "s1: three", "s1: four"]);
-        let error = failure_with_events("s1 was not moved".to_owned(), ShardId(1), &seen);
+        let error = failure_with_events("s1 was not moved".to_owned(), ShardId(1), Timestamp::ZERO, &seen);
         let expected = "s1 was not moved\n  3s ago: s1: two\n  3s ago: s1: three\n  3s ago: s1: four";
         assert_eq!(error.to_string(), expected);
     }

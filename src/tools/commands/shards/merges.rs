@@ -4,22 +4,29 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use tokio::time::Instant;
 
-use quorate_base::types::ShardId;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::access::Level;
+use quorate_base::types::operator::Goal;
 use quorate_base::types::overview::{Arrangement, OperatorOverview, Overview};
 use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{ShardId, Timestamp};
 use quorate_client::Admin;
 use quorate_client::admin::ShardView;
 
+use crate::commands::admin::access;
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
-use crate::commands::common::failure::Failure;
+use crate::commands::common::failure::{EXIT_BAD_INPUT, Failure};
 use crate::commands::common::waiting::POLL_INTERVAL;
 use crate::commands::shards::manual_operators;
 use crate::commands::shards::target::TargetArgs;
 
 /// How often the result is checked: nodes other than the leader learn of the merge later.
 const CHECKS_MAX: u32 = 5;
+/// How long other changes of the shards are waited for, unless `--timeout` is given. One of them can copy a replica.
+const OTHER_CHANGES_MAX: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -28,6 +35,11 @@ both must be on the same nodes, have the same rule, and be small enough together
 again. Requests to them may be delayed for a moment. Waits for the end of the merge and exits with 1
 if it failed, or after --timeout if that is given. Ctrl-C and --timeout end only the waiting; to stop
 the merge, use `quorate operator cancel`.
+
+If placement is changing one of the shards, the command first waits for that, for up to --timeout
+(120s). If balancing separates the shards again after `shard move`, run `placement pause`, bring them
+together with `shard add-replica` and `shard remove-replica`, merge with --no-wait, and run
+`placement resume`.
 
 An argument that looks like a shard ID, such as s5, is one unless --key, --base64 or --hex is given.
 
@@ -56,26 +68,101 @@ pub async fn run(args: MergeArgs, context: &Context) -> Result<(), Failure> {
     let cluster = admin.cluster(each(context)).await?;
     let pair = pair(&cluster.shards(), args.target.find(&cluster)?)?;
     let (left, right) = (pair.left, pair.right.id);
-    let arrangement = Arrangement::MergeShard { shard: left };
-    let is_requested = |operator: &OperatorOverview| operator.right_shard == Some(right);
-    manual_operators::submit(&admin, left, arrangement, is_requested).await?;
-    let mut object = json!({ "shard": left.to_string(), "right": right.to_string() });
-    object["merged"] = (!args.no_wait).into();
-    if args.no_wait {
-        return context.print_result(object, &format!("merging {right} into {left}"));
+    let started = Instant::now();
+    let requested = request(&pair, started, &admin, context).await?;
+    let object = |is_merged: bool| json!({ "shard": left.to_string(), "right": right.to_string(), "merged": is_merged });
+    if let Some(since) = requested {
+        if args.no_wait {
+            return context.print_result(object(false), &format!("merging {right} into {left}"));
+        }
+        let ended = wait(left, started, context).await?;
+        check(&pair, since, &ended, &admin, context).await?;
     }
-    let ended = wait(left, context).await?;
-    check(&pair, &ended, &admin, context).await?;
-    context.print_result(object, &format!("merged {right} into {left}"))
+    context.print_result(object(true), &format!("merged {right} into {left}"))
+}
+
+/// Requests the merge when no other change is in its way, or at the time limit. Returns placement's time before the
+/// request, or `None` if the shards were merged meanwhile.
+async fn request(
+    pair: &Pair,
+    started: Instant,
+    admin: &Admin,
+    context: &Context,
+) -> Result<Option<Timestamp>, Failure> {
+    let limit = context.global.timeout.unwrap_or(OTHER_CHANGES_MAX);
+    let is_requested = |operator: &OperatorOverview| operator.right_shard == Some(pair.right.id);
+    let (mut refusal, mut shown) = (None, String::new());
+    loop {
+        let overview = admin.overview(OverviewQuery { shards: true }, None).await;
+        let overview = overview.map_err(access::needs(Level::Operate))?;
+        let shards = admin.shards(each(context)).await?;
+        if is_one(&shards, pair) {
+            return Ok(None);
+        }
+        check_neighbors(&shards, pair)?;
+        if let Some(change) = other_change(pair, &shards, &overview).filter(|_| started.elapsed() < limit) {
+            if change != shown && !context.is_json() {
+                context.environment.notify(format!("waiting: {change}"));
+            }
+            (refusal, shown) = (None, change);
+            tokio::time::sleep(POLL_INTERVAL).await;
+            continue;
+        }
+        if let Some(refusal) = refusal {
+            return Err(refusal);
+        }
+        let arrangement = Arrangement::MergeShard { shard: pair.left };
+        match manual_operators::submit(admin, pair.left, arrangement, is_requested).await {
+            // Placement may have begun another change since the overview.
+            Err(failure) if failure.exit_code == EXIT_BAD_INPUT => refusal = Some(failure),
+            submitted => return submitted.map(|()| Some(overview.at)),
+        }
+    }
+}
+
+/// Placement would merge the left shard with its present neighbor, which the user may not have meant.
+fn check_neighbors(shards: &[ShardView], wanted: &Pair) -> Result<(), Failure> {
+    let (left, right) = (wanted.left, wanted.right.id);
+    if pair(shards, left)?.right.id == right {
+        return Ok(());
+    }
+    Err(Failure::error(format!(
+        "{left} was split meanwhile, so {right} is no longer its neighbor; nothing was changed"
+    )))
+}
+
+/// A change of one of the shards that must end before the merge can begin.
+fn other_change(pair: &Pair, shards: &[ShardView], overview: &Overview) -> Option<String> {
+    let is_of_pair = |id: ShardId| id == pair.left || id == pair.right.id;
+    let mut operators = overview.operators.iter();
+    if let Some(operator) =
+        operators.find(|it| is_of_pair(it.shard) || it.right_shard.is_some_and(is_of_pair))
+    {
+        let is_requested =
+            operator.aim == Goal::Order.as_str() && operator.right_shard == Some(pair.right.id);
+        let paused = if overview.paused { ", but placement is paused" } else { "" };
+        return (!is_requested)
+            .then(|| format!("{}: {} is in progress{paused}", operator.shard, operator.action));
+    }
+    let mut seen = shards.iter().map(|view| &view.shard).filter(|shard| is_of_pair(shard.id));
+    if let Some(shard) = seen.find(|shard| !manual_operators::is_reported(shard, overview)) {
+        return Some(format!("the last change of {} has not been reported to placement yet", shard.id));
+    }
+    let mut known = overview.shards.iter().filter(|known| is_of_pair(known.shard.id));
+    let growing = known.find(|known| {
+        let mut learners = known.report.iter().flat_map(|report| &report.learners);
+        learners.any(|learner| !learner.is_read_replica())
+    })?;
+    Some(format!("a replica of {} is being added", growing.shard.id))
 }
 
 /// Waits until the operator has ended, but not longer than an explicit `--timeout`.
-async fn wait(left: ShardId, context: &Context) -> Result<Overview, Failure> {
+async fn wait(left: ShardId, started: Instant, context: &Context) -> Result<Overview, Failure> {
     let ended = manual_operators::wait(left, "merge", context);
     let Some(limit) = context.global.timeout else {
         return ended.await;
     };
-    tokio::time::timeout(limit, ended).await.unwrap_or_else(|_| {
+    tokio::time::timeout(limit.saturating_sub(started.elapsed()), ended).await.unwrap_or_else(|_| {
         let (limit, in_force) =
             (humantime::format_duration(limit), manual_operators::in_force(left, "merge", context));
         Err(Failure::error(format!("{left} was not merged within {limit}; {in_force}")).with_kind("TIMEOUT"))
@@ -87,7 +174,12 @@ fn pair(shards: &[ShardView], left: ShardId) -> Result<Pair, Failure> {
     let known = shards.clone().find(|shard| shard.id == left);
     let known = known.ok_or_else(|| Failure::unreachable(format!("no reachable node has {left}")))?;
     let Some(end) = &known.range.end else {
-        let reason = format!("{left} is the last shard and has no right neighbor; nothing was changed");
+        let before = shards.find(|shard| shard.range.end.as_ref() == Some(&known.range.start));
+        let advice = before.map(|before| format!("; to merge it with its left neighbor, name {}", before.id));
+        let reason = format!(
+            "{left} is the last shard and has no right neighbor; nothing was changed{}",
+            advice.unwrap_or_default()
+        );
         return Err(Failure::bad_input(reason));
     };
     let right = shards.find(|shard| shard.range.start == end);
@@ -97,7 +189,13 @@ fn pair(shards: &[ShardView], left: ShardId) -> Result<Pair, Failure> {
 }
 
 /// Checks with the nodes that the shards are merged.
-async fn check(pair: &Pair, ended: &Overview, admin: &Admin, context: &Context) -> Result<(), Failure> {
+async fn check(
+    pair: &Pair,
+    since: Timestamp,
+    ended: &Overview,
+    admin: &Admin,
+    context: &Context,
+) -> Result<(), Failure> {
     for attempt in 0..CHECKS_MAX {
         tokio::time::sleep(POLL_INTERVAL * attempt.min(1)).await;
         if is_one(&admin.shards(each(context)).await?, pair) {
@@ -106,7 +204,7 @@ async fn check(pair: &Pair, ended: &Overview, admin: &Admin, context: &Context) 
     }
     let (left, right) = (pair.left, pair.right.id);
     let message = format!("{right} was not merged into {left}");
-    let failure = manual_operators::failure_with_events(message, left, ended);
+    let failure = manual_operators::failure_with_events(message, left, since, ended);
     Err(Failure::error(format!(
         "{failure}\nShards do not merge during a long backup or export, and for 5 minutes after it. \
          For other reasons, see the log of the leader of {left}."
@@ -150,7 +248,10 @@ mod tests {
         assert_eq!(right(1), Ok(ShardId(2)));
         assert_eq!(right(2), Ok(ShardId(3)));
         let last = right(3).unwrap_err();
-        assert_eq!(last.to_string(), "s3 is the last shard and has no right neighbor; nothing was changed");
+        assert_eq!(
+            last.to_string(),
+            "s3 is the last shard and has no right neighbor; nothing was changed; to merge it with its left neighbor, name s2"
+        );
         let apart = pair(&[shard(1, "", "g"), shard(3, "m", "")], ShardId(1));
         let error = apart.unwrap_err().to_string();
         assert_eq!(error, "no reachable node has the right neighbor of s1");

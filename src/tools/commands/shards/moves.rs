@@ -2,13 +2,16 @@
 
 use clap::Args;
 use serde_json::json;
+use tokio::time::Instant;
 
 use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::access::Level;
 use quorate_base::types::overview::{Arrangement, OperatorOverview, Overview};
-use quorate_base::types::{NodeId, ShardId};
+use quorate_base::types::{NodeId, ShardId, Timestamp};
 use quorate_client::Admin;
 use quorate_client::admin::ShardView;
 
+use crate::commands::admin::access;
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::Context;
@@ -65,7 +68,8 @@ pub async fn run(args: MoveArgs, context: &Context) -> Result<(), Failure> {
         to: nodes.find(&args.to, args.by)?,
     };
     let Move { shard, from, to } = wanted;
-    if !args.no_wait && admin.overview(OverviewQuery::default(), None).await?.paused {
+    let before = wait_until_reported(shard, &admin, context).await?;
+    if !args.no_wait && before.paused {
         let resume = context.command("placement resume", &[]);
         return Err(Failure::error(format!(
             "placement is paused; nothing was changed; to resume it: {resume}"
@@ -82,12 +86,33 @@ pub async fn run(args: MoveArgs, context: &Context) -> Result<(), Failure> {
         return context.print_result(object, &line);
     }
     let overview = manual_operators::wait(shard, "move", context).await?;
-    check(wanted, &overview, &admin, context).await?;
+    check(wanted, before.at, &overview, &admin, context).await?;
     context.print_result(object, &format!("moved a replica of {shard} from {from} to {to}"))
 }
 
+/// The state of placement when it knows the shard as the nodes do, or at the time limit.
+async fn wait_until_reported(shard: ShardId, admin: &Admin, context: &Context) -> Result<Overview, Failure> {
+    let until = Instant::now() + context.timeout();
+    let shards = admin.shards(context.timeout().min(NODE_DEADLINE)).await?;
+    let seen = shards.iter().map(|view| &view.shard).find(|seen| seen.id == shard);
+    loop {
+        let overview = admin.overview(OverviewQuery { shards: true }, None).await;
+        let overview = overview.map_err(access::needs(Level::Operate))?;
+        if seen.is_none_or(|seen| manual_operators::is_reported(seen, &overview)) || Instant::now() >= until {
+            return Ok(overview);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Checks with the nodes that the replica has moved.
-async fn check(wanted: Move, ended: &Overview, admin: &Admin, context: &Context) -> Result<(), Failure> {
+async fn check(
+    wanted: Move,
+    since: Timestamp,
+    ended: &Overview,
+    admin: &Admin,
+    context: &Context,
+) -> Result<(), Failure> {
     let each = context.timeout().min(NODE_DEADLINE);
     let mut seen = String::new();
     for attempt in 0..CHECKS_MAX {
@@ -100,7 +125,7 @@ async fn check(wanted: Move, ended: &Overview, admin: &Admin, context: &Context)
     }
     let Move { shard, from, to } = wanted;
     let message = format!("no replica of {shard} was moved from {from} to {to}: {seen}");
-    Err(manual_operators::failure_with_events(message, shard, ended))
+    Err(manual_operators::failure_with_events(message, shard, since, ended))
 }
 
 /// Where the replicas of the shard are.
