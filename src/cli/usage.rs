@@ -68,6 +68,11 @@ pub fn clarify(mut error: Error, root: &Command, words: &[OsString]) -> Error {
         let tip = "to list the keys with a prefix, use 'quorate scan --prefix PREFIX'";
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
+    if let Some(tip) = tip_for_backups(&error, root, words) {
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
     if error.get(ContextKind::Usage).is_some()
         && let Some((command, _)) = arguments::command_of(root, words)
     {
@@ -75,6 +80,19 @@ pub fn clarify(mut error: Error, root: &Command, words: &[OsString]) -> Error {
         error.insert(ContextKind::Usage, ContextValue::StyledStr(usage));
     }
     error
+}
+
+/// Replaces the tips for `backup restore`, and for `--at` instead of `--to`, which name what only looks similar.
+fn tip_for_backups(error: &Error, root: &Command, words: &[OsString]) -> Option<&'static str> {
+    let is_refused =
+        |kind, word: &str| matches!(error.get(kind), Some(ContextValue::String(it)) if it == word);
+    if is_refused(ContextKind::InvalidSubcommand, "restore") && words.iter().any(|word| word == "backup") {
+        return Some("to restore a backup, use 'quorate restore PLACE'");
+    }
+    let name = arguments::command_of(root, words)?.0.get_bin_name()?;
+    let reads_backup = name.ends_with(" restore") || name.ends_with(" backup verify");
+    (reads_backup && is_refused(ContextKind::InvalidArg, "--at"))
+        .then_some("to choose a moment, use '--to TIME'")
 }
 
 /// Whether the refused arguments are `get --prefix a/`, as in etcdctl, or `scan a/`.
@@ -126,6 +144,19 @@ mod tests {
             let has = |word: &str| error.contains(word);
             assert_eq!(has("'put'") || has("'scan'"), hint.is_some_and(has), "{typed}: {error}");
             assert_eq!(hint.is_some_and(has), hint.is_some(), "{typed}: {error}");
+        }
+    }
+
+    #[test]
+    fn mistakes_around_restore_get_only_the_right_tip() {
+        for (typed, tip) in [
+            ("backup restore b", "'quorate restore PLACE'"),
+            ("restore b --at 5m", "'--to TIME'"),
+            ("backup verify b --at=5m", "'--to TIME'"),
+        ] {
+            let words: Vec<OsString> = format!("quorate {typed}").split(' ').map(OsString::from).collect();
+            let error = crate::cli::parse(words).unwrap_err().to_string();
+            assert!(error.contains(tip) && error.matches("tip:").count() == 1, "{typed}: {error}");
         }
     }
 
