@@ -84,7 +84,8 @@ pub fn missing(
     Ok(missing)
 }
 
-fn is_keyspace_missing(keyspace: &Keyspace, known: &[Definition]) -> Result<bool, String> {
+/// Whether a target with these keyspaces lacks one. The error says why it cannot take its keys.
+pub fn is_keyspace_missing(keyspace: &Keyspace, known: &[Definition]) -> Result<bool, String> {
     let Some(there) = known.iter().find(|known| known.keyspace.name == keyspace.name) else {
         return Ok(true);
     };

@@ -117,7 +117,7 @@ async fn store_batch(kv: &Kv, batch: &[KeyVersion]) -> Result<Outcome> {
 }
 
 /// The records whose keys do not exist.
-async fn absent(kv: &Kv, mut batch: Vec<KeyVersion>) -> Result<Vec<KeyVersion>> {
+pub async fn absent(kv: &Kv, mut batch: Vec<KeyVersion>) -> Result<Vec<KeyVersion>> {
     let (Some(first), Some(last)) = (batch.first(), batch.last()) else {
         return Ok(batch);
     };

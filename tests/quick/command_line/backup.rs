@@ -118,6 +118,28 @@ async fn a_part_of_a_backup_can_be_restored() {
 }
 
 #[tokio::test]
+async fn a_dry_run_counts_the_missing_keys_and_a_restore_of_nothing_says_why() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_str().unwrap();
+    let cluster = filled().await;
+    assert_code(&run_command(&cluster, &["backup", "create", path]).await, 0);
+    for (prefix, reason) in [("k", "the cluster has all selected keys"), ("x", "the backup has none")] {
+        let nothing = run_command(&cluster, &["restore", path, "--prefix", prefix]).await;
+        assert_code(&nothing, 0);
+        assert!(nothing.err.contains(reason) && nothing.err.contains("--to"), "{}", nothing.err);
+    }
+    assert_code(&run_command(&cluster, &["delete", "--start", "k0997", "--end", "k1004"]).await, 0);
+    let counts = async |more: &[&str]| {
+        let words = ["restore", path, "--prefix", "k", "--dry-run", "-o", "json"];
+        let plan = run_command(&cluster, &[&words[..], more].concat()).await.json();
+        (plan["records"].clone(), plan["missing"].clone())
+    };
+    assert_eq!(counts(&[]).await, (json!(2_500), json!(7)));
+    cluster.state().down.extend([1, 2, 3]);
+    assert_eq!(counts(&["--timeout", "100ms"]).await, (json!(2_500), Json::Null));
+}
+
+#[tokio::test]
 async fn a_prefix_inside_a_hash_keyspace_gets_a_warning() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_str().unwrap();

@@ -1,6 +1,6 @@
 //! `restore --as`: a keyspace of a backup beside the original.
 
-use super::place::{Place, WITH_KEY};
+use super::place::{Place, WITH_KEY, run_advice};
 use super::*;
 
 use quorate::types::key::KEY_BYTES_MAX;
@@ -80,6 +80,32 @@ async fn a_copy_that_cannot_be_exact_is_refused_before_any_change() {
     // A name of the same length fits.
     run_in(&cluster, "users", &["restore", place.path(), "--as", "older"]).await;
     assert_eq!(run_in(&cluster, "older", &["export"]).await, run_in(&cluster, "users", &["export"]).await);
+}
+
+#[tokio::test]
+async fn the_refusal_of_a_deleted_keyspace_names_ways_that_work() {
+    let (cluster, place) = (with_keyspaces().await, Place::new());
+    cluster.store("other", "kept");
+    cluster.state().placement.settings.insert("keyspace_bytes.users".to_owned(), "99".to_owned());
+    place.create(&cluster, &[]).await;
+    let then = run_in(&cluster, "users", &["export"]).await;
+    run_in(&cluster, "users", &["delete", "--all"]).await;
+    cluster.state().placement.settings.clear();
+    assert_eq!(run_command(&cluster, &["keyspace", "delete", "users"]).await.code, 0);
+    let expected = values(&cluster);
+    assert_eq!(run_command(&cluster, &["delete", "other"]).await.code, 0);
+
+    let refused = place.run_for_text(&cluster, &["restore", "PLACE"]).await;
+    assert!(refused.code == 3 && refused.err.ends_with("add --without-keyspace users\n"), "{}", refused.err);
+    let rest = place.run(&cluster, &["restore", "PLACE", "--without-keyspace", "users"]).await;
+    assert_eq!((rest.code, &rest.json()["restored"]), (0, &json!(1)), "{}", rest.err);
+    assert_eq!(values(&cluster), expected);
+    assert!(!cluster.state().placement.settings.contains_key("keyspace_bytes.users"));
+
+    run_advice(&cluster, &refused.err, "restore").await;
+    assert_eq!(run_in(&cluster, "users-restored", &["export"]).await, then);
+    let imported = run_command(&cluster, &["import", "-", "--keyspace", "users"]).await;
+    assert!(imported.code == 4 && imported.err.contains("users was deleted"), "{}", imported.err);
 }
 
 #[tokio::test]

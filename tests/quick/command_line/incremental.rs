@@ -1,6 +1,6 @@
 //! Backups that continue others, the state at moments between them, and the choice of the backup.
 
-use super::place::{Place, Values, change};
+use super::place::{Place, Values, WITH_KEY, change, run_advice};
 use super::*;
 
 use quorate::types::ClusterId;
@@ -55,6 +55,22 @@ async fn neighboring_shards_without_changes_share_a_file() {
         assert_eq!(std::fs::read_dir(place.folder(&cluster, &name)).unwrap().count(), data_files + 1);
         assert_eq!(place.restored(&[]).await, values(&cluster));
     }
+}
+
+#[tokio::test]
+async fn for_a_moment_after_the_last_backup_the_command_that_saves_it_is_named() {
+    let (cluster, place) = (Cluster::new(), Place::new());
+    place.new_key().await;
+    let options = [WITH_KEY, &["--prefix", "k"]].concat();
+    place.create(&cluster, &options).await;
+    let (at, mut expected) = change(&cluster, 1).await.remove(2);
+    expected.retain(|key, _| key.starts_with(b"k"));
+    let at = at.0.to_string();
+    let options = [&options[..], &["--to", &at]].concat();
+    let refused = place.run_for_text(&cluster, &[&["restore", "PLACE"], &options[..]].concat()).await;
+    assert_eq!(refused.code, 4, "{}", refused.err);
+    run_advice(&cluster, &refused.err, "backup create").await;
+    assert_eq!(place.restored(&options).await, expected);
 }
 
 #[tokio::test]

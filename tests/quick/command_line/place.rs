@@ -116,6 +116,16 @@ impl Place {
     }
 }
 
+/// Runs the command that a message suggests at the end of a line, and that begins with these words.
+pub(super) async fn run_advice(cluster: &Cluster, message: &str, words: &str) {
+    let commands =
+        message.lines().filter_map(|line| line.split_once(": quorate --endpoints n1:7400,n2:7400,n3:7400 "));
+    let command = commands.map(|(_, command)| command).find(|command| command.starts_with(words));
+    let command = command.unwrap_or_else(|| panic!("no `{words}` in {message}"));
+    let result = run_command(cluster, &command.split(' ').collect::<Vec<_>>()).await;
+    assert_eq!(result.code, 0, "{command}: {}", result.err);
+}
+
 /// An empty cluster whose clock is a year ahead, so that it is not behind any backup.
 fn later_cluster() -> Cluster {
     let cluster = Cluster::new();

@@ -4,13 +4,16 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use quorate_base::types::{ClusterId, Timestamp};
+use quorate_base::env::clock::Clock;
+use quorate_base::types::command::shell_word;
+use quorate_base::types::{ClusterId, KeyRange, Timestamp};
 
 use crate::backup::catalog::{Folder, Scope};
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::reader::{ReadError, Wanted, WantedKeys};
 use crate::backup::store::Store;
 use crate::backup::{catalog, reader};
+use crate::commands::common::consistency::Moment;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_cluster;
@@ -18,6 +21,16 @@ use crate::commands::common::text;
 use crate::commands::copies::backup_common::open_store;
 
 const CHOOSE_ANOTHER: &str = "; nothing was changed; `quorate backup list` shows the others for --backup";
+/// How long a cluster usually keeps replaced and deleted values.
+const HISTORY_MS: u64 = 600_000;
+
+/// The value of `--to`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct GivenMoment {
+    at: Timestamp,
+    /// Whether it was given as a time ago, so that the same command means another moment later.
+    is_relative: bool,
+}
 
 /// The backup that a command reads.
 #[derive(Debug, Clone, Args)]
@@ -25,10 +38,10 @@ pub struct BackupArgs {
     /// Name of the backup [default: the newest one that has all wanted keys]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
-    /// Read the state at this time, such as 2026-12-20T02:00:03Z or 2026-12-20T03:00:03+01:00, or at a timestamp that a
-    /// command has printed. There must be a backup of that moment, or a later incremental one
-    #[arg(long, value_name = "TIME", conflicts_with = "backup", value_parser = parse_moment)]
-    to: Option<Timestamp>,
+    /// Read the state at this moment: a date such as 2026-12-20T02:00:03Z or 2026-12-20T03:00:03+01:00, a time ago such as
+    /// 5m, or a timestamp that a command has printed. There must be a backup of that moment, or a later incremental one
+    #[arg(long, value_name = "TIME", conflicts_with = "backup", value_parser = parse_moment_now)]
+    to: Option<GivenMoment>,
     /// ID of the cluster that was backed up. Needed if there are backups of several clusters
     #[arg(long, value_name = "ID", value_parser = parse_cluster)]
     from_cluster: Option<ClusterId>,
@@ -49,10 +62,21 @@ impl BackupArgs {
         context: &Context,
     ) -> Result<(Store, Chain), Failure> {
         let store = open_store(place, self.key_file.as_deref())?;
-        let wanted = Wanted { cluster: self.from_cluster, name: self.backup.clone(), at: self.to, keys };
+        let wanted = Wanted {
+            cluster: self.from_cluster,
+            name: self.backup.clone(),
+            at: self.to.map(|to| to.at),
+            keys,
+        };
         let (folders, warn) =
             (self.folders(&store).await?, |warning: String| context.environment.notify(warning));
-        let chain = reader::open(&store, &folders, &wanted, &warn).await.map_err(|error| {
+        let mut opened = reader::open(&store, &folders, &wanted, &warn).await;
+        if let (Err(ReadError::NotFound(reason)), Some(at)) = (&mut opened, wanted.at)
+            && let Ok(newest) = reader::open(&store, &folders, &Wanted { at: None, ..wanted }, &|_| {}).await
+        {
+            reason.push_str(&self.ways_to(at, &newest, place, context));
+        }
+        let chain = opened.map_err(|error| {
             let is_named = matches!(error, ReadError::Storage(_));
             let advice = if error.is_of_bad_backup() { CHOOSE_ANOTHER } else { "" };
             let failure = Failure::from(error);
@@ -65,9 +89,43 @@ impl BackupArgs {
         Ok((store, chain))
     }
 
-    /// Whether the options name one moment, and not the newest one.
+    /// What can be done if no backup has a moment, one line for each way. An older backup comes last, since it lacks
+    /// writes that the cluster may still have.
+    fn ways_to(&self, at: Timestamp, newest: &Chain, place: &str, context: &Context) -> String {
+        let older =
+            "to take another backup, use --backup NAME instead of --to; an older one lacks the later writes";
+        let now_ms = Clock::system().wall_ms();
+        if at.wall_ms() > now_ms + HISTORY_MS {
+            return "\nthat moment is in the future; check its date and its zone".to_owned();
+        }
+        if at <= newest.at && at.wall_ms() + HISTORY_MS < now_ms {
+            return format!("\n{older}");
+        }
+        let manifest = &newest.last().manifest;
+        let prefix = (manifest.range() != KeyRange::ALL)
+            .then(|| String::from_utf8_lossy(&manifest.start).into_owned());
+        let key_file = self.key_file.as_ref().map_or("FILE".to_owned(), |file| file.display().to_string());
+        let flags =
+            [prefix.map(|prefix| ("prefix", prefix)), manifest.key.as_ref().map(|_| ("key-file", key_file))];
+        let flags: Vec<_> = flags.into_iter().flatten().collect();
+        let create = context.command(&format!("backup create {} --incremental", shell_word(place)), &flags);
+        let at = text::timestamp(at);
+        let export = context.command(&format!("export moment.jsonl --keyspaces --at {at}"), &[]);
+        format!(
+            "\nthe cluster keeps its history for 10 minutes; to add it to the backups, run this at once, and then repeat \
+             the command with --to {at}: {create}\n\
+             if that makes a full copy, save the moment for `quorate import`: {export}\n{older}"
+        )
+    }
+
+    /// Whether the options name the same moment whenever they are used.
     pub fn is_fixed(&self) -> bool {
-        self.to.is_some() || self.backup.is_some()
+        self.to.is_some_and(|to| !to.is_relative) || self.backup.is_some()
+    }
+
+    /// Whether `--to` is a time ago.
+    pub fn is_relative(&self) -> bool {
+        self.to.is_some_and(|to| to.is_relative)
     }
 
     /// The options that open the same state again, as switches and as flags with values.
@@ -108,9 +166,21 @@ impl BackupArgs {
     }
 }
 
-fn parse_moment(text: &str) -> Result<Timestamp, String> {
-    let expected = "must be a time with its zone, such as 2026-12-20T02:00:03Z or 2026-12-20T03:00:03+01:00, or a timestamp";
-    text::decode_timestamp(text).ok_or_else(|| expected.to_owned())
+fn parse_moment_now(text: &str) -> Result<GivenMoment, String> {
+    parse_moment(text, Clock::system().wall_ms())
+}
+
+/// Accepts the moments of reads. A time ago counts from the clock of this machine, since the cluster may be lost.
+fn parse_moment(text: &str, now_ms: u64) -> Result<GivenMoment, String> {
+    let ago = |age_ms: u128| GivenMoment {
+        at: Timestamp::from_wall(now_ms.saturating_sub(u64::try_from(age_ms).unwrap_or(u64::MAX))),
+        is_relative: true,
+    };
+    Ok(match Moment::parse(text)? {
+        Moment::Now => ago(0),
+        Moment::Ago(age) => ago(age.as_millis()),
+        Moment::At(at) => GivenMoment { at, is_relative: false },
+    })
 }
 
 #[cfg(test)]
@@ -118,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_has_a_time_zone() {
+    fn a_moment_has_a_time_zone_or_is_a_time_ago() {
         let expected = Timestamp::from_wall(1_766_196_003_500);
         for text in [
             "2025-12-20T02:00:03.5Z",
@@ -127,11 +197,13 @@ mod tests {
             "2025-12-19 21:30:03.5-04:30",
             &expected.0.to_string(),
         ] {
-            assert_eq!(parse_moment(text), Ok(expected), "{text}");
+            assert_eq!(parse_moment(text, 0), Ok(GivenMoment { at: expected, is_relative: false }), "{text}");
         }
+        let ago = parse_moment("5m", expected.wall_ms() + 300_000);
+        assert_eq!(ago, Ok(GivenMoment { at: expected, is_relative: true }));
         for text in ["2025-12-20 02:00:03", "2025-12-20T02:00:03.5", "2025-12-20", "1969-12-31T23:00:00Z", ""]
         {
-            assert!(parse_moment(text).is_err(), "{text}");
+            assert!(parse_moment(text, 0).is_err(), "{text}");
         }
     }
 }

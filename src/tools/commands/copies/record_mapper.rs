@@ -88,6 +88,11 @@ impl RecordMapper {
 /// Loads a keyspace. If it does not exist, the error says how to create it.
 pub async fn keyspace_named(name: &KeyspaceName, context: &Context) -> Result<Keyspace, Failure> {
     let keyspaces: Vec<Definition> = context.admin()?.keyspaces(None).await?;
+    if keyspaces.iter().any(|known| known.retired && known.keyspace.name == *name) {
+        return Err(Failure::not_found(format!(
+            "keyspace {name} was deleted, and its name is not used again; nothing was changed; choose another one"
+        )));
+    }
     let known = KeyspaceMap::new(keyspaces);
     known.named(name).cloned().ok_or_else(|| {
         let etcd = if name.as_str() == ETCD_KEYSPACE { " --etcd" } else { "" };

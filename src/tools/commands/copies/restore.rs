@@ -11,12 +11,12 @@ use std::time::Duration;
 use clap::Args;
 use futures::stream::{StreamExt, TryStreamExt};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::env::sync::Locked;
 use quorate_base::types::command::shell_word;
-use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
+use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName};
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::rule::Rule;
 use quorate_base::types::{Key, KeyRange, Timestamp};
@@ -24,15 +24,16 @@ use quorate_client::{Admin, Kv};
 
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::reader::{ReadError, WantedKeys};
-use crate::backup::restorer::{Stored, store_absent};
+use crate::backup::restorer::{Stored, absent, store_absent};
 use crate::backup::state::Batch;
 use crate::backup::store::Store;
 use crate::backup::window::Window;
 use crate::backup::{catalog, definitions, etcd, state};
+use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::rule;
 use crate::commands::admin::rule_file::GivenRule;
 use crate::commands::common::context::{Context, until_interrupted};
-use crate::commands::common::failure::Failure;
+use crate::commands::common::failure::{EXIT_BAD_INPUT, Failure};
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
@@ -60,7 +61,8 @@ Keys of etcd clients are restored into a cluster whose etcd API was not used yet
 UNAVAILABLE until the end. Clients then read all keys again, since earlier revisions are compacted.
 
 With --to, the keys get the values that they had at that time. With --as, a keyspace is restored
-into a new one, which gets its layout and its placement rules, but not its limits or roles.
+into a new one, which gets its layout and its placement rules, but not its limits or roles. A
+keyspace that was deleted in this cluster can be restored only with --as.
 
 All needed files are checked before anything is changed.
 
@@ -69,6 +71,7 @@ Example:
   quorate restore s3://backups/quorate
   quorate restore /backups --dry-run
   quorate restore /backups --to 2026-12-20T01:59:30Z
+  quorate restore /backups --prefix user/ --to 15m
   quorate restore /backups --key-file backup.keys
   quorate restore /backups --keyspace orders --as orders-old --to 2026-12-20T01:59:30Z
   quorate restore /backups --backup 20261220T020003.120Z-1597676574 --prefix user/")]
@@ -89,13 +92,16 @@ pub struct RestoreArgs {
     /// With --as: continue an interrupted restore. Needs its --to or --backup
     #[arg(long, requires = "new_name")]
     resume: bool,
+    /// Leave out this keyspace with its rules and its limit; can be repeated
+    #[arg(long, value_name = "NAME", conflicts_with = "keyspace")]
+    without_keyspace: Vec<KeyspaceName>,
     /// Leave out the keys of etcd clients
     #[arg(long)]
     without_etcd: bool,
     /// Restore a backup that is not complete
     #[arg(long)]
     accept_incomplete: bool,
-    /// Read the selected keys and print their number, but change nothing
+    /// Print the number of selected keys, and how many of them the cluster lacks, but change nothing
     #[arg(long)]
     dry_run: bool,
 }
@@ -112,19 +118,62 @@ impl RestoreArgs {
     /// How to continue after an interruption.
     fn next_step(&self, chain: &Chain, context: &Context) -> String {
         let (Some(keyspace), Some(new_name)) = (&self.keyspace, &self.new_name) else {
-            return "to continue, repeat the command when the cause is gone".to_owned();
+            let moment =
+                self.backup.is_relative().then(|| format!(" with --to {}", text::timestamp(chain.at)));
+            return format!(
+                "to continue, repeat the command{} when the cause is gone",
+                moment.unwrap_or_default()
+            );
         };
+        format!("to continue: {}", self.command_as(keyspace, new_name.as_str(), " --resume", chain, context))
+    }
+
+    /// The command that restores a keyspace of the same moment under another name.
+    fn command_as(
+        &self,
+        keyspace: &KeyspaceName,
+        new_name: &str,
+        switch: &str,
+        chain: &Chain,
+        context: &Context,
+    ) -> String {
         let (unencrypted, backup) = self.backup.repeated(chain);
         let incomplete = if self.accept_incomplete { " --accept-incomplete" } else { "" };
-        let words = format!("restore {} --resume{unencrypted}{incomplete}", shell_word(&self.place));
-        let flags = [vec![("keyspace", keyspace.to_string()), ("as", new_name.to_string())], backup].concat();
-        format!("to continue: {}", context.command(&words, &flags))
+        let words = format!("restore {}{switch}{unencrypted}{incomplete}", shell_word(&self.place));
+        let flags = [vec![("keyspace", keyspace.to_string()), ("as", new_name.to_owned())], backup].concat();
+        context.command(&words, &flags)
+    }
+
+    /// What can be done about a keyspace of the backup that a cluster with the `known` ones cannot take.
+    fn ways_around(
+        &self,
+        keyspace: &Keyspace,
+        known: &[Definition],
+        chain: &Chain,
+        context: &Context,
+    ) -> String {
+        let name = &keyspace.name;
+        let mut ways = if keyspace.is_for_etcd() {
+            "\nkeys of etcd clients cannot get another name; restore them into another cluster".to_owned()
+        } else {
+            let is_free = |new: &KeyspaceName| known.iter().all(|known| known.keyspace.name != *new);
+            let new_name = format!("{name}-restored").parse().ok().filter(is_free);
+            let new_name = new_name.as_ref().map_or("NEW-NAME", KeyspaceName::as_str);
+            let command = self.command_as(name, new_name, "", chain, context);
+            format!(
+                "\nto restore it under another name, with a moment in --to at which it had its keys: {command}"
+            )
+        };
+        if self.keyspace.is_none() {
+            ways.push_str(&format!("\nto restore the other keys, add --without-keyspace {name}"));
+        }
+        ways
     }
 }
 
 pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     if args.resume && !args.backup.is_fixed() {
-        let reason = "--resume needs the --to or --backup of the interrupted restore; nothing was changed";
+        let reason = "--resume needs the --to or --backup that the interrupted restore has printed; nothing was changed";
         return Err(Failure::bad_input(reason));
     }
     let (store, chain) = args.backup.open(&args.place, args.wanted_keys(), context).await?;
@@ -140,37 +189,44 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     let restore = Restore::of_args(&args, &store, &chain, context)?;
     warn_of_hash_keyspace(&restore.selection.range, &definitions::keyspaces(&restore.definitions), context);
     if args.dry_run {
-        return restore.print_plan(&problems).await;
+        return restore.print_plan(&args, &problems).await;
     }
     let (kv, admin, started) = (context.kv()?.outlasting_overload(), context.admin()?, Instant::now());
-    restore.check_cluster(args.resume, &kv, &admin).await?;
+    restore.check_cluster(&args, &kv, &admin).await?;
     restore.check_files().await?;
     if let Some(renaming) = restore.renaming.as_ref().filter(|_| args.resume) {
         renaming.check_is_begun(&store, &chain, &kv).await?;
     }
     let next_step = args.next_step(&chain, context);
-    if restore.renaming.is_some() {
+    if restore.renaming.is_some() || args.backup.is_relative() {
         // A killed command cannot say it.
         context.environment.notify(format!("if this restore is interrupted, {next_step}"));
     }
     let age = restore.prepare(&kv, &admin).await?;
     let stored = until_interrupted(restore.store_all(age, &kv, &admin)).await;
-    print_result(
-        &chain,
-        stored.map_err(|failure| interrupted(failure, &next_step))?,
-        started.elapsed(),
-        context,
-    )
+    let stored = stored.map_err(|failure| interrupted(failure, &next_step))?;
+    print_result(&chain, stored, started.elapsed(), context)?;
+    explain_if_nothing(stored, context);
+    Ok(())
 }
 
 /// Restores a whole backup, whose files were checked, into an empty cluster.
 pub(super) async fn all(store: &Store, chain: &Chain, context: &Context) -> Result<(), Failure> {
     let definitions = definitions_of(chain)?;
-    let selection = Selection::new(KeyRange::ALL, false, chain, &definitions)?;
+    let selection = Selection::new(KeyRange::ALL, false, Vec::new(), chain, &definitions)?;
     let restore = Restore { store, chain, definitions, selection, renaming: None, context };
     let (kv, admin) = (context.kv()?.outlasting_overload(), context.admin()?);
     let age = restore.prepare(&kv, &admin).await?;
     restore.store_all(age, &kv, &admin).await.map(drop)
+}
+
+/// What is done with the selected records.
+#[derive(Clone, Copy)]
+enum Handling<'a> {
+    Count,
+    /// Counts as stored those that the cluster lacks.
+    Compare(&'a Kv),
+    Store(&'a Kv),
 }
 
 /// A restore of some keys of a backup.
@@ -197,21 +253,47 @@ impl<'a> Restore<'a> {
         let range = keyspace.as_ref().map_or_else(|| KeyRange::of_prefix(prefix.as_bytes()), Keyspace::range);
         let renaming =
             keyspace.zip(args.new_name.clone()).map(|(original, name)| Renaming::new(original, name));
-        let selection = Selection::new(range, args.without_etcd, chain, &definitions)?;
+        let left_out = args.without_keyspace.iter().map(|name| keyspace_in(&definitions, name));
+        let selection = Selection::new(
+            range,
+            args.without_etcd,
+            left_out.collect::<Result<_, _>>()?,
+            chain,
+            &definitions,
+        )?;
         Ok(Restore { store, chain, definitions, selection, renaming: renaming.transpose()?, context })
     }
 
     /// Checks that the cluster can take the keys. Changes nothing.
-    async fn check_cluster(&self, is_resumed: bool, kv: &Kv, admin: &Admin) -> Result<(), Failure> {
+    async fn check_cluster(&self, args: &RestoreArgs, kv: &Kv, admin: &Admin) -> Result<(), Failure> {
+        if let Some(renaming) = &self.renaming {
+            return renaming.check(args.resume, kv, admin).await;
+        }
+        self.check_keyspaces(args, admin).await?;
         for keyspace in self.selection.etcd_keyspaces() {
             if etcd::has_revisions(kv, &keyspace).await? {
                 return Err(etcd_is_in_use(&keyspace, "nothing was changed"));
             }
         }
-        match &self.renaming {
-            Some(renaming) => renaming.check(is_resumed, kv, admin).await,
-            None => Ok(()),
+        Ok(())
+    }
+
+    /// Checks that each selected keyspace exists in the same form, or can be created.
+    async fn check_keyspaces(&self, args: &RestoreArgs, admin: &Admin) -> Result<(), Failure> {
+        let selected: Vec<_> =
+            self.definitions.iter().filter(|it| self.selection.defines(it)).cloned().collect();
+        let selected = definitions::keyspaces(&selected);
+        if selected.is_empty() {
+            return Ok(());
         }
+        let known = admin.keyspaces(None).await?;
+        for Definition { keyspace, .. } in &selected {
+            if let Some(reason) = conflict(keyspace, &known) {
+                let ways = args.ways_around(keyspace, &known, self.chain, self.context);
+                return Err(Failure::bad_input(format!("{reason}; nothing was changed{ways}")));
+            }
+        }
+        Ok(())
     }
 
     /// Reads all needed files once, so that a damaged one does not leave half a restore. That is far faster than storing them.
@@ -225,7 +307,7 @@ impl<'a> Restore<'a> {
             }
         })?;
         if self.renaming.as_ref().is_some_and(|renaming| renaming.may_have_long_keys(&files)) {
-            self.records(None).await?;
+            self.records(Handling::Count).await?;
         }
         Ok(())
     }
@@ -252,7 +334,7 @@ impl<'a> Restore<'a> {
 
     /// Stores the records, and what must come after them.
     async fn store_all(&self, age: Duration, kv: &Kv, admin: &Admin) -> Result<Stored, Failure> {
-        let (stored, _) = self.records(Some(kv)).await?;
+        let (stored, _) = self.records(Handling::Store(kv)).await?;
         for keyspace in self.selection.etcd_keyspaces() {
             let created = admin.arrange(Arrangement::CreateKeyspace(keyspace.clone()), None).await;
             // Otherwise the first request of an etcd client creates it.
@@ -270,13 +352,15 @@ impl<'a> Restore<'a> {
         Ok(stored)
     }
 
-    /// Reads the selected records, and stores them unless `kv` is `None`.
-    async fn records(&self, kv: Option<&Kv>) -> Result<(Stored, Progress<'a>), Failure> {
-        let (action, range) = (if kv.is_some() { "restored" } else { "read" }, &self.selection.range);
+    /// Reads and handles the selected records.
+    async fn records(&self, handling: Handling<'_>) -> Result<(Stored, Progress<'a>), Failure> {
+        let action = if matches!(handling, Handling::Store(_)) { "restored" } else { "read" };
+        let range = &self.selection.range;
         let bytes = self.chain.files(range).full_bytes();
         let progress = Mutex::new(Progress::start(&self.context.environment, action, Some(bytes)));
         let window = Window::default();
-        let batches = state::read(self.store, self.chain, range).map(|batch| self.batch(batch, kv, &window));
+        let batches =
+            state::read(self.store, self.chain, range).map(|batch| self.batch(batch, handling, &window));
         let stored =
             batches.buffer_unordered(BATCHES_AT_ONCE).try_fold(Stored::default(), async |mut all, done| {
                 let (stored, records, file_bytes) = done;
@@ -294,7 +378,7 @@ impl<'a> Restore<'a> {
     async fn batch(
         &self,
         batch: Result<Batch, ReadError>,
-        kv: Option<&Kv>,
+        handling: Handling<'_>,
         window: &Window,
     ) -> Result<(Stored, u64, u64), Failure> {
         let Batch { mut records, file_bytes, .. } = batch?;
@@ -305,9 +389,13 @@ impl<'a> Restore<'a> {
             }
         }
         let count = records.len() as u64;
-        let stored = match kv {
-            Some(kv) => store_absent(kv, window, records).await?,
-            None => Stored::default(),
+        let stored = match handling {
+            Handling::Count => Stored::default(),
+            Handling::Compare(kv) => {
+                let stored = absent(kv, records).await?.len() as u64;
+                Stored { stored, skipped: count - stored }
+            }
+            Handling::Store(kv) => store_absent(kv, window, records).await?,
         };
         Ok((stored, count, file_bytes))
     }
@@ -350,20 +438,91 @@ impl<'a> Restore<'a> {
     }
 
     /// Reads the selected keys, and prints what would be restored.
-    async fn print_plan(&self, problems: &[String]) -> Result<(), Failure> {
-        let (_, progress) = self.records(None).await?;
+    async fn print_plan(&self, args: &RestoreArgs, problems: &[String]) -> Result<(), Failure> {
+        let (compared, progress) = match self.compare(args).await {
+            Ok((compared, progress)) => (Some(compared), progress),
+            Err(failure) => {
+                let (_, progress) = self.records(Handling::Count).await?;
+                note(&format!("the records were not compared with the cluster: {failure}"), self.context);
+                (None, progress)
+            }
+        };
+        let missing = compared.map(|compared| compared.stored);
         let Backup { folder, manifest, .. } = self.chain.last();
         let (name, time, records) = (&folder.name, catalog::time_of(self.chain.at), progress.records());
         let object = json!({
             "backup": name, "cluster": manifest.cluster, "time": time, "records": records, "bytes": progress.bytes(),
-            "complete": problems.is_empty(),
+            "complete": problems.is_empty(), "missing": missing,
         });
+        let lacking =
+            missing.map(|missing| format!("; the cluster lacks {missing} of them")).unwrap_or_default();
         let line = format!(
-            "backup {name} of cluster {} has {} as of {time}; nothing was changed",
+            "backup {name} of cluster {} has {} as of {time}{lacking}; nothing was changed",
             manifest.cluster,
             counted(records, "record")
         );
-        self.context.print_result(object, &[&[line][..], problems].concat().join("\n"))
+        self.context.print_result(object, &[&[line][..], problems].concat().join("\n"))?;
+        if let Some(compared) = compared {
+            explain_if_nothing(compared, self.context);
+        }
+        Ok(())
+    }
+
+    /// Counts the selected records that the cluster lacks, and warns if it would refuse them. Fails soon without a
+    /// cluster, which a dry run does not need.
+    async fn compare(&self, args: &RestoreArgs) -> Result<(Stored, Progress<'a>), Failure> {
+        let (kv, admin) = (self.context.kv()?, self.context.admin()?);
+        let deadline = self.context.global.timeout.unwrap_or(NODE_DEADLINE);
+        let range = self.renaming.as_ref().map_or(self.selection.range.clone(), |it| it.copy.range());
+        etcd::has_keys(&self.context.separate_kv(0, deadline)?, range).await?;
+        // The check for --as needs the right to write.
+        if self.renaming.is_none()
+            && let Ok(Err(refusal)) = timeout(deadline, self.check_cluster(args, &kv, &admin)).await
+            && refusal.exit_code == EXIT_BAD_INPUT
+        {
+            note(&format!("warning: the restore would be refused: {refusal}"), self.context);
+        }
+        self.records(Handling::Compare(&kv)).await
+    }
+}
+
+/// Why a cluster with the `known` keyspaces cannot take one of the backup.
+fn conflict(keyspace: &Keyspace, known: &[Definition]) -> Option<String> {
+    match definitions::is_keyspace_missing(keyspace, known) {
+        Err(reason) => Some(reason),
+        Ok(is_missing) if !is_missing || keyspace.is_for_etcd() => None,
+        Ok(_) => known.iter().find(|known| known.keyspace.overlaps(keyspace)).map(|other| {
+            let (name, state) = (&keyspace.name, if other.retired { "deleted " } else { "" });
+            format!(
+                "the prefix of keyspace {name} overlaps that of the {state}keyspace {}",
+                other.keyspace.name
+            )
+        }),
+    }
+}
+
+/// Says why there is no record to restore. That is no error, but seldom what the user expects.
+fn explain_if_nothing(Stored { stored, skipped }: Stored, context: &Context) {
+    let earlier = "if keys were deleted before that moment, choose an earlier one with --to";
+    match (stored, skipped) {
+        (0, 0) => {
+            note(&format!("nothing to restore: the backup has none of the selected keys; {earlier}"), context)
+        }
+        (0, _) => note(
+            &format!(
+                "nothing to restore: the cluster has all selected keys of the backup, and they are never overwritten; \
+                 {earlier}; to get earlier values back, also delete the wrong ones first"
+            ),
+            context,
+        ),
+        _ => {}
+    }
+}
+
+/// With JSON, standard error is for the error object.
+fn note(text: &str, context: &Context) {
+    if !context.is_json() {
+        context.environment.notify(text);
     }
 }
 
@@ -376,7 +535,12 @@ fn definitions_of(chain: &Chain) -> Result<Vec<Arrangement>, Failure> {
 
 fn keyspace_in(definitions: &[Arrangement], name: &KeyspaceName) -> Result<Keyspace, Failure> {
     let mut keyspaces = definitions::keyspaces(definitions).into_iter().map(|known| known.keyspace);
-    let missing = || Failure::not_found(format!("the backup has no keyspace {name}; nothing was changed"));
+    let missing = || {
+        Failure::not_found(format!(
+            "the backup has no keyspace {name}; nothing was changed; if it was deleted, choose a moment at which it had its \
+             keys with --to, or an earlier backup with --backup"
+        ))
+    };
     keyspaces.find(|keyspace| keyspace.name == *name).ok_or_else(missing)
 }
 

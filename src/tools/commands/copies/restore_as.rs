@@ -85,9 +85,9 @@ impl Renaming {
                 "keyspace {name} was deleted, and its name is not used again; choose another one"
             ))),
             Some(Definition { keyspace, .. }) if is_resumed && *keyspace == self.copy => Ok(()),
-            Some(_) if is_resumed => {
-                Err(refused(format!("keyspace {name} exists with another prefix or layout")))
-            }
+            Some(_) if is_resumed => Err(refused(format!(
+                "keyspace {name} exists with another prefix or layout; choose another name"
+            ))),
             Some(_) => Err(refused(format!(
                 "keyspace {name} exists; choose another name, or continue an interrupted restore with its --to and --resume"
             ))),
@@ -123,7 +123,7 @@ impl Renaming {
                 }
                 if found.is_none_or(|record| record.key != key || record.value != Some(versioned.value)) {
                     return Err(refused(format!(
-                        "keyspace {} has records that are not from this moment, so its restore cannot be continued",
+                        "keyspace {} has records that are not from this moment, so its restore cannot be continued; choose another name",
                         self.copy.name
                     )));
                 }

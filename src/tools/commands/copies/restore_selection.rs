@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_api::etcd::names;
 use quorate_api::standby_record::revisions_in;
 use quorate_base::types::keyspace::{Keyspace, in_etcd_keyspace};
+use quorate_base::types::limits::Limited;
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::standby::is_internal_key;
@@ -19,6 +20,8 @@ use crate::commands::common::failure::Failure;
 /// The keys to restore.
 pub(super) struct Selection {
     pub(super) range: KeyRange,
+    /// The keyspaces of `--without-keyspace`.
+    left_out: Vec<Keyspace>,
     /// The time of the restored state.
     at: Timestamp,
     /// The keyspaces of etcd clients by name, with their newest revisions in the files that were read.
@@ -29,6 +32,7 @@ impl Selection {
     pub(super) fn new(
         range: KeyRange,
         without_etcd: bool,
+        left_out: Vec<Keyspace>,
         chain: &Chain,
         definitions: &[Arrangement],
     ) -> Result<Selection, Failure> {
@@ -41,7 +45,7 @@ impl Selection {
         let mut etcd = BTreeMap::new();
         for keyspace in names.into_iter().filter_map(|name| name.parse().ok()).map(Keyspace::for_etcd) {
             let keys = keyspace.range();
-            if without_etcd || !restored.overlaps(&keys) {
+            if without_etcd || left_out.contains(&keyspace) || !restored.overlaps(&keys) {
                 continue;
             }
             if !restored.covers(&keys) {
@@ -49,7 +53,7 @@ impl Selection {
             }
             etcd.insert(keyspace.name.to_string(), AtomicI64::default());
         }
-        Ok(Selection { range, at: chain.at, etcd })
+        Ok(Selection { range, left_out, at: chain.at, etcd })
     }
 
     /// The keyspaces of etcd clients.
@@ -65,6 +69,7 @@ impl Selection {
     /// Whether a definition is restored. For a part of the keys, only the keyspaces in it are.
     pub(super) fn defines(&self, definition: &Arrangement) -> bool {
         match definition {
+            _ if self.left_out.iter().any(|keyspace| belongs_to(definition, keyspace)) => false,
             Arrangement::CreateKeyspace(keyspace) if keyspace.is_for_etcd() => {
                 self.etcd.contains_key(keyspace.name.as_str())
             }
@@ -85,10 +90,21 @@ impl Selection {
             }
         }
         let Some((name, stored)) = in_etcd_keyspace(key) else {
-            return self.range.contains(key) && !is_internal_key(key);
+            let is_left_out = self.left_out.iter().any(|keyspace| key.starts_with(&keyspace.prefix));
+            return self.range.contains(key) && !is_internal_key(key) && !is_left_out;
         };
         let is_selected = std::str::from_utf8(name).is_ok_and(|name| self.etcd.contains_key(name));
         is_selected && self.range.contains(key) && names::is_restored(stored)
+    }
+}
+
+/// Whether a definition is the keyspace itself, its limit, or a rule for its keys only.
+fn belongs_to(definition: &Arrangement, keyspace: &Keyspace) -> bool {
+    match definition {
+        Arrangement::CreateKeyspace(defined) => defined.name == keyspace.name,
+        Arrangement::SetRule(rule) => rule.prefix.starts_with(&keyspace.prefix),
+        Arrangement::SetSetting { name, .. } => *name == Limited::Keyspace(keyspace.name.clone()).setting(),
+        _ => false,
     }
 }
 
