@@ -10,7 +10,7 @@ use quorate_base::types::transaction::{Attempt, Part, Protect, Step, StepOutcome
 use quorate_base::types::{Key, RequestId};
 
 use crate::node::replicas::decided::DECISION_MAX;
-use crate::node::replicas::replica::{Replica, undecided};
+use crate::node::replicas::replica::Replica;
 use crate::node::replicas::reservations::{Claim, Reserved};
 
 /// How long a part of a write waits for other writes. Then its coordinator repeats it.
@@ -35,9 +35,7 @@ enum Obstacle {
 impl Replica {
     /// Reserves keys, unless an intent on one of them is not expected to be decided soon.
     pub fn maybe_reserve(&self, claim: &Claim) -> Option<Reserved> {
-        let (row, stuck_before) = (self.reader().row(), self.time_ago(STUCK_AFTER));
-        let is_stuck = claim.rivals(&row.undecided).any(|intent| intent.timestamp < stuck_before);
-        (!is_stuck).then(|| self.reservations().reserve(claim))
+        (!self.is_stuck(claim)).then(|| self.reservations().reserve(claim))
     }
 
     /// Waits until no intent prevents a write in this shard. Cancel-safe.
@@ -54,9 +52,13 @@ impl Replica {
     /// # Errors
     /// `Unavailable` if that takes too long.
     pub async fn wait_for_keys(&self, claim: &Claim, until: Instant) -> Result<()> {
+        self.wait_until(DECISION_MAX.min(half_left(until)), || self.may_begin(claim)).await
+    }
+
+    /// Whether [`Replica::wait_for_keys`] would return at once.
+    pub fn may_begin(&self, claim: &Claim) -> bool {
         // A request releases its keys after it has stored its intents. So look in this order.
-        let may_begin = || !self.reservations().has_older(claim) && self.is_free(claim);
-        self.wait_until(DECISION_MAX.min(half_left(until)), may_begin).await
+        !self.reservations().has_older(claim) && self.is_free(claim)
     }
 
     /// Applies a step. One that stores intents first waits for its keys. With `may_wait`, the attempt has no intents elsewhere
@@ -74,16 +76,17 @@ impl Replica {
             Step::Protect(protect) => (Claim::of_protect(protect), protect.attempt),
             Step::Commit(_) | Step::Finish(_) | Step::Forget(_) => return self.step(step).await,
         };
-        let Some(reserved) = self.maybe_reserve(&claim) else {
-            return Err(undecided(self.group()));
-        };
-        let until = Instant::now() + PREPARE_WAIT.min(half_left(until));
+        let wait_max = PREPARE_WAIT.min(half_left(until));
+        let wait_end = Instant::now() + wait_max;
+        // After a refusal without a wait, the coordinator would send all values again at once.
+        self.wait_until(wait_max, || !self.is_stuck(&claim)).await?;
+        let reserved = self.reservations().reserve(&claim);
         let must_wait = |obstacle| obstacle == Obstacle::Younger || may_wait;
         loop {
             match self.obstacle(&claim, &step, attempt) {
-                None => match self.step(step.clone()).await? {
+                None => match self.step_until(step.clone(), Some(until)).await? {
                     // Another prepare was on its way through the log.
-                    StepOutcome::Blocked if Instant::now() < until => continue,
+                    StepOutcome::Blocked if Instant::now() < wait_end => continue,
                     StepOutcome::Blocked => break,
                     outcome => return Ok(outcome),
                 },
@@ -91,7 +94,7 @@ impl Replica {
                 Some(_) => return Ok(StepOutcome::Blocked),
             }
             let is_over = || !self.obstacle(&claim, &step, attempt).is_some_and(must_wait);
-            if self.wait_until(until.saturating_duration_since(Instant::now()), is_over).await.is_err() {
+            if self.wait_until(wait_end.saturating_duration_since(Instant::now()), is_over).await.is_err() {
                 break;
             }
         }
@@ -114,6 +117,11 @@ impl Replica {
         let now = RequestId::new(self.time_ago(Duration::ZERO).wall_ms(), [u8::MAX; 10]);
         // After that time the write goes ahead, and the read tries again.
         let _ = self.wait_until(HOLD_MAX, || !self.reservations().is_held(&claim, now)).await;
+    }
+
+    fn is_stuck(&self, claim: &Claim) -> bool {
+        let (row, stuck_before) = (self.reader().row(), self.time_ago(STUCK_AFTER));
+        claim.rivals(&row.undecided).any(|intent| intent.timestamp < stuck_before)
     }
 
     fn is_free(&self, claim: &Claim) -> bool {

@@ -12,6 +12,8 @@
 //!   only needs versions above that time. The time in the id is compared with the hybrid clock: the later of
 //!   the wall clock and the last timestamp. A request id slightly ahead of that clock waits here until the
 //!   clock has passed it.
+//! - **Large steps of writes to several shards wait here,** not in the log, where none can be refused any more. Small
+//!   steps pass them, since most of those free keys. The oldest request is next, so a refused one succeeds when it returns.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -31,7 +33,7 @@ use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::metrics::{ProposalOutcome, Queue};
 use quorate_base::types::request::{Write, WriteKind, WriteOutcome};
 use quorate_base::types::shard::Epoch;
-use quorate_base::types::transaction::Step;
+use quorate_base::types::transaction::{Commit, Prepare, Step};
 use quorate_base::types::{RequestId, Timestamp};
 use quorate_storage::shard::ShardReader;
 use quorate_storage::shard::command::{Answer, Body, Command, Header};
@@ -81,8 +83,34 @@ pub struct PendingChange {
     pub planned: Epoch,
     /// The change.
     pub body: Body,
+    /// Set if the change is a large step.
+    pub large: Option<LargeStep>,
     /// Receives the outcome.
     pub outcome: oneshot::Sender<Result<Answer>>,
+}
+
+/// A step of a write to several shards that may have to wait long for its entry.
+#[derive(Clone, Copy)]
+pub struct LargeStep {
+    request: RequestId,
+    bytes: usize,
+    /// If the step still waits at this time, it is rejected as Overloaded.
+    too_late: Instant,
+}
+
+impl LargeStep {
+    /// `None` for a small step. The caller waits until `until`, and a third of that time is left for the entry.
+    pub(super) fn of(step: &Step, until: Instant) -> Option<LargeStep> {
+        let request = match step {
+            Step::Prepare(Prepare { request, .. })
+            | Step::PrepareKeepingHistory(Prepare { request, .. })
+            | Step::Commit(Commit { request, .. }) => *request,
+            Step::Protect(_) | Step::Finish(_) | Step::Forget(_) => return None,
+        };
+        let (bytes, now) = (step.bytes() + ITEM_BYTES * step.operations().len(), Instant::now());
+        let too_late = now + until.saturating_duration_since(now) / 3 * 2;
+        (bytes >= LARGE_WRITE_BYTES).then_some(LargeStep { request, bytes, too_late })
+    }
 }
 
 impl PendingWrite {
@@ -417,7 +445,9 @@ impl Proposer {
 
     /// The same for the gathered steps.
     fn steps_entry_due(&self) -> Option<Instant> {
-        let (due, is_full) = (self.steps_due?, self.steps.len() >= ENTRY_WRITES_MAX);
+        let due = self.steps_due?;
+        let large_bytes: usize = self.steps.iter().filter_map(|pending| Some(pending.large?.bytes)).sum();
+        let is_full = self.steps.len() >= ENTRY_WRITES_MAX || large_bytes >= ENTRY_BYTES_MAX;
         let next = self.last_sent + entry_wait(self.in_flight.len(), is_full, self.group.is_near())?;
         Some(if is_full { next } else { next.max(due) })
     }
@@ -463,21 +493,25 @@ impl Proposer {
         }
     }
 
-    /// Proposes all gathered steps, in as few entries as possible.
+    /// Proposes all small steps in as few entries as possible, and one entry of large steps.
     async fn propose_steps(&mut self) {
-        (self.steps_due, self.last_sent) = (None, Instant::now());
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        for pending in std::mem::take(&mut self.steps) {
-            let Body::Steps(steps) = &pending.body else { continue };
-            let more = steps.iter().map(|step| ITEM_BYTES + step.bytes()).sum::<usize>();
-            if bytes + more > ENTRY_BYTES_MAX && bytes > 0 {
-                self.change_together(std::mem::take(&mut batch)).await;
-                bytes = 0;
-            }
-            bytes += more;
-            batch.push(pending);
+        let now = Instant::now();
+        let mut small: Vec<_> = self.steps.extract_if(.., |pending| pending.large.is_none()).collect();
+        while !small.is_empty() {
+            self.change_together(take_entry(&mut small)).await;
         }
-        self.change_together(batch).await;
+        let is_late = |pending: &mut PendingChange| {
+            pending.outcome.is_closed() || pending.large.is_some_and(|large| large.too_late <= now)
+        };
+        for pending in self.steps.extract_if(.., is_late) {
+            drop(pending.outcome.send(Err(writes_overloaded())));
+        }
+        if !self.steps.is_empty() {
+            self.steps.sort_by_key(|pending| pending.large.map(|large| large.request));
+            let oldest = take_entry(&mut self.steps);
+            self.change_together(oldest).await;
+        }
+        (self.steps_due, self.last_sent) = ((!self.steps.is_empty()).then_some(now), now);
     }
 
     /// Proposes one entry with all of these steps.
@@ -498,7 +532,7 @@ impl Proposer {
 
     /// A change gets its own entry, after all earlier proposals.
     async fn change(&mut self, pending: PendingChange) {
-        let PendingChange { planned, body, outcome } = pending;
+        let PendingChange { planned, body, outcome, .. } = pending;
         let applied = self.propose_change(planned, body).await;
         // A caller that has given up reads the shard's state to find the outcome.
         self.in_flight.push(applied.map(|answer| drop(outcome.send(answer))).boxed());
@@ -560,6 +594,19 @@ impl Proposer {
         let body = Body::Writes(writes);
         (callers, Command { header, body }.encode())
     }
+}
+
+/// Takes the first steps, as many as fit into one entry, but at least one.
+fn take_entry(waiting: &mut Vec<PendingChange>) -> Vec<PendingChange> {
+    let mut bytes = 0;
+    let fitting = waiting.iter().take_while(|pending| {
+        if let Body::Steps(steps) = &pending.body {
+            bytes += steps.iter().map(|step| ITEM_BYTES + step.bytes()).sum::<usize>();
+        }
+        bytes <= ENTRY_BYTES_MAX
+    });
+    let count = fitting.count().max(1);
+    waiting.drain(..count).collect()
 }
 
 /// The error for a write that finds too many others before it.

@@ -35,7 +35,7 @@ use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::freshness::Freshness;
 use crate::node::replicas::load_counter::LoadCounter;
 use crate::node::replicas::proposer::{
-    CHANGES_WAITING_MAX, PendingChange, PendingWrite, Proposer, WRITES_WAITING_MAX, too_late,
+    CHANGES_WAITING_MAX, LargeStep, PendingChange, PendingWrite, Proposer, WRITES_WAITING_MAX, too_late,
     writes_overloaded,
 };
 use crate::node::replicas::read_error::read_failed;
@@ -281,12 +281,18 @@ impl Replica {
     /// Applies a step of a write to several shards, if this replica is the leader. Not cancel-safe: a dropped call may
     /// have taken effect.
     pub async fn step(&self, step: Step) -> Result<StepOutcome> {
+        self.step_until(step, None).await
+    }
+
+    /// As [`Replica::step`]. A large step is refused if others take most of its time `until` a deadline.
+    pub async fn step_until(&self, step: Step, until: Option<Instant>) -> Result<StepOutcome> {
         let unknown =
             |reason: &str| Error::Unknown { request: RequestId::default(), reason: reason.to_owned() };
         if let Some(key) = step.part().and_then(|part| part.keys().next()) {
             self.load_counter().count(key, step.bytes());
         }
-        let answer = self.propose(Epoch::default(), Body::Steps(vec![step]))?;
+        let large = until.and_then(|until| LargeStep::of(&step, until));
+        let answer = self.propose(Epoch::default(), Body::Steps(vec![step]), large)?;
         let answer = answer.await.map_err(|_| unknown("the node is stopping"))??;
         let outcome = match answer {
             Answer::Steps(outcomes) => outcomes.into_iter().next(),
@@ -310,17 +316,22 @@ impl Replica {
     /// `outcome` finds the outcome in the answer to this kind of command.
     async fn change<T>(&self, planned: Epoch, body: Body, outcome: fn(Answer) -> Option<T>) -> Result<T> {
         let stopping = |_| Error::unavailable("the node", "it is stopping");
-        let answer = self.propose(planned, body)?.await.map_err(stopping)??;
+        let answer = self.propose(planned, body, None)?.await.map_err(stopping)??;
         // The other nodes act on the change when they apply it. Send them the commit position now and not
         // with the next heartbeat. If that fails, the change is done all the same.
         let _ = self.group().announce().await;
         outcome(answer).ok_or_else(|| Error::Internal("the answer belongs to another command".to_owned()))
     }
 
-    fn propose(&self, planned: Epoch, body: Body) -> Result<oneshot::Receiver<Result<Answer>>> {
+    fn propose(
+        &self,
+        planned: Epoch,
+        body: Body,
+        large: Option<LargeStep>,
+    ) -> Result<oneshot::Receiver<Result<Answer>>> {
         self.check_serves()?;
         let (reply, answer) = oneshot::channel();
-        let pending = PendingChange { planned, body, outcome: reply };
+        let pending = PendingChange { planned, body, large, outcome: reply };
         self.inner.changes.try_send(pending).map_err(|_| Error::Overloaded {
             queue: "changes of a shard waiting to be proposed".to_string(),
             retry_after: Duration::from_millis(100),
