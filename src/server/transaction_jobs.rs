@@ -1,17 +1,17 @@
 //! The writes to several shards that this node coordinates. `transactions/` runs them.
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
 use quorate_base::env::sync::Locked;
-use quorate_base::types::ShardId;
 use quorate_base::types::request::{Answered, Write, WriteAnswer};
 use quorate_base::types::transaction::Attempt;
+use quorate_base::types::{RequestId, ShardId};
 use quorate_cluster::node::replicas::replica::Replica;
 
 /// Full: the write is rejected as Overloaded.
@@ -20,9 +20,14 @@ const WRITES_WAITING_MAX: usize = 1_000;
 /// The writes that this node coordinates. Clones share them.
 #[derive(Clone)]
 pub struct Transactions {
-    writes: mpsc::Sender<PendingWrite>,
+    writes: mpsc::Sender<Arc<PendingWrite>>,
+    /// The writes that wait or are being coordinated.
+    pending: Arc<Mutex<BTreeMap<RequestId, Weak<PendingWrite>>>>,
     running: Arc<Mutex<Running>>,
 }
+
+/// `None` until the write has a result.
+type Answer = Option<Result<(WriteAnswer, Answered)>>;
 
 /// The attempts that may still commit.
 #[derive(Default)]
@@ -34,30 +39,43 @@ struct Running {
 /// A write that waits for its answer.
 pub struct PendingWrite {
     pub write: Write,
-    /// The end of the caller's time.
+    /// The end of the first caller's time.
     pub until: Instant,
-    /// Receives the answer.
-    pub answer: oneshot::Sender<Result<(WriteAnswer, Answered)>>,
+    /// Takes the answer to all callers.
+    pub answer: watch::Sender<Answer>,
 }
 
 impl Transactions {
     /// Creates the queue, and the receiver for the task that serves it.
-    pub fn new() -> (Transactions, mpsc::Receiver<PendingWrite>) {
+    pub fn new() -> (Transactions, mpsc::Receiver<Arc<PendingWrite>>) {
         let (writes, waiting) = mpsc::channel(WRITES_WAITING_MAX);
-        (Transactions { writes, running: Arc::default() }, waiting)
+        (Transactions { writes, pending: Arc::default(), running: Arc::default() }, waiting)
     }
 
     /// Writes to several shards, if this node leads the first one. The write continues if the call is dropped, because
     /// its intents must be removed.
     pub async fn write(&self, write: Write, until: Instant) -> Result<(WriteAnswer, Answered)> {
         let request = write.id;
-        let (answer, answered) = oneshot::channel();
-        self.writes.try_send(PendingWrite { write, until, answer }).map_err(|_| Error::Overloaded {
+        let mut answered = self.join_or_enqueue(write, until)?;
+        let answer = answered.wait_for(Option::is_some).await.ok().and_then(|answer| Option::clone(&answer));
+        answer.unwrap_or_else(|| Err(Error::Unknown { request, reason: "the node is stopping".to_owned() }))
+    }
+
+    /// A repetition waits for the write that is in progress. Steps of its own would double the work of shards that are slow.
+    fn join_or_enqueue(&self, write: Write, until: Instant) -> Result<watch::Receiver<Answer>> {
+        let (request, mut pending) = (write.id, self.pending.locked());
+        pending.retain(|_, write| write.strong_count() > 0);
+        if let Some(same) = pending.get(&request).and_then(Weak::upgrade).filter(|it| it.write == write) {
+            return Ok(same.answer.subscribe());
+        }
+        let (answer, answered) = watch::channel(None);
+        let new = Arc::new(PendingWrite { write, until, answer });
+        pending.insert(request, Arc::downgrade(&new));
+        self.writes.try_send(new).map_err(|_| Error::Overloaded {
             queue: "writes to several shards".to_owned(),
             retry_after: Duration::from_millis(100),
         })?;
-        let lost = || Error::Unknown { request, reason: "the node is stopping".to_owned() };
-        answered.await.unwrap_or_else(|_| Err(lost()))
+        Ok(answered)
     }
 
     /// Begins an attempt in the first shard, in the present term of its leader.

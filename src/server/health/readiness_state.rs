@@ -8,6 +8,8 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use quorate_api::error::{Error, Result};
+use quorate_base::types::KeyRange;
+use quorate_base::types::shard::ShardDescriptor;
 
 use crate::health::readiness::{LostShards, Report, lost_shard};
 use crate::health::startup::Wait;
@@ -62,14 +64,12 @@ impl Readiness {
     /// Rejects a request for a shard that has lost its majority. Otherwise such requests would wait for their deadlines,
     /// and take the permits of requests for other shards.
     pub fn check_majority(&self, key: &[u8]) -> Result<()> {
-        match lost_shard(&self.lost.borrow(), key) {
-            None => Ok(()),
-            Some(shard) => Err(Error::Unavailable {
-                what: shard.id.to_string(),
-                reason: "no majority of its nodes answers".to_owned(),
-                retry_after: LOST_RETRY,
-            }),
-        }
+        refuse(lost_shard(&self.lost.borrow(), key))
+    }
+
+    /// The same for all shards of a range.
+    pub fn check_majority_in(&self, range: &KeyRange) -> Result<()> {
+        refuse(self.lost.borrow().values().find(|shard| shard.range.overlaps(range)))
     }
 
     /// Returns the error of `check` when it fails, which calls [`Readiness::check_majority`] for a request in progress.
@@ -136,5 +136,16 @@ impl Readiness {
     /// Whether the node is stopping.
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.is_cancelled()
+    }
+}
+
+fn refuse(lost: Option<&ShardDescriptor>) -> Result<()> {
+    match lost {
+        None => Ok(()),
+        Some(shard) => Err(Error::Unavailable {
+            what: shard.id.to_string(),
+            reason: "no majority of its nodes answers".to_owned(),
+            retry_after: LOST_RETRY,
+        }),
     }
 }

@@ -82,10 +82,11 @@ fn check(host: &Host, request: &KeyRequest, context: Context<'_>) -> Result<()> 
     {
         return Err(not_supported("a read at a timestamp"));
     }
-    if let KeyRequest::Write(write) = request
-        && write.has_ranges()
-    {
-        transactions::check_ranges(host, write)?;
+    if let KeyRequest::Write(write) = request {
+        if write.has_ranges() {
+            transactions::check_ranges(host, write)?;
+        }
+        transactions::check_majorities(host, write)?;
     }
     if is_for_any_replica(request) { Ok(()) } else { check_majority(host, request) }
 }

@@ -12,4 +12,5 @@ mod history;
 mod levels;
 mod ranges;
 mod read_replicas;
+mod steps;
 mod time_limits;

@@ -1,8 +1,10 @@
 //! Sends steps and questions about writes to the leaders of shards, and answers those of other nodes.
 
 use std::future::pending;
+use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use futures::FutureExt as _;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{AttemptQuestion, HoldKeys, InternalRequest, StepRequest};
@@ -14,6 +16,12 @@ use crate::context::Context;
 use crate::host::Host;
 use crate::repeat::{Repeatable, repeat};
 
+/// How long a shard may refuse to store intents, or leave a question unanswered. Meanwhile, intents block keys in the other
+/// shards.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// How often the leader of a shard must show its majority while a step waits there.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Applies a step in the shard with its first key. Repeats it until the shard's leader has answered or the time is over.
 pub(super) async fn send_step(host: &Host, request: StepRequest, until: Instant) -> Result<StepOutcome> {
     let context = Context::of_node(&host.access, until);
@@ -21,6 +29,34 @@ pub(super) async fn send_step(host: &Host, request: StepRequest, until: Instant)
     let repeatable = Repeatable::Write(RequestId::default());
     let sent = repeat(repeatable, context, pending(), || apply_step(host, &request, context));
     timeout_at(until, sent).await.unwrap_or_else(|_| Err(silent()))
+}
+
+/// Like [`send_step`], for a step that stores intents. Gives up early unless the shard has a leader with a majority that works
+/// on the step. If it gave up on a slow shard too, that would store the intents, remove them, and get the step again.
+pub(super) async fn send_intents(host: &Host, request: StepRequest, until: Instant) -> Result<StepOutcome> {
+    let (context, key) = (Context::of_node(&host.access, until), key_of(&request.step));
+    let repeating = Context { until: until.min(Instant::now() + PATIENCE), ..context };
+    let repeatable = Repeatable::Write(RequestId::default());
+    let sent = repeat(repeatable, repeating, silence(host, &key), || apply_step(host, &request, context));
+    timeout_at(until, sent).await.unwrap_or_else(|_| Err(silent()))
+}
+
+/// Returns when the shard with this key has no leader that a majority confirms. That needs no disk and no queue.
+async fn silence(host: &Host, key: &Key) -> Error {
+    loop {
+        sleep(CONFIRM_INTERVAL).await;
+        let context = Context::of_node(&host.access, Instant::now() + PATIENCE);
+        let confirmed = repeat(Repeatable::Read, context, pending(), || confirm_leader(host, key, context));
+        if !matches!(timeout_at(context.until, confirmed.boxed()).await, Ok(Ok(()))) {
+            return silent();
+        }
+    }
+}
+
+async fn confirm_leader(host: &Host, key: &Key, context: Context<'_>) -> Result<()> {
+    let group = host.locate_shard(key).ok_or_else(silent)?.id.group();
+    let here = |replica: Replica| async move { replica.read_position().await };
+    host.answer(key, || InternalRequest::read_position(group, None), context, here).await.map(drop)
 }
 
 /// Makes one attempt of a step.

@@ -4,11 +4,13 @@
 //! writes that are in the way. For an older one, it removes its intents and begins again after a random time. Its keys in
 //! the first shard stay reserved meanwhile. [`quorate_cluster::node::replicas::reservations`] explains why every write ends.
 //!
-//! A write with conditions on ranges protects them and looks at them before that, see `ranges.rs`.
+//! A write with conditions on ranges protects them and looks at them before that, see `ranges.rs`. It begins with the reads of
+//! `precheck.rs`, and so does a write that has waited for another one.
 //!
 //! The client gets its answer after the commit. Afterwards the intents become versions. If that fails, `recovery.rs` does
 //! it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -33,12 +35,16 @@ use quorate_storage::shard::transaction::{Divided, range_of};
 
 use crate::host::Host;
 use crate::host_cell::HostCell;
-use crate::keys::transactions::calls::send_step;
-use crate::keys::transactions::ranges;
+use crate::keys::transactions::calls::{send_intents, send_step};
+use crate::keys::transactions::precheck;
+use crate::keys::transactions::ranges::{self, Seen};
 use crate::transaction_jobs::{PendingWrite, RunningAttempt};
 
-/// How long another shard has to store its intents. Meanwhile, intents block keys in the other shards.
-const PREPARE_MAX: Duration = Duration::from_secs(1);
+/// How long a step may take at least in a shard that is slow but answers. The time of a caller is that of one of its attempts.
+/// Its next attempt then finds the write in progress, instead of beginning again.
+const SLOW_STEP_TIME: Duration = Duration::from_secs(8);
+/// With less time, a caller could not learn that a shard is silent. It gets a refusal in time instead.
+const PATIENT_FROM: Duration = Duration::from_millis(1_600);
 /// How long the coordinator tries to finish a committed write. Then `recovery.rs` continues.
 const FINISH_MAX: Duration = Duration::from_secs(2);
 /// The same for the intents of an attempt that has not committed, before the next one begins.
@@ -51,15 +57,15 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 const AHEAD_MS_MAX: u64 = 1_000;
 
 /// Writes, answers, and finishes the write in the other shards.
-pub(super) async fn coordinate(node: HostCell, pending: PendingWrite) {
-    let PendingWrite { write, until, answer } = pending;
+pub(super) async fn coordinate(node: HostCell, pending: Arc<PendingWrite>) {
+    let PendingWrite { write, until, answer } = &*pending;
     let Ok(host) = node.get() else {
         return;
     };
-    let coordinator = Coordinator { host, write: &write, until };
+    let coordinator = Coordinator { host, write, until: *until };
     let (result, unfinished) = coordinator.run(|| answer.is_closed()).await;
     // A caller that has given up repeats the write with the same id.
-    let _ = answer.send(result);
+    answer.send_replace(Some(result));
     if let Some(unfinished) = unfinished {
         unfinished.finish(host).await;
     }
@@ -81,7 +87,7 @@ enum Ended {
     Blocked,
     /// The shard with this key did not store its intents. Nothing was changed.
     Failed(Error, Key),
-    /// The first shard must be looked up again, or the result is unknown.
+    /// The caller must act: look up the first shard again, wait, or change the write. Or the result is unknown.
     Refused(Error),
 }
 
@@ -93,11 +99,21 @@ struct Begun {
     divided: Divided,
     /// The parts of its ranges.
     ranges: Vec<KeyRange>,
+    /// Whether its steps may outlast the time of the caller.
+    is_patient: bool,
 }
 
 impl From<(Error, Key)> for Ended {
+    /// For an error before the commit, with a key of its shard.
     fn from((error, key): (Error, Key)) -> Ended {
-        Ended::Failed(error, key)
+        match error {
+            Error::Invalid { .. } | Error::Overloaded { .. } => Ended::Refused(error),
+            // Whatever has become of the step, this attempt never commits.
+            Error::Unknown { reason, .. } => {
+                Ended::Failed(Error::unavailable("a shard of the write", reason), key)
+            }
+            error => Ended::Failed(error, key),
+        }
     }
 }
 
@@ -138,31 +154,49 @@ impl Coordinator<'_> {
         let claim = Claim::of_write(self.write);
         // A write that waits for a failed shard must not block keys here.
         *reserved = if suspect.is_none() { replica.maybe_reserve(&claim) } else { None };
+        let must_wait = !replica.may_begin(&claim);
         match replica.wait_for_keys(&claim, self.until).await {
-            Ok(()) => self.attempt_in(replica, suspect).await,
+            Ok(()) => self.attempt_in(replica, suspect, must_wait, reserved).await,
             Err(_) if reserved.is_some() => Ended::Blocked,
             Err(error) => Ended::Refused(error),
         }
     }
 
-    async fn attempt_in(&self, replica: Replica, suspect: Option<Key>) -> Ended {
+    async fn attempt_in(
+        &self,
+        replica: Replica,
+        suspect: Option<Key>,
+        has_waited: bool,
+        reserved: &mut Option<Reserved>,
+    ) -> Ended {
         let (running, begun) = match self.begin(&replica) {
             Ok(begun) => begun,
             Err(error) => return Ended::Refused(error),
         };
         let unfinished = |running, committed, ranges| Unfinished::of(running, committed, self.write, ranges);
         let mut used = Vec::new();
-        let elsewhere = match self.store_intents(&replica, &begun, suspect, &mut used).await {
-            Ok(elsewhere) => elsewhere,
+        let elsewhere = match self.precheck(&begun, has_waited).await {
+            Ok(None) => self.store_intents(&replica, &begun, suspect, &mut used).await,
+            Ok(Some(failed)) => Ok(Elsewhere::Refused(failed)),
+            Err(failure) => Err(failure.into()),
+        };
+        let elsewhere = match elsewhere {
+            Ok(refused @ Elsewhere::Refused(_)) => {
+                // The commit only records the failure, so other writes need not wait for it.
+                *reserved = None;
+                refused
+            }
+            Ok(prepared) => prepared,
             Err(ended) => {
                 unfinished(running, None, used).finish(self.host).await;
                 return ended;
             }
         };
+        let until = self.steps_until(&begun);
         let Begun { attempt, first, divided, .. } = begun;
         let (request, bounds) = (self.write.id, first.epoch.bounds);
         let commit = Commit { attempt, bounds, request, part: divided.first, elsewhere };
-        match replica.step(Step::Commit(commit)).await {
+        match replica.step_until(Step::Commit(commit), Some(until)).await {
             Ok(StepOutcome::Decided { outcome, committed }) => {
                 let version = match outcome {
                     WriteOutcome::Done { version, .. } if committed && version != Timestamp::ZERO => {
@@ -189,6 +223,14 @@ impl Coordinator<'_> {
         }
     }
 
+    /// The result of the write if reads show that it fails. A write without ranges that has met no other one saves them.
+    async fn precheck(&self, begun: &Begun, has_waited: bool) -> Result<Option<WriteOutcome>, (Error, Key)> {
+        if !has_waited && !self.write.has_ranges() {
+            return Ok(None);
+        }
+        Box::pin(precheck::failure(self.host, self.write, &begun.divided, &begun.ranges, self.until)).await
+    }
+
     /// Does all steps before the commit. Adds the ranges in which the attempt may have intents to `used`.
     async fn store_intents(
         &self,
@@ -197,19 +239,19 @@ impl Coordinator<'_> {
         suspect: Option<Key>,
         used: &mut Vec<KeyRange>,
     ) -> Result<Elsewhere, Ended> {
+        let began = Instant::now();
         let mut timestamps = Vec::new();
         if self.write.has_ranges() {
             timestamps = Box::pin(self.protect(begun, suspect.as_ref(), used)).await?;
-            match Box::pin(ranges::look(self.host, self.write, &begun.ranges, self.until)).await {
-                Ok(None) => {}
-                Ok(Some(failed)) => return Ok(Elsewhere::Refused(failed)),
-                Err((error @ Error::Invalid { .. }, _)) => return Err(Ended::Refused(error)),
-                Err(failure) => return Err(failure.into()),
+            let until = self.steps_until(begun);
+            match Box::pin(ranges::look(self.host, self.write, &begun.ranges, until)).await? {
+                Seen::Named(_) => {}
+                Seen::Other(failed) => return Ok(Elsewhere::Refused(failed)),
             }
         }
         let (parts, protected) =
             (&begun.divided.others, timestamps.iter().copied().max().unwrap_or_default());
-        let answers = self.prepare(begun.attempt, parts, suspect).await;
+        let answers = self.prepare(begun.attempt, parts, suspect, self.steps_until(begun)).await;
         let is_blocked =
             |number: usize| answers.as_ref().is_ok_and(|all| all[number] == StepOutcome::Blocked);
         used.extend(
@@ -221,7 +263,7 @@ impl Coordinator<'_> {
             StepOutcome::Prepared { timestamp, .. } => Some(*timestamp),
             _ => None,
         }));
-        check_clocks(replica, &timestamps).map_err(Ended::Refused)?;
+        check_clocks(replica, &timestamps, began.elapsed()).map_err(Ended::Refused)?;
         Ok(elsewhere)
     }
 
@@ -232,13 +274,14 @@ impl Coordinator<'_> {
         suspect: Option<&Key>,
         used: &mut Vec<KeyRange>,
     ) -> Result<Vec<Timestamp>, Ended> {
-        let until = self.steps_until();
         if let Some(key) = suspect {
             // The start of a range can be longer than a key.
             let range = KeyRange::of_key(&key[..key.len().min(KEY_BYTES_MAX)]);
+            let until = Instant::now() + ranges::look_time(self.until);
             let asked = ranges::first_keys(self.host, range, 1, until).await;
             asked.map_err(|error| (error, key.clone()))?;
         }
+        let until = self.steps_until(begun);
         used.extend(begun.ranges.iter().cloned());
         let protected = begun.ranges.iter().map(|range| async move {
             let (first_key, request) = (self.write.first_key().clone(), self.write.id);
@@ -250,9 +293,11 @@ impl Coordinator<'_> {
         timestamps.into_iter().collect::<Option<_>>().ok_or(Ended::Blocked)
     }
 
-    /// The end of the time for storing intents.
-    fn steps_until(&self) -> Instant {
-        Instant::now() + PREPARE_MAX.min(self.until.saturating_duration_since(Instant::now()) / 2)
+    /// The end of the time for the next steps. A third of the caller's time remains for those after them.
+    fn steps_until(&self, begun: &Begun) -> Instant {
+        let now = Instant::now();
+        let share = self.until.saturating_duration_since(now) / 3 * 2;
+        now + if begun.is_patient { share.max(SLOW_STEP_TIME) } else { share }
     }
 
     /// Looks up the first shard, and waits until its clock has reached the time in the request id.
@@ -273,6 +318,7 @@ impl Coordinator<'_> {
 
     /// Looks up the shards of all keys.
     fn begin(&self, replica: &Replica) -> Result<(RunningAttempt, Begun)> {
+        precheck::check_majorities(self.host, self.write)?;
         let first_key = self.write.first_key();
         let (term, shard) = (replica.group().leading()?, replica.reader().descriptor());
         let range_of = |key: &Key| {
@@ -286,7 +332,8 @@ impl Coordinator<'_> {
         let ranges = ranges::parts_of(self.host, self.write)?;
         let running = self.host.transactions.begin(shard.id, term);
         let attempt = running.attempt;
-        Ok((running, Begun { attempt, first: shard, divided, ranges }))
+        let is_patient = Instant::now() + PATIENT_FROM <= self.until;
+        Ok((running, Begun { attempt, first: shard, divided, ranges, is_patient }))
     }
 
     /// Stores the intents in all other shards. Returns the first error and the key of its shard.
@@ -295,16 +342,22 @@ impl Coordinator<'_> {
         attempt: Attempt,
         parts: &[Part],
         suspect: Option<Key>,
+        until: Instant,
     ) -> Result<Vec<StepOutcome>, (Error, Key)> {
-        let until = self.steps_until();
         // Without intents elsewhere, the attempt may wait for older writes too.
         let may_wait = parts.len() == 1 && !self.write.has_ranges();
-        let is_suspect = |part: &&Part| suspect.as_ref().is_some_and(|key| part.keys().any(|own| own == key));
-        if let Some(part) = parts.iter().find(is_suspect) {
-            // It is repeated below, which changes nothing.
-            self.prepare_part(attempt, part, may_wait, until).await?;
+        let is_suspect = |part: &Part| suspect.as_ref().is_some_and(|key| part.keys().any(|own| own == key));
+        let mut first = None;
+        if let Some(index) = parts.iter().position(is_suspect) {
+            first = Some((index, self.prepare_part(attempt, &parts[index], may_wait, until).await?));
         }
-        let prepared = parts.iter().map(|part| self.prepare_part(attempt, part, may_wait, until));
+        let first = &first;
+        let prepared = parts.iter().enumerate().map(|(index, part)| async move {
+            match first {
+                Some((asked, answer)) if *asked == index => Ok(answer.clone()),
+                _ => self.prepare_part(attempt, part, may_wait, until).await,
+            }
+        });
         join_all(prepared).await.into_iter().collect()
     }
 
@@ -321,16 +374,18 @@ impl Coordinator<'_> {
             true => Step::PrepareKeepingHistory(prepare),
             false => Step::Prepare(prepare),
         };
-        let sent = send_step(self.host, StepRequest { step, may_wait }, until);
+        let sent = send_intents(self.host, StepRequest { step, may_wait }, until);
         sent.await.map_err(|error| (error, part.keys().next().cloned().unwrap_or_default()))
     }
 }
 
 /// The versions get a timestamp above those of all intents, and later steps one above that. A wrong clock must not spread
-/// in this way.
-fn check_clocks(replica: &Replica, of_intents: &[Timestamp]) -> Result<()> {
+/// in this way. The intents have got their timestamps at any moment of the time that their steps `took`.
+fn check_clocks(replica: &Replica, of_intents: &[Timestamp], took: Duration) -> Result<()> {
     let now_ms = replica.answered(Timestamp::ZERO).timestamp.wall_ms();
-    let apart_ms = of_intents.iter().map(|timestamp| timestamp.wall_ms().abs_diff(now_ms)).max().unwrap_or(0);
+    let began_ms = replica.time_ago(took).wall_ms();
+    let outside = |ms: u64| ms.saturating_sub(now_ms).max(began_ms.saturating_sub(ms));
+    let apart_ms = of_intents.iter().map(|timestamp| outside(timestamp.wall_ms())).max().unwrap_or(0);
     if apart_ms <= OBSERVE_AHEAD_MS_MAX {
         return Ok(());
     }

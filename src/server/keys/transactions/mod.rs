@@ -24,14 +24,18 @@
 //! | file | purpose |
 //! |---|---|
 //! | `coordinator.rs` | runs the steps of one write |
+//! | `precheck.rs` | finds out whether a write will fail, before it blocks any key |
 //! | `ranges.rs` | checks conditions on ranges, before the prepares |
 //! | `calls.rs` | sends steps and questions to the leaders of shards, and answers those of other nodes |
 //! | `recovery.rs` | finishes writes that have lost their coordinator |
 
 mod calls;
 mod ranges;
+mod precheck;
 mod coordinator;
 mod recovery;
+
+use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -40,6 +44,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use calls::{apply_step, attempt_state, hold};
+pub(crate) use precheck::check_majorities;
 pub(crate) use ranges::check_ranges;
 pub(crate) use recovery::recover;
 
@@ -59,7 +64,7 @@ const WRITES_MAX: usize = 1_000;
 /// Coordinates writes until the node stops. Each one has a task of its own.
 pub(crate) async fn run(
     node: HostCell,
-    mut waiting: mpsc::Receiver<PendingWrite>,
+    mut waiting: mpsc::Receiver<Arc<PendingWrite>>,
     stop: CancellationToken,
 ) -> TaskResult {
     let mut writes = FuturesUnordered::new();

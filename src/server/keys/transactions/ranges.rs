@@ -23,13 +23,21 @@ use quorate_cluster::node::replicas::replica::Replica;
 use crate::context::Context;
 use crate::host::{Host, not_supported};
 use crate::keys::scan_part;
-use crate::keys::transactions::calls::send_step;
+use crate::keys::transactions::calls::send_intents;
 use crate::repeat::{Repeatable, repeat};
 
 /// Most parts of the ranges of one write, each in one shard. Each costs two log entries.
 const PARTS_MAX: usize = 64;
 /// Time limit for looking at the ranges. Meanwhile, writes to them wait.
 const LOOK_MAX: Duration = Duration::from_secs(1);
+
+/// What the ranges of a write contain.
+pub(super) enum Seen {
+    /// Only these keys, which the write names. They have no values.
+    Named(Vec<KeyValue>),
+    /// Another key, so that the write has this result.
+    Other(WriteOutcome),
+}
 
 /// Refuses a write with ranges that the cluster cannot check.
 pub(crate) fn check_ranges(host: &Host, write: &Write) -> Result<()> {
@@ -78,7 +86,7 @@ pub(super) async fn protect(
     let mut highest = Timestamp::ZERO;
     loop {
         let step = Step::Protect(protect.clone());
-        let (timestamp, rest) = match send_step(host, StepRequest { step, may_wait }, until).await? {
+        let (timestamp, rest) = match send_intents(host, StepRequest { step, may_wait }, until).await? {
             StepOutcome::Protected { timestamp, rest } => (timestamp, rest),
             StepOutcome::Blocked => return Ok(None),
             other => return Err(Error::Internal(format!("unexpected outcome of a step: {other:?}"))),
@@ -91,31 +99,37 @@ pub(super) async fn protect(
     }
 }
 
-/// The result of the write if one of the protected `parts` of its ranges has a key that it does not name. The error comes with a key of the shard
-/// that has not answered.
+/// Scans the `parts` of a write's ranges. The error comes with a key of the shard that has not answered.
 pub(super) async fn look(
     host: &Host,
     write: &Write,
     parts: &[KeyRange],
     until: Instant,
-) -> Result<Option<WriteOutcome>, (Error, Key)> {
+) -> Result<Seen, (Error, Key)> {
     let named: BTreeSet<&Key> = write.conditions().map(|(_, condition)| condition.key()).collect();
-    let time = LOOK_MAX.min(until.saturating_duration_since(Instant::now()) / 2);
-    let looks: Vec<_> = parts.iter().map(|part| other_key(host, part.clone(), &named, time)).collect();
-    let others: Vec<KeyValue> = try_join_all(looks).await?.into_iter().flatten().collect();
-    Ok(write.ranges().find_map(|(condition, range)| {
-        let other = others.iter().find(|other| range.contains(&other.key))?;
+    let looks: Vec<_> =
+        parts.iter().map(|part| keys_in(host, part.clone(), &named, look_time(until))).collect();
+    let keys: Vec<KeyValue> = try_join_all(looks).await?.into_iter().flatten().collect();
+    let failed = write.ranges().find_map(|(condition, range)| {
+        let other = keys.iter().find(|other| range.contains(&other.key) && !named.contains(&other.key))?;
         Some(WriteOutcome::ConditionFailed { condition, actual: other.versioned.version })
-    }))
+    });
+    Ok(failed.map_or(Seen::Named(keys), Seen::Other))
 }
 
-/// The first key in a range that is not named.
-async fn other_key(
+/// The time for the reads of a write that must end at `until`.
+pub(super) fn look_time(until: Instant) -> Duration {
+    LOOK_MAX.min(until.saturating_duration_since(Instant::now()) / 2)
+}
+
+/// The keys in a range, at least up to the first one that is not named.
+async fn keys_in(
     host: &Host,
     range: KeyRange,
     named: &BTreeSet<&Key>,
     time: Duration,
-) -> Result<Option<KeyValue>, (Error, Key)> {
+) -> Result<Vec<KeyValue>, (Error, Key)> {
+    let mut keys = Vec::new();
     let (mut rest, mut has_many_deleted, until) = (Some(range), false, Instant::now() + time);
     while let Some(range) = rest.filter(|range| !range.is_empty()) {
         let (start, keys_max) =
@@ -127,14 +141,16 @@ async fn other_key(
             }
             Err(error) => return Err((error, start)),
         };
-        if let Some(other) = page.items.into_iter().find(|item| !named.contains(&item.key)) {
-            return Ok(Some(other));
+        let has_other = page.items.iter().any(|item| !named.contains(&item.key));
+        keys.extend(page.items);
+        if has_other {
+            break;
         }
         // The page has ended within its shard, although it is not full.
         has_many_deleted = page.rest_snapshot.is_some();
         rest = page.rest;
     }
-    Ok(None)
+    Ok(keys)
 }
 
 fn too_many_deleted() -> Error {

@@ -1,0 +1,82 @@
+//! What the steps of writes to several shards cost while a shard is lost or a condition fails, in simulated time.
+
+use std::time::Duration;
+
+use quorate::client::Kv;
+use quorate::client::kv::{Outcome, WriteOptions};
+use quorate::error::Result;
+use quorate::types::request::{Condition, Mutation, Requirement};
+use quorate::types::{Key, KeyRange, Timestamp, Value};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::contention::{SETTLED, leader_of, three_shards};
+use crate::levels::simulated;
+use crate::simulation::cluster::Cluster;
+use crate::time_limits::{NODES, clients, kill, let_lead};
+
+#[test]
+fn writes_with_a_range_block_no_healthy_shard_while_another_has_no_majority() {
+    simulated(async |cluster| {
+        let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+        for (key, node) in [("a", NODES[0]), ("m", NODES[0]), ("z", NODES[2])] {
+            let_lead(cluster, &admin, key, node).await;
+        }
+        let last = leader_of(cluster, "z").1.reader().descriptor();
+        for replica in last.replicas.iter().filter(|replica| replica.node != NODES[2]) {
+            admin.remove_replica(last.id, replica.id, None).await.unwrap();
+        }
+        sleep(SETTLED).await;
+        kill(cluster, NODES[2]);
+        let mut scanning = JoinSet::new();
+        for number in 0..8 {
+            let (kv, range) = (kv.clone(), KeyRange { start: "h".into(), end: None });
+            scanning.spawn(async move {
+                sleep(Duration::from_millis(150) * number).await;
+                loop {
+                    let empty = vec![Requirement::NoOtherKeys(range.clone())];
+                    write(&kv, empty, &[format!("a{number}")], "1".into()).await.unwrap_err();
+                }
+            });
+        }
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_secs(12) {
+            let sent = Instant::now();
+            kv.delete("m".into(), WriteOptions::default()).await.unwrap();
+            assert!(sent.elapsed() < Duration::from_millis(200), "{:?}", sent.elapsed());
+            sleep(Duration::from_millis(50)).await;
+        }
+        assert!(scanning.try_join_next().is_none(), "a write has succeeded without a majority");
+    });
+}
+
+#[test]
+fn a_write_with_a_range_and_an_outdated_version_costs_one_log_entry() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        let stored = write(&kv, Vec::new(), &["m".to_owned(), "z".to_owned()], "1".into()).await.unwrap();
+        let Outcome::Done { version: actual, .. } = stored else { panic!("{stored:?}") };
+        sleep(SETTLED).await;
+        // One key is in the range, and the other one is not.
+        for (condition, versions) in [(0, [Timestamp::ZERO, actual]), (1, [actual, Timestamp::ZERO])] {
+            let keys = ["m", "z"].into_iter().zip(versions);
+            let keys =
+                keys.map(|(key, version)| Requirement::Key(Condition::Version { key: key.into(), version }));
+            let requirements = keys.chain([Requirement::NoOtherKeys(KeyRange::of_prefix(b"m"))]).collect();
+            let [first, second, third] = entries(cluster);
+            let outcome = write(&kv, requirements, &["a".to_owned()], "1".into()).await.unwrap();
+            assert_eq!(outcome, Outcome::ConditionFailed { condition, actual });
+            assert_eq!(entries(cluster), [first + 1, second, third]);
+        }
+    });
+}
+
+async fn write(kv: &Kv, requirements: Vec<Requirement>, keys: &[String], value: Value) -> Result<Outcome> {
+    let puts = keys.iter().map(|key| Mutation::Put { key: Key::from(key.clone()), value: value.clone() });
+    Ok(kv.mutate(requirements, puts.collect(), WriteOptions::default()).await?.0.outcome)
+}
+
+/// The index of the last applied entry in each shard.
+fn entries(cluster: &Cluster) -> [u64; 3] {
+    ["a", "m", "z"].map(|key| leader_of(cluster, key).1.reader().applied().position.unwrap().index)
+}
