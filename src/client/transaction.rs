@@ -21,9 +21,14 @@ use crate::kv::Kv;
 use crate::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
 use crate::read_set::ReadSet;
 
-/// The longest pause before the second run of a function.
+/// The pauses between quick runs of a function double from this one on, up to the next.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const PAUSE_QUICK_MAX: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Dozens of clients must fit into the pauses of a run that has scanned, after a few conflicts.
+const GROWTH_AFTER_SCAN: u32 = 8;
+/// A pause takes the same share of the remaining time as that has of this time.
+const HURRY_SCALE: Duration = Duration::from_secs(40);
 /// A write that begins just before the deadline still gets this time, or its outcome would often be unknown.
 const WRITE_TIME_MIN: Duration = Duration::from_secs(1);
 
@@ -357,9 +362,11 @@ impl Kv {
         let until = Instant::now() + self.sender().deadline();
         let (mut runs, mut last_conflict) = (0, None);
         loop {
-            let (run, is_short) = (Arc::default(), Instant::now() + WRITE_TIME_MIN > until);
+            let began = Instant::now();
+            let (run, is_short) = (Arc::<Mutex<Run>>::default(), began + WRITE_TIME_MIN > until);
             let returned = function(Transaction { kv: self.clone(), until, run: Arc::clone(&run) }).await;
             let run = std::mem::take(&mut *run.locked());
+            let has_scanned = !run.read.ranges().is_empty();
             let outdated = match (run.end(returned, self, until).await, last_conflict) {
                 (Ok(Ok(committed)), _) => return Ok(committed),
                 (Ok(Err(outdated)), _) => outdated,
@@ -371,9 +378,10 @@ impl Kv {
             };
             runs += 1;
             let reason = format!("other writes have changed it in each of {runs} runs; nothing was changed");
-            let (conflict, pause) =
-                (Error::unavailable(outdated, reason), pause_after(runs, self.sender().ids().jitter()));
-            if Instant::now() + pause >= until {
+            let (conflict, left) =
+                (Error::unavailable(outdated, reason), until.saturating_duration_since(Instant::now()));
+            let pause = pause_after(runs, began.elapsed(), has_scanned, left, self.sender().ids().jitter());
+            if pause >= left {
                 return Err(conflict.into());
             }
             last_conflict = Some(conflict);
@@ -390,10 +398,15 @@ fn error_of(error: FunctionError) -> TransactionError {
     }
 }
 
-/// Doubles with each run. The jitter reduces it by up to half, so that competing transactions do not meet again.
-fn pause_after(runs: u32, jitter: f64) -> Duration {
-    let longest = PAUSE_FIRST.saturating_mul(1 << (runs - 1).min(10)).min(PAUSE_MAX);
-    longest.mul_f64(1.0 - jitter / 2.0)
+/// The pause after a conflict, in a run that `took` so long. Runs that fail delay the one that succeeds, most of all with a
+/// range. So pauses are multiples of a run. They shrink toward the deadline: the transactions that have waited longest then
+/// try most often. The jitter reduces them by up to half, so that competing transactions do not meet again.
+fn pause_after(runs: u32, took: Duration, has_scanned: bool, left: Duration, jitter: f64) -> Duration {
+    let factor = if has_scanned { GROWTH_AFTER_SCAN.saturating_pow(runs - 1) } else { runs };
+    let hurried = left.mul_f64(left.div_duration_f64(HURRY_SCALE).min(1.0));
+    let long = took.saturating_mul(factor).min(PAUSE_MAX).min(hurried);
+    let quick = PAUSE_FIRST.saturating_mul(1 << (runs - 1).min(10)).min(PAUSE_QUICK_MAX);
+    long.max(quick).mul_f64(1.0 - jitter / 2.0)
 }
 
 fn sum(key: &Key, value: Option<&Value>, amount: i64) -> Result<Value> {

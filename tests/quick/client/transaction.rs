@@ -1,13 +1,14 @@
 //! Transactions of the client library, while other clients write the same keys.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::client::transaction::{FunctionError, TransactionError};
 use quorate::client::{Kv, Transaction};
 use quorate::error::Error;
 use quorate::types::Timestamp;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{all, get};
 use crate::fake::{Cluster, Fault};
@@ -72,6 +73,24 @@ async fn the_function_runs_again_if_a_key_has_changed_since_it_was_read() {
     });
     assert_eq!(done.await.unwrap().returned, (20, false));
     assert_eq!((runs.get(), balances(&kv).await), (3, ("20".into(), "130".into())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn pauses_grow_with_the_duration_of_a_run_and_shrink_toward_the_deadline() {
+    const RUN: Duration = Duration::from_millis(100);
+    let (cluster, kv) = accounts();
+    let starts = RefCell::new(Vec::new());
+    let done = kv.transact(async |txn| {
+        starts.borrow_mut().push(Instant::now());
+        transfer(&txn, 1).await?;
+        sleep(RUN).await;
+        cluster.store("alice", "100");
+        Ok(())
+    });
+    done.await.unwrap_err();
+    let pauses: Vec<Duration> = starts.take().windows(2).map(|pair| pair[1] - pair[0] - RUN).collect();
+    assert!((RUN * 2..RUN * 5).contains(&pauses[3]), "{pauses:?}");
+    assert!(pauses[pauses.len() - 1] < RUN, "{pauses:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@ import pytest
 import quorate
 from quorate import ops
 from quorate._rules.effects import Call, Wait
-from quorate._rules.transactions import transact
+from quorate._rules.transactions import pause_after, transact
 from quorate.v1.kv_pb2 import BatchGetResponse
 
 from .script import UNKNOWN, After, Script, condition_failed, done, refusal
@@ -82,6 +82,17 @@ def test_pauses_double_and_conflict_is_raised_at_the_deadline():
     for pause, longest in zip(script.sleeps, [0.005, 0.01, 0.02, 0.04, 0.05, 0.05], strict=False):
         assert longest / 2 <= pause <= longest
     assert 9.95 <= script.time < 10
+
+
+def test_pauses_grow_with_the_duration_of_a_run_and_shrink_toward_the_deadline():
+    script = Script(*[After(0.1, batch(1)), condition_failed()] * 1000)
+    with pytest.raises(quorate.Conflict):
+        run(script, copy)
+    for pause, longest in zip(script.sleeps, [0.1, 0.2, 0.3, 0.4], strict=False):
+        assert longest / 2 <= pause <= longest
+    assert max(script.sleeps[-5:]) <= 0.05
+    after_scans = [pause_after(runs, 0.01, True, 10, 0) for runs in (1, 2, 3, 4, 1000)]
+    assert after_scans == pytest.approx([0.01, 0.08, 0.64, 2, 2])
 
 
 def test_last_write_has_a_second():

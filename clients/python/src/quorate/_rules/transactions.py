@@ -25,7 +25,12 @@ from quorate.types import Data, Entry, Time
 from quorate.v1.kv_pb2 import KeyRange
 
 PAUSE_FIRST = 0.005
-PAUSE_MAX = 0.05
+PAUSE_QUICK_MAX = 0.05
+PAUSE_MAX = 2.0
+# Dozens of clients must fit into the pauses of a run that has scanned, after a few conflicts.
+GROWTH_AFTER_SCAN = 8
+# A pause takes the same share of the remaining time as that has of this time.
+HURRY_SCALE = 40.0
 # A request that begins just before the deadline still gets this time, or its outcome would often be unknown.
 REQUEST_TIME_MIN = 1.0
 
@@ -69,6 +74,10 @@ class Run:
         self._changes: dict[bytes, _Replace | _Add] = {}
         self._has_failed_read = False
         self._has_ended = False
+
+    @property
+    def has_scanned(self) -> bool:
+        return bool(self._read.ranges)
 
     def get_many(self, given: Iterable[Data]) -> Steps[list[bytes | None]]:
         self._check_running()
@@ -237,7 +246,8 @@ class _Runs:
     def repeat(self) -> Steps[Any]:
         keys, deadline, runs = self._keys, self._keys.deadline(), 0
         while True:
-            outcome = yield from Run(keys, deadline, self._lease).execute(self._function)
+            run, began = Run(keys, deadline, self._lease), keys.sender.environment.now()
+            outcome = yield from run.execute(self._function)
             if isinstance(outcome, _Commit) and outcome.operations:
                 in_time = keys.until(deadline, least=REQUEST_TIME_MIN)
                 outcome = yield from self._apply(in_time, outcome, PendingWrite(keys.sender.ids, None))
@@ -245,8 +255,9 @@ class _Runs:
                 self._applied = outcome
                 return outcome.returned
             runs += 1
-            pause = doubled(PAUSE_FIRST, PAUSE_MAX, runs, keys.sender.environment.jitter())
-            if pause >= keys.sender.time_left(deadline):
+            took, left = keys.sender.environment.now() - began, keys.sender.time_left(deadline)
+            pause = pause_after(runs, took, run.has_scanned, left, keys.sender.environment.jitter())
+            if pause >= left:
                 message = f"another write changed {outcome.subject} during the last of {runs} runs"
                 raise Conflict(f"{message}; nothing was changed, retry")
             yield Sleep(pause)
@@ -278,6 +289,17 @@ class _Runs:
             return (yield from self.repeat()) if self._applied is None else self._applied.returned
         finally:
             self._resolvers.end(turn)
+
+
+def pause_after(runs: int, took: float, has_scanned: bool, left: float, jitter: float) -> float:
+    """The pause after a conflict, in a run that `took` so long.
+
+    Runs that fail delay the one that succeeds, most of all with a range. So pauses are multiples of a run.
+    They shrink toward the deadline: the transactions that have waited longest then try most often.
+    """
+    factor = GROWTH_AFTER_SCAN ** min(runs - 1, 10) if has_scanned else runs
+    long: float = min(took * factor, PAUSE_MAX, left * left / HURRY_SCALE)
+    return max(long * (1 - jitter / 2), doubled(PAUSE_FIRST, PAUSE_QUICK_MAX, runs, jitter))
 
 
 def _subject(condition: ops.Condition) -> str:
