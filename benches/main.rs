@@ -12,8 +12,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use parts::{
-    backup, encryption, growth, idle, large, linear, neighbors, nodes, plan, read_replicas, requests,
-    sustained, watches,
+    backup, contention, encryption, growth, idle, large, linear, neighbors, nodes, plan, read_replicas,
+    requests, sustained, watches,
 };
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -51,6 +51,8 @@ enum Part {
     Encryption(encryption::Args),
     /// Compare the speed of one user alone and beside a user that floods the cluster
     Neighbors(neighbors::Args),
+    /// Measure clients that compete for the first job of a queue, and large writes to two shards
+    Contention(contention::Args),
     /// Measure write latencies while a cluster grows
     Growth(growth::Args),
     /// Measure one decision of placement for 1,000 and 10,000 shards
@@ -86,6 +88,7 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::Backup(args) => backup::run(&args, directory).await?,
         Part::Encryption(args) => encryption::run(&args, directory).await?,
         Part::Neighbors(args) => neighbors::run(&args, directory).await?,
+        Part::Contention(args) => contention::run(&args, directory).await?,
         Part::Growth(args) => growth::run(&args, directory).await?,
         Part::Plan => plan::run(),
         Part::Linear(args) => linear::run(&args)?,

@@ -10,6 +10,7 @@ pub(crate) mod idle;
 pub(crate) mod backup;
 pub(crate) mod encryption;
 pub(crate) mod neighbors;
+pub(crate) mod contention;
 pub(crate) mod growth;
 pub(crate) mod plan;
 pub(crate) mod linear;
