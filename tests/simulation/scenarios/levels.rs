@@ -11,7 +11,7 @@ use quorate::wire::request::{Call, InternalRequest, JoinRequest, Request};
 use tokio::time::sleep;
 
 use crate::simulation::cluster::Cluster;
-use crate::simulation::fault::{Crash, Plan, ReadNodes};
+use crate::simulation::fault::{Crash, Plan};
 use crate::simulation::net::{CLIENTS, Net};
 use crate::simulation::trace::Trace;
 use crate::simulation::watch::Watch;
@@ -21,22 +21,16 @@ const REPORTED: Duration = Duration::from_secs(10);
 
 /// Runs a test with three started nodes, in simulated time.
 pub(crate) fn simulated(test: impl AsyncFnOnce(&mut Cluster)) {
-    simulated_with_read_nodes(0, test);
+    simulated_with(|_| {}, test);
 }
 
-/// The same with further nodes, which have the label for read replicas.
-pub(crate) fn simulated_with_read_nodes(count: u64, test: impl AsyncFnOnce(&mut Cluster)) {
+/// The same with a changed plan.
+pub(crate) fn simulated_with(change: impl FnOnce(&mut Plan), test: impl AsyncFnOnce(&mut Cluster)) {
     let _seeded = rng::seed_thread(1);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.unwrap().block_on(async {
-        let (nodes, read_nodes) = (3 + count, Some(ReadNodes { first: 4, count: None, are_read_only: true }));
-        let plan = Plan {
-            nodes,
-            drifts_ppm: vec![0; nodes as usize],
-            faults: Vec::new(),
-            read_nodes,
-            ..Plan::of(1)
-        };
+        let mut plan = Plan { nodes: 3, drifts_ppm: vec![0; 3], faults: Vec::new(), ..Plan::of(1) };
+        change(&mut plan);
         let trace = Trace::new(false);
         let mut cluster = Cluster::new(Net::new(trace.clone(), Watch::new(0)), &plan, trace);
         cluster.ids().into_iter().for_each(|node| cluster.start(node));

@@ -12,11 +12,22 @@ use quorate::types::{Key, NodeId};
 use tokio::time::{Instant, sleep};
 
 use crate::contention::{SETTLED, client, leader_of};
-use crate::levels::simulated_with_read_nodes;
+use crate::levels::simulated_with;
 use crate::simulation::cluster::{Cluster, EPOCH_MS, read_label};
+use crate::simulation::fault::{Plan, ReadNodes};
 use crate::time_limits::{FAILOVER_MAX, NODES, PATIENCE, clients, kill, let_lead, wait};
 
 const READ_NODE: NodeId = NodeId(4);
+
+/// Runs a test with three nodes for voters, and further ones with the label for read replicas.
+fn simulated_with_read_nodes(count: u64, test: impl AsyncFnOnce(&mut Cluster)) {
+    let add_nodes = |plan: &mut Plan| {
+        plan.nodes += count;
+        plan.drifts_ppm.resize(plan.nodes as usize, 0);
+        plan.read_nodes = Some(ReadNodes { first: READ_NODE.0, count: None, are_read_only: true });
+    };
+    simulated_with(add_nodes, test);
+}
 
 /// Gives all nodes with the label a read replica, and no voter. Returns a clock with the true time.
 async fn add_read_replicas(cluster: &Cluster) -> Clock {
