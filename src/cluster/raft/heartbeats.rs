@@ -342,6 +342,18 @@ impl Group {
         let _ = timeout(self.lease(), renewed).await;
     }
 
+    /// For how long openraft has refused the proposals of this leader, because no majority has answered within one lease.
+    /// Answers wait for the syncs of the followers, so this also happens while their disks are slow.
+    pub fn lease_expired_for(&self) -> Option<Duration> {
+        let metrics = self.inner.raft().metrics();
+        let metrics = metrics.borrow_watched();
+        let is_fresh = metrics.last_quorum_acked.is_some_and(|sent| sent.elapsed() < self.lease() / 2);
+        if is_fresh || metrics.membership_config.membership().voter_ids().count() == 1 {
+            return None;
+        }
+        self.majority_age(&metrics)?.checked_sub(self.lease())
+    }
+
     /// Whether a majority has answered this leader within the lease, but openraft may not know it.
     fn needs_renewal(&self, metrics: &Metrics) -> bool {
         let valid = self.lease() / 2;
@@ -350,7 +362,9 @@ impl Group {
             return false;
         }
         let is_alone = metrics.membership_config.membership().voter_ids().count() == 1;
-        !is_alone && self.majority_age(metrics).is_some_and(|age| age < self.lease())
+        // If openraft knows the last answer, the followers are slow. The lease could then end during the wait.
+        let known_age = acknowledged.unwrap_or(Duration::MAX).min(self.lease());
+        !is_alone && self.majority_age(metrics).is_some_and(|age| age < known_age)
     }
 
     /// Rejects a vote against a leader that this replica hears without openraft. openraft does the same while its

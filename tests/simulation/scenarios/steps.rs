@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate::client::Kv;
 use quorate::client::kv::{Outcome, WriteOptions};
 use quorate::error::Result;
@@ -10,9 +11,10 @@ use quorate::types::{Key, KeyRange, Timestamp, Value};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::contention::{SETTLED, leader_of, three_shards};
-use crate::levels::simulated;
+use crate::contention::{SETTLED, client, leader_of, three_shards};
+use crate::levels::{simulated, simulated_with};
 use crate::simulation::cluster::Cluster;
+use crate::simulation::fault::Plan;
 use crate::time_limits::{NODES, clients, kill, let_lead};
 
 #[test]
@@ -47,6 +49,31 @@ fn writes_with_a_range_block_no_healthy_shard_while_another_has_no_majority() {
             sleep(Duration::from_millis(50)).await;
         }
         assert!(scanning.try_join_next().is_none(), "a write has succeeded without a majority");
+    });
+}
+
+#[test]
+fn large_writes_to_two_shards_succeed_while_all_disks_are_slow() {
+    let with_large_entries = |plan: &mut Plan| plan.sizes.segment_bytes = 4 << 20;
+    simulated_with(with_large_entries, async |cluster| {
+        let clock = three_shards(cluster).await;
+        let (_, admin) = clients(cluster, &clock);
+        for (key, node) in [("a", NODES[0]), ("z", NODES[1])] {
+            let_lead(cluster, &admin, key, node).await;
+        }
+        NODES.into_iter().for_each(|node| cluster.slow_disk(node, 700));
+        let (cluster, clock) = (&*cluster, &clock);
+        let writers = (0..24).map(|number| async move {
+            let kv = Kv::new(client(&NODES, cluster, clock));
+            let value = Value::from(vec![1; if number == 0 { 1 } else { 500_000 }]);
+            for _ in 0..3 {
+                let written =
+                    write(&kv, Vec::new(), &[format!("a{number}"), format!("z{number}")], value.clone())
+                        .await;
+                assert!(matches!(written, Ok(Outcome::Done { .. })), "{number}: {written:?}");
+            }
+        });
+        join_all(writers).await;
     });
 }
 

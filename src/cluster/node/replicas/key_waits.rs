@@ -10,6 +10,7 @@ use quorate_base::types::transaction::{Attempt, Part, Protect, Step, StepOutcome
 use quorate_base::types::{Key, RequestId};
 
 use crate::node::replicas::decided::DECISION_MAX;
+use crate::node::replicas::proposer::LargeStep;
 use crate::node::replicas::replica::Replica;
 use crate::node::replicas::reservations::{Claim, Reserved};
 
@@ -76,7 +77,9 @@ impl Replica {
             Step::Protect(protect) => (Claim::of_protect(protect), protect.attempt),
             Step::Commit(_) | Step::Finish(_) | Step::Forget(_) => return self.step(step).await,
         };
-        let wait_max = PREPARE_WAIT.min(half_left(until));
+        // A repetition of a large step costs more than a longer wait, which blocks no other shard with `may_wait`.
+        let is_costly = may_wait && LargeStep::of(&step, until).is_some();
+        let wait_max = if is_costly { half_left(until) } else { PREPARE_WAIT.min(half_left(until)) };
         let wait_end = Instant::now() + wait_max;
         // After a refusal without a wait, the coordinator would send all values again at once.
         self.wait_until(wait_max, || !self.is_stuck(&claim)).await?;

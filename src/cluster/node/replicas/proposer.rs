@@ -14,6 +14,8 @@
 //!   clock has passed it.
 //! - **Large steps of writes to several shards wait here,** not in the log, where none can be refused any more. Small
 //!   steps pass them, since most of those free keys. The oldest request is next, so a refused one succeeds when it returns.
+//! - **Steps wait while openraft would refuse them** because of slow followers. A refused step ends the attempt of its write,
+//!   and the repetitions would keep the followers slow.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -57,6 +59,10 @@ const DISTANT_INTERVAL: Duration = Duration::from_millis(5);
 const NEAR_INTERVAL: Duration = Duration::from_millis(50);
 /// No client waits for the removal of a commit record. It waits so long for another step, whose entry it then shares.
 const FORGET_WAIT: Duration = Duration::from_millis(100);
+/// How long after the end of the leader's lease small steps still wait for a new one. The majority may be lost.
+const LEASE_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How often the lease is checked meanwhile.
+const LEASE_INTERVAL: Duration = Duration::from_millis(10);
 const ENTRY_WRITES_MAX: usize = 256;
 /// Bytes of keys and values after which an entry is full.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
@@ -155,6 +161,8 @@ pub struct Proposer {
     /// Steps of writes to several shards for the next entry, and when the first of them has to be sent.
     steps: Vec<PendingChange>,
     steps_due: Option<Instant>,
+    /// No steps are sent before this time, since the leader had no lease.
+    next_lease_check: Instant,
     /// Writes whose request id is ahead of the clock, by the millisecond at which the clock reaches it.
     early: BTreeMap<u64, Vec<PendingWrite>>,
     early_count: usize,
@@ -220,6 +228,7 @@ impl Proposer {
             gathered_bytes: 0,
             steps: Vec::new(),
             steps_due: None,
+            next_lease_check: Instant::now(),
             early: BTreeMap::new(),
             early_count: 0,
             in_flight: FuturesUnordered::new(),
@@ -449,7 +458,7 @@ impl Proposer {
         let large_bytes: usize = self.steps.iter().filter_map(|pending| Some(pending.large?.bytes)).sum();
         let is_full = self.steps.len() >= ENTRY_WRITES_MAX || large_bytes >= ENTRY_BYTES_MAX;
         let next = self.last_sent + entry_wait(self.in_flight.len(), is_full, self.group.is_near())?;
-        Some(if is_full { next } else { next.max(due) })
+        Some(if is_full { next } else { next.max(due) }.max(self.next_lease_check))
     }
 
     /// The writes of the next entry, if an entry should be sent now.
@@ -495,18 +504,22 @@ impl Proposer {
 
     /// Proposes all small steps in as few entries as possible, and one entry of large steps.
     async fn propose_steps(&mut self) {
-        let now = Instant::now();
-        let mut small: Vec<_> = self.steps.extract_if(.., |pending| pending.large.is_none()).collect();
+        let (now, expired_for) = (Instant::now(), self.group.lease_expired_for());
+        let sends_small = expired_for.is_none_or(|time| time > LEASE_WAIT_MAX);
+        let mut small: Vec<_> =
+            self.steps.extract_if(.., |pending| sends_small && pending.large.is_none()).collect();
         while !small.is_empty() {
             self.change_together(take_entry(&mut small)).await;
         }
         let is_late = |pending: &mut PendingChange| {
-            pending.outcome.is_closed() || pending.large.is_some_and(|large| large.too_late <= now)
+            pending.large.is_some_and(|large| pending.outcome.is_closed() || large.too_late <= now)
         };
         for pending in self.steps.extract_if(.., is_late) {
             drop(pending.outcome.send(Err(writes_overloaded())));
         }
-        if !self.steps.is_empty() {
+        if expired_for.is_some() {
+            self.next_lease_check = now + LEASE_INTERVAL;
+        } else if !self.steps.is_empty() {
             self.steps.sort_by_key(|pending| pending.large.map(|large| large.request));
             let oldest = take_entry(&mut self.steps);
             self.change_together(oldest).await;
