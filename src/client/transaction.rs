@@ -29,6 +29,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const GROWTH_AFTER_SCAN: u32 = 8;
 /// A pause takes the same share of the remaining time as that has of this time.
 const HURRY_SCALE: Duration = Duration::from_secs(40);
+/// A transaction with a scan is starving if it has run this often, and has less than this time left.
+const STARVING_RUNS: u32 = 8;
+const STARVING_LEFT: Duration = Duration::from_secs(3);
+const PAUSE_STARVING: Duration = Duration::from_millis(1);
 /// A write that begins just before the deadline still gets this time, or its outcome would often be unknown.
 const WRITE_TIME_MIN: Duration = Duration::from_secs(1);
 
@@ -402,6 +406,10 @@ fn error_of(error: FunctionError) -> TransactionError {
 /// range. So pauses are multiples of a run. They shrink toward the deadline: the transactions that have waited longest then
 /// try most often. The jitter reduces them by up to half, so that competing transactions do not meet again.
 fn pause_after(runs: u32, took: Duration, has_scanned: bool, left: Duration, jitter: f64) -> Duration {
+    // A conflict is reported just after the commit of the winner. Only a run that begins then keeps up with its next one.
+    if has_scanned && runs >= STARVING_RUNS && left < STARVING_LEFT {
+        return PAUSE_STARVING;
+    }
     let factor = if has_scanned { GROWTH_AFTER_SCAN.saturating_pow(runs - 1) } else { runs };
     let hurried = left.mul_f64(left.div_duration_f64(HURRY_SCALE).min(1.0));
     let long = took.saturating_mul(factor).min(PAUSE_MAX).min(hurried);

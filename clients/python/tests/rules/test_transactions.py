@@ -93,6 +93,7 @@ def test_pauses_grow_with_the_duration_of_a_run_and_shrink_toward_the_deadline()
     assert max(script.sleeps[-5:]) <= 0.05
     after_scans = [pause_after(runs, 0.01, True, 10, 0) for runs in (1, 2, 3, 4, 1000)]
     assert after_scans == pytest.approx([0.01, 0.08, 0.64, 2, 2])
+    assert pause_after(8, 0.01, True, 2.9, 0) == 0.001
 
 
 def test_last_write_has_a_second():

@@ -31,6 +31,10 @@ PAUSE_MAX = 2.0
 GROWTH_AFTER_SCAN = 8
 # A pause takes the same share of the remaining time as that has of this time.
 HURRY_SCALE = 40.0
+# A transaction with a scan is starving if it has run this often, and has less than this time left.
+STARVING_RUNS = 8
+STARVING_LEFT = 3.0
+PAUSE_STARVING = 0.001
 # A request that begins just before the deadline still gets this time, or its outcome would often be unknown.
 REQUEST_TIME_MIN = 1.0
 
@@ -297,6 +301,10 @@ def pause_after(runs: int, took: float, has_scanned: bool, left: float, jitter: 
     Runs that fail delay the one that succeeds, most of all with a range. So pauses are multiples of a run.
     They shrink toward the deadline: the transactions that have waited longest then try most often.
     """
+    # A conflict is reported just after the commit of the winner. Only a run that begins then keeps up
+    # with its next one.
+    if has_scanned and runs >= STARVING_RUNS and left < STARVING_LEFT:
+        return PAUSE_STARVING
     factor = GROWTH_AFTER_SCAN ** min(runs - 1, 10) if has_scanned else runs
     long: float = min(took * factor, PAUSE_MAX, left * left / HURRY_SCALE)
     return max(long * (1 - jitter / 2), doubled(PAUSE_FIRST, PAUSE_QUICK_MAX, runs, jitter))
