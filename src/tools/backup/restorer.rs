@@ -44,7 +44,7 @@ impl AddAssign for Stored {
 /// Stores the records whose keys are absent, in concurrent writes. The records must be in key order.
 pub async fn store_absent(kv: &Kv, window: &Window, records: Vec<KeyVersion>) -> Result<Stored> {
     let total = records.len() as u64;
-    let batches = batches(kv, absent(kv, records).await?).into_iter();
+    let batches = batches(kv, absent(kv, records, WAIT).await?).into_iter();
     let mut writes: FuturesUnordered<_> = batches.map(|batch| window.run(store(kv, batch))).collect();
     let mut stored = 0;
     while let Some(more) = writes.try_next().await? {
@@ -62,7 +62,7 @@ async fn store(kv: &Kv, records: Vec<KeyVersion>) -> Result<u64> {
             Ok(Outcome::Done { .. }) => stored += batch.len() as u64,
             // A client has stored one of the keys since it was found to be absent.
             Ok(Outcome::ConditionFailed { .. }) => {
-                let left = absent(kv, batch).await?;
+                let left = absent(kv, batch, WAIT).await?;
                 waiting.extend((!left.is_empty()).then_some(left));
             }
             // The shard was split, or its range was not known.
@@ -116,14 +116,14 @@ async fn store_batch(kv: &Kv, batch: &[KeyVersion]) -> Result<Outcome> {
     }
 }
 
-/// The records whose keys do not exist.
-pub async fn absent(kv: &Kv, mut batch: Vec<KeyVersion>) -> Result<Vec<KeyVersion>> {
+/// The records whose keys do not exist. Each request has the time limit `deadline`.
+pub async fn absent(kv: &Kv, mut batch: Vec<KeyVersion>, deadline: Duration) -> Result<Vec<KeyVersion>> {
     let (Some(first), Some(last)) = (batch.first(), batch.last()) else {
         return Ok(batch);
     };
     let range = KeyRange { start: first.key.clone(), end: KeyRange::of_key(&last.key).end };
     let mut options = ScanOptions { keys_only: true, ..ScanOptions::of(range) };
-    options.options.deadline = Some(WAIT);
+    options.options.deadline = Some(deadline);
     let mut pages = kv.scan(options);
     while let Some(page) = pages.try_next().await? {
         let there: HashSet<Key> = page.items.into_iter().map(|item| item.key).collect();

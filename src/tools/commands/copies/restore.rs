@@ -224,8 +224,8 @@ pub(super) async fn all(store: &Store, chain: &Chain, context: &Context) -> Resu
 #[derive(Clone, Copy)]
 enum Handling<'a> {
     Count,
-    /// Counts as stored those that the cluster lacks.
-    Compare(&'a Kv),
+    /// Counts as stored those that the cluster lacks. Gives up on a shard after this time.
+    Compare(&'a Kv, Duration),
     Store(&'a Kv),
 }
 
@@ -253,7 +253,13 @@ impl<'a> Restore<'a> {
         let range = keyspace.as_ref().map_or_else(|| KeyRange::of_prefix(prefix.as_bytes()), Keyspace::range);
         let renaming =
             keyspace.zip(args.new_name.clone()).map(|(original, name)| Renaming::new(original, name));
-        let left_out = args.without_keyspace.iter().map(|name| keyspace_in(&definitions, name));
+        let left_out = args.without_keyspace.iter().map(|name| {
+            keyspace_in(&definitions, name).map_err(|_| {
+                Failure::not_found(format!(
+                    "the backup has no keyspace {name}; nothing was changed; omit --without-keyspace {name}"
+                ))
+            })
+        });
         let selection = Selection::new(
             range,
             args.without_etcd,
@@ -391,8 +397,8 @@ impl<'a> Restore<'a> {
         let count = records.len() as u64;
         let stored = match handling {
             Handling::Count => Stored::default(),
-            Handling::Compare(kv) => {
-                let stored = absent(kv, records).await?.len() as u64;
+            Handling::Compare(kv, deadline) => {
+                let stored = absent(kv, records, deadline).await?.len() as u64;
                 Stored { stored, skipped: count - stored }
             }
             Handling::Store(kv) => store_absent(kv, window, records).await?,
@@ -482,7 +488,7 @@ impl<'a> Restore<'a> {
         {
             note(&format!("warning: the restore would be refused: {refusal}"), self.context);
         }
-        self.records(Handling::Compare(&kv)).await
+        self.records(Handling::Compare(&kv, deadline)).await
     }
 }
 
