@@ -342,16 +342,17 @@ impl Group {
         let _ = timeout(self.lease(), renewed).await;
     }
 
-    /// For how long openraft has refused the proposals of this leader, because no majority has answered within one lease.
-    /// Answers wait for the syncs of the followers, so this also happens while their disks are slow.
-    pub fn lease_expired_for(&self) -> Option<Duration> {
+    /// The time since a majority has answered this leader, if that is more than half a lease. openraft may then refuse a
+    /// proposal. Answers wait for the syncs of the followers, so this also happens while their disks are slow.
+    pub fn unanswered_for(&self) -> Option<Duration> {
         let metrics = self.inner.raft().metrics();
         let metrics = metrics.borrow_watched();
-        let is_fresh = metrics.last_quorum_acked.is_some_and(|sent| sent.elapsed() < self.lease() / 2);
+        let is_late = |age: &Duration| *age >= self.lease() / 2;
+        let is_fresh = metrics.last_quorum_acked.is_some_and(|sent| !is_late(&sent.elapsed()));
         if is_fresh || metrics.membership_config.membership().voter_ids().count() == 1 {
             return None;
         }
-        self.majority_age(&metrics)?.checked_sub(self.lease())
+        self.majority_age(&metrics).filter(is_late)
     }
 
     /// Whether a majority has answered this leader within the lease, but openraft may not know it.
@@ -362,9 +363,7 @@ impl Group {
             return false;
         }
         let is_alone = metrics.membership_config.membership().voter_ids().count() == 1;
-        // If openraft knows the last answer, the followers are slow. The lease could then end during the wait.
-        let known_age = acknowledged.unwrap_or(Duration::MAX).min(self.lease());
-        !is_alone && self.majority_age(metrics).is_some_and(|age| age < known_age)
+        !is_alone && self.majority_age(metrics).is_some_and(|age| age < self.lease())
     }
 
     /// Rejects a vote against a leader that this replica hears without openraft. openraft does the same while its
@@ -424,7 +423,7 @@ impl Group {
     }
 
     /// How long a follower refuses other candidates after a message of its leader.
-    pub(super) fn lease(&self) -> Duration {
+    pub fn lease(&self) -> Duration {
         Duration::from_millis(self.inner.config.election_timeout_max)
     }
 }

@@ -504,7 +504,8 @@ impl Proposer {
 
     /// Proposes all small steps in as few entries as possible, and one entry of large steps.
     async fn propose_steps(&mut self) {
-        let (now, expired_for) = (Instant::now(), self.group.lease_expired_for());
+        let (now, unanswered_for) = (Instant::now(), self.group.unanswered_for());
+        let expired_for = unanswered_for.and_then(|time| time.checked_sub(self.group.lease()));
         let sends_small = expired_for.is_none_or(|time| time > LEASE_WAIT_MAX);
         let mut small: Vec<_> =
             self.steps.extract_if(.., |pending| sends_small && pending.large.is_none()).collect();
@@ -517,7 +518,7 @@ impl Proposer {
         for pending in self.steps.extract_if(.., is_late) {
             drop(pending.outcome.send(Err(writes_overloaded())));
         }
-        if expired_for.is_some() {
+        if unanswered_for.is_some() {
             self.next_lease_check = now + LEASE_INTERVAL;
         } else if !self.steps.is_empty() {
             self.steps.sort_by_key(|pending| pending.large.map(|large| large.request));
