@@ -167,7 +167,7 @@ def test_random_scans_gets_and_changes_agree_with_a_dictionary():
 
 
 def test_conflict_names_the_range():
-    script = Script(*[page("b"), condition_failed(1)] * 1000)
+    script = Script(*[page("b"), condition_failed(1)] * 4000)
     with pytest.raises(quorate.Conflict, match="the range from b'a' to b'f'"):
         run_and_write(script, lambda txn: txn.scan("a", "f"))
 
