@@ -55,7 +55,7 @@ impl StoreError {
         }
     }
 
-    /// Whether a read has failed for good, and other files may still be readable. Reasons are access rights and archive classes.
+    /// Whether a read has failed permanently, and other files may still be readable. Reasons are access rights and archive classes.
     pub fn concerns_one_file(&self) -> bool {
         match self {
             StoreError::Directory(_) => true,

@@ -189,7 +189,7 @@ pub(super) fn two_voters(cluster: &ClusterStatus, groups: &Groups) -> Option<Str
     (!fragile.is_empty()).then(|| {
         format!(
             "{}: two voters survive no failure, since a majority needs both; add a third node, or see \
-             `quorate node decommission --help` before you stop one for good",
+             `quorate node decommission --help` before you remove one",
             named(fragile)
         )
     })
