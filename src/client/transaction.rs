@@ -406,9 +406,10 @@ fn error_of(error: FunctionError) -> TransactionError {
 /// range. So pauses are multiples of a run. They shrink toward the deadline: the transactions that have waited longest then
 /// try most often. The jitter reduces them by up to half, so that competing transactions do not meet again.
 fn pause_after(runs: u32, took: Duration, has_scanned: bool, left: Duration, jitter: f64) -> Duration {
-    // A conflict is reported just after the commit of the winner. Only a run that begins then keeps up with its next one.
+    // A run that begins directly after a conflict is just behind the next run of the winner, and nearly always loses. One that
+    // begins during the commit of the winner waits for it, and is then ahead. So the pause is a random part of a run.
     if has_scanned && runs >= STARVING_RUNS && left < STARVING_LEFT {
-        return PAUSE_STARVING;
+        return PAUSE_STARVING + took.min(PAUSE_QUICK_MAX).mul_f64(jitter);
     }
     let factor = if has_scanned { GROWTH_AFTER_SCAN.saturating_pow(runs - 1) } else { runs };
     let hurried = left.mul_f64(left.div_duration_f64(HURRY_SCALE).min(1.0));

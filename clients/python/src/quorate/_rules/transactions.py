@@ -301,10 +301,11 @@ def pause_after(runs: int, took: float, has_scanned: bool, left: float, jitter: 
     Runs that fail delay the one that succeeds, most of all with a range. So pauses are multiples of a run.
     They shrink toward the deadline: the transactions that have waited longest then try most often.
     """
-    # A conflict is reported just after the commit of the winner. Only a run that begins then keeps up
-    # with its next one.
+    # A run that begins directly after a conflict is just behind the next run of the winner, and nearly always
+    # loses. One that begins during the commit of the winner waits for it, and is then ahead. So the pause is
+    # a random part of a run.
     if has_scanned and runs >= STARVING_RUNS and left < STARVING_LEFT:
-        return PAUSE_STARVING
+        return PAUSE_STARVING + min(took, PAUSE_QUICK_MAX) * jitter
     factor = GROWTH_AFTER_SCAN ** min(runs - 1, 10) if has_scanned else runs
     long: float = min(took * factor, PAUSE_MAX, left * left / HURRY_SCALE)
     return max(long * (1 - jitter / 2), doubled(PAUSE_FIRST, PAUSE_QUICK_MAX, runs, jitter))
