@@ -12,8 +12,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use parts::{
-    backup, contention, encryption, growth, idle, large, linear, neighbors, nodes, plan, read_replicas,
-    requests, sustained, watches,
+    backup, contention, encryption, full_etcd, idle, large, neighbors, nodes, read_replicas, requests,
+    restore, sustained, watches,
 };
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -39,8 +39,12 @@ enum Part {
     Watches(watches::Args),
     /// Compare both engines and etcd with millions of keys
     Large(large::Args),
+    /// Compare lists, updates and compactions of etcd clients with gigabytes of data
+    FullEtcd(full_etcd::Args),
     /// Compare three nodes with more nodes; needs root
     Nodes(nodes::Args),
+    /// Compare a restore into three nodes with one into more nodes; needs root
+    Restore(restore::Args),
     /// Compare three voters alone and with read replicas; needs root
     ReadReplicas(read_replicas::Args),
     /// Measure the cost and the failover of many idle shards
@@ -53,12 +57,6 @@ enum Part {
     Neighbors(neighbors::Args),
     /// Measure clients that compete for the first job of a queue, and large writes to two shards
     Contention(contention::Args),
-    /// Measure write latencies while a cluster grows
-    Growth(growth::Args),
-    /// Measure one decision of placement for 1,000 and 10,000 shards
-    Plan,
-    /// Measure the linearizability checker on long histories
-    Linear(linear::Args),
 }
 
 // One thread for all clients: they wake each other without the system, and responses that arrive together are
@@ -82,16 +80,15 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::Sustained(args) => sustained::run(&args, directory).await?,
         Part::Watches(args) => watches::run(&args, directory).await?,
         Part::Large(args) => large::run(&args, directory).await?,
+        Part::FullEtcd(args) => full_etcd::run(&args, directory).await?,
         Part::Nodes(args) => nodes::run(&args, directory).await?,
+        Part::Restore(args) => restore::run(&args, directory).await?,
         Part::ReadReplicas(args) => read_replicas::run(&args, directory).await?,
         Part::Idle(args) => idle::run(&args, directory).await?,
         Part::Backup(args) => backup::run(&args, directory).await?,
         Part::Encryption(args) => encryption::run(&args, directory).await?,
         Part::Neighbors(args) => neighbors::run(&args, directory).await?,
         Part::Contention(args) => contention::run(&args, directory).await?,
-        Part::Growth(args) => growth::run(&args, directory).await?,
-        Part::Plan => plan::run(),
-        Part::Linear(args) => linear::run(&args)?,
     }
     Ok(())
 }

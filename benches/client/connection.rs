@@ -75,14 +75,15 @@ impl Connection {
         let (response, mut body) = self.requests.send_request(self.head(path)?, false)?;
         body.send_data(encode(request)?, true)?;
         let (head, mut body) = response.await?.into_parts();
-        let mut received = Bytes::new();
+        let (mut received, mut joined) = (Bytes::new(), BytesMut::new());
         while let Some(part) = body.data().await {
             let part = part?;
             body.flow_control().release_capacity(part.len())?;
-            received = match received.is_empty() {
-                true => part,
-                false => [&received[..], &part].concat().into(),
-            };
+            joined.extend_from_slice(&std::mem::replace(&mut received, part));
+        }
+        if !joined.is_empty() {
+            joined.extend_from_slice(&received);
+            received = joined.freeze();
         }
         let trailers = body.trailers().await?;
         check(trailers.as_ref().unwrap_or(&head.headers))?;

@@ -10,6 +10,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message;
 use quorate::client::Kv;
 use quorate::types::KeyRange;
 use quorate::wire::proto::v1;
@@ -225,6 +226,15 @@ impl Client {
             Api::Echo => return Err("the echo stores nothing".into()),
         }
         Ok(())
+    }
+
+    /// A call of the etcd API with its complete messages.
+    pub(crate) async fn call<R: Message + Default>(
+        &mut self,
+        path: &'static str,
+        request: &impl Message,
+    ) -> Result<R, Failed> {
+        self.connection.call(path, request).await
     }
 
     /// Reads this many keys from `start`.

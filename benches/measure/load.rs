@@ -8,6 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::Failed;
+use crate::client::watch::PrefixWatch;
 
 /// One client.
 pub(crate) trait Worker: Send + 'static {
@@ -34,6 +35,14 @@ impl Done {
     /// Fails if a request has failed.
     pub(crate) fn without_errors(mut self) -> Result<Done, Failed> {
         self.errors.pop().map_or(Ok(self), Err)
+    }
+
+    /// Waits until a watch has an event for each request. A store must not gain time by sending them later.
+    pub(crate) async fn with_events(mut self, watch: PrefixWatch, began: Instant) -> Result<Done, Failed> {
+        let written = began.elapsed();
+        watch.wait_for(self.requests).await?;
+        self.per_second *= written.div_duration_f64(began.elapsed());
+        Ok(self)
     }
 
     pub(crate) fn add(&mut self, other: Done) {

@@ -87,10 +87,11 @@ pub(crate) struct Data {
 }
 
 impl Data {
+    pub(crate) const PREFIX: &str = "bench/";
     pub(crate) const SMALL: Data = Data { keys: 10_000, value_bytes: 256 };
 
     pub(crate) fn key(number: u64) -> Key {
-        key("bench/", number)
+        key(Data::PREFIX, number)
     }
 
     /// The first keys of this many shards of the same size.
@@ -123,12 +124,7 @@ impl Load {
         }
         let watch = PrefixWatch::open(&routes.addresses[routes.leader_of(OWN.as_bytes())], OWN).await?;
         let began = Instant::now();
-        let mut done = load::run(&mut senders, warm_up, end).await?;
-        // A store must not gain time by sending events later.
-        let written = began.elapsed();
-        watch.wait_for(done.requests).await?;
-        done.per_second *= written.div_duration_f64(began.elapsed());
-        Ok(done)
+        load::run(&mut senders, warm_up, end).await?.with_events(watch, began).await
     }
 
     async fn connect(self, routes: &Routes, turn: u64) -> Result<Vec<Sender>, Failed> {
@@ -193,7 +189,7 @@ impl Load {
 /// A connection to each node. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Connections {
-    pub(super) clients: Vec<Client>,
+    pub(crate) clients: Vec<Client>,
     routes: Arc<Routes>,
 }
 

@@ -7,11 +7,11 @@
 //! Ten million keys need about 30 GB below `TMPDIR`, and 20 GiB of memory for etcd.
 
 mod args;
-mod report;
+pub(super) mod report;
 mod speeds;
 mod slow_reads;
 mod comparison;
-mod replicas;
+pub(super) mod replicas;
 mod deletion;
 mod copies;
 
@@ -72,7 +72,7 @@ async fn measure_quorate(
     }
     let has_backup = args.has(Part::Restore) && note("backup", copies::back_up(&store, &backup).await);
     if args.has(Part::Replica) || args.has(Part::Removal) {
-        note("replica", replicas::measure(&mut store, args).await);
+        note("replica", replicas::measure(&mut store, args.has(Part::Removal)).await);
     }
     if args.has(Part::Deletion) {
         note("deletion", deletion::measure(&store, args).await);

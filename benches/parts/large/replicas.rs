@@ -7,7 +7,6 @@ use quorate::types::shard::Size;
 use quorate::types::{ReplicaId, ShardId};
 use tokio::time::{Instant, sleep};
 
-use super::args::{Args, Part};
 use super::report::print;
 use crate::Failed;
 use crate::stores::Store;
@@ -31,13 +30,13 @@ struct NewReplica {
 }
 
 /// Placement stays paused, so that the new node gets nothing else.
-pub(super) async fn measure(store: &mut Store, args: &Args) -> Result<(), Failed> {
+pub(crate) async fn measure(store: &mut Store, with_removal: bool) -> Result<(), Failed> {
     store.wait_at_rest().await?;
     store.cluster()?.set_paused(true).await?;
     store.cluster_mut()?.join(1).await?;
     let node = store.cluster()?.processes.count() - 1;
     let replica = add(store, node).await?;
-    if !args.has(Part::Removal) {
+    if !with_removal {
         return Ok(());
     }
     let removed = remove(store, node, &replica).await;

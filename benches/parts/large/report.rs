@@ -29,26 +29,26 @@ impl Failures {
 }
 
 /// Begins a table for [`Comparison::print`].
-pub(super) fn begin_speeds() {
+pub(crate) fn begin_speeds() {
     println!();
     Comparison::print_header(&["request"]);
 }
 
 /// Begins a table for the functions below.
-pub(super) fn begin_figures() {
+pub(crate) fn begin_figures() {
     println!("\n| store | figure | value |\n|---|---|---|");
 }
 
-pub(super) fn print(store: &Store, figure: &str, value: impl Display) {
+pub(crate) fn print(store: &Store, figure: &str, value: impl Display) {
     println!("| {} | {figure} | {value} |", store.name);
 }
 
-pub(super) fn print_time(store: &Store, figure: &str, time: Duration) {
+pub(crate) fn print_time(store: &Store, figure: &str, time: Duration) {
     print(store, figure, format!("{time:.2?}"));
 }
 
 /// The node that uses most.
-pub(super) fn print_memory(store: &Store, when: &str) -> Result<(), Failed> {
+pub(crate) fn print_memory(store: &Store, when: &str) -> Result<(), Failed> {
     let most = store.memory_bytes()?.into_iter().max().unwrap_or(0);
     print(store, &format!("memory of a node {when}"), format!("{} MiB", most >> 20));
     Ok(())
