@@ -1,5 +1,6 @@
 //! Types, encodings, clocks, logs and metrics that all parts of Quorate use.
 
+pub mod injected;
 pub mod types;
 pub mod codec;
 pub mod hlc;

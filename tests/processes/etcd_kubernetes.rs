@@ -7,13 +7,17 @@ use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 use quorate::testkit::processes::Processes;
 use quorate::wire::proto::etcd::kv_client::KvClient;
+use quorate::wire::proto::etcd::request_op::Request;
 use quorate::wire::proto::etcd::watch_client::WatchClient;
 use quorate::wire::proto::etcd::watch_request::RequestUnion;
-use quorate::wire::proto::etcd::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use quorate::wire::proto::etcd::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    WatchResponse,
+};
 use tokio::process::Command;
 
 use crate::etcd::{connect, start, start_with};
-use crate::support::{self, Rig, run, try_run, until};
+use crate::support::{self, Rig, counter, run, try_run, until};
 
 fn put(key: &str, value: impl Into<Bytes>) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() }
@@ -39,6 +43,48 @@ async fn a_long_answer_ends_before_its_limit_and_the_next_one_continues_it() {
     assert_eq!((keys.more, keys.kvs.len()), (false, KEYS));
     let counted = read(RangeRequest { count_only: true, ..all }).await;
     assert_eq!((counted.more, counted.kvs.len(), counted.count), (false, 0, KEYS as i64));
+}
+
+/// Stores keys below a prefix, and lists them in pages that go to the nodes in turn. Meanwhile, keys behind the pages are
+/// deleted. Returns the number of records that the nodes have read for the list.
+async fn records_read_by_list(rig: &Rig, prefix: &str, keys: i64) -> u64 {
+    let channels = join_all((0..3).map(async |node| connect(&rig.processes.etcd_address(node)).await)).await;
+    let (mut writer, key) = (KvClient::new(channels[0].clone()), |number| format!("{prefix}/{number:05}"));
+    for first in (0..keys).step_by(100) {
+        let puts = (first..first + 100).map(|number| Some(Request::RequestPut(put(&key(number), ""))));
+        let success = puts.map(|request| RequestOp { request }).collect();
+        writer.txn(TxnRequest { success, ..Default::default() }).await.unwrap();
+    }
+    let counted = async || {
+        let of_node =
+            async |node| counter(&rig.processes.http_address(node), "quorate_etcd_keys_counted_total").await;
+        join_all((0..3).map(of_node)).await.into_iter().sum::<u64>()
+    };
+    let (before, range_end) = (counted().await, Bytes::from(format!("{prefix}0")));
+    let mut request = RangeRequest { key: key(0).into(), range_end, limit: 100, ..Default::default() };
+    for (listed, channel) in (0..keys).step_by(100).zip(channels.iter().cycle()) {
+        let page = KvClient::new(channel.clone()).range(request.clone()).await.unwrap().into_inner();
+        assert_eq!((page.count, page.kvs.len(), page.more), (keys - listed, 100, listed + 100 < keys));
+        if listed == 0 {
+            request.revision = page.header.unwrap().revision;
+        }
+        request.key = [&page.kvs[99].key[..], b"\0"].concat().into();
+        let last = DeleteRangeRequest { key: key(keys - 1 - listed / 100).into(), ..Default::default() };
+        writer.delete_range(last).await.unwrap();
+    }
+    let read = counted().await - before + keys as u64;
+    let now = RangeRequest { key: key(0).into(), revision: 0, count_only: true, ..request };
+    assert_eq!(writer.range(now).await.unwrap().into_inner().count, keys - keys / 100);
+    read
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_of_ten_times_the_keys_reads_at_most_twelve_times_the_records() {
+    let rig = start(3).await;
+    let few = records_read_by_list(&rig, "few", 2_000).await;
+    let many = records_read_by_list(&rig, "many", 20_000).await;
+    println!("{few} and {many} records");
+    assert!(few > 2_000 && many <= 12 * few, "{few} and {many} records");
 }
 
 /// The response after the one that confirms the watch.

@@ -407,6 +407,25 @@ fn a_needed_version_is_kept_among_the_unneeded_ones_of_several_slots() {
     assert_eq!(inserted(), [needed]);
 }
 
+/// The clearing of a slot removes only what a scan finds.
+#[test]
+fn versions_in_kept_files_do_not_return_to_scans_after_a_restart() {
+    let (mut puts, disks) = (Puts::default(), Disks::new());
+    let engine = disks.open(&Arc::default()).unwrap();
+    for _ in 0..4 {
+        (0..3).for_each(|_| puts.put(&engine, 0).unwrap());
+        engine.flush().unwrap();
+    }
+    insert_all(&engine);
+    let (start, end) = layout::family(SLOT, Family::Ended, &KeyRange::ALL);
+    assert_eq!(engine.scan(&start, &end, false).count(), 0, "they stay in the files");
+    drop(engine);
+    disks.engine.crash(0);
+    let engine = disks.open(&Arc::default()).unwrap();
+    assert_eq!(engine.scan(&start, &end, false).count(), 0, "ended versions have returned");
+    puts.check(&engine);
+}
+
 /// Inserts all layers into the engine below. There must be at least four.
 fn insert_all(engine: &BufferedEngine) {
     while engine.work_off().unwrap() != Backlog::Nothing {}

@@ -223,10 +223,15 @@ pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
 
 /// The requests that a node has received in streams `Kv.Requests` since its start. 0 if the node does not answer.
 pub async fn stream_requests(http_address: String) -> u64 {
+    counter(&http_address, "quorate_stream_requests_total").await
+}
+
+/// The value of a metric without labels. 0 if the node does not answer.
+pub async fn counter(http_address: &str, name: &str) -> u64 {
     let mut curl = tokio::process::Command::new("curl");
     curl.args(["-s", "--noproxy", "*", "--max-time", "10"]).arg(format!("http://{http_address}/metrics"));
     let page = String::from_utf8(curl.output().await.unwrap().stdout).unwrap();
-    let count = page.lines().find_map(|line| line.strip_prefix("quorate_stream_requests_total "));
+    let count = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     count.and_then(|count| count.parse().ok()).unwrap_or(0)
 }
 

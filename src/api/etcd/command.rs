@@ -2,7 +2,7 @@
 
 use quorate_base::types::key::REQUEST_BYTES_MAX;
 use quorate_base::types::request::{Condition, Mutation, WriteKind};
-use quorate_base::types::{Timestamp, Value};
+use quorate_base::types::{Key, Timestamp, Value};
 
 use crate::etcd::names::{Change, Lease};
 use crate::etcd::overlay::StoredChange;
@@ -67,6 +67,20 @@ pub fn may_take_long(command: &EtcdCommand) -> bool {
         | EtcdCommand::Compact(_)
         | EtcdCommand::LeaseGrant(_)
         | EtcdCommand::LeaseKeepAlive(_) => false,
+    }
+}
+
+/// The records that the evaluation may read one by one, except those of a lease that ends.
+pub fn single_records(command: &EtcdCommand) -> Vec<Key> {
+    match command {
+        EtcdCommand::Put(put) => vec![names::record(&put.key)],
+        EtcdCommand::DeleteRange(delete) => vec![names::record(&delete.key)],
+        EtcdCommand::Txn(txn) => txn::named_keys(txn).into_iter().map(|key| names::record(key)).collect(),
+        EtcdCommand::Compact(_)
+        | EtcdCommand::LeaseGrant(_)
+        | EtcdCommand::LeaseRevoke(_)
+        | EtcdCommand::LeaseKeepAlive(_)
+        | EtcdCommand::LeaseTimeToLive(_) => Vec::new(),
     }
 }
 

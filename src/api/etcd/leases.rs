@@ -5,8 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_base::types::Key;
+
 use crate::etcd::names;
 use crate::etcd::names::Lease;
+use crate::etcd::overlay::View;
 use crate::etcd::txn::{CHANGES_MAX, Evaluation, Failure, History};
 use crate::wire::proto::etcd::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
@@ -59,6 +62,12 @@ pub fn revoke<V: History>(
     let rest = has_more.then(|| names::encode(&Lease { is_ending: true, ..lease }));
     evaluation.set(stored, rest);
     Ok((LeaseRevokeResponse { header: evaluation.header() }, has_more))
+}
+
+/// The records that the next two revisions delete if a lease ends.
+pub fn next_records(state: &impl View, lease: i64) -> crate::error::Result<Vec<Key>> {
+    let attached = state.scan(&names::attachments(lease), CHANGES_MAX)?.items;
+    Ok(attached.iter().filter_map(|(stored, _)| Some(names::record(&names::attached_key(stored)?))).collect())
 }
 
 #[derive(Debug, Default)]

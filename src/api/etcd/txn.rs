@@ -3,6 +3,8 @@
 //! In a transaction all compares, nested ones too, see the state before it. The operations run in order and see the
 //! changes of earlier ones. All changes of a request share one revision.
 
+use std::collections::BTreeSet;
+
 use quorate_base::codec::value::ValueError;
 use quorate_base::types::{Key, KeyRange, Value};
 
@@ -456,6 +458,20 @@ pub fn reads_ranges(request: &TxnRequest) -> bool {
             Request::RequestTxn(nested) => reads_ranges(nested),
             Request::RequestPut(_) => false,
         })
+}
+
+/// The first keys of all compares and requests of a transaction.
+pub fn named_keys(request: &TxnRequest) -> BTreeSet<&Key> {
+    let mut keys: BTreeSet<&Key> = request.compare.iter().map(|compare| &compare.key).collect();
+    for request in requests(request) {
+        match request {
+            Request::RequestRange(RangeRequest { key, .. })
+            | Request::RequestPut(PutRequest { key, .. })
+            | Request::RequestDeleteRange(DeleteRangeRequest { key, .. }) => keys.extend([key]),
+            Request::RequestTxn(nested) => keys.extend(named_keys(nested)),
+        }
+    }
+    keys
 }
 
 /// The requests of both branches.

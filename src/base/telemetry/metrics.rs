@@ -49,6 +49,7 @@ struct Handles {
     calls_refused: Counter,
     stream_requests: Counter,
     disk_reads: Counter,
+    keys_counted: Counter,
     log_lines_dropped: Counter,
 }
 
@@ -89,6 +90,7 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
     calls_refused: metrics::counter!(CALLS_REFUSED),
     stream_requests: metrics::counter!(STREAM_REQUESTS),
     disk_reads: metrics::counter!(SLOW_DISK_READS),
+    keys_counted: metrics::counter!(ETCD_KEYS_COUNTED),
     log_lines_dropped: metrics::counter!(LOG_LINES_DROPPED),
 });
 
@@ -280,6 +282,12 @@ pub fn stream_requests(count: usize) {
 pub fn disk_reads(count: usize) {
     let Some(handles) = handles() else { return };
     handles.disk_reads.increment(count as u64);
+}
+
+/// Records keys that were read only to count them for an etcd client.
+pub fn keys_counted(count: usize) {
+    let Some(handles) = handles() else { return };
+    handles.keys_counted.increment(count as u64);
 }
 
 /// Records a dropped log line.

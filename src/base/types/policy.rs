@@ -301,7 +301,8 @@ impl Policy {
 
     /// The time limit for an operator that copies this many bytes.
     pub fn copy_time(&self, bytes: u64) -> Duration {
-        let rate = self.snapshot_bytes_per_second.max(1);
+        // Short records or a busy node make a copy far slower than its limit.
+        let rate = (self.snapshot_bytes_per_second / 10).max(1);
         self.operator_time + self.catch_up_time + Duration::from_secs(bytes / rate)
     }
 

@@ -21,7 +21,8 @@ use quorate_base::telemetry::metrics::SnapshotWay;
 use quorate_base::types::log::LogEntry;
 use quorate_base::types::{Position, ReplicaId};
 use quorate_storage::machine::{
-    Applied, EarlyReads, MachineError, Prerequisite, Received, SnapshotReceiver, SnapshotSource, StateMachine,
+    Applied, FindEarlyReads, MachineError, Prerequisite, Received, SnapshotReceiver, SnapshotSource,
+    StateMachine,
 };
 use quorate_storage::wal::ReplicaLog;
 
@@ -69,7 +70,7 @@ pub(super) struct HostedMachine {
     local_replicas: Arc<dyn LocalReplicas>,
     /// Held by the one [`Applier`] that may use the machine, and by its running work.
     exclusive_use: Arc<tokio::sync::Mutex<()>>,
-    early_reads: EarlyReads,
+    early_reads: FindEarlyReads,
     threads: Arc<ApplyThreads>,
     pub(super) last_change: LastChange,
 }
@@ -274,11 +275,8 @@ impl Applier {
         let Some(last) = batch.entries.last().map(|entry| entry.position) else {
             return Ok(());
         };
-        let early_reads = (self.hosted.early_reads)(&batch.entries);
-        if !early_reads.is_empty() {
-            // The state machine would wait for each key in turn, and so would the groups that share its thread.
-            self.hosted.threads.early_reads.run_all(early_reads).await;
-        }
+        // The state machine would wait for each key in turn, and so would the groups that share its thread.
+        self.hosted.threads.early_reads.run_all((self.hosted.early_reads)(&batch.entries)).await;
         self.log.synced(last.index).await?;
         loop {
             let prerequisite;

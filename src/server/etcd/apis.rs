@@ -24,6 +24,8 @@ use quorate_base::types::keyspace::{ETCD_KEYSPACE, Keyspace, KeyspaceName};
 
 use crate::access::passwords::Passwords;
 use crate::etcd::EtcdApi;
+use crate::etcd::key_counts::SEGMENT_KEYS;
+use crate::etcd::key_counts_driver::SharedCounts;
 use crate::etcd::keys::StoredKeys;
 use crate::host_cell::HostCell;
 
@@ -68,13 +70,24 @@ impl EtcdApis {
 
     /// A new API for a keyspace. It knows nothing of what another one has told clients.
     pub(crate) fn api(&self, keyspace: Keyspace) -> EtcdApi {
+        self.api_with_segments(keyspace, SEGMENT_KEYS)
+    }
+
+    /// The same with another size of the segments in which counts are kept. A simulation has too few keys for the usual one.
+    pub fn api_with_segments(&self, keyspace: Keyspace, segment_keys: usize) -> EtcdApi {
         let inner = &self.0;
         let url = match &inner.domain {
             Some(domain) if keyspace.is_of_tenant() => url_below(&inner.url, &keyspace.name, domain),
             Some(_) | None => inner.url.clone(),
         };
         let keys = StoredKeys::new(inner.host.clone(), inner.clock.clone(), keyspace);
-        EtcdApi::new(keys, url, inner.version.clone(), Arc::clone(&inner.passwords))
+        EtcdApi::new(
+            keys,
+            url,
+            inner.version.clone(),
+            Arc::clone(&inner.passwords),
+            SharedCounts::new(segment_keys),
+        )
     }
 
     /// Whether the node is ready.

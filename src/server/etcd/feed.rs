@@ -24,7 +24,7 @@ use quorate_cluster::raft::Group;
 use quorate_storage::shard::interests::{Interests, StreamNumber};
 
 use crate::etcd::EtcdApi;
-use crate::etcd::range::scan;
+use crate::etcd::keys::scan;
 
 /// Revisions whose lists are kept in memory. Streams that are further behind read the stored lists.
 const RECENT_MAX: usize = 65_536;
@@ -34,7 +34,8 @@ const READ_BYTES_MAX: u32 = 4 * 1024 * 1024;
 const READ_MAX: Duration = Duration::from_secs(2);
 /// Replaced records are kept for 10 minutes. The difference is the time that a client has to use the answer.
 const RECORDS_KEPT_MS: u64 = 8 * 60 * 1_000;
-/// How often a node without a replica of the keyspace asks for new revisions.
+/// How often a node without a replica of the keyspace asks for new revisions: while they arrive, and when there are none.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the feed trusts the signal of the local replica.
 const SIGNAL_MAX: Duration = Duration::from_secs(1);
@@ -131,7 +132,7 @@ impl Feed {
         self.publish(head, Vec::new());
         let group = api.local_group();
         let mut applied = group.as_ref().map(Group::applied);
-        let mut reminded = None;
+        let (mut reminded, mut pause) = (None, POLL_INTERVAL);
         while self.is_used() {
             api.0.keys.check_not_deleted()?;
             if let Some(applied) = &mut applied {
@@ -140,9 +141,9 @@ impl Feed {
             }
             let before = self.head();
             self.read_new(api).await?;
-            if self.head() != before
-                && let Ok(replica) = api.0.keys.replica()
-            {
+            let has_new = self.head() != before;
+            pause = if has_new { BUSY_POLL_INTERVAL } else { POLL_INTERVAL.min(2 * pause) };
+            if has_new && let Ok(replica) = api.0.keys.replica() {
                 replica.maybe_remind_leader(&mut reminded);
             }
             match &mut applied {
@@ -150,7 +151,7 @@ impl Feed {
                     Ok(Ok(())) | Err(_) => {}
                     Ok(Err(_replica_removed)) => return Ok(()),
                 },
-                None => sleep(POLL_INTERVAL).await,
+                None => sleep(pause).await,
             }
             // The keyspace may be in another shard now, as after its creation, or have a replica here.
             if api.local_group().map(|now| now.replica()) != group.as_ref().map(Group::replica) {
@@ -192,12 +193,10 @@ impl Feed {
         }
     }
 
-    /// Takes stored lists from revision `next` on, up to the first gap. A recovery leaves a gap between any two of them.
-    fn receive(&self, next: i64, mut lists: Vec<Revision>) {
+    /// Takes stored lists from revision `next` on, up to the first gap.
+    fn receive(&self, next: i64, lists: Vec<Revision>) {
         let first = lists[0].number;
-        let consecutive =
-            lists.iter().zip(next..).take_while(|(list, number)| list.number == *number).count();
-        lists.truncate(consecutive);
+        let lists = up_to_gap(next, lists);
         match lists.last() {
             Some(last) => self.publish(last.number, lists),
             None => self.skip_to(first - 1),
@@ -253,6 +252,12 @@ impl FeedState {
             self.recent_bytes -= revision_bytes(&oldest);
         }
     }
+}
+
+/// The lists with consecutive numbers from `first` on. A recovery can leave a gap between any two lists.
+fn up_to_gap(first: i64, mut lists: Vec<Revision>) -> Vec<Revision> {
+    lists.truncate(lists.iter().zip(first..).take_while(|(list, number)| list.number == *number).count());
+    lists
 }
 
 fn revision_bytes(revision: &Revision) -> usize {
@@ -322,13 +327,25 @@ impl EtcdApi {
         Ok(low)
     }
 
+    /// The lists of the first revisions from `first` to `last`, without a gap. `None`: that of `first` was removed.
+    pub(super) async fn lists_from(&self, first: i64, last: i64) -> Result<Option<Vec<Revision>>> {
+        // A replica that does not lead may not have them yet.
+        for read in [ReadKind::Follower, ReadKind::Linearizable] {
+            let lists = up_to_gap(first, self.lists(first, last, read).await?);
+            if !lists.is_empty() {
+                return Ok(Some(lists));
+            }
+        }
+        Ok(None)
+    }
+
     /// The lists of the first revisions in a range of numbers.
-    pub(super) async fn lists(&self, first: i64, last: i64, read: ReadKind) -> Result<Vec<Revision>> {
+    async fn lists(&self, first: i64, last: i64, read: ReadKind) -> Result<Vec<Revision>> {
         let end = last.checked_add(1).map(names::revision);
         let range = names::revisions_from(first);
         let range = KeyRange { end: end.or(range.end), start: range.start };
         let scan = Scan { read, ..scan(range, LISTS_PER_READ, READ_BYTES_MAX, None) };
-        let page = self.first_page(scan, READ_MAX).await?;
+        let page = self.0.keys.first_page(scan, READ_MAX).await?;
         let revisions = page.items.into_iter().map(|item| {
             let changes = names::decode("a list of changes", &item.versioned.value);
             Ok(Revision {

@@ -3,18 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names;
 use quorate_api::wire::request::TypedRequest;
-use quorate_api::wire::request::{Get, KeyRequest, Page, Scan};
+use quorate_api::wire::request::{ConsistentSnapshot, Get, KeyRequest, Page, Scan};
 use quorate_base::env::clock::Clock;
 use quorate_base::env::rng::Randomness;
 use quorate_base::types::keyspace::Keyspace;
-use quorate_base::types::request::{
-    DELETE_RANGE_KEYS_MAX, KeyValue, ReadKind, StoredValue, Write, WriteAnswer, WriteKind,
-};
+use quorate_base::types::request::{KeyValue, ReadKind, StoredValue, Write, WriteAnswer, WriteKind};
 use quorate_base::types::{Key, KeyRange, RequestId, Timestamp};
 use quorate_client::retry;
 use quorate_cluster::node::replicas::replica::Replica;
@@ -28,6 +27,10 @@ use crate::keys::keyspace_driver::has_keys;
 
 /// How long one step of a deletion is tried.
 const DELETION_MAX: Duration = Duration::from_secs(60);
+/// The keys of one step. Applying it takes a few milliseconds.
+const DELETED_AT_ONCE: u32 = 500;
+/// A pause is twice as long as the step before it, up to this time. A deletion must stay faster than clients make revisions.
+const DELETION_PAUSE_MAX: Duration = Duration::from_millis(40);
 
 /// Reads and writes the stored keys of a keyspace. Cloning it is cheap.
 #[derive(Clone)]
@@ -133,6 +136,11 @@ impl StoredKeys {
         Ok(without_prefix(page, keyspace))
     }
 
+    /// The first page of a range that has keys. Each attempt may take as long as `within`.
+    pub(super) async fn first_page(&self, scan: Scan, within: Duration) -> Result<Page> {
+        first_with_keys(scan, |scan| self.page(scan, Instant::now() + within)).await
+    }
+
     /// Whether a range has any key.
     pub(super) async fn has_any(&self, range: KeyRange, until: Instant) -> Result<bool> {
         let host = self.host()?;
@@ -154,6 +162,14 @@ impl StoredKeys {
         let get = KeyRequest::get(Get { key, read: ReadKind::Linearizable });
         let (found, answered) = ask(self.host()?, get, until).await?;
         Ok((found, answered.as_of))
+    }
+
+    /// Brings keys into the cache of the local replica, if its disk is slow.
+    pub(super) async fn read_early(&self, keys: impl IntoIterator<Item = Key>) {
+        let keys: Vec<Key> = keys.into_iter().map(|key| self.0.keyspace.with_prefix(&key)).collect();
+        if let Ok(replica) = self.replica() {
+            replica.read_early(&keys).await;
+        }
     }
 
     /// A write with a new id, for the stored keys of this one.
@@ -185,18 +201,57 @@ impl StoredKeys {
         Ok(answer?.0)
     }
 
-    /// Deletes a range, some keys at a time.
-    pub(super) async fn delete(&self, mut range: KeyRange) -> Result<()> {
-        loop {
-            let until = Instant::now() + DELETION_MAX;
-            let kind = WriteKind::Range { range: range.clone(), limit: DELETE_RANGE_KEYS_MAX / 10 };
-            match self.send(self.stored_write(kind)?, until).await? {
-                WriteAnswer::Done { resume: Some(next), .. } => {
-                    range.start = self.0.keyspace.strip_prefix(&next).unwrap_or_default();
-                }
-                _all_deleted => return Ok(()),
+    /// Removes the lists of the revisions before a compacted one. What a failure leaves is removed by the next compaction.
+    pub(super) async fn remove_lists(self, compacted: i64) {
+        let lists = KeyRange { start: names::revision(0), end: Some(names::revision(compacted)) };
+        if let Err(error) = self.delete(lists).await {
+            warn!(%error, compacted, "lists of compacted revisions not removed");
+        }
+    }
+
+    /// Deletes a range in short steps, with pauses for the writes of clients.
+    pub(super) async fn delete(&self, range: KeyRange) -> Result<()> {
+        // A deletion would pass earlier tombstones while it is applied, and stop all writes meanwhile.
+        let first = Scan { keys_only: true, ..scan(range.clone(), 1, u32::MAX, None) };
+        let mut next = self.first_page(first, DELETION_MAX).await?.items.pop().map(|item| item.key);
+        while let Some(start) = next.take() {
+            let began = Instant::now();
+            let kind =
+                WriteKind::Range { range: KeyRange { start, ..range.clone() }, limit: DELETED_AT_ONCE };
+            let answer = self.send(self.stored_write(kind)?, began + DELETION_MAX).await?;
+            if let WriteAnswer::Done { resume: Some(resume), .. } = answer {
+                next = Some(self.0.keyspace.strip_prefix(&resume).unwrap_or_default());
+                sleep(DELETION_PAUSE_MAX.min(2 * began.elapsed())).await;
             }
         }
+        Ok(())
+    }
+}
+
+/// Reads pages up to the first one with keys, or the last one. A page can end without a key after many deleted ones.
+async fn first_with_keys<Read>(mut scan: Scan, read: impl Fn(Scan) -> Read) -> Result<Page>
+where
+    Read: Future<Output = Result<Page>>,
+{
+    loop {
+        let page = read(scan.clone()).await?;
+        match page.rest {
+            Some(rest) if page.items.is_empty() => scan.range = rest,
+            _ => return Ok(page),
+        }
+    }
+}
+
+/// A forward scan, of now or of a consistent snapshot.
+pub(super) fn scan(range: KeyRange, keys_max: u32, bytes_max: u32, as_of: Option<Timestamp>) -> Scan {
+    Scan {
+        range,
+        keys_max,
+        bytes_max,
+        reverse: false,
+        keys_only: false,
+        read: ReadKind::Linearizable,
+        snapshot: as_of.map(ConsistentSnapshot::at),
     }
 }
 
@@ -211,4 +266,42 @@ fn without_prefix(page: Page, keyspace: &Keyspace) -> Page {
 /// Makes a request for stored keys.
 async fn ask<A>(host: &Host, request: TypedRequest<A, KeyRequest>, until: Instant) -> Result<A> {
     ask_keys(host, request, Context::of_node(&host.access, until)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::future::ready;
+
+    use super::*;
+    use quorate_base::types::request::{Answered, Versioned};
+    use quorate_base::types::{ReplicaId, ShardId};
+
+    #[tokio::test]
+    async fn pages_without_keys_are_skipped() {
+        let range = |start: &'static str| KeyRange { start: start.into(), end: None };
+        let answered = Answered {
+            shard: ShardId(1),
+            replica: ReplicaId(1),
+            leader: true,
+            timestamp: Timestamp(1),
+            as_of: Timestamp(1),
+        };
+        let page = |items, rest| {
+            let (as_of, rest_snapshot, unordered) = (Timestamp(1), None, None);
+            Page { ttls: Default::default(), items, rest, as_of, rest_snapshot, answered, unordered }
+        };
+        let versioned = Versioned { value: "1".into(), version: Timestamp(1) };
+        let found = vec![KeyValue { key: Key::from("k"), versioned }];
+        let pages =
+            RefCell::new(vec![page(found.clone(), Some(range("l"))), page(Vec::new(), Some(range("j")))]);
+        let read = |scan: Scan| {
+            let page = pages.borrow_mut().pop().unwrap();
+            assert_eq!(scan.range, range(if page.items.is_empty() { "a" } else { "j" }));
+            ready(Ok(page))
+        };
+        assert_eq!(first_with_keys(scan(range("a"), 1, 1, None), read).await.unwrap().items, found);
+        let nothing = |_: Scan| ready(Ok(page(Vec::new(), None)));
+        assert!(first_with_keys(scan(range("a"), 1, 1, None), nothing).await.unwrap().items.is_empty());
+    }
 }

@@ -7,8 +7,10 @@ use tokio::time::{Instant, timeout};
 
 use quorate_api::error::Result;
 
-/// The time between two checks, and the limit for each.
+/// The time between two checks.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+/// The limit for each. A read waits a second for a lagging replica before it goes to the leader.
+const READ_MAX: Duration = Duration::from_millis(1_500);
 
 /// Locked during a check, so that the other streams wait for its result.
 #[derive(Default)]
@@ -26,7 +28,7 @@ impl LeaderChecks {
         let mut last = self.0.lock().await;
         // Half, or a single stream would skip every other check.
         if last.ended.is_none_or(|ended| ended.elapsed() >= INTERVAL / 2) {
-            let has_leader = matches!(timeout(INTERVAL, read).await, Ok(Ok(_)));
+            let has_leader = matches!(timeout(READ_MAX, read).await, Ok(Ok(_)));
             last.ended = Some(Instant::now());
             last.succeeded = if has_leader { last.ended } else { last.succeeded };
         }

@@ -14,7 +14,7 @@ use quorate_base::types::request::{Mutation, WriteKind};
 use quorate_base::types::{NodeId, Value};
 
 use crate::etcd::EtcdApi;
-use crate::etcd::range::scan;
+use crate::etcd::keys::scan;
 
 /// How long a health check waits for a leader.
 const HEALTH_MAX: Duration = Duration::from_secs(2);

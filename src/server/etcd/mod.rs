@@ -24,12 +24,15 @@
 //! | `apis.rs` | selects the keyspace by host name |
 //! | `writers.rs`, `writer.rs`, `session.rs` | start the writers, take the token, and order the changes |
 //! | `range.rs` | answers reads on any node, from one consistent snapshot |
+//! | `key_counts.rs`, `key_counts_driver.rs` | count the keys of long ranges without reading them again |
 //! | `feed.rs`, `watch.rs` | read new revisions, and send their events to watchers |
 //! | `rights.rs`, `users.rs`, `users_driver.rs` | check callers, and manage users and roles |
 
 mod counting;
 mod keys;
 mod feed;
+mod key_counts;
+mod key_counts_driver;
 mod leader_checks;
 mod long_requests;
 mod members;
@@ -53,6 +56,7 @@ use tokio::time::Instant;
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, InternalRequest, TypedRequest};
 use quorate_base::env::rng::Randomness;
+use quorate_base::env::tasks::spawn;
 use quorate_base::telemetry::metrics::RequestKind;
 use quorate_base::types::KeyRange;
 use quorate_base::types::access::{TokenHash, is_token};
@@ -68,6 +72,7 @@ use crate::admission::fair_use::{Admitted, origin_of, origin_of_tenant};
 use crate::context::Context;
 use crate::etcd::counting::CountedRequest;
 use crate::etcd::feed::Feed;
+use crate::etcd::key_counts_driver::SharedCounts;
 use crate::etcd::keys::StoredKeys;
 use crate::etcd::leader_checks::LeaderChecks;
 use crate::etcd::range::Head;
@@ -96,6 +101,7 @@ struct Inner {
     told: AtomicI64,
     feed: Arc<Feed>,
     leader: LeaderChecks,
+    counts: SharedCounts,
     /// The newest revision at the timestamp of the last read of one key.
     last_head: Mutex<Option<Head>>,
     /// For all keyspaces of the node.
@@ -103,7 +109,13 @@ struct Inner {
 }
 
 impl EtcdApi {
-    fn new(keys: StoredKeys, url: String, version: String, passwords: Arc<Passwords>) -> EtcdApi {
+    fn new(
+        keys: StoredKeys,
+        url: String,
+        version: String,
+        passwords: Arc<Passwords>,
+        counts: SharedCounts,
+    ) -> EtcdApi {
         let (told, feed, leader) = (AtomicI64::new(0), Arc::default(), LeaderChecks::default());
         EtcdApi(Arc::new(Inner {
             keys,
@@ -112,6 +124,7 @@ impl EtcdApi {
             told,
             feed,
             leader,
+            counts,
             last_head: Mutex::default(),
             passwords,
         }))
@@ -199,8 +212,8 @@ impl EtcdApi {
     }
 
     /// Has the writer execute a command. Retries until the deadline, unless the command may have taken effect.
-    /// `foreign` is from [`EtcdApi::check_command`].
-    pub(super) async fn command<A>(
+    /// `foreign` is from `check_command`.
+    pub async fn command<A>(
         &self,
         command: TypedRequest<A, EtcdCommand>,
         foreign: Vec<KeyRange>,
@@ -238,6 +251,12 @@ impl EtcdApi {
             Ok(response) => Ok(Ok(answer_of(response)?)),
             Err(refusal) => Ok(Err(refusal)),
         }
+    }
+
+    /// Completes a physical compaction. It continues if the caller is dropped.
+    pub(super) async fn remove_lists(&self, compacted: i64) {
+        // It fails only when the node stops.
+        let _ = spawn(self.0.keys.clone().remove_lists(compacted)).await;
     }
 
     /// Creates the keyspace `etcd` at the first request. All others must exist.

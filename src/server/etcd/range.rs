@@ -12,7 +12,7 @@ use quorate_api::wire::proto::etcd::range_request::SortTarget;
 use quorate_api::wire::proto::etcd::{
     HashKvResponse, KeyValue, LeaseStatus, RangeRequest, RangeResponse, ResponseHeader,
 };
-use quorate_api::wire::request::{ConsistentSnapshot, EtcdRefusal, Page, Scan};
+use quorate_api::wire::request::{EtcdRefusal, Page, Scan};
 use quorate_base::env::sync::Locked;
 use quorate_base::telemetry::metrics::RequestKind;
 use quorate_base::types::request::{KeyValue as StoredValue, ReadKind};
@@ -20,17 +20,20 @@ use quorate_base::types::{KeyRange, Timestamp, Value};
 
 use crate::etcd::EtcdApi;
 use crate::etcd::counting::CountedRequest;
+use crate::etcd::keys::scan;
 
 const PAGE_KEYS_MAX: usize = 1_000;
-const PAGE_BYTES_MAX: u32 = 2 * 1024 * 1024;
+pub(super) const PAGE_BYTES_MAX: u32 = 2 * 1024 * 1024;
 /// Keys without values in a page.
-const COUNTED_PER_PAGE: u32 = 10_000;
+pub(super) const COUNTED_PER_PAGE: u32 = 10_000;
 /// Longest answer. A longer one is refused before it takes the memory of the node.
 const ANSWER_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// An answer to a request with a limit ends after this many bytes. The client continues as after the limit.
 const LIMITED_ANSWER_BYTES: usize = 32 * 1024 * 1024;
 /// How long one page may take. As in etcd, a long list may take longer than any other request.
-const PAGE_MAX: Duration = super::REQUEST_MAX;
+pub(super) const PAGE_MAX: Duration = super::REQUEST_MAX;
+/// How long the record of a change may take.
+const RECORD_MAX: Duration = Duration::from_secs(5);
 /// Attempts to read a snapshot before its history is collected.
 const SNAPSHOTS_MAX: usize = 3;
 
@@ -43,7 +46,7 @@ pub(crate) struct Head {
 
 impl EtcdApi {
     /// Reads a range.
-    pub(crate) async fn range(
+    pub async fn range(
         &self,
         request: &RangeRequest,
         until: Instant,
@@ -137,7 +140,7 @@ impl EtcdApi {
         // A restore has begun with its first record, or with its mark.
         for restored in [names::records(&KeyRange::ALL), KeyRange::of_key(&names::compacted())] {
             let scan = Scan { keys_only: true, read, ..scan(restored, 1, PAGE_BYTES_MAX, None) };
-            if !self.first_page(scan, within).await?.items.is_empty() {
+            if !self.0.keys.first_page(scan, within).await?.items.is_empty() {
                 return Err(self.0.keys.being_restored());
             }
         }
@@ -175,11 +178,26 @@ impl EtcdApi {
         Ok(page.items.into_iter().next())
     }
 
+    /// The record of a key, and the timestamp at which it was read.
+    pub(super) async fn record(
+        &self,
+        key: &[u8],
+        as_of: Option<Timestamp>,
+    ) -> Result<(Option<Record>, Timestamp)> {
+        let range = KeyRange::of_key(&names::record(key));
+        let page = self.page(scan(range, 1, u32::MAX, as_of), Instant::now() + RECORD_MAX).await?;
+        let record = page.items.first().map(|item| decoded("a record", &item.versioned.value));
+        Ok((record.transpose()?, page.as_of))
+    }
+
     async fn read(&self, request: &RangeRequest, revision: i64, as_of: Timestamp) -> Result<RangeResponse> {
         let range = names::records(&names::requested_range(&request.key, &request.range_end));
         let (kvs, rest) = self.records(request, range, as_of).await?;
         let unread = match rest {
-            Some(rest) => self.count(rest, as_of).await?,
+            Some(rest) => {
+                let revision = if request.revision > 0 { request.revision } else { revision };
+                Box::pin(self.count(rest, Head { revision, as_of })).await?
+            }
             None => 0,
         };
         let count = kvs.len() as i64 + unread;
@@ -263,52 +281,9 @@ impl EtcdApi {
         Ok((ResponseHeader { revision: head.revision, ..Default::default() }, leases))
     }
 
-    async fn count(&self, range: KeyRange, as_of: Timestamp) -> Result<i64> {
-        let (mut count, mut left) = (0, Some(range));
-        while let Some(range) = left.take() {
-            let scan = Scan { keys_only: true, ..scan(range, COUNTED_PER_PAGE, PAGE_BYTES_MAX, Some(as_of)) };
-            let page = self.page(scan, Instant::now() + PAGE_MAX).await?;
-            count += page.items.len() as i64;
-            left = page.rest;
-        }
-        Ok(count)
-    }
-
     /// A page of the keyspace.
     pub(crate) async fn page(&self, scan: Scan, until: Instant) -> Result<Page> {
         self.0.keys.page(scan, until).await
-    }
-
-    /// The first page of a range that has keys. Each attempt may take as long as `within`.
-    pub(super) async fn first_page(&self, scan: Scan, within: Duration) -> Result<Page> {
-        first_with_keys(scan, |scan| self.page(scan, Instant::now() + within)).await
-    }
-}
-
-/// Reads pages up to the first one with keys, or the last one. A page can end without a key after many deleted ones.
-async fn first_with_keys<Read>(mut scan: Scan, read: impl Fn(Scan) -> Read) -> Result<Page>
-where
-    Read: Future<Output = Result<Page>>,
-{
-    loop {
-        let page = read(scan.clone()).await?;
-        match page.rest {
-            Some(rest) if page.items.is_empty() => scan.range = rest,
-            _ => return Ok(page),
-        }
-    }
-}
-
-/// A forward scan, of now or of a consistent snapshot.
-pub(crate) fn scan(range: KeyRange, keys_max: u32, bytes_max: u32, as_of: Option<Timestamp>) -> Scan {
-    Scan {
-        range,
-        keys_max,
-        bytes_max,
-        reverse: false,
-        keys_only: false,
-        read: ReadKind::Linearizable,
-        snapshot: as_of.map(ConsistentSnapshot::at),
     }
 }
 
@@ -328,42 +303,4 @@ fn is_of_current_key(request: &RangeRequest) -> bool {
 
 fn decoded<T: serde::de::DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T> {
     names::decode(what, bytes).map_err(|error| Error::Internal(error.to_string()))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::RefCell;
-    use std::future::ready;
-
-    use super::*;
-    use quorate_base::types::request::{Answered, Versioned};
-    use quorate_base::types::{Key, ReplicaId, ShardId};
-
-    #[tokio::test]
-    async fn pages_without_keys_are_skipped() {
-        let range = |start: &'static str| KeyRange { start: start.into(), end: None };
-        let answered = Answered {
-            shard: ShardId(1),
-            replica: ReplicaId(1),
-            leader: true,
-            timestamp: Timestamp(1),
-            as_of: Timestamp(1),
-        };
-        let page = |items, rest| {
-            let (as_of, rest_snapshot, unordered) = (Timestamp(1), None, None);
-            Page { ttls: Default::default(), items, rest, as_of, rest_snapshot, answered, unordered }
-        };
-        let versioned = Versioned { value: "1".into(), version: Timestamp(1) };
-        let found = vec![StoredValue { key: Key::from("k"), versioned }];
-        let pages =
-            RefCell::new(vec![page(found.clone(), Some(range("l"))), page(Vec::new(), Some(range("j")))]);
-        let read = |scan: Scan| {
-            let page = pages.borrow_mut().pop().unwrap();
-            assert_eq!(scan.range, range(if page.items.is_empty() { "a" } else { "j" }));
-            ready(Ok(page))
-        };
-        assert_eq!(first_with_keys(scan(range("a"), 1, 1, None), read).await.unwrap().items, found);
-        let nothing = |_: Scan| ready(Ok(page(Vec::new(), None)));
-        assert!(first_with_keys(scan(range("a"), 1, 1, None), nothing).await.unwrap().items.is_empty());
-    }
 }

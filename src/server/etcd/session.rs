@@ -13,19 +13,20 @@ use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt, poll};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tracing::{info, warn};
+use tracing::info;
 
 use quorate_api::error::{Advice, Effect, Error, Result};
-use quorate_api::etcd::command::{Evaluated, may_take_long, native_write};
+use quorate_api::etcd::command::{Evaluated, may_take_long, native_write, single_records};
 use quorate_api::etcd::leases::{LeaseTimes, TICKS_PER_S};
 use quorate_api::etcd::overlay::{Layered, Overlay};
 use quorate_api::etcd::txn::Failure;
-use quorate_api::etcd::{names, txn};
+use quorate_api::etcd::{leases, names, txn};
 use quorate_api::wire::proto::etcd::{CompactionRequest, LeaseRevokeRequest};
 use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, EtcdResponse};
+use quorate_base::env::disk_reads::READS_MAX;
 use quorate_base::env::tasks::{offload, spawn};
 use quorate_base::types::request::{Versioned, Write, WriteAnswer};
-use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_base::types::{Key, Timestamp};
 use quorate_cluster::raft::Leadership;
 
 use crate::etcd::keys::StoredKeys;
@@ -154,7 +155,7 @@ impl Session {
                 () = leadership_ended(&mut self.leadership, self.term) => return self.end(None).await,
                 _ = ticks.tick(), if !self.leases.is_empty() => self.tick(),
                 job = jobs.recv(), if has_capacity && (is_done || !is_closed) => match job {
-                    Some(job) => self.waiting.push_back(job),
+                    Some(job) => self.accept(job, jobs).await,
                     None if is_done => return self.end(None).await,
                     // An end would leave the requests without a write to the next session, and so on.
                     None => is_closed = true,
@@ -166,6 +167,17 @@ impl Session {
                     }
                 }
             }
+        }
+    }
+
+    /// With a slow disk, also takes the requests behind this one, and reads the records of all at once.
+    async fn accept(&mut self, first: Job, jobs: &mut mpsc::Receiver<Job>) {
+        self.waiting.push_back(first);
+        if self.state.is_slow() {
+            self.waiting.extend(std::iter::from_fn(|| jobs.try_recv().ok()).take(READS_MAX - 1));
+            let records: Vec<Key> =
+                self.waiting.iter().flat_map(|job| single_records(&job.command)).collect();
+            self.keys.read_early(records).await;
         }
     }
 
@@ -228,13 +240,21 @@ impl Session {
         is_current
     }
 
-    /// Ranges are evaluated outside of this thread, since they may take long. With a slow disk, all requests are.
+    /// Ranges are evaluated outside of this thread, since they may take long.
     async fn evaluate(&mut self, job: Job) -> (Job, Result<Evaluated, Failure>) {
         let revision = self.revision;
-        if !may_take_long(&job.command) && !self.state.is_slow() {
+        if !may_take_long(&job.command) {
             let state = Layered { below: &self.state, above: &self.overlay };
             let evaluated = job.evaluate(&state, revision);
             return (job, evaluated);
+        }
+        if let EtcdCommand::LeaseRevoke(LeaseRevokeRequest { id }) = job.command
+            && self.state.is_slow()
+        {
+            let state = self.state.clone();
+            // The evaluation reports an error.
+            let records = offload(move || leases::next_records(&state, id)).await.unwrap_or_default();
+            self.keys.read_early(records).await;
         }
         let (state, overlay) = (self.state.clone(), std::mem::take(&mut self.overlay));
         let work = move || {
@@ -333,21 +353,13 @@ impl Session {
 
     fn answer(&mut self, job: Job, answer: EtcdAnswer) {
         let answer = answer.map(|response| self.with_lease_time(&job.command, response));
-        match &job.command {
-            EtcdCommand::Compact(compact) if answer.is_ok() => {
-                let (keys, compact) = (self.keys.clone(), *compact);
-                if compact.physical {
-                    spawn(async move {
-                        remove_lists(&keys, compact.revision).await;
-                        job.answer(answer);
-                    });
-                } else {
-                    job.answer(answer);
-                    spawn(async move { remove_lists(&keys, compact.revision).await });
-                }
-            }
-            _other => job.answer(answer),
+        // The node of the client removes the lists of a physical compaction, since that can take longer than a request.
+        if let EtcdCommand::Compact(CompactionRequest { revision, physical: false }) = job.command
+            && answer.is_ok()
+        {
+            spawn(self.keys.clone().remove_lists(revision));
         }
+        job.answer(answer);
     }
 
     /// Lease times begin when the client is answered.
@@ -485,15 +497,6 @@ async fn read_token(keys: &StoredKeys, token: Timestamp) -> Outcome {
     }
 }
 
-/// Removes the lists of the revisions before a compacted one. What a failure leaves is removed by the next
-/// compaction.
-async fn remove_lists(keys: &StoredKeys, compacted: i64) {
-    let lists = KeyRange { start: names::revision(0), end: Some(names::revision(compacted)) };
-    if let Err(error) = keys.delete(lists).await {
-        warn!(%error, compacted, "lists of compacted revisions not removed");
-    }
-}
-
 /// Far enough in the future for requests of the writer itself.
 pub(super) fn later() -> Instant {
     Instant::now() + Duration::from_secs(60)
@@ -509,7 +512,7 @@ mod tests {
     use quorate_api::wire::proto::etcd::LeaseRevokeResponse;
     use quorate_base::env::clock::Clock;
     use quorate_base::types::shard::{Epoch, ShardDescriptor};
-    use quorate_base::types::{ReplicaId, ShardId};
+    use quorate_base::types::{KeyRange, ReplicaId, ShardId};
     use quorate_storage::engine::{Engine, MemoryEngine};
     use quorate_storage::machine::Applied;
     use quorate_storage::shard::{Seed, ShardMachine, Slots, seed};

@@ -4,23 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use futures::{FutureExt, Stream, StreamExt, stream};
+use futures::stream::BoxStream;
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use quorate_api::error::{Error, Result};
-use quorate_api::etcd::names;
-use quorate_api::etcd::names::{Change, Record};
+use quorate_api::etcd::names::Change;
 use quorate_api::etcd::watch::{Batch, Watch, canceled, compacted, created, event, not_created, progress};
 use quorate_api::wire::proto::etcd::watch_request::RequestUnion;
 use quorate_api::wire::proto::etcd::{Event, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse};
 use quorate_base::telemetry::traffic::OpenWatches;
-use quorate_base::types::request::ReadKind;
-use quorate_base::types::{KeyRange, Timestamp};
+use quorate_base::types::Timestamp;
 
 use crate::etcd::feed::{Deleted, Feed, Revision, Subscription};
-use crate::etcd::range::{Head, scan};
+use crate::etcd::range::Head;
 use crate::etcd::{EtcdApi, leader_checks};
 
 /// Watches of one stream. Further ones are refused.
@@ -260,15 +258,15 @@ impl WatchStream {
         let (mut batch, mut next) = (Batch::default(), from);
         let revisions = match self.feed.recent(from, head) {
             Some(recent) => recent,
-            None => self.stored(from, head).await?,
-        };
-        for revision in revisions {
-            // There are no gaps, so a missing number was compacted.
-            if revision.number != next {
-                return Err(Missing::Compacted);
+            None => {
+                let stored = self.api.lists_from(from, head).await?.ok_or(Missing::Compacted)?;
+                stored.into_iter().map(Arc::new).collect()
             }
-            let events = self.events(&watch, &revision).await?;
-            batch.add(events);
+        };
+        let mut events = self.events(&watch, &revisions);
+        for revision in &revisions {
+            let count = wanted(&watch, revision).count();
+            batch.add(events.by_ref().take(count).try_collect().await?);
             next += 1;
             if batch.is_full() {
                 break;
@@ -277,23 +275,17 @@ impl WatchStream {
         Ok((batch, next))
     }
 
-    /// The stored lists from a revision on, at least one. A replica on another node may not have them yet.
-    async fn stored(&self, from: i64, head: i64) -> Result<Vec<Arc<Revision>>, Missing> {
-        for read in [ReadKind::Follower, ReadKind::Linearizable] {
-            let lists = self.api.lists(from, head, read).await?;
-            if lists.first().is_some_and(|first| first.number == from) {
-                return Ok(lists.into_iter().map(Arc::new).collect());
-            }
-        }
-        Err(Missing::Compacted)
-    }
-
-    async fn events(&self, watch: &Watch, revision: &Arc<Revision>) -> Result<Vec<Event>, Missing> {
-        let wanted = revision.changes.iter().filter(|change| watch.wants(revision.number, change));
-        let reads: Vec<BoxFuture<'_, _>> =
-            wanted.map(|change| self.event(change, revision, watch.needs_previous).boxed()).collect();
-        let events: Vec<_> = stream::iter(reads).buffered(RECORDS_AT_ONCE).collect().await;
-        events.into_iter().collect()
+    /// The events of these revisions, in order.
+    fn events<'a>(
+        &'a self,
+        watch: &'a Watch,
+        revisions: &'a [Arc<Revision>],
+    ) -> BoxStream<'a, Result<Event, Missing>> {
+        let reads = revisions.iter().flat_map(move |revision| {
+            wanted(watch, revision)
+                .map(move |change| self.event(change, revision, watch.needs_previous).boxed())
+        });
+        stream::iter(reads).buffered(RECORDS_AT_ONCE).boxed()
     }
 
     async fn event(&self, change: &Change, revision: &Revision, previous: bool) -> Result<Event, Missing> {
@@ -333,18 +325,11 @@ impl WatchStream {
         key: &[u8],
         as_of: Option<Timestamp>,
     ) -> Result<(Option<KeyValue>, Timestamp), Missing> {
-        let range = KeyRange::of_key(&names::record(key));
-        let page = self.api.page(scan(range, 1, u32::MAX, as_of), Instant::now() + READ_MAX).await;
-        let page = page.map_err(|error| match error {
+        let (record, as_of) = self.api.record(key, as_of).await.map_err(|error| match error {
             Error::Invalid { .. } => Missing::Compacted,
             other => Missing::Unreadable(other),
         })?;
-        let Some(item) = page.items.into_iter().next() else {
-            return Ok((None, page.as_of));
-        };
-        let record: Result<Record, _> = names::decode("a record", &item.versioned.value);
-        let record = record.map_err(|error| Error::Internal(error.to_string()))?;
-        Ok((Some(record.into_message(key.to_vec().into())), page.as_of))
+        Ok((record.map(|record| record.into_message(key.to_vec().into())), as_of))
     }
 
     /// Ends a watch whose history is gone, and tells the client from which revision on a watch works.
@@ -404,6 +389,10 @@ impl WatchStream {
     }
 }
 
+fn wanted<'a>(watch: &'a Watch, revision: &'a Revision) -> impl Iterator<Item = &'a Change> {
+    revision.changes.iter().filter(|change| watch.wants(revision.number, change))
+}
+
 /// Ticks of which the first one comes after the interval.
 async fn ticks(every: Duration) -> tokio::time::Interval {
     let mut ticks = interval(every);
@@ -417,6 +406,7 @@ mod tests {
     use super::*;
     use crate::etcd::EtcdApis;
     use crate::host_cell::HostCell;
+    use quorate_api::etcd::names;
     use quorate_base::env::clock::Clock;
 
     #[tokio::test]

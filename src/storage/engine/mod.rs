@@ -105,10 +105,10 @@ pub enum Backlog {
 pub trait Engine: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
 
-    /// Whether gets often wait for the disk at present. Callers then read many keys at once, on other threads. No result may
-    /// depend on this.
-    fn is_slow(&self) -> bool {
-        false
+    /// The mean time of a get, if gets often wait for the disk at present. Callers then read many keys at once, on other
+    /// threads. No result may depend on this.
+    fn slow_read_time(&self) -> Option<Duration> {
+        None
     }
 
     /// Whether a get of this key will probably not wait for the disk.

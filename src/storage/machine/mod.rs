@@ -11,16 +11,14 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use quorate_base::env::disk_reads::EarlyReads;
 use quorate_base::types::log::LogEntry;
 use quorate_base::types::{Position, ReplicaId, ShardId};
 
 pub use membership::Membership;
 
-/// Reads a key only to bring it into the cache of the engine. No result depends on it.
-pub type EarlyRead = Box<dyn FnOnce() + Send>;
-
 /// Finds the reads with which applying these entries would wait for a slow disk. It does not block.
-pub type EarlyReads = Box<dyn Fn(&[LogEntry]) -> Vec<EarlyRead> + Send + Sync>;
+pub type FindEarlyReads = Box<dyn Fn(&[LogEntry]) -> EarlyReads + Send + Sync>;
 
 /// A failure of the engine or damaged stored data. It stops the replica: unlike a result, it does not occur
 /// on the other replicas, which may have applied the entry.
@@ -53,8 +51,8 @@ pub trait StateMachine: Send + 'static {
     fn apply(&mut self, entries: &[LogEntry]) -> Result<Vec<Bytes>, MachineError>;
 
     /// Lets the owner read many keys at once before [`StateMachine::apply`] reads them one by one.
-    fn early_reads(&self) -> EarlyReads {
-        Box::new(|_| Vec::new())
+    fn early_reads(&self) -> FindEarlyReads {
+        Box::new(|_| EarlyReads::default())
     }
 
     /// Why the last call of [`StateMachine::apply`] did not apply all entries.

@@ -22,11 +22,15 @@ use quorate_base::types::request::{KeyValue, StoredValue, Versioned};
 use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl};
 
 use crate::engine::overlay::View;
+use crate::engine::{EngineError, Pair};
 use crate::machine::MachineError;
 use crate::mvcc::history;
 use crate::mvcc::version::{Content, Header, Version};
 
-/// Result of a read. Transactions will add a third case, an undecided version.
+/// So many gets read fewer blocks of the engine than one scan.
+const CHUNKS_WITH_GETS_MAX: u32 = 4;
+
+/// Result of a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Seen {
     /// The key had no value at the timestamp.
@@ -137,8 +141,7 @@ pub fn scan<V: View + ?Sized>(
     let mut skipped = Skipped { range, reverse: limits.reverse, last: None, count: 0, most: None };
     let mut items: Vec<KeyValue> = Vec::new();
     let (mut bytes, mut ttls) = (0, BTreeMap::new());
-    let (start, end) = layout::family(slot, Family::Newest, range);
-    for (looked_at, pair) in view.scan(&start, &end, limits.reverse).enumerate() {
+    for (looked_at, pair) in newest_versions(view, slot, range, limits.reverse).enumerate() {
         let (location, record) = pair?;
         let is_full = items.len() >= limits.keys_max || looked_at >= limits.looks_max;
         // Scans skip mostly deleted keys. Their metadata is sufficient.
@@ -170,6 +173,22 @@ pub fn scan<V: View + ?Sized>(
     }
     skipped.end(None);
     Ok((ScanPage { items, ttls, rest: None }, skipped.most))
+}
+
+/// A scan of the engine uses no filters, and reads a block of each of its runs. So one key is read with a get.
+fn newest_versions<'a, V: View + ?Sized>(
+    view: &'a V,
+    slot: Slot,
+    range: &KeyRange,
+    reverse: bool,
+) -> Box<dyn Iterator<Item = Result<Pair, EngineError>> + 'a> {
+    if range.is_of_key() {
+        let engine_key = layout::newest(slot, &range.start);
+        let found = view.get(&engine_key).map(|record| record.map(|record| (engine_key, record)));
+        return Box::new(found.transpose().into_iter());
+    }
+    let (start, end) = layout::family(slot, Family::Newest, range);
+    view.scan(&start, &end, reverse)
 }
 
 /// The part of a range that remains if `key` is read next.
@@ -286,11 +305,16 @@ pub(super) fn read_chunks<V: View + ?Sized>(
     chunks: u32,
     bytes: usize,
 ) -> Result<Option<Bytes>, MachineError> {
-    let start = layout::chunk(slot, key, timestamp, 0);
-    let end = layout::chunk(slot, key, timestamp, chunks);
+    let engine_key = |chunk| layout::chunk(slot, key, timestamp, chunk);
     let mut value = Vec::with_capacity(bytes.min(VALUE_BYTES_MAX));
-    for chunk in view.scan(&start, &end, false) {
-        value.extend_from_slice(&chunk?.1);
+    if chunks <= CHUNKS_WITH_GETS_MAX {
+        for chunk in 0..chunks {
+            value.extend_from_slice(&view.get(&engine_key(chunk))?.unwrap_or_default());
+        }
+    } else {
+        for chunk in view.scan(&engine_key(0), &engine_key(chunks), false) {
+            value.extend_from_slice(&chunk?.1);
+        }
     }
     Ok((value.len() == bytes).then(|| Bytes::from(value)))
 }

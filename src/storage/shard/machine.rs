@@ -14,8 +14,8 @@ use quorate_base::types::{KeyRange, ReplicaId, ShardId, Timestamp};
 
 use crate::engine::{Batch, Engine};
 use crate::machine::{
-    Applied, EarlyReads, MachineError, Membership, Prerequisite, Received, SnapshotReceiver, SnapshotSource,
-    StateMachine,
+    Applied, FindEarlyReads, MachineError, Membership, Prerequisite, Received, SnapshotReceiver,
+    SnapshotSource, StateMachine,
 };
 use crate::mvcc::gc::Cursor;
 use crate::mvcc::{Floors, gc};
@@ -472,7 +472,7 @@ impl StateMachine for ShardMachine {
         Ok(answers)
     }
 
-    fn early_reads(&self) -> EarlyReads {
+    fn early_reads(&self) -> FindEarlyReads {
         let reader = self.reader.clone();
         Box::new(move |entries| reader.early_reads_for(entries))
     }

@@ -38,8 +38,6 @@ use crate::shard::walk::Walk;
 
 /// Most keys that one scan reads, including deleted ones.
 const SCAN_LOOKS_MAX: usize = 100_000;
-/// The same for a scan that must not take long.
-const BRIEF_SCAN_LOOKS_MAX: usize = 16;
 
 /// Why a read failed.
 #[derive(Debug, thiserror::Error)]
@@ -343,19 +341,18 @@ impl ShardReader {
     /// Reads a page of a range, which must be within the shard's range. The caller ensures that the replica
     /// is fresh enough. A page can be empty and still have a rest, if many keys are deleted.
     pub fn scan(&self, scan: &Scan) -> Result<ReadAt<ScanPage>, ReadError> {
-        self.scan_with(scan, SCAN_LOOKS_MAX)
+        self.scan_with(&*self.engine, scan, SCAN_LOOKS_MAX)
     }
 
-    /// Like [`ShardReader::scan`], but ends the page after a few deleted keys. So it takes no longer than a
-    /// [`get`](ShardReader::get) for a page of one key.
-    pub fn scan_briefly(&self, scan: &Scan) -> Result<ReadAt<ScanPage>, ReadError> {
-        self.scan_with(scan, BRIEF_SCAN_LOOKS_MAX)
-    }
-
-    fn scan_with(&self, scan: &Scan, looks_max: usize) -> Result<ReadAt<ScanPage>, ReadError> {
+    pub(super) fn scan_with<V: overlay::View + ?Sized>(
+        &self,
+        view: &V,
+        scan: &Scan,
+        looks_max: usize,
+    ) -> Result<ReadAt<ScanPage>, ReadError> {
         let as_of = scan.snapshot.as_ref().map(|snapshot| snapshot.as_of);
         let scope = Scope::Range(&scan.range);
-        self.read_stable(as_of, scope, |row, as_of| self.scan_slot_ranges(row, scan, looks_max, as_of))
+        self.read_stable(as_of, scope, |row, as_of| self.scan_slot_ranges(view, row, scan, looks_max, as_of))
     }
 
     /// Reads versions of a range, which must be within the shard's range.
@@ -461,8 +458,9 @@ impl ShardReader {
         }
     }
 
-    fn scan_slot_ranges(
+    fn scan_slot_ranges<V: overlay::View + ?Sized>(
         &self,
+        view: &V,
         row: &Row,
         scan: &Scan,
         looks_max: usize,
@@ -491,7 +489,7 @@ impl ShardReader {
                 let rest = Some(rest_of(scan, &slot_range.range));
                 return Ok(ScanPage { items, ttls, rest });
             }
-            let (page, deleted) = read::scan(&*self.engine, slot_range.slot, &slot_range.range, as_of, left)?;
+            let (page, deleted) = read::scan(view, slot_range.slot, &slot_range.range, as_of, left)?;
             if let Some(deleted) = deleted {
                 let mut changes = self.recent_changes();
                 // A snapshot may have replaced the slots since the row was fetched.

@@ -62,7 +62,7 @@ enum Stage {
 impl Source {
     /// Begins at the replica's position. No entry may be applied during this call.
     pub(crate) fn new(reader: &ShardReader) -> Result<Source, MachineError> {
-        let walk = Walk::begin(reader);
+        let walk = Walk::for_snapshot(reader);
         Ok(Source {
             reader: reader.clone(),
             writer: FrameWriter::default(),

@@ -30,6 +30,8 @@ use crate::shard::undecided;
 /// tests of this package have few keys, and need several groups too.
 const GROUP_KEYS_MAX: usize = if cfg!(test) { 256 } else { 4_096 };
 const GROUP_BYTES_MAX: u64 = 1024 * 1024;
+/// The groups of a snapshot are so many times larger. It has no pauses, so their searches limit its speed.
+const SNAPSHOT_GROUP_TIMES: usize = if cfg!(test) { 1 } else { 16 };
 
 /// Bytes after which a batch ends. One version with its chunks may exceed the limit.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -47,6 +49,8 @@ pub(crate) struct Walk {
     outcomes: VecDeque<Outcomes>,
     /// The groups that come before `keys`. More than one only after [`Walk::shorten`].
     groups: VecDeque<Group>,
+    /// The size of the next groups, as a multiple of the usual limits.
+    group_times: usize,
 }
 
 struct Outcomes {
@@ -100,10 +104,16 @@ impl Walk {
                 keys: slot_ranges.iter().cloned().collect(),
                 outcomes: slot_ranges.iter().map(Outcomes::of).collect(),
                 groups: VecDeque::new(),
+                group_times: 1,
                 row,
                 _pin: pin,
             };
         }
+    }
+
+    /// The same for a snapshot.
+    pub(crate) fn for_snapshot(reader: &ShardReader) -> Walk {
+        Walk { group_times: SNAPSHOT_GROUP_TIMES, ..Walk::begin(reader) }
     }
 
     /// Starts a walk over some keys, at a timestamp and a floor that all replicas can use.
@@ -184,7 +194,9 @@ impl Walk {
             return self.group_batch(group).map(Some);
         }
         if let Some(slot_range) = self.keys.pop_front() {
-            let group = self.next_group(slot_range, GROUP_KEYS_MAX, GROUP_BYTES_MAX)?;
+            let times = self.group_times;
+            let group =
+                self.next_group(slot_range, GROUP_KEYS_MAX * times, GROUP_BYTES_MAX * times as u64)?;
             self.groups.extend(group);
             return Ok(Some(Vec::new()));
         }

@@ -41,6 +41,7 @@ pub(super) const CONNECTIONS_REFUSED: &str = "quorate_connections_refused_total"
 pub(super) const CALLS_REFUSED: &str = "quorate_calls_refused_total";
 pub(super) const STREAM_REQUESTS: &str = "quorate_stream_requests_total";
 pub(super) const SLOW_DISK_READS: &str = "quorate_slow_disk_reads_total";
+pub(super) const ETCD_KEYS_COUNTED: &str = "quorate_etcd_keys_counted_total";
 pub(super) const CERTIFICATE_EXPIRES: &str = "quorate_certificate_expires_seconds";
 pub(super) const LOG_LINES_DROPPED: &str = "quorate_log_lines_dropped_total";
 pub(super) const BUILD_INFO: &str = "quorate_build_info";
@@ -277,6 +278,12 @@ pub(super) const DECLARED: &[Declared] = &[
         Kind::Counter,
         Unit::Count,
         "Keys that were read on threads of their own, because the disk was slow.",
+    ),
+    Declared(
+        ETCD_KEYS_COUNTED,
+        Kind::Counter,
+        Unit::Count,
+        "Keys that were read only to count them for etcd clients.",
     ),
     Declared(
         CERTIFICATE_EXPIRES,

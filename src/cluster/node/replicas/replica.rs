@@ -365,10 +365,15 @@ impl Replica {
         Box::pin(self.inner.disk_reads.run(move || reader.get(&key, at))).await
     }
 
+    /// If the disk is slow, brings these keys into the cache of the engine, many at once. Cancel-safe.
+    pub async fn read_early(&self, keys: &[Key]) {
+        self.inner.disk_reads.run_all(self.reader().early_reads(keys.iter())).await;
+    }
+
     /// The newest versions of several keys at one timestamp.
     pub async fn batch_get(&self, get: BatchGet) -> Result<(Vec<Option<StoredValue>>, Answered)> {
         self.ready(get.read).await?;
-        self.inner.disk_reads.run_all(self.reader().early_reads(get.keys.iter())).await;
+        self.read_early(&get.keys).await;
         let read_at = async |at| {
             let (reader, keys) = (self.reader().clone(), get.keys.clone());
             offload(move || reader.get_many(&keys, at)).await
@@ -458,13 +463,10 @@ impl Replica {
         read.map_err(|error| self.read_error(error))
     }
 
-    /// Reads a page on a thread for blocking work, unless it has only one key and a fast disk finds that at once.
+    /// Reads a page on a thread for blocking work, unless it has only one key that is found at once.
     async fn try_read_page(&self, scan: &Scan) -> Result<ReadAt<ScanPage>, ReadError> {
-        if (scan.keys_max == 1 || scan.range.is_of_key()) && !self.reader().is_slow() {
-            let read = self.reader().scan_briefly(scan)?;
-            if !read.value.items.is_empty() || read.value.rest.is_none() {
-                return Ok(read);
-            }
+        if let Some(read) = self.reader().try_scan(scan) {
+            return read;
         }
         let (reader, asked) = (self.reader().clone(), scan.clone());
         offload(move || reader.scan(&asked)).await

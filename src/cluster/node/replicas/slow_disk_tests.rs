@@ -74,8 +74,8 @@ impl Engine for SlowDisk {
         self.engine.get(key)
     }
 
-    fn is_slow(&self) -> bool {
-        true
+    fn slow_read_time(&self) -> Option<Duration> {
+        Some(Duration::from_millis(1))
     }
 
     fn scan<'a>(

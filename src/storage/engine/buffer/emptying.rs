@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread;
 
+use quorate_base::injected::is_injected;
 use quorate_base::types::Timestamp;
 
 use crate::engine::buffer::ended::{KeptFile, spans_of};
@@ -24,6 +25,8 @@ const LAYERS_GATHERED: usize = 4;
 const ENDED_AT_ONCE: usize = 256;
 /// Changes that a long batch inserts for each of its own, while the buffer is half full.
 const PACE: usize = 2;
+/// A batch with few changes is long too if its values have this size, as in a chunk of a snapshot.
+const LONG_BATCH_BYTES: usize = 48 * 1024;
 /// The keys that one thread reads before their insertion.
 const KEYS_PER_READER: usize = 8;
 
@@ -116,7 +119,7 @@ impl BufferedEngine {
     /// sled would wait for a slow disk once for each key, one after the other. These reads also show when the disk is
     /// fast again, which a deletion without gets would not.
     fn maybe_read_early(&self, changes: &[Change]) {
-        if !(self.below.reads_to_write() && self.is_slow()) {
+        if !self.below.reads_to_write() || self.slow_read_time().is_none() {
             return;
         }
         thread::scope(|scope| {
@@ -146,10 +149,14 @@ impl BufferedEngine {
             Insertion::Merged { last, .. } => (Arc::new(merged.without(*last)), self.emptied().up_to),
         };
         let completely = merged.first_file().map_or(up_to, |first| first - 1);
+        assert!(up_to >= self.emptied().up_to, "layer {up_to} was emptied after a later one");
+        assert!(
+            up_to <= self.durable.load(Ordering::Acquire),
+            "layer {up_to} was emptied before it was durable"
+        );
+        assert!(completely <= up_to, "file {completely} would be removed before its layer is emptied");
         let emptied = Emptied { completely, up_to };
-        let recorded = record(&*self.below, emptied);
-        recorded.map_err(|error| self.poison("insert changes of the buffer", error))?;
-        self.remove_files(completely, &kept)?;
+        self.record_and_remove_files(emptied, &kept)?;
         let has_too_much = merged.bytes() > self.options.merged_bytes;
         let excess = excess(&self.manifest().content().files, emptied, has_too_much);
         let mut layers = self.change_layers();
@@ -176,13 +183,20 @@ impl BufferedEngine {
         with_ended.map(open).collect()
     }
 
-    /// Removes the files up to number `last`, which the engine below has recorded, except those that are kept.
-    fn remove_files(&self, last: u64, kept: &[Arc<KeptFile>]) -> Result<(), EngineError> {
+    /// Stores the progress in the engine below, and removes the completely emptied files, except those that are kept.
+    fn record_and_remove_files(&self, emptied: Emptied, kept: &[Arc<KeptFile>]) -> Result<(), EngineError> {
+        let failed = |error| self.poison("insert changes of the buffer", error);
+        record(&*self.below, emptied).map_err(failed)?;
+        let last = emptied.completely;
         if last == self.emptied().completely {
+            // A kept file must not become a layer again at the next start. If its slot was cleared meanwhile, its ended
+            // versions would stay in the engine below for ever.
+            if kept.len() > self.layers().kept.len() && !is_injected("cleared-versions-return") {
+                self.below.flush().map_err(failed)?;
+            }
             return Ok(());
         }
-        let flushed = self.below.flush();
-        flushed.map_err(|error| self.poison("insert changes of the buffer", error))?;
+        self.below.flush().map_err(failed)?;
         let is_kept = |file: &Written| kept.iter().any(|kept| kept.written.number == file.number);
         self.remove_from_manifest(|file| file.number <= last && !is_kept(file), last)
     }
@@ -267,8 +281,10 @@ impl BufferedEngine {
 
     /// While the buffer is half full, a long batch inserts more changes than it adds. Memory is freed only at the end of an
     /// insertion, so a full buffer would stop all writes for many seconds.
-    pub(super) fn keep_pace(&self, changes: usize) -> Result<(), EngineError> {
-        for _ in 0..changes * PACE / INSERTED_AT_ONCE {
+    pub(super) fn keep_pace(&self, batch: &Batch) -> Result<(), EngineError> {
+        let bytes: usize = batch.changes.iter().filter_map(|(_, value)| value.as_ref()).map(Vec::len).sum();
+        let portions = batch.changes.len() * PACE / INSERTED_AT_ONCE;
+        for _ in 0..portions.max(usize::from(bytes >= LONG_BATCH_BYTES)) {
             if self.layers().bytes() < self.options.bytes / 2 || !self.insert_some(self.extent())? {
                 break;
             }

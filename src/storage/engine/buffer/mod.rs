@@ -343,8 +343,8 @@ impl Engine for BufferedEngine {
         }
     }
 
-    fn is_slow(&self) -> bool {
-        self.read_times.is_slow() || self.below.is_slow()
+    fn slow_read_time(&self) -> Option<Duration> {
+        self.read_times.slow_mean().max(self.below.slow_read_time())
     }
 
     fn has_in_memory(&self, key: &[u8]) -> bool {
@@ -401,7 +401,7 @@ impl Engine for BufferedEngine {
 
     fn write(&self, batch: Batch) -> Result<(), EngineError> {
         self.check()?;
-        self.keep_pace(batch.changes.len())?;
+        self.keep_pace(&batch)?;
         self.wait_for_memory()?;
         // The layer cannot be frozen while `layers` is locked.
         let layers = self.layers();

@@ -43,8 +43,9 @@ impl ReadTimes {
         self.mean_ns.store((mean_ns * (GETS_IN_MEAN - 1) + took_ns) / GETS_IN_MEAN, Relaxed);
     }
 
-    pub(super) fn is_slow(&self) -> bool {
-        Duration::from_nanos(self.mean_ns.load(Relaxed)) >= SLOW
+    /// The mean time of a get; `None` if the disk is fast.
+    pub(super) fn slow_mean(&self) -> Option<Duration> {
+        Some(Duration::from_nanos(self.mean_ns.load(Relaxed))).filter(|mean| *mean >= SLOW)
     }
 
     pub(super) fn is_recent(&self, key: KeyHash) -> bool {
@@ -71,14 +72,14 @@ mod tests {
     fn the_disk_is_slow_while_many_gets_of_cold_keys_wait() {
         let times = ReadTimes::new();
         times.add(key(0), Duration::from_secs(1));
-        assert!(!times.is_slow(), "one get is no proof");
+        assert!(times.slow_mean().is_none(), "one get is no proof");
         for cold in 1..20 {
             times.add(key(cold), FROM_DISK);
             (0..100).for_each(|_| times.add(key(0), CACHED));
         }
-        assert!(times.is_slow());
+        assert!(times.slow_mean().is_some());
         assert!(times.is_recent(key(0)) && !times.is_recent(key(20)));
         (20..200).for_each(|cold| times.add(key(cold), CACHED));
-        assert!(!times.is_slow());
+        assert!(times.slow_mean().is_none());
     }
 }

@@ -61,6 +61,11 @@ impl BufferedEngine {
             // The manifest found no space for its last change, but can have it. So the file must stay as it is.
             return manifest.change(|_| {});
         }
+        assert!(
+            layer.number > manifest.content().last,
+            "layer {} would replace a durable file",
+            layer.number
+        );
         let path = self.directory.join(file::name(layer.number));
         // An earlier attempt can have left a file.
         self.reserve.remove(&*self.files, &path)?;

@@ -53,7 +53,7 @@ fn the_next_job_of_a_queue_is_found_at_once_however_many_are_done() {
         let mut queue = Queue::new();
         let mut last = queue.write(0..=u8::MAX, true);
         for job in (0..=u8::MAX).map(|done| if reverse { u8::MAX - done } else { done }) {
-            let page = queue.applied().scan_briefly(&scan_at(KeyRange::ALL, last, 1, reverse));
+            let page = queue.applied().try_scan(&scan_at(KeyRange::ALL, last, 1, reverse)).unwrap();
             assert_eq!(page.unwrap().value.items.first().map(|item| &item.key), Some(&key(job)));
             last = queue.write(job..=job, false);
         }

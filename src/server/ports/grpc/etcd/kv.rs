@@ -61,7 +61,11 @@ impl Kv for EtcdService {
         &self,
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        let response = self.command(&request, EtcdCommand::compact(*request.get_ref())).await?;
+        let compaction = *request.get_ref();
+        let response = self.command(&request, EtcdCommand::compact(compaction)).await?;
+        if compaction.physical {
+            self.closing.run_until_cancelled(self.api.remove_lists(compaction.revision)).await;
+        }
         Ok(Response::new(CompactionResponse { header: self.api.header(response.header) }))
     }
 }
