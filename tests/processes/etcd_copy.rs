@@ -121,9 +121,9 @@ async fn leases(channel: &Channel) -> Vec<(i64, i64, Vec<Key>)> {
     leases
 }
 
-/// Enough keys for several pages.
+/// Enough keys for several pages and parts.
 async fn put_many(channel: &Channel) {
-    for batch in 0..3 {
+    for batch in 0..23 {
         let puts = (0..100).map(|at| {
             let put = PutRequest { key: format!("many/{batch}/{at}").into(), ..Default::default() };
             RequestOp { request: Some(Request::RequestPut(put)) }
@@ -171,7 +171,7 @@ async fn a_copy_follows_changes_and_keeps_revisions_versions_and_leases() {
     until("the change is copied", async || both.stored(followed.clone()).await.len() == 1).await;
     let last = put(old, "a", "last", 0).await;
     let (is_done, printed) = press_enter(copy).await;
-    let result = format!("305 keys and 3 leases at revision {last}; keyspace etcd is open");
+    let result = format!("2305 keys and 3 leases at revision {last}; keyspace etcd is open");
     assert!(is_done && printed.contains(&result) && !printed.contains("warning"), "{printed}");
 
     let (copied, original) = (all(new).await.unwrap(), all(old).await.unwrap());

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::sleep;
 
@@ -27,6 +28,7 @@ use quorate_base::types::keyspace::Keyspace;
 use quorate_base::types::{Key, KeyRange, Value};
 use quorate_client::Kv;
 
+use crate::etcd_copy::source::Part;
 use crate::etcd_copy::target::Target;
 
 pub use source::Source;
@@ -35,6 +37,8 @@ pub use source::Source;
 const UNUSED_REVISION: i64 = 1;
 /// Passes that begin again because the source has compacted their revision. Each has less to write than the one before.
 const PASSES_MAX: usize = 5;
+/// Parts of the source that are copied at once.
+const PARTS_AT_ONCE: usize = 4;
 /// Leases whose times are read at once.
 const LEASES_AT_ONCE: usize = 32;
 /// Responses of the watch that are written together.
@@ -104,16 +108,13 @@ pub struct EtcdCopy {
 
 impl EtcdCopy {
     /// Checks that all keys of the source fit, and then closes the keyspace for clients.
-    pub async fn begin(source: Source, kv: Kv, keyspace: Keyspace) -> Result<EtcdCopy, CopyError> {
+    pub async fn begin(mut source: Source, kv: Kv, keyspace: Keyspace) -> Result<EtcdCopy, CopyError> {
         let unused = Target::unused(kv, keyspace).await?;
         // A mistyped prefix would open an empty keyspace, which takes no further copy.
         if source.has_prefix() && source.head().await?.1 == 0 {
             return Err(CopyError::NoKeys);
         }
-        let mut pages = source.newest_pages(false);
-        while let Some(page) = pages.next().await? {
-            page.kvs.iter().try_for_each(check_size)?;
-        }
+        source.divide(check_size).await?;
         Ok(EtcdCopy { target: unused.close().await?, source })
     }
 
@@ -130,13 +131,49 @@ impl EtcdCopy {
 
     async fn try_pass(&self, progress: &mut impl FnMut(u64, u64)) -> Result<Pass, CopyError> {
         let (revision, expected) = self.source.head().await?;
+        let pass = self.copy_parts(revision, progress).await?;
+        match pass.keys == expected {
+            true => Ok(pass),
+            false => Err(CopyError::Different(format!("it has {} keys, not {expected}", pass.keys))),
+        }
+    }
+
+    async fn copy_parts(
+        &self,
+        revision: i64,
+        progress: &mut impl FnMut(u64, u64),
+    ) -> Result<Pass, CopyError> {
         let mut pass = Pass { revision, ..Pass::default() };
-        let mut pages = self.source.pages_at(revision);
-        // The ranges cover all keys, since an earlier copy may have had another prefix.
-        let mut start = Key::new();
+        let (mut parts, mut running) = (self.source.parts().iter(), FuturesUnordered::new());
+        loop {
+            while running.len() < PARTS_AT_ONCE
+                && let Some(part) = parts.next()
+            {
+                running.push(self.copy_part(part, revision));
+            }
+            match running.next().await {
+                Some(Ok((part, bytes))) => {
+                    progress(part.keys, bytes);
+                    pass.keys += part.keys;
+                    pass.attached.extend(part.attached);
+                }
+                Some(Err(error)) => {
+                    // Otherwise a write of another part could land during the next pass.
+                    while running.next().await.is_some() {}
+                    return Err(error);
+                }
+                None => return Ok(pass),
+            }
+        }
+    }
+
+    /// Also returns the size of its keys and values. The parts cover all keys, since an earlier copy may have had another prefix.
+    async fn copy_part(&self, part: &Part, revision: i64) -> Result<(Pass, u64), CopyError> {
+        let (mut pass, mut bytes) = (Pass { revision, ..Pass::default() }, 0);
+        let mut pages = self.source.pages(part, revision, false);
+        let mut start = part.range.start.clone();
         while let Some(page) = pages.next().await? {
-            let range = KeyRange { start, end: page.next.clone() };
-            let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+            let range = KeyRange { start, end: page.next.clone().or(part.range.end.clone()) };
             let records = page.kvs.iter().map(|kv| Ok((names::record(&kv.key), record(kv)?)));
             let records = records.collect::<Result<BTreeMap<_, _>, CopyError>>()?;
             self.target.align(&names::records(&range), &records).await?;
@@ -144,13 +181,10 @@ impl EtcdCopy {
             let leased = page.kvs.iter().filter(|kv| kv.lease != 0);
             pass.attached.extend(leased.map(|kv| (kv.lease, Key::copy_from_slice(&kv.key))));
             pass.keys += page.kvs.len() as u64;
-            progress(page.kvs.len() as u64, bytes as u64);
+            bytes += page.kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64).sum::<u64>();
             start = page.next.unwrap_or_default();
         }
-        match pass.keys == expected {
-            true => Ok(pass),
-            false => Err(CopyError::Different(format!("it has {} keys, not {expected}", pass.keys))),
-        }
+        Ok((pass, bytes))
     }
 
     /// Copies the changes after a revision, until it is dropped. Cancel-safe: see [`EtcdCopy::stop_following`].

@@ -1,4 +1,7 @@
 //! The keys of an etcd below a prefix, in pages.
+//!
+//! For each page, etcd counts all keys up to the end of the requested range. So the keys are read only once as a whole, which
+//! divides them into short **parts**. All later requests are for one part.
 
 use futures::stream::BoxStream;
 
@@ -6,12 +9,15 @@ use quorate_api::wire::etcd_source::{EtcdSource, SourceError};
 use quorate_api::wire::proto::etcd::{Event, KeyValue, RangeRequest, WatchCreateRequest};
 use quorate_base::types::{Key, KeyRange};
 
-/// Most keys in a page. etcd limits pages by keys only, so pages of large values get fewer.
-const PAGE_KEYS_MAX: i64 = 1_000;
+/// Most keys in a page, as for Kubernetes. etcd limits pages by keys only, so pages of large values get fewer.
+const PAGE_KEYS_MAX: i64 = 10_000;
 /// Keys in the first page, and after a page that was too long. So many of etcd's largest values fit into a response.
 const PAGE_KEYS_SAFE: i64 = 32;
 /// The size at which pages stop growing.
-const PAGE_BYTES: usize = 8 * 1024 * 1024;
+const PAGE_BYTES: usize = 16 * 1024 * 1024;
+/// A part ends with the key that reaches one of these limits.
+const PART_KEYS: usize = 1_000;
+const PART_BYTES: usize = 2 * 1024 * 1024;
 /// In the etcd API, the first key, and as the end of a range: no end.
 const ZERO: Key = Key::from_static(b"\0");
 
@@ -19,6 +25,14 @@ const ZERO: Key = Key::from_static(b"\0");
 pub struct Source {
     client: EtcdSource,
     prefix: Key,
+    /// In order. Together they have all keys, also those without the prefix.
+    parts: Vec<Part>,
+}
+
+/// A range that had few keys when the source was divided.
+pub(super) struct Part {
+    pub(super) range: KeyRange,
+    keys: usize,
 }
 
 pub(super) struct Page {
@@ -34,39 +48,71 @@ pub(super) struct Pages<'a> {
     request: Option<RangeRequest>,
 }
 
+impl Part {
+    const ALL: Part = Part { range: KeyRange::ALL, keys: 0 };
+}
+
 impl Source {
     /// An empty prefix selects all keys.
     pub fn new(client: EtcdSource, prefix: Key) -> Source {
-        Source { client, prefix }
+        Source { client, prefix, parts: vec![Part::ALL] }
     }
 
     pub(super) fn has_prefix(&self) -> bool {
         !self.prefix.is_empty()
     }
 
-    fn request(&self) -> RangeRequest {
-        let key = if self.prefix.is_empty() { ZERO } else { self.prefix.clone() };
-        let range_end = KeyRange::of_prefix(&self.prefix).end.unwrap_or(ZERO);
-        RangeRequest { key, range_end, ..Default::default() }
+    /// For the keys of a range that have the prefix.
+    fn request(&self, range: &KeyRange) -> RangeRequest {
+        let KeyRange { start, end } = KeyRange::of_prefix(&self.prefix).intersect(range);
+        let key = if start.is_empty() { ZERO } else { start };
+        RangeRequest { key, range_end: end.unwrap_or(ZERO), ..Default::default() }
     }
 
     /// The newest revision, and the number of keys in it.
     pub(super) async fn head(&self) -> Result<(i64, u64), SourceError> {
-        let counted = self.client.range(&RangeRequest { count_only: true, ..self.request() }).await?;
+        let counted =
+            self.client.range(&RangeRequest { count_only: true, ..self.request(&KeyRange::ALL) }).await?;
         Ok((counted.header.unwrap_or_default().revision, counted.count.unsigned_abs()))
     }
 
-    pub(super) fn pages_at(&self, revision: i64) -> Pages<'_> {
-        self.pages(RangeRequest { revision, ..self.request() })
+    /// Reads and checks all keys, and divides them into parts. Each page is of the newest revision at its time, so that no
+    /// compaction interferes.
+    pub(super) async fn divide<E: From<SourceError>>(
+        &mut self,
+        check: impl Fn(&KeyValue) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (mut parts, mut last, mut bytes) = (Vec::new(), Part::ALL, 0);
+        let mut pages = self.pages(&Part::ALL, 0, false);
+        while let Some(page) = pages.next().await? {
+            for kv in &page.kvs {
+                check(kv)?;
+                if last.keys >= PART_KEYS || bytes >= PART_BYTES {
+                    // A slice of the page would keep all its values in memory.
+                    let border = Key::copy_from_slice(&kv.key);
+                    let start = std::mem::replace(&mut last.range.start, border.clone());
+                    parts.push(Part { range: KeyRange { start, end: Some(border) }, keys: last.keys });
+                    (last.keys, bytes) = (0, 0);
+                }
+                last.keys += 1;
+                bytes += kv.key.len() + kv.value.len();
+            }
+        }
+        parts.push(last);
+        self.parts = parts;
+        Ok(())
     }
 
-    /// Each page is of the newest revision at its time, so that no compaction interferes.
-    pub(super) fn newest_pages(&self, keys_only: bool) -> Pages<'_> {
-        self.pages(RangeRequest { keys_only, ..self.request() })
+    pub(super) fn parts(&self) -> &[Part] {
+        &self.parts
     }
 
-    fn pages(&self, request: RangeRequest) -> Pages<'_> {
-        Pages { client: &self.client, request: Some(RangeRequest { limit: PAGE_KEYS_SAFE, ..request }) }
+    /// The keys of a part at a revision; 0 is the newest one at the time of each page.
+    pub(super) fn pages(&self, part: &Part, revision: i64, keys_only: bool) -> Pages<'_> {
+        // One page is enough, unless the part has grown.
+        let limit = PAGE_KEYS_SAFE + part.keys as i64;
+        let request = RangeRequest { revision, keys_only, limit, ..self.request(&part.range) };
+        Pages { client: &self.client, request: Some(request) }
     }
 
     /// The newest revision, and whether the keys have changed since a revision in which there were so many.
@@ -75,10 +121,12 @@ impl Source {
         if newest == revision || count != keys {
             return Ok((newest, count != keys));
         }
-        let mut pages = self.newest_pages(true);
-        while let Some(page) = pages.next().await? {
-            if page.kvs.iter().any(|kv| kv.mod_revision > revision) {
-                return Ok((newest, true));
+        for part in &self.parts {
+            let mut pages = self.pages(part, 0, true);
+            while let Some(page) = pages.next().await? {
+                if page.kvs.iter().any(|kv| kv.mod_revision > revision) {
+                    return Ok((newest, true));
+                }
             }
         }
         Ok((newest, false))
@@ -88,7 +136,7 @@ impl Source {
         &self,
         revision: i64,
     ) -> Result<BoxStream<'static, Result<Vec<Event>, SourceError>>, SourceError> {
-        let RangeRequest { key, range_end, .. } = self.request();
+        let RangeRequest { key, range_end, .. } = self.request(&KeyRange::ALL);
         let start_revision = revision + 1;
         self.client.watch(WatchCreateRequest { key, range_end, start_revision, ..Default::default() }).await
     }
