@@ -16,6 +16,7 @@ pub mod backup_prune;
 pub mod backup_choice;
 pub mod backup_verify;
 mod restore_as;
+mod restore_parts;
 mod restore_selection;
 pub mod restore;
 pub mod backup_run;

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::Args;
-use futures::stream::{StreamExt, TryStreamExt};
+use futures::stream::{SelectAll, StreamExt, TryStreamExt};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -40,9 +40,10 @@ use crate::commands::common::text;
 use crate::commands::copies::backup_choice::BackupArgs;
 use crate::commands::copies::backup_common::{check_files, problems, warn_of_hash_keyspace, with_ticks};
 use crate::commands::copies::restore_as::Renaming;
+use crate::commands::copies::restore_parts;
 use crate::commands::copies::restore_selection::Selection;
 
-/// Batches of about 1 MiB that are stored at the same time. They are neighbors, because engines store ascending keys faster.
+/// Batches of about 1 MiB that each part stores at the same time. They are neighbors, because engines store ascending keys faster.
 const BATCHES_AT_ONCE: usize = 8;
 /// A clock that is behind the backup is waited for, but not longer than this.
 const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(10);
@@ -340,7 +341,7 @@ impl<'a> Restore<'a> {
 
     /// Stores the records, and what must come after them.
     async fn store_all(&self, age: Duration, kv: &Kv, admin: &Admin) -> Result<Stored, Failure> {
-        let (stored, _) = self.records(Handling::Store(kv)).await?;
+        let (stored, _) = self.records_in(&self.split(admin).await, Handling::Store(kv)).await?;
         for keyspace in self.selection.etcd_keyspaces() {
             let created = admin.arrange(Arrangement::CreateKeyspace(keyspace.clone()), None).await;
             // Otherwise the first request of an etcd client creates it.
@@ -358,22 +359,48 @@ impl<'a> Restore<'a> {
         Ok(stored)
     }
 
+    /// The parts of the selected keys that are stored at the same time.
+    async fn split(&self, admin: &Admin) -> Vec<KeyRange> {
+        let (range, nodes) = (&self.selection.range, restore_parts::nodes(admin).await);
+        let parts = restore_parts::divide(range, &self.chain.files(range), nodes);
+        let stored = |KeyRange { start, .. }: &KeyRange| match &self.renaming {
+            Some(renaming) => renaming.key(start).ok(),
+            None => Some(start.clone()),
+        };
+        let starts: Vec<Key> = parts.iter().filter_map(stored).collect();
+        // Only the speed depends on it. Several parts on the same nodes are slower than one.
+        let is_spread =
+            starts.len() > 1 && restore_parts::spread(admin, &starts, nodes).await.unwrap_or(false);
+        if is_spread { parts } else { vec![range.clone()] }
+    }
+
     /// Reads and handles the selected records.
     async fn records(&self, handling: Handling<'_>) -> Result<(Stored, Progress<'a>), Failure> {
+        self.records_in(std::slice::from_ref(&self.selection.range), handling).await
+    }
+
+    /// The same for all parts of the selected range at once.
+    async fn records_in(
+        &self,
+        parts: &[KeyRange],
+        handling: Handling<'_>,
+    ) -> Result<(Stored, Progress<'a>), Failure> {
         let action = if matches!(handling, Handling::Store(_)) { "restored" } else { "read" };
-        let range = &self.selection.range;
-        let bytes = self.chain.files(range).full_bytes();
+        let bytes = self.chain.files(&self.selection.range).full_bytes();
         let progress = Mutex::new(Progress::start(&self.context.environment, action, Some(bytes)));
-        let window = Window::default();
-        let batches =
-            state::read(self.store, self.chain, range).map(|batch| self.batch(batch, handling, &window));
-        let stored =
-            batches.buffer_unordered(BATCHES_AT_ONCE).try_fold(Stored::default(), async |mut all, done| {
-                let (stored, records, file_bytes) = done;
-                progress.locked().advance(records, file_bytes);
-                all += stored;
-                Ok(all)
-            });
+        let windows: Vec<Window> = parts.iter().map(|_| Window::default()).collect();
+        let mut batches = SelectAll::new();
+        for (part, window) in parts.iter().zip(&windows) {
+            let read = state::read(self.store, self.chain, part);
+            batches.push(
+                read.map(move |batch| self.batch(batch, handling, window)).buffer_unordered(BATCHES_AT_ONCE),
+            );
+        }
+        let stored = batches.try_fold(Stored::default(), async |mut all, (stored, records, file_bytes)| {
+            progress.locked().advance(records, file_bytes);
+            all += stored;
+            Ok(all)
+        });
         let stored = with_ticks(stored, || progress.locked().advance(0, 0)).await;
         let progress = progress.into_inner().expect("nothing panics under this lock");
         progress.clear();
