@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shlex
+import signal
 import ssl
 import subprocess
 import time
@@ -21,6 +22,7 @@ NODES = (1, 2, 3)
 ADDRESSES = ["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.9"]
 WAIT_SECONDS = 240
 TOKEN = "administrator"
+MAPS = "/api/v1/namespaces/default/configmaps"
 
 Json = dict[str, Any]
 
@@ -36,15 +38,24 @@ def words_of(command: str) -> list[str]:
     return shlex.split(command.replace("\\\n", " "))
 
 
+def manual_store_flags() -> list[str]:
+    return words_of(block("kube-apiserver --etcd-servers"))[1:]
+
+
+def etcdctl(name: str) -> str:
+    files = f"--cacert certs/ca.crt --cert certs/{name}/tls.crt --key certs/{name}/tls.key"
+    return f"etcdctl --endpoints https://10.0.0.1:2379 {files}"
+
+
 def shell(commands: str) -> str:
     done = subprocess.run(["bash", "-euc", commands], capture_output=True, text=True, timeout=WAIT_SECONDS)
     assert done.returncode == 0, f"{commands}\n{done.stdout}{done.stderr}"
     return done.stdout
 
 
-def until(what: str, is_so: Callable[[], object]) -> None:
+def until(what: str, is_so: Callable[[], object], seconds: int = WAIT_SECONDS) -> None:
     """Errors of connections count as "not yet"."""
-    end, error = time.monotonic() + WAIT_SECONDS, None
+    end, error = time.monotonic() + seconds, None
     while time.monotonic() < end:
         try:
             if is_so():
@@ -52,7 +63,7 @@ def until(what: str, is_so: Callable[[], object]) -> None:
         except (OSError, HTTPException) as failure:
             error = failure
         time.sleep(0.3)
-    raise AssertionError(f"not within {WAIT_SECONDS} s: {what}; last error: {error}")
+    raise AssertionError(f"not within {seconds} s: {what}; last error: {error}")
 
 
 class Programs:
@@ -69,6 +80,16 @@ class Programs:
         process = self.running.pop(name)
         process.kill()
         process.wait()
+
+    @contextmanager
+    def silent(self, node: int) -> Iterator[None]:
+        """The machine of a node answers nothing."""
+        chain = f"chain input {{ type filter hook input priority 0; ip daddr 10.0.0.{node} drop; }}"
+        shell(f"nft 'table ip silence {{ {chain}; }}'")
+        self.running[f"n{node}"].send_signal(signal.SIGSTOP)
+        yield
+        shell("nft delete table ip silence")
+        self.running[f"n{node}"].send_signal(signal.SIGCONT)
 
     def start_node(self, node: int, *flags: str, serves_etcd: bool = True) -> None:
         *own, option, members = words_of(block("quorate serve"))
@@ -122,7 +143,7 @@ class ControlPlane:
         self.context.check_hostname, self.context.verify_mode = False, ssl.CERT_NONE
         Path("tokens").write_text(f"{TOKEN},admin,1,system:masters\n")
 
-    def start_api_server(self, store_flags: list[str] | None = None) -> None:
+    def start_api_server(self, store_flags: list[str] | None = None, seconds: int = WAIT_SECONDS) -> None:
         # Any key signs the tokens of service accounts.
         key = "certs/apiserver/tls.key"
         flags = f"""--bind-address=10.0.0.9 --advertise-address=10.0.0.9 --secure-port={self.port}
@@ -130,9 +151,9 @@ class ControlPlane:
             --service-account-issuer=https://issuer.test --service-account-signing-key-file={key}
             --service-account-key-file=certs/apiserver/tls.crt
             --disable-admission-plugins=TaintNodesByCondition,ServiceAccount""".split()
-        store_flags = store_flags or words_of(block("kube-apiserver --etcd-servers"))[1:]
+        store_flags = store_flags or manual_store_flags()
         self.programs.start(f"api-{self.port}", ["kube-apiserver", *store_flags, *flags])
-        until("the API server is ready", lambda: self.open("GET", "/readyz").read() == b"ok")
+        until("the API server is ready", lambda: self.open("GET", "/readyz").read() == b"ok", seconds)
 
     def kill_api_server(self) -> None:
         self.programs.kill(f"api-{self.port}")

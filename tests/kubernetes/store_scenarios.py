@@ -3,6 +3,7 @@
 import base64
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -11,12 +12,16 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from store_gigabytes import gigabytes
 from store_programs import (
     ADDRESSES,
+    MAPS,
     NODES,
     ControlPlane,
     Programs,
     block,
+    etcdctl,
+    manual_store_flags,
     programs_in,
     shell,
     until,
@@ -24,7 +29,6 @@ from store_programs import (
     words_of,
 )
 
-MAPS = "/api/v1/namespaces/default/configmaps"
 SECRETS = "/api/v1/namespaces/default/secrets"
 PODS = "/api/v1/namespaces/default/pods"
 EVENTS = "/api/v1/namespaces/default/events"
@@ -140,11 +144,6 @@ def move(programs: Programs) -> None:
     until("the event has expired with its lease", lambda: "expiring" not in plane.names(EVENTS))
 
 
-def etcdctl(name: str) -> str:
-    files = f"--cacert certs/ca.crt --cert certs/{name}/tls.crt --key certs/{name}/tls.key"
-    return f"etcdctl --endpoints https://10.0.0.1:2379 {files}"
-
-
 def shared_keyspace(programs: Programs) -> None:
     programs.start_nodes()
     shell(block("admin="))
@@ -161,6 +160,50 @@ def shared_keyspace(programs: Programs) -> None:
         for request in (f"get {key}", "get --prefix /", f"put {key} x", f"del {key}", f"watch --rev 1 {key}"):
             said = shell(f"! timeout 20 {etcdctl(name)} {request} 2>&1")
             assert "permission denied" in said, f"{request}: {said}"
+
+
+def overrides(programs: Programs) -> None:
+    """Pods move to their own keyspace. Then the node of the API server is silent, killed, or has no data."""
+    domain = "etcd.example.com"
+    Path("hosts").write_text("".join(f"10.0.0.{node} pods.{domain} events.{domain}\n" for node in NODES))
+    names = " ".join(f"'n{node}=10.0.0.{node},*.{domain}'" for node in NODES)
+    shell(f"mount --bind hosts /etc/hosts; rm -r certs/n?; quorate cert node {names}")
+    flags = {node: [f"--etcd-domain={domain}", f"--labels=node=n{node}"] for node in NODES}
+    for node in NODES:
+        programs.start_node(node, *flags[node])
+    wait_for_nodes()
+    plane = ControlPlane(programs)
+    plane.start_api_server()
+    plane.start_controllers()
+    deploy(plane, "before")
+    before = plane.get(PODS)["items"]
+    plane.kill_api_server()
+    shell(block("for name in pods") + block("files="))
+    store_flags = manual_store_flags() + words_of(block("--etcd-servers-overrides"))
+    plane.start_api_server(store_flags)
+    assert plane.get(PODS)["items"] == before
+
+    def write_to_all(name: str) -> None:
+        plane.create(MAPS, name)
+        plane.create(EVENTS, name, involvedObject={"kind": "Pod", "namespace": "default", "name": "any"})
+        deploy(plane, name)
+
+    with programs.silent(1):
+        write_to_all("silent")
+    wait_for_nodes()
+    programs.kill("n2")
+    write_to_all("killed")
+    programs.start_node(2, *flags[2])
+    wait_for_nodes()
+    shell(f"quorate rule set '' --replicas 1 --require node=n3 {AS_NODE}")
+    until("only n3 has replicas", lambda: not re.search(r"\bn[12]\b", shell(f"quorate shard list {AS_NODE}")))
+    write_to_all("remote")
+    assert (len(plane.names(PODS)), plane.names(MAPS)) == (12, ["killed", "remote", "silent"])
+    for resource in ("pods", "events"):
+        keys = f"get --prefix /registry/{resource}/default/remote --keys-only"
+        assert "remote" in shell(f"{etcdctl('n1').replace('10.0.0.1', f'{resource}.{domain}')} {keys}")
+    assert shell(f"{etcdctl('n1')} get --prefix /registry/pods/") == ""
+    shell("umount /etc/hosts")
 
 
 def kubeadm(programs: Programs) -> None:
@@ -182,13 +225,13 @@ def kubeadm(programs: Programs) -> None:
         programs.kill_nodes()
 
 
-SCENARIOS = [kubeadm, killed_nodes, move, shared_keyspace, restore, many_secrets]
+SCENARIOS = [kubeadm, killed_nodes, move, shared_keyspace, overrides, restore, many_secrets]
 
 
 def main() -> None:
     shell("ip link set lo up" + "".join(f"; ip address add {address}/32 dev lo" for address in ADDRESSES))
-    for scenario in SCENARIOS:
-        if scenario.__name__ in sys.argv[1:] or len(sys.argv) == 1:
+    for scenario in [*SCENARIOS, gigabytes]:
+        if scenario.__name__ in sys.argv[1:] or (len(sys.argv) == 1 and scenario in SCENARIOS):
             began = time.monotonic()
             with tempfile.TemporaryDirectory() as top, programs_in(Path(top, "test")) as programs:
                 scenario(programs)
