@@ -29,6 +29,7 @@ use quorate_cluster::node::replicas::origin::Origin;
 use quorate_cluster::node::routing::keyspaces;
 use quorate_cluster::placement::{PlacementAnswer, PlacementCommand, machine};
 use quorate_cluster::raft;
+use quorate_server::ports::http_api;
 use quorate_server::start::config;
 use quorate_server::start::options::{Addresses, InitialCluster};
 use quorate_storage::engine::format::Segment;
@@ -39,6 +40,7 @@ use quorate_storage::mvcc::version::Header;
 use quorate_storage::shard::command::Answer;
 use quorate_storage::shard::{Command, Row, Slots, apply_write, snapshot};
 use quorate_storage::wal;
+use quorate_tools::backup;
 use quorate_tools::commands::admin::rule_file;
 use quorate_tools::commands::common::global::{parse_cluster, parse_time};
 use quorate_tools::commands::common::records::{Line, Record};
@@ -86,12 +88,17 @@ pub const DECODERS: &[Decoder] = &[
     decoder("keyspaces", read_keyspaces),
     decoder("access", read_access),
     decoder("kv message", wire::decode_any::kv),
+    decoder("stream message", wire::decode_any::stream),
     decoder("cluster message", wire::decode_any::cluster),
     decoder("admin message", wire::decode_any::admin),
     decoder("placement message", wire::decode_any::placement),
     decoder("transport message", wire::decode_any::transport),
     decoder("error message", wire::decode_any::error),
     decoder("etcd json message", wire::decode_any::etcd_json),
+    decoder("http query", http_api::decode_any::query),
+    decoder("http write", http_api::decode_any::write),
+    decoder("backup manifest", backup::decode_any::manifest),
+    decoder("backup key file", backup::decode_any::key_file),
     decoder("config", read_config),
     Decoder { name: "import line", read: read_line },
     Decoder { name: "argument", read: read_argument },

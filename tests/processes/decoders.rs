@@ -23,6 +23,7 @@ use std::{fs, panic};
 
 use bytes::Bytes;
 use prost::Message;
+use quorate::backup::decode_any::SAMPLE_KEY;
 use quorate::cli::decoders;
 use quorate::cli::decoders::Decoder;
 use quorate::codec::frame::{FrameKind, FrameReader, FrameWriter};
@@ -43,6 +44,7 @@ use quorate::types::{
     ClusterId, GroupId, Incarnation, Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId,
     Timestamp,
 };
+use quorate::wire::batch::RequestBatch;
 use quorate::wire::proto::v1;
 use quorate::wire::status::to_detail;
 use quorate::{placement, shard};
@@ -315,6 +317,19 @@ fn checked(mut bytes: Vec<u8>) -> Vec<u8> {
 const TEXTS: &[(&str, &str)] = &[
     ("config", "name = \"n1\"\ndata_dir = \"/tmp/n1\"\nlog = \"info\"\n"),
     ("config", ""),
+    ("backup key file", SAMPLE_KEY),
+    ("backup manifest", include_str!("../../src/tools/backup/manifest_1_changes.json")),
+    ("backup manifest", include_str!("../../src/tools/backup/manifest_1_encrypted.json")),
+    ("http query", "prefix=a+b%2B%FF&keyspace=orders&max_staleness_ms=5"),
+    ("http query", "start=a&end=b&follower"),
+    (
+        "http write",
+        r#"{"conditions":[{"key":"a","value":"1"}],"operations":[{"add":{"key":"b","amount":1}}]}"#,
+    ),
+    (
+        "http write",
+        r#"{"conditions":[{"no_other_keys":{"prefix":"a"}}],"operations":[{"put":{"key":"a","value":""}}]}"#,
+    ),
     ("import line", "{\"key\":\"a\",\"value\":\"b\"}"),
     ("etcd json message", "{\"create_request\":{\"key\":\"YQ==\",\"start_revision\":\"5\",\"filters\":[1]}}"),
     (
@@ -430,6 +445,18 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
         request_id: id,
         ..Default::default()
     };
+    let mut with_range = write.clone();
+    let range = v1::KeyRange { start: "k".into(), end: "l".into() };
+    with_range
+        .conditions
+        .push(v1::Condition { key: Bytes::new(), must: Some(v1::condition::Must::NoOtherKeys(range)) });
+    let kinds =
+        [v1::numbered_request::Kind::Put(put.clone()), v1::numbered_request::Kind::Write(with_range.clone())];
+    let batch = RequestBatch::of(kinds.map(|kind| v1::NumberedRequest {
+        number: 1,
+        kind: Some(kind),
+        ..Default::default()
+    }));
     let scan = v1::ScanRequest {
         range: Some(v1::KeyRange { start: key.clone(), end: Bytes::from_static(b"b") }),
         limit: 10,
@@ -475,6 +502,8 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
     let mut samples = vec![
         ("kv message", put.encode_to_vec()),
         ("kv message", write.encode_to_vec()),
+        ("kv message", with_range.encode_to_vec()),
+        ("stream message", batch.encode_to_vec()),
         ("kv message", scan.encode_to_vec()),
         ("kv message", keys.encode_to_vec()),
         ("transport message", entries.encode_to_vec()),

@@ -5,10 +5,8 @@ use prost::Message;
 
 use quorate_base::types::RequestId;
 
-use crate::wire::batch::EncodedRequest;
-use crate::wire::convert::{
-    access, admin, cluster, etcd, history, kv, placement, recovery, required, transport,
-};
+use crate::wire::batch::{Encoded, EncodedRequest, RequestBatch};
+use crate::wire::convert::{access, admin, cluster, etcd, history, kv, placement, recovery, transport};
 use crate::wire::etcd_json::JsonMethod;
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::append_frame::Body;
@@ -47,7 +45,6 @@ const KV: &[Reader] = &[
     |bytes| read(bytes, kv::follow_of),
     |bytes| read(bytes, kv::followed_of),
     |bytes| read(bytes, kv::watch_of),
-    |bytes| read(bytes, |message: EncodedRequest| required("kind", message.kind)),
 ];
 
 const CLUSTER: &[Reader] = &[
@@ -137,6 +134,25 @@ pub fn kv(bytes: &[u8]) -> bool {
     any(KV, bytes)
 }
 
+/// Decodes a message of the stream `Kv.Requests`, with each of its requests.
+pub fn stream(bytes: &[u8]) -> bool {
+    let is_valid =
+        |request: Bytes| match EncodedRequest::decode(request).ok().and_then(|request| request.kind) {
+            Some(
+                Encoded::Get(call)
+                | Encoded::BatchGet(call)
+                | Encoded::Put(call)
+                | Encoded::Delete(call)
+                | Encoded::Write(call)
+                | Encoded::Follow(call),
+            ) => kv(&call),
+            Some(Encoded::Cancel(_)) => true,
+            None => false,
+        };
+    codec::decode::<RequestBatch>(Bytes::copy_from_slice(bytes))
+        .is_ok_and(|batch| batch.requests.into_iter().all(is_valid))
+}
+
 /// Decodes a message of `Cluster`.
 pub fn cluster(bytes: &[u8]) -> bool {
     any(CLUSTER, bytes)
@@ -171,7 +187,7 @@ pub fn etcd_json(bytes: &[u8]) -> bool {
 /// Decodes all of them.
 #[cfg(test)]
 pub(crate) fn everything(bytes: &[u8]) {
-    for read in [kv, cluster, admin, placement, transport, error, etcd_json] {
+    for read in [kv, stream, cluster, admin, placement, transport, error, etcd_json] {
         read(bytes);
     }
 }

@@ -7,7 +7,7 @@ pub mod accept;
 pub mod request_budget;
 pub mod endpoint;
 pub mod grpc;
-mod http_api;
+pub mod http_api;
 mod etcd_json;
 
 use std::future::{Ready, ready};

@@ -107,12 +107,11 @@ fn clear_part(manifest: &Manifest) -> Manifest {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backup::decode_any::SAMPLE_KEY;
     use crate::backup::manifest::NEEDS_ENCRYPTION;
 
-    const KEY: &str = "QUORATE-BACKUP-KEY-d9e809db-BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc";
-
     fn manifest() -> (Manifest, Keys) {
-        let keys = Keys::parse(KEY).unwrap();
+        let keys = Keys::parse(SAMPLE_KEY).unwrap();
         let clear = Manifest::decode(include_bytes!("manifest_1.json")).unwrap();
         let key = keys.newest().map(|key| key.id().to_owned());
         (Manifest { key, needs: vec![NEEDS_ENCRYPTION.to_owned()], ..clear }, keys)

@@ -17,6 +17,7 @@ pub mod keys;
 pub mod recovery;
 pub mod manifest;
 pub mod envelope;
+pub mod decode_any;
 pub mod catalog;
 pub mod schedule;
 mod directory;

@@ -7,6 +7,7 @@ mod refusal;
 mod query;
 mod scan;
 mod write_body;
+pub mod decode_any;
 mod watch_lines;
 mod routes;
 mod connections;
