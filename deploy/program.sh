@@ -32,6 +32,8 @@ build_program() {
         cargo build --locked --bin quorate --profile "$profile" --target "$host" --target-dir target
     if [ "$profile" = dev ]; then profile=debug; fi
     binary=target/$host/$profile/quorate
+    ! grep --quiet QUORATE_INJECTED "$binary" || fail "$binary contains the injected faults of the tests; nothing was written." \
+        "Remove --cfg quorate_injected from the flags of the compiler"
 
     # Older versions load their resolver from shared libraries, even in a static binary.
     if [[ $host == *-gnu* && $(getconf GNU_LIBC_VERSION) =~ ^glibc\ 2\.([0-9]+) ]] && ((BASH_REMATCH[1] < 34)); then

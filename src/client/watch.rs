@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Advice, Error, Result};
 use quorate_api::wire::request::{KeyRequest, KeyResponse, Page};
+use quorate_base::injected::is_injected;
 use quorate_base::types::read::{ConsistentSnapshot, Scan, WatchShard, WatchStart, WatchedShard};
 use quorate_base::types::request::{KeyVersion, ReadKind};
 use quorate_base::types::{Key, KeyRange, Timestamp};
@@ -269,7 +270,9 @@ impl Watch {
 
     fn add(&mut self, parts: Vec<Part>) {
         for part in parts {
-            if let State::Begun(at) = part.state {
+            if let State::Begun(at) = part.state
+                && !is_injected("watch-without-one-start")
+            {
                 self.start = self.start.max(at);
                 if let Some(held) = &mut self.held {
                     held.push(part);

@@ -13,6 +13,7 @@ use quorate_api::wire::request::{
     AdminRequest, Audience, Call, InternalRequest, KeyRequest, Request, Response, RoutingRequest,
     TypedRequest,
 };
+use quorate_base::injected::is_injected;
 use quorate_base::types::{GroupId, Key, NodeId};
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::routing::routes::Target;
@@ -75,7 +76,9 @@ impl Host {
             Local::OrAtLeader(answer) | Local::Final(answer) => return answer,
         };
         match self.forward_to_leader(&replica, leader, request(), context.until).boxed().await {
-            Err(refusal) if is_outdated(replica.group(), &refusal) => {
+            Err(refusal)
+                if is_outdated(replica.group(), &refusal) && !is_injected("outdated-replica-followed") =>
+            {
                 self.router
                     .refused(Target { shard: replica.group().id().as_shard(), node: leader }, &refusal);
                 self.forward_by_key(key, request(), context.until).boxed().await

@@ -16,10 +16,7 @@ use quorate_api::wire::request::{
 };
 use quorate_base::env::tasks::offload;
 use quorate_base::types::node::{DiskSpace, Identity, JoiningNode, Member};
-use quorate_base::types::report::{
-    EXPIRING_COUNTER_FEATURE_LEVEL, FEATURE_LEVEL_MIN, HOLD_FEATURE_LEVEL, LIMITS_FEATURE_LEVEL, RELEASE_MIN,
-    TRANSACTION_FEATURE_LEVEL, TTL_FEATURE_LEVEL,
-};
+use quorate_base::types::report::{FEATURE_LEVEL_MIN, RELEASE_MIN};
 use quorate_base::types::request::{Mutation, Write, WriteKind};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::transaction::{Prepare, Step};
@@ -134,27 +131,10 @@ impl Host {
         self.check_space_of(replica, needed)
     }
 
-    /// Rejects a write that some nodes cannot apply yet, see [`Members::all_support`].
-    pub fn check_supported(&self, write: &Write) -> Result<()> {
-        let mut needed = write.operations().iter().filter_map(|operation| match operation {
-            Mutation::Put { .. } | Mutation::Delete { .. } => None,
-            Mutation::Add { .. } => Some((TRANSACTION_FEATURE_LEVEL, "adding to a number")),
-            Mutation::PutWithTtl { .. } => Some((TTL_FEATURE_LEVEL, "a time to live")),
-            Mutation::AddWithTtl { .. } => {
-                Some((EXPIRING_COUNTER_FEATURE_LEVEL, "a counter with a time to live"))
-            }
-        });
-        match needed.find(|(level, _)| !self.members.all_support(*level)) {
-            Some((_, what)) => Err(not_supported(what)),
-            None => Ok(()),
-        }
-    }
-
     /// The full keyspaces in which a write needs more space, as far as the values in this replica show.
     pub(super) fn growth<'a>(&self, replica: &Replica, write: &'a Write) -> Vec<Growth<'a>> {
         let full = self.fair_use.full_keyspaces_of(write.operations());
-        // A node of an earlier release could not pass the error on.
-        if full.is_empty() || !self.members.all_support(LIMITS_FEATURE_LEVEL) {
+        if full.is_empty() {
             return Vec::new();
         }
         // A standby stores whatever its source has.
@@ -316,9 +296,6 @@ impl Host {
     /// Keeps the history of a shard that this node leads.
     pub async fn hold_history(&self, replica: &Replica, from: Timestamp) -> Result<ShardDescriptor> {
         replica.group().leading()?;
-        if !self.members.all_support(HOLD_FEATURE_LEVEL) {
-            return Err(not_supported("a longer history"));
-        }
         self.check_space_of(replica, DiskSpace::Enough)?;
         replica.hold_history(from).await
     }
@@ -448,9 +425,4 @@ fn needed_by(operations: &[Mutation]) -> DiskSpace {
         true => DiskSpace::Enough,
         false => DiskSpace::Low,
     }
-}
-
-/// The error for a feature whose level not all nodes have reported.
-pub(super) fn not_supported(what: &str) -> Error {
-    Error::unavailable(what, "not all nodes are known to support it; upgrade them, then retry")
 }

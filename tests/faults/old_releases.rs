@@ -7,7 +7,7 @@ use quorate::commands::common::failure::EXIT_BAD_INPUT;
 use quorate::testkit::processes::{TOKEN, free_ports};
 use tokio::time::timeout;
 
-use crate::support::{READY, Rig, command, run};
+use crate::support::{READY, Rig, command, run, try_run, until};
 use crate::upgrade::{check_commands, earlier_program};
 
 const ALL: [usize; 3] = [0, 1, 2];
@@ -44,7 +44,7 @@ async fn a_node_is_refused_unchanged_until_all_nodes_are_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_down_is_found_by_joining_nodes_and_stops_no_upgraded_one() {
+async fn a_node_that_was_down_is_refused_until_it_is_upgraded() {
     let Some(earlier) = earlier_program() else {
         return;
     };
@@ -60,13 +60,21 @@ async fn a_node_that_was_down_is_found_by_joining_nodes_and_stops_no_upgraded_on
     rig.ready(&[0, 1]).await;
     rig.processes.use_binary(&earlier);
     rig.processes.start(2).unwrap();
-    rig.ready(&ALL).await;
+    let advice = "n3 is unavailable: it runs a release from before 8c7a7db; stop it";
+    until("all nodes log the refusal", async || {
+        ALL.iter().all(|node| rig.processes.log(*node).contains(advice))
+    })
+    .await;
 
     rig.processes.use_binary(this);
     rig.processes.terminate(0, READY).await.unwrap();
     rig.processes.start(0).unwrap();
-    rig.ready(&ALL).await;
-    assert!(rig.processes.log(0).contains("from before 8c7a7db"), "{}", rig.processes.log(0));
+    rig.ready(&[0, 1]).await;
+    run(&rig.processes.client_address(0), "put greeting hello --ttl 1h").await;
+    rig.processes.kill(1).unwrap();
+    try_run(&rig.processes.client_address(0), "put other 1 --timeout 3s")
+        .await
+        .expect_err("n3 counts for a majority");
 
     // It names only an upgraded node.
     let mut joining = command("", "serve --name n4");
@@ -79,4 +87,9 @@ async fn a_node_that_was_down_is_found_by_joining_nodes_and_stops_no_upgraded_on
     let output = timeout(READY, joining.output()).await.expect("n4 has joined").unwrap();
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(log.contains(&rig.processes.node_address(2)) && log.contains("8c7a7db first"), "{log}");
+
+    rig.processes.kill(2).unwrap();
+    rig.processes.start(2).unwrap();
+    rig.ready(&[0, 2]).await;
+    assert_eq!(run(&rig.processes.client_address(2), "get greeting").await.trim(), "hello");
 }

@@ -4,16 +4,13 @@
 //! the file systems down without flushing their journals, kills the processes and mounts the disks again.
 //! Data that was only in the page cache is lost. Copying the directory of a running node would not test this,
 //! since the copy includes the page cache.
-//!
-//! `tests/power-cut-must-fail` removes the two sync barriers from the program, runs this test and checks that
-//! it detects lost data.
 
 #![allow(clippy::unwrap_used)]
 
 use crate::support;
 
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
@@ -23,8 +20,6 @@ use support::{FJALL, READY, Rig, SLED};
 
 const ROUNDS: u64 = 20;
 const FEW_ROUNDS: u64 = 3;
-/// Trials of a program without a barrier. Each begins with empty disks.
-const TRIALS: u64 = 8;
 
 /// The reason why power cuts cannot be tested here, or `None`. With `QUORATE_REQUIRE_LOOP_DEVICES`, the test
 /// fails instead.
@@ -85,14 +80,9 @@ fn whole_records(file: &Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn power_cuts_of_all_nodes_lose_no_acknowledged_write() {
-    if cannot_run("three_nodes") {
-        return;
+    if !cannot_run("three_nodes") {
+        cut_repeatedly(tempfile::tempdir().unwrap().path(), SLED).await;
     }
-    let directory = tempfile::tempdir().unwrap();
-    if let Ok(binary) = std::env::var("QUORATE_WITHOUT_BARRIER") {
-        return count_losses(&PathBuf::from(binary), directory.path()).await;
-    }
-    cut_repeatedly(directory.path(), SLED).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,7 +93,7 @@ async fn fjall_loses_no_acknowledged_write_either() {
 }
 
 async fn cut_repeatedly(directory: &Path, engine: &str) {
-    let mut site = NodesWithDisks::new(Path::new(env!("CARGO_BIN_EXE_quorate")), directory, engine);
+    let mut site = NodesWithDisks::new(directory, engine);
     let mut rounds = Vec::new();
     for round in 0..support::rounds(ROUNDS, FEW_ROUNDS) {
         // Before every other power cut, a checkpoint allows the log to be compacted.
@@ -114,25 +104,6 @@ async fn cut_repeatedly(directory: &Path, engine: &str) {
         println!("power cut {round}: {answers}");
         answers.check(&site.rig.nodes).await.unwrap_or_else(|lost| panic!("after all power cuts: {lost}"));
     }
-}
-
-/// A program without a barrier must lose data. Otherwise the method detects nothing.
-async fn count_losses(binary: &Path, directory: &Path) {
-    let mut lost = 0;
-    for trial in 0..TRIALS {
-        let directory = directory.join(trial.to_string());
-        fs::create_dir(&directory).unwrap();
-        let mut site = NodesWithDisks::new(binary, &directory, SLED);
-        match site.round(trial, true).await {
-            Ok(answers) => println!("trial {trial}: {answers}, none lost"),
-            Err(what) => {
-                lost += 1;
-                println!("trial {trial}: {what}");
-            }
-        }
-    }
-    println!("{lost} of {TRIALS} power cuts lost data");
-    assert!(lost > 0, "no data was lost without the barrier");
 }
 
 async fn busy(writers: &Workload, count: u64, what: &str) -> Result<(), String> {
@@ -149,7 +120,8 @@ struct NodesWithDisks {
 }
 
 impl NodesWithDisks {
-    fn new(binary: &Path, directory: &Path, engine: &str) -> NodesWithDisks {
+    fn new(directory: &Path, engine: &str) -> NodesWithDisks {
+        let binary = Path::new(env!("CARGO_BIN_EXE_quorate"));
         let names = ["n1", "n2", "n3"].into_iter();
         let disks = names.map(|name| Disk::new(directory, name).unwrap());
         let disks = disks.collect();

@@ -212,10 +212,10 @@ async fn stop_empty(rig: &mut Rig, node: usize) {
         let ended = rig.processes.terminate(node, READY).await.unwrap();
         assert_eq!(ended.code(), Some(0));
         let left = keys_on_disk(rig, node);
-        if left == 0 {
+        if left.is_empty() {
             return;
         }
-        assert!(tokio::time::Instant::now() < deadline, "n{} has {left} keys", node + 1);
+        assert!(tokio::time::Instant::now() < deadline, "n{} still has {left:?}", node + 1);
         rig.processes.start(node).unwrap();
         rig.ready(&[node]).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -223,11 +223,11 @@ async fn stop_empty(rig: &mut Rig, node: usize) {
 }
 
 /// Keys of shards that are stored on a stopped node.
-fn keys_on_disk(rig: &Rig, node: usize) -> usize {
+fn keys_on_disk(rig: &Rig, node: usize) -> Vec<String> {
     let path = rig.processes.data(node).join("engine");
     let options = disk::Options { cache_bytes: 16 << 20 };
     let engine: Arc<dyn Engine> =
         Arc::new(BufferedEngine::on_disk(&path, &options, &buffer::Options::default()).unwrap());
     let keys = engine.scan(&[0x10], &[0x11], false);
-    keys.count()
+    keys.map(|pair| pair.unwrap().0.escape_ascii().to_string()).collect()
 }

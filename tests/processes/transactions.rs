@@ -99,7 +99,6 @@ async fn transfers_between_shards_keep_the_sum_while_nodes_are_killed() {
         let shard = shard_of(&admin, &at).await;
         admin.split_shard(shard, at, None).await.unwrap();
     }
-    // The client waits until all nodes have reported their version.
     kv.write(Vec::new(), open(), WriteOptions::default()).await.unwrap();
     let seen = Arc::<Seen>::default();
     let clients: Vec<_> = (0..CLIENTS)

@@ -7,7 +7,7 @@
 
 mod drawing;
 mod fake;
-#[path = "../steps/cluster/steps.rs"]
+#[path = "../simulation/steps.rs"]
 #[allow(dead_code)]
 mod steps;
 #[path = "../support/mod.rs"]

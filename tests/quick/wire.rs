@@ -734,8 +734,6 @@ fn append(number: u64) -> AppendRequest {
 /// A relay whose connections the test can break, or hold so that nothing arrives any more.
 struct Relay {
     address: SocketAddr,
-    /// The target of new connections.
-    to: Arc<Mutex<SocketAddr>>,
     held: Arc<Notify>,
     broken: Arc<Notify>,
     _task: JoinHandle<()>,
@@ -744,8 +742,7 @@ struct Relay {
 async fn relay(to: SocketAddr) -> Relay {
     let (listener, address) = listen().await;
     let (held, broken) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let to = Arc::new(Mutex::new(to));
-    let (target, holding, breaking) = (to.clone(), held.clone(), broken.clone());
+    let (holding, breaking) = (held.clone(), broken.clone());
     let task = tokio::spawn(async move {
         let mut connections = JoinSet::new();
         loop {
@@ -753,8 +750,7 @@ async fn relay(to: SocketAddr) -> Relay {
                 () = breaking.notified() => connections.abort_all(),
                 accepted = listener.accept() => {
                     let (mut from, _) = accepted.unwrap();
-                    let target = *target.lock().unwrap();
-                    let mut to = TcpStream::connect(target).await.unwrap();
+                    let mut to = TcpStream::connect(to).await.unwrap();
                     let holding = holding.clone();
                     connections.spawn(async move {
                         tokio::select! {
@@ -766,7 +762,7 @@ async fn relay(to: SocketAddr) -> Relay {
             }
         }
     });
-    Relay { address, to, held, broken, _task: task }
+    Relay { address, held, broken, _task: task }
 }
 
 /// Node 2 behind a relay, and node 1's connection through the relay.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate::engine::{BufferedEngine, Engine, MemoryEngine, buffer};
 use quorate::env::clock::Clock;
 use quorate::env::lifetime::Lifetime;
-use quorate::env::tasks::TaskSet;
+use quorate::env::tasks::{TaskSet, spawn};
 use quorate::node::changes::merge::Merges;
 use quorate::node::members::access::Access;
 use quorate::node::members::initial_nodes::Formed;
@@ -35,9 +35,11 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::fault::{Crash, Plan, Sizes};
+use super::lists::Lists;
 use super::net::{Net, Reached};
 use super::steps::{SteppedEngine, SteppedFiles, Steps};
 use super::trace::Trace;
+use super::watch::Watch;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// The start of all clocks.
@@ -60,6 +62,9 @@ pub const FOREVER: Duration = Duration::from_secs(1_000_000);
 
 pub struct Cluster {
     pub net: Arc<Net>,
+    pub lists: Arc<Lists>,
+    /// Changes the options of each node that starts.
+    adapt: fn(&mut Assembly),
     machines: Vec<Machine>,
     sizes: Sizes,
     trace: Trace,
@@ -105,7 +110,6 @@ pub struct Opened {
     pub wal: wal::Wal,
     pub members: Arc<Members>,
     pub placement: PlacementClient,
-    #[allow(dead_code, reason = "the program `processes` also contains this file, and reads the field")]
     pub access: Arc<Access>,
     pub checkpoints: Checkpoints,
     pub merges: Merges,
@@ -132,12 +136,25 @@ impl Cluster {
         });
         Cluster {
             net,
+            lists: Arc::default(),
+            adapt: |_| {},
             machines: machines.collect(),
             sizes: plan.sizes,
             trace,
             has_introductions: false,
             began: Instant::now(),
         }
+    }
+
+    /// Starts three nodes for a scenario, or as `change` says. The plan has no faults.
+    pub fn started(change: impl FnOnce(&mut Plan), adapt: fn(&mut Assembly)) -> Cluster {
+        let mut plan = Plan { nodes: 3, drifts_ppm: vec![0; 3], faults: Vec::new(), ..Plan::of(1) };
+        change(&mut plan);
+        let trace = Trace::new(false);
+        let mut cluster = Cluster::new(Net::new(trace.clone(), Watch::new(0)), &plan, trace);
+        cluster.adapt = adapt;
+        cluster.ids().into_iter().for_each(|node| cluster.start(node));
+        cluster
     }
 
     /// Starts a node that placement has recorded as a member, and that knows these members.
@@ -165,8 +182,10 @@ impl Cluster {
             return;
         }
         let channel = self.net.channel(id);
-        let (sizes, has_introductions) = (self.sizes, self.has_introductions);
+        let (sizes, has_introductions, adapt) = (self.sizes, self.has_introductions, self.adapt);
+        let lists = Arc::clone(&self.lists);
         let machine = self.machine(id);
+        let clock = machine.clock.clone();
         let (life, steps, handler) = (Lifetime::new(), Arc::new(Steps::default()), HostCell::default());
         let (opened, failure) = (Arc::default(), Arc::default());
         let node = Node {
@@ -176,10 +195,11 @@ impl Cluster {
             failure: Arc::clone(&failure),
         };
         let fail = fails(&node);
-        let assembly = match machine.assembly(initial_nodes, channel, &node, sizes) {
+        let mut assembly = match machine.assembly(initial_nodes, channel, &node, sizes) {
             Ok(assembly) => assembly,
             Err(error) => return machine.remain_stopped(&error.to_string()),
         };
+        adapt(&mut assembly);
         let introductions = has_introductions.then(|| machine.introductions(&assembly));
         let reached =
             Reached { handler: handler.clone(), introductions: introductions.clone(), life: life.clone() };
@@ -206,6 +226,7 @@ impl Cluster {
                         merges: host.merges.clone(),
                         life: Lifetime::current().expect("a node has a life"),
                     });
+                    spawn(lists.run(handler.clone(), clock));
                     let failed = tasks.failed().await.to_string();
                     drop(stores);
                     failed
@@ -339,9 +360,28 @@ impl Cluster {
         self.machine(id).disk.set_busy_ms(busy_ms);
     }
 
+    /// The step counter of a running node.
+    pub fn steps(&self, id: NodeId) -> Option<Arc<Steps>> {
+        Some(Arc::clone(&self.find(id).node.as_ref()?.steps))
+    }
+
+    /// The error that has ended a node, until its end is collected.
+    pub fn failure(&self, id: NodeId) -> Option<String> {
+        lock(&self.find(id).node.as_ref()?.failure).clone()
+    }
+
+    /// `None` unless the node is open.
+    pub fn opened(&self, id: NodeId) -> Option<Opened> {
+        self.find(id).opened()
+    }
+
+    pub fn copy_disk(&self, id: NodeId) -> CrashDisk {
+        self.find(id).disk.copy()
+    }
+
     /// The clock of a node.
-    pub fn clock(&mut self, id: NodeId) -> Clock {
-        self.machine(id).clock.clone()
+    pub fn clock(&self, id: NodeId) -> Clock {
+        self.find(id).clock.clone()
     }
 
     /// Ends all faults: repairs disks, resumes nodes, and restarts stopped ones.
@@ -368,6 +408,10 @@ impl Cluster {
     pub fn open(&self) -> Vec<(NodeId, Opened)> {
         let open = self.machines.iter();
         open.filter_map(|machine| Some((machine.id, machine.opened()?))).collect()
+    }
+
+    fn find(&self, id: NodeId) -> &Machine {
+        self.machines.iter().find(|machine| machine.id == id).expect("a plan names only existing nodes")
     }
 
     fn machine(&mut self, id: NodeId) -> &mut Machine {
@@ -463,9 +507,12 @@ impl Machine {
         };
         let files = Arc::new(SteppedFiles { disk: self.disk.clone(), steps: Arc::clone(&node.steps) });
         let directory = PathBuf::from(self.id.to_string());
-        let buffer = directory.join("engine.buffer");
-        let engine = BufferedEngine::open(Arc::new(below), files.clone(), &buffer, &BUFFER);
-        let engine: Arc<dyn Engine> = Arc::new(engine.map_err(std::io::Error::other)?);
+        let mut engine: Arc<dyn Engine> = Arc::new(below);
+        if sizes.has_buffer {
+            let buffered =
+                BufferedEngine::open(engine, files.clone(), &directory.join("engine.buffer"), &BUFFER);
+            engine = Arc::new(buffered.map_err(std::io::Error::other)?);
+        }
         let formed = Formed { cluster: CLUSTER, token: "simulated".to_owned(), initial_nodes };
         let layout = layout::layout(&formed);
         let member = member(self.id);

@@ -92,6 +92,8 @@ pub struct Sizes {
     pub segment_bytes: u64,
     /// Maximum duration of an engine flush, during which other writes continue.
     pub flush_ms: u64,
+    /// Without a buffer, each write of the engine is a step, and can survive a crash before its flush.
+    pub has_buffer: bool,
 }
 
 /// An event at a certain time.
@@ -630,6 +632,7 @@ fn sizes(randomness: &mut Seeded) -> Sizes {
         entries_kept: [0, 0, 20, 200][randomness.below(4) as usize],
         segment_bytes: [SEGMENT_BYTES_MIN, SEGMENT_BYTES_MIN, 64 * 1024][randomness.below(3) as usize],
         flush_ms: [0, 30, 400][randomness.below(3) as usize],
+        has_buffer: true,
     }
 }
 

@@ -11,7 +11,7 @@
 //! cargo test --test simulation -- --seed 17             one seed, with the events before a failure
 //! cargo test --test simulation -- --seed 17 --shrink    the fewest faults that still cause the failure
 //! cargo test --test simulation -- --seed 17 --trace     all events
-//! cargo test --test simulation -- --until-failure       one line about the first failing seed
+//! cargo test --test simulation -- --count-failures      only the number of failing seeds
 //! ```
 //!
 //! A run starts with a fault phase, in which clients use all operations of a shard. In the recovery phase,
@@ -74,9 +74,9 @@ struct Arguments {
     /// With --seed: print all events
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Stop at the first failing seed and print its first violation in one line
-    #[arg(long, conflicts_with_all = ["seed", "at_least"])]
-    until_failure: bool,
+    /// Print only the number of failing seeds
+    #[arg(long, conflicts_with_all = ["seed", "at_least", "seconds"])]
+    count_failures: bool,
 }
 
 fn main() -> ExitCode {
@@ -88,8 +88,9 @@ fn main() -> ExitCode {
             .without_time()
             .init();
     }
-    if arguments.until_failure {
-        return until_failure(&arguments);
+    if arguments.count_failures {
+        println!("{}", seeds::count_failures(arguments.first, arguments.seeds));
+        return ExitCode::SUCCESS;
     }
     match arguments.seed {
         Some(seed) if arguments.shrink => shrink(seed, plan(seed, &arguments.without)),
@@ -181,21 +182,6 @@ fn many(arguments: &Arguments) -> ExitCode {
     }
     println!("{} passed, {} failed", passed + total.passed, failed + total.failed);
     exit(failed + total.failed == 0)
-}
-
-/// Prints one line for scripts.
-fn until_failure(arguments: &Arguments) -> ExitCode {
-    let limit = arguments.seconds.map(Duration::from_secs);
-    match seeds::first_failure(arguments.first, arguments.seeds, limit) {
-        Ok(passed) => {
-            println!("{passed}\tpassed");
-            ExitCode::SUCCESS
-        }
-        Err((seed, violation)) => {
-            println!("{seed}\t{}", violation.replace(char::is_whitespace, " "));
-            ExitCode::FAILURE
-        }
-    }
 }
 
 fn exit(good: bool) -> ExitCode {

@@ -10,6 +10,7 @@ pub mod counters;
 pub mod crowds;
 pub mod fault;
 pub mod ledger;
+pub mod lists;
 pub mod locks;
 pub mod net;
 pub mod run;
@@ -17,8 +18,6 @@ pub mod seats;
 pub mod seeds;
 pub mod slowness;
 pub mod standby;
-#[path = "../steps/cluster/steps.rs"]
-#[allow(dead_code)]
 pub mod steps;
 pub mod trace;
 pub mod watch;

@@ -20,9 +20,9 @@ use quorate::env::rng::Randomness;
 use quorate::error::{Error, Result};
 use quorate::node::members::introductions::Introductions;
 use quorate::server::host_cell::HostCell;
-use quorate::types::NodeId;
 use quorate::types::log::Vote;
 use quorate::types::node::{DiskSpace, Member};
+use quorate::types::{GroupId, NodeId};
 use quorate::wire::request::{
     APPENDS_IN_FLIGHT_MAX, AppendRequest, AppendResponse, Call, Channel, FormResponse, InternalRequest,
     InternalResponse, KeyRequest, RaftRequest, Request, Response, Route, RoutingRequest, Service,
@@ -44,6 +44,8 @@ const STREAM_MESSAGES: usize = 8;
 const LOSS_NOTICED_MAX_MS: u64 = 1_500;
 /// Streams take a narrow link one after the other, each for this many bytes.
 const PACKET_BYTES: usize = 200;
+/// Between two checks whether entries are still held.
+const HELD_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The current state of all links.
 #[derive(Debug, Clone, Default)]
@@ -54,6 +56,8 @@ pub struct LinkState {
     pub slow: BTreeMap<NodeId, Slow>,
     /// Nodes that receive only so many bytes of entries and snapshots per second.
     pub narrow: BTreeMap<NodeId, u64>,
+    /// The entries of these groups wait on their way to these nodes. Heartbeats and votes still arrive.
+    pub held: BTreeSet<(NodeId, GroupId)>,
     /// Share of lost messages, in thousandths.
     pub lost_per_mille: u64,
     /// Share of calls between nodes that arrive twice, in thousandths.
@@ -183,6 +187,25 @@ impl Net {
             }
         };
         messages.then(carry).boxed()
+    }
+
+    /// Delays each request while the entries for its receiver are held.
+    fn released(
+        self: &Arc<Net>,
+        receiver: (NodeId, GroupId),
+        requests: BoxStream<'static, AppendRequest>,
+    ) -> BoxStream<'static, AppendRequest> {
+        let net = Arc::clone(self);
+        let release = move |request| {
+            let net = Arc::clone(&net);
+            async move {
+                while net.state().links.held.contains(&receiver) {
+                    sleep(HELD_INTERVAL).await;
+                }
+                request
+            }
+        };
+        requests.then(release).boxed()
     }
 
     /// When a further packet has arrived; `None` unless the link is narrow.
@@ -435,6 +458,7 @@ impl Service for Connection {
         let term = Arc::new(AtomicU64::new(0));
         let (sent, answering) = (Arc::clone(&term), Arc::clone(&self.net.watch));
         let bytes = |request: &AppendRequest| request.entries.iter().map(|it| it.payload.bytes().len()).sum();
+        let requests = self.net.released((to, route.group), requests);
         let requests = self.stream((from, to), self.net.carried(to, requests, bytes), &broken);
         let requests = requests
             .take_while(|request| std::future::ready(request.is_some()))

@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::simulation::invariants::ranges;
+use crate::simulation::invariants::{ranges, records};
 use quorate::client::kv::WriteOptions;
 use quorate::client::{Admin, Kv, RequestIds, Sender, sender};
 use quorate::env::clock::Clock;
@@ -28,6 +28,7 @@ use quorate::testkit::mix::layout::Layout;
 use quorate::testkit::mix::lost::lost;
 use quorate::testkit::observed::{Answer, Observed};
 use quorate::testkit::{linear, mix};
+use quorate::types::keyspace::in_etcd_keyspace;
 use quorate::types::node::Duty;
 use quorate::types::overview::Arrangement;
 use quorate::types::policy::Policy;
@@ -101,14 +102,7 @@ pub struct Outcome {
 /// Runs a plan. The seed determines everything.
 pub fn run(seed: u64, plan: &Plan, trace_all: bool) -> Outcome {
     seeds::record_panics();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
-        .build();
-    let runtime = runtime.expect("creating a runtime succeeds");
-    let _seeded = rng::seed_thread(seed);
-    let mut outcome = runtime.block_on(async {
+    let mut outcome = in_virtual_time(seed, async {
         let mut run = Run::new(seed, plan, trace_all);
         match plan.scenario {
             Scenario::Mixed => run.play(plan).await,
@@ -121,6 +115,18 @@ pub fn run(seed: u64, plan: &Plan, trace_all: bool) -> Outcome {
     outcome.violations.extend(seeds::panics());
     outcome.openraft_failures = seeds::openraft_failures();
     outcome
+}
+
+/// Runs a future on this thread, with the random numbers of a seed.
+pub fn in_virtual_time<T>(seed: u64, work: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
+        .build();
+    let runtime = runtime.expect("creating a runtime succeeds");
+    let _seeded = rng::seed_thread(seed);
+    runtime.block_on(work)
 }
 
 struct Run {
@@ -202,6 +208,10 @@ impl Run {
         let (locks, weak_reads) = (Locks::start(&target), WeakReads::start(&target));
         let (counters, crowds) = (Counters::start(&target), Crowds::start(&target));
         let seats = Seats::start(&target);
+        // Their keyspace adds two shards, and nearly doubles the time of a run.
+        if self.seed % 100 < 10 {
+            self.cluster.lists.start();
+        }
         let standby = Standby::start(&target, plan);
         let change_readers = ChangeReaders::start(&target, plan);
         bank::borders().into_iter().for_each(|border| self.split_at(border));
@@ -255,6 +265,7 @@ impl Run {
         standby.stop().await.into_iter().for_each(|violation| self.watch.report(violation));
         locks.stop().into_iter().chain(weak_reads.stop()).for_each(|violation| self.watch.report(violation));
         counters.stop().into_iter().chain(crowds.stop()).for_each(|violation| self.watch.report(violation));
+        self.cluster.lists.stop().into_iter().for_each(|violation| self.watch.report(violation));
         let history = mix.stop().await;
         let sums = bank.stop().await.into_iter();
         let Found { states, claims: watched, violations, .. } = watcher.stop();
@@ -266,7 +277,7 @@ impl Run {
             copy.keys.remove(&locks::KEY);
             copy.keys.remove(&counters::KEY);
             copy.keys.remove(&weak_reads::KEY);
-            copy.keys.retain(|key, _| !slowness::is_of_probe(key));
+            copy.keys.retain(|key, _| !slowness::is_of_probe(key) && in_etcd_keyspace(key).is_none());
             let overbooked = seats::take_seats(&mut copy.keys);
             let violation = bank::take_accounts(&mut copy.keys).or(overbooked)?;
             Some(format!("copy at {}: {violation}", copy.at))
@@ -284,6 +295,7 @@ impl Run {
         self.sleep_beside_silent_read_replica().await;
         self.lose_quiet_leader().await;
         self.check(&target, history, options.clients).await;
+        self.wait_for("removed replicas leave no records", PATIENCE, Run::has_no_leftovers).await;
     }
 
     /// Ends the node that leads most groups after no log has changed for a while. The heartbeats of such groups
@@ -573,6 +585,14 @@ impl Run {
         Ok(())
     }
 
+    fn has_no_leftovers(&self) -> Result<(), String> {
+        for (node, opened) in self.cluster.open() {
+            let engine = opened.engine.upgrade().ok_or("a node has ended")?;
+            records::have_owners(&engine, &opened.registry).map_err(|why| format!("on {node}: {why}"))?;
+        }
+        Ok(())
+    }
+
     /// The leader of each group, with its view.
     fn led(&self) -> Result<BTreeMap<GroupId, (ReplicaId, quorate::raft::GroupView)>, String> {
         let open = self.cluster.open();
@@ -669,7 +689,7 @@ impl Run {
         let open = self.cluster.open().into_iter();
         let shards = open.flat_map(|(_, opened)| opened.registry.shards());
         let starts = shards.map(|replica| replica.reader().descriptor().range.start);
-        let starts: BTreeSet<Key> = starts.collect();
+        let starts: BTreeSet<Key> = starts.filter(|start| in_etcd_keyspace(start).is_none()).collect();
         let kv = Kv::new(self.sender());
         let writing = tokio::spawn(async move {
             for start in starts {

@@ -10,8 +10,6 @@ use std::sync::{Mutex, Once, mpsc};
 use std::time::Duration;
 use std::{fmt, panic};
 
-use quorate::env::clock::Clock;
-
 use super::fault::Plan;
 use super::run;
 use super::run::Outcome;
@@ -216,37 +214,18 @@ pub fn run(first: u64, count: u64, limit: Option<Duration>) -> Total {
     total
 }
 
-/// Runs seeds until one fails, and returns that seed with its first violation. Returns the number of successful seeds if
-/// none fails.
-pub fn first_failure(first: u64, count: u64, limit: Option<Duration>) -> Result<u64, (u64, String)> {
-    let clock = Clock::system();
-    let began_ms = clock.wall_ms();
-    let is_late = || limit.is_some_and(|limit| clock.wall_ms() - began_ms > limit.as_millis() as u64);
-    let threads = (first..).take(THREADS).map(|own_first| {
-        let (done, found) = mpsc::channel();
-        let mut seeds = (own_first..first + count).step_by(THREADS);
-        std::thread::spawn(move || seeds.try_for_each(|seed| done.send(violation(seed))));
-        found
-    });
-    let threads: Vec<_> = threads.collect();
-    for (seed, found) in (first..first + count).zip(threads.iter().cycle()) {
-        match found.recv_timeout(RUN_MAX) {
-            Ok(None) if is_late() => return Ok(seed + 1 - first),
-            Ok(None) => {}
-            Ok(Some(violation)) => return Err((seed, violation)),
-            Err(_) => return Err((seed, format!("the run has not ended after {RUN_MAX:?}"))),
-        }
-    }
-    Ok(count)
-}
-
-/// The first violation in a run of this seed, which may be a panic.
-fn violation(seed: u64) -> Option<String> {
-    let run = || run::run(seed, &Plan::of(seed), false);
-    match panic::catch_unwind(run) {
-        Ok(outcome) => outcome.violations.into_iter().next(),
-        Err(_) => panics().into_iter().next(),
-    }
+/// Runs `count` seeds starting with `first`, and returns how many of them have a violation or a panic.
+pub fn count_failures(first: u64, count: u64) -> usize {
+    let next = Mutex::new(first..first + count);
+    let passes = |seed: u64| {
+        let outcome = panic::catch_unwind(|| run::run(seed, &Plan::of(seed), false));
+        panics().is_empty() && outcome.is_ok_and(|outcome| outcome.violations.is_empty())
+    };
+    let count = || std::iter::from_fn(|| take(&next)).filter(|seed| !passes(*seed)).count();
+    std::thread::scope(|threads| {
+        let counting = [(); THREADS].map(|()| threads.spawn(count));
+        counting.into_iter().map(|thread| thread.join().expect("panics are caught")).sum()
+    })
 }
 
 fn take(next: &Mutex<std::ops::Range<u64>>) -> Option<u64> {

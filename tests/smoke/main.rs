@@ -1,4 +1,4 @@
-//! One short test of each main feature with real processes, and six seeds of the simulation.
+//! One short test of each main feature with real processes, six seeds of the simulation, and crashes at every step.
 //!
 //! These tests need no root, and their time limits only detect a hang. The program `processes` has the thorough ones.
 
@@ -14,6 +14,8 @@ mod commands;
 mod failures;
 mod interfaces;
 mod seeds;
+#[allow(unreachable_pub)]
+mod steps;
 
 /// Runs a command that must succeed, with a time limit for a busy machine. Returns its output.
 async fn run(endpoints: &str, words: &str) -> String {

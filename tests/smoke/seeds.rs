@@ -1,4 +1,4 @@
-//! A few seeds of each kind of simulated run. `tests/all` runs 137.
+//! A few seeds of each kind of simulated run. `tests/all` runs more.
 
 use crate::simulation::fault::{FIRST_OF_BANK, FIRST_OF_RECOVERY};
 use crate::simulation::seeds;

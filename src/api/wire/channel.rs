@@ -29,7 +29,7 @@ use crate::wire::identity::IdentityCell;
 use crate::wire::node_streams::appends;
 use crate::wire::node_streams::appends::{FrameStream, FrameStreams};
 use crate::wire::node_streams::forwards;
-use crate::wire::node_streams::forwards::{ForwardStreams, Forwarding};
+use crate::wire::node_streams::forwards::ForwardStreams;
 use crate::wire::node_streams::snapshots;
 use crate::wire::request::{
     AdminRequest, AppendRequest, AppendResponse, Call, Channel, InternalRequest, InternalResponse,
@@ -294,6 +294,9 @@ impl Target {
             Target::Address(peer) => return Ok(peer.clone()),
             Target::Node { shared, id } => (shared, id),
         };
+        if let Owner::Node(identity) = &shared.owner {
+            identity.check_release(*id)?;
+        }
         let nodes = shared.nodes.read().unwrap_or_else(PoisonError::into_inner);
         let peer = nodes.get(id).cloned();
         drop(nodes);
@@ -409,12 +412,8 @@ async fn send(peer: &Peer, call: Call) -> Result<Response> {
     // A frame has no headers.
     if let Some(streams) = streams_of(peer, &call).filter(|_| span.is_none()) {
         let opening = streams.open(connector_of(peer, &call.request), &peer.what, || peer.headers());
-        let forwarding = timeout_at(deadline, opening).await.map_err(|_| peer.not_connected())??;
-        if let Forwarding::Frames(stream) = &*forwarding
-            && stream.accepts(&call.request)
-        {
-            return stream.call(call.request, sent, deadline).await;
-        }
+        let stream = timeout_at(deadline, opening).await.map_err(|_| peer.not_connected())??;
+        return stream.call(call.request, sent, deadline).await;
     }
     // Boxed, because its state is several times as large as that of the streams.
     send_as_call(peer, call, span, sent, deadline).boxed().await

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use quorate_base::types::node::{Identity, Member, StartId};
+use quorate_base::types::report::RELEASE_MIN;
 use quorate_base::types::{ClusterId, Incarnation, NodeId};
 
 use crate::error::{Error, Result};
@@ -32,6 +33,8 @@ struct Known {
     introduced: RwLock<HashMap<NodeId, StartId>>,
     /// Nodes that were removed from the cluster. All their calls are rejected.
     removed: RwLock<HashSet<NodeId>>,
+    /// Nodes that run a release from before [`RELEASE_MIN`]. Calls from and to them are rejected.
+    outdated: RwLock<HashSet<NodeId>>,
 }
 
 impl IdentityCell {
@@ -77,6 +80,24 @@ impl IdentityCell {
         self.0.removed.write().unwrap_or_else(PoisonError::into_inner).insert(node);
     }
 
+    /// Records whether a node runs a release from before [`RELEASE_MIN`]. Returns whether that is new.
+    pub fn set_outdated(&self, node: NodeId, is_outdated: bool) -> bool {
+        let mut outdated = self.0.outdated.write().unwrap_or_else(PoisonError::into_inner);
+        if is_outdated { outdated.insert(node) } else { outdated.remove(&node) }
+    }
+
+    /// Rejects a call from or to such a node. It would misunderstand requests, and cannot apply all entries.
+    pub fn check_release(&self, node: NodeId) -> Result<()> {
+        if !self.0.outdated.read().unwrap_or_else(PoisonError::into_inner).contains(&node) {
+            return Ok(());
+        }
+        let reason = format!(
+            "it runs a release from before {RELEASE_MIN}; stop it, and start quorate {} with the same options",
+            env!("CARGO_PKG_VERSION")
+        );
+        Err(Error::unavailable(node, reason))
+    }
+
     /// The headers for calls from this node, `from`, to `to`.
     pub fn headers(&self, from: &Identity, to: &Member) -> MetadataMap {
         let mut headers = headers(from, to);
@@ -87,12 +108,13 @@ impl IdentityCell {
         headers
     }
 
-    /// Rejects a call if `sender` was removed, or another process has its identity now. Accepts other calls of earlier
-    /// versions, which do not send their starts.
+    /// Rejects a call if `sender` was removed or is outdated, or another process has its identity now. Accepts other calls
+    /// of earlier versions, which do not send their starts.
     pub fn check_start(&self, headers: &MetadataMap, sender: NodeId) -> Result<()> {
         if self.0.removed.read().unwrap_or_else(PoisonError::into_inner).contains(&sender) {
             return Err(Error::unavailable(sender, "the calling node was removed from the cluster"));
         }
+        self.check_release(sender)?;
         let introduced = self.0.introduced.read();
         let introduced = introduced.unwrap_or_else(PoisonError::into_inner);
         let (Some(start), Some(starts)) = (introduced.get(&sender), headers.get(STARTS_HEADER)) else {

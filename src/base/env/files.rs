@@ -19,6 +19,8 @@ use rustix::io::Errno;
 use rustix::process::{geteuid, umask};
 use tracing::warn;
 
+use crate::injected::is_injected;
+
 /// Makes all new files and directories of the process accessible to its own user only. Call this before any
 /// is created.
 pub fn keep_new_files_private() {
@@ -277,8 +279,7 @@ impl File for DiskFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        // Disabled only in a special build for the power cut test, to show that the test detects it.
-        if cfg!(quorate_without_log_sync) {
+        if is_injected("files-not-synced") {
             return Ok(());
         }
         self.0.sync_data()

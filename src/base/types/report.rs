@@ -39,7 +39,7 @@ pub struct NodeReport {
     /// The node's wall clock when it reported, in milliseconds since 1970; 0 if unknown, as in reports of
     /// earlier versions.
     pub clock_ms: u64,
-    /// What its program supports, such as [`ACCESS_FEATURE_LEVEL`]; 0 for earlier versions.
+    /// What its program supports, such as [`RANGE_FEATURE_LEVEL`]; 0 for earlier versions.
     pub feature_level: u32,
     /// The number of the table of users and roles that it uses and has saved.
     pub access_number: u64,
@@ -53,33 +53,6 @@ pub const FEATURE_LEVEL: u32 = 9;
 pub const FEATURE_LEVEL_MIN: u32 = 7;
 /// The first release with [`FEATURE_LEVEL_MIN`]. It has no version number of its own.
 pub const RELEASE_MIN: &str = "8c7a7db";
-/// The first feature level with users and roles.
-pub const ACCESS_FEATURE_LEVEL: u32 = 1;
-/// The first feature level with passwords.
-pub const PASSWORD_FEATURE_LEVEL: u32 = 2;
-/// The first feature level with tenants of the etcd API. Earlier programs answer all clients from one keyspace.
-pub const TENANT_FEATURE_LEVEL: u32 = 3;
-/// The first feature level that compares passwords with the hashes of their tokens.
-pub const TOKEN_HASH_FEATURE_LEVEL: u32 = 3;
-/// The first feature level that applies writes to several shards and the operation `Add`. Leaders of shards
-/// ask `Members::all_support` before they propose them.
-pub const TRANSACTION_FEATURE_LEVEL: u32 = 4;
-/// The first feature level with intents that keep the history of their shard.
-pub const KEPT_HISTORY_FEATURE_LEVEL: u32 = 6;
-/// The first feature level with keys that expire.
-pub const TTL_FEATURE_LEVEL: u32 = 5;
-/// The first feature level that adds to counters with a time to live.
-pub const EXPIRING_COUNTER_FEATURE_LEVEL: u32 = 6;
-/// The first feature level with limits for keyspaces.
-pub const LIMITS_FEATURE_LEVEL: u32 = 5;
-/// The first feature level that corrects the sizes of shards, and sends [`Report::counted_bytes`].
-pub const EXACT_SIZES_FEATURE_LEVEL: u32 = 6;
-/// The first feature level with reads at a given timestamp. Earlier programs read the present instead.
-pub const PAST_READ_FEATURE_LEVEL: u32 = 5;
-/// The first feature level that holds the history of a shard for a reader.
-pub const HOLD_FEATURE_LEVEL: u32 = 7;
-/// The first feature level that enforces rights on a part of the keys of etcd clients.
-pub const ETCD_RANGES_FEATURE_LEVEL: u32 = 7;
 /// The first feature level with range intents.
 pub const RANGE_FEATURE_LEVEL: u32 = 8;
 /// The first feature level with read replicas. Earlier programs would make them voters.

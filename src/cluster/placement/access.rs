@@ -9,9 +9,7 @@ use quorate_base::types::NodeId;
 use quorate_base::types::access::{AccessChange, AccessName, AccessRole, AccessTable, AccessUser};
 use quorate_base::types::password::StoredPassword;
 use quorate_base::types::placement::PlacementCommand;
-use quorate_base::types::report::{ACCESS_FEATURE_LEVEL, PASSWORD_FEATURE_LEVEL, TOKEN_HASH_FEATURE_LEVEL};
 
-use crate::placement::features;
 use crate::placement::observed::ObservedState;
 use crate::placement::state::PlacementState;
 
@@ -165,36 +163,30 @@ fn refused(field: &str, reason: String) -> Error {
     Error::invalid(field, reason)
 }
 
-/// The feature that all nodes need before a change, with its level and name. Otherwise a node would not enforce the rights
-/// of the first users, or lose the first passwords.
-pub fn needed_feature(change: &AccessChange, state: &PlacementState) -> Option<(u32, &'static str)> {
-    match change {
-        AccessChange::PutUser(user) if user.password.is_some() => Some((PASSWORD_FEATURE_LEVEL, "passwords")),
-        _other if state.access().number == 0 => Some((ACCESS_FEATURE_LEVEL, "users")),
-        _other => None,
+/// The command for changes of users and roles. It fails if there is another change meanwhile.
+pub fn command(changes: Vec<AccessChange>, state: &PlacementState) -> Result<PlacementCommand> {
+    let expected = state.access().number;
+    let mut table = decode_table(state.access())?;
+    for change in changes {
+        table = changed(table, change, expected + 1)?;
     }
+    Ok(PlacementCommand::SetAccess { expected, table: encode_table(without_secrets(table))? })
 }
 
-/// The table as it should be stored: without secrets, if all nodes can check passwords without them.
-pub fn without_secrets(
-    mut table: AccessTable,
-    state: &PlacementState,
-    observed: &ObservedState,
-) -> AccessTable {
-    if features::is_supported(TOKEN_HASH_FEATURE_LEVEL, state, observed) {
-        for user in &mut table.users {
-            user.password = user.password.map(StoredPassword::without_secret);
-        }
+/// The table as it is stored.
+fn without_secrets(mut table: AccessTable) -> AccessTable {
+    for user in &mut table.users {
+        user.password = user.password.map(StoredPassword::without_secret);
     }
     table
 }
 
-/// Removes the secrets that an earlier release has stored, once no node needs them any more.
-pub fn removal_of_secrets(state: &PlacementState, observed: &ObservedState) -> Option<PlacementCommand> {
+/// Removes the secrets that an earlier release has stored.
+pub fn removal_of_secrets(state: &PlacementState) -> Option<PlacementCommand> {
     let stored = state.access();
     // Every node logs a table that it cannot read.
     let table = decode_table(stored).ok()?;
-    let next = without_secrets(table.clone(), state, observed);
+    let next = without_secrets(table.clone());
     if next == table {
         return None;
     }
@@ -211,14 +203,10 @@ pub fn pending(state: &PlacementState, observed: &ObservedState) -> Vec<NodeId> 
 #[cfg(test)]
 mod tests {
     use std::slice;
-    use std::time::Duration;
 
     use super::*;
-    use quorate_base::types::Incarnation;
     use quorate_base::types::access::{AccessToken, Level, TokenHash};
-    use quorate_base::types::node::Member;
     use quorate_base::types::password::PasswordHash;
-    use quorate_base::types::report::{NodeReport, Report};
 
     fn name(text: &str) -> AccessName {
         text.parse().unwrap()
@@ -231,19 +219,6 @@ mod tests {
     /// The user `a` with a password, as a command sends it.
     fn user_with(password: &str, change: u64) -> AccessUser {
         AccessUser { password: Some(StoredPassword::of(password, [7; 16])), ..user("a", &[], change) }
-    }
-
-    /// Placement with this table and three nodes of these feature levels.
-    fn cluster(table: AccessTable, levels: [u32; 3]) -> (PlacementState, ObservedState) {
-        let mut observed = ObservedState::new(Duration::ZERO);
-        let members = (1..).zip(levels).map(|(id, feature_level)| {
-            let node = NodeReport { node: NodeId(id), feature_level, ..NodeReport::default() };
-            observed.record_report(&Report { node, ..Report::default() }, Duration::ZERO);
-            Member { name: format!("n{id}"), ..Member::removed(NodeId(id), Incarnation([id as u8; 16])) }
-        });
-        let mut state = PlacementState::formed(members.collect(), Vec::new(), 100);
-        state.apply(PlacementCommand::SetAccess { expected: 0, table: encode_table(table).unwrap() });
-        (state, observed)
     }
 
     fn user(text: &str, certificates: &[&str], change: u64) -> AccessUser {
@@ -289,16 +264,14 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_stored_without_secrets_once_all_nodes_support_it() {
+    fn secrets_that_an_earlier_release_has_stored_are_removed() {
         let (table, _) = after(&[role("r"), AccessChange::PutUser(user_with("secret", 0))]);
-        let (state, observed) = cluster(table.clone(), [3, 2, 3]);
-        assert!(without_secrets(table.clone(), &state, &observed) == table);
-        assert_eq!(removal_of_secrets(&state, &observed), None);
-        let (mut state, observed) = cluster(table, [3; 3]);
-        state.apply(removal_of_secrets(&state, &observed).unwrap());
+        let mut state = PlacementState::formed(Vec::new(), Vec::new(), 100);
+        state.apply(PlacementCommand::SetAccess { expected: 0, table: encode_table(table).unwrap() });
+        state.apply(removal_of_secrets(&state).unwrap());
         let password = decode_table(state.access()).unwrap().users[0].password.unwrap();
         assert!(!password.reveals_token() && password.token_for("secret").is_some());
-        assert_eq!(removal_of_secrets(&state, &observed), None);
+        assert_eq!(removal_of_secrets(&state), None);
     }
 
     #[test]

@@ -27,11 +27,6 @@ fn unready<'a>(
     levels.filter(move |(_, level)| level.is_none_or(|level| level < needed))
 }
 
-/// Whether all nodes have reported this feature level.
-pub fn is_supported(needed: u32, state: &PlacementState, observed: &ObservedState) -> bool {
-    unready(needed, state, observed).next().is_none()
-}
-
 /// The lowest feature level of all nodes; 0 if a node has not reported yet. Nodes that leave count, since they still
 /// have replicas.
 pub fn lowest(state: &PlacementState, observed: &ObservedState) -> u32 {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use quorate_base::types::node::{Duty, Role};
 use quorate_base::types::policy::Policy;
 use quorate_base::types::read_replicas::ReadReplicas;
-use quorate_base::types::report::{EXACT_SIZES_FEATURE_LEVEL, NodeReport, Report, ShardReport};
+use quorate_base::types::report::{NodeReport, Report, ShardReport};
 use quorate_base::types::rule::{Rule, rule_of};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{Key, KeyRange, NodeId, ShardId, Timestamp};
@@ -85,10 +85,8 @@ impl ObservedState {
                 history.has_changed_leader |=
                     history.report.as_ref().is_some_and(|(known, _)| known.leader != led.leader);
                 history.report = Some((led.clone(), now));
-                history.counted_bytes = match report.node.feature_level >= EXACT_SIZES_FEATURE_LEVEL {
-                    true => report.counted_bytes.get(&led.shard).copied().or(history.counted_bytes),
-                    false => Some(led.size.bytes),
-                };
+                history.counted_bytes =
+                    report.counted_bytes.get(&led.shard).copied().or(history.counted_bytes);
                 history.average_load = Some(match history.average_load {
                     Some(average_load) => average_load.with(led.load, now),
                     None => MovingAverage::of(led.load, now),
@@ -112,7 +110,7 @@ impl ObservedState {
         Some(report)
     }
 
-    /// The latest [`Report::counted_bytes`] of a shard. Leaders of earlier versions count the whole shard.
+    /// The latest [`Report::counted_bytes`] of a shard.
     pub fn counted_bytes(&self, id: ShardId) -> Option<u64> {
         self.shards.get(&id)?.counted_bytes
     }

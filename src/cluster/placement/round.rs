@@ -40,7 +40,7 @@ pub fn changes(
     changes.extend(node_descriptions(state, observed));
     changes.extend(reporting_changes(state, view, policy, now));
     changes.extend(node_removals(state, view, policy));
-    let removal = access::removal_of_secrets(state, observed);
+    let removal = access::removal_of_secrets(state);
     changes.extend(removal.map(|command| Change { command, events: Vec::new() }));
     if !state.is_paused() {
         changes.extend(recorded_operators(plan(view, policy, now)));

@@ -24,6 +24,7 @@ use quorate_api::wire::request::Channel;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks;
 use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::injected::is_injected;
 use quorate_base::types::shard::Replica;
 use quorate_base::types::{GroupId, NodeId, Position, ReplicaId, RequestId};
 use quorate_storage::machine::{Applied, MachineError, StateMachine};
@@ -397,6 +398,7 @@ impl Group {
             let _ = raft.trigger().snapshot().await;
         }
         if upto > purged {
+            assert!(upto <= position.index, "no flush covers entry {upto} of {}", self.id());
             let _ = raft.trigger().purge_log(upto).await;
             self.inner.network.held_log.record_compaction(Compaction {
                 upto,
@@ -623,6 +625,9 @@ impl Inner {
     fn write_error(&self, error: ClientWriteError<TypeConfig>) -> Error {
         match error {
             ClientWriteError::ForwardToLeader(forward) => self.not_leader(&forward),
+            ClientWriteError::LogEntryDiscarded(_) if is_injected("unknown-reported-as-failed") => {
+                Error::invalid("write", "the leader changed")
+            }
             // Another leader may commit the entry.
             ClientWriteError::LogEntryDiscarded(_) => unknown("the leader changed"),
             ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_) => {

@@ -22,7 +22,6 @@ use tokio::task::unconstrained;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
-use quorate_api::error::Error;
 use quorate_api::wire::request::{
     Call, Channel, InternalRequest, QuietAnswer, QuietHeartbeat, QuietHeartbeats, Route, Service,
     VoteRequest, VoteResponse,
@@ -99,16 +98,9 @@ async fn send_quiet(node: Arc<dyn Service>, (quiet, list): (Unsent, Arc<SentList
     let sent = Instant::now();
     let heartbeats = quiet.iter().map(|(_, heartbeat)| *heartbeat).collect();
     let request = InternalRequest::quiet_heartbeats(QuietHeartbeats { heartbeats, list: list.number });
-    let answer = match node.ask(Call { request, deadline: lease, forwarded: false, cluster: None }).await {
-        Ok(answer) => answer,
-        Err(Error::Unavailable { .. } | Error::Timeout { .. } | Error::Overloaded { .. }) => {
-            return list.record_failure();
-        }
-        // A node of an earlier release does not know quiet heartbeats.
-        Err(_) => {
-            let rejected = quiet.iter().map(|(_, heartbeat)| heartbeat.route.to).collect();
-            QuietAnswer { rejected, keeps_list: false }
-        }
+    let Ok(answer) = node.ask(Call { request, deadline: lease, forwarded: false, cluster: None }).await
+    else {
+        return list.record_failure();
     };
     let list = answer.keeps_list.then_some(&list).inspect(|list| list.record_answer(sent));
     for (group, heartbeat) in quiet {

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::AppendResponse;
 use quorate_base::env::sync::Locked;
+use quorate_base::injected::is_injected;
 use quorate_base::types::{Position, ReplicaId};
 
 use crate::raft::slow_voter::{Lag, Transfer};
@@ -231,6 +232,9 @@ impl Follower {
     fn is_left_behind(&mut self, compaction: Compaction) -> bool {
         if self.to.is_read_replica() {
             return self.matched < compaction.upto;
+        }
+        if is_injected("log-kept-for-slow-voter") {
+            return false;
         }
         let lacks =
             (self.matched < compaction.due_at_voters).then(|| compaction.last.saturating_sub(self.matched));

@@ -10,6 +10,7 @@ use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 
 use quorate_base::env::tasks::{maybe_preempt, offload};
+use quorate_base::injected::is_injected;
 use quorate_base::types::Position;
 use quorate_storage::wal::ReplicaLog;
 
@@ -132,7 +133,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
-        self.log.save_vote(convert::to_vote(vote)).await
+        if is_injected("vote-not-stored") {
+            return Ok(());
+        }
+        let vote = convert::to_vote(vote);
+        debug_assert!(
+            self.log.state().vote.is_none_or(|stored| stored.term <= vote.term),
+            "the term falls to {vote:?}"
+        );
+        self.log.save_vote(vote).await
     }
 
     /// The committed position is not stored. A value is given only when the creation of another replica has

@@ -14,6 +14,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::Precondition;
 
 use quorate_api::error::{Error, Result};
+use quorate_base::injected::is_injected;
 use quorate_base::types::shard::Replica;
 use quorate_base::types::{NodeId, Position, ReplicaId};
 use quorate_storage::machine::Membership;
@@ -81,7 +82,8 @@ impl Group {
     /// listed leave the group. Returns when the change is committed. Not cancel-safe: a dropped call may have
     /// changed the group.
     pub async fn set_voters(&self, seen: &ObservedMembership, voters: BTreeSet<ReplicaId>) -> Result<()> {
-        if let Some(id) = voters.iter().find(|id| id.is_read_replica()) {
+        if let Some(id) = voters.iter().find(|id| id.is_read_replica() && !is_injected("read-replica-votes"))
+        {
             return Err(Error::invalid("replica", format!("{id} is a read replica and cannot vote")));
         }
         self.change(seen, ChangeMembers::ReplaceAllVoters(voters)).await

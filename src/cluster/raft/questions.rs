@@ -8,14 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join, join_all};
+use futures::future::{BoxFuture, join};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
-use quorate_api::error::Error;
 use quorate_api::wire::request::{Call, Channel, Confirmation, InternalRequest, RaftRequest, Route, Service};
 use quorate_base::types::{GroupId, NodeId, Position};
 
@@ -49,18 +48,10 @@ impl ReadQuestions {
 }
 
 async fn ask_terms(node: Arc<dyn Service>, routes: Vec<Route>) -> Vec<Option<u64>> {
-    if routes.len() > 1 {
-        match node.ask(call(InternalRequest::terms(routes.clone()))).await {
-            Ok(terms) => return terms,
-            Err(Error::Unavailable { .. } | Error::Timeout { .. } | Error::Overloaded { .. }) => {
-                return Vec::new();
-            }
-            // A node of an earlier release knows only single questions.
-            Err(_) => {}
-        }
+    match routes[..] {
+        [route] => vec![node.ask(call(route.message(RaftRequest::term()))).await.ok()],
+        _ => node.ask(call(InternalRequest::terms(routes))).await.unwrap_or_default(),
     }
-    let single = |route: Route| node.ask(call(route.message(RaftRequest::term()))).map(Result::ok);
-    join_all(routes.into_iter().map(single)).await
 }
 
 async fn ask_positions(node: Arc<dyn Service>, all: Vec<(GroupId, Confirmation)>) -> Vec<Option<Position>> {
@@ -191,6 +182,8 @@ impl<Q: Ord + Copy + Send + 'static, A: Copy + Send + 'static> Sender<Q, A> {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
+
+    use futures::future::join_all;
 
     use super::*;
     use quorate_api::wire::channel::GrpcChannel;

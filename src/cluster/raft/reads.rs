@@ -44,6 +44,7 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{Confirmation, Route};
+use quorate_base::injected::is_injected;
 use quorate_base::types::{NodeId, Position, ReplicaId, ReplicaKind};
 
 use crate::raft::config::StoredMembership;
@@ -161,7 +162,9 @@ impl Group {
     async fn read_round(&self, follower: Option<Confirmation>) -> Result<Position> {
         let round = async {
             let claim = self.claim().await?;
-            self.confirm(&claim, follower).await?;
+            if !is_injected("read-without-majority") {
+                self.confirm(&claim, follower).await?;
+            }
             Ok(claim.position)
         };
         let position = timeout(CONFIRM_MAX, round).await;
@@ -200,9 +203,11 @@ impl Group {
         let metrics = metrics.borrow_watched();
         let leads = metrics.state == ServerState::Leader && convert::to_vote(&metrics.vote) == vote;
         let is_own = vote.committed && vote.replica == self.replica() && last.term == vote.term;
-        let is_at_rest = metrics.local_committed.as_ref().map(convert::to_position) == Some(last);
+        let position = metrics.local_committed.as_ref().map(convert::to_position)?;
+        let is_at_rest =
+            position == last || (is_injected("position-from-old-metrics") && position.term == last.term);
         let membership = Arc::clone(&metrics.membership_config);
-        (leads && is_own && is_at_rest).then_some(Claim { term: vote.term, position: last, membership })
+        (leads && is_own && is_at_rest).then_some(Claim { term: vote.term, position, membership })
     }
 
     async fn claim_of_core(&self) -> Result<Claim> {

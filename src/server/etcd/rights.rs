@@ -7,7 +7,6 @@ use quorate_api::etcd::rights::{Need, foreign, has_any, needs};
 use quorate_api::wire::request::EtcdCommand;
 use quorate_base::telemetry::metrics::RequestKind;
 use quorate_base::types::caller::Caller;
-use quorate_base::types::report::ETCD_RANGES_FEATURE_LEVEL;
 use quorate_base::types::rights::KeyAccess;
 use quorate_base::types::{Key, KeyRange};
 use quorate_cluster::node::members::access::Subject;
@@ -46,12 +45,7 @@ impl EtcdApi {
         let Some(subject) = self.check_needs(caller, || needs(command))? else {
             return Ok(Vec::new());
         };
-        let foreign = foreign(command, &subject.rights, self.0.keys.keyspace());
-        if !foreign.is_empty() {
-            // The writer of an earlier release would ignore them.
-            self.check_ranges_are_supported()?;
-        }
-        Ok(foreign)
+        Ok(foreign(command, &subject.rights, self.0.keys.keyspace()))
     }
 
     /// Logs that the writer has found foreign keys.
@@ -60,17 +54,6 @@ impl EtcdApi {
         let refused =
             subject.and_then(|subject| Err::<(), _>(self.denied(&subject, "use all keys of the lease")));
         audit::refusal(caller, RequestKind::Control, &refused);
-    }
-
-    /// Fails until all nodes enforce rights on ranges.
-    pub(super) fn check_ranges_are_supported(&self) -> Result<()> {
-        match self.host()?.members.feature_level() {
-            ETCD_RANGES_FEATURE_LEVEL.. => Ok(()),
-            0 => Err(self.0.keys.unavailable("not all nodes have reported yet")),
-            _earlier => {
-                Err(Error::invalid("access", "this needs a newer release on all nodes; finish the upgrade"))
-            }
-        }
     }
 
     fn denied(&self, subject: &Subject, what: &str) -> Error {

@@ -65,9 +65,6 @@ impl EtcdApi {
 
     /// Returns whether the change concerns callers.
     async fn store(&self, change: &UsersChange, until: Instant) -> Result<bool, UsersError> {
-        self.wait_for_feature_level(until).await?;
-        // Earlier releases would let a user with a right on a range write stored keys before the first revision.
-        self.check_ranges_are_supported()?;
         let (mut users, mut number) = self.read_users(until).await?;
         loop {
             let (steps, next) = (users.steps(change)?, users.after(change, number + 1)?);
@@ -84,15 +81,6 @@ impl EtcdApi {
                 return Ok(concerns_callers(&before, &next));
             }
         }
-    }
-
-    /// A new cluster is ready before placement has the reports of all nodes, and etcd's clients do not repeat a change.
-    async fn wait_for_feature_level(&self, until: Instant) -> Result<()> {
-        let members = &self.host()?.members;
-        while members.feature_level() == 0 && Instant::now() + POLL_INTERVAL + ANSWER_MARGIN < until {
-            sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
     }
 
     /// Also returns the number of their last change.

@@ -9,6 +9,7 @@
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{ChangesPage, Page, Scan};
+use quorate_base::injected::is_injected;
 use quorate_base::types::KeyRange;
 use quorate_base::types::shard::ShardDescriptor;
 
@@ -18,7 +19,7 @@ use quorate_base::types::shard::ShardDescriptor;
 /// # Errors
 /// `StaleEpoch` if the shard was split since it was looked up. Its answer would be about no key at all, and look complete.
 pub(crate) fn range_with(shard: ShardDescriptor, anchor: &[u8]) -> Result<KeyRange> {
-    match shard.range.contains(anchor) {
+    match shard.range.contains(anchor) || is_injected("changes-of-split-shard") {
         true => Ok(shard.range),
         false => Err(Error::StaleEpoch { group: shard.id.group(), current: vec![shard] }),
     }
@@ -140,7 +141,7 @@ mod tests {
             };
             range_with(shard, &scan.anchor().key()).is_ok()
         };
-        assert!(!answers(scan(true, "b..y"), "a..m"));
+        assert!(!answers(scan(true, "b..y"), "a..m"), "a shard answers for keys that it lacks");
         assert!(!answers(scan(false, "n..z"), "a..m"));
         assert!(answers(scan(true, "b..m"), "a..m"));
         assert!(answers(scan(false, "n..z"), "m..z"));

@@ -18,7 +18,6 @@ use quorate_api::etcd::names;
 use quorate_base::env::tasks::{TaskResult, offload};
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::node::DiskSpace;
-use quorate_base::types::report::EXACT_SIZES_FEATURE_LEVEL;
 use quorate_base::types::{KeyRange, ReplicaId, ShardId};
 use quorate_cluster::node::replicas::read_error::read_failed;
 use quorate_cluster::node::replicas::replica::Replica;
@@ -57,7 +56,7 @@ pub(crate) async fn correct(node: HostCell, stop: CancellationToken) -> TaskResu
 
 /// `exact` has the bounds epoch in which the size of each replica was found to be exact.
 async fn correct_some(host: &Host, exact: &mut BTreeMap<ReplicaId, u64>, sweep: &mut Sweep) {
-    if !host.members.all_support(EXACT_SIZES_FEATURE_LEVEL) || host.space.disk_space() == DiskSpace::Full {
+    if host.space.disk_space() == DiskSpace::Full {
         return;
     }
     let is_exact = |replica: &Replica| {

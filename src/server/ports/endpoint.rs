@@ -132,7 +132,8 @@ impl Endpoint {
     }
 
     fn log_once(&self, headers: &MetadataMap, error: &Error) {
-        let sender = identity::sender(headers).unwrap_or_default();
+        // A call without a sender comes from a client at the wrong port, or asks for the release of this node.
+        let Ok(sender) = identity::sender(headers) else { return };
         let mut logged = self.logged.locked();
         if logged.len() < REFUSALS_LOGGED_MAX && logged.insert(format!("{sender} {error}")) {
             tracing::warn!(%sender, %error, "rejected a call for another node or cluster");

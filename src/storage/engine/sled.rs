@@ -43,6 +43,8 @@ mod system {
 
     use std::sync::atomic::{AtomicU64, Ordering};
 
+    use quorate_base::injected::is_injected;
+
     static BARRIERS: AtomicU64 = AtomicU64::new(0);
 
     /// How often the function below was called.
@@ -51,7 +53,6 @@ mod system {
     }
 
     /// Replaces the system's `sync_file_range` in the whole binary.
-    #[cfg(not(quorate_without_barrier))]
     #[unsafe(no_mangle)]
     extern "C" fn sync_file_range(
         file: libc::c_int,
@@ -60,6 +61,9 @@ mod system {
         _flags: libc::c_uint,
     ) -> libc::c_int {
         BARRIERS.fetch_add(1, Ordering::SeqCst);
+        if is_injected("sled-not-synced") {
+            return 0;
+        }
         // SAFETY: fdatasync accepts any number, and returns EBADF if it is not an open file.
         unsafe { libc::fdatasync(file) }
     }
@@ -140,7 +144,7 @@ impl SledEngine {
         // From now on, a missing database is detected even after a power cut.
         let synced = self.flush_count().sync();
         synced.map_err(|error| self.poison("sync the flush count", error))?;
-        Ok(cfg!(quorate_without_barrier) || system::barriers() > before)
+        Ok(system::barriers() > before)
     }
 
     fn check(&self) -> Result<(), EngineError> {

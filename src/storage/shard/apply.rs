@@ -11,6 +11,7 @@
 use bytes::Bytes;
 
 use quorate_base::codec::layout;
+use quorate_base::injected::is_injected;
 use quorate_base::types::log::{LogEntry, Payload};
 use quorate_base::types::request::{Write, WriteOutcome};
 use quorate_base::types::shard::{Epoch, HashAtPosition};
@@ -289,7 +290,9 @@ impl<'e> Applying<'e> {
         };
         let whole = std::mem::replace(&mut self.row, halves.left);
         let split_child = self.create_child(halves.child, &halves.right)?;
-        self.cut_ranges(&whole, split_child.seeded.map(|_| &halves.right))?;
+        if !is_injected("range-intent-not-cut") {
+            self.cut_ranges(&whole, split_child.seeded.map(|_| &halves.right))?;
+        }
         for slot_range in &split_child.unused {
             let (engine_key, entry) = slots::clear_entry(slot_range);
             self.overlay.put(engine_key, entry);

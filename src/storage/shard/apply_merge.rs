@@ -6,6 +6,7 @@
 //! applied its freeze. Otherwise the entry is not applied, and the caller receives the [`Prerequisite`].
 
 use quorate_base::codec::layout;
+use quorate_base::injected::is_injected;
 use quorate_base::types::log::{LogEntry, Payload};
 use quorate_base::types::request::WriteOutcome;
 use quorate_base::types::shard::MergeAttempt;
@@ -69,6 +70,7 @@ impl Applying<'_> {
     pub(super) fn answer_while_frozen(&self, body: &Body) -> Option<Answer> {
         let frozen = self.row.frozen()?;
         let outcome = match body {
+            Body::Writes(_) if is_injected("write-while-frozen") => return None,
             Body::Writes(writes) => return Some(all(writes, WriteOutcome::Frozen)),
             Body::Steps(steps) => return Some(Answer::Steps(vec![StepOutcome::Frozen; steps.len()])),
             Body::Split(_) => return Some(Answer::Split(SplitOutcome::Merging)),

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use quorate_base::codec::layout::{Family, KeyParts, Slot};
 use quorate_base::codec::{layout, value};
+use quorate_base::injected::is_injected;
 use quorate_base::types::number::NoSum;
 use quorate_base::types::request::{
     Condition, DELETE_RANGE_KEYS_MAX, Mutation, Write, WriteKind, WriteOutcome,
@@ -311,6 +312,9 @@ impl Applying<'_> {
         first_key: &Key,
         first: Option<&Current<'_>>,
     ) -> Result<Option<WriteOutcome>, MachineError> {
+        if is_injected("write-repeated") {
+            return Ok(None);
+        }
         let requested_at = Timestamp::from_wall(id.wall_ms());
         let horizon = self.row.horizon();
         if self.row.last_outcome > requested_at
@@ -389,7 +393,7 @@ impl Applying<'_> {
                     }
                 }
             };
-            if !holds {
+            if !holds && !is_injected("condition-ignored") {
                 return Ok(Some(FailedCondition { condition: condition_number, actual }));
             }
         }

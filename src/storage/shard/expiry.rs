@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use quorate_base::codec::layout;
 use quorate_base::codec::layout::{Family, KeyParts};
+use quorate_base::injected::is_injected;
 use quorate_base::types::ttl::RESTARTED_MAX;
 use quorate_base::types::{Key, Timestamp};
 
@@ -51,7 +52,7 @@ impl Expiries {
             return;
         };
         let left = ttl.duration().saturating_sub(age).max(ttl.duration().min(RESTARTED_MAX));
-        let end = self.counted + left;
+        let end = self.counted + if is_injected("key-expires-early") { left / 2 } else { left };
         self.forget(&key);
         self.keys.insert(key.clone(), (version, end));
         self.ends.insert((end, key));

@@ -251,7 +251,8 @@ impl Replica {
             state.pending.pop_front();
         }
         drop(state);
-        self.completed.send_replace(number);
+        let before = self.completed.send_replace(number);
+        assert!(before < number, "write {number} of {} completes after write {before}", self.id);
     }
 
     /// Removes the entries of all writes up to this one from the cache. For the writer.

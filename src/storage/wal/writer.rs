@@ -20,6 +20,7 @@ use quorate_base::env::rng;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{offload, spawn};
 use quorate_base::env::turn::block_until;
+use quorate_base::injected::is_injected;
 use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::metrics::Queue;
 
@@ -239,12 +240,19 @@ impl Writer {
         }
         let records = batch.bytes.len();
         batch.bytes.extend_from_slice(&[0; END_BYTES]);
+        assert!(batch.start >= self.segment.end, "a batch would overwrite synced records");
+        assert!(
+            batch.start + records as u64 <= self.shared.options.segment_bytes,
+            "a batch would pass the end of its segment"
+        );
         self.shared.syncs.locked().began = Some(Instant::now());
         let file = &self.segment.file;
         let path = || segment_path(&self.shared.dir, self.segment.sequence);
         let written = file.write_at(&batch.bytes, batch.start);
         written.map_err(|error| WalError::io("write", &path(), error))?;
-        file.sync_data().map_err(|error| WalError::io("sync", &path(), error))?;
+        if !is_injected("log-not-synced") {
+            file.sync_data().map_err(|error| WalError::io("sync", &path(), error))?;
+        }
         batch.bytes.truncate(records);
         self.segment.end = batch.start + records as u64;
         let mut syncs = self.shared.syncs.locked();

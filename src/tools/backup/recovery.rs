@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use quorate_api::error::Result;
 use quorate_api::wire::request::OverviewQuery;
+use quorate_base::injected::is_injected;
 use quorate_base::types::recovery::RECOVERY_SETTING;
 use quorate_client::Admin;
 
@@ -28,5 +29,6 @@ impl Recovery {
     /// Whether there was certainly no recovery since a backup that has recorded this one, or has recorded none.
     pub fn continues(&self, recorded: Option<&Recovery>) -> bool {
         recorded.map_or(self.0.is_empty(), |recorded| recorded == self)
+            || is_injected("backup-across-recovery")
     }
 }

@@ -62,8 +62,9 @@ async fn a_far_region_reads_locally_never_votes_and_can_continue_alone() {
     let (with, without): (Vec<usize>, Vec<usize>) =
         FAR.iter().partition(|node| shard.replica_on(NodeId(**node as u64 + 1)).is_some());
     check_watch_at_nearest(&rig, without[0]).await;
-    check_client_returns(&mut rig, with[0]).await;
+    // This deletes the rule for a moment. Nodes learn of its return with their next report, long before the client returns.
     check_restore(&rig.processes.client_address(0)).await;
+    check_client_returns(&mut rig, with[0]).await;
 
     // A node that has only read replicas does not count for the timeouts.
     rig.processes.kill(0).unwrap();

@@ -8,11 +8,12 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use quorate::error::{Error, Result};
+use quorate::raft::HeardLists;
 use quorate::types::log::Vote;
 use quorate::types::{NodeId, Position};
 use quorate::wire::request::{
-    AppendRequest, AppendResponse, Call, RaftRequest, RaftResponse, Request, Response, Route, Service,
-    SnapshotHeader, VoteRequest, VoteResponse,
+    AppendRequest, AppendResponse, Call, InternalRequest, InternalResponse, RaftRequest, RaftResponse,
+    Request, Response, Route, Service, SnapshotHeader, VoteRequest, VoteResponse,
 };
 use tokio::sync::watch;
 
@@ -145,6 +146,11 @@ impl Service for StubReplica {
                 Some(term) => Ok(Response::Raft(RaftResponse::Term(term))),
                 None => return std::future::pending().boxed(),
             },
+            // So that all heartbeats go through openraft.
+            Request::Internal(InternalRequest::QuietHeartbeats(quiet)) => {
+                let answer = HeardLists::default().answer(&quiet, |_| None);
+                Ok(Response::Internal(InternalResponse::QuietHeartbeats(answer)))
+            }
             other => unexpected(&other),
         };
         std::future::ready(answer).boxed()

@@ -1,14 +1,8 @@
-//! Requests that a node forwards: as frames of one stream, or as calls if the other node has an earlier version.
+//! Requests that a node forwards as frames of one stream.
 
 use std::collections::HashSet;
 
 use futures::future::{join_all, poll_immediate};
-use quorate::server::ports::endpoint::{Endpoint, Guard};
-use quorate::server::ports::grpc::kv::KvService;
-use quorate::wire::proto::v1::kv_server::KvServer;
-use tokio::sync::Semaphore;
-use tokio_stream::wrappers::TcpListenerStream;
-use tokio_util::sync::CancellationToken;
 
 use super::*;
 
@@ -147,39 +141,17 @@ async fn a_forwarded_write_is_unknown_only_if_it_may_have_arrived() {
     assert!(came_as_frame(&node.fake));
 }
 
-/// A node of an earlier version, which does not have the stream.
-async fn start_earlier_version() -> (Arc<RecordingNode>, SocketAddr) {
-    let fake = Arc::new(RecordingNode::default());
-    let service = Arc::new(RecordingService(fake.clone()));
-    let guard = Guard::Nodes(IdentityCell::of(identity(2)));
-    let endpoint = Endpoint::new(service, Arc::new(made_id), Arc::new(Semaphore::new(100)), guard);
-    let (listener, address) = listen().await;
-    let kv = KvService::new(Arc::new(endpoint), Default::default(), CancellationToken::new());
-    let router = tonic::transport::Server::builder().add_service(KvServer::new(kv));
-    tokio::spawn(router.serve_with_incoming(TcpListenerStream::new(listener)));
-    (fake, address)
-}
-
 #[tokio::test]
-async fn a_node_of_an_earlier_version_gets_calls_until_it_is_upgraded() {
-    let (earlier, address) = start_earlier_version().await;
-    let relay = relay(address).await;
-    let channel = GrpcChannel::of_node(IdentityCell::of(identity(1)));
-    channel.learn(member(&identity(2), &relay.address.to_string(), ""));
-    let remote = channel.node(NodeId(2));
-    for request in [put("k", "v"), get("k")] {
-        let response = remote.call(forwarded(request.clone())).await.unwrap();
-        assert_eq!(response, earlier.answer(request).unwrap());
-        assert!(!came_as_frame(&earlier));
+async fn nothing_is_forwarded_from_or_to_an_outdated_node_until_it_is_upgraded() {
+    let [sender, receiver] = [1, 2].map(|node| IdentityCell::of(identity(node)));
+    let node = start(receiver.clone()).await;
+    for (upgraded, outdated) in [(&sender, NodeId(2)), (&receiver, NodeId(1))] {
+        let channel = GrpcChannel::of_node(sender.clone());
+        channel.learn(member(&identity(2), &node.nodes.to_string(), ""));
+        upgraded.set_outdated(outdated, true);
+        let refusal = channel.node(NodeId(2)).call(forwarded(get("k"))).await.unwrap_err();
+        assert!(refusal.to_string().contains("before 8c7a7db; stop it"), "{refusal}");
+        upgraded.set_outdated(outdated, false);
+        channel.node(NodeId(2)).call(forwarded(get("k"))).await.unwrap();
     }
-    let full = remote.call(forwarded(put("no space", ""))).await;
-    assert_eq!(full, Err(Error::NoSpace { free_bytes: 12 }));
-
-    let upgraded = start(IdentityCell::of(identity(2))).await;
-    *relay.to.lock().unwrap() = upgraded.nodes;
-    relay.broken.notify_one();
-    while upgraded.fake.calls.lock().unwrap().is_empty() {
-        let _ = remote.call(forwarded(get("k"))).await;
-    }
-    assert!(came_as_frame(&upgraded.fake));
 }

@@ -8,6 +8,7 @@ pub mod entries;
 pub mod states;
 pub mod ranges;
 pub mod replicas;
+pub mod records;
 
 /// A description of the violation.
 pub type Violation = String;

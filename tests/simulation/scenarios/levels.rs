@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate::env::rng;
 use quorate::error::Error;
 use quorate::types::node::JoiningNode;
 use quorate::types::report::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
@@ -12,9 +11,8 @@ use tokio::time::sleep;
 
 use crate::simulation::cluster::Cluster;
 use crate::simulation::fault::{Crash, Plan};
-use crate::simulation::net::{CLIENTS, Net};
-use crate::simulation::trace::Trace;
-use crate::simulation::watch::Watch;
+use crate::simulation::net::CLIENTS;
+use crate::simulation::run::in_virtual_time;
 
 /// In this time all nodes report, and learn what the others have reported.
 const REPORTED: Duration = Duration::from_secs(10);
@@ -26,16 +24,7 @@ pub(crate) fn simulated(test: impl AsyncFnOnce(&mut Cluster)) {
 
 /// The same with a changed plan.
 pub(crate) fn simulated_with(change: impl FnOnce(&mut Plan), test: impl AsyncFnOnce(&mut Cluster)) {
-    let _seeded = rng::seed_thread(1);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-    runtime.unwrap().block_on(async {
-        let mut plan = Plan { nodes: 3, drifts_ppm: vec![0; 3], faults: Vec::new(), ..Plan::of(1) };
-        change(&mut plan);
-        let trace = Trace::new(false);
-        let mut cluster = Cluster::new(Net::new(trace.clone(), Watch::new(0)), &plan, trace);
-        cluster.ids().into_iter().for_each(|node| cluster.start(node));
-        test(&mut cluster).await;
-    });
+    in_virtual_time(1, async { test(&mut Cluster::started(change, |_| {})).await });
 }
 
 /// The level that each running node knows, after some time.

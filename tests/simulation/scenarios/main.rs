@@ -10,6 +10,7 @@ mod contention;
 mod etcd_leases;
 mod history;
 mod levels;
+mod promises;
 mod ranges;
 mod read_replicas;
 mod steps;

@@ -2,19 +2,23 @@
 
 use std::time::Duration;
 
-use quorate::client::kv::{Outcome, ReadOptions, WriteOptions};
+use quorate::client::kv::{Outcome, WriteOptions};
 use quorate::client::{Admin, Kv};
 use quorate::env::clock::Clock;
+use quorate::env::rng::Randomness;
 use quorate::types::overview::Arrangement;
 use quorate::types::read_replicas::{self, ReadReplicas};
+use quorate::types::request::{Mutation, ReadKind, Write, WriteKind};
 use quorate::types::rule::Rule;
-use quorate::types::{Key, NodeId};
+use quorate::types::{Key, NodeId, RequestId};
+use quorate::wire::request::{BatchGet, Call, KeyRequest};
 use tokio::time::{Instant, sleep};
 
 use crate::contention::{SETTLED, client, leader_of};
 use crate::levels::simulated_with;
 use crate::simulation::cluster::{Cluster, EPOCH_MS, read_label};
 use crate::simulation::fault::{Plan, ReadNodes};
+use crate::simulation::net::CLIENTS;
 use crate::time_limits::{FAILOVER_MAX, NODES, PATIENCE, clients, kill, let_lead, wait};
 
 const READ_NODE: NodeId = NodeId(4);
@@ -48,6 +52,17 @@ async fn add_read_replicas(cluster: &Cluster) -> Clock {
 }
 
 #[test]
+fn read_replicas_are_part_of_no_majority() {
+    simulated_with_read_nodes(2, async |cluster| {
+        let (kv, admin) = clients(cluster, &add_read_replicas(cluster).await);
+        let_lead(cluster, &admin, "a", NODES[0]).await;
+        NODES[1..].iter().for_each(|node| kill(cluster, *node));
+        let written = kv.put("a".into(), "1".into(), WriteOptions::default()).await;
+        assert!(written.is_err(), "one voter and two read replicas have committed a write");
+    });
+}
+
+#[test]
 fn nodes_with_only_read_replicas_do_not_set_the_time() {
     simulated_with_read_nodes(4, async |cluster| {
         let clock = add_read_replicas(cluster).await;
@@ -68,32 +83,40 @@ fn nodes_with_only_read_replicas_do_not_set_the_time() {
 fn a_lagging_read_replica_does_not_delay_requests_after_a_split_or_an_election() {
     simulated_with_read_nodes(1, async |cluster| {
         let clock = add_read_replicas(cluster).await;
-        let (admin, kv) =
-            (Admin::new(client(&NODES, cluster, &clock)), Kv::new(client(&[READ_NODE], cluster, &clock)));
+        let admin = Admin::new(client(&NODES, cluster, &clock));
         let_lead(cluster, &admin, "a", NodeId(1)).await;
         cluster.slow_disk(READ_NODE, 10_000_000);
-        assert_fast(&kv, "nothing").await;
+        assert_fast(cluster, &clock, "nothing").await;
         admin
             .split_shard(leader_of(cluster, "a").1.reader().descriptor().id, "m".into(), None)
             .await
             .unwrap();
         sleep(SETTLED).await;
         let_lead(cluster, &admin, "z", NodeId(2)).await;
-        assert_fast(&kv, "a split").await;
+        assert_fast(cluster, &clock, "a split").await;
         let_lead(cluster, &admin, "a", NodeId(3)).await;
-        assert_fast(&kv, "a transfer").await;
+        assert_fast(cluster, &clock, "a transfer").await;
         kill(cluster, NodeId(1));
         sleep(SETTLED).await;
-        assert_fast(&kv, "the loss of the former leader").await;
+        assert_fast(cluster, &clock, "the loss of the former leader").await;
     });
 }
 
-async fn assert_fast(kv: &Kv, after: &'static str) {
+/// The client library would follow a refusal to the leader by itself, so the requests go directly to the node.
+async fn assert_fast(cluster: &Cluster, clock: &Clock, after: &'static str) {
     let (keys, began) = (["a", "z"].map(Key::from), Instant::now());
+    let node = cluster.net.channel(CLIENTS).node(READ_NODE);
     for key in &keys {
-        kv.put(key.clone(), after.into(), WriteOptions::default()).await.expect(after);
+        let operations = vec![Mutation::put(key.clone(), after.into(), None)];
+        let id = RequestId::new(clock.wall_ms(), Randomness.bytes());
+        let request =
+            KeyRequest::write(Write { id, kind: WriteKind::Keys { conditions: Vec::new(), operations } });
+        node.ask(Call { request, deadline: FAILOVER_MAX, forwarded: false, cluster: None })
+            .await
+            .expect(after);
     }
-    let found = kv.batch_get(keys.into(), ReadOptions::default()).await.expect(after).found;
-    assert!(found.into_iter().all(|found| found.unwrap().value == after));
+    let request = KeyRequest::batch_get(BatchGet { keys: keys.into(), read: ReadKind::Linearizable });
+    let read = node.ask(Call { request, deadline: FAILOVER_MAX, forwarded: false, cluster: None });
+    assert!(read.await.expect(after).0.into_iter().all(|found| found.unwrap().value == after));
     assert!(began.elapsed() < FAILOVER_MAX, "after {after}: {:?}", began.elapsed());
 }

@@ -2,16 +2,13 @@
 //! `server/ports/grpc/forwards.rs`.
 //!
 //! A frame costs a fraction of a gRPC call. `exchange.rs` finds the caller of each response.
-//!
-//! A node of an earlier version does not have the stream. It gets calls instead, until it reconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{FutureExt, StreamExt};
+use futures::StreamExt;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Code;
 use tonic::metadata::MetadataMap;
 
 use quorate_base::types::request::WriteKind;
@@ -32,7 +29,7 @@ use crate::wire::streams::{Breakable, KeptStream, StreamConnection};
 
 /// Larger writes are sent as calls, because they would delay the frames behind them.
 const WRITE_BYTES_MAX: usize = 64 * 1024;
-/// A node accepts the stream with this header if it takes steps of writes to several shards as frames.
+/// Nodes up to 0.5.0 send steps of writes to several shards as frames only if their stream is accepted with this header.
 pub const STEPS_HEADER: &str = "quorate-steps";
 
 /// Whether a request is sent as a frame.
@@ -54,59 +51,17 @@ pub fn is_framed(request: &Request) -> bool {
 
 /// Keeps the stream of forwarded requests to one node.
 #[derive(Default)]
-pub struct ForwardStreams(KeptStream<Forwarding>);
+pub struct ForwardStreams(KeptStream<ForwardStream>);
 
 impl ForwardStreams {
-    /// Returns the way to the node. After an error, nothing was sent. Cancel-safe.
+    /// Returns the stream to the node. After an error, nothing was sent. Cancel-safe.
     pub async fn open(
         &self,
         connector: &Arc<Connector>,
         what: &Arc<str>,
         headers: impl FnOnce() -> MetadataMap,
-    ) -> Result<Arc<Forwarding>> {
-        self.0.get(connector, what, headers, Forwarding::open).await
-    }
-}
-
-/// How a node accepts forwarded requests.
-pub enum Forwarding {
-    Frames(ForwardStream),
-    /// As calls, because its version does not have the stream. It may have another version after it reconnects.
-    Calls(StreamConnection),
-}
-
-impl Breakable for Forwarding {
-    fn is_open(&self) -> bool {
-        match self {
-            Forwarding::Frames(stream) => !stream.exchange.has_failed(),
-            Forwarding::Calls(connection) => connection.is_current(),
-        }
-    }
-}
-
-impl Forwarding {
-    async fn open(connection: StreamConnection) -> Result<Forwarding> {
-        let (exchange, frames) = Exchange::new();
-        let frames = frames.map(|frames| v1::ForwardRequest { frames });
-        let mut client = connection.client();
-        let accepting = client.forward(connection.request(frames)).map(|accepted| match accepted {
-            Err(status) if status.code() == Code::Unimplemented => Ok(None),
-            accepted => accepted.map(Some),
-        });
-        let Some(answers) = connection.accepted(accepting).await? else {
-            return Ok(Forwarding::Calls(connection));
-        };
-        let takes_steps = answers.metadata().contains_key(STEPS_HEADER);
-        let (answers, exchange) = (answers.into_inner(), Arc::new(exchange));
-        let answered = Arc::clone(&exchange);
-        let receiving = async move {
-            let take = |message: v1::ForwardResponse| {
-                answered.answer(message.frames.into_iter().map(|frame| (frame.number, frame.body)));
-            };
-            answered.fail(&connection.receive(answers, take).await);
-        };
-        let _receiving = AbortOnDropHandle::new(tokio::spawn(receiving));
-        Ok(Forwarding::Frames(ForwardStream { exchange, takes_steps, _receiving }))
+    ) -> Result<Arc<ForwardStream>> {
+        self.0.get(connector, what, headers, ForwardStream::open).await
     }
 }
 
@@ -123,14 +78,31 @@ impl Numbered for Frame {
 /// An open stream of forwarded requests.
 pub struct ForwardStream {
     exchange: Arc<Exchange<Frame, Answer>>,
-    takes_steps: bool,
     _receiving: AbortOnDropHandle<()>,
 }
 
+impl Breakable for ForwardStream {
+    fn is_open(&self) -> bool {
+        !self.exchange.has_failed()
+    }
+}
+
 impl ForwardStream {
-    /// Whether the release of the receiver knows the frame for this request.
-    pub fn accepts(&self, request: &Request) -> bool {
-        self.takes_steps || !matches!(request, Request::Internal(InternalRequest::ApplyStep(_)))
+    async fn open(connection: StreamConnection) -> Result<ForwardStream> {
+        let (exchange, frames) = Exchange::new();
+        let frames = frames.map(|frames| v1::ForwardRequest { frames });
+        let mut client = connection.client();
+        let answers = connection.accepted(client.forward(connection.request(frames))).await?;
+        let (answers, exchange) = (answers.into_inner(), Arc::new(exchange));
+        let answered = Arc::clone(&exchange);
+        let receiving = async move {
+            let take = |message: v1::ForwardResponse| {
+                answered.answer(message.frames.into_iter().map(|frame| (frame.number, frame.body)));
+            };
+            answered.fail(&connection.receive(answers, take).await);
+        };
+        let _receiving = AbortOnDropHandle::new(tokio::spawn(receiving));
+        Ok(ForwardStream { exchange, _receiving })
     }
 
     /// Sends a request for which [`is_framed`] is true, and waits for its response. Cancel-safe, but a dropped write

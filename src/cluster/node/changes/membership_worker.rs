@@ -12,6 +12,7 @@ use quorate_api::wire::request::{
     Call, Channel, CreateReplica, Creation, InternalRequest, ReplicaName, TypedRequest,
 };
 use quorate_base::env::sync::Locked;
+use quorate_base::injected::is_injected;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{GroupId, NodeId, ReplicaId, ShardId, shard};
 use quorate_storage::shard::row::MergeRole;
@@ -124,7 +125,7 @@ impl Worker {
                     let added = ReplicaId::new(self.placement.take_ids(1).await?, kind);
                     expected = Some(self.candidates.expect(added));
                     self.add(group, &observed, shard::Replica { id: added, node }).await?;
-                    if added.is_read_replica() {
+                    if added.is_read_replica() && !is_injected("read-replica-votes") {
                         break;
                     }
                     change = MembershipChange::Promote { replica: added };

@@ -1,6 +1,8 @@
 //! Announces this node's identity, address and start to the other nodes, and receives theirs: at each start
 //! before the node votes, and then every few seconds. This needs no leader, so a cluster whose nodes have all
 //! moved finds its members again. `starts.rs` decides which introductions to accept.
+//!
+//! A node that was down during an upgrade may return with a release that is too old. Its introduction shows that.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, warn};
+use tracing::{debug, error, warn};
 
 use quorate_api::wire::identity::IdentityCell;
 use quorate_api::wire::request::{
@@ -19,12 +21,13 @@ use quorate_api::wire::request::{
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::types::node::{Member, StartId};
+use quorate_base::types::report::FEATURE_LEVEL_MIN;
 use quorate_base::types::{ClusterId, NodeId};
 
 use crate::node::members::identity::{DataDirectory, IdentityError};
 use crate::node::members::member_list::Members;
-use crate::node::members::starts;
 use crate::node::members::starts::{Claim, Introduced, Start, check_claim};
+use crate::node::members::{releases, starts};
 use crate::placement::state::removal_notice;
 use crate::raft::Fail;
 
@@ -236,9 +239,14 @@ impl Shared {
     async fn introduce_at(&self, address: &str, dry_run: bool) -> Option<Welcome> {
         let introduction = Introduction { dry_run, ..self.own.clone() };
         let answer = self.dial(address, Some(introduction), INTRODUCTION_MAX);
-        let Some(FormResponse::Formed { welcome, .. }) = answer.await else {
+        let Some(FormResponse::Formed { welcome, cluster, .. }) = answer.await else {
             return None;
         };
+        // The first release has no introductions.
+        let member = self.others().find(|member| member.node_address == address);
+        if let Some(member) = member.filter(|_| welcome.is_none() && cluster == self.own.cluster) {
+            self.check_release(&member).await;
+        }
         let welcome = welcome.filter(|welcome| welcome.from.cluster == self.own.cluster)?;
         if let Some(objection) = self.receive(&welcome.from).await {
             debug!(address, ?objection, "introduction rejected");
@@ -261,6 +269,7 @@ impl Shared {
         if self.members.removed(id).is_some() || self.members.roster().excludes(id) {
             return Some(Objection::Outdated(Member::removed(id, process.member.incarnation)));
         }
+        self.check_release(&process.member).await;
         loop {
             let introduced = self.members.introduction_of(id);
             let member = self.others().find(|member| member.id == id);
@@ -287,6 +296,20 @@ impl Shared {
             }
             self.identity.introduce(id, start);
             return None;
+        }
+    }
+
+    /// Refuses a member while its release is too old. There is no such member once all have reported their feature level.
+    async fn check_release(&self, member: &Member) {
+        let is_outdated = if self.members.all_support(FEATURE_LEVEL_MIN) {
+            Some(false)
+        } else {
+            releases::is_outdated(&self.channel.address(&member.node_address)).await
+        };
+        if is_outdated.is_some_and(|is_outdated| self.identity.set_outdated(member.id, is_outdated))
+            && let Err(error) = self.identity.check_release(member.id)
+        {
+            error!(name = member.name, address = member.node_address, %error, "node refused");
         }
     }
 

@@ -22,6 +22,7 @@ use tracing::info;
 
 use quorate_api::wire::request::Channel;
 use quorate_base::env::files::Files;
+use quorate_base::injected::is_injected;
 use quorate_base::types::NodeId;
 use quorate_base::types::node::{Member, StartId};
 
@@ -212,7 +213,7 @@ impl Members {
                 return Ok(false);
             }
             known.introduced.insert(id, now);
-            self.update(&mut known, member)
+            !is_injected("introduced-node-unknown") && self.update(&mut known, member)
         };
         if has_changed {
             self.saved_list.write(|| self.with_removed()).await?;
@@ -385,7 +386,11 @@ mod tests {
             let introduced = Introduced { member: member(id, "there:1"), start: StartId(5) };
             assert!(members.introduce(None, introduced).await.unwrap());
         }
-        assert_eq!(members.list(), [member(4, "there:1"), member(9, "own:1")]);
+        assert_eq!(
+            members.list(),
+            [member(4, "there:1"), member(9, "own:1")],
+            "the introduced node is no member"
+        );
         assert_eq!(open(dir.path(), Vec::new()).0.list(), members.list());
     }
 

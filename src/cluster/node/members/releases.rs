@@ -2,7 +2,7 @@
 //! present format, so the node can still return to its former program.
 //!
 //! Nodes that do not answer are not found. That is deliberate: a cluster of any release is upgraded by stopping all its nodes.
-//! If such a node returns, the others only warn at their next start, since they have no former program to return to.
+//! If such a node returns, the others exchange no messages with it until it is upgraded (`introductions.rs`).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tracing::warn;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::{Call, Channel, FormResponse, InternalRequest, Service};
@@ -57,7 +56,8 @@ enum Answer {
     },
 }
 
-/// Asks the nodes that the options or the data directory name, unless the directory proves that all are recent enough.
+/// Asks the nodes that the options or the data directory name, unless the directory proves that all are recent enough,
+/// or no former program could open it any more.
 pub async fn check(
     setup: &Setup,
     files: Arc<dyn Files>,
@@ -66,20 +66,24 @@ pub async fn check(
 ) -> Result<(), OutdatedNode> {
     // A directory that cannot be read is reported when it is opened.
     let saved = offload(move || read(files, &directory)).await.unwrap_or_default();
-    if saved.feature_level >= FEATURE_LEVEL_MIN {
+    if saved.has_present_format || saved.feature_level >= FEATURE_LEVEL_MIN {
         return Ok(());
     }
     let addresses = saved.addresses.into_iter().chain(setup.hints()).collect();
     match find_outdated(addresses, setup, saved.cluster, channel).await {
-        Some(address) if saved.has_present_format => {
-            warn!(
-                address,
-                "node runs a release from before {RELEASE_MIN}, which is not supported here; upgrade it"
-            );
-            Ok(())
-        }
         Some(address) => Err(OutdatedNode { address }),
         None => Ok(()),
+    }
+}
+
+/// Whether the program at an address is from before [`RELEASE_MIN`]; `None` without an answer. Cancel-safe.
+pub(super) async fn is_outdated(address: &Arc<dyn Service>) -> Option<bool> {
+    // Nodes tell their feature level only to placement, but `SurveyNode` came with `FEATURE_LEVEL_MIN`. A member that has
+    // the call rejects it as invalid, because it does not name its receiver.
+    match address.ask(call(InternalRequest::survey_node(Vec::new()))).await {
+        Err(Error::Internal(_)) => Some(true),
+        Err(Error::Invalid { .. }) => Some(false),
+        _ => None,
     }
 }
 
@@ -121,13 +125,7 @@ fn read(files: Arc<dyn Files>, directory: &Path) -> Option<Saved> {
 
 /// Only members of `cluster` count or, without one, those of a cluster that this node would join.
 async fn ask(node: Arc<dyn Service>, setup: &Setup, cluster: Option<ClusterId>) -> Answer {
-    // Nodes tell their feature level only to placement, but `SurveyNode` came with `FEATURE_LEVEL_MIN`. A member that has
-    // the call rejects it as invalid, because it does not name its receiver.
-    let lacks_call = match node.ask(call(InternalRequest::survey_node(Vec::new()))).await {
-        Err(Error::Internal(_)) => true,
-        Err(Error::Invalid { .. }) => false,
-        _ => return Answer::NoMember,
-    };
+    let Some(lacks_call) = is_outdated(&node).await else { return Answer::NoMember };
     let question = InternalRequest::form(setup.question(Incarnation([0; 16])));
     let Ok(FormResponse::Formed { token, cluster: theirs, welcome, .. }) = node.ask(call(question)).await
     else {

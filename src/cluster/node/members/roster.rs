@@ -15,6 +15,7 @@ use tracing::warn;
 
 use quorate_base::env::files::Files;
 use quorate_base::env::sync::Locked;
+use quorate_base::injected::is_injected;
 use quorate_base::types::NodeId;
 
 use crate::node::members::saved_list::SavedList;
@@ -45,7 +46,7 @@ impl Roster {
     /// Whether the node joined before the last recovery, and was no member after it.
     pub fn excludes(&self, node: NodeId) -> bool {
         let known = self.known.locked();
-        node.0 < known.next_id && !known.nodes.contains(&node)
+        node.0 < known.next_id && !known.nodes.contains(&node) && !is_injected("missed-node-accepted")
     }
 
     /// Takes the members from this node's replica of placement, if a recovery may have happened since the last time. That

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use quorate_api::error::{Advice, Error, Result};
-use quorate_api::wire::convert::access::{decode_table, encode_table};
+use quorate_api::wire::convert::access::decode_table;
 use quorate_api::wire::request::{
     AdminRequest, AdminResponse, Audience, Call, Channel, InternalRequest, InternalResponse, OverviewQuery,
     Request, Response, TypedRequest,
@@ -23,9 +23,7 @@ use quorate_base::types::node::{Identity, Member};
 use quorate_base::types::overview::{Arrangement, Explained, Overview};
 use quorate_base::types::placement::{Changes, ReportReply};
 use quorate_base::types::policy::Policy;
-use quorate_base::types::report::{
-    Load, READ_REPLICA_FEATURE_LEVEL, Report, ShardReport, TENANT_FEATURE_LEVEL,
-};
+use quorate_base::types::report::{Load, READ_REPLICA_FEATURE_LEVEL, Report, ShardReport};
 use quorate_base::types::shard::{ShardDescriptor, Size};
 use quorate_base::types::{GroupId, NodeId, ShardId};
 use quorate_base::types::{read_replicas, standby};
@@ -161,11 +159,11 @@ impl PlacementClient {
         expected: u64,
         changes: Vec<AccessChange>,
     ) -> Result<PlacementAnswer> {
-        let (term, state) = self.led().await?;
+        let (_, state) = self.led().await?;
         if state.access().number != expected {
             return Ok(PlacementAnswer::Outdated);
         }
-        self.propose_here(self.access_command(changes, term, &state)?).await
+        self.propose_here(access::command(changes, &state)?).await
     }
 
     /// Proposes a change if this node leads the placement group. Otherwise returns `NotLeader`, with the
@@ -313,27 +311,6 @@ impl PlacementClient {
         Ok(Box::new(AccessOverview { number, table, pending }))
     }
 
-    /// The command for changes of users and roles. It fails if there is another change meanwhile.
-    fn access_command(
-        &self,
-        changes: Vec<AccessChange>,
-        term: u64,
-        state: &PlacementState,
-    ) -> Result<PlacementCommand> {
-        let expected = state.access().number;
-        let observed = &self.shared.observed;
-        let mut table = decode_table(state.access())?;
-        for change in changes {
-            if let Some(feature) = access::needed_feature(&change, state) {
-                self.check_supported(feature, "access", term, state)?;
-            }
-            table = access::changed(table, change, expected + 1)?;
-        }
-        let table =
-            observed.show(term, state, |shown, _| access::without_secrets(table, state, shown.observed));
-        Ok(PlacementCommand::SetAccess { expected, table: encode_table(table)? })
-    }
-
     /// Records an administrator's request, if this node leads the placement group.
     async fn arrange_here(&self, arrangement: Arrangement) -> Result<()> {
         let (term, state) = self.led().await?;
@@ -430,13 +407,6 @@ impl PlacementClient {
                 if let Some(refusal) = state.keyspace_conflict(&keyspace) {
                     return Err(Error::invalid("create_keyspace", refusal));
                 }
-                let mut known = state.keyspaces().filter(|known| !known.retired);
-                if keyspace.is_of_tenant() && !known.any(|known| known.keyspace.is_of_tenant()) {
-                    // A node that does not know tenants would answer all of them from the keyspace `etcd`. Once there is
-                    // one, such nodes cannot join, and further tenants need not wait for nodes that are down.
-                    let tenants = (TENANT_FEATURE_LEVEL, "several keyspaces for etcd clients");
-                    self.check_supported(tenants, "create_keyspace", term, state)?;
-                }
                 let what = keyspace_name(&keyspace.name);
                 (PlacementCommand::CreateKeyspace(keyspace), what)
             }
@@ -445,7 +415,7 @@ impl PlacementClient {
                 (PlacementCommand::RetireKeyspace { name }, what)
             }
             Arrangement::ChangeAccess(change) => {
-                (self.access_command(vec![change], term, state)?, "the list of users and roles".to_owned())
+                (access::command(vec![change], state)?, "the list of users and roles".to_owned())
             }
         })
     }
@@ -456,20 +426,11 @@ impl PlacementClient {
         if state.settings().keys().any(|name| read_replicas::is_setting(name)) {
             return Ok(());
         }
-        self.check_supported((READ_REPLICA_FEATURE_LEVEL, "read replicas"), "read_replicas", term, state)
-    }
-
-    /// Checks that all nodes support a feature. `field` names what the request would change.
-    fn check_supported(
-        &self,
-        feature: (u32, &str),
-        field: &str,
-        term: u64,
-        state: &PlacementState,
-    ) -> Result<()> {
+        let feature = (READ_REPLICA_FEATURE_LEVEL, "read replicas");
         let observed = &self.shared.observed;
-        let obstacle =
-            observed.show(term, state, |shown, _| features::obstacle(feature, field, state, shown.observed));
+        let obstacle = observed.show(term, state, |shown, _| {
+            features::obstacle(feature, "read_replicas", state, shown.observed)
+        });
         obstacle.map_or(Ok(()), Err)
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{Fence, NodeSurvey, PlacementTakeover, SurveyedReplica};
+use quorate_base::injected::is_injected;
 use quorate_base::types::keyspace::{Definition, Keyspace};
 use quorate_base::types::node::Member;
 use quorate_base::types::shard::{Replica, ShardDescriptor};
@@ -135,7 +136,8 @@ impl Surveys {
     /// The highest bounds epoch that any survivor has seen.
     pub(super) fn highest_bounds(&self) -> u64 {
         let of_replicas = self.replicas().map(|found| found.shard.epoch.bounds);
-        of_replicas.chain(self.0.values().map(|survey| survey.highest_bounds)).max().unwrap_or(0)
+        let surveys = self.0.values().filter(|_| !is_injected("epoch-of-replicas-only"));
+        of_replicas.chain(surveys.map(|survey| survey.highest_bounds)).max().unwrap_or(0)
     }
 
     /// The highest timestamp that any survivor has.

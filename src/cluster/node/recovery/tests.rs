@@ -170,5 +170,5 @@ fn new_shards_have_a_higher_epoch_than_lost_ones_that_only_a_route_names() {
     let mut surveys = surveys(Vec::new());
     surveys.0.get_mut(&NodeId(2)).unwrap().highest_bounds = 1_000_003;
     let created = Plan::of(&surveys).unwrap().empty_shards(NodeId(1), &mut || 7);
-    assert_eq!(created[0].shards[0].epoch.bounds, 2_000_003);
+    assert_eq!(created[0].shards[0].epoch.bounds, 2_000_003, "the lost shard has a higher epoch");
 }

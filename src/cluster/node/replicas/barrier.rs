@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{Call, Channel, Confirmation, InternalRequest};
+use quorate_base::injected::is_injected;
 use quorate_base::types::{NodeId, Position};
 
 use crate::raft::Group;
@@ -100,6 +101,9 @@ async fn serve<Round>(
         }
         is_shared.store(readers.len() > CROWD / 2, Ordering::Relaxed);
         let position = round().await;
+        if is_injected("reader-joins-running-round") {
+            readers.extend(std::iter::from_fn(|| waiting.try_recv().ok()));
+        }
         for reader in readers.drain(..) {
             // The reader may have given up.
             let _ = reader.send(position.clone());
@@ -174,6 +178,6 @@ mod tests {
         assert_eq!((&mut late).now_or_never(), None);
         gate.add_permits(2);
         assert_eq!(early.await.unwrap().unwrap().index, 1);
-        assert_eq!(late.await.unwrap().index, 2);
+        assert_eq!(late.await.unwrap().index, 2, "the round began before the reader arrived");
     }
 }

@@ -22,6 +22,7 @@ use quorate_base::env::clock::Clock;
 use quorate_base::env::files::Files;
 use quorate_base::env::tasks::{TaskSet, offload, spawn_on};
 use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::injected::is_injected;
 use quorate_base::types::{NodeId, Position, ReplicaId};
 use quorate_storage::engine::{Engine, EngineError};
 use quorate_storage::machine::{MachineError, Membership};
@@ -174,7 +175,9 @@ impl Boot {
             Arc::clone(&self.files),
             &self.directory,
         );
-        clock.restore().await;
+        if !is_injected("clock-error-forgotten") {
+            clock.restore().await;
+        }
         let (questions, asking) = raft::ReadQuestions::new(Arc::clone(&self.channel));
         tasks.spawn("questions of readers", |stop| async move {
             stop.run_until_cancelled(asking).await;

@@ -31,6 +31,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use quorate_api::error::{Effect, Error, Result};
 use quorate_base::hlc;
+use quorate_base::injected::is_injected;
 use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::metrics::{ProposalOutcome, Queue};
 use quorate_base::types::request::{Write, WriteKind, WriteOutcome};
@@ -585,6 +586,14 @@ impl Proposer {
         metrics::queue_depth(Queue::Proposals, self.in_flight.len() + 1);
         self.last_sent = Instant::now();
         match self.group.propose(term, command).await {
+            Ok(_) if is_injected("answer-before-commit") => {
+                let done = WriteOutcome::Done {
+                    version: self.hlc.reserve(1, self.clock.now()),
+                    deleted: 0,
+                    resume: None,
+                };
+                callers.into_iter().for_each(|caller| drop(caller.outcome.send(Ok(done.clone()))));
+            }
             Ok(answer) => self.in_flight.push(finish_writes(callers, answer).boxed()),
             Err(error) => fail_all(callers, &error),
         }
@@ -603,6 +612,10 @@ impl Proposer {
             ceiling: Timestamp::ZERO,
             epoch,
         };
+        debug_assert!(
+            header.timestamp > Timestamp::from_wall(newest),
+            "a repetition would not find this write"
+        );
         let part = |PendingWrite { write, outcome, .. }| (Caller { request: write.id, outcome }, write);
         let (callers, writes) = batch.into_iter().map(part).unzip();
         let body = Body::Writes(writes);

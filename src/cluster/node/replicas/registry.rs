@@ -95,7 +95,8 @@ impl Registry {
         let start = replica.reader().row().descriptor.range.start.clone();
         let mut hosted = self.write();
         hosted.groups.insert(replica.group().id(), replica.group().clone());
-        hosted.shards.insert(shard, replica);
+        let replaced = hosted.shards.insert(shard, replica);
+        debug_assert!(replaced.is_none(), "two replicas of {shard} run on one node");
         hosted.by_start.insert(start, shard);
         drop(hosted);
         self.notify_changed();

@@ -16,8 +16,8 @@ use tokio::sync::mpsc;
 
 use quorate_api::error::{Effect, Error, Result};
 use quorate_api::wire::request::{
-    AppendRequest, AppendResponse, Call, Channel, RaftRequest, RaftResponse, Request, Response, Route,
-    Service, SnapshotHeader, VoteResponse,
+    AppendRequest, AppendResponse, Call, Channel, InternalRequest, InternalResponse, RaftRequest,
+    RaftResponse, Request, Response, Route, Service, SnapshotHeader, VoteResponse,
 };
 use quorate_base::types::log::{LogEntry, Payload, Vote};
 use quorate_base::types::shard::Replica;
@@ -83,6 +83,11 @@ impl Service for FaultyVoter {
                     self.leadership_offers.send(offer.to).unwrap();
                 }
                 Ok(Response::Raft(RaftResponse::BecomeLeader(self.refuses_leadership != Some(route.to))))
+            }
+            // So that all heartbeats go through openraft.
+            Request::Internal(InternalRequest::QuietHeartbeats(quiet)) => {
+                let answer = crate::raft::HeardLists::default().answer(&quiet, |_| None);
+                Ok(Response::Internal(InternalResponse::QuietHeartbeats(answer)))
             }
             other => Err(Error::Internal(format!("unexpected request {other:?}"))),
         };
@@ -252,7 +257,7 @@ async fn a_write_discarded_by_the_next_leader_has_an_unknown_outcome() {
     let taken = group.append(append).await.unwrap();
     assert_eq!(taken, AppendResponse::Matched(Some(first)));
     let result = tokio::time::timeout(Duration::from_secs(10), result).await;
-    assert_eq!(result.unwrap().unwrap_err().effect(), Effect::Unknown);
+    assert_eq!(result.unwrap().unwrap_err().effect(), Effect::Unknown, "the write may still be committed");
 }
 
 /// A replica's network and the only voter behind it, which rejects votes and records requests.

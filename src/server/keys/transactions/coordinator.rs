@@ -21,8 +21,8 @@ use quorate_api::error::{Effect, Error, Result};
 use quorate_api::wire::request::StepRequest;
 use quorate_base::env::rng::Randomness;
 use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
+use quorate_base::injected::is_injected;
 use quorate_base::types::key::KEY_BYTES_MAX;
-use quorate_base::types::report::KEPT_HISTORY_FEATURE_LEVEL;
 use quorate_base::types::request::{Answered, Write, WriteAnswer, WriteOutcome};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::transaction::{
@@ -242,7 +242,9 @@ impl Coordinator<'_> {
         let began = Instant::now();
         let mut timestamps = Vec::new();
         if self.write.has_ranges() {
-            timestamps = Box::pin(self.protect(begun, suspect.as_ref(), used)).await?;
+            if !is_injected("range-not-protected") {
+                timestamps = Box::pin(self.protect(begun, suspect.as_ref(), used)).await?;
+            }
             let until = self.steps_until(begun);
             match Box::pin(ranges::look(self.host, self.write, &begun.ranges, until)).await? {
                 Seen::Named(_) => {}
@@ -370,10 +372,7 @@ impl Coordinator<'_> {
     ) -> Result<StepOutcome, (Error, Key)> {
         let (first_key, request) = (self.write.first_key().clone(), self.write.id);
         let prepare = Prepare { attempt, first_key, request, part: part.clone() };
-        let step = match self.host.members.all_support(KEPT_HISTORY_FEATURE_LEVEL) {
-            true => Step::PrepareKeepingHistory(prepare),
-            false => Step::Prepare(prepare),
-        };
+        let step = Step::PrepareKeepingHistory(prepare);
         let sent = send_intents(self.host, StepRequest { step, may_wait }, until);
         sent.await.map_err(|error| (error, part.keys().next().cloned().unwrap_or_default()))
     }

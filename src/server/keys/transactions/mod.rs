@@ -50,11 +50,9 @@ pub(crate) use recovery::recover;
 
 use quorate_base::env::tasks::{TaskResult, spawn};
 use quorate_base::types::keyspace::is_inside_whole;
-use quorate_base::types::report::TRANSACTION_FEATURE_LEVEL;
 use quorate_base::types::request::{Condition, Mutation, Write, WriteKind};
 use quorate_cluster::node::replicas::replica::Replica;
 
-use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::transaction_jobs::PendingWrite;
 
@@ -85,16 +83,14 @@ pub(crate) async fn run(
 pub(crate) enum Extent {
     /// All are in the first shard, as long as its bounds epoch does not change. `None`: the write has one key.
     OneShard(Option<u64>),
-    /// Some are in other shards, and the cluster supports such writes. A write with ranges always counts as such.
+    /// Some are in other shards. A write with ranges always counts as such.
     SeveralShards,
     /// Some are in other shards, and the write is refused.
     Refused,
-    /// Some are in other shards, and the node does not know yet whether the cluster supports that.
-    NotKnownYet,
 }
 
 /// Finds out whether a write has keys in other shards.
-pub(crate) fn extent(host: &Host, replica: &Replica, write: &Write) -> Extent {
+pub(crate) fn extent(replica: &Replica, write: &Write) -> Extent {
     if write.has_ranges() {
         return Extent::SeveralShards;
     }
@@ -111,10 +107,9 @@ pub(crate) fn extent(host: &Host, replica: &Replica, write: &Write) -> Extent {
         return Extent::OneShard(Some(row.descriptor.epoch.bounds));
     }
     // Clients of etcd see revisions, which a write from elsewhere would not have.
-    let is_supported = host.members.all_support(TRANSACTION_FEATURE_LEVEL) && !operations.is_empty();
-    match is_supported && !keys().any(|key| is_inside_whole(key)) {
-        true => Extent::SeveralShards,
-        false if host.members.feature_level() == 0 => Extent::NotKnownYet,
-        false => Extent::Refused,
+    if operations.is_empty() || keys().any(|key| is_inside_whole(key)) {
+        Extent::Refused
+    } else {
+        Extent::SeveralShards
     }
 }

@@ -21,7 +21,7 @@ use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 
 use crate::context::Context;
-use crate::host::{Host, not_supported};
+use crate::host::Host;
 use crate::keys::scan_part;
 use crate::keys::transactions::calls::send_intents;
 use crate::repeat::{Repeatable, repeat};
@@ -42,7 +42,8 @@ pub(super) enum Seen {
 /// Refuses a write with ranges that the cluster cannot check.
 pub(crate) fn check_ranges(host: &Host, write: &Write) -> Result<()> {
     if !host.members.all_support(RANGE_FEATURE_LEVEL) {
-        return Err(not_supported("a condition on a range of keys"));
+        let reason = "not all nodes are known to support it; upgrade them, then retry";
+        return Err(Error::unavailable("a condition on a range of keys", reason));
     }
     let mut of_etcd = host.keyspaces.for_etcd().into_iter().filter(|known| !known.retired);
     let has_range_of_etcd =

@@ -24,7 +24,6 @@ fn put(engine: &SledEngine, key: &[u8], value: Vec<u8>) {
     engine.write(batch).unwrap();
 }
 
-#[cfg(not(quorate_without_barrier))]
 #[test]
 fn every_flush_of_changes_calls_fdatasync() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,26 +1,24 @@
 //! Splits a shard with a crash at every step.
 //!
-//! Three nodes run in one process. A first run counts all changes to the disk and the engine, from the
+//! A first run counts all changes to the disk and the engine, from the
 //! proposal of the split until both halves are available on every node and a checkpoint covers them. Then
 //! each further run stops a node just before one of these steps, as a killed process or with a power failure,
 //! and restarts it immediately or later. At the end, every node must have both halves, no answered write may
 //! be lost or applied twice, and the replicas must be equal.
 
-#![allow(clippy::unwrap_used)]
-
-use crate::cluster;
-
 use std::collections::BTreeSet;
 
-use cluster::cases::{CrashScenario, crash_at_every_step, run_test};
-use cluster::write_history::{WriteHistory, first_writes, late_write, second_writes};
-use cluster::{Crash, Kept, NODES, SHARD, TestCluster, eventually};
 use quorate::error::Error;
 use quorate::node::replicas::origin::INITIAL_POSITION;
 use quorate::node::replicas::replica::Replica;
 use quorate::shard::command::{Split, SplitOutcome};
 use quorate::types::request::Write;
 use quorate::types::{Key, NodeId, ReplicaId, ShardId, shard};
+
+use super::cases::{CrashScenario, crash_at_every_step, run_test};
+use super::cluster::{EVERYTHING, NODES, SHARD, TestCluster, eventually};
+use super::write_history::{WriteHistory, first_writes, late_write, second_writes};
+use crate::simulation::fault::Crash;
 
 /// The prefixes of the keys in both halves. The shard is split at the second one.
 const HALVES: [&str; 2] = ["a", "m"];
@@ -185,7 +183,7 @@ async fn split(replica: Replica, first: u64) -> Result<(), String> {
 
 #[test]
 fn a_crash_at_any_step_of_a_split_loses_nothing() {
-    crash_at_every_step::<SplitScenario>("split");
+    crash_at_every_step::<SplitScenario>();
 }
 
 #[test]
@@ -193,8 +191,7 @@ fn a_replica_that_was_down_splits_after_its_restart() {
     run_test(async {
         let mut scenario = SplitScenario::prepare().await;
         let away = (scenario.leader().await + 1) % NODES.len();
-        let kept = Kept::Everything;
-        scenario.cluster.crash(&[away], Crash::Kill { kept });
+        scenario.cluster.crash(&[away], Crash::Kill { kept: EVERYTHING });
         scenario.check_availability().await;
         scenario.cluster.open(away).await;
         scenario.check().await;
@@ -226,7 +223,7 @@ fn a_leader_does_not_apply_a_split_before_its_log_is_synced() {
         let followers = NODES.into_iter().filter(|node| *node != leader);
         let registries: Vec<_> = followers.map(|node| scenario.cluster.registry(node)).collect();
         let here = scenario.cluster.registry(leader);
-        scenario.cluster.steps(leader).hold_syncs();
+        scenario.cluster.hold_syncs(leader);
         let split = async || match registries.iter().all(|others| others.shards().len() == 2) {
             true => Ok(()),
             false => Err("not on all followers".to_owned()),
@@ -236,8 +233,7 @@ fn a_leader_does_not_apply_a_split_before_its_log_is_synced() {
             () = eventually("the followers split", split) => {}
         }
         assert_eq!(here.shards().len(), 1);
-        let kept = Kept::Everything;
-        scenario.cluster.crash(&[leader], Crash::PowerCut { seed: 1, kept });
+        scenario.cluster.crash(&[leader], Crash::PowerCut { seed: 1, kept: EVERYTHING });
         scenario.cluster.open(leader).await;
         scenario.check().await;
     });
@@ -250,8 +246,7 @@ fn a_node_that_was_down_for_long_gets_a_replica_of_the_right_half() {
     run_test(async {
         let mut scenario = SplitScenario::prepare().await;
         let away = (scenario.leader().await + 1) % NODES.len();
-        let kept = Kept::Everything;
-        scenario.cluster.crash(&[away], Crash::Kill { kept });
+        scenario.cluster.crash(&[away], Crash::Kill { kept: EVERYTHING });
         scenario.check_availability().await;
         scenario.cluster.purge().await;
         scenario.cluster.open(away).await;

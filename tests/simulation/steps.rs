@@ -4,7 +4,7 @@
 use std::any::Any;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate::engine::{Batch, Engine, EngineError, MemoryEngine};
@@ -18,9 +18,6 @@ use tokio_util::sync::CancellationToken;
 #[derive(Default)]
 pub struct Steps {
     count: Mutex<Count>,
-    /// Whether file syncs are blocked.
-    held: Mutex<bool>,
-    released: Condvar,
     end: CancellationToken,
 }
 
@@ -46,25 +43,8 @@ impl Steps {
 
     /// Ends the node. No step is in progress when this function returns.
     pub fn end(&self) {
-        let count = self.lock();
+        let _count = self.lock();
         self.end.cancel();
-        drop(count);
-        *self.held() = false;
-        self.released.notify_all();
-    }
-
-    /// Blocks all file syncs until the node ends, like a disk that hangs.
-    pub fn hold_syncs(&self) {
-        *self.held() = true;
-    }
-
-    fn wait_while_held(&self) {
-        let waited = self.released.wait_while(self.held(), |held| *held);
-        drop(waited.expect("nothing panics under this lock"));
-    }
-
-    fn held(&self) -> MutexGuard<'_, bool> {
-        self.held.lock().expect("nothing panics under this lock")
     }
 
     /// A token that is cancelled when the node ends.
@@ -101,7 +81,7 @@ fn ended_error() -> EngineError {
 pub struct SteppedEngine {
     pub engine: Arc<MemoryEngine>,
     pub steps: Arc<Steps>,
-    /// Maximum duration of a flush, for the simulation.
+    /// Maximum duration of a flush.
     pub flush_ms: u64,
 }
 
@@ -132,8 +112,8 @@ impl Engine for SteppedEngine {
     }
 
     /// The disks with the longest flushes also read slowly.
-    fn is_slow(&self) -> bool {
-        self.flush_ms > 100
+    fn slow_read_time(&self) -> Option<Duration> {
+        (self.flush_ms > 100).then_some(Duration::from_millis(1))
     }
 
     fn busy(&self) -> Duration {
@@ -237,7 +217,6 @@ impl File for SteppedFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.steps.wait_while_held();
         let synced = self.steps.run_step(|| self.file.sync_data());
         synced.ok_or_else(|| io::Error::other(ended_error()))?
     }

@@ -1,18 +1,15 @@
 //! Long scans: concurrent writes neither change their result nor interrupt them.
 
-#![allow(clippy::unwrap_used)]
-
-use crate::cluster;
-
 use std::time::Duration;
 
-use cluster::cases::run_test;
-use cluster::write_history::WriteHistory;
-use cluster::{NODES, TestCluster};
 use quorate::env::rng::Randomness;
 use quorate::types::request::{Mutation, ReadKind, Write, WriteKind};
 use quorate::types::{Key, KeyRange, RequestId, Timestamp};
 use quorate::wire::request::{KeyRequest, KeyResponse, Page, Request, Response, Scan};
+
+use super::cases::run_test;
+use super::cluster::{NODES, TestCluster};
+use super::write_history::WriteHistory;
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 /// Longer than the time for which old versions are kept.
@@ -22,7 +19,7 @@ fn put(cluster: &TestCluster, key: &str, value: &str) -> Write {
     let operation =
         Mutation::Put { key: Key::copy_from_slice(key.as_bytes()), value: value.to_owned().into() };
     Write {
-        id: RequestId::new(cluster.clock.wall_ms(), Randomness.bytes()),
+        id: RequestId::new(cluster.clocks()[0].wall_ms(), Randomness.bytes()),
         kind: WriteKind::Keys { conditions: Vec::new(), operations: vec![operation] },
     }
 }
@@ -57,10 +54,10 @@ fn a_scan_of_an_idle_shard_survives_later_writes() {
         for node in NODES {
             let first = KEYS.map(|key| put(&cluster, key, "first"));
             write_history.write(&cluster, &first).await;
-            cluster.clock.advance_ms(LONG_MS);
+            cluster.clocks().iter().for_each(|clock| clock.advance_ms(LONG_MS));
             // Nodes follow a jump of their clocks once they have compared them.
             tokio::time::sleep(Duration::from_secs(2)).await;
-            let recent = Timestamp::from_wall(cluster.clock.wall_ms() - LONG_MS / 2);
+            let recent = Timestamp::from_wall(cluster.clocks()[0].wall_ms() - LONG_MS / 2);
             let mut page = next_page(&cluster, node, None).await;
             assert!(page.as_of > recent, "n{node} starts with an old timestamp");
             let as_of = page.as_of;

@@ -1,17 +1,8 @@
 //! Stops nodes at every step of an operation.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Mutex, PoisonError};
-
-use quorate::env::tasks::panic_message;
-use tokio::time::Instant;
-
-use crate::cluster::{Crash, Kept, NODES, SHARD, TestCluster, eventually};
-
-/// Number of concurrent test cases.
-const SIDE_BY_SIDE: usize = 6;
-/// Number of failures that are printed.
-const SHOWN_MAX: usize = 5;
+use super::cluster::{EVERYTHING, NODES, SHARD, TestCluster, eventually};
+use crate::simulation::fault::Crash;
+use crate::simulation::run::in_virtual_time;
 
 /// The nodes that are stopped at the step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,20 +40,18 @@ struct Ran {
     steps: [u64; 3],
 }
 
-/// Runs a test on this thread. The nodes have their own threads.
+/// Runs a test in simulated time. All runs are equal up to their first crash.
 pub fn run_test<T>(story: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = { runtime }.enable_all().build().unwrap();
-    runtime.block_on(story)
+    in_virtual_time(1, story)
 }
 
 /// The kinds of crashes at a step. Half of the nodes restart immediately, half later.
 fn kinds(step: u64) -> [(Crash, Back); 4] {
     let crashes = [
-        Crash::Kill { kept: Kept::Everything },
-        Crash::Kill { kept: Kept::Nothing },
-        Crash::PowerCut { seed: step, kept: Kept::Nothing },
-        Crash::PowerCut { seed: step + 1_000, kept: Kept::Everything },
+        Crash::Kill { kept: EVERYTHING },
+        Crash::Kill { kept: 0 },
+        Crash::PowerCut { seed: step, kept: 0 },
+        Crash::PowerCut { seed: step + 1_000, kept: EVERYTHING },
     ];
     let mut count = step;
     crashes.map(|crash| {
@@ -151,52 +140,12 @@ async fn run<T: CrashScenario>(case: Option<Case>) -> Ran {
     Ran { reached, steps }
 }
 
-/// Runs all cases concurrently. Returns the number of cases that reached their step, and the failures.
-fn run_all<T: CrashScenario>(cases: &[Case]) -> (usize, Vec<String>) {
-    let (rest, done) = (Mutex::new(cases.iter()), Mutex::new((0, Vec::new())));
-    std::thread::scope(|scope| {
-        for _ in 0..SIDE_BY_SIDE {
-            scope.spawn(|| {
-                loop {
-                    let Some(case) = rest.lock().unwrap().next() else {
-                        return;
-                    };
-                    let ran = catch_unwind(AssertUnwindSafe(|| run_test(run::<T>(Some(*case)))));
-                    let mut done = done.lock().unwrap();
-                    match ran {
-                        Ok(ran) => done.0 += usize::from(ran.reached),
-                        Err(panic) => done.1.push(format!("{case:?}: {}", panic_message(&*panic))),
-                    }
-                }
-            });
-        }
-    });
-    done.into_inner().unwrap()
-}
-
-/// Counts the steps of an operation, then runs test cases for all of them. Fails if any case fails.
-pub fn crash_at_every_step<T: CrashScenario>(what: &str) {
-    // Only one operation at a time, so that the nodes have enough CPU time.
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-    let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-    let began = Instant::now();
-    // The number of steps varies with the batching of writes and with elections, so the median is used.
-    let counted = [(); 3].map(|()| run_test(run::<T>(None)).steps);
-    let steps = [0, 1, 2].map(|index| {
-        let mut steps = counted.map(|steps| steps[index]);
-        steps.sort_unstable();
-        steps[1]
-    });
-    let cases = cases(steps);
-    let (reached, failed) = run_all::<T>(&cases);
-    println!(
-        "{what}: {steps:?} steps on leader and followers, {} cases, {reached} reached their step, {} failed, {} s",
-        cases.len(),
-        failed.len(),
-        began.elapsed().as_secs()
-    );
-    let shown = failed.iter().take(SHOWN_MAX).cloned().collect::<Vec<_>>();
-    assert!(failed.is_empty(), "{}", shown.join("\n"));
-    // If most crashes came after the last step, the test would prove little.
-    assert!(reached * 4 >= cases.len() * 3, "too few cases reached their step");
+/// Counts the steps of an operation, then runs test cases for all of them. The last printed case is the one that has failed.
+pub fn crash_at_every_step<T: CrashScenario>() {
+    let steps = run_test(run::<T>(None)).steps;
+    for case in cases(steps) {
+        println!("{case:?}");
+        let is_after_last = case.step == steps[usize::from(case.victim == Victim::Follower)];
+        assert!(run_test(run::<T>(Some(case))).reached || is_after_last, "the step was not reached");
+    }
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use quorate::env::clock::Clock;
 use quorate::env::rng::Randomness;
 use quorate::node::replicas::replica::Replica;
 use quorate::shard::ShardReader;
@@ -13,7 +12,8 @@ use quorate::types::request::{Condition, Mutation, ReadKind, Write, WriteAnswer,
 use quorate::types::{Key, KeyRange, RequestId, Timestamp, Value};
 use quorate::wire::request::{Get, KeyRequest, KeyResponse, Request, Response};
 
-use crate::cluster::TestCluster;
+use super::cluster::TestCluster;
+use crate::simulation::cluster::EPOCH_MS;
 
 /// Long enough to be stored in several chunks.
 const LONG_BYTES: usize = 100 * 1024;
@@ -142,7 +142,7 @@ fn expect(reader: &ShardReader, key: &Key, at: Timestamp, expected: &Option<Valu
 }
 
 fn write(kind: WriteKind) -> Write {
-    let id = RequestId::new(Clock::system().wall_ms(), Randomness.bytes());
+    let id = RequestId::new(EPOCH_MS, Randomness.bytes());
     Write { id, kind }
 }
 

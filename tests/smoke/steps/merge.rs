@@ -1,21 +1,14 @@
 //! Merges two shards with a crash at every step.
 //!
-//! Three nodes run in one process. A first run counts all changes to the disk and the engine, from the start
+//! A first run counts all changes to the disk and the engine, from the start
 //! of the merge until all nodes have a single shard and a checkpoint covers it. Then each further run stops a
 //! node just before one of these steps, as a killed process or with a power failure, and restarts it
 //! immediately or later. While the node is down, the others must serve all keys, whether the merge completes
 //! or is cancelled. At the end, the merge must be complete, every node must have one shard and have recorded
 //! the end of the other, no answered write may be lost or applied twice, and the replicas must be equal.
 
-#![allow(clippy::unwrap_used)]
-
-use crate::cluster;
-
 use std::collections::BTreeSet;
 
-use cluster::cases::{CrashScenario, crash_at_every_step, run_test};
-use cluster::write_history::{WriteHistory, first_writes, late_write, second_writes};
-use cluster::{Crash, Kept, NODES, SHARD, TestCluster, eventually};
 use quorate::error::{Effect, Error};
 use quorate::node::changes::merge::MergePlan;
 use quorate::node::replicas::replica::Replica;
@@ -27,6 +20,11 @@ use quorate::wire::request::{
     InternalRequest, InternalResponse, KeyRequest, KeyResponse, MembershipStatus, ReplicaName, Request,
     Response, Scan,
 };
+
+use super::cases::{CrashScenario, crash_at_every_step, run_test};
+use super::cluster::{EVERYTHING, NODES, SHARD, TestCluster, eventually};
+use super::write_history::{WriteHistory, first_writes, late_write, second_writes};
+use crate::simulation::fault::Crash;
 
 /// The prefixes of the keys in both halves. The shard was split at the second one.
 const HALVES: [&str; 2] = ["a", "m"];
@@ -218,7 +216,7 @@ async fn split(replica: Replica) -> Result<(), String> {
 
 #[test]
 fn a_crash_at_any_step_of_a_merge_loses_nothing() {
-    crash_at_every_step::<MergeScenario>("merge");
+    crash_at_every_step::<MergeScenario>();
 }
 
 /// No shard is frozen while one of its replicas could not follow.
@@ -228,11 +226,10 @@ fn a_merge_does_not_start_while_a_replica_is_down() {
         let mut scenario = MergeScenario::prepare().await;
         let leader = scenario.leader().await;
         let away = (leader + 1) % NODES.len();
-        let kept = Kept::Everything;
-        scenario.cluster.crash(&[away], Crash::Kill { kept });
+        scenario.cluster.crash(&[away], Crash::Kill { kept: EVERYTHING });
         scenario.check_availability().await;
         let refused = scenario.merge_once().await.unwrap_err();
-        let is_away = ["connection lost", "does not answer"];
+        let is_away = ["connection refused", "does not answer"];
         assert!(is_away.iter().any(|why| refused.contains(why)), "{refused}");
         let here = scenario.cluster.registry(leader);
         let row = |id| here.shard(id).unwrap().reader().row();
@@ -265,8 +262,7 @@ fn a_leader_without_a_majority_does_not_report_the_members_of_its_shard() {
         );
         let others = NODES.into_iter().filter(|node| *node != leader);
         let others: Vec<usize> = others.collect();
-        let kept = Kept::Everything;
-        scenario.cluster.crash(&others, Crash::Kill { kept });
+        scenario.cluster.crash(&others, Crash::Kill { kept: EVERYTHING });
         let refused = scenario.cluster.ask_node(leader, question).await.unwrap_err();
         assert_eq!(refused.effect(), Effect::None, "{refused}");
     });
@@ -296,8 +292,7 @@ fn a_replica_that_was_down_for_long_receives_the_merged_shard_as_a_snapshot() {
         let late = (scenario.leader().await + 1) % NODES.len();
         scenario.cluster.block_entries(late, SHARD);
         scenario.merge().await;
-        let kept = Kept::Everything;
-        scenario.cluster.crash(&[late], Crash::Kill { kept });
+        scenario.cluster.crash(&[late], Crash::Kill { kept: EVERYTHING });
         scenario.cluster.unblock_entries();
         scenario.check_availability().await;
         scenario.cluster.purge().await;
@@ -331,7 +326,7 @@ fn a_scan_during_a_merge_returns_all_earlier_writes() {
         assert!(first.rest_snapshot.is_some());
         scenario.merge().await;
         // All state in memory is lost.
-        scenario.cluster.crash(&NODES, Crash::Kill { kept: Kept::Everything });
+        scenario.cluster.crash(&NODES, Crash::Kill { kept: EVERYTHING });
         for node in NODES {
             scenario.cluster.open(node).await;
         }
