@@ -270,7 +270,7 @@ async fn an_incremental_backup_needs_few_requests_in_a_bucket_with_100_000_objec
     let (rig, paths, storage) = (Rig::start_nodes(1, &[]).await, Paths::new(), Storage::start().await);
     let node = rig.endpoints();
     for shard in 1..12 {
-        run(&node, &format!("shard split --at {shard:02}")).await;
+        run(&node, &format!("shard split --at {shard:02} --timeout 60s")).await;
     }
     let cluster =
         quorate::client::Admin::new(rig.client(&[0])).status(None).await.unwrap().cluster.to_string();

@@ -147,6 +147,20 @@ async fn a_paused_leader_delays_clients_only_briefly() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_split_waits_for_the_only_node_while_it_is_paused() {
+    let rig = Rig::start_nodes(1, &[]).await;
+    rig.processes.pause(0).unwrap();
+    let resume = async {
+        // Longer than the first attempt of the command.
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        rig.processes.resume(0).unwrap();
+    };
+    let endpoints = rig.endpoints();
+    let (printed, ()) = tokio::join!(support::run(&endpoints, "shard split --at m --timeout 60s"), resume);
+    assert!(printed.starts_with("split s1 at m"), "{printed}");
+}
+
 async fn timed(action: impl Future<Output = ()>) -> Duration {
     let began = tokio::time::Instant::now();
     action.await;

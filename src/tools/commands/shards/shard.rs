@@ -343,7 +343,13 @@ struct Splitter {
 impl Splitter {
     /// Updates the cached shards.
     async fn load_shards(&mut self) -> Result<(), Failure> {
-        for view in self.admin.shards(self.each).await? {
+        let mut views = self.admin.shards(self.each).await;
+        if views.is_err() {
+            // Each node was asked only once. A status waits for a busy node as long as `--timeout` allows.
+            self.admin.status(None).await?;
+            views = self.admin.shards(self.each).await;
+        }
+        for view in views? {
             self.shards.learn(view.shard);
         }
         Ok(())
