@@ -50,12 +50,11 @@ class Administrator:
 
     def run(self, commands: str) -> str:
         result = subprocess.run(
-            ["sh", "-e", "-c", commands],
+            ["timeout", "--verbose", str(COMMANDS_MAX_S), "sh", "-e", "-c", commands],
             cwd=self.home,
             env=self.variables,
             capture_output=True,
             text=True,
-            timeout=COMMANDS_MAX_S,
         )
         assert result.returncode == 0, f"{commands}\nfailed:\n{result.stdout}{result.stderr}"
         return result.stdout
