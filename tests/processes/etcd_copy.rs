@@ -2,9 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::cell::Cell;
 use std::process::Stdio;
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use quorate::client::Kv;
 use quorate::client::kv::ScanOptions;
 use quorate::etcd::names;
@@ -15,8 +16,9 @@ use quorate::wire::proto::etcd::request_op::Request;
 use quorate::wire::proto::etcd::watch_client::WatchClient;
 use quorate::wire::proto::etcd::watch_request::RequestUnion;
 use quorate::wire::proto::etcd::{
-    DeleteRangeRequest, KeyValue, LeaseGrantRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, PutRequest,
-    RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    CompactionRequest, DeleteRangeRequest, KeyValue, LeaseGrantRequest, LeaseLeasesRequest,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    WatchCreateRequest, WatchRequest,
 };
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Child;
@@ -187,6 +189,25 @@ async fn a_copy_follows_changes_and_keeps_revisions_versions_and_leases() {
     let (code, refusal) = both.copy("--finish").await.unwrap_err();
     assert!(code == 3 && refusal.contains("revisions of its own; nothing was changed"), "{refusal}");
     assert_eq!(all(new).await.unwrap().kvs[0].value, "after");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_that_compacts_each_revision_is_copied() {
+    let Some(both) = Both::start().await else { return };
+    let Both { old, new, .. } = &both;
+    put_many(old).await;
+    let is_following = Cell::new(false);
+    let write_and_compact = async {
+        for number in (0_u64..).take_while(|_| !is_following.get()) {
+            let revision = put(old, &format!("many/{}/0", number % 23), number.to_string(), 0).await;
+            let compaction = CompactionRequest { revision, physical: false };
+            KvClient::new(old.clone()).compact(compaction).await.unwrap();
+        }
+    };
+    let (copy, ()) = tokio::join!(both.follow("").inspect(|_| is_following.set(true)), write_and_compact);
+    let (is_done, printed) = press_enter(copy).await;
+    assert!(is_done, "{printed}");
+    assert_eq!(all(new).await.unwrap().kvs, all(old).await.unwrap().kvs);
 }
 
 #[tokio::test(flavor = "multi_thread")]

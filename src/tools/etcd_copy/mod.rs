@@ -1,8 +1,8 @@
 //! Copies the keys and leases of an etcd into a keyspace for etcd clients, with their revisions.
 //!
-//! A **pass** reads the source at one revision and makes the keyspace equal to it, whatever the keyspace had before. So
-//! a repeated copy continues where it can and leaves no mixture. Between two passes, a watch copies the changes. That only
-//! shortens the last pass, during which clients wait: the result does not depend on the watch.
+//! The last **pass** reads the source at one revision and makes the keyspace equal to it, whatever the keyspace had before. So
+//! a repeated copy continues where it can and leaves no mixture. The first pass, and a watch after it, only shorten the last
+//! one, during which clients wait. The result depends on neither, so they may miss changes and no compaction stops them.
 //!
 //! The keyspace has no revision until the end, so the API answers nothing, as during a restore: see
 //! [`crate::backup::etcd`].
@@ -35,15 +35,17 @@ pub use source::Source;
 
 /// The revision of an etcd, or of a keyspace, that has never had a key.
 const UNUSED_REVISION: i64 = 1;
-/// Passes that begin again because the source has compacted their revision. Each has less to write than the one before.
+/// Attempts of the last pass. It begins again if the source compacts its revision, because others write beside the prefix.
 const PASSES_MAX: usize = 5;
+/// As the revision of a read: the newest one at the time of each page.
+const NEWEST_REVISION: i64 = 0;
 /// Parts of the source that are copied at once.
 const PARTS_AT_ONCE: usize = 4;
 /// Leases whose times are read at once.
 const LEASES_AT_ONCE: usize = 32;
 /// Responses of the watch that are written together.
 const RESPONSES_AT_ONCE: usize = 256;
-/// Pause between the end of a watch and the next pass.
+/// Pause between the end of a watch and the next one.
 const WATCH_PAUSE: Duration = Duration::from_secs(1);
 /// Bytes of a key that an error shows.
 const SHOWN_BYTES_MAX: usize = 100;
@@ -73,7 +75,7 @@ pub enum CopyError {
 /// The result of a pass.
 #[derive(Debug, Default)]
 pub struct Pass {
-    /// The revision of the source to which the keyspace is equal.
+    /// The revision of the source to which the keyspace is equal. The first pass can have later changes too.
     pub revision: i64,
     pub keys: u64,
     /// The keys that have a lease, with its id.
@@ -118,8 +120,14 @@ impl EtcdCopy {
         Ok(EtcdCopy { target: unused.close().await?, source })
     }
 
-    /// Makes the keys equal to those of the source's newest revision. `progress` gets numbers of keys and bytes.
-    pub async fn pass(&self, progress: &mut impl FnMut(u64, u64)) -> Result<Pass, CopyError> {
+    /// Copies each key as it is when its page is read. `progress` gets numbers of keys and bytes.
+    pub async fn first_pass(&self, progress: &mut impl FnMut(u64, u64)) -> Result<Pass, CopyError> {
+        let (revision, _) = self.source.head().await?;
+        Ok(Pass { revision, ..self.copy_parts(NEWEST_REVISION, progress).await? })
+    }
+
+    /// Makes the keys equal to those of the source's newest revision.
+    pub async fn last_pass(&self, progress: &mut impl FnMut(u64, u64)) -> Result<Pass, CopyError> {
         for _ in 1..PASSES_MAX {
             match self.try_pass(progress).await {
                 Err(CopyError::Source(SourceError::Compacted)) => {}
@@ -187,7 +195,8 @@ impl EtcdCopy {
         Ok((pass, bytes))
     }
 
-    /// Copies the changes after a revision, until it is dropped. Cancel-safe: see [`EtcdCopy::stop_following`].
+    /// Copies the changes after a revision, until it is dropped. Those that a broken watch misses are left to the last pass.
+    /// Cancel-safe: see [`EtcdCopy::stop_following`].
     pub async fn follow(&self, mut revision: i64) -> Result<Infallible, CopyError> {
         loop {
             match self.copy_events(revision).await {
@@ -197,7 +206,7 @@ impl EtcdCopy {
                 | Ok(()) => sleep(WATCH_PAUSE).await,
                 Err(error) => return Err(error),
             }
-            revision = self.pass(&mut |_, _| {}).await?.revision;
+            (revision, _) = self.source.head().await?;
         }
     }
 

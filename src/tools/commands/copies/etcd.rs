@@ -18,7 +18,7 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::copies::etcd_import::IN_USE;
-use crate::etcd_copy::{CopyError, EtcdCopy, Finished, Pass, Source};
+use crate::etcd_copy::{CopyError, EtcdCopy, Finished, Source};
 
 /// `quorate etcd`.
 #[derive(Debug, Subcommand)]
@@ -116,7 +116,10 @@ impl CopyArgs {
     }
 
     async fn copy(&self, mut copy: EtcdCopy, context: &Context) -> Result<Finished, Failure> {
-        let first = self.pass(&copy, "copied", context).await?;
+        let mut progress = Progress::start(&context.environment, "copied", None);
+        let first = copy.first_pass(&mut |keys, bytes| progress.advance(keys, bytes)).await;
+        progress.clear();
+        let first = first.map_err(|error| self.failure(error))?;
         if !self.finish {
             let (keys, revision) = (counted(first.keys, "key"), first.revision);
             context.environment.notify(format!(
@@ -129,15 +132,11 @@ impl CopyArgs {
             }
             copy.stop_following().await.map_err(|error| self.failure(error))?;
         }
-        let last = self.pass(&copy, "compared", context).await?;
-        copy.finish(last).await.map_err(|error| self.failure(error))
-    }
-
-    async fn pass(&self, copy: &EtcdCopy, action: &'static str, context: &Context) -> Result<Pass, Failure> {
-        let mut progress = Progress::start(&context.environment, action, None);
-        let passed = copy.pass(&mut |keys, bytes| progress.advance(keys, bytes)).await;
+        let mut progress = Progress::start(&context.environment, "compared", None);
+        let last = copy.last_pass(&mut |keys, bytes| progress.advance(keys, bytes)).await;
         progress.clear();
-        passed.map_err(|error| self.failure(error))
+        let last = last.map_err(|error| self.failure(error))?;
+        copy.finish(last).await.map_err(|error| self.failure(error))
     }
 
     fn report(&self, finished: Finished, context: &Context) -> Result<(), Failure> {
