@@ -11,8 +11,8 @@ use quorate::wire::proto::etcd::request_op::Request;
 use quorate::wire::proto::etcd::watch_client::WatchClient;
 use quorate::wire::proto::etcd::watch_request::RequestUnion;
 use quorate::wire::proto::etcd::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
-    WatchResponse,
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use tokio::process::Command;
 
@@ -96,14 +96,31 @@ async fn watched(address: &str, start_revision: i64, prev_kv: bool) -> WatchResp
     responses.skip(1).next().await.unwrap().unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_watch_ends_as_compacted_if_it_wants_an_earlier_value_that_is_gone() {
+async fn start_with_faults() -> Rig {
     let with_faults = |options| {
         let mut processes = Processes::new(options).unwrap();
         processes.use_faults_files();
         processes
     };
-    let rig = start_with(1, with_faults).await;
+    start_with(1, with_faults).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_is_told_the_compacted_revision_before_its_history_is_removed() {
+    let rig = start_with_faults().await;
+    let address = rig.processes.etcd_address(0);
+    let mut kv = KvClient::new(connect(&address).await);
+    let puts = stream::repeat(kv.clone()).take(3_000).map(async |mut kv| kv.put(put("k", "")).await.unwrap());
+    puts.buffer_unordered(50).count().await;
+    std::fs::write(rig.processes.faults_file(0), r#"{"sync_delay_ms": 300}"#).unwrap();
+    let revision = kv.put(put("k", "")).await.unwrap().into_inner().header.unwrap().revision;
+    kv.compact(CompactionRequest { revision, physical: false }).await.unwrap();
+    assert_eq!(watched(&address, revision - 1, false).await.compact_revision, revision);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_ends_as_compacted_if_it_wants_an_earlier_value_that_is_gone() {
+    let rig = start_with_faults().await;
     let address = rig.processes.etcd_address(0);
     let mut kv = KvClient::new(connect(&address).await);
     kv.put(put("k", "old")).await.unwrap();

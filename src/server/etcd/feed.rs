@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use quorate_api::error::{Error, Result};
@@ -313,8 +313,11 @@ impl EtcdApi {
     pub(super) async fn oldest_revision(&self) -> Result<i64> {
         let first =
             |lists: Vec<Revision>| lists.first().map(|revision| (revision.number, revision.timestamp));
-        let head = self.head(false).await?.revision;
-        let oldest = first(self.lists(0, head, ReadKind::Linearizable).await?);
+        let newest = self.head(false).await?;
+        // Earlier lists can remain for a while, since a compaction removes them in steps.
+        let compacted = self.compacted(newest, Instant::now() + READ_MAX).await?;
+        let head = newest.revision;
+        let oldest = first(self.lists(compacted.clamp(0, head), head, ReadKind::Linearizable).await?);
         let (mut low, mut high) = (oldest.map_or(head, |(number, _)| number), head);
         let recent = Timestamp::from_wall(self.now_ms().saturating_sub(RECORDS_KEPT_MS));
         while low < high {
