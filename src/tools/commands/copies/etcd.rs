@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tokio::sync::oneshot;
 
+use quorate_api::error::Error;
 use quorate_api::wire::etcd_source::{EtcdSource, SourceError};
 use quorate_api::wire::tls::other_server::TlsPaths;
 use quorate_base::types::keyspace::{ETCD_KEYSPACE, Keyspace, KeyspaceName};
@@ -190,6 +191,12 @@ impl CopyArgs {
             CopyError::Source(SourceError::Unavailable(_)) => Failure::unreachable(of_source),
             CopyError::Source(SourceError::Refused(_) | SourceError::Compacted | SourceError::TooLong) => {
                 Failure::error(of_source)
+            }
+            // Earlier parts were stored, and no client can delete keys in a closed keyspace.
+            CopyError::Target(Error::KeyspaceFull { name, limit_bytes }) => {
+                let message =
+                    format!("keyspace {name} has reached its limit of {limit_bytes} bytes; raise the limit");
+                Failure { message: Some(message), ..Error::KeyspaceFull { name, limit_bytes }.into() }
             }
             CopyError::Target(error) => error.into(),
             CopyError::InUse => Failure::bad_input(of_target).with_kind(IN_USE),
