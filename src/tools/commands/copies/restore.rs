@@ -368,9 +368,12 @@ impl<'a> Restore<'a> {
             None => Some(start.clone()),
         };
         let starts: Vec<Key> = parts.iter().filter_map(stored).collect();
+        if starts.len() < 2 {
+            return vec![range.clone()];
+        }
+        note(&format!("spreading {} shards over {nodes} nodes", starts.len()), self.context);
         // Only the speed depends on it. Several parts on the same nodes are slower than one.
-        let is_spread =
-            starts.len() > 1 && restore_parts::spread(admin, &starts, nodes).await.unwrap_or(false);
+        let is_spread = restore_parts::spread(admin, &starts, nodes).await.unwrap_or(false);
         if is_spread { parts } else { vec![range.clone()] }
     }
 
