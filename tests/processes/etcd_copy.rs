@@ -195,11 +195,14 @@ async fn a_copy_follows_changes_and_keeps_revisions_versions_and_leases() {
 async fn a_source_that_compacts_each_revision_is_copied() {
     let Some(both) = Both::start().await else { return };
     let Both { old, new, .. } = &both;
-    put_many(old).await;
+    // More parts than are read at once.
+    for number in 0..20 {
+        put(old, &format!("many/{number}/large"), vec![1; 1_100_000], 0).await;
+    }
     let is_following = Cell::new(false);
     let write_and_compact = async {
         for number in (0_u64..).take_while(|_| !is_following.get()) {
-            let revision = put(old, &format!("many/{}/0", number % 23), number.to_string(), 0).await;
+            let revision = put(old, &format!("many/{}/0", number % 20), number.to_string(), 0).await;
             let compaction = CompactionRequest { revision, physical: false };
             KvClient::new(old.clone()).compact(compaction).await.unwrap();
         }
