@@ -105,8 +105,10 @@ fn is_allowed(operator: &Operator, shard: &ShardView) -> bool {
         Action::Move { from, .. } if from.id.is_read_replica() => {
             epoch.bounds == operator.epoch.bounds && voters(None)
         }
-        Action::Add { to } => epoch.bounds == operator.epoch.bounds && voters(Some(*to)),
-        Action::Move { to, .. } => epoch.bounds == operator.epoch.bounds && voters(Some(*to)),
+        // The step of a cancelled operator can still add a read replica there, which never becomes a voter.
+        Action::Add { to } | Action::Move { to, .. } => {
+            epoch.bounds == operator.epoch.bounds && voters(Some(*to)) && shard.read_replica_on(*to).is_none()
+        }
         Action::Remove { .. } => epoch.bounds == operator.epoch.bounds && voters(None),
         // Another leader was not elected because of this operator.
         Action::Transfer { from, to } => {
@@ -141,7 +143,7 @@ fn step(operator: &Operator, shard: &ShardView) -> Step {
 #[cfg(test)]
 mod tests {
     use quorate_base::types::operator::{Goal, SplitPoint};
-    use quorate_base::types::{KeyRange, ReplicaId, ShardId, Timestamp};
+    use quorate_base::types::{KeyRange, ReplicaId, ReplicaKind, ShardId, Timestamp};
 
     use super::*;
 
@@ -215,6 +217,16 @@ mod tests {
         assert_eq!(progress(&remove, &shard(1, &[1, 2], &[], 1)), Progress::Done);
         // Both steps were done, and then the new replica was removed again.
         assert_eq!(progress(&moves(3), &shard(1, &[1, 2], &[], 1)), Progress::Stale);
+    }
+
+    #[test]
+    fn a_new_voter_is_given_up_if_its_node_gets_a_read_replica() {
+        let mut shard = shard(1, &[1, 2, 3], &[], 1);
+        let id = ReplicaId::new(42, ReplicaKind::ReadReplica);
+        shard.descriptor.replicas.push(Replica { id, node: NodeId(4) });
+        for operator in [operator(Action::Add { to: NodeId(4) }), moves(3)] {
+            assert_eq!(progress(&operator, &shard), Progress::Stale, "{operator}");
+        }
     }
 
     #[test]
