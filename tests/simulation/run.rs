@@ -283,6 +283,7 @@ impl Run {
             Some(format!("copy at {}: {violation}", copy.at))
         });
         sums.chain(copied).for_each(|violation| self.watch.report(violation));
+        self.end_late_duties();
         // A node that was slow leads nothing for a while. After that, placement balances the leaders again.
         let Policy { slow_recovery, leader_rest, .. } = Policy::default();
         self.wait_until_placed(slow_recovery + leader_rest).await;
@@ -805,6 +806,14 @@ impl Run {
                 trace.log(format_args!("{arrangement:?}: {:?}", done.is_ok()));
             }
         });
+    }
+
+    /// The request of a fault is retried, so it can arrive after the one that ends it.
+    fn end_late_duties(&self) {
+        let Ok(state) = self.placement() else { return };
+        for node in self.cluster.ids().into_iter().filter(|node| state.node(*node).duty != Duty::Serve) {
+            self.arrange(vec![Arrangement::SetDuty { node, duty: Duty::Serve }]);
+        }
     }
 
     fn order(&self, key: u64, to: NodeId) {
