@@ -221,6 +221,8 @@ impl Watch {
                     };
                     self.check(|state| state.states.observe(id, position, found.hash, of.replica()));
                 }
+                // The node ends at its next use of the engine.
+                Err(error) if error.to_string().contains("injected sync failure") => {}
                 Err(error) => self.check(|_| Err(format!("the state of {id} on {node}: {error}"))),
             }
         }
