@@ -1,7 +1,8 @@
 //! Rolling upgrade: the nodes of a cluster with an earlier release are replaced one by one, while clients
-//! write, run transactions, and shards are split. Transactions that scan and read replicas are refused until the last node is upgraded.
+//! write, run transactions, and shards are split. If the earlier release lacks transactions that scan and
+//! read replicas, they are refused until the last node is upgraded.
 //! The clients use this library, and the commands of the earlier release work afterwards.
-//! This release restores the backups of the earlier one, which refuses encrypted backups.
+//! This release restores the backups of the earlier one, which reads or refuses encrypted backups.
 //!
 //! `tests/upgrade` builds the earlier release and sets `QUORATE_EARLIER` to its path.
 
@@ -49,13 +50,14 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
     let clients = Load::writing(&kv, keys.collect());
     let transfers = tokio::spawn(transfer_until(kv.clone(), stop.clone()));
     rig.processes.use_binary(Path::new(env!("CARGO_BIN_EXE_quorate")));
+    let lacks_features = is_before_0_5(&earlier).await;
     let mut last = ShardId(1);
     for (node, at) in ALL.into_iter().zip(["g", "n", "v"]) {
         support::wait_acknowledged(&writers, 100, "before the stop").await;
-        check_scan_refused(&rig).await;
-        let (_, refusal) = support::try_run(&rig.endpoints(), READ_REPLICA_RULE).await.unwrap_err();
-        assert!(refusal.contains("read replicas") && refusal.contains("upgrade"), "{refusal}");
-        assert!(!run(&rig.endpoints(), "rule list").await.contains("copied/"));
+        if lacks_features {
+            check_scan_refused(&rig).await;
+            check_read_replicas_refused(&rig).await;
+        }
         run(&rig.endpoints(), "rule set  --spread rack").await;
         let ended = rig.processes.terminate(node, READY).await.unwrap();
         assert_eq!(ended.code(), Some(0), "n{}", node + 1);
@@ -85,7 +87,7 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn earlier_backups_are_restored_and_the_earlier_release_refuses_encrypted_ones() {
+async fn earlier_backups_are_restored_and_the_earlier_release_reads_or_refuses_encrypted_ones() {
     let Some(earlier) = earlier_program() else {
         return;
     };
@@ -113,9 +115,14 @@ async fn earlier_backups_are_restored_and_the_earlier_release_refuses_encrypted_
         assert_eq!(run(&restored.endpoints(), "export").await, exported, "{name}");
     }
 
-    // The earlier release must not take one of the older backups instead.
     run(&original, &format!("backup new-key {key_file}")).await;
     run(&original, &format!("backup create {place} --key-file {key_file}")).await;
+    if !is_before_0_5(&earlier).await {
+        let verified =
+            output_of(&earlier, &original, &format!("backup verify {place} --key-file {key_file}")).await;
+        return assert!(verified.status.success(), "{verified:?}");
+    }
+    // The earlier release must not take one of the older backups instead.
     for command in ["backup verify", "restore"] {
         let refused = output_of(&earlier, &original, &format!("{command} {place}")).await;
         let error = String::from_utf8_lossy(&refused.stderr);
@@ -168,6 +175,12 @@ async fn check_scan_refused(rig: &Rig) {
     .await;
 }
 
+async fn check_read_replicas_refused(rig: &Rig) {
+    let (_, refusal) = support::try_run(&rig.endpoints(), READ_REPLICA_RULE).await.unwrap_err();
+    assert!(refusal.contains("read replicas") && refusal.contains("upgrade"), "{refusal}");
+    assert!(!run(&rig.endpoints(), "rule list").await.contains("copied/"));
+}
+
 /// Checks that `quorate status` tells the nodes up to `upgraded` from the others.
 async fn check_versions(rig: &Rig, upgraded: usize) {
     until("the status shows which nodes are upgraded", async || {
@@ -179,6 +192,11 @@ async fn check_versions(rig: &Rig, upgraded: usize) {
         })
     })
     .await;
+}
+
+/// Those releases all call themselves 0.1.0.
+async fn is_before_0_5(program: &Path) -> bool {
+    Command::new(program).arg("--version").output().await.unwrap().stdout.starts_with(b"quorate 0.1.0")
 }
 
 /// `None` if the test is skipped.

@@ -148,7 +148,7 @@ spec:
       containers:
         - name: run
           args: ["backup","run","/backups","--key-file=/keys/backup.keys","--every=6h","--changes-every=5m","--keep=14d","--prove=daily","--prove-dir=/proofs","--listen-metrics=0.0.0.0:7402","--rate=32MiB"]
-          image: "quorate:0.5.0"
+          image: "quorate:0.6.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -251,7 +251,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.5.0"
+          image: "quorate:0.6.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -364,7 +364,7 @@ spec:
           containers:
             - name: restore
               args: ["restore","/backups","--key-file=/keys/backup.keys"]
-              image: "quorate:0.5.0"
+              image: "quorate:0.6.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -522,7 +522,7 @@ spec:
       initContainers:
         - name: wait
           args: ["status","--wait=600"]
-          image: "quorate:0.5.0"
+          image: "quorate:0.6.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -538,7 +538,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-backup
           args: ["role","set","backup","--level=operate","--all-keys","--read"]
-          image: "quorate:0.5.0"
+          image: "quorate:0.6.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -554,7 +554,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-backup
           args: ["user","set","backup","--create","--role=backup","--certificate=backup"]
-          image: "quorate:0.5.0"
+          image: "quorate:0.6.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -570,7 +570,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-prometheus
           args: ["role","set","prometheus","--level=none"]
-          image: "quorate:0.5.0"
+          image: "quorate:0.6.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -586,7 +586,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-prometheus
           args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
-          image: "quorate:0.5.0"
+          image: "quorate:0.6.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -603,7 +603,7 @@ spec:
       containers:
         - name: refuse-others
           args: ["user","delete","certified"]
-          image: "quorate:0.5.0"
+          image: "quorate:0.6.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

@@ -18,7 +18,7 @@ from quorate.errors import (
 )
 from quorate.types import Delete, Entry, Event, Put, Reset, Resolved, Written
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = [
     "Client",
