@@ -410,6 +410,11 @@ struct Appends {
     number: u64,
     requests: Fuse<BoxStream<'static, AppendRequest>>,
     requests_ended: bool,
+    /// Whether the next request was asked for. It may be read from the log at this moment, and a compaction of that log waits
+    /// for the end of the read. So it is taken even if the outbox has become full meanwhile.
+    is_asked: bool,
+    /// A request that waits for room in the outbox.
+    taken: Option<AppendRequest>,
     answers: mpsc::Receiver<Result<AppendResponse>>,
     /// Size of each request without a returned response.
     in_flight: VecDeque<usize>,
@@ -431,6 +436,8 @@ impl Appends {
             number,
             requests: requests.fuse(),
             requests_ended: false,
+            is_asked: false,
+            taken: None,
             answers,
             in_flight: VecDeque::new(),
             bytes_in_flight: 0,
@@ -441,27 +448,35 @@ impl Appends {
     /// Sends requests until the window or the outbox is full.
     fn send(&mut self, context: &mut Context<'_>) -> Result<()> {
         while !self.requests_ended && self.has_capacity() {
-            if self.frames.outbox.poll_capacity(context).is_pending() {
+            let has_room = self.frames.outbox.poll_capacity(context).is_ready();
+            if self.taken.is_none() && (has_room || self.is_asked) {
+                self.ask_for_request(context);
+            }
+            let Some(request) = self.taken.take_if(|_| has_room) else {
                 return Ok(());
+            };
+            let entries = transport::append_out(request);
+            let bytes = entries.encoded_len();
+            if !self.frames.push(self.number, Body::Request(entries)) {
+                return Err(Error::invalid("entries", "too large for one append"));
             }
-            match self.requests.poll_next_unpin(context) {
-                Poll::Pending => return Ok(()),
-                Poll::Ready(None) => {
-                    self.requests_ended = true;
-                    self.frames.push(self.number, Body::End(End {}));
-                }
-                Poll::Ready(Some(request)) => {
-                    let entries = transport::append_out(request);
-                    let bytes = entries.encoded_len();
-                    if !self.frames.push(self.number, Body::Request(entries)) {
-                        return Err(Error::invalid("entries", "too large for one append"));
-                    }
-                    self.in_flight.push_back(bytes);
-                    self.bytes_in_flight += bytes;
-                }
-            }
+            self.in_flight.push_back(bytes);
+            self.bytes_in_flight += bytes;
         }
         Ok(())
+    }
+
+    fn ask_for_request(&mut self, context: &mut Context<'_>) {
+        let polled = self.requests.poll_next_unpin(context);
+        self.is_asked = polled.is_pending();
+        match polled {
+            Poll::Pending => {}
+            Poll::Ready(Some(request)) => self.taken = Some(request),
+            Poll::Ready(None) => {
+                self.requests_ended = true;
+                self.frames.push(self.number, Body::End(End {}));
+            }
+        }
     }
 
     fn has_capacity(&self) -> bool {
@@ -520,6 +535,8 @@ impl Drop for Appends {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate_base::types::ReplicaId;
+    use quorate_base::types::log::{LogEntry, Payload, Vote};
 
     fn frame(stream: u64, body: Body) -> v1::AppendFrame {
         let body = Some(body);
@@ -551,6 +568,29 @@ mod tests {
         receivers.dispatch(frame(5 * most, Body::Term(10)));
         receivers.break_with(Error::unavailable("n2", "it broke"));
         receivers.open_question(most + 4).unwrap_err();
+    }
+
+    #[tokio::test]
+    async fn a_request_that_was_asked_for_is_taken_although_the_outbox_is_full() {
+        let (outbox, reader) = (Arc::new(Outbox::default()), tokio::spawn(async {}).abort_handle());
+        let frames =
+            FrameStream { outbox: outbox.clone(), receivers: Arc::default(), numbers: 1.into(), reader };
+        let (mut read, requests) = futures::channel::mpsc::channel(0);
+        let route = Route { group: GroupId::Placement, from: ReplicaId(1), to: ReplicaId(2) };
+        let mut appends = Appends::open(Arc::new(frames), route, requests.boxed()).unwrap();
+        assert!(appends.next().now_or_never().is_none());
+        let vote = Vote { term: 1, replica: route.from, committed: true };
+        let payload = Payload::Command(vec![0; 16 << 20].into());
+        let entries = vec![LogEntry { position: Position::default(), payload }];
+        let request = AppendRequest { vote, previous: None, entries, committed: None };
+        outbox.push(frame(9, Body::Request(transport::append_out(request.clone())))).unwrap();
+        read.try_send(request).unwrap();
+        assert!(appends.next().now_or_never().is_none());
+        assert!(appends.taken.is_some() && appends.in_flight.is_empty());
+        let mut sent = WaitingFrames::of(outbox);
+        sent.next().await.unwrap();
+        assert!(appends.next().now_or_never().is_none());
+        assert_eq!(appends.in_flight.len(), 1);
     }
 
     #[test]
