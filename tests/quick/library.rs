@@ -9,6 +9,7 @@
 #![allow(clippy::unwrap_used)]
 #![allow(unreachable_pub)]
 
+mod elections;
 mod stubs;
 mod test_group;
 use crate::support;
@@ -528,9 +529,7 @@ fn data_read_from_a_follower_is_also_visible_through_the_leader() {
     assert_eq!(panics_here(), [""; 0]);
 }
 
-/// A leader that was removed from its group leads until its successor takes over. openraft asserts that such
-/// a leader changes no members (`append_membership` in 0.10.0-alpha.37), so the request must not reach
-/// openraft.
+/// A leader that was removed from its group leads until its successor takes over. It must change no members meanwhile.
 #[test]
 fn a_removed_leader_changes_no_members() {
     in_virtual_time(4_000, async {
@@ -787,9 +786,8 @@ async fn run_compaction_and_failures() {
     compact_under_load(&test_group, &mut write_load).await;
     let_follower_fall_behind(&test_group, &mut write_load).await;
     test_group.test_replicas.iter().for_each(|test_replica| write_load.check(test_replica));
-    let by_itself = panics_of("purged").len();
-    println!("openraft failed {by_itself} times without the injected message");
-    fail_under_load(&test_group, &mut write_load, by_itself).await;
+    assert_eq!(panics_of("purged"), [""; 0]);
+    fail_under_load(&test_group, &mut write_load).await;
     // The other replicas continue without the failed one.
     test_group.put(&[2, 3], "after all", 1, 0).await;
     test_group.agree(&[2, 3]).await;
@@ -831,7 +829,7 @@ async fn let_follower_fall_behind(test_group: &TestGroup, write_load: &mut Write
 }
 
 /// Makes openraft's task on one replica fail during writes, until the replica is no longer reopened.
-async fn fail_under_load(test_group: &TestGroup, write_load: &mut WriteLoad, by_itself: usize) {
+async fn fail_under_load(test_group: &TestGroup, write_load: &mut WriteLoad) {
     let chunks = empty_snapshot();
     let mut reopened = 0;
     loop {
@@ -854,7 +852,7 @@ async fn fail_under_load(test_group: &TestGroup, write_load: &mut WriteLoad, by_
         "reopened {reopened} times under writes and then left alone; {} times entries were sent again",
         write_load.repeats
     );
-    assert!((3 - by_itself.min(3)..=3).contains(&reopened), "{reopened}");
+    assert_eq!(reopened, 3);
     assert_eq!(test_group.test_replica(1).group.view().role, "failed");
 }
 

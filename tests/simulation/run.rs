@@ -89,8 +89,6 @@ pub struct Outcome {
     pub shards: usize,
     /// Statistics of the observed events.
     pub statistics: Statistics,
-    /// Number of known openraft panics after which a group was reopened.
-    pub openraft_failures: u64,
     /// Virtual duration.
     pub lasted: Duration,
     /// Number of trace lines, and their checksum.
@@ -104,17 +102,34 @@ pub fn run(seed: u64, plan: &Plan, trace_all: bool) -> Outcome {
     seeds::record_panics();
     let mut outcome = in_virtual_time(seed, async {
         let mut run = Run::new(seed, plan, trace_all);
-        match plan.scenario {
-            Scenario::Mixed => run.play(plan).await,
-            Scenario::Bank => run.play_bank(plan).await,
-            Scenario::Recovery => run.play_recovery(plan).await,
-            Scenario::Absence(absence) => run.play_absence(absence).await.unwrap_or_default(),
-        }
+        run.play_scenario(plan).await;
         run.outcome()
     });
     outcome.violations.extend(seeds::panics());
-    outcome.openraft_failures = seeds::openraft_failures();
     outcome
+}
+
+/// Whether a run has no violation. Ends soon after the first one, because a broken cluster can take minutes to reach the end.
+pub fn passes(seed: u64) -> bool {
+    seeds::record_panics();
+    let (plan, mut has_panicked) = (Plan::of(seed), false);
+    let has_no_violation = in_virtual_time(seed, async {
+        let mut run = Run::new(seed, &plan, false);
+        let watch = Arc::clone(&run.watch);
+        let violated = async {
+            while watch.violations().is_empty() && !has_panicked {
+                sleep(OBSERVE_INTERVAL).await;
+                has_panicked = !seeds::panics().is_empty();
+            }
+        };
+        tokio::select! {
+            biased;
+            () = run.play_scenario(&plan) => {}
+            () = violated => {}
+        }
+        watch.violations().is_empty()
+    });
+    seeds::panics().is_empty() && !has_panicked && has_no_violation
 }
 
 /// Runs a future on this thread, with the random numbers of a seed.
@@ -178,6 +193,15 @@ impl Run {
             clock_steps: BTreeMap::new(),
             read_nodes: plan.read_nodes,
             slowness: None,
+        }
+    }
+
+    async fn play_scenario(&mut self, plan: &Plan) {
+        match plan.scenario {
+            Scenario::Mixed => self.play(plan).await,
+            Scenario::Bank => self.play_bank(plan).await,
+            Scenario::Recovery => self.play_recovery(plan).await,
+            Scenario::Absence(absence) => self.play_absence(absence).await.unwrap_or_default(),
         }
     }
 
@@ -920,7 +944,6 @@ impl Run {
             transfers: self.transfers,
             shards: self.shards,
             statistics: self.watch.statistics(),
-            openraft_failures: 0,
             lasted: self.trace.elapsed(),
             trace: self.trace.sum(),
             text: self.trace.text(),

@@ -24,42 +24,19 @@ const RUN_MAX: Duration = Duration::from_secs(600);
 thread_local! {
     static IS_SIMULATED: Cell<bool> = const { Cell::new(false) };
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
-    static OPENRAFT_FAILURES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Known panics of openraft's core (openraft #2116). They occur when committed entries overtake a waiting
-/// snapshot. The group must then be reopened and continue, which the rest of the run checks.
-const OPENRAFT_PANICS: [(&str, &str); 2] = [
-    ("core/raft_core.rs", "called `Option::unwrap()` on a `None` value"),
-    ("raft_state/io_state/io_progress.rs", "expect submitted:"),
-];
-
-/// From now on, panics of this thread are recorded for [`panics`] and [`openraft_failures`] instead of printed.
+/// From now on, panics of this thread are recorded for [`panics`] instead of printed.
 pub fn record_panics() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let print = panic::take_hook();
         panic::set_hook(Box::new(move |panic| match IS_SIMULATED.get() {
-            true => record(panic.to_string()),
+            true => PANICS.with_borrow_mut(|panics| panics.push(panic.to_string())),
             false => print(panic),
         }));
     });
     IS_SIMULATED.set(true);
-}
-
-fn record(panicked: String) {
-    let is_known = |(location, message): &(&str, &str)| {
-        panicked.contains("openraft-") && panicked.contains(location) && panicked.contains(message)
-    };
-    match OPENRAFT_PANICS.iter().any(is_known) {
-        true => OPENRAFT_FAILURES.set(OPENRAFT_FAILURES.get() + 1),
-        false => PANICS.with_borrow_mut(|panics| panics.push(panicked)),
-    }
-}
-
-/// Number of known openraft panics on this thread since the last call.
-pub fn openraft_failures() -> u64 {
-    OPENRAFT_FAILURES.take()
 }
 
 /// The panics of this thread since the last call.
@@ -87,7 +64,6 @@ pub struct Total {
     copies: u64,
     operators: usize,
     read_replicas: usize,
-    openraft_failures: u64,
     /// All recoveries, their interruptions, and the recoveries with keys that had no replica.
     recoveries: [u64; 3],
     virtual_time: Duration,
@@ -113,7 +89,6 @@ impl Total {
         self.copies += outcome.statistics.copies;
         self.operators += outcome.statistics.operators;
         self.read_replicas += outcome.statistics.read_replicas;
-        self.openraft_failures += outcome.openraft_failures;
         self.recoveries[0] += outcome.statistics.recoveries;
         self.recoveries[1] += outcome.statistics.interrupted_recoveries;
         self.recoveries[2] += outcome.statistics.lost_ranges;
@@ -152,7 +127,7 @@ impl fmt::Display for Total {
         write!(
             f,
             "{} seeds, {} s of virtual time: {} writes acknowledged, {} transfers between shards, {} terms led, {} committed entries seen, \
-             {} states compared, {} crashes, {} splits, {} merges (shards frozen for at most {} ms, in seed {}), {} moves, {} copies at one timestamp, {} operators of placement, {} read replicas, {} snapshots, {} panics of openraft's core",
+             {} states compared, {} crashes, {} splits, {} merges (shards frozen for at most {} ms, in seed {}), {} moves, {} copies at one timestamp, {} operators of placement, {} read replicas, {} snapshots",
             self.passed + self.failed,
             self.virtual_time.as_secs(),
             self.acknowledged,
@@ -169,8 +144,7 @@ impl fmt::Display for Total {
             self.copies,
             self.operators,
             self.read_replicas,
-            self.snapshots,
-            self.openraft_failures
+            self.snapshots
         )?;
         match self.recoveries {
             [0, ..] => Ok(()),
@@ -218,8 +192,8 @@ pub fn run(first: u64, count: u64, limit: Option<Duration>) -> Total {
 pub fn count_failures(first: u64, count: u64) -> usize {
     let next = Mutex::new(first..first + count);
     let passes = |seed: u64| {
-        let outcome = panic::catch_unwind(|| run::run(seed, &Plan::of(seed), false));
-        panics().is_empty() && outcome.is_ok_and(|outcome| outcome.violations.is_empty())
+        let outcome = panic::catch_unwind(|| run::passes(seed));
+        panics().is_empty() && outcome.unwrap_or(false)
     };
     let count = || std::iter::from_fn(|| take(&next)).filter(|seed| !passes(*seed)).count();
     std::thread::scope(|threads| {

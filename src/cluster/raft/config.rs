@@ -126,14 +126,14 @@ impl Options {
         let millis = |duration: Duration| duration.as_millis() as u64;
         let config = openraft::Config {
             cluster_name: name,
-            // The node sends the heartbeats. openraft ignores an answer after three quarters of this time, and a busy node
-            // needs longer than an interval to answer.
+            // The node sends the heartbeats. Their deadline is three quarters of this time, and a busy node needs longer than
+            // an interval to answer.
             heartbeat_interval: millis(2 * self.heartbeat),
             election_timeout_min: millis(self.election_timeout_min),
             election_timeout_max: millis(self.election_timeout_max),
             max_payload_entries: APPEND_ENTRIES_MAX,
             api_channel_size: Some(CORE_QUEUE_MAX),
-            backoff: BACKOFF.to_string(),
+            backoff: Some(BACKOFF.to_string()),
             // Only a checkpoint triggers snapshots and purges.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX / 2,
@@ -143,8 +143,6 @@ impl Options {
             // Entries are sent to followers before they are synced here. A restarted leader that continued in
             // its old term could give a committed position another payload.
             enable_leader_restore: Some(false),
-            // `quiet.rs` decides when a leader without a majority pauses its heartbeats.
-            quorum_loss_probe_interval: None,
             ..Default::default()
         };
         Ok(Arc::new(config.validate().map_err(|error| error.to_string())?))

@@ -1,10 +1,13 @@
 //! Conversion between our Raft types and openraft's. Pure.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use openraft::EntryPayload;
+use openraft::raft::{AppendError, AppendResult};
 use openraft::vote::{RaftLeaderId, RaftVote as _};
 
-use quorate_api::wire::request::AppendRequest;
+use quorate_api::wire::request::{AppendRequest, AppendResponse};
 use quorate_base::types::log::{LogEntry, Payload, Vote};
 use quorate_base::types::{NodeId, Position, ReplicaId};
 use quorate_storage::machine::{Applied, MachineError, Membership};
@@ -72,6 +75,24 @@ pub(super) fn to_append(request: openraft::raft::AppendEntriesRequest<TypeConfig
     }
 }
 
+pub(super) fn to_append_response(result: AppendResult<TypeConfig>) -> AppendResponse {
+    match result {
+        Ok(position) => AppendResponse::Matched(position.as_ref().map(to_position)),
+        Err(AppendError::Conflict { log_id, .. }) => AppendResponse::Conflict(to_position(&log_id)),
+        Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(to_vote(&vote)),
+    }
+}
+
+pub(super) fn to_append_result(answer: AppendResponse) -> AppendResult<TypeConfig> {
+    match answer {
+        AppendResponse::Matched(position) => Ok(position.map(to_log_id)),
+        AppendResponse::Conflict(position) => {
+            Err(AppendError::Conflict { log_id: to_log_id(position), hint: None })
+        }
+        AppendResponse::HigherVote(vote) => Err(AppendError::HigherVote(to_raft_vote(vote))),
+    }
+}
+
 pub(super) fn to_stored_membership(applied: &Applied) -> Result<StoredMembership, MachineError> {
     if applied.membership.is_empty() {
         return Ok(StoredMembership::default());
@@ -120,6 +141,23 @@ fn encode_membership(membership: &openraft::Membership<ReplicaId, NodeId>) -> By
 
 fn decode_membership(bytes: &[u8]) -> Result<openraft::Membership<ReplicaId, NodeId>, MachineError> {
     let membership = Membership::decode(bytes)?;
+    if membership.voters.iter().any(BTreeSet::is_empty) {
+        return Err(MachineError("decode a membership: a set of voters is empty".to_string()));
+    }
     openraft::Membership::new(membership.voters, membership.nodes)
         .map_err(|error| MachineError(format!("decode a membership: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_membership_with_an_empty_set_of_voters_is_rejected() {
+        let nodes = [(ReplicaId(1), NodeId(1))].into();
+        let mut membership = Membership { voters: vec![[ReplicaId(1)].into()], nodes };
+        assert!(is_membership(&membership.encode()));
+        membership.voters.push(BTreeSet::new());
+        assert!(!is_membership(&membership.encode()));
+    }
 }

@@ -6,11 +6,14 @@
 //! has a leader, or after one lease. While other groups wait, it is given on soon after that, and not with the next
 //! heartbeats.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use quorate_base::env::sync::Locked;
+use quorate_base::injected::is_injected;
+
+use crate::raft::group::Inner;
 use crate::raft::{Group, Leadership};
 
 /// Groups of a node that have a permit at the same moment.
@@ -143,13 +146,26 @@ impl Group {
         }
     }
 
-    /// Switches openraft's timer on or off.
+    /// Switches openraft's timers for heartbeats and elections on or off.
     pub(super) fn run_timer(&self, runs: bool) {
         let instance = self.inner.instance();
+        let mut timer_runs = instance.timer_runs.locked();
         // Each heartbeat interval calls this for all groups, and rarely changes anything.
-        if instance.timer_runs.swap(runs, Ordering::Relaxed) != runs {
-            instance.raft.runtime_config().tick(runs);
+        if std::mem::replace(&mut *timer_runs, runs) != runs {
+            let may_lead = !self.inner.refuses_leadership() || is_injected("quarantined-replica-stands");
+            let switches = instance.raft.runtime_config();
+            switches.tick(runs);
+            switches.elect(may_lead && (runs || is_injected("election-without-permit")));
         }
+    }
+}
+
+impl Inner {
+    /// Ends the elections of a replica that has begun to refuse leadership.
+    pub(super) fn stop_elections(&self) {
+        let instance = self.instance();
+        let _no_permit_begins = instance.timer_runs.locked();
+        instance.raft.runtime_config().elect(false);
     }
 }
 

@@ -166,13 +166,13 @@ pub(super) struct Inner {
 /// An instance of openraft.
 pub(super) struct Instance {
     pub(super) raft: Raft,
-    /// Whether its timer runs.
-    pub(super) timer_runs: AtomicBool,
+    /// Whether its timers run. Held while they are switched.
+    pub(super) timer_runs: Mutex<bool>,
 }
 
 impl Instance {
     pub(super) fn new(raft: Raft) -> Instance {
-        Instance { raft, timer_runs: AtomicBool::new(true) }
+        Instance { raft, timer_runs: Mutex::new(true) }
     }
 }
 
@@ -461,7 +461,7 @@ impl Group {
     pub fn refuse_leadership(&self) {
         self.inner.refuses_leadership.store(true, Ordering::SeqCst);
         // Set the flag first, so that a core that is being reopened at this moment sees it.
-        self.inner.raft().runtime_config().elect(false);
+        self.inner.stop_elections();
     }
 
     /// Stands for election now instead of waiting for an election timeout. Used for a new shard on the node

@@ -1,10 +1,9 @@
 //! When heartbeats are sent and when openraft's timers run.
 //!
-//! openraft gives each replica a timer that fires five times per heartbeat interval. A thousand idle groups
-//! of three replicas would cost 150,000 wake-ups per second, each for three tasks. A follower needs the timer
-//! only to detect a missing leader. So the node sends the heartbeats of all its leaders at the same moment
-//! ([`send_heartbeats`]), but sends the heartbeats of quiet groups without openraft (`quiet.rs`, `lists.rs`). openraft's
-//! timer runs only in a replica that needs an election (`elections.rs`).
+//! A heartbeat on openraft's timer wakes about ten tasks, and a thousand idle groups would send 20,000 per second. So the
+//! node sends the heartbeats of all its leaders at the same moment ([`send_heartbeats`]), and those of quiet groups without
+//! openraft (`quiet.rs`, `lists.rs`). openraft would take a quiet leader for a missing one, so its timers run only in a
+//! replica that needs an election (`elections.rs`).
 //!
 //! **Starting the timer late must not delay an election.** The timer starts at most one heartbeat interval after the
 //! leader's lease has ended. openraft waits for its election timeout after that, which is at least three intervals
@@ -24,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use quorate_api::wire::request::{
     Call, Channel, InternalRequest, QuietAnswer, QuietHeartbeat, QuietHeartbeats, Route, Service,
-    VoteRequest, VoteResponse,
+    VoteResponse,
 };
 use quorate_base::env::tasks;
 use quorate_base::types::{NodeId, Position, ReplicaId};
@@ -123,9 +122,7 @@ impl HeardLists {
     }
 }
 
-/// Sends a request to openraft's core without waiting. Returns whether it was queued at once. The request is never
-/// dropped: after a panic of the core, it waits for the end of the core's task, and if this wait were interrupted,
-/// openraft would panic in each later request.
+/// Sends a request to openraft's core without waiting. Returns whether it was queued at once.
 pub(super) fn send_now<T: 'static>(request: impl Future<Output = T> + Send + 'static) -> bool {
     let mut request = request.map(drop).boxed();
     let is_sent = unconstrained(&mut request).now_or_never().is_some();
@@ -265,7 +262,7 @@ impl Group {
     fn settled(&self, metrics: &Metrics, term: u64) -> Option<Position> {
         let membership = metrics.membership_config.membership();
         let is_changing = membership.get_joint_config().len() != 1
-            || membership.learner_ids().any(|id| !id.is_read_replica());
+            || membership.non_write_voter_ids().any(|id| !id.is_read_replica());
         if is_changing || self.inner.is_transferring(term) {
             return None;
         }
@@ -335,7 +332,7 @@ impl Group {
     }
 
     /// The time since a majority has answered this leader, if that is more than half a lease. openraft may then refuse a
-    /// proposal. Answers wait for the syncs of the followers, so this also happens while their disks are slow.
+    /// proposal. Answers wait for long syncs of the followers, so this also happens while their disks are slow.
     pub fn unanswered_for(&self) -> Option<Duration> {
         let metrics = self.inner.raft().metrics();
         let metrics = metrics.borrow_watched();
@@ -359,9 +356,9 @@ impl Group {
     }
 
     /// Rejects a vote against a leader that this replica hears without openraft. openraft does the same while its
-    /// lease of the leader holds. A vote that the leader has asked for is never rejected.
-    pub(super) fn reject_vote(&self, request: &VoteRequest) -> Option<VoteResponse> {
-        if request.leadership_transfer || !self.hears_quietly() {
+    /// lease of the leader holds.
+    pub(super) fn reject_vote(&self) -> Option<VoteResponse> {
+        if !self.hears_quietly() {
             return None;
         }
         let log = self.inner.store.log().state();

@@ -1,38 +1,45 @@
 //! Messages from other replicas to a group: votes, entries, snapshots, leadership transfer.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use openraft::raft::{AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest};
+use openraft::raft::TransferLeaderRequest;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{
     AppendRequest, AppendResponse, BecomeLeader, SnapshotHeader, VoteRequest, VoteResponse,
 };
 use quorate_base::env::tasks::offload;
+use quorate_base::injected::is_injected;
 use quorate_base::types::log::Vote;
 use quorate_storage::machine::{Applied, MachineError, SnapshotSink};
 
-use crate::raft::config::{Snapshot, TypeConfig};
+use crate::raft::config::Snapshot;
 use crate::raft::state_machine::SnapshotData;
 use crate::raft::{Group, convert};
 
 /// Chunks of a snapshot that share the way to a thread for blocking work, if they have arrived already.
 const CHUNKS_AT_ONCE: usize = 8;
+/// Heartbeats wait for a sync that has taken this long. If they waited for each one, slow disks would cause elections.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
 
 impl Group {
     /// Handles a vote request.
     pub async fn vote(&self, request: VoteRequest) -> Result<VoteResponse> {
-        if let Some(rejection) = self.reject_vote(&request) {
+        let transferring = transferring_leader(&request, self.inner.store.log().state().vote);
+        if transferring.is_none()
+            && let Some(rejection) = self.reject_vote()
+        {
             return Ok(rejection);
         }
         let raft = self.inner.raft();
         let rpc = openraft::raft::VoteRequest {
             vote: convert::to_raft_vote(request.vote),
             last_log_id: request.last.map(convert::to_log_id),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer_from: transferring.map(convert::to_raft_vote),
         };
         let answer = if request.pre_vote { raft.pre_vote(rpc).await } else { raft.vote(rpc).await };
         let answer = answer.map_err(|error| self.inner.raft_error(&error))?;
@@ -47,24 +54,22 @@ impl Group {
         Ok(answer)
     }
 
-    /// Handles a single append request.
+    /// Handles a single append request, which is a heartbeat.
+    ///
+    /// openraft answers however long earlier entries wait for their sync. Then a replica whose disk has stalled would look healthy
+    /// on both nodes: it would be ready and a successor, and keys would expire while no renewal can be committed.
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
-        let last = request.entries.last().map(|entry| entry.position).or(request.previous);
-        let previous = request.previous;
         let rpc = convert::to_raft_append(request).map_err(|error| Error::Internal(error.to_string()))?;
         let answer = self.inner.raft().append_entries(rpc).await;
-        let answer = answer.map_err(|error| self.inner.raft_error(&error))?;
-        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+        let answer = convert::to_append_response(answer.map_err(|error| self.inner.raft_error(&error))?);
+        if matches!(answer, AppendResponse::Matched(_)) && !is_injected("heartbeat-before-sync") {
+            let synced = self.inner.store.log().older_appends_synced(STALLED_AFTER).await;
+            synced.map_err(|error| Error::unavailable(self.id(), error.to_string()))?;
+        }
+        if !matches!(answer, AppendResponse::HigherVote(_)) {
             self.inner.record_leader_message();
         }
-        Ok(match answer {
-            AppendEntriesResponse::Success => AppendResponse::Matched(last),
-            AppendEntriesResponse::PartialSuccess(upto) => {
-                AppendResponse::Matched(upto.as_ref().map(convert::to_position))
-            }
-            AppendEntriesResponse::Conflict => AppendResponse::Conflict(previous.unwrap_or_default()),
-            AppendEntriesResponse::HigherVote(vote) => AppendResponse::HigherVote(convert::to_vote(&vote)),
-        })
+        Ok(answer)
     }
 
     /// Handles a stream of append requests. Responses come in the order of the requests; the first error ends
@@ -81,7 +86,7 @@ impl Group {
         let answers = self.inner.raft().stream_append(requests);
         answers
             .map(move |answer| {
-                let answer = answer.map(to_append_response);
+                let answer = answer.map(convert::to_append_response);
                 if matches!(answer, Ok(AppendResponse::Matched(_) | AppendResponse::Conflict(_))) {
                     inner.record_leader_message();
                 }
@@ -140,12 +145,12 @@ impl Group {
     }
 }
 
-fn to_append_response(result: StreamAppendResult<TypeConfig>) -> AppendResponse {
-    match result {
-        Ok(position) => AppendResponse::Matched(position.as_ref().map(convert::to_position)),
-        Err(StreamAppendError::Conflict(log_id)) => AppendResponse::Conflict(convert::to_position(&log_id)),
-        Err(StreamAppendError::HigherVote(vote)) => AppendResponse::HigherVote(convert::to_vote(&vote)),
-    }
+/// The leader that has asked the candidate to succeed it, if that is the leader of this replica. The request does not name it,
+/// but a term has only one leader, and its successor stands in the next term.
+fn transferring_leader(request: &VoteRequest, own: Option<Vote>) -> Option<Vote> {
+    let is_before_candidate =
+        |own: &Vote| own.committed && request.vote.term.checked_sub(1) == Some(own.term);
+    own.filter(|own| request.leadership_transfer && is_before_candidate(own))
 }
 
 /// Whether a candidate was rejected because it lacks entries, and no other election is under way. Standing
@@ -159,6 +164,19 @@ fn lacks_entries(asked: &VoteRequest, answer: &VoteResponse) -> bool {
 mod tests {
     use super::*;
     use quorate_base::types::{Position, ReplicaId};
+
+    #[test]
+    fn only_the_successor_of_the_own_leader_may_ignore_its_lease() {
+        let vote = |term, committed| Vote { term, replica: ReplicaId(1), committed };
+        let asked =
+            VoteRequest { vote: vote(4, false), last: None, pre_vote: false, leadership_transfer: true };
+        assert_eq!(transferring_leader(&asked, Some(vote(3, true))), Some(vote(3, true)));
+        for own in [None, Some(vote(3, false)), Some(vote(2, true)), Some(vote(4, true))] {
+            assert_eq!(transferring_leader(&asked, own), None, "{own:?}");
+        }
+        let ordinary = VoteRequest { leadership_transfer: false, ..asked };
+        assert_eq!(transferring_leader(&ordinary, Some(vote(3, true))), None);
+    }
 
     #[test]
     fn missing_entries_are_detected_unless_another_election_is_under_way() {

@@ -6,12 +6,13 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt, stream};
-use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::{EntryPayload, OptionalSend};
 
 use quorate_base::env::tasks::{maybe_preempt, offload};
 use quorate_base::injected::is_injected;
 use quorate_base::types::Position;
+use quorate_base::types::log::LogEntry;
 use quorate_storage::wal::ReplicaLog;
 
 use crate::raft::config::{Entry, LogId, RaftVote, TypeConfig};
@@ -42,15 +43,7 @@ impl LogStore {
 
     /// The first entries of the range; at least one unless the range is empty.
     async fn read_some(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
-        if range.is_empty() {
-            return Ok(Vec::new());
-        }
-        let entries = if self.log.is_cached(&range) {
-            self.log.read(range, READ_BYTES_MAX)?
-        } else {
-            let log = self.log.clone();
-            offload(move || log.read(range, READ_BYTES_MAX)).await?
-        };
+        let entries = read_some(&self.log, range).await?;
         entries.into_iter().map(|entry| convert::to_entry(entry).map_err(io::Error::other)).collect()
     }
 
@@ -70,6 +63,26 @@ impl LogStore {
         let past = state.last.map_or(0, |last| last.index + 1);
         start.max(first)..end.min(past)
     }
+}
+
+/// A membership stays, because openraft answers its change with it.
+fn without_command(mut entry: Entry) -> Entry {
+    if matches!(entry.payload, EntryPayload::Normal(_)) {
+        entry.payload = EntryPayload::Blank;
+    }
+    entry
+}
+
+/// The first entries of the range that the log contains.
+pub(super) async fn read_some(log: &ReplicaLog, range: Range<u64>) -> io::Result<Vec<LogEntry>> {
+    if range.is_empty() {
+        return Ok(Vec::new());
+    }
+    if log.is_cached(&range) {
+        return log.read(range, READ_BYTES_MAX);
+    }
+    let log = log.clone();
+    offload(move || log.read(range, READ_BYTES_MAX)).await
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
@@ -96,6 +109,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.log.state().vote.map(convert::to_raft_vote))
     }
 
+    /// openraft calls this only for the entries to apply, and keeps all of them in memory, however many bytes they have. So
+    /// it gets them without their commands, which `state_machine.rs` reads when it needs them.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -111,7 +126,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 Err(error) => return Some((vec![Err(error)], (store, 0..0))),
             };
             range.start = some.last()?.log_id.index() + 1;
-            Some((some.into_iter().map(Ok).collect(), (store, range)))
+            Some((some.into_iter().map(|entry| Ok(without_command(entry))).collect(), (store, range)))
         })
         .flat_map(stream::iter)
     }

@@ -1,9 +1,12 @@
 //! Membership changes of a group, and the progress of its replicas. For the group's leader.
 //!
 //! A replica is added as a learner, which does not count in a quorum, and becomes a voter when it has caught
-//! up. Voters change through a joint membership, which needs a majority of both the old and the new voters
-//! (Ongaro and Ousterhout 2014, section 6). If the leader fails between the two entries, the group stays
-//! joint and the next leader finishes the change. A read replica stays a learner.
+//! up. One voter is added or removed with one entry, because the majorities before and after it overlap (Ongaro's thesis,
+//! section 4.1). That is safe only after the leader has committed an entry of its term, which openraft checks. A read replica
+//! stays a learner.
+//!
+//! Releases up to 0.5.0 change voters with two entries. The first is a joint membership, which needs a majority of both the old
+//! and the new voters. If such a leader fails between them, the next leader finishes the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -132,7 +135,7 @@ impl Group {
         let nodes = membership.nodes();
         Progress {
             term: metrics.current_term,
-            learners: membership.learner_ids().collect(),
+            learners: membership.non_write_voter_ids().collect(),
             lags: nodes.filter_map(|(id, _)| Some((*id, lag(&metrics, *id)?))).collect(),
         }
     }
@@ -146,7 +149,7 @@ impl Group {
     pub fn learner(&self) -> Option<Replica> {
         let effective = self.effective();
         let membership = effective.membership();
-        let id = membership.learner_ids().find(|id| !id.is_read_replica())?;
+        let id = membership.non_write_voter_ids().find(|id| !id.is_read_replica())?;
         let node = *membership.get_node(&id)?;
         Some(Replica { id, node })
     }
@@ -266,6 +269,7 @@ impl Group {
         let same_leader =
             Precondition::CommittedLeaderId { committed_leader_id: convert::to_leader_id(seen.term) };
         let preconditions = [same_membership, same_leader];
+        let _ = tokio::time::timeout(self.lease(), self.committed_in(seen.term)).await;
         self.renew_lease().await;
         let raft = self.inner.raft();
         match raft.change_membership_if(change, false, preconditions).await {
@@ -275,6 +279,17 @@ impl Group {
             }
             Err(RaftError::Fatal(fatal)) => Err(self.inner.stopped(&fatal)),
             Err(RaftError::APIError(error)) => Err(self.change_error(error)),
+        }
+    }
+
+    /// Waits for a commit in this term or a later one. Before that, openraft refuses a membership change.
+    async fn committed_in(&self, term: u64) {
+        let mut metrics = self.inner.raft().metrics();
+        let is_earlier = |at: LogId| convert::to_position(&at).term < term;
+        while metrics.borrow_and_update().cluster_committed.is_none_or(is_earlier) {
+            if metrics.changed().await.is_err() {
+                return;
+            }
         }
     }
 

@@ -26,7 +26,7 @@
 //! - **Each proposal names the term of its timestamp.** Proposals of a replaced leader are rejected, not
 //!   carried into another term.
 //! - **A read confirms with a majority that there is no later leader**, in a round of its own (`reads.rs`).
-//!   openraft's own confirmation is not used.
+//!   openraft's own confirmation is not used, because it cannot share a message between groups.
 //! - **A leader that transfers its leadership proposes nothing more in its term**, so it repeats the request
 //!   until another replica leads (`transfer.rs`).
 //! - **A panic or an error in the state machine ends the process. After a failure of openraft the group is

@@ -13,8 +13,8 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -22,7 +22,7 @@ use tracing::{info, warn};
 
 use quorate_api::error::Error;
 use quorate_api::wire::request;
-use quorate_api::wire::request::{AppendResponse, Call, Channel, RaftRequest, Route, Service, TypedRequest};
+use quorate_api::wire::request::{Call, Channel, RaftRequest, Route, Service, TypedRequest};
 use quorate_base::env::tasks::offload;
 use quorate_base::env::throttle::SnapshotThrottle;
 use quorate_base::telemetry::metrics;
@@ -206,7 +206,7 @@ impl Sender {
         let request = request::VoteRequest {
             vote: convert::to_vote(&rpc.vote),
             last: rpc.last_log_id.as_ref().map(convert::to_position),
-            leadership_transfer: rpc.leadership_transfer,
+            leadership_transfer: rpc.leadership_transfer_from.is_some(),
             pre_vote,
         };
         let answer = self.ask(RaftRequest::vote(request), &option).await?;
@@ -227,14 +227,6 @@ fn to_rpc_error(error: Error) -> RPCError<TypeConfig> {
     }
 }
 
-fn to_stream_result(answer: AppendResponse) -> StreamAppendResult<TypeConfig> {
-    match answer {
-        AppendResponse::Matched(position) => Ok(position.map(convert::to_log_id)),
-        AppendResponse::Conflict(position) => Err(StreamAppendError::Conflict(convert::to_log_id(position))),
-        AppendResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(convert::to_raft_vote(vote))),
-    }
-}
-
 impl RaftNetworkV2<TypeConfig> for Sender {
     type SnapshotData = SnapshotData;
 
@@ -242,16 +234,8 @@ impl RaftNetworkV2<TypeConfig> for Sender {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Ok(match self.ask(RaftRequest::append(convert::to_append(rpc)), &option).await? {
-            AppendResponse::Matched(position) => {
-                AppendEntriesResponse::PartialSuccess(position.map(convert::to_log_id))
-            }
-            AppendResponse::Conflict(_) => AppendEntriesResponse::Conflict,
-            AppendResponse::HigherVote(vote) => {
-                AppendEntriesResponse::HigherVote(convert::to_raft_vote(vote))
-            }
-        })
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        send_heartbeat(self, rpc, option).await
     }
 
     fn stream_append<'s, S>(
@@ -260,10 +244,7 @@ impl RaftNetworkV2<TypeConfig> for Sender {
         option: RPCOption,
     ) -> BoxFuture<
         's,
-        Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
-            RPCError<TypeConfig>,
-        >,
+        Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
     >
     where
         S: futures::Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -291,7 +272,7 @@ impl RaftNetworkV2<TypeConfig> for Sender {
         let answers = answers.flatten_stream();
         let creator: &'s ReplicaCreator = &self.creator;
         let answers = answers.then(async move |answer| match answer {
-            Ok(answer) => Ok(to_stream_result(answer)),
+            Ok(answer) => Ok(convert::to_append_result(answer)),
             Err(error) => {
                 creator.refused(&error).await;
                 Err(to_rpc_error(error))
@@ -374,9 +355,9 @@ async fn send_heartbeat(
     sender: &Sender,
     rpc: AppendEntriesRequest<TypeConfig>,
     option: RPCOption,
-) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
+) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
     let append = RaftRequest::append(convert::to_append(rpc));
-    Ok(to_stream_result(sender.ask(append, &option).await?))
+    Ok(convert::to_append_result(sender.ask(append, &option).await?))
 }
 
 /// How long a receiver may take no further chunk, or install the snapshot.

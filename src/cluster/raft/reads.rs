@@ -8,9 +8,7 @@
 //!
 //! Invariants:
 //!
-//! - **The round begins after the read arrives**, and only answers to this round count. openraft's own
-//!   confirmation does not ensure this: it dates an acknowledgement by the last request that it may belong
-//!   to. With pipelined requests, an old response counts for a newer request, and a replaced leader with
+//! - **The round begins after the read arrives**, and only answers to this round count. Otherwise a replaced leader with
 //!   responses in flight would serve reads.
 //! - **The position is the leader's committed position once an entry of its own term is committed,** and
 //!   before that the end of its log. Everything that earlier leaders acknowledged lies before the first entry

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::{Stream, StreamExt};
+use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{OwnedMutexGuard, watch};
@@ -30,6 +30,7 @@ use crate::raft::config::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeC
 use crate::raft::convert;
 use crate::raft::last_change::LastChange;
 use crate::raft::local_replicas::LocalReplicas;
+use crate::raft::log_store::read_some;
 
 /// Flushes the node's engine. When it returns, everything that was applied before the call survives a power
 /// failure.
@@ -39,9 +40,8 @@ pub type Flush = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 /// the failure would stay unnoticed, and the state machine cannot be used any more.
 pub type Fail = Arc<dyn Fn(String) + Send + Sync>;
 
-/// Limits of entries and bytes in one call of the state machine.
+/// Limit of entries in one call of the state machine. The read of the log limits their bytes.
 const APPLY_ENTRIES_MAX: usize = 512;
-const APPLY_BYTES_MAX: usize = 1024 * 1024;
 /// Batches up to this size are applied together with those of other groups. The way to another thread and back costs more
 /// than they do.
 const SHORT_BYTES_MAX: usize = 4 * 1024;
@@ -204,9 +204,8 @@ impl HostedMachine {
         sink.finish()
     }
 
-    /// Rejects a snapshot older than the applied position. openraft can delay a snapshot and apply later
-    /// entries in the meantime (openraft #2116). This error ends openraft's core but not the process: the
-    /// group is reopened on its current state.
+    /// Rejects a snapshot older than the applied position, which would undo acknowledged writes. This error ends
+    /// openraft's core but not the process: the group is reopened on its current state.
     fn check_is_newer(&self, position: Option<Position>) -> io::Result<()> {
         let applied = *self.applied.borrow();
         if position < applied {
@@ -271,6 +270,22 @@ impl Applier {
         outcome.await.map_err(io::Error::other)
     }
 
+    /// Reads and applies one entry for each responder. The last of them has the index `last`.
+    async fn apply_up_to(&self, last: u64, mut responders: Responders) -> io::Result<()> {
+        while !responders.is_empty() {
+            let first = last + 1 - responders.len() as u64;
+            let entries = read_some(&self.log, first..last + 1).await?;
+            if entries.first().is_none_or(|entry| entry.position.index != first) {
+                return Err(io::Error::other(format!("entry {first} is committed, but not in the log")));
+            }
+            let later = responders.split_off(entries.len());
+            let bytes = entries.iter().map(|entry| entry.payload.bytes().len()).sum();
+            self.apply_batch(ApplyBatch { entries, responders, bytes }).await?;
+            responders = later;
+        }
+        Ok(())
+    }
+
     async fn apply_batch(&self, mut batch: ApplyBatch) -> io::Result<()> {
         let Some(last) = batch.entries.last().map(|entry| entry.position) else {
             return Ok(());
@@ -324,26 +339,17 @@ impl Applier {
     }
 }
 
-/// Entries that are applied together, and the callers that wait for their results.
-#[derive(Default)]
+/// For each entry, the caller that waits for its result.
+type Responders = Vec<Option<ApplyResponder<TypeConfig>>>;
+
+/// Entries that are applied together.
 struct ApplyBatch {
     entries: Vec<LogEntry>,
-    responders: Vec<Option<ApplyResponder<TypeConfig>>>,
+    responders: Responders,
     bytes: usize,
 }
 
 impl ApplyBatch {
-    fn push(&mut self, (entry, responder): EntryResponder<TypeConfig>) {
-        let entry = convert::to_log_entry(entry);
-        self.bytes += entry.payload.bytes().len();
-        self.entries.push(entry);
-        self.responders.push(responder);
-    }
-
-    fn is_full(&self) -> bool {
-        self.entries.len() >= APPLY_ENTRIES_MAX || self.bytes >= APPLY_BYTES_MAX
-    }
-
     /// Sends the results of the first entries and removes them.
     fn answer(&mut self, answers: Vec<Bytes>) {
         self.entries.drain(..answers.len());
@@ -370,14 +376,16 @@ impl RaftStateMachine<TypeConfig> for Applier {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut batch = ApplyBatch::default();
-        while let Some(entry) = entries.next().await {
-            batch.push(entry?);
-            if batch.is_full() {
-                self.apply_batch(std::mem::take(&mut batch)).await?;
+        let (mut last, mut responders) = (0, Vec::new());
+        // The entries have no commands: see `LogStore::entries_stream`.
+        while let Some((entry, responder)) = entries.try_next().await? {
+            last = entry.log_id.index();
+            responders.push(responder);
+            if responders.len() == APPLY_ENTRIES_MAX {
+                self.apply_up_to(last, std::mem::take(&mut responders)).await?;
             }
         }
-        self.apply_batch(batch).await
+        self.apply_up_to(last, responders).await
     }
 
     /// `force`: openraft needs a snapshot now, so the engine is flushed first.

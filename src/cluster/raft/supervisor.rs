@@ -84,7 +84,7 @@ impl Inner {
                 // ends, which the loop detects below.
                 let _ = self.raft().trigger().heartbeat().await;
             }
-            // The metrics change at each step of the core. The role changes rarely, and is published just before them.
+            // The metrics change at each step of the core. The role changes less often, and is published just before them.
             let changed = if has_role { role.changed().await } else { metrics.changed().await };
             if changed.is_err() {
                 let fatal = metrics.borrow_watched().running_state.clone().err();
@@ -110,7 +110,7 @@ impl Inner {
         *self.instance.write().expect("nothing panics under this lock") = Instance::new(raft);
         // The replica may have been told to refuse leadership while the new instance was starting.
         if self.refuses_leadership() {
-            self.raft().runtime_config().elect(false);
+            self.stop_elections();
         }
         Ok(())
     }

@@ -9,8 +9,10 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use quorate_base::codec::record;
 use quorate_base::codec::record::FrameLocation;
@@ -59,6 +61,7 @@ struct Pending {
     number: u64,
     first: u64,
     last: u64,
+    began: Instant,
 }
 
 impl State {
@@ -117,7 +120,12 @@ impl State {
         self.now.last = Some(last.position);
         let number = self.queued + 1;
         self.cache.append(number, entries);
-        self.pending.push_back(Pending { number, first: start, last: last.position.index });
+        self.pending.push_back(Pending {
+            number,
+            first: start,
+            last: last.position.index,
+            began: Instant::now(),
+        });
         Ok(())
     }
 
@@ -388,6 +396,22 @@ impl ReplicaLog {
     /// Waits until entry `index` exists and is durable. Returns immediately if it was purged. Fails if the
     /// log fails. Cancel-safe.
     pub async fn synced(&self, index: u64) -> io::Result<()> {
+        self.completed(|state| state.write_of(index)).await
+    }
+
+    /// Waits until the appends that are older than `age` are durable. Fails if the log fails. Cancel-safe.
+    pub async fn older_appends_synced(&self, age: Duration) -> io::Result<()> {
+        let is_older = |write: &&Pending| write.began.elapsed() > age;
+        let Some(last) =
+            self.replica.state().pending.iter().take_while(is_older).last().map(|write| write.number)
+        else {
+            return Ok(());
+        };
+        self.completed(|_| Some(last)).await
+    }
+
+    /// Waits until `write_in` returns the number of a write that is complete.
+    async fn completed(&self, write_in: impl Fn(&State) -> Option<u64>) -> io::Result<()> {
         let mut completed = self.replica.completed.subscribe();
         let mut end = self.queue.shared.end.subscribe();
         loop {
@@ -397,7 +421,7 @@ impl ReplicaLog {
                 if state.ended {
                     return Err(closed_error("the replica was removed"));
                 }
-                state.write_of(index)
+                write_in(&state)
             };
             if write.is_some_and(|write| write <= done) {
                 return Ok(());

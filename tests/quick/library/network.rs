@@ -41,6 +41,7 @@ pub struct Network {
     /// Links that are interrupted when a node has agreed to become leader.
     cut_next: Mutex<BTreeSet<Link>>,
     snapshots: Mutex<Vec<(NodeId, SnapshotHeader)>>,
+    vote_requests: Mutex<u64>,
 }
 
 impl Network {
@@ -115,6 +116,11 @@ impl Network {
         snapshots.iter().filter(|(to, _)| *to == node).count()
     }
 
+    /// The number of requests for votes and pre-votes that were sent.
+    pub fn vote_requests(&self) -> u64 {
+        *lock(&self.vote_requests)
+    }
+
     /// The channel of a node.
     pub fn channel(self: &Arc<Network>, from: NodeId) -> Arc<dyn Channel> {
         let network = Arc::clone(self);
@@ -174,6 +180,9 @@ impl Connection {
     /// Sends a request. Without an answer, waits until its deadline.
     async fn ask(self, call: Call) -> Result<Response> {
         let deadline = call.deadline;
+        if matches!(call.request, Request::Raft(_, RaftRequest::Vote(_))) {
+            *lock(&self.network.vote_requests) += 1;
+        }
         let answer = tokio::time::timeout(deadline, async {
             sleep(self.network.way(self.from, self.to)).await;
             if self.network.is_cut(self.from, self.to) {

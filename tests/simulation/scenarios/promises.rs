@@ -124,6 +124,26 @@ fn a_key_stays_for_its_whole_time_to_live() {
     });
 }
 
+/// Its holder cannot renew it meanwhile.
+#[test]
+fn the_time_of_a_key_stops_while_the_syncs_of_all_followers_stall() {
+    simulated(async |cluster| {
+        let (kv, ttl) = (with_known_leader(cluster).await, Ttl::from_seconds(20).unwrap());
+        kv.put_with_ttl(Vec::new(), ("a".into(), "held".into()), ttl, WriteOptions::default()).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        NODES[1..].iter().for_each(|node| cluster.slow_disk(*node, 1_000_000_000));
+        let writer = kv.clone();
+        tokio::spawn(async move { writer.put("b".into(), "waits".into(), WriteOptions::default()).await });
+        sleep(2 * ttl.duration()).await;
+        cluster.crash(&[FOLLOWER], Crash::Kill { kept: u64::MAX }, None, FOREVER);
+        cluster.collect_ended();
+        cluster.slow_disk(FOLLOWER, 0);
+        cluster.start(FOLLOWER);
+        put(&kv, "b", "committed").await;
+        assert!(get(&kv, "a").await.is_some(), "the key has expired without a majority");
+    });
+}
+
 #[test]
 fn a_slow_voter_does_not_keep_the_log_of_its_leader() {
     const PAUSE: Duration = Duration::from_millis(50);

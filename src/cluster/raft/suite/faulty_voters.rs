@@ -152,6 +152,8 @@ struct Setup {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leadership_transfer_is_repeated_until_another_replica_leads() {
     let (group, term, mut setup) = leader_with_faulty_voters(2).await;
+    // As on a node, where a leader has no permit for elections.
+    group.inner.stop_elections();
     let (second, third) = (ReplicaId(2), ReplicaId(3));
     let time_limit = Duration::from_secs(10);
     let transferred = async {

@@ -328,7 +328,7 @@ fn put(round: u64) -> shard::Command {
     shard::Command { header, body: Body::Writes(vec![Write { id: RequestId::new(round, [0; 10]), kind }]) }
 }
 
-/// A core can panic, for instance by openraft issue 2116. The group must reopen on the same store in a later
+/// When a core panics, the group must reopen on the same store in a later
 /// term, with all acknowledged writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_is_reopened_without_data_loss_after_a_core_panic() {
