@@ -11,6 +11,7 @@ mod support;
 
 mod disks;
 mod load;
+mod mixed_groups;
 mod network;
 
 mod bit_rot;
