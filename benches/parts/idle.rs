@@ -1,7 +1,7 @@
-//! The processor time that many shards use without requests and with rare writes, and how soon other nodes lead them after
-//! `kill -9`.
+//! The memory and processor time that many shards use without requests and with rare writes, and how soon other nodes lead
+//! them after `kill -9`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::Failed;
 use crate::measure::load;
 use crate::measure::requests::{Connections, Data};
-use crate::stores::cluster::{Cluster, Setup};
-use crate::stores::usage::cpu_seconds;
+use crate::stores::cluster::{Cluster, PROGRAM, Setup};
+use crate::stores::usage::{cpu_seconds, memory_bytes};
 
 /// Between two rare writes of a shard.
 const WRITE_INTERVAL: Duration = Duration::from_secs(2);
@@ -29,10 +29,14 @@ pub(crate) struct Args {
     /// Measured time of each figure
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration)]
     window: Duration,
+    /// Measure another build of Quorate instead of this one
+    #[arg(long, value_name = "PATH")]
+    build: Option<PathBuf>,
 }
 
 pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
-    let cluster = Cluster::start(directory, &Setup::default()).await?;
+    let program = args.build.clone().unwrap_or_else(|| PROGRAM.into());
+    let cluster = Cluster::start(directory, &Setup { program, ..Setup::default() }).await?;
     cluster.split(Data::SMALL.first_keys(args.shards)).await?;
     cluster.balance_quickly().await?;
     let connections = Connections::open(&cluster.routes().await?).await?;
@@ -43,7 +47,7 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
     lose_node(cluster).await
 }
 
-/// The share of a core that each node uses during `work`.
+/// The share of a core that each node uses during `work`, and the largest memory of a node afterwards.
 async fn used(cluster: &Cluster, work: impl Future<Output = Result<(), Failed>>) -> Result<String, Failed> {
     let totals = || cluster.pids().into_iter().map(cpu_seconds).collect::<Result<Vec<f64>, Failed>>();
     let (before, began) = (totals()?, Instant::now());
@@ -52,7 +56,9 @@ async fn used(cluster: &Cluster, work: impl Future<Output = Result<(), Failed>>)
         format!("{:.1} %", (after - before) * 100.0 / began.elapsed().as_secs_f64())
     };
     let shares: Vec<String> = totals()?.into_iter().zip(before).map(percent).collect();
-    Ok(format!("{} of a core", shares.join(", ")))
+    let memory = cluster.pids().into_iter().map(memory_bytes).collect::<Result<Vec<u64>, Failed>>()?;
+    let memory_mib = memory.into_iter().max().unwrap_or(0) >> 20;
+    Ok(format!("{} of a core, at most {memory_mib} MiB of memory", shares.join(", ")))
 }
 
 /// The writes are spread evenly over the time.
