@@ -12,6 +12,7 @@ use quorate_api::wire::request::{
     RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName, SplitShard, StatusQuery, TransferLeader,
 };
 use quorate_base::types::access::AccessOverview;
+use quorate_base::types::inspection::{Inspection, InspectionQuery};
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::limits::KeyspaceUsage;
 use quorate_base::types::node::Member;
@@ -121,6 +122,17 @@ impl Admin {
     /// The name of the storage engine of the node at `address`; `None` while it starts. Makes one attempt. Cancel-safe.
     pub async fn engine_of(&self, address: &str, deadline: Duration) -> Result<Option<String>> {
         self.sender.ask(address, AdminRequest::describe_node(), deadline).await
+    }
+
+    /// The measurements of the node at `address`, or of another one that the query names. Makes one attempt. Needs the level
+    /// `view`. Cancel-safe.
+    pub async fn inspect(
+        &self,
+        address: &str,
+        query: InspectionQuery,
+        deadline: Duration,
+    ) -> Result<Inspection> {
+        Ok(*self.sender.ask(address, AdminRequest::inspect(query), deadline).await?)
     }
 
     /// Lets the node at `address` plan a recovery after the loss of a majority, or carry out the plan that the request names.

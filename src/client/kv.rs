@@ -467,11 +467,22 @@ impl Kv {
     /// Continues the deletion of a range. `resume` is from the previous step of the same range.
     pub async fn delete_range_on(
         &self,
+        range: KeyRange,
+        resume: Option<Key>,
+        limit: u32,
+        options: WriteOptions,
+    ) -> Result<DeletedRange> {
+        Ok(self.delete_range_with_version(range, resume, limit, options).await?.0)
+    }
+
+    /// Like [`Kv::delete_range_on`]. Also returns the version of the deletions; `ZERO` if no key was deleted.
+    pub async fn delete_range_with_version(
+        &self,
         mut range: KeyRange,
         mut resume: Option<Key>,
         limit: u32,
         options: WriteOptions,
-    ) -> Result<DeletedRange> {
+    ) -> Result<(DeletedRange, Timestamp)> {
         if self.keyspace.is_none()
             && let Some(start) = resume.take()
         {
@@ -480,7 +491,9 @@ impl Kv {
         let kind = WriteKind::Range { range, limit };
         let (id, outcome, _) = self.send_write(kind, resume, options).await?;
         match outcome {
-            WriteAnswer::Done { deleted, resume, .. } => Ok(DeletedRange { id, deleted, resume }),
+            WriteAnswer::Done { version, deleted, resume, .. } => {
+                Ok((DeletedRange { id, deleted, resume }, version))
+            }
             WriteAnswer::ConditionFailed { .. } => {
                 Err(Error::Internal("a range deletion has no condition that could fail".to_owned()))
             }

@@ -38,6 +38,7 @@ use quorate_cluster::node::recovery::Coordinator;
 use quorate_cluster::node::replicas::replica::Replica;
 
 use crate::access::audit::Change;
+use crate::access::deletions::Deletion;
 use crate::access::{audit, rights};
 use crate::admission::fair_use::Admitted;
 use crate::context::Context;
@@ -45,6 +46,7 @@ use crate::forward::Local;
 use crate::health::space_driver::{check_disk_space, while_disk_is_not_full};
 use crate::host::Host;
 use crate::host_cell::HostCell;
+use crate::inspection::inspect;
 use crate::keys::key_requests::{has_changed, serve_keys};
 use crate::keys::{keyspace_driver, standby, transactions};
 use crate::repeat::{Repeatable, repeat};
@@ -85,12 +87,20 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) ->
     rights::check(&subject, &caller.credentials, &call.request)?;
     let admitted = host.fair_use.admit(caller, &subject, &mut call).await?;
     let change = Change::begin(caller, &subject, &call.request);
+    let deletion = if call.forwarded {
+        None
+    } else {
+        Deletion::of_request(caller, &subject, &call.request).map(Box::new)
+    };
     let may_wait_long =
         matches!(call.request, Request::Routing(RoutingRequest::Routes(_))) || !call.request.wait().is_zero();
     let origin = admitted.as_ref().map_or(Origin::NODE, Admitted::origin);
     let answer = rights::visible(&subject, origin.around(answer_in_time(host, &subject, call)).await);
     if let Some(change) = change {
         change.end(&answer);
+    }
+    if let Some(deletion) = deletion {
+        host.deletions.record(*deletion, &answer);
     }
     // The user may have been deleted meanwhile, or have lost a role. The next attempt is checked with its new rights.
     if may_wait_long && host.access.subject(&caller.credentials)?.rights != subject.rights {
@@ -191,6 +201,9 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
         AdminRequest::DescribeNode => {
             let facts = host.history.locked().facts.get(&host.identity.node).cloned();
             Ok(AdminResponse::DescribeNode(facts.and_then(|facts| facts.engine)))
+        }
+        AdminRequest::Inspect(query) => {
+            Ok(AdminResponse::Inspect(Box::new(inspect(host, query, context).await?)))
         }
         AdminRequest::TransferLeader(transfer) => {
             transfer_leader(host, transfer, context).await?;

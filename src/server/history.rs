@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_api::standby_record::Progress;
 use quorate_base::types::history::{HistoryPart, HistoryQuery, NodeFacts, SAMPLE_TIME, Sample, Traffic};
 use quorate_base::types::report::Load;
-use quorate_base::types::{Key, NodeId, ShardId};
+use quorate_base::types::{Key, NodeId, ShardId, Timestamp};
 
 pub const SAMPLE_MS: u64 = SAMPLE_TIME.as_millis() as u64;
 const KEPT_MS: u64 = 60 * 60 * 1_000;
@@ -94,6 +94,17 @@ impl History {
         let starts = shards.filter_map(|shard| Some((shard, self.shard_starts.get(&shard)?.clone())));
         let facts = self.facts.get(&me).cloned().unwrap_or_default();
         HistoryPart { facts, shard_starts: starts.collect(), samples }
+    }
+
+    /// The time of the last complete backup that any node knows.
+    pub fn last_backup_ms(&self) -> Option<u64> {
+        self.facts.values().filter_map(|facts| facts.last_backup_ms).max()
+    }
+
+    /// `None` unless the cluster is a standby with a complete copy.
+    pub fn standby_behind_ms(&self) -> Option<u64> {
+        let (progress, read_ms) = self.standby.as_ref()?;
+        (progress.complete != Timestamp::ZERO).then(|| read_ms.saturating_sub(progress.complete.wall_ms()))
     }
 
     pub fn has_samples_of(&self, node: NodeId) -> bool {

@@ -40,6 +40,8 @@ pub(crate) async fn run(node: HostCell, engine: &'static str, stop: Cancellation
             end_ms = next_end(host, end_ms).await;
             let measured = measure(host, engine, end_ms, &mut totals);
             host.history.locked().add(host.identity.node, measured);
+            host.conditions.failed().maybe_renew();
+            host.deletions.log_paused();
             sleep(COPY_DELAY).await;
         }
     };
@@ -63,6 +65,7 @@ async fn next_end(host: &Host, last_ms: u64) -> u64 {
 fn measure(host: &Host, engine: &str, end_ms: u64, totals: &mut BTreeMap<ShardId, Load>) -> HistoryPart {
     let replicas = host.registry.shards().into_iter();
     let replicas: BTreeMap<ShardId, Replica> = replicas.map(|it| (it.group().id().as_shard(), it)).collect();
+    replicas.values().for_each(|replica| replica.load_counter().maybe_renew());
     let now = replicas.iter().map(|(shard, replica)| (*shard, replica.load_counter().totals()));
     let before = std::mem::replace(totals, now.collect());
     let led =
@@ -83,6 +86,7 @@ fn facts(host: &Host, engine: &str) -> NodeFacts {
         memory_bytes: process::memory_bytes(),
         watches: Some(traffic::watches()),
         last_backup_ms: placement.and_then(|state| state.settings().get(LAST_BACKUP_SETTING)?.parse().ok()),
+        disk: host.space.parts(),
     }
 }
 

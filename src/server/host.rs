@@ -16,7 +16,7 @@ use quorate_api::wire::request::{
 };
 use quorate_base::env::tasks::offload;
 use quorate_base::types::node::{DiskSpace, Identity, JoiningNode, Member};
-use quorate_base::types::report::{FEATURE_LEVEL_MIN, RELEASE_MIN};
+use quorate_base::types::report::{FEATURE_LEVEL_MIN, NodeReport, RELEASE_MIN};
 use quorate_base::types::request::{Mutation, Write, WriteKind};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::transaction::{Prepare, Step};
@@ -41,9 +41,13 @@ use quorate_cluster::node::routing::router::Router;
 use quorate_cluster::node::selfcheck::checks::Checks;
 use quorate_cluster::placement::{PlacementAnswer, PlacementCommand};
 use quorate_cluster::raft::{Group, HeardLists};
+use quorate_storage::engine::Engine;
+use quorate_storage::wal::Wal;
 
+use crate::access::deletions::Deletions;
 use crate::admission::fair_use::FairUse;
 use crate::admission::growth::Growth;
+use crate::conditions::Conditions;
 use crate::etcd_jobs::WriterQueue;
 use crate::health::readiness_state::Readiness;
 use crate::health::space::{Space, majority_has};
@@ -96,6 +100,12 @@ pub struct Host {
     pub space: Arc<Space>,
     /// When the disk will be full; `None` if its free space does not fall.
     pub disk_full_in: watch::Receiver<Option<Duration>>,
+    pub engine: Arc<dyn Engine>,
+    pub wal: Wal,
+    /// What the node has last measured for placement.
+    pub report: watch::Receiver<Option<NodeReport>>,
+    pub conditions: Conditions,
+    pub deletions: Deletions,
     /// The limits of callers and keyspaces.
     pub fair_use: FairUse,
     /// The last hour of all nodes, for the console.

@@ -15,6 +15,7 @@ use crate::disks;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,8 +28,9 @@ use quorate::testkit::processes::{Nodes, ready_status};
 use quorate::types::RequestId;
 use quorate::types::request::{Mutation, ReadKind, Write, WriteAnswer, WriteKind};
 use quorate::wire::request::{Call, Get, KeyRequest, KeyResponse, NodeStatus, Request, Response, Service};
+use serde_json::Value as Json;
 use support::workload::Workload;
-use support::{READY, Rig, run};
+use support::{READY, Rig, run, until};
 use tokio::time::{Instant, sleep};
 
 const REQUIRED: &str = "QUORATE_REQUIRE_NAMESPACES";
@@ -105,12 +107,50 @@ macro_rules! with_both_engines {
 }
 
 with_both_engines!(
+    doctor_names_the_key_whose_versions_fill_the_disks,
     one_full_disk_does_not_stop_writes,
     a_follower_with_a_full_disk_falls_behind_without_slowing_the_others,
     without_a_majority_with_free_space_writes_are_rejected_and_reads_and_deletes_work,
     three_disks_that_fill_at_once_lose_no_acknowledged_write,
     a_node_with_a_full_disk_reports_it_and_starts_once_there_is_space
 );
+
+async fn doctor_names_the_key_whose_versions_fill_the_disks(mut small_disks: SmallDisks) {
+    small_disks.start().await;
+    let nodes = &small_disks.rig.endpoints();
+    // A slow machine would need minutes for the default share, or for a rate that gives a forecast.
+    for setting in ["full_percent 10", "slow_min 10s"] {
+        run(nodes, &format!("placement set {setting}")).await;
+    }
+    let mut writes = support::command(
+        nodes,
+        "bench put --prefix blob --keys 1 --clients 2 --value-size 1000000 --duration 10m",
+    );
+    let writes = writes.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let mut first = Json::Null;
+    until("a finding names the key", async || {
+        first = support::doctor::report(nodes, "").await["findings"][0].clone();
+        first.to_string().contains("Its busiest keys: blob")
+    })
+    .await;
+    drop(writes);
+    assert!(first["kind"] == "disk_filling" || first["kind"] == "disk_full", "{first:#}");
+    assert!(first["next_step"].to_string().contains("Overwritten and deleted values are kept"), "{first:#}");
+    until("the parts are within a tenth of du", async || {
+        let list: Json = serde_json::from_str(&run(nodes, "node list -o json").await).unwrap();
+        let parts = list[0]["data_directory_bytes"].as_object().into_iter().flatten();
+        let sum: u64 = parts.map(|(_, bytes)| bytes.as_u64().unwrap()).sum();
+        let mut du = std::process::Command::new("du");
+        let du = du
+            .args(["--summarize", "--block-size=1"])
+            .arg(small_disks.rig.processes.data(0))
+            .output()
+            .unwrap();
+        let du: u64 = String::from_utf8(du.stdout).unwrap().split('\t').next().unwrap().parse().unwrap();
+        sum.abs_diff(du) < du / 10
+    })
+    .await;
+}
 
 async fn one_full_disk_does_not_stop_writes(mut small_disks: SmallDisks) {
     small_disks.start().await;

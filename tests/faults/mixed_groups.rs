@@ -83,11 +83,13 @@ impl MixedCluster {
 
     async fn let_lead(&self, node: usize) {
         let group = GroupId::Shard(SHARD);
-        self.admin.transfer_leader(group, Some(id(node)), Some(READY)).await.unwrap();
-        until("the chosen node leads", async || {
+        let leads = async || {
             self.admin.cluster(READY).await.is_ok_and(|status| status.leader_of(group) == Some(id(node)))
-        })
-        .await;
+        };
+        if !leads().await {
+            self.admin.transfer_leader(group, Some(id(node)), Some(READY)).await.unwrap();
+        }
+        until("the chosen node leads", leads).await;
     }
 
     async fn term(&self) -> u64 {
@@ -103,18 +105,19 @@ impl MixedCluster {
     }
 }
 
-/// Adds or removes the replica of [`THIRD`]. The request is repeated if its leader dies.
+/// Adds or removes the replica of [`THIRD`]. The request is repeated: it is refused while a needed voter is down.
 async fn set_third(admin: Admin, is_voter: bool) {
     let node = id(THIRD);
-    if is_voter {
-        let added = admin.add_replica(SHARD, node, Some(2 * READY)).await;
-        assert!(matches!(added, Ok(_) | Err(Error::Invalid { .. })), "{added:?}");
-    } else {
-        let replica = admin.shards(READY).await.unwrap()[0].shard.replica_on(node).unwrap();
-        admin.remove_replica(SHARD, replica.id, Some(2 * READY)).await.unwrap();
-    }
     until("the voters have changed", async || {
         let shard = admin.shards(READY).await.unwrap().remove(0);
+        let changed = match shard.shard.replica_on(node) {
+            None if is_voter => admin.add_replica(SHARD, node, Some(READY)).await.map(drop),
+            Some(replica) if !is_voter => {
+                admin.remove_replica(SHARD, replica.id, Some(READY)).await.map(drop)
+            }
+            None | Some(_) => Ok(()),
+        };
+        assert!(matches!(changed, Ok(()) | Err(Error::Invalid { .. })), "{changed:?}");
         let is_settled = |role: &Option<String>| matches!(role.as_deref(), Some("leader" | "follower"));
         shard.replicas.len() == 2 + usize::from(is_voter)
             && shard.replicas.iter().all(|it| is_settled(&it.role))

@@ -65,6 +65,9 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
         rig.processes.start(node).unwrap();
         rig.ready(&ALL).await;
         check_versions(&rig, node).await;
+        if node == 0 {
+            check_doctor(&rig).await;
+        }
         // Replicas of both releases apply this split.
         let split = admin.split_shard(last, Bytes::from(at), None).await;
         last = split.unwrap().1.id;
@@ -192,6 +195,14 @@ async fn check_versions(rig: &Rig, upgraded: usize) {
         })
     })
     .await;
+}
+
+/// It is asked through a node of the earlier release, and only n1 is upgraded.
+async fn check_doctor(rig: &Rig) {
+    let report = support::doctor::report(&rig.processes.client_address(1), "").await;
+    let has_kind = |finding: &Json| finding["kind"] == "mixed_versions";
+    assert!(report["findings"].as_array().unwrap().iter().any(has_kind), "{report:#}");
+    assert!(report["not_seen"].to_string().contains("n3, because it runs release"), "{report:#}");
 }
 
 /// Those releases all call themselves 0.1.0.

@@ -59,13 +59,16 @@ async fn the_console_of_a_restarted_node_shows_the_requests_and_errors_around_th
     })
     .await;
 
+    assert!(support::try_run(&first, "cas k other --expect-absent").await.is_err());
+    wait_for_writes(&rig, 1, 96).await;
+
     let page = browser::open(&format!("http://{}/console/#s1", rig.processes.http_address(1))).await;
     check_graphs(&page);
     check_cluster(&page);
 }
 
 fn check_graphs(page: &Page) {
-    page.assert_shows("traffic-summary", " and 95 writes, of which 5 failed; 0 rejected");
+    page.assert_shows("traffic-summary", " and 96 writes, of which 5 failed; 0 rejected; 1 failed condition");
     page.assert_shows("traffic-gaps", "no samples of n3 since");
     let [requests, errors] = [0, 1].map(|graph| heights_of_writes(page, graph));
     let peak =
@@ -84,6 +87,9 @@ fn check_cluster(page: &Page) {
     page.assert_shows("details-facts", &format!("From first key To {MARKUP}"));
     page.assert_shows("nodes", "up shards and placement");
     page.assert_shows("nodes", &format!("{} sled", env!("CARGO_PKG_VERSION")));
+    for part in ["engine", ", versions", ", log", ", reserve"] {
+        page.assert_shows("nodes", part);
+    }
     page.assert_shows("watches", "1 open, not counting n3");
     page.assert_shows("backup", " ago, ");
     page.assert_shows("events", "n3 stopped reporting");

@@ -13,6 +13,7 @@ mod cluster;
 mod console;
 mod decoders;
 mod docs;
+mod doctor;
 mod engines;
 mod etcd;
 mod etcd_copy;

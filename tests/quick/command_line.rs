@@ -381,7 +381,7 @@ async fn delete_removes_a_key_or_a_range_and_prints_the_number_of_keys() {
     assert_eq!(run_command(&cluster, &["delete", "q"]).await.out(), "deleted 1\n");
     assert_eq!(run_command(&cluster, &["delete", "q"]).await.out(), "nothing changed\n");
     let result = run_command(&cluster, &["delete", "--prefix", "p/", "-o", "json"]).await;
-    assert_eq!(result.json(), json!({ "deleted": 25_000 }));
+    assert_eq!(result.json(), json!({ "deleted": 25_000, "before": "111411200000025006" }));
     assert!(cluster.state().data.is_empty());
 }
 
@@ -884,7 +884,7 @@ async fn node_list_includes_nodes_that_do_not_answer() {
     begins(0, &["n1", "n1", "ready", "up", "serve", "2", "2"]);
     begins(1, &["n2", "n2", "no answer", "dead", "serve", "-", "-"]);
     begins(2, &["n3", "n3", "not ready", "up", "serve", "0", "2"]);
-    assert!(rows[1].ends_with(&["02".repeat(16).as_str(), "-"]), "{:?}", rows[1]);
+    assert!(rows[1].ends_with(&["02".repeat(16).as_str(), "-", "-", "-", "-", "-", "-"]), "{:?}", rows[1]);
     assert!(result.err.contains("n2"), "{}", result.err);
 
     let json = run_command(&cluster, &["node", "list", "-o", "json"]).await.json();
@@ -987,7 +987,10 @@ async fn shard_list_shows_shards_in_the_order_of_their_keys() {
     assert_eq!(rows[3][4..], ["n1,", "n2,", "n3"]);
     let wide = run_command(&cluster, &["shard", "list", "--wide"]).await;
     let last = wide.out().lines().last().unwrap().trim_end();
-    assert!(last.ends_with("n1 follower, n2 follower, n3 leader  2.1"), "{last}");
+    assert!(
+        last.ends_with("n1 follower, n2 follower, n3 leader  2.1    34            12    2.00 KiB"),
+        "{last}"
+    );
 
     let words = ["shard", "list", "--prefix", "b", "-o", "json"];
     let shards = run_command(&cluster, &words).await.json()["shards"].clone();

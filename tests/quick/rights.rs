@@ -51,6 +51,7 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
         ("Kv/Write", Need::Keys, get("k").of(Some("orders".parse().unwrap()), None)),
         ("Cluster/Status", KNOWN, admin(AdminRequest::Status(StatusQuery { state_hash: false }))),
         ("Cluster/Status", OPERATE, admin(AdminRequest::Status(StatusQuery { state_hash: true }))),
+        ("Administration/Inspect", VIEW, admin(AdminRequest::Inspect(Default::default()))),
         ("Cluster/DescribeNode", VIEW, admin(AdminRequest::DescribeNode)),
         (
             "Cluster/TransferLeader",

@@ -8,6 +8,7 @@ mod client_streams;
 mod etcd;
 mod forwards;
 mod history;
+mod inspection;
 mod merge;
 mod recovery;
 mod requests;
@@ -227,6 +228,9 @@ impl RecordingNode {
             }
             Request::Admin(AdminRequest::DescribeNode) => {
                 Response::Admin(AdminResponse::DescribeNode(Some("fjall".to_owned())))
+            }
+            Request::Admin(AdminRequest::Inspect(_)) => {
+                Response::Admin(AdminResponse::Inspect(Box::new(inspection::inspection())))
             }
             Request::Admin(AdminRequest::TransferLeader(_)) => Response::Admin(AdminResponse::TransferLeader),
             Request::Admin(AdminRequest::SplitShard(split)) => split_done(&split),
@@ -847,6 +851,7 @@ fn one_of_each_request() -> Vec<Request> {
         write(WriteKind::Range { range, limit: 10 }),
         Request::Admin(AdminRequest::Status(StatusQuery { state_hash: true })),
         Request::Admin(AdminRequest::DescribeNode),
+        Request::Admin(AdminRequest::Inspect(inspection::query())),
         Request::Admin(AdminRequest::TransferLeader(TransferLeader { group: shard, to: Some(NodeId(3)) })),
         Request::Admin(AdminRequest::SplitShard(SplitShard { shard: ShardId(5), at: key() })),
         Request::Keys(KeyRequest::RaiseTimestamp(RaiseTimestamp { key: key(), at_least: Timestamp(9) })),

@@ -8,6 +8,7 @@ pub mod browser;
 pub mod connect;
 pub mod counters;
 pub mod disk;
+pub mod doctor;
 pub mod machine;
 pub mod manual;
 pub mod requests;

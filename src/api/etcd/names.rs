@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use quorate_base::codec::value;
 use quorate_base::codec::value::ValueError;
 use quorate_base::types::keyspace::{ETCD_KEYSPACE, ETCD_RECORD_BYTES_MAX, Keyspace, in_etcd_keyspace};
+use quorate_base::types::request::{Mutation, Write};
 use quorate_base::types::shard::Epoch;
 use quorate_base::types::{Key, KeyRange, NodeId, Value};
 
@@ -178,6 +179,16 @@ pub fn records(range: &KeyRange) -> KeyRange {
 /// The user's key of a stored key.
 pub fn user_key(stored: &Key) -> Option<Key> {
     after_letter(stored, RECORD)
+}
+
+/// The stored key, with its prefix, that stands for a write in a sample of the load. The first key of a revision is its list.
+pub fn sampled_key(write: &Write) -> &Key {
+    let first = write.first_key();
+    if in_etcd_keyspace(first).is_none() {
+        return first;
+    }
+    let is_record = |key: &&Key| in_etcd_keyspace(key).is_some_and(|(_, key)| key.first() == Some(&RECORD));
+    write.operations().iter().map(Mutation::key).find(is_record).unwrap_or(first)
 }
 
 pub fn lease(id: i64) -> Key {

@@ -3825,6 +3825,141 @@ pub struct RemoveNode {
 /// The response to ArrangeRequest: the change is committed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ArrangeResponse {}
+/// Requests the measurements of a node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InspectRequest {
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The id of the node. The receiver asks it. Default: the receiver itself.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// The only shard whose keys are wanted. Default: the 16 busiest ones of the node.
+    #[prost(uint64, tag = "3")]
+    pub shard: u64,
+}
+/// The allocated bytes in the data directory of a node, measured every few seconds.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskParts {
+    /// sled or fjall.
+    #[prost(uint64, tag = "1")]
+    pub engine_bytes: u64,
+    /// Recent changes, and the versions that they have replaced.
+    #[prost(uint64, tag = "2")]
+    pub versions_bytes: u64,
+    /// The write-ahead log.
+    #[prost(uint64, tag = "3")]
+    pub log_bytes: u64,
+    /// Empty space that the node has allocated for the case of a full disk.
+    #[prost(uint64, tag = "4")]
+    pub reserve_bytes: u64,
+    /// Everything else.
+    #[prost(uint64, tag = "5")]
+    pub other_bytes: u64,
+}
+/// A key as its users write it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SampledKey {
+    /// The name of its hash keyspace, or of its keyspace for etcd clients. Empty for other keys, which are stored keys.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+}
+/// The keys of randomly selected requests of the last seconds.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeySample {
+    /// The shard of the requests. 0: any.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// All these requests, per second.
+    #[prost(uint64, tag = "2")]
+    pub operations: u64,
+    /// The bytes of their keys and values, per second.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// The number of selected requests; at most 64.
+    #[prost(uint32, tag = "4")]
+    pub size: u32,
+    /// Their keys, without internal ones, and without those that the caller may not read.
+    #[prost(message, repeated, tag = "5")]
+    pub keys: ::prost::alloc::vec::Vec<SampledKey>,
+}
+/// A caller whose requests a node has delayed or refused. The counts begin again after a minute without either.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowedCaller {
+    /// Such as "user ann" or "address 10.0.0.7". Empty if other nodes have forwarded all its requests.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its requests that have waited or were refused because of the limit of its user.
+    #[prost(uint64, tag = "2")]
+    pub limited: u64,
+    /// Its requests that were refused because it has too many at once.
+    #[prost(uint64, tag = "3")]
+    pub refused: u64,
+}
+/// The response to InspectRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InspectResponse {
+    /// What the node has last measured for placement. Not set just after its start.
+    #[prost(message, optional, tag = "1")]
+    pub report: ::core::option::Option<NodeReport>,
+    /// What its data directory contains. Not set just after its start.
+    #[prost(message, optional, tag = "2")]
+    pub disk: ::core::option::Option<DiskParts>,
+    /// Whether it has too little disk space for puts.
+    #[prost(bool, tag = "3")]
+    pub refuses_puts: bool,
+    /// The age of the oldest history that one of its shards keeps for a backup, an export or a standby, in milliseconds.
+    #[prost(uint64, optional, tag = "4")]
+    pub history_held_ms: ::core::option::Option<u64>,
+    /// The mean time of a read of the engine in microseconds, if reads often wait for the disk.
+    #[prost(uint64, optional, tag = "5")]
+    pub read_time_us: ::core::option::Option<u64>,
+    /// How far its clock is ahead of most clocks, in milliseconds. Not set: not measured.
+    #[prost(int64, optional, tag = "6")]
+    pub clock_ahead_ms: ::core::option::Option<i64>,
+    /// Seconds until its certificate or its CA expires, if that is soon. Negative afterwards.
+    #[prost(int64, optional, tag = "7")]
+    pub certificate_left_s: ::core::option::Option<i64>,
+    /// The age of the last complete backup that it knows, in milliseconds.
+    #[prost(uint64, optional, tag = "8")]
+    pub backup_age_ms: ::core::option::Option<u64>,
+    /// How far the cluster is behind its source in milliseconds, if it is a standby with a complete copy.
+    #[prost(uint64, optional, tag = "9")]
+    pub standby_behind_ms: ::core::option::Option<u64>,
+    /// Groups with fewer working voters than their rule requires. 0 unless the node leads placement.
+    #[prost(uint64, tag = "10")]
+    pub groups_lacking_replicas: u64,
+    /// Writes of its clients that had conditions, since its start.
+    #[prost(uint64, tag = "11")]
+    pub conditional_writes: u64,
+    /// Those of them that changed nothing because of a condition.
+    #[prost(uint64, tag = "12")]
+    pub failed_conditions: u64,
+    /// Keys that were read on threads of their own because the disk was slow, since its start.
+    #[prost(uint64, tag = "13")]
+    pub disk_reads: u64,
+    /// The periods in which its container has used processors under a limit.
+    #[prost(uint64, tag = "14")]
+    pub processor_periods: u64,
+    /// Those of them in which it had to wait because of the limit.
+    #[prost(uint64, tag = "15")]
+    pub throttled_periods: u64,
+    /// The requests to its replicas, the busiest shard first.
+    #[prost(message, repeated, tag = "16")]
+    pub shards: ::prost::alloc::vec::Vec<KeySample>,
+    /// The keys whose conditions have failed.
+    #[prost(message, optional, tag = "17")]
+    pub failed_condition_keys: ::core::option::Option<KeySample>,
+    /// The callers that it has held back in the last minute; at most 100.
+    #[prost(message, repeated, tag = "18")]
+    pub slowed_callers: ::prost::alloc::vec::Vec<SlowedCaller>,
+    /// How long the sync of its log that is in progress has taken so far.
+    #[prost(uint64, optional, tag = "19")]
+    pub sync_under_way_ms: ::core::option::Option<u64>,
+}
 /// What a node stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4175,6 +4310,32 @@ pub mod administration_client {
                 .insert(GrpcMethod::new("quorate.v1.Administration", "ListAccess"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns what a node has measured: its busiest keys, the parts of its disk, and the other evidence of `quorate doctor`.
+        /// Works without a majority.
+        pub async fn inspect(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InspectRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InspectResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Administration/Inspect",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Administration", "Inspect"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4235,6 +4396,12 @@ pub mod administration_server {
             tonic::Response<super::ListAccessResponse>,
             tonic::Status,
         >;
+        /// Returns what a node has measured: its busiest keys, the parts of its disk, and the other evidence of `quorate doctor`.
+        /// Works without a majority.
+        async fn inspect(
+            &self,
+            request: tonic::Request<super::InspectRequest>,
+        ) -> std::result::Result<tonic::Response<super::InspectResponse>, tonic::Status>;
     }
     /// For administrators and the web console.
     #[derive(Debug)]
@@ -4569,6 +4736,51 @@ pub mod administration_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListAccessSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Administration/Inspect" => {
+                    #[allow(non_camel_case_types)]
+                    struct InspectSvc<T: Administration>(pub Arc<T>);
+                    impl<
+                        T: Administration,
+                    > tonic::server::UnaryService<super::InspectRequest>
+                    for InspectSvc<T> {
+                        type Response = super::InspectResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::InspectRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Administration>::inspect(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InspectSvc(inner);
                         let codec = crate::wire::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -6763,6 +6975,9 @@ pub struct ReadHistoryResponse {
     /// The time of the last complete backup, in milliseconds since 1970, if the receiver knows it.
     #[prost(uint64, optional, tag = "7")]
     pub last_backup_ms: ::core::option::Option<u64>,
+    /// What its data directory contains.
+    #[prost(message, optional, tag = "8")]
+    pub disk: ::core::option::Option<DiskParts>,
 }
 /// Nested message and enum types in `ReadHistoryResponse`.
 pub mod read_history_response {
@@ -6801,6 +7016,9 @@ pub struct HistorySample {
     /// The highest id of its shards.
     #[prost(uint64, tag = "7")]
     pub newest_shard: u64,
+    /// The writes that changed nothing because of a condition.
+    #[prost(uint64, tag = "8")]
+    pub failed_conditions: u64,
 }
 /// Nested message and enum types in `HistorySample`.
 pub mod history_sample {

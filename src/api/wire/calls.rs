@@ -11,8 +11,8 @@ use quorate_base::types::{ClusterId, Key};
 use crate::error::{Error, Result};
 use crate::wire::connector::MESSAGE_BYTES_MAX;
 use crate::wire::convert::{
-    access, admin, cluster, etcd, history, kv, merges, placement, recovery, required, transactions,
-    transport as convert,
+    access, admin, cluster, etcd, history, inspection, kv, merges, placement, recovery, required,
+    transactions, transport as convert,
 };
 use crate::wire::identity::FORWARDED_HEADER;
 use crate::wire::origin::Origin;
@@ -172,6 +172,11 @@ impl Outgoing {
                 let request = self.wrap(cluster::describe_node_out(self.cluster));
                 let response = self.cluster().describe_node(request).await?;
                 Ok(AdminResponse::DescribeNode(response.into_inner().engine))
+            }
+            AdminRequest::Inspect(query) => {
+                let request = self.wrap(inspection::query_out(query, self.cluster));
+                let response = self.administration().inspect(request).await?;
+                Ok(AdminResponse::Inspect(Box::new(inspection::inspection_of(response.into_inner())?)))
             }
             AdminRequest::TransferLeader(transfer) => {
                 let request = cluster::transfer_out(transfer, self.cluster);

@@ -6,7 +6,9 @@ use prost::Message;
 use quorate_base::types::RequestId;
 
 use crate::wire::batch::{Encoded, EncodedRequest, RequestBatch};
-use crate::wire::convert::{access, admin, cluster, etcd, history, kv, placement, recovery, transport};
+use crate::wire::convert::{
+    access, admin, cluster, etcd, history, inspection, kv, placement, recovery, transport,
+};
 use crate::wire::etcd_json::JsonMethod;
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::append_frame::Body;
@@ -73,6 +75,8 @@ const ADMIN: &[Reader] = &[
     |bytes| read(bytes, admin::list_keyspaces_of),
     |bytes| read(bytes, admin::list_usage_of),
     |bytes| read(bytes, admin::keyspaces_of),
+    |bytes| read(bytes, inspection::query_of),
+    |bytes| read(bytes, inspection::inspection_of),
     |bytes| read(bytes, access::list_access_of),
     |bytes| read(bytes, access::access_of),
 ];

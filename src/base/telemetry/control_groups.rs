@@ -49,6 +49,15 @@ pub struct ProcessorLimit {
     pub busy_us: u64,
 }
 
+/// How often a limit on processors has made the processes of a group wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Throttling {
+    /// The periods of the limit in which the group has run.
+    pub periods: u64,
+    /// Those in which it has reached the limit.
+    pub throttled: u64,
+}
+
 impl ControlGroups {
     /// Finds the groups of this process.
     pub fn find(read: ReadFile<'_>) -> ControlGroups {
@@ -75,6 +84,17 @@ impl ControlGroups {
     /// All limits on processors. Each one has its own use, because other processes share the limit of a parent.
     pub fn processor_limits(&self, read: ReadFile<'_>) -> Vec<ProcessorLimit> {
         self.cpu.iter().filter_map(|group| self.processor_limit(group, read)).collect()
+    }
+
+    /// The counts of the limit that was reached most often. Zero without a limit.
+    pub fn throttling(&self, read: ReadFile<'_>) -> Throttling {
+        let of_groups = self.cpu.iter().filter_map(|group| {
+            let statistics = read(&group.directory.join("cpu.stat"))?;
+            let count =
+                |name: &str| statistics.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
+            Some(Throttling { periods: count("nr_periods ")?, throttled: count("nr_throttled ")? })
+        });
+        of_groups.max_by_key(|it| (it.throttled, it.periods)).unwrap_or_default()
     }
 
     fn processor_limit(&self, group: &Group, read: ReadFile<'_>) -> Option<ProcessorLimit> {

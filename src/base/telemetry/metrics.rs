@@ -18,7 +18,9 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram};
 
+use crate::telemetry::latest;
 use crate::telemetry::metrics::declarations::*;
+use crate::types::inspection::DiskParts;
 
 #[cfg(feature = "output")]
 pub use exporter::{install, render, render_log_syncs, upkeep};
@@ -50,6 +52,7 @@ struct Handles {
     stream_requests: Counter,
     disk_reads: Counter,
     keys_counted: Counter,
+    failed_conditions: Counter,
     log_lines_dropped: Counter,
 }
 
@@ -91,6 +94,7 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
     stream_requests: metrics::counter!(STREAM_REQUESTS),
     disk_reads: metrics::counter!(SLOW_DISK_READS),
     keys_counted: metrics::counter!(ETCD_KEYS_COUNTED),
+    failed_conditions: metrics::counter!(FAILED_CONDITIONS),
     log_lines_dropped: metrics::counter!(LOG_LINES_DROPPED),
 });
 
@@ -123,6 +127,12 @@ pub fn user_request(user: &str) {
 pub fn request_refused(kind: RequestKind) {
     let Some(handles) = handles() else { return };
     handles.requests[kind as usize][Outcome::Denied as usize].increment(1);
+}
+
+/// Records a write of a client of this node that changed nothing because of a condition.
+pub fn condition_failed() {
+    let Some(handles) = handles() else { return };
+    handles.failed_conditions.increment(1);
 }
 
 /// Records a sync of the log.
@@ -230,6 +240,7 @@ pub fn groups_without_leader(count: usize, longest: Duration) {
 pub fn cluster_shortage(silent_nodes: usize, groups_lacking_replicas: usize) {
     metrics::gauge!(NODES_SILENT).set(silent_nodes as f64);
     metrics::gauge!(LACKING_REPLICAS).set(groups_lacking_replicas as f64);
+    latest::GROUPS_LACKING_REPLICAS.store(groups_lacking_replicas as u64, Ordering::Relaxed);
 }
 
 /// Sets the number of groups that lack read replicas, and of the log entries that the slowest read replica lacks.
@@ -282,6 +293,7 @@ pub fn stream_requests(count: usize) {
 pub fn disk_reads(count: usize) {
     let Some(handles) = handles() else { return };
     handles.disk_reads.increment(count as u64);
+    latest::DISK_READS.fetch_add(count as u64, Ordering::Relaxed);
 }
 
 /// Records keys that were read only to count them for an etcd client.
@@ -297,13 +309,21 @@ pub fn log_line_dropped() {
 }
 
 /// Sets the time until the node's certificate expires; negative afterwards.
-pub fn certificate_expires(seconds: i64) {
+pub fn certificate_expires(seconds: i64, is_soon: bool) {
     metrics::gauge!(CERTIFICATE_EXPIRES).set(seconds as f64);
+    latest::CERTIFICATE_LEFT_S.store(if is_soon { seconds } else { latest::NOT_SOON }, Ordering::Relaxed);
 }
 
 /// Sets the free disk space.
 pub fn free_space(bytes: u64) {
     metrics::gauge!(FREE_SPACE).set(bytes as f64);
+}
+
+/// Sets the sizes of the parts of the data directory.
+pub fn disk_parts(parts: &DiskParts) {
+    for (part, bytes) in parts.named() {
+        metrics::gauge!(DISK_USED, "part" => part).set(bytes as f64);
+    }
 }
 
 #[cfg(test)]

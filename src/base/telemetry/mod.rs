@@ -1,6 +1,7 @@
 //! Logs and metrics. All modules write to them; neither reads from other modules.
 
 pub mod control_groups;
+pub mod latest;
 #[cfg(feature = "output")]
 mod lines;
 #[cfg(feature = "output")]

@@ -16,6 +16,7 @@ use crate::types::latencies::{BUCKETS, Latencies};
 static READS: Counters = Counters::new();
 static WRITES: Counters = Counters::new();
 static REJECTED: AtomicU64 = AtomicU64::new(0);
+static FAILED_CONDITIONS: AtomicU64 = AtomicU64::new(0);
 static WATCHES: AtomicU64 = AtomicU64::new(0);
 
 /// A request of a client in progress. If the client gives it up in the second half of its time, it counts as failed.
@@ -69,9 +70,19 @@ pub fn request_rejected() {
     REJECTED.fetch_add(1, Relaxed);
 }
 
+/// Counts a write of a client that changed nothing because of a condition.
+pub fn condition_failed() {
+    FAILED_CONDITIONS.fetch_add(1, Relaxed);
+}
+
 /// The requests since the last call.
 pub fn take() -> Traffic {
-    Traffic { reads: READS.take(), writes: WRITES.take(), rejected: REJECTED.swap(0, Relaxed) }
+    Traffic {
+        reads: READS.take(),
+        writes: WRITES.take(),
+        rejected: REJECTED.swap(0, Relaxed),
+        failed_conditions: FAILED_CONDITIONS.swap(0, Relaxed),
+    }
 }
 
 /// The sum of all [`OpenWatches`].
@@ -148,7 +159,7 @@ mod tests {
         answered.end(Outcome::Done, Duration::from_millis(900));
         denied.end(Outcome::Denied, Duration::ZERO);
         drop(late);
-        let Traffic { reads, writes, rejected } = take();
+        let Traffic { reads, writes, rejected, .. } = take();
         assert_eq!((reads.latencies.count(), reads.failed, rejected), (2, 1, 1));
         assert_eq!((writes, take()), (Answers::default(), Traffic::default()));
     }

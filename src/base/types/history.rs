@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::types::id::{NodeId, ShardId};
+use crate::types::inspection::DiskParts;
 use crate::types::key::Key;
 use crate::types::latencies::Latencies;
 use crate::types::report::Load;
@@ -31,6 +32,8 @@ pub struct Traffic {
     pub writes: Answers,
     /// Further requests that were invalid, not allowed, or above the limit of requests in progress.
     pub rejected: u64,
+    /// The writes that changed nothing because of a condition. They are not among the failed ones.
+    pub failed_conditions: u64,
 }
 
 impl Traffic {
@@ -40,6 +43,7 @@ impl Traffic {
             own.failed = own.failed.saturating_add(other.failed);
         }
         self.rejected = self.rejected.saturating_add(other.rejected);
+        self.failed_conditions = self.failed_conditions.saturating_add(other.failed_conditions);
     }
 }
 
@@ -69,6 +73,8 @@ pub struct NodeFacts {
     pub watches: Option<u64>,
     /// [`LAST_BACKUP_SETTING`], if the node has a replica of placement.
     pub last_backup_ms: Option<u64>,
+    /// What its data directory contains.
+    pub disk: Option<DiskParts>,
 }
 
 /// Asks a node for the samples that the sender lacks.

@@ -27,6 +27,8 @@ pub mod standby;
 pub mod operator;
 pub mod report;
 pub mod policy;
+pub mod outliers;
+pub mod inspection;
 pub mod placement;
 pub mod overview;
 pub mod engine_advice;

@@ -172,6 +172,22 @@ pub struct Finding {
     pub text: String,
 }
 
+/// Words in the text of a [`Finding`]: a shard is not split because of one key, which follows.
+pub const HOT_KEY: &str = "one hot key";
+/// Words in the text of a [`Finding`]: a shard is not split because of its keyspace.
+pub const STAYS_WHOLE: &str = "stays in one shard";
+
+impl Finding {
+    /// Removes a sampled key from the text. The leader of placement may run an earlier release, so the key is no field.
+    pub fn hide_key(&mut self) {
+        let Some((before, key_and_share)) = self.text.split_once(&format!("{HOT_KEY}: ")) else {
+            return;
+        };
+        let share = key_and_share.rsplit_once(" has ").map_or("most of the load", |(_, share)| share);
+        self.text = format!("{before}{HOT_KEY} has {share}");
+    }
+}
+
 /// A request of an administrator to placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Arrangement {

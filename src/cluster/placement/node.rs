@@ -8,6 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_base::types::node::{Duty, Role};
+use quorate_base::types::outliers::{CLOCKS_APART_MS_MAX, are_near, is_slow};
 use quorate_base::types::policy::Policy;
 use quorate_base::types::rule::Labels;
 use quorate_base::types::{NodeId, ShardId};
@@ -168,37 +169,18 @@ impl NodeView {
     }
 }
 
-/// The label with the region of a node.
-const REGION: &str = "region";
-
 /// The nodes that are much slower than the others at this moment. The caller remembers when each was last
 /// among them.
 pub fn slow_nodes(nodes: &BTreeMap<NodeId, NodeView>, policy: &Policy) -> BTreeSet<NodeId> {
     let reporting = || nodes.values().filter(|node| node.silent_for < policy.suspect_after);
     let slow = reporting().filter(|node| {
         let peers = || reporting().filter(|peer| peer.id != node.id);
-        // From another region, every round trip is long.
-        let near = peers().filter(|peer| !are_in_different_regions(node, peer));
+        let near = peers().filter(|peer| are_near(&node.labels, &peer.labels));
         is_slow(node.sync, peers().map(|peer| peer.sync), policy)
             || is_slow(node.round_trip, near.map(|peer| peer.round_trip), policy)
     });
     slow.map(|node| node.id).collect()
 }
-
-/// Whether a time is far above the median of the others. Nodes without measurements are ignored.
-fn is_slow(time: Duration, others: impl Iterator<Item = Duration>, policy: &Policy) -> bool {
-    let median = median(others.filter(|time| !time.is_zero()).collect());
-    median.is_some_and(|median| time > policy.slow_min.max(median * policy.slow_times))
-}
-
-/// False if the region of one is unknown.
-fn are_in_different_regions(one: &NodeView, other: &NodeView) -> bool {
-    let regions = one.labels.get(REGION).zip(other.labels.get(REGION));
-    regions.is_some_and(|(one, other)| one != other)
-}
-
-/// Synchronized clocks differ by less. Requests whose ids are further ahead of a leader's clock have to wait.
-const CLOCKS_APART_MS_MAX: u64 = 1_000;
 
 /// The nodes whose clocks differ from the clocks of most nodes, and by how many milliseconds they are ahead.
 /// Empty when no majority of the reported clocks agrees, since the correct time is unknown then. The clocks of `read_only`
@@ -223,12 +205,6 @@ pub fn wrong_clocks(
         .collect();
     let outliers = counted.iter().filter(|(node, _)| wrong.contains_key(node)).count();
     if 2 * outliers < counted.len() { wrong } else { BTreeMap::new() }
-}
-
-/// The lower one of two middle values.
-fn median(mut times: Vec<Duration>) -> Option<Duration> {
-    times.sort_unstable();
-    times.get(times.len().checked_sub(1)? / 2).copied()
 }
 
 #[cfg(test)]
@@ -331,7 +307,7 @@ mod tests {
                 let node = NodeView {
                     id: NodeId(id),
                     labels: region
-                        .map(|region| (REGION.to_owned(), (*region).to_owned()))
+                        .map(|region| ("region".to_owned(), (*region).to_owned()))
                         .into_iter()
                         .collect(),
                     round_trip: Duration::from_millis(*round_trip_ms),

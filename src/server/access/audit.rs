@@ -123,7 +123,7 @@ impl Drop for Change {
     }
 }
 
-fn address(caller: &Caller) -> String {
+pub(super) fn address(caller: &Caller) -> String {
     caller.address.map(|address| address.to_string()).unwrap_or_default()
 }
 

@@ -52,8 +52,8 @@ pub(crate) fn watch(tls: Option<NodeTls>, clock: Clock, tasks: &mut TaskSet) {
             failure = reload(&tls, failure).await;
             let certificate = tls.first_to_expire();
             let now_s = i64::try_from(clock.wall_ms() / 1_000).unwrap_or(i64::MAX);
-            metrics::certificate_expires(certificate.expires_s - now_s);
             let expiry = expiry(&certificate, now_s);
+            metrics::certificate_expires(certificate.expires_s - now_s, expiry != Expiry::Later);
             if logged.is_none_or(|(last, at)| last != expiry || at.elapsed() >= WARN_INTERVAL) {
                 logged = Some((expiry, Instant::now()));
                 log_expiry(&certificate, expiry);

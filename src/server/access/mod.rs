@@ -4,4 +4,5 @@ pub mod callers;
 pub mod passwords;
 pub mod rights;
 pub mod audit;
+pub mod deletions;
 pub(crate) mod certificates;

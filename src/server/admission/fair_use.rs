@@ -17,12 +17,14 @@ use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::processors::Processors;
 use quorate_base::types::caller::Caller;
 use quorate_base::types::hash::hash;
+use quorate_base::types::inspection::SlowedCaller;
 use quorate_base::types::limits::{FullKeyspace, Limits};
 use quorate_base::types::request::Mutation;
 use quorate_cluster::node::members::access::Subject;
 
 use crate::admission::floods::{Arrival, Floods};
 use crate::admission::shares::{Permits, RateBudget};
+use crate::admission::slowed::SlowedCallers;
 
 /// Client requests in progress on a node. Full: further ones are rejected as `Overloaded`.
 pub const REQUESTS_IN_WORK_MAX: usize = 4_096;
@@ -37,6 +39,15 @@ pub struct FairUse {
     started: Instant,
     callers: Mutex<Callers>,
     budgets: Mutex<BTreeMap<String, RateBudget>>,
+    slowed: Mutex<SlowedCallers<Origin>>,
+}
+
+/// The sender of a request that waits for admission.
+#[derive(Clone, Copy)]
+pub(crate) struct Applicant<'a> {
+    pub(crate) origin: Origin,
+    /// `None` if another node has forwarded the request. That node has applied the limit of the user.
+    pub(crate) client: Option<(&'a Caller, &'a Subject)>,
 }
 
 struct Callers {
@@ -68,7 +79,13 @@ impl FairUse {
             floods: Floods::default(),
             processors: Processors::over(1),
         };
-        FairUse { limits, started: Instant::now(), callers: Mutex::new(callers), budgets: Mutex::default() }
+        FairUse {
+            limits,
+            started: Instant::now(),
+            callers: Mutex::new(callers),
+            budgets: Mutex::default(),
+            slowed: Mutex::default(),
+        }
     }
 
     /// Waits until a request is admitted, and shortens its deadline by that time. `None`: it is not limited. Cancel-safe.
@@ -86,28 +103,32 @@ impl FairUse {
         if id == Origin::NODE || !request.wait().is_zero() {
             return Ok(None);
         }
-        // The node that has forwarded a request has applied the limit of its user.
-        let limited = Some(subject).filter(|_| !call.forwarded);
+        let applicant = Applicant { origin: id, client: Some((caller, subject)).filter(|_| !call.forwarded) };
         let (admitted, waited) =
-            self.wait_for_admission((id, limited), operations(request), call.deadline).await?;
+            self.wait_for_admission(applicant, operations(request), call.deadline).await?;
         call.deadline -= waited;
         Ok(Some(admitted))
     }
 
-    /// Takes a permit and waits for the rate budget of the caller, and of its user if there is a subject. Returns the time
-    /// waited too. Cancel-safe.
+    /// Takes a permit and waits for the rate budget of the caller, and of its user. Returns the time waited too.
+    /// Cancel-safe.
     pub(crate) async fn wait_for_admission(
         &self,
-        (caller, subject): (Origin, Option<&Subject>),
+        applicant: Applicant<'_>,
         operations: usize,
         deadline: Duration,
     ) -> Result<(Admitted<'_>, Duration)> {
         let wait_max = WAIT_MAX.min(deadline / 2);
-        let mut wait = self.take_permit(caller, operations, wait_max)?;
-        let admitted = Admitted(self, caller);
-        if let Some(user) = subject.and_then(|subject| subject.user.as_ref()) {
+        let permitted = self.take_permit(applicant.origin, operations, wait_max);
+        let mut wait = permitted.inspect_err(|_| self.record_slowed(applicant, |it| it.refused += 1))?;
+        let admitted = Admitted(self, applicant.origin);
+        if let Some(user) = applicant.client.and_then(|(_, subject)| subject.user.as_ref()) {
             metrics::user_request(user.as_str());
-            wait = wait.max(self.take_budget(user.as_str(), operations, wait_max)?);
+            let for_budget = self.take_budget(user.as_str(), operations, wait_max);
+            if for_budget != Ok(Duration::ZERO) {
+                self.record_slowed(applicant, |it| it.limited += 1);
+            }
+            wait = wait.max(for_budget?);
         }
         if !wait.is_zero() {
             sleep(wait).await;
@@ -145,6 +166,22 @@ impl FairUse {
         })
     }
 
+    fn record_slowed(&self, applicant: Applicant<'_>, count: impl FnOnce(&mut SlowedCaller)) {
+        let mut callers = self.slowed.locked();
+        let Some(slowed) = callers.entry(applicant.origin, self.started.elapsed()) else {
+            return;
+        };
+        if let Some((caller, subject)) = applicant.client.filter(|_| slowed.name.is_empty()) {
+            slowed.name = name_of(caller, subject);
+        }
+        count(slowed);
+    }
+
+    /// The callers that were held back in the last minute.
+    pub(crate) fn slowed_callers(&self) -> Vec<SlowedCaller> {
+        self.slowed.locked().list(self.started.elapsed())
+    }
+
     /// The keyspaces that have reached their limit.
     pub(crate) fn full_keyspaces(&self) -> Vec<FullKeyspace> {
         self.limits.borrow().full.clone()
@@ -167,6 +204,14 @@ pub(crate) fn origin_of(caller: &Caller, subject: &Subject) -> Origin {
         (None, None) => 0,
     };
     Origin(number.max(1))
+}
+
+fn name_of(caller: &Caller, subject: &Subject) -> String {
+    match (&subject.user, caller.address) {
+        (Some(user), _) => format!("user {user}"),
+        (None, Some(address)) => format!("address {}", address.ip().to_canonical()),
+        (None, None) => String::new(),
+    }
 }
 
 /// The caller for all clients of a tenant. The prefix of its keyspace is no name of a user.

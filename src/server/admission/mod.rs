@@ -14,4 +14,5 @@
 pub(crate) mod shares;
 pub(crate) mod floods;
 pub(crate) mod growth;
+mod slowed;
 pub mod fair_use;

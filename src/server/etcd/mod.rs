@@ -54,6 +54,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
+use quorate_api::etcd::names;
+use quorate_api::wire::proto::etcd::{DeleteRangeRequest, TxnRequest};
 use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, InternalRequest, TypedRequest};
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::tasks::spawn;
@@ -67,8 +69,9 @@ use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::raft::Group;
 
 use crate::access::audit;
+use crate::access::deletions::Deletion;
 use crate::access::passwords::{Passwords, refused};
-use crate::admission::fair_use::{Admitted, origin_of, origin_of_tenant};
+use crate::admission::fair_use::{Admitted, Applicant, origin_of, origin_of_tenant};
 use crate::context::Context;
 use crate::etcd::counting::CountedRequest;
 use crate::etcd::feed::Feed;
@@ -188,7 +191,35 @@ impl EtcdApi {
             false => origin_of(caller, &subject),
         };
         let left = until.saturating_duration_since(Instant::now());
-        Ok(host.fair_use.wait_for_admission((origin, Some(&subject)), operations, left).await?.0)
+        let applicant = Applicant { origin, client: Some((caller, &subject)) };
+        Ok(host.fair_use.wait_for_admission(applicant, operations, left).await?.0)
+    }
+
+    /// Logs a deletion that was made in this revision, if it names a range.
+    pub(super) fn log_deletion(
+        &self,
+        caller: &Caller,
+        delete: &DeleteRangeRequest,
+        deleted: i64,
+        revision: i64,
+    ) {
+        if deleted > 0
+            && !delete.range_end.is_empty()
+            && let Ok(subject) = self.host().and_then(|host| host.access.subject(&caller.credentials))
+        {
+            let range = names::requested_range(&delete.key, &delete.range_end);
+            Deletion::new(caller, &subject, self.0.keys.keyspace().name.as_str(), range)
+                .log_revision(deleted, revision);
+        }
+    }
+
+    /// Counts a transaction with comparisons. If they have failed, the key of the first one stands for all.
+    pub(super) fn count_comparisons(&self, txn: &TxnRequest, has_succeeded: bool) {
+        if let (Some(compare), Ok(host)) = (txn.compare.first(), self.host()) {
+            let failed =
+                (!has_succeeded).then(|| self.0.keys.keyspace().with_prefix(&names::record(&compare.key)));
+            host.conditions.count(failed.as_ref());
+        }
     }
 
     /// When a request with this deadline ends.

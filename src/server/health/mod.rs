@@ -2,6 +2,7 @@
 
 pub mod space;
 pub(crate) mod space_driver;
+pub(crate) mod disk_parts;
 pub(crate) mod unused_space;
 pub(crate) mod engine_choice;
 pub mod readiness;

@@ -18,9 +18,12 @@
 //! space is not counted: otherwise a put could cause an error that sled cannot handle. Puts succeed again
 //! when the disk is enlarged, other files are removed or replicas are moved to other nodes.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use quorate_base::env::sync::Locked;
 use quorate_base::types::NodeId;
+use quorate_base::types::inspection::DiskParts;
 use quorate_base::types::node::DiskSpace;
 use quorate_storage::machine::membership::Membership;
 
@@ -36,6 +39,7 @@ pub struct Space {
     capacity_bytes: AtomicU64,
     reserve_bytes: u64,
     others_low: AtomicBool,
+    parts: Mutex<Option<DiskParts>>,
 }
 
 impl Space {
@@ -46,6 +50,7 @@ impl Space {
             capacity_bytes: AtomicU64::new(0),
             reserve_bytes,
             others_low: AtomicBool::new(false),
+            parts: Mutex::default(),
         }
     }
 
@@ -64,6 +69,16 @@ impl Space {
     pub fn update(&self, free_bytes: u64, set_aside_bytes: u64) {
         let available_bytes = free_bytes.saturating_add(set_aside_bytes);
         self.free_bytes.store(available_bytes, Ordering::Relaxed);
+    }
+
+    /// Records what the data directory contains.
+    pub fn set_parts(&self, parts: DiskParts) {
+        *self.parts.locked() = Some(parts);
+    }
+
+    /// `None` before the first measurement.
+    pub fn parts(&self) -> Option<DiskParts> {
+        *self.parts.locked()
     }
 
     /// Records the size of the disk.

@@ -126,7 +126,9 @@ fn known_groups(host: &Host) -> Memberships {
 async fn explain(node: &HostCell, query: RawQuery) -> Result<Json> {
     let shard = parameter(&query, "shard=").and_then(|text| text.parse().ok());
     let shard = shard.ok_or_else(|| Error::invalid("shard", "must be a shard number, as in ?shard=7"))?;
-    let explained = ask(node, AdminRequest::explain(ShardId(shard))).await?;
+    let mut explained = ask(node, AdminRequest::explain(ShardId(shard))).await?;
+    // The level `view` gives no right to read a key.
+    explained.findings.iter_mut().for_each(|finding| finding.hide_key());
     Ok(explanation_json(&explained))
 }
 

@@ -21,8 +21,8 @@ pub(super) fn history_json(
         "end_ms": history.complete_ms,
         "samples": sums.iter().map(|(end_ms, sum)| sample(*end_ms, sum)).collect::<Json>(),
         "nodes": members.iter().map(|id| node(history, *id)).collect::<Json>(),
-        "last_backup_ms": history.facts.values().filter_map(|facts| facts.last_backup_ms).max(),
-        "standby": history.standby.as_ref().map(|(progress, read_ms)| standby(progress, *read_ms)),
+        "last_backup_ms": history.last_backup_ms(),
+        "standby": history.standby.as_ref().map(|(progress, _)| standby(progress, history.standby_behind_ms())),
     })
 }
 
@@ -33,6 +33,7 @@ fn sample(end_ms: u64, sum: &ClusterSample) -> Json {
         "reads": answers(&sum.traffic.reads),
         "writes": answers(&sum.traffic.writes),
         "rejected": sum.traffic.rejected,
+        "failed_conditions": sum.traffic.failed_conditions,
         "loads": loads.collect::<Json>(),
         "newest_shard": sum.newest_shard.0,
         "missing": sum.missing.iter().map(|node| node.0).collect::<Json>(),
@@ -58,14 +59,15 @@ fn node(history: &History, id: NodeId) -> Json {
         "engine": facts.and_then(|facts| facts.engine.as_ref()),
         "memory_bytes": facts.and_then(|facts| facts.memory_bytes),
         "watches": facts.and_then(|facts| facts.watches),
+        "disk": facts.and_then(|facts| facts.disk).map(|disk| Json::from_iter(disk.named())),
     })
 }
 
-fn standby(progress: &Progress, read_ms: u64) -> Json {
+fn standby(progress: &Progress, behind_ms: Option<u64>) -> Json {
     let complete_ms = (progress.complete != Timestamp::ZERO).then(|| progress.complete.wall_ms());
     json!({
         "source": progress.source,
         "complete_ms": complete_ms,
-        "behind_ms": complete_ms.map(|complete_ms| read_ms.saturating_sub(complete_ms)),
+        "behind_ms": behind_ms,
     })
 }

@@ -67,6 +67,11 @@ pub(crate) fn serve_keys<'a>(
     Box::pin(async move {
         let lost = host.readiness.majority_lost(|| check_majority(host, &request));
         let response = repeat(repeatable, context, lost, || attempt(host, &request, context)).await?;
+        if let (KeyRequest::Write(write), KeyResponse::Write(answer, _)) = (&request, &response)
+            && !context.is_forwarded
+        {
+            host.conditions.count_write(write, answer);
+        }
         match &request {
             KeyRequest::Write(write) => with_numbers(host, write, response, context).await,
             _ => Ok(response),

@@ -162,6 +162,7 @@ impl Assembly {
         let (disk, wal) = (Arc::clone(&space), stores.wal());
         let (limits, received_limits) = watch::channel(Limits::default());
         let (counter, counted_bytes) = watch::channel(Default::default());
+        let (latest, report) = watch::channel(None);
         let reported = ReportSources {
             own: member.clone(),
             labels,
@@ -170,6 +171,7 @@ impl Assembly {
             processors,
             snapshot_throttle: Arc::clone(&stores.snapshot_throttle),
             limits,
+            latest,
             counted_bytes,
             standby: Arc::clone(&standby),
             clock,
@@ -255,6 +257,11 @@ impl Assembly {
             clock: stores.clock.clone(),
             started: Instant::now(),
             disk_full_in,
+            engine: stores.engine(),
+            wal: stores.wal(),
+            report,
+            conditions: Default::default(),
+            deletions: Default::default(),
             fair_use: FairUse::new(received_limits),
             history: Default::default(),
             space,

@@ -48,7 +48,7 @@ use crate::access::certificates;
 use crate::etcd::EtcdApis;
 use crate::health::readiness_state::Readiness;
 use crate::health::space::Space;
-use crate::health::{engine_choice, unused_space};
+use crate::health::{disk_parts, engine_choice, unused_space};
 use crate::host_cell::HostCell;
 use crate::ports::{GrpcServer, request_budget};
 use crate::start::assembly::Assembly;
@@ -241,6 +241,8 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     tasks.spawn("unused space", |stop| {
         unused_space::run(directory.engine(), Arc::clone(&stores.registry), stop)
     });
+    let space = Arc::clone(&node.get().map_err(internal)?.space);
+    tasks.spawn("disk parts", |stop| disk_parts::run(directory.path().to_owned(), space, stop));
     tasks.spawn("engine choice", |stop| engine_choice::run(kind, Arc::clone(&stores.registry), stop));
     tasks.spawn("history", |stop| history_driver::run(node.clone(), kind.name(), stop));
     if let (Some(listener), Some(url)) = (etcd, options.etcd_url()) {

@@ -38,6 +38,9 @@ pub enum EngineError {
     NoSpace,
 }
 
+/// The name of the files that only reserve disk space.
+pub const RESERVE_FILE: &str = "reserve";
+
 /// A key and its value.
 pub type Pair = (Vec<u8>, Vec<u8>);
 

@@ -5,6 +5,7 @@
 pub mod common;
 pub mod data;
 pub mod admin;
+pub mod doctor;
 pub mod shards;
 pub mod members;
 pub mod security;
@@ -69,6 +70,8 @@ pub enum Command {
     Etcd(etcd::EtcdCommand),
     /// Show nodes, groups and leaders
     Status(cluster::StatusArgs),
+    /// Find the cause of a problem, such as slow writes or a full disk
+    Doctor(doctor::DoctorArgs),
     /// List, drain, decommission and remove nodes
     #[command(subcommand, after_help = "Example:\n  quorate node list\n  quorate node decommission n4")]
     Node(node::NodeCommand),
@@ -109,7 +112,8 @@ pub enum Command {
 /// Runs a command. Boxed, so that its code is compiled with this package and not again with the caller.
 pub fn run(command: Command, context: &Context) -> LocalBoxFuture<'_, Result<(), Failure>> {
     // These commands examine the nodes themselves.
-    let examines = matches!(command, Command::Status(_) | Command::Health(_) | Command::Recover(_));
+    let examines =
+        matches!(command, Command::Status(_) | Command::Doctor(_) | Command::Health(_) | Command::Recover(_));
     async move {
         match dispatch(command, context).await {
             Err(failure) if !examines => Err(cluster::explain_failure(failure, context).await),
@@ -137,6 +141,7 @@ async fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Standby(command) => standby::run(command, context).await,
         Command::Etcd(command) => etcd::run(command, context).await,
         Command::Status(args) => cluster::status(args, context).await,
+        Command::Doctor(args) => doctor::run(args, context).await,
         Command::Node(command) => node::run(command, context).await,
         Command::Recover(args) => recover::run(args, context).await,
         Command::Shard(args) => shard::run(*args, context).await,

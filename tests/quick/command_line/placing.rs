@@ -324,7 +324,7 @@ empty node: held: no node for a replica
         (&result["shard"], &result["start"], &result["leader"]),
         (&json!("s2"), &json!("m"), &json!(1))
     );
-    let replica = json!({ "replica": 22, "node": 2, "role": "follower", "lag": 7 });
+    let replica = json!({ "replica": 22, "node": 2, "node_name": "n2", "role": "follower", "lag": 7 });
     assert_eq!(result["replicas"][1], replica);
     let text = "held: no node for a replica";
     let finding = json!({ "aim": "vacate", "state": "held", "text": text });

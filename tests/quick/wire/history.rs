@@ -16,11 +16,12 @@ pub(super) fn response() -> InternalResponse {
     let sample = Sample {
         node: NodeId(2),
         end_ms: 40_000,
-        traffic: Traffic { reads: answers(20, 1), writes: answers(30, 2), rejected: 3 },
+        traffic: Traffic { reads: answers(20, 1), writes: answers(30, 2), rejected: 3, failed_conditions: 4 },
         loads: vec![(ShardId(5), Load { operations: 4, bytes: 50 })],
         newest_shard: ShardId(9),
     };
     let facts = NodeFacts {
+        disk: super::inspection::inspection().disk,
         version: "1.2.3".into(),
         engine: Some("sled".into()),
         memory_bytes: Some(6),

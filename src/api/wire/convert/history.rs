@@ -6,6 +6,7 @@ use quorate_base::types::report::Load;
 use quorate_base::types::{Key, NodeId, ShardId};
 
 use crate::error::{Error, Result};
+use crate::wire::convert::inspection::{disk_of, disk_out};
 use crate::wire::convert::required;
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::history_sample::ShardLoad;
@@ -24,7 +25,7 @@ pub fn query_of(message: v1::ReadHistoryRequest) -> Result<HistoryQuery> {
 }
 
 pub fn part_out(part: HistoryPart) -> v1::ReadHistoryResponse {
-    let NodeFacts { version, engine, memory_bytes, watches, last_backup_ms } = part.facts;
+    let NodeFacts { version, engine, memory_bytes, watches, last_backup_ms, disk } = part.facts;
     let starts = part.shard_starts.into_iter().map(|(shard, key)| ShardStart { shard: shard.0, key });
     v1::ReadHistoryResponse {
         samples: part.samples.iter().map(sample_out).collect(),
@@ -34,6 +35,7 @@ pub fn part_out(part: HistoryPart) -> v1::ReadHistoryResponse {
         memory_bytes,
         watches,
         last_backup_ms,
+        disk: disk.map(disk_out),
     }
 }
 
@@ -46,11 +48,12 @@ pub fn part_of(message: v1::ReadHistoryResponse) -> Result<HistoryPart> {
         memory_bytes,
         watches,
         last_backup_ms,
+        disk,
     } = message;
     // A slice would keep the whole message in memory.
     let starts = shard_starts.iter().map(|start| (ShardId(start.shard), Key::copy_from_slice(&start.key)));
     Ok(HistoryPart {
-        facts: NodeFacts { version, engine, memory_bytes, watches, last_backup_ms },
+        facts: NodeFacts { version, engine, memory_bytes, watches, last_backup_ms, disk: disk.map(disk_of) },
         samples: samples.into_iter().map(sample_of).collect::<Result<_>>()?,
         shard_starts: starts.collect(),
     })
@@ -68,6 +71,7 @@ fn sample_out(sample: &Sample) -> v1::HistorySample {
         reads: Some(answers_out(&sample.traffic.reads)),
         writes: Some(answers_out(&sample.traffic.writes)),
         rejected: sample.traffic.rejected,
+        failed_conditions: sample.traffic.failed_conditions,
         loads: sample.loads.iter().map(load_out).collect(),
         newest_shard: sample.newest_shard.0,
     }
@@ -80,7 +84,12 @@ fn sample_of(message: v1::HistorySample) -> Result<Sample> {
     Ok(Sample {
         node: NodeId(message.node),
         end_ms: message.end_ms,
-        traffic: Traffic { reads, writes, rejected: message.rejected },
+        traffic: Traffic {
+            reads,
+            writes,
+            rejected: message.rejected,
+            failed_conditions: message.failed_conditions,
+        },
         loads: message.loads.into_iter().map(load_of).collect(),
         newest_shard: ShardId(message.newest_shard),
     })

@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod access;
 pub mod admin;
 pub mod placement;
+pub mod inspection;
 pub mod transport;
 pub mod history;
 pub mod merges;

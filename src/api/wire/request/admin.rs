@@ -1,6 +1,7 @@
 //! Requests of administrators, and their responses. Pure.
 
 use quorate_base::types::access::{AccessOverview, Level};
+use quorate_base::types::inspection::{Inspection, InspectionQuery};
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::limits::KeyspaceUsage;
 use quorate_base::types::node::Member;
@@ -20,6 +21,8 @@ requests! {
     status: Status(query: StatusQuery) -> status: Box<NodeStatus>;
     /// Returns the name of the receiving node's storage engine; `None` while the node starts.
     describe_node: DescribeNode -> engine: Option<String>;
+    /// Returns the measurements of a node.
+    inspect: Inspect(query: InspectionQuery) -> inspection: Box<Inspection>;
     /// Transfers the leadership of a group to another node.
     transfer_leader: TransferLeader(transfer: TransferLeader);
     /// Splits a shard in two. The left half keeps the shard's id.
@@ -48,7 +51,10 @@ impl AdminRequest {
     /// The group whose leader answers the request. `None`: any node answers.
     pub fn group(&self) -> Option<GroupId> {
         match self {
-            AdminRequest::Status(_) | AdminRequest::DescribeNode | AdminRequest::Recover(_) => None,
+            AdminRequest::Status(_)
+            | AdminRequest::DescribeNode
+            | AdminRequest::Inspect(_)
+            | AdminRequest::Recover(_) => None,
             AdminRequest::TransferLeader(transfer) => Some(transfer.group),
             AdminRequest::SplitShard(split) => Some(GroupId::Shard(split.shard)),
             AdminRequest::AddReplica(add) => Some(GroupId::Shard(add.shard)),
@@ -72,6 +78,7 @@ impl AdminRequest {
             AdminRequest::Overview(_)
             | AdminRequest::Explain(_)
             | AdminRequest::DescribeNode
+            | AdminRequest::Inspect(_)
             | AdminRequest::ListKeyspaceUsage => Level::View,
             AdminRequest::TransferLeader(_)
             | AdminRequest::SplitShard(_)

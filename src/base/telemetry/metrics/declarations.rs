@@ -36,6 +36,8 @@ pub(super) const REBUILDS_STUCK: Renamed = Renamed("quorate_rebuilds_stuck", "qu
 pub(super) const SCRUBBED: &str = "quorate_scrubbed_bytes_total";
 pub(super) const SCRUB_AGE: &str = "quorate_scrub_age_seconds";
 pub(super) const FREE_SPACE: &str = "quorate_free_space_bytes";
+pub(super) const DISK_USED: &str = "quorate_disk_used_bytes";
+pub(super) const FAILED_CONDITIONS: &str = "quorate_failed_conditions_total";
 pub(super) const CONNECTIONS: &str = "quorate_connections";
 pub(super) const CONNECTIONS_REFUSED: &str = "quorate_connections_refused_total";
 pub(super) const CALLS_REFUSED: &str = "quorate_calls_refused_total";
@@ -246,6 +248,20 @@ pub(super) const DECLARED: &[Declared] = &[
         Unit::Bytes,
         "Free disk space for the data directory, including the part of --free-space-reserve-bytes that the \
          node has allocated.",
+    ),
+    Declared(
+        DISK_USED,
+        Kind::Gauge,
+        Unit::Bytes,
+        "Allocated bytes in the data directory, by part: engine, versions (recent changes and the versions that they have \
+         replaced), log, reserve, other.",
+    ),
+    Declared(
+        FAILED_CONDITIONS,
+        Kind::Counter,
+        Unit::Count,
+        "Writes of this node's clients that changed nothing because of a condition, and transactions of etcd clients whose \
+         comparisons failed.",
     ),
     Declared(CONNECTIONS, Kind::Gauge, Unit::Count, "Open connections, by port."),
     Declared(

@@ -61,6 +61,8 @@ pub struct ReportSources {
     pub snapshot_throttle: Arc<SnapshotThrottle>,
     /// Receives the limits of keyspaces and users.
     pub limits: watch::Sender<Limits>,
+    /// Receives each report of the node, also while placement does not answer.
+    pub latest: watch::Sender<Option<NodeReport>>,
     /// See [`Report::counted_bytes`].
     pub counted_bytes: watch::Receiver<BTreeMap<ShardId, u64>>,
     /// Receives whether the cluster is a standby.
@@ -156,6 +158,7 @@ impl Reporter {
         }
         self.placement.remove_forgotten(self.members.list()).await?;
         let node = self.node().await;
+        self.reported.latest.send_replace(Some(node.clone()));
         let led = self.led();
         let mut reports = self.led_shards.update(&led, Instant::now());
         loop {

@@ -5,8 +5,8 @@
 //! next, so the other operations do not access it. A new sample begins every few seconds. The previous one is
 //! used until the new one is at least as large.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -14,12 +14,15 @@ use tokio::time::Instant;
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
 use quorate_base::types::Key;
+use quorate_base::types::inspection::{KeySample, SampledKey};
 use quorate_base::types::report::Load;
 
 /// Keys in a sample: enough to estimate shares to within a few percent.
 const SAMPLE_KEYS: usize = 64;
 /// How long one sample runs.
 const SAMPLE_TIME: Duration = Duration::from_secs(5);
+/// The shortest time from which the rates of a sample are computed.
+const RATE_TIME_MIN: Duration = Duration::from_secs(1);
 /// Time constant of the rates: after this time a rate has followed a change of load by two thirds.
 const RATE_TIME: Duration = Duration::from_secs(5);
 
@@ -36,13 +39,15 @@ pub struct LoadCounter {
 #[derive(Debug)]
 struct Sample {
     began: Instant,
-    /// The operation count at its start.
-    before: u64,
+    /// The totals at its start.
+    before: Load,
     keys: Vec<Key>,
     /// `W` in Algorithm L.
     weight: f64,
     /// The previous sample.
     earlier: Vec<Key>,
+    /// The rates while the previous sample was taken.
+    earlier_load: Load,
 }
 
 impl Default for LoadCounter {
@@ -53,10 +58,11 @@ impl Default for LoadCounter {
             next: AtomicU64::new(0),
             sample: Mutex::new(Sample {
                 began: Instant::now(),
-                before: 0,
+                before: Load::default(),
                 keys: Vec::new(),
                 weight: 1.0,
                 earlier: Vec::new(),
+                earlier_load: Load::default(),
             }),
         }
     }
@@ -82,16 +88,34 @@ impl LoadCounter {
 
     /// A sample of the keys used in the last seconds. Each operation is equally likely to be in it.
     pub fn sample(&self) -> Vec<Key> {
+        self.renewed().keys().clone()
+    }
+
+    /// Like [`LoadCounter::sample`], with the rates of the same time.
+    pub fn recent(&self) -> KeySample {
+        let sample = self.renewed();
+        let keys: Vec<_> = sample.keys().iter().map(|key| SampledKey::new(None, key.clone())).collect();
+        KeySample::new(sample.load(self.totals()), keys.len() as u32, keys)
+    }
+
+    /// The rates of [`LoadCounter::recent`].
+    pub fn recent_load(&self) -> Load {
+        self.renewed().load(self.totals())
+    }
+
+    /// Begins a new sample if the present one is old. Without regular calls, a sample would cover hours.
+    pub fn maybe_renew(&self) {
+        drop(self.renewed());
+    }
+
+    fn renewed(&self) -> MutexGuard<'_, Sample> {
         let mut sample = self.sample.locked();
-        let total = self.operations.load(Ordering::Relaxed);
         if sample.began.elapsed() >= SAMPLE_TIME {
-            sample.begin_anew(total);
-            self.next.store(total, Ordering::Relaxed);
+            let totals = self.totals();
+            sample.begin_anew(totals);
+            self.next.store(totals.operations, Ordering::Relaxed);
         }
-        match sample.keys.len() >= sample.earlier.len() {
-            true => sample.keys.clone(),
-            false => sample.earlier.clone(),
-        }
+        sample
     }
 
     fn take(&self, key: &Key, number: u64) {
@@ -106,12 +130,32 @@ impl LoadCounter {
 }
 
 impl Sample {
-    fn begin_anew(&mut self, total: u64) {
+    fn keys(&self) -> &Vec<Key> {
+        if self.keys.len() >= self.earlier.len() { &self.keys } else { &self.earlier }
+    }
+
+    /// The rates of the last seconds. Those of a sample that has just begun would be too inexact.
+    fn load(&self, totals: Load) -> Load {
+        if self.began.elapsed() < RATE_TIME_MIN { self.earlier_load } else { self.load_since_start(totals) }
+    }
+
+    fn load_since_start(&self, totals: Load) -> Load {
+        let rate = |now: u64, before: u64| {
+            (now.saturating_sub(before) as f64 / self.began.elapsed().as_secs_f64()) as u64
+        };
+        Load {
+            operations: rate(totals.operations, self.before.operations),
+            bytes: rate(totals.bytes, self.before.bytes),
+        }
+    }
+
+    fn begin_anew(&mut self, totals: Load) {
         self.earlier = std::mem::take(&mut self.keys);
-        if total == self.before {
+        if totals.operations == self.before.operations {
             self.earlier.clear();
         }
-        self.before = total;
+        self.earlier_load = self.load_since_start(totals);
+        self.before = totals;
         self.weight = 1.0;
         self.began = Instant::now();
     }

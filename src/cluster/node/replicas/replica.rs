@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use quorate_api::error::{Error, Result};
+use quorate_api::etcd::names::sampled_key;
 use quorate_api::wire::request::{
     BatchGet, ChangesPage, Channel, Confirmation, ConsistentSnapshot, Get, Page, ReadChanges, ReadableShard,
     Scan,
@@ -195,7 +196,7 @@ impl Replica {
             return Err(Error::Internal("a write with ranges needs a coordinator".to_owned()));
         }
         let request = write.id;
-        self.load_counter().count(write.first_key(), write.bytes());
+        self.load_counter().count(sampled_key(&write), write.bytes());
         let _span = Span::child("replicate and apply", Kind::Internal);
         let (outcome, answer) = oneshot::channel();
         let too_late = until.and_then(|until| too_late(&write, until));

@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_base::types::operator::{Action, Goal};
+use quorate_base::types::overview::{HOT_KEY, STAYS_WHOLE};
 use quorate_base::types::read_replicas::ReadReplicas;
 use quorate_base::types::rule::{Label, Labels, Rule};
 use quorate_base::types::shard::Replica;
@@ -343,10 +344,10 @@ impl fmt::Display for Hold {
                  limit is {max} %"
             ),
             Hold::HotKey { key, percent } => {
-                write!(f, "one hot key: {} has {percent} % of the load", key.escape_ascii())
+                write!(f, "{HOT_KEY}: {} has {percent} % of the load", key.escape_ascii())
             }
             Hold::OneKey => write!(f, "it has only one key"),
-            Hold::WholeKeyspace(name) => write!(f, "keyspace {name} stays in one shard"),
+            Hold::WholeKeyspace(name) => write!(f, "keyspace {name} {STAYS_WHOLE}"),
             Hold::TooBig { with, bytes, max } => write!(
                 f,
                 "merged with {with} it would have {}, the limit is {}",

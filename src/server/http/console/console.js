@@ -543,6 +543,7 @@ function createNodeFields() {
     labels: element('span', 'labels'),
     meter: element('span', 'meter', element('span', 'fill'), element('span', 'limit')),
     disk: element('span', 'soft below'),
+    diskParts: element('span', 'soft below'),
     processor: createNumber('Processor'),
     memory: createNumber('Memory'),
     version: createNumber('Version'),
@@ -562,7 +563,7 @@ function nodeCells(node) {
   return [
     createTableCell('who', 'Node', title, element('span', 'where', node.address, node.labels)),
     createTableCell('state', 'State', health, node.duty, node.role, node.silent),
-    createTableCell('disk', 'Disk', node.meter, node.disk),
+    createTableCell('disk', 'Disk', node.meter, node.disk, node.diskParts),
     ...numbers.map((number) => number.cell),
   ];
 }
@@ -638,6 +639,13 @@ function fillProcess(entry, node, facts) {
   setText(entry.memory.value, facts?.memory_bytes ? byteText(facts.memory_bytes) : '–');
   setText(entry.version.value, plain(facts?.version ?? '–'));
   setText(entry.version.more, plain(facts?.engine ?? ''));
+  setText(entry.diskParts, facts?.disk ? diskPartsText(facts.disk) : '');
+}
+
+/** @param {NonNullable<NodeFacts['disk']>} disk */
+function diskPartsText({ engine, versions, log, reserve, other }) {
+  const parts = Object.entries({ engine, versions, log, reserve, ...(other >= MIB ? { other } : {}) });
+  return parts.map(([name, bytes]) => `${name}\u00a0${byteText(bytes)}`).join(', ');
 }
 
 function fillNodeState(entry, node) {

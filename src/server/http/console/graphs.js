@@ -34,6 +34,7 @@ const GRAPHS = [
   { title: 'Requests per second', scaleOf: linearScale, text: rateText, series: [
     { name: 'reads', look: 'reads', valueOf: (sample, seconds) => sample.reads.count / seconds },
     { name: 'writes', look: 'writes', valueOf: (sample, seconds) => sample.writes.count / seconds },
+    { name: 'failed conditions', look: 'rejected dotted', valueOf: (sample, seconds) => sample.failed_conditions / seconds },
   ] },
   { title: 'Errors per second', scaleOf: linearScale, text: rateText, series: [
     { name: 'reads', look: 'reads', valueOf: (sample, seconds) => sample.reads.failed / seconds },
@@ -240,7 +241,8 @@ function summaryText({ slots }) {
   const reads = counted(sum((sample) => sample.reads.count), 'read', 'reads');
   const writes = counted(sum((sample) => sample.writes.count), 'write', 'writes');
   const failed = whole(sum((sample) => sample.reads.failed + sample.writes.failed));
-  return `${reads} and ${writes}, of which ${failed} failed; ${whole(sum((sample) => sample.rejected))} rejected`;
+  const conditions = counted(sum((sample) => sample.failed_conditions), 'failed condition', 'failed conditions');
+  return `${reads} and ${writes}, of which ${failed} failed; ${whole(sum((sample) => sample.rejected))} rejected; ${conditions}`;
 }
 
 /**

@@ -13,6 +13,7 @@
  * @property {Answers} reads
  * @property {Answers} writes
  * @property {number} rejected
+ * @property {number} failed_conditions
  * @property {[shard: number, operations: number, bytes: number][]} loads
  * @property {number} newest_shard Shards with higher ids did not exist yet.
  * @property {number[]} missing The nodes that have taken no sample.
@@ -24,6 +25,7 @@
  * @property {string | null} engine
  * @property {number | null} memory_bytes
  * @property {number | null} watches
+ * @property {{engine: number, versions: number, log: number, reserve: number, other: number} | null} disk Bytes.
  *
  * @typedef {object} History
  * @property {number} sample_ms

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status, async_trait};
 
-use quorate_api::wire::convert::{access, admin};
+use quorate_api::wire::convert::{access, admin, inspection};
 use quorate_api::wire::proto::v1;
 use quorate_api::wire::proto::v1::administration_server::Administration;
 use quorate_api::wire::request::AdminRequest;
@@ -38,6 +38,14 @@ impl Administration for AdminService {
     ) -> Result<Response<v1::ExplainResponse>, Status> {
         let write = |explained: Box<_>| admin::explained_out(*explained);
         self.endpoint.serve(request, admin::explain_of, AdminRequest::explain, write).await
+    }
+
+    async fn inspect(
+        &self,
+        request: Request<v1::InspectRequest>,
+    ) -> Result<Response<v1::InspectResponse>, Status> {
+        let write = |measured: Box<_>| inspection::inspection_out(*measured);
+        self.endpoint.serve(request, inspection::query_of, AdminRequest::inspect, write).await
     }
 
     async fn arrange(

@@ -13,7 +13,7 @@ use quorate_base::env::files::{File, Files};
 use crate::engine::buffer::manifest;
 
 /// The name of the file in the buffer's directory.
-const NAME: &str = "reserve";
+const NAME: &str = crate::engine::RESERVE_FILE;
 
 /// Reserved space for a file.
 pub(super) struct Reserve {

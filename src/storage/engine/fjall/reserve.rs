@@ -10,7 +10,7 @@ use quorate_base::env::files::{DiskFiles, Files as _};
 
 use crate::engine::fjall::is_disk_full;
 
-const FILE: &str = "reserve";
+const FILE: &str = crate::engine::RESERVE_FILE;
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 /// Space for the list of tables and for the file system, beyond that for the tables.

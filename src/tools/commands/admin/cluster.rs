@@ -1,7 +1,7 @@
 //! Commands for the whole cluster and for health checks: status, health.
 
 mod engines;
-mod groups;
+pub(crate) mod groups;
 mod survey;
 
 use std::time::Duration;
@@ -17,7 +17,7 @@ use quorate_base::types::GroupId;
 use quorate_client::admin::ClusterStatus;
 
 use crate::commands::admin::cluster::groups::{GroupView, Groups, leaderless, outage, without_majority};
-use crate::commands::admin::cluster::survey::survey;
+use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{Failure, Retry};
 use crate::commands::common::render::{self, counted, table};
@@ -25,6 +25,7 @@ use crate::standby::reading;
 
 pub(crate) use engines::engines_of;
 pub(crate) use groups::LEADER;
+pub(crate) use survey::{answering_addresses, survey};
 
 /// Time limit for the request to each node, so that a stopped node does not delay the command for long.
 pub(crate) const NODE_DEADLINE: Duration = Duration::from_secs(2);
@@ -224,12 +225,13 @@ fn status_json(cluster: &ClusterStatus, groups: &Groups) -> Json {
         })
     });
     let id = cluster.nodes.values().next().map(|status| status.cluster.to_string());
+    let nodes = Nodes::seen(cluster);
     json!({
         "cluster": id,
         "healthy": leaderless(groups).is_none(),
         "without_majority": without_majority(cluster, groups),
         "nodes": answered.chain(silent).collect::<Vec<Json>>(),
-        "groups": groups.iter().map(|(id, view)| group_json(*id, view)).collect::<Vec<Json>>(),
+        "groups": groups.iter().map(|(id, view)| group_json(*id, view, &nodes)).collect::<Vec<Json>>(),
     })
 }
 
@@ -252,10 +254,11 @@ fn free_space(status: &NodeStatus) -> Option<u64> {
     (status.free_bytes != u64::MAX).then_some(status.free_bytes)
 }
 
-fn group_json(group: GroupId, view: &GroupView) -> Json {
+fn group_json(group: GroupId, view: &GroupView, nodes: &Nodes) -> Json {
     let replicas = view.replicas.iter().map(|(node, seen)| {
         json!({
             "node": node.0,
+            "node_name": nodes.name(*node),
             "replica": seen.replica.0,
             "role": render::role(seen.replica, &seen.role),
             "leader": seen.leader.map(|leader| leader.0),
@@ -270,6 +273,7 @@ fn group_json(group: GroupId, view: &GroupView) -> Json {
     json!({
         "group": group.to_string(),
         "leader": view.leader().map(|leader| leader.0),
+        "leader_name": view.leader().and_then(|leader| nodes.name(leader)),
         "term": view.term,
         "replicas": replicas.collect::<Vec<Json>>(),
     })

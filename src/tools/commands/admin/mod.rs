@@ -2,6 +2,8 @@
 
 pub(crate) mod access;
 pub mod cluster;
+pub(crate) mod inspections;
+pub(crate) mod busiest;
 pub mod nodes;
 pub mod operator;
 pub mod placement;

@@ -102,6 +102,20 @@ impl Nodes {
         self.0.iter().find(|member| member.id == id)
     }
 
+    pub(crate) fn name(&self, id: NodeId) -> Option<&str> {
+        self.0.iter().find(|member| member.id == id).map(|member| member.name.as_str())
+    }
+
+    /// Tells the names of the nodes whose ids a table shows, if any of them differ.
+    pub(crate) fn notify_names(&self, context: &Context) {
+        let mut named: Vec<&Member> =
+            self.0.iter().filter(|member| member.name != member.id.to_string()).collect();
+        named.sort_by_key(|member| member.id);
+        if !named.is_empty() {
+            context.environment.notify(format!("names of the nodes: {}", list(named.into_iter())));
+        }
+    }
+
     /// The id of a node, followed by its name if that is different.
     pub(crate) fn shown(&self, id: NodeId) -> String {
         let member = self.0.iter().find(|member| member.id == id);

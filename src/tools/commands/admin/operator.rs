@@ -11,6 +11,7 @@ use quorate_base::types::operator::Goal;
 use quorate_base::types::overview::{Arrangement, OperatorOverview, Overview};
 
 use crate::commands::admin::access;
+use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::table;
@@ -64,6 +65,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
     if overview.paused {
         context.environment.notify("placement is paused");
     }
+    Nodes::listed(&overview).notify_names(context);
     context.environment.print(format!("{table}\n"))
 }
 

@@ -71,6 +71,7 @@ async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> {
     if context.is_json() {
         return context.print_json(status_json(&overview, events));
     }
+    Nodes::listed(&overview).notify_names(context);
     let mut lines = status_lines(&overview);
     if !events.is_empty() {
         lines.push(String::new());

@@ -305,7 +305,8 @@ pub async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Deleting a key that does not exist succeeds. An empty --prefix, or an empty --start without --end,
-is refused: use --all to delete every key.
+is refused: use --all to delete every key. After the deletion of a range, standard error has the
+last moment at which its keys existed; with -o json, that is the field before.
 
 Example:
   quorate delete greeting
@@ -370,32 +371,52 @@ async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure
         ));
     }
     let kv = args.keyspace.kv(context)?;
-    let (deadline, deleted) = (context.global.timeout.unwrap_or(DELETION_TIMEOUT), Cell::new(0));
+    let (deadline, deleted) = (context.global.timeout.unwrap_or(DELETION_TIMEOUT), Cell::default());
     let deleting = until_interrupted(delete_all(&kv, &range, deadline, &deleted));
-    let progress = || format!("deleted {} so far", counted(deleted.get(), "key"));
+    let progress = || format!("deleted {} so far", counted(deleted.get().keys, "key"));
     let done = with_progress(deleting, progress, context).await;
-    let deleted = deleted.get();
+    let Deleted { keys, before } = deleted.get();
+    if let Some(before) = before.filter(|_| !context.is_json()) {
+        let (date, before) = (before.date(), text::timestamp(before));
+        context
+            .environment
+            .notify(format!("the keys existed until {date}; for 10 minutes, read them with --at {before}"));
+    }
     done.map_err(|failure| {
-        let deleted = counted(deleted, "key");
+        let deleted = counted(keys, "key");
         failure
             .of_several_requests()
             .with_context(format!("after {deleted} were deleted (it is safe to repeat the command)"))
     })?;
-    let line = format!("deleted {deleted}");
-    context.print_result(json!({ "deleted": deleted }), &line)
+    context.print_result(
+        json!({ "deleted": keys, "before": before.map(text::timestamp) }),
+        &format!("deleted {keys}"),
+    )
+}
+
+/// What the steps of a range deletion have done.
+#[derive(Debug, Clone, Copy, Default)]
+struct Deleted {
+    keys: u64,
+    /// The last timestamp at which all of them existed.
+    before: Option<Timestamp>,
 }
 
 async fn delete_all(
     kv: &Kv,
     range: &KeyRange,
     deadline: Duration,
-    deleted: &Cell<u64>,
+    deleted: &Cell<Deleted>,
 ) -> Result<(), Failure> {
     let mut resume = None;
     loop {
         let options = WriteOptions { deadline: Some(deadline), ..WriteOptions::default() };
-        let page = kv.delete_range_on(range.clone(), resume, DELETE_RANGE_KEYS_MAX, options).await?;
-        deleted.set(deleted.get() + u64::from(page.deleted));
+        let (page, version) =
+            kv.delete_range_with_version(range.clone(), resume, DELETE_RANGE_KEYS_MAX, options).await?;
+        let Deleted { keys, before } = deleted.get();
+        // Each shard has its own timestamps, so a later step can have a lower one.
+        let before = before.into_iter().chain(version.0.checked_sub(1).map(Timestamp)).min();
+        deleted.set(Deleted { keys: keys + u64::from(page.deleted), before });
         resume = page.resume;
         if resume.is_none() {
             return Ok(());

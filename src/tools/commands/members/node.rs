@@ -9,12 +9,14 @@ use serde_json::{Value as Json, json};
 
 use quorate_api::wire::request::{NodeStatus, OverviewQuery};
 use quorate_base::types::NodeId;
+use quorate_base::types::inspection::{DiskParts, Inspection};
 use quorate_base::types::node::Member;
 use quorate_base::types::overview::{NodeOverview, Overview};
 use quorate_base::types::report::NodeReport;
 use quorate_client::admin::ClusterStatus;
 
 use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, engines_of};
+use crate::commands::admin::inspections::Inspector;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::{self, table};
@@ -47,7 +49,12 @@ Placement provides these columns. They are empty while it does not answer:
   USED    share of the disk that is used, by other files too
 
 --wide adds the size of the disk, the number of shards with a replica on the node, the labels for
-placement rules, the addresses, and the storage engine.
+placement rules, the addresses, the storage engine, and what the data directory contains:
+  STORED    the files of the engine
+  VERSIONS  recent changes, and the versions that they have replaced; kept for 10 minutes
+  LOG       the write-ahead log
+  RESERVE   empty space for the case of a full disk
+  OTHER     everything else
 
 Example:
   quorate node list
@@ -75,11 +82,16 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
         tokio::join!(admin.cluster(each), admin.overview(OverviewQuery::default(), Some(each)));
     let cluster = cluster?;
     let answering: Vec<&Member> = cluster.nodes.values().map(|status| &status.member).collect();
-    let engines = match args.wide || context.is_json() {
-        true => engines_of(&admin, &answering, each).await,
-        false => BTreeMap::new(),
+    let inspector = Inspector::new(&admin, &cluster, each, context);
+    let (engines, inspections) = if args.wide || context.is_json() {
+        tokio::join!(
+            engines_of(&admin, &answering, each),
+            inspector.inspect_answering(cluster.nodes.keys().copied(), None)
+        )
+    } else {
+        Default::default()
     };
-    let rows = rows(&cluster, overview.as_ref().ok(), &engines);
+    let rows = rows(&cluster, overview.as_ref().ok(), &engines, &inspections);
     if context.is_json() {
         return context.print_json(Json::Array(rows.iter().map(Row::json).collect()));
     }
@@ -100,6 +112,7 @@ struct Row<'a> {
     status: Option<&'a NodeStatus>,
     seen: Option<&'a NodeOverview>,
     engine: Option<&'a str>,
+    parts: Option<DiskParts>,
 }
 
 /// All nodes, sorted by id.
@@ -107,6 +120,7 @@ fn rows<'a>(
     cluster: &'a ClusterStatus,
     overview: Option<&'a Overview>,
     engines: &'a BTreeMap<NodeId, String>,
+    inspections: &BTreeMap<NodeId, Inspection>,
 ) -> Vec<Row<'a>> {
     let answered = cluster.nodes.values();
     let answered = answered.map(|status| (&status.member, Some(status)));
@@ -120,6 +134,7 @@ fn rows<'a>(
         status,
         seen: seen(member.id),
         engine: engines.get(&member.id).map(String::as_str),
+        parts: inspections.get(&member.id).and_then(|inspection| inspection.disk),
     });
     let mut rows: Vec<Row<'_>> = rows.collect();
     rows.sort_by_key(|row| row.member.id);
@@ -196,6 +211,7 @@ impl Row<'_> {
             "replicas": self.seen.map(|seen| seen.replicas),
             "shards_led": self.seen.map(|seen| seen.leaders),
             "engine": self.engine,
+            "data_directory_bytes": self.parts.map(|parts| Json::from_iter(parts.named())),
         })
     }
 }
@@ -204,14 +220,16 @@ impl Row<'_> {
 const COLUMNS: [&str; 8] = ["NODE", "NAME", "STATE", "HEALTH", "DUTY", "LEADERS", "GROUPS", "USED"];
 const WIDE_COLUMNS: [&str; 8] =
     ["DISK", "REPLICAS", "UP", "LABELS", "CLIENTS", "NODES", "INCARNATION", "ENGINE"];
+const PART_COLUMNS: [&str; 5] = ["STORED", "VERSIONS", "LOG", "RESERVE", "OTHER"];
 
 fn shown(rows: &[Row<'_>], is_wide: bool) -> Table {
-    let wide = if is_wide { &WIDE_COLUMNS[..] } else { &[] };
-    let mut table = table(&[&COLUMNS[..], wide].concat());
+    let wide = if is_wide { [&WIDE_COLUMNS[..], &PART_COLUMNS].concat() } else { Vec::new() };
+    let mut table = table(&[&COLUMNS[..], &wide].concat());
     for row in rows {
         let mut cells = Vec::from(row.cells());
         if is_wide {
             cells.extend(row.wide_cells());
+            cells.extend(row.part_cells());
         }
         table.add_row(cells);
     }
@@ -231,6 +249,13 @@ impl Row<'_> {
             count(self.groups()),
             self.used(),
         ]
+    }
+
+    fn part_cells(&self) -> [String; PART_COLUMNS.len()] {
+        match self.parts {
+            Some(parts) => parts.named().map(|(_, bytes)| indicatif::HumanBytes(bytes).to_string()),
+            None => PART_COLUMNS.map(|_| render::NONE.to_owned()),
+        }
     }
 
     fn wide_cells(&self) -> [String; WIDE_COLUMNS.len()] {

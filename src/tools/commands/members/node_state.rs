@@ -227,6 +227,7 @@ async fn set_duties(which: &Several, duty: Duty, context: &Context) -> Result<Ve
     }
     nodes.sort();
     nodes.dedup();
+    members.notify_names(context);
     for (done, &node) in nodes.iter().enumerate() {
         let set = admin.arrange(Arrangement::SetDuty { node, duty }, None).await;
         set.map_err(|error| match done {

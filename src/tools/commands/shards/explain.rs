@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use comfy_table::Table;
-use serde_json::{Value as Json, json};
+use serde_json::{Map, Value as Json, json};
 
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::ShardId;
@@ -14,8 +14,11 @@ use quorate_base::types::read_replicas::ReadReplicas;
 use quorate_base::types::report::ShardReport;
 use quorate_base::types::shard::Replica;
 use quorate_client::Admin;
+use quorate_client::admin::ClusterStatus;
 
+use crate::commands::admin::busiest::{Busiest, listed};
 use crate::commands::admin::cluster::NODE_DEADLINE;
+use crate::commands::admin::inspections::Inspector;
 use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
@@ -29,6 +32,9 @@ Shows the shard's last reported state, its rule, and the goals of placement for 
 first: each goal is reached, in progress, or held back for a reason. LAG is the number of log
 entries that a replica lacks. A replica stays on a node that the rule excludes until there is a
 suitable one; the goal `follow rule` is held back then.
+
+The busiest keys and prefixes come from a sample of the requests of the last seconds, so their
+shares are estimates. Keys that you may not read are left out.
 
 An argument that looks like a shard ID, such as s5, is one unless --key, --base64 or --hex is given.
 
@@ -48,10 +54,34 @@ pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
     let shard = args.target.find(&cluster)?;
     let explained = admin.explain(shard, None).await?;
     let read_replicas = read_replicas(&explained, &admin).await?;
+    let (busiest, nodes) = (busiest_in(&explained, &admin, &cluster, context).await, Nodes::seen(&cluster));
     if context.is_json() {
-        return context.print_json(explained_json(&explained, &read_replicas));
+        let mut object = explained_object(&explained, &read_replicas, &nodes);
+        object.insert("busiest_keys".into(), busiest.keys().iter().map(|share| share.json("key")).collect());
+        object.insert(
+            "busiest_prefixes".into(),
+            busiest.prefixes().iter().map(|share| share.json("prefix")).collect(),
+        );
+        return context.print_json(object);
     }
-    context.environment.print(shown(&explained, &read_replicas, &Nodes::seen(&cluster)))
+    context.environment.print(shown(&explained, &read_replicas, &busiest, &nodes))
+}
+
+/// Followers answer reads too, so all replicas are asked. Errors only hide keys.
+async fn busiest_in(
+    explained: &Explained,
+    admin: &Admin,
+    cluster: &ClusterStatus,
+    context: &Context,
+) -> Busiest {
+    let shard = &explained.shard.shard;
+    if shard.id == ShardId::PLACEMENT {
+        return Busiest::default();
+    }
+    let inspector = Inspector::new(admin, cluster, context.timeout().min(NODE_DEADLINE), context);
+    let inspections =
+        inspector.inspect_answering(shard.replicas.iter().map(|replica| replica.node), Some(shard.id)).await;
+    Busiest::of(inspections.values().flat_map(|inspection| &inspection.shards).map(|(_, sample)| sample))
 }
 
 /// The read replicas of the shard's rule.
@@ -85,7 +115,7 @@ pub(crate) async fn held_back(admin: &Admin, shard: ShardId, deadline: Duration)
     })
 }
 
-fn shown(explained: &Explained, read_replicas: &[ReadReplicas], nodes: &Nodes) -> String {
+fn shown(explained: &Explained, read_replicas: &[ReadReplicas], busiest: &Busiest, nodes: &Nodes) -> String {
     let shard = &explained.shard.shard;
     let (start, end) = render::bounds(&shard.range);
     let mut lines = vec![
@@ -96,6 +126,8 @@ fn shown(explained: &Explained, read_replicas: &[ReadReplicas], nodes: &Nodes) -
         Some(report) => lines.extend(report_lines(explained, report, nodes)),
         None => lines.push("leader  not reported yet".to_owned()),
     }
+    lines.extend(listed(&busiest.keys()).map(|keys| format!("busiest keys: {keys}")));
+    lines.extend(listed(&busiest.prefixes()).map(|prefixes| format!("busiest prefixes: {prefixes}")));
     let rule = &explained.rule;
     let applies_to = match rule.prefix.is_empty() {
         true => String::new(),
@@ -155,7 +187,11 @@ fn replica_table(explained: &Explained, nodes: &Nodes) -> Table {
     table
 }
 
-fn explained_json(explained: &Explained, read_replicas: &[ReadReplicas]) -> Json {
+fn explained_object(
+    explained: &Explained,
+    read_replicas: &[ReadReplicas],
+    nodes: &Nodes,
+) -> Map<String, Json> {
     let shard = &explained.shard.shard;
     let report = explained.shard.report.as_ref();
     let mut object = render::shard_object(shard);
@@ -164,6 +200,7 @@ fn explained_json(explained: &Explained, read_replicas: &[ReadReplicas]) -> Json
         replicas.find(|replica| replica.id == report.leader)
     });
     object.insert("leader".into(), leader.map(|leader| leader.node.0).into());
+    object.insert("leader_name".into(), leader.and_then(|leader| nodes.name(leader.node)).into());
     if let Some(report) = report {
         object.insert("term".into(), report.term.into());
         object.insert("led_for_s".into(), report.led_for.as_secs().into());
@@ -174,7 +211,7 @@ fn explained_json(explained: &Explained, read_replicas: &[ReadReplicas]) -> Json
     }
     let replicas = shard.replicas.iter().map(|replica| {
         let (role, lag) = role(*replica, report);
-        json!({ "replica": replica.id.0, "node": replica.node.0, "role": role, "lag": lag })
+        json!({ "replica": replica.id.0, "node": replica.node.0, "node_name": nodes.name(replica.node), "role": role, "lag": lag })
     });
     object.insert("replicas".into(), replicas.collect::<Vec<Json>>().into());
     let rule = render::rule_object(&explained.rule, read_replicas);
@@ -183,7 +220,7 @@ fn explained_json(explained: &Explained, read_replicas: &[ReadReplicas]) -> Json
     let findings =
         findings.map(|found| json!({ "aim": found.aim, "state": found.state, "text": found.text }));
     object.insert("findings".into(), findings.collect::<Vec<Json>>().into());
-    object.into()
+    object
 }
 
 #[cfg(test)]

@@ -81,13 +81,13 @@ pub async fn run(args: MoveArgs, context: &Context) -> Result<(), Failure> {
     manual_operators::submit(&admin, shard, arrangement, is_requested).await?;
     let mut object = json!({ "shard": shard.to_string(), "from": from.0, "to": to.0 });
     object["moved"] = (!args.no_wait).into();
+    let what = format!("a replica of {shard} from {} to {}", nodes.shown(from), nodes.shown(to));
     if args.no_wait {
-        let line = format!("moving a replica of {shard} from {from} to {to}");
-        return context.print_result(object, &line);
+        return context.print_result(object, &format!("moving {what}"));
     }
     let overview = manual_operators::wait(shard, "move", context).await?;
     check(wanted, before.at, &overview, &admin, context).await?;
-    context.print_result(object, &format!("moved a replica of {shard} from {from} to {to}"))
+    context.print_result(object, &format!("moved {what}"))
 }
 
 /// The state of placement when it knows the shard as the nodes do, or at the time limit.

@@ -47,7 +47,7 @@ pub async fn add(args: AddReplicaArgs, context: &Context) -> Result<(), Failure>
     let progress =
         || format!("waiting for the copy of {shard} on {node}; the shard's leader logs how much it has sent");
     let changed = with_progress(admin.add_replica(shard, node, deadline), progress, context).await?;
-    print(&changed, &format!("added a replica of {shard} on {node}"), context)
+    print(&changed, &format!("added a replica of {shard} on {}", nodes.shown(node)), context)
 }
 
 #[derive(Debug, Args)]

@@ -7,12 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use futures::StreamExt;
-use serde_json::{Value as Json, json};
+use serde_json::{Map, Value as Json, json};
 use tokio::time::Instant;
 
 use quorate_api::error::{Advice, Error};
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::key::{Anchor, KEY_BYTES_MAX};
+use quorate_base::types::report::ShardReport;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{GroupId, Key, KeyRange, NodeId, ShardId};
 use quorate_client::Admin;
@@ -25,7 +26,7 @@ use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::{Progress, Steps};
-use crate::commands::common::render::{bounds, counted, listed, role, shard_object, shortened, table};
+use crate::commands::common::render::{NONE, bounds, counted, listed, role, shard_object, shortened, table};
 use crate::commands::common::text;
 use crate::commands::data::keys::EncodingArgs;
 use crate::commands::shards::key_sample::KeySample;
@@ -98,14 +99,14 @@ pub async fn run(args: ShardArgs, context: &Context) -> Result<(), Failure> {
 #[command(after_help = "\
 Each shard has the keys from START up to, but not including, END; - is the start or the end of the
 key space. The list comes from the nodes: it lacks shards of which no node answers. --wide shows
-whole keys, and the role of each replica.
+whole keys, the role of each replica, and the size and load that placement knows.
 
 Example:
   quorate shard list
   quorate shard list --sort load
   quorate shard list --prefix user/ -o json")]
 struct ListArgs {
-    /// Order of the list; load: the shard with the most operations per second first
+    /// Order of the list; load and size: the shard with the most operations per second or bytes first
     #[arg(long, value_enum, default_value_t)]
     sort: Order,
     /// Only shards that may contain keys with this prefix
@@ -123,13 +124,24 @@ enum Order {
     #[default]
     Key,
     Load,
+    Size,
 }
 
-/// Operations per second of each shard, as its leader has reported them.
-async fn loads(context: &Context) -> Result<BTreeMap<ShardId, u64>, Failure> {
-    let overview = context.admin()?.overview(OverviewQuery { shards: true }, None).await?;
-    let reports = overview.shards.into_iter().filter_map(|shard| shard.report);
-    Ok(reports.map(|report| (report.shard, report.load.operations)).collect())
+/// The last reports of the shards, if the list needs them. A wide list does without them while placement does not answer.
+async fn reports(
+    args: &ListArgs,
+    context: &Context,
+) -> Result<Option<BTreeMap<ShardId, ShardReport>>, Failure> {
+    let is_optional = args.sort == Order::Key;
+    if is_optional && !args.wide {
+        return Ok(None);
+    }
+    let overview =
+        context.admin()?.overview(OverviewQuery { shards: true }, is_optional.then(|| each(context))).await;
+    let shards = if is_optional { overview.unwrap_or_default().shards } else { overview?.shards };
+    Ok(Some(
+        shards.into_iter().filter_map(|shard| shard.report).map(|report| (report.shard, report)).collect(),
+    ))
 }
 
 async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
@@ -145,29 +157,47 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
         let name = &member.name;
         context.environment.notify(format!("{name}: {error}"));
     }
-    let loads = match args.sort {
-        Order::Key => None,
-        Order::Load => Some(loads(context).await?),
-    };
-    let load = |view: &ShardView| loads.as_ref().map(|loads| loads.get(&view.shard.id).copied().unwrap_or(0));
-    shards.sort_by_key(|view| Reverse(load(view)));
-    if context.is_json() {
-        let shards: Vec<Json> = shards.iter().map(|view| view_json(view, load(view))).collect();
-        return context.print_json(json!({ "shards": shards }));
+    let reports = reports(&args, context).await?;
+    let report = |view: &ShardView| reports.as_ref()?.get(&view.shard.id);
+    let load = |view: &ShardView| report(view).map_or(0, |report| report.load.operations);
+    match args.sort {
+        Order::Key => {}
+        Order::Load => shards.sort_by_key(|view| Reverse(load(view))),
+        Order::Size => shards.sort_by_key(|view| Reverse(report(view).map(|report| report.size.bytes))),
     }
     let nodes = Nodes::seen(&cluster);
+    if context.is_json() {
+        let shards = shards.iter().map(|view| {
+            let mut object = view_object(view, &nodes);
+            if reports.is_some() {
+                let is_known = args.sort == Order::Load || report(view).is_some();
+                object.insert("operations_per_second".into(), is_known.then(|| load(view)).into());
+                object.insert("keys".into(), report(view).map(|report| report.size.keys).into());
+                object.insert("bytes".into(), report(view).map(|report| report.size.bytes).into());
+            }
+            Json::from(object)
+        });
+        return context.print_json(json!({ "shards": shards.collect::<Json>() }));
+    }
+    let (has_load, has_size) = (args.wide || args.sort == Order::Load, args.wide || args.sort == Order::Size);
     let mut columns = vec!["SHARD", "START", "END", "LEADER", "REPLICAS"];
     let has_read_replicas = shards.iter().any(|view| view.shard.read_replicas().next().is_some());
     columns.extend(has_read_replicas.then_some("READ REPLICAS"));
     columns.extend(args.wide.then_some("EPOCH"));
-    columns.extend(loads.is_some().then_some("OPERATIONS/S"));
+    columns.extend(has_load.then_some("OPERATIONS/S"));
+    columns.extend(["KEYS", "SIZE"].into_iter().filter(|_| has_size));
     let mut table = table(&columns);
     for view in &shards {
         let mut cells = row(view, &nodes, args.wide);
         cells.extend(has_read_replicas.then(|| read_replica_cell(view, &cluster, &nodes)));
         cells.extend(args.wide.then(|| format!("{}.{}", view.shard.epoch.bounds, view.shard.epoch.conf)));
-        cells.extend(load(view).map(|operations| operations.to_string()));
+        let is_load_known = args.sort == Order::Load || report(view).is_some();
+        cells.extend(has_load.then(|| if is_load_known { load(view).to_string() } else { NONE.to_owned() }));
+        cells.extend(size_cells(report(view)).into_iter().filter(|_| has_size));
         table.add_row(cells);
+    }
+    if !args.wide {
+        nodes.notify_names(context);
     }
     context.environment.print(format!("{table}\n"))
 }
@@ -191,6 +221,13 @@ fn row(view: &ShardView, nodes: &Nodes, is_wide: bool) -> Vec<String> {
     ]
 }
 
+fn size_cells(report: Option<&ShardReport>) -> [String; 2] {
+    match report {
+        Some(report) => [report.size.keys.to_string(), indicatif::HumanBytes(report.size.bytes).to_string()],
+        None => [NONE, NONE].map(str::to_owned),
+    }
+}
+
 fn read_replica_cell(view: &ShardView, cluster: &ClusterStatus, nodes: &Nodes) -> String {
     let status_on =
         |node| cluster.nodes.get(&node)?.groups.iter().find(|it| it.group == view.shard.id.group());
@@ -211,22 +248,21 @@ fn read_replica_cell(view: &ShardView, cluster: &ClusterStatus, nodes: &Nodes) -
     listed(texts, ", ")
 }
 
-fn view_json(view: &ShardView, load: Option<u64>) -> Json {
+fn view_object(view: &ShardView, nodes: &Nodes) -> Map<String, Json> {
     let mut object = shard_object(&view.shard);
     let replicas = view.replicas.iter().map(|seen| {
         json!({
             "replica": seen.replica.id.0,
             "node": seen.replica.node.0,
+            "node_name": nodes.name(seen.replica.node),
             "role": seen.role.as_deref().map(|reported| role(seen.replica.id, reported)),
         })
     });
     let leader = view.leader.map(|leader| leader.0);
     object.insert("leader".into(), leader.into());
+    object.insert("leader_name".into(), view.leader.and_then(|leader| nodes.name(leader)).into());
     object.insert("replicas".into(), replicas.collect::<Vec<Json>>().into());
-    if let Some(operations) = load {
-        object.insert("operations_per_second".into(), operations.into());
-    }
-    object.into()
+    object
 }
 
 #[derive(Debug, Args)]
@@ -470,7 +506,8 @@ async fn transfer_leader(args: TransferLeaderArgs, context: &Context) -> Result<
         Some(word) => Some(Nodes::ask(&admin, context).await?.find(&word, by)?),
         None => None,
     };
-    let before = admin.cluster(each(context)).await?.leader_of(group);
+    let cluster = admin.cluster(each(context)).await?;
+    let (before, nodes) = (cluster.leader_of(group), Nodes::seen(&cluster));
     if to.is_none() || to != before {
         admin.transfer_leader(group, to, None).await?;
     }
@@ -479,8 +516,9 @@ async fn transfer_leader(args: TransferLeaderArgs, context: &Context) -> Result<
         "group": group.to_string(),
         "to": to.map(|node| node.0),
         "leader": leader.0,
+        "leader_name": nodes.name(leader),
     });
-    context.print_result(object, &format!("{leader} leads {group}"))
+    context.print_result(object, &format!("{} leads {group}", nodes.shown(leader)))
 }
 
 /// Waits until `to` leads or, without `to`, until the leader changes. The old leader only starts the

@@ -497,3 +497,101 @@ class RemoveNode(_message.Message):
 class ArrangeResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class InspectRequest(_message.Message):
+    __slots__ = ("cluster_id", "node", "shard")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: bytes
+    node: int
+    shard: int
+    def __init__(self, cluster_id: _Optional[bytes] = ..., node: _Optional[int] = ..., shard: _Optional[int] = ...) -> None: ...
+
+class DiskParts(_message.Message):
+    __slots__ = ("engine_bytes", "versions_bytes", "log_bytes", "reserve_bytes", "other_bytes")
+    ENGINE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    VERSIONS_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LOG_BYTES_FIELD_NUMBER: _ClassVar[int]
+    RESERVE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    OTHER_BYTES_FIELD_NUMBER: _ClassVar[int]
+    engine_bytes: int
+    versions_bytes: int
+    log_bytes: int
+    reserve_bytes: int
+    other_bytes: int
+    def __init__(self, engine_bytes: _Optional[int] = ..., versions_bytes: _Optional[int] = ..., log_bytes: _Optional[int] = ..., reserve_bytes: _Optional[int] = ..., other_bytes: _Optional[int] = ...) -> None: ...
+
+class SampledKey(_message.Message):
+    __slots__ = ("keyspace", "key")
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    keyspace: str
+    key: bytes
+    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ...) -> None: ...
+
+class KeySample(_message.Message):
+    __slots__ = ("shard", "operations", "bytes", "size", "keys")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    OPERATIONS_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    operations: int
+    bytes: int
+    size: int
+    keys: _containers.RepeatedCompositeFieldContainer[SampledKey]
+    def __init__(self, shard: _Optional[int] = ..., operations: _Optional[int] = ..., bytes: _Optional[int] = ..., size: _Optional[int] = ..., keys: _Optional[_Iterable[_Union[SampledKey, _Mapping]]] = ...) -> None: ...
+
+class SlowedCaller(_message.Message):
+    __slots__ = ("name", "limited", "refused")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    LIMITED_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    limited: int
+    refused: int
+    def __init__(self, name: _Optional[str] = ..., limited: _Optional[int] = ..., refused: _Optional[int] = ...) -> None: ...
+
+class InspectResponse(_message.Message):
+    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms")
+    REPORT_FIELD_NUMBER: _ClassVar[int]
+    DISK_FIELD_NUMBER: _ClassVar[int]
+    REFUSES_PUTS_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_HELD_MS_FIELD_NUMBER: _ClassVar[int]
+    READ_TIME_US_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_AHEAD_MS_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_LEFT_S_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    STANDBY_BEHIND_MS_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_LACKING_REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    CONDITIONAL_WRITES_FIELD_NUMBER: _ClassVar[int]
+    FAILED_CONDITIONS_FIELD_NUMBER: _ClassVar[int]
+    DISK_READS_FIELD_NUMBER: _ClassVar[int]
+    PROCESSOR_PERIODS_FIELD_NUMBER: _ClassVar[int]
+    THROTTLED_PERIODS_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    FAILED_CONDITION_KEYS_FIELD_NUMBER: _ClassVar[int]
+    SLOWED_CALLERS_FIELD_NUMBER: _ClassVar[int]
+    SYNC_UNDER_WAY_MS_FIELD_NUMBER: _ClassVar[int]
+    report: NodeReport
+    disk: DiskParts
+    refuses_puts: bool
+    history_held_ms: int
+    read_time_us: int
+    clock_ahead_ms: int
+    certificate_left_s: int
+    backup_age_ms: int
+    standby_behind_ms: int
+    groups_lacking_replicas: int
+    conditional_writes: int
+    failed_conditions: int
+    disk_reads: int
+    processor_periods: int
+    throttled_periods: int
+    shards: _containers.RepeatedCompositeFieldContainer[KeySample]
+    failed_condition_keys: KeySample
+    slowed_callers: _containers.RepeatedCompositeFieldContainer[SlowedCaller]
+    sync_under_way_ms: int
+    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ...) -> None: ...

@@ -45,6 +45,11 @@ class AdministrationStub(object):
                 request_serializer=quorate_dot_v1_dot_admin__pb2.ListAccessRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_admin__pb2.ListAccessResponse.FromString,
                 )
+        self.Inspect = channel.unary_unary(
+                '/quorate.v1.Administration/Inspect',
+                request_serializer=quorate_dot_v1_dot_admin__pb2.InspectRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_admin__pb2.InspectResponse.FromString,
+                )
 
 
 class AdministrationServicer(object):
@@ -95,6 +100,14 @@ class AdministrationServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Inspect(self, request, context):
+        """Returns what a node has measured: its busiest keys, the parts of its disk, and the other evidence of `quorate doctor`.
+        Works without a majority.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdministrationServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -127,6 +140,11 @@ def add_AdministrationServicer_to_server(servicer, server):
                     servicer.ListAccess,
                     request_deserializer=quorate_dot_v1_dot_admin__pb2.ListAccessRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_admin__pb2.ListAccessResponse.SerializeToString,
+            ),
+            'Inspect': grpc.unary_unary_rpc_method_handler(
+                    servicer.Inspect,
+                    request_deserializer=quorate_dot_v1_dot_admin__pb2.InspectRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_admin__pb2.InspectResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -238,5 +256,22 @@ class Administration(object):
         return grpc.experimental.unary_unary(request, target, '/quorate.v1.Administration/ListAccess',
             quorate_dot_v1_dot_admin__pb2.ListAccessRequest.SerializeToString,
             quorate_dot_v1_dot_admin__pb2.ListAccessResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Inspect(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorate.v1.Administration/Inspect',
+            quorate_dot_v1_dot_admin__pb2.InspectRequest.SerializeToString,
+            quorate_dot_v1_dot_admin__pb2.InspectResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -6,6 +6,8 @@ use quorate_api::etcd::check;
 use quorate_api::etcd::rights::Need;
 use quorate_api::wire::convert::etcd::{error_status, refusal_status};
 use quorate_api::wire::proto::etcd::kv_server::Kv;
+use quorate_api::wire::proto::etcd::request_op::Request as Operation;
+use quorate_api::wire::proto::etcd::response_op::Response as Answer;
 use quorate_api::wire::proto::etcd::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, TxnRequest, TxnResponse,
@@ -44,6 +46,8 @@ impl Kv for EtcdService {
             return refused(refusal);
         }
         let response = self.command(&request, EtcdCommand::delete_range(request.get_ref().clone())).await?;
+        let revision = response.header.map_or(0, |header| header.revision);
+        self.api.log_deletion(&caller_of(&request), request.get_ref(), response.deleted, revision);
         let header = self.api.header(response.header);
         Ok(Response::new(DeleteRangeResponse { header, ..response }))
     }
@@ -53,6 +57,11 @@ impl Kv for EtcdService {
             return refused(refusal);
         }
         let response = self.command(&request, EtcdCommand::txn(request.get_ref().clone())).await?;
+        self.api.count_comparisons(request.get_ref(), response.succeeded);
+        for (delete, deleted) in range_deletions(request.get_ref(), &response) {
+            let revision = response.header.map_or(0, |header| header.revision);
+            self.api.log_deletion(&caller_of(&request), delete, deleted, revision);
+        }
         let header = self.api.header(response.header);
         Ok(Response::new(TxnResponse { header, ..response }))
     }
@@ -68,4 +77,24 @@ impl Kv for EtcdService {
         }
         Ok(Response::new(CompactionResponse { header: self.api.header(response.header) }))
     }
+}
+
+/// The deletions of ranges that a transaction has made, each with the number of its keys.
+fn range_deletions<'a>(txn: &'a TxnRequest, response: &TxnResponse) -> Vec<(&'a DeleteRangeRequest, i64)> {
+    let operations = if response.succeeded { &txn.success } else { &txn.failure };
+    let mut deletions = Vec::new();
+    for (operation, result) in operations.iter().zip(&response.responses) {
+        match (&operation.request, &result.response) {
+            (Some(Operation::RequestDeleteRange(delete)), Some(Answer::ResponseDeleteRange(done)))
+                if !delete.range_end.is_empty() =>
+            {
+                deletions.push((delete, done.deleted));
+            }
+            (Some(Operation::RequestTxn(inner)), Some(Answer::ResponseTxn(done))) => {
+                deletions.extend(range_deletions(inner, done));
+            }
+            _ => {}
+        }
+    }
+    deletions
 }

@@ -17,11 +17,11 @@ const LEARNER: &str = "learner";
 /// Further groups in a message are only counted.
 const GROUPS_NAMED_MAX: usize = 10;
 
-pub(super) type Groups = BTreeMap<GroupId, GroupView>;
+pub(crate) type Groups = BTreeMap<GroupId, GroupView>;
 
 /// The leader of a group, as seen from outside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Leadership {
+pub(crate) enum Leadership {
     /// The node and a majority report that it leads, or the group has answered a request.
     Confirmed(NodeId),
     /// Replicas report this leader, but they are too few, or the leader is not among them.
@@ -32,19 +32,19 @@ pub(super) enum Leadership {
 
 /// The state of one group, combined from the reports of all nodes.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct GroupView {
-    pub(super) leadership: Leadership,
-    pub(super) term: u64,
+pub(crate) struct GroupView {
+    pub(crate) leadership: Leadership,
+    pub(crate) term: u64,
     /// The highest log index of all replicas. Lag is relative to it.
-    pub(super) last_index: u64,
+    pub(crate) last_index: u64,
     /// The newest description. `None` for placement, and for a shard that the caller may not see.
-    pub(super) shard: Option<ShardDescriptor>,
-    pub(super) replicas: Vec<(NodeId, GroupStatus)>,
+    pub(crate) shard: Option<ShardDescriptor>,
+    pub(crate) replicas: Vec<(NodeId, GroupStatus)>,
 }
 
 impl GroupView {
     /// A group that no node has reported.
-    pub(super) fn unreported(shard: Option<ShardDescriptor>) -> GroupView {
+    pub(crate) fn unreported(shard: Option<ShardDescriptor>) -> GroupView {
         GroupView { leadership: Leadership::None, term: 0, last_index: 0, shard, replicas: Vec::new() }
     }
 
@@ -58,7 +58,7 @@ impl GroupView {
         GroupView { leadership: view.reported_leadership(cluster), ..view }
     }
 
-    pub(super) fn leader(&self) -> Option<NodeId> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         match self.leadership {
             Leadership::Confirmed(node) | Leadership::Reported(node) => Some(node),
             Leadership::None => None,
@@ -66,18 +66,18 @@ impl GroupView {
     }
 
     /// A key in the shard. A successful read of it proves that there is a leader.
-    pub(super) fn probe_key(&self) -> Option<Key> {
+    pub(crate) fn probe_key(&self) -> Option<Key> {
         let start = self.shard.as_ref()?.range.start.clone();
         Some(if start.is_empty() { Key::from_static(&[0]) } else { start })
     }
 
     /// Whether none of the nodes that have reported a replica is ready.
-    pub(super) fn has_no_ready_node(&self, cluster: &ClusterStatus) -> bool {
+    pub(crate) fn has_no_ready_node(&self, cluster: &ClusterStatus) -> bool {
         !self.replicas.iter().any(|(node, _)| cluster.nodes.get(node).is_some_and(|status| status.ready))
     }
 
     /// Whether too few replicas are left without the nodes that do not answer.
-    pub(super) fn lacks_majority(&self, cluster: &ClusterStatus) -> bool {
+    pub(crate) fn lacks_majority(&self, cluster: &ClusterStatus) -> bool {
         let (answering, silent) = (self.voters().count(), self.silent_replicas(cluster));
         match self.shard {
             Some(_) => silent > 0 && answering <= silent,
@@ -118,7 +118,7 @@ impl GroupView {
 }
 
 /// The groups that the nodes have reported.
-pub(super) fn view_groups(cluster: &ClusterStatus) -> Groups {
+pub(crate) fn view_groups(cluster: &ClusterStatus) -> Groups {
     let mut reports: BTreeMap<GroupId, Vec<(NodeId, GroupStatus)>> = BTreeMap::new();
     for (node, status) in &cluster.nodes {
         for group in &status.groups {
@@ -129,7 +129,7 @@ pub(super) fn view_groups(cluster: &ClusterStatus) -> Groups {
 }
 
 /// Whether a group may have all its replicas on nodes that do not answer.
-pub(super) fn may_be_incomplete(cluster: &ClusterStatus, groups: &Groups) -> bool {
+pub(crate) fn may_be_incomplete(cluster: &ClusterStatus, groups: &Groups) -> bool {
     let has_all_keys = || {
         let mut next = Some(Key::new());
         for view in cluster.shards() {
@@ -145,7 +145,7 @@ pub(super) fn may_be_incomplete(cluster: &ClusterStatus, groups: &Groups) -> boo
 }
 
 /// Why the cluster is unhealthy, or `None` if every group has a leader.
-pub(super) fn leaderless(groups: &Groups) -> Option<String> {
+pub(crate) fn leaderless(groups: &Groups) -> Option<String> {
     if groups.is_empty() {
         return Some("the cluster has no groups yet: it is still forming".to_string());
     }
@@ -155,13 +155,13 @@ pub(super) fn leaderless(groups: &Groups) -> Option<String> {
 }
 
 /// The groups that have no leader, and cannot elect one without the nodes that do not answer.
-pub(super) fn without_majority(cluster: &ClusterStatus, groups: &Groups) -> Vec<String> {
+pub(crate) fn without_majority(cluster: &ClusterStatus, groups: &Groups) -> Vec<String> {
     let lost = groups.iter().filter(|(_, view)| view.leader().is_none() && view.lacks_majority(cluster));
     lost.map(|(group, _)| group.to_string()).collect()
 }
 
 /// The nodes that do not answer and the consequence, if a group has no leader.
-pub(super) fn outage(cluster: &ClusterStatus, groups: &Groups) -> Option<String> {
+pub(crate) fn outage(cluster: &ClusterStatus, groups: &Groups) -> Option<String> {
     if cluster.silent.is_empty() || leaderless(groups).is_none() {
         return None;
     }
@@ -179,7 +179,7 @@ pub(super) fn outage(cluster: &ClusterStatus, groups: &Groups) -> Option<String>
 }
 
 /// A warning about the groups with two voters, which are less available than those with one.
-pub(super) fn two_voters(cluster: &ClusterStatus, groups: &Groups) -> Option<String> {
+pub(crate) fn two_voters(cluster: &ClusterStatus, groups: &Groups) -> Option<String> {
     let has_two = |view: &GroupView| match &view.shard {
         Some(shard) => shard.voting_replicas().count() == 2,
         None => view.voters().count() == 2 && cluster.silent.is_empty(),
@@ -195,7 +195,8 @@ pub(super) fn two_voters(cluster: &ClusterStatus, groups: &Groups) -> Option<Str
     })
 }
 
-fn named(mut groups: Vec<String>) -> String {
+/// A list of groups for a message.
+pub(crate) fn named(mut groups: Vec<String>) -> String {
     if groups.len() > GROUPS_NAMED_MAX {
         let more = groups.split_off(GROUPS_NAMED_MAX).len();
         groups.push(format!("and {more} more"));

@@ -25,7 +25,7 @@ use crate::commands::common::failure::Failure;
 const READS_MAX: usize = 256;
 
 /// The nodes and their groups. Each request has the time limit `each`.
-pub(super) async fn survey(
+pub(crate) async fn survey(
     admin: &Admin,
     each: Duration,
     context: &Context,
@@ -46,6 +46,16 @@ pub(super) async fn survey(
         }
     }
     Ok((cluster, groups))
+}
+
+/// The endpoints that have answered, or else the addresses of the nodes that have.
+pub(crate) fn answering_addresses(cluster: &ClusterStatus, context: &Context) -> Vec<String> {
+    let mut addresses = context.endpoints();
+    addresses.retain(|address| !cluster.unreachable.contains_key(address));
+    if addresses.is_empty() {
+        addresses.extend(cluster.nodes.values().map(|status| status.member.client_address.clone()));
+    }
+    addresses
 }
 
 fn is_in_doubt(view: &GroupView) -> bool {
@@ -82,11 +92,7 @@ struct Prober<'a> {
 
 impl<'a> Prober<'a> {
     fn new(cluster: &'a ClusterStatus, each: Duration, context: &Context) -> Result<Prober<'a>, Failure> {
-        let mut addresses = context.endpoints();
-        addresses.retain(|address| !cluster.unreachable.contains_key(address));
-        if addresses.is_empty() {
-            addresses.extend(cluster.nodes.values().map(|status| status.member.client_address.clone()));
-        }
+        let addresses = answering_addresses(cluster, context);
         let status = cluster.nodes.values().next().expect("a status has at least one node");
         Ok(Prober { cluster, sender: context.sender_of(status.cluster, addresses)?, each })
     }

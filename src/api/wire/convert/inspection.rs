@@ -1,0 +1,137 @@
+//! Converts the messages of `Administration.Inspect`. Pure.
+
+use std::time::Duration;
+
+use quorate_base::types::inspection::{
+    DiskParts, Inspection, InspectionQuery, KeySample, NodeTotals, SampledKey, SlowedCaller,
+};
+use quorate_base::types::report::Load;
+use quorate_base::types::{ClusterId, ShardId};
+
+use crate::error::{Error, Result};
+use crate::wire::convert::admin::{node_report_of, node_report_out};
+use crate::wire::convert::kv::ForCluster;
+use crate::wire::convert::{cluster_bytes, cluster_of, node_of};
+use crate::wire::proto::v1;
+
+pub fn query_out(query: InspectionQuery, cluster: Option<ClusterId>) -> v1::InspectRequest {
+    v1::InspectRequest {
+        cluster_id: cluster_bytes(cluster),
+        node: query.node.map_or(0, |node| node.0),
+        shard: query.shard.map_or(0, |shard| shard.0),
+    }
+}
+
+pub fn query_of(request: v1::InspectRequest) -> Result<ForCluster<InspectionQuery>> {
+    let shard = (request.shard != 0).then_some(ShardId(request.shard));
+    Ok((InspectionQuery::new(node_of(request.node), shard), cluster_of(&request.cluster_id)?))
+}
+
+pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
+    let millis = |time: Option<Duration>| time.map(|time| time.as_millis() as u64);
+    let shards = inspection.shards.into_iter();
+    let callers = inspection.slowed_callers.into_iter();
+    let caller_out =
+        |it: SlowedCaller| v1::SlowedCaller { name: it.name, limited: it.limited, refused: it.refused };
+    v1::InspectResponse {
+        report: inspection.report.map(node_report_out),
+        disk: inspection.disk.map(disk_out),
+        refuses_puts: inspection.refuses_puts,
+        history_held_ms: millis(inspection.history_held),
+        sync_under_way_ms: millis(inspection.sync_under_way),
+        read_time_us: inspection.read_time.map(|time| time.as_micros() as u64),
+        clock_ahead_ms: inspection.clock_ahead_ms,
+        certificate_left_s: inspection.certificate_left_s,
+        backup_age_ms: millis(inspection.backup_age),
+        standby_behind_ms: millis(inspection.standby_behind),
+        groups_lacking_replicas: inspection.groups_lacking_replicas,
+        conditional_writes: inspection.totals.conditional_writes,
+        failed_conditions: inspection.totals.failed_conditions,
+        disk_reads: inspection.totals.disk_reads,
+        processor_periods: inspection.totals.processor_periods,
+        throttled_periods: inspection.totals.throttled_periods,
+        shards: shards
+            .map(|(shard, sample)| v1::KeySample { shard: shard.0, ..sample_out(sample) })
+            .collect(),
+        failed_condition_keys: Some(sample_out(inspection.failed_conditions)),
+        slowed_callers: callers.map(caller_out).collect(),
+    }
+}
+
+pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
+    let mut inspection = Inspection::default();
+    inspection.totals = totals_in(&message);
+    inspection.report = message.report.map(node_report_of).transpose()?;
+    inspection.disk = message.disk.map(disk_of);
+    inspection.refuses_puts = message.refuses_puts;
+    inspection.history_held = message.history_held_ms.map(Duration::from_millis);
+    inspection.sync_under_way = message.sync_under_way_ms.map(Duration::from_millis);
+    inspection.read_time = message.read_time_us.map(Duration::from_micros);
+    inspection.clock_ahead_ms = message.clock_ahead_ms;
+    inspection.certificate_left_s = message.certificate_left_s;
+    inspection.backup_age = message.backup_age_ms.map(Duration::from_millis);
+    inspection.standby_behind = message.standby_behind_ms.map(Duration::from_millis);
+    inspection.groups_lacking_replicas = message.groups_lacking_replicas;
+    let shards = message.shards.into_iter().map(|sample| Ok((ShardId(sample.shard), sample_of(sample)?)));
+    inspection.shards = shards.collect::<Result<_>>()?;
+    inspection.failed_conditions = sample_of(message.failed_condition_keys.unwrap_or_default())?;
+    inspection.slowed_callers = message.slowed_callers.into_iter().map(caller_of).collect();
+    Ok(inspection)
+}
+
+pub(super) fn disk_out(disk: DiskParts) -> v1::DiskParts {
+    v1::DiskParts {
+        engine_bytes: disk.engine,
+        versions_bytes: disk.versions,
+        log_bytes: disk.log,
+        reserve_bytes: disk.reserve,
+        other_bytes: disk.other,
+    }
+}
+
+pub(super) fn disk_of(message: v1::DiskParts) -> DiskParts {
+    let mut disk = DiskParts::default();
+    disk.engine = message.engine_bytes;
+    disk.versions = message.versions_bytes;
+    disk.log = message.log_bytes;
+    disk.reserve = message.reserve_bytes;
+    disk.other = message.other_bytes;
+    disk
+}
+
+fn totals_in(message: &v1::InspectResponse) -> NodeTotals {
+    let mut totals = NodeTotals::default();
+    totals.conditional_writes = message.conditional_writes;
+    totals.failed_conditions = message.failed_conditions;
+    totals.disk_reads = message.disk_reads;
+    totals.processor_periods = message.processor_periods;
+    totals.throttled_periods = message.throttled_periods;
+    totals
+}
+
+fn caller_of(message: v1::SlowedCaller) -> SlowedCaller {
+    let mut caller = SlowedCaller::default();
+    (caller.name, caller.limited, caller.refused) = (message.name, message.limited, message.refused);
+    caller
+}
+
+fn sample_out(sample: KeySample) -> v1::KeySample {
+    let key_out = |it: SampledKey| v1::SampledKey { keyspace: it.keyspace.unwrap_or_default(), key: it.key };
+    v1::KeySample {
+        shard: 0,
+        operations: sample.load.operations,
+        bytes: sample.load.bytes,
+        size: sample.size,
+        keys: sample.keys.into_iter().map(key_out).collect(),
+    }
+}
+
+fn sample_of(message: v1::KeySample) -> Result<KeySample> {
+    if message.keys.len() > message.size as usize {
+        return Err(Error::invalid("size", "must count all keys of the sample"));
+    }
+    let key_of =
+        |it: v1::SampledKey| SampledKey::new(Some(it.keyspace).filter(|name| !name.is_empty()), it.key);
+    let load = Load { operations: message.operations, bytes: message.bytes };
+    Ok(KeySample::new(load, message.size, message.keys.into_iter().map(key_of).collect()))
+}

@@ -1,0 +1,143 @@
+//! What a node tells about itself when an administrator searches for the cause of a problem. Pure.
+
+use std::time::Duration;
+
+use crate::types::id::{NodeId, ShardId};
+use crate::types::key::Key;
+use crate::types::report::{Load, NodeReport};
+
+/// Selects what to inspect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct InspectionQuery {
+    /// `None`: the node that receives the request.
+    pub node: Option<NodeId>,
+    /// The only shard whose keys are wanted. `None`: the busiest ones of the node.
+    pub shard: Option<ShardId>,
+}
+
+impl InspectionQuery {
+    pub fn new(node: Option<NodeId>, shard: Option<ShardId>) -> InspectionQuery {
+        InspectionQuery { node, shard }
+    }
+}
+
+/// The measurements of one node.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Inspection {
+    /// What it has last measured for placement. `None` just after its start.
+    pub report: Option<NodeReport>,
+    /// `None` just after its start.
+    pub disk: Option<DiskParts>,
+    /// Whether it has too little disk space for puts.
+    pub refuses_puts: bool,
+    /// The age of the oldest history that one of its shards keeps for a backup, an export or a standby.
+    pub history_held: Option<Duration>,
+    /// How long the sync of its log that is in progress has taken so far.
+    pub sync_under_way: Option<Duration>,
+    /// The mean time of a read of the engine, if reads often wait for the disk.
+    pub read_time: Option<Duration>,
+    /// How far its clock is ahead of most clocks. `None`: not measured.
+    pub clock_ahead_ms: Option<i64>,
+    /// The time until its certificate or its CA expires, if that is soon. Negative afterwards.
+    pub certificate_left_s: Option<i64>,
+    /// The age of the last complete backup that it knows.
+    pub backup_age: Option<Duration>,
+    /// How far the cluster is behind its source, if it is a standby with a complete copy.
+    pub standby_behind: Option<Duration>,
+    /// Groups with fewer working voters than their rule requires. 0 unless the node leads placement.
+    pub groups_lacking_replicas: u64,
+    pub totals: NodeTotals,
+    /// The requests to its replicas, the busiest shard first.
+    pub shards: Vec<(ShardId, KeySample)>,
+    /// The keys whose conditions have failed in writes of its clients.
+    pub failed_conditions: KeySample,
+    /// The callers that it has held back in the last minute.
+    pub slowed_callers: Vec<SlowedCaller>,
+}
+
+/// Counts since the start of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct NodeTotals {
+    /// Writes of its clients that had conditions.
+    pub conditional_writes: u64,
+    /// Those of them that changed nothing because of a condition.
+    pub failed_conditions: u64,
+    /// Keys that were read on threads of their own, because the disk was slow.
+    pub disk_reads: u64,
+    /// The periods in which its container has used processors under a limit.
+    pub processor_periods: u64,
+    /// Those of them in which it had to wait because of the limit.
+    pub throttled_periods: u64,
+}
+
+/// The allocated bytes in a data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct DiskParts {
+    /// sled or fjall.
+    pub engine: u64,
+    /// The files of the buffer: recent changes, and the versions that they have replaced.
+    pub versions: u64,
+    /// The write-ahead log.
+    pub log: u64,
+    /// Empty space that the node has allocated for the case of a full disk.
+    pub reserve: u64,
+    /// Everything else, such as the data of a former node.
+    pub other: u64,
+}
+
+impl DiskParts {
+    /// The parts with their names in metrics and JSON.
+    pub fn named(&self) -> [(&'static str, u64); 5] {
+        let DiskParts { engine, versions, log, reserve, other } = *self;
+        [("engine", engine), ("versions", versions), ("log", log), ("reserve", reserve), ("other", other)]
+    }
+}
+
+/// The keys of randomly selected requests of the last seconds.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct KeySample {
+    /// The rate of all these requests.
+    pub load: Load,
+    /// The number of selected requests. It includes those whose keys are left out.
+    pub size: u32,
+    /// Without internal keys, and without those that the caller may not read.
+    pub keys: Vec<SampledKey>,
+}
+
+impl KeySample {
+    pub fn new(load: Load, size: u32, keys: Vec<SampledKey>) -> KeySample {
+        KeySample { load, size, keys }
+    }
+}
+
+/// A key as its users write it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct SampledKey {
+    /// Set for a keyspace in which this key differs from the stored one: a hash keyspace, or one for etcd clients.
+    pub keyspace: Option<String>,
+    pub key: Key,
+}
+
+impl SampledKey {
+    pub fn new(keyspace: Option<String>, key: Key) -> SampledKey {
+        SampledKey { keyspace, key }
+    }
+}
+
+/// A caller whose requests a node has delayed or refused.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct SlowedCaller {
+    /// Such as `user ann` or `address 10.0.0.7`. Empty if other nodes have forwarded all its requests.
+    pub name: String,
+    /// Its requests that have waited or were refused because of the limit of its user.
+    pub limited: u64,
+    /// Its requests that were refused because it has too many at once.
+    pub refused: u64,
+}

@@ -1,0 +1,131 @@
+//! The rules for disks that fill, and for keyspaces that near their limit. Pure.
+
+use std::time::Duration;
+
+use quorate_base::types::inspection::{DiskParts, Inspection};
+use quorate_base::types::limits::KeyspaceUsage;
+use quorate_base::types::{NodeId, ShardId};
+
+use crate::commands::admin::busiest::listed;
+use crate::commands::doctor::finding::{Finding, Kind, bytes, percent, rough};
+use crate::commands::doctor::observations::Observations;
+
+/// As in the alert `QuorateDiskFullSoon`.
+const FORECAST_MAX: Duration = Duration::from_secs(4 * 86_400);
+/// Replaced versions are kept for this time, so a rate of writes fills the disk only if it does so sooner.
+const HISTORY: Duration = Duration::from_secs(600);
+/// The files of the buffer come and go in steps that are smaller than this.
+const GROWTH_BYTES_MIN: u64 = 32 * 1024 * 1024;
+/// An engine needs less than this multiple of the keys and values that it stores.
+const ENGINE_FACTOR_MAX: u64 = 8;
+const KEYSPACE_PERCENT_MAX: u64 = 90;
+
+pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
+    let disks = seen.nodes().into_iter().filter_map(|node| disk(seen, node));
+    let usage = seen.placement().into_iter().flat_map(|placement| &placement.usage);
+    disks.chain(usage.filter_map(keyspace)).collect()
+}
+
+fn disk(seen: &Observations, node: NodeId) -> Option<Finding> {
+    let (inspection, name) = (seen.inspections().get(&node).copied(), seen.name(node));
+    let report = *seen.reports().get(&node).filter(|report| report.capacity_bytes > 0)?;
+    let used = percent(report.used_bytes, report.capacity_bytes);
+    let free_bytes = report.capacity_bytes.saturating_sub(report.used_bytes);
+    let (kind, summary) = match full_in(seen, node, free_bytes) {
+        _ if inspection.is_some_and(|it| it.refuses_puts) => {
+            (Kind::DiskFull, format!("The disk of {name} is full, so the node refuses puts."))
+        }
+        Some(time) => (
+            Kind::DiskFilling,
+            format!("At the present rate, the disk of {name} is full in {}.", rough(time)),
+        ),
+        None if used >= seen.policy.full_percent => (
+            Kind::DiskFilling,
+            format!("The disk of {name} is {used} % full, so the node gets no further replicas."),
+        ),
+        None => return None,
+    };
+    let mut evidence = format!("{} of {} are free.", bytes(free_bytes), bytes(report.capacity_bytes));
+    let mut next_step = "Enlarge the disk, or add a node.".to_owned();
+    if let Some((inspection, parts)) = inspection.and_then(|it| Some((it, it.disk?))) {
+        let current = seen.placement().and_then(|it| Some(it.overview.shares().get(&node)?.bytes));
+        evidence += &content(&parts, report.used_bytes);
+        evidence
+            .extend(current.map(|current| format!(" Its current keys and values have {}.", bytes(current))));
+        if foreign_bytes(&parts, report.used_bytes) > report.used_bytes / 2 {
+            next_step = "Remove files of other programs, enlarge the disk, or add a node.".to_owned();
+        } else if has_mostly_old_versions(&parts, current) {
+            evidence += &source_of_versions(seen, node, inspection);
+            next_step = "Overwritten and deleted values are kept for 10 minutes. Write fewer bytes, or enlarge the disk.".to_owned();
+        }
+    }
+    Some(Finding { kind, nodes: vec![node], summary, evidence, next_step })
+}
+
+/// The time until the disk is full, if that is soon: by the node's growth now, or by its forecast.
+fn full_in(seen: &Observations, node: NodeId, free_bytes: u64) -> Option<Duration> {
+    let stored = |it: &Inspection| it.disk.map_or(0, |parts| parts.engine + parts.versions);
+    let spans = seen.spans();
+    let growing =
+        spans.get(&node).filter(|span| span.first.disk.is_some() && span.rise(stored) >= GROWTH_BYTES_MIN);
+    let by_growth =
+        growing.map(|span| Duration::from_secs((free_bytes as f64 / span.per_second(stored)) as u64));
+    let forecast = seen.last().cluster.nodes.get(&node).and_then(|status| status.disk_full_in_s);
+    by_growth
+        .filter(|time| *time < HISTORY)
+        .or(forecast.map(Duration::from_secs).filter(|time| *time < FORECAST_MAX))
+}
+
+/// The old versions of large values are in the engine.
+fn has_mostly_old_versions(parts: &DiskParts, current_bytes: Option<u64>) -> bool {
+    parts.versions > parts.engine
+        || current_bytes.is_some_and(|current| parts.engine / ENGINE_FACTOR_MAX > current)
+}
+
+fn content(parts: &DiskParts, used_bytes: u64) -> String {
+    format!(
+        " The node has {} in its engine, {} of recent and replaced versions, and {} of log. Other files take {}.",
+        bytes(parts.engine),
+        bytes(parts.versions),
+        bytes(parts.log),
+        bytes(foreign_bytes(parts, used_bytes))
+    )
+}
+
+/// A lower bound: the node counts most of its reserve as free.
+fn foreign_bytes(parts: &DiskParts, used_bytes: u64) -> u64 {
+    used_bytes.saturating_sub(parts.engine + parts.versions + parts.log + parts.reserve)
+}
+
+/// Only the leader of a shard samples its writes, so the samples of all nodes count.
+fn source_of_versions(seen: &Observations, node: NodeId, inspection: &Inspection) -> String {
+    let (mut source, last) = (String::new(), seen.last());
+    let is_here = |shard: &ShardId| {
+        last.groups.get(&shard.group()).is_some_and(|view| view.replicas.iter().any(|(on, _)| *on == node))
+    };
+    let rate = |shard: ShardId| last.samples(shard).map(|sample| sample.load.bytes).sum::<u64>();
+    if let Some(shard) = seen.sampled_shards().into_iter().filter(is_here).max_by_key(|shard| rate(*shard)) {
+        source += &format!(" The requests to {shard} have {} per second.", bytes(rate(shard)));
+        source
+            .extend(listed(&seen.busiest_in(shard).keys()).map(|keys| format!(" Its busiest keys: {keys}.")));
+    }
+    if let Some(held) = inspection.history_held.filter(|held| *held > HISTORY) {
+        source +=
+            &format!(" A backup, an export or a standby holds the history of the last {}.", rough(held));
+    }
+    source
+}
+
+fn keyspace(usage: &KeyspaceUsage) -> Option<Finding> {
+    let (limit, name) = (usage.limit_bytes?, &usage.name);
+    let used = percent(usage.bytes, limit);
+    (used >= KEYSPACE_PERCENT_MAX).then(|| Finding {
+        kind: Kind::KeyspaceNearLimit,
+        nodes: Vec::new(),
+        summary: format!("Keyspace {name} uses {used} % of its limit. At the limit, its puts are refused."),
+        evidence: format!("It has {} of {}.", bytes(usage.bytes), bytes(limit)),
+        next_step: format!(
+            "Delete keys, or raise the limit with `quorate keyspace limit {name} --bytes SIZE`."
+        ),
+    })
+}

@@ -1,0 +1,65 @@
+//! The output of the command: its findings, and what it could not see. Pure.
+
+use serde_json::{Value as Json, json};
+
+use quorate_base::types::NodeId;
+
+use crate::commands::common::render::counted;
+use crate::commands::common::text;
+use crate::commands::doctor::availability::silent_nodes;
+use crate::commands::doctor::finding::Finding;
+use crate::commands::doctor::observations::Observations;
+
+pub(super) fn text(findings: &[Finding], seen: &Observations) -> String {
+    let mut text = String::new();
+    if findings.is_empty() {
+        let (nodes, groups) =
+            (counted(seen.nodes().len(), "node"), counted(seen.last().groups.len(), "group"));
+        text += &format!("No problem found in {nodes} and {groups}.\n");
+    }
+    for (number, Finding { summary, evidence, next_step, .. }) in (1..).zip(findings) {
+        text += &format!("{number}. {summary}\n   {evidence}\n   {next_step}\n");
+    }
+    text.extend(unseen(seen).into_iter().map(|what| format!("Not seen: {what}\n")));
+    text
+}
+
+pub(super) fn json(findings: &[Finding], seen: &Observations) -> Json {
+    let node = |node: &NodeId| json!({ "id": node.0, "name": seen.given_name(*node) });
+    let findings = findings.iter().map(|finding| {
+        json!({
+            "kind": finding.kind.as_str(),
+            "nodes": finding.nodes.iter().map(node).collect::<Json>(),
+            "summary": finding.summary,
+            "evidence": finding.evidence,
+            "next_step": finding.next_step,
+        })
+    });
+    json!({ "findings": findings.collect::<Json>(), "not_seen": unseen(seen) })
+}
+
+fn unseen(seen: &Observations) -> Vec<String> {
+    let (inspected, silent) = (seen.inspections(), silent_nodes(seen.last()));
+    let others =
+        seen.nodes().into_iter().filter(|node| !inspected.contains_key(node) && !silent.contains(node));
+    let of_nodes = others.map(|node| {
+        let reason = match seen.last().cluster.nodes.get(&node) {
+            Some(status) if status.version != env!("CARGO_PKG_VERSION") => {
+                format!("it runs release {}", text::shown(status.version.as_bytes()))
+            }
+            Some(_) | None => "it has not answered".to_owned(),
+        };
+        format!("the keys, the callers and the files of {}, because {reason}.", seen.name(node))
+    });
+    let mut unseen: Vec<String> = of_nodes.collect();
+    if !silent.is_empty() {
+        unseen.push(format!("everything on {}.", seen.names(&silent)));
+    }
+    if seen.placement().is_none() {
+        unseen.push(
+            "the sizes of shards and keyspaces, and the settings, because placement has not answered."
+                .to_owned(),
+        );
+    }
+    unseen
+}

@@ -1,0 +1,285 @@
+//! Transcripts of the rules: a healthy cluster, one change of what the command sees, and its output.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_api::error::Error;
+use quorate_api::wire::request::{GroupStatus, NodeStatus};
+use quorate_base::types::inspection::{DiskParts, Inspection, SlowedCaller};
+use quorate_base::types::node::{Duty, Member};
+use quorate_base::types::overview::{NodeOverview, ShardOverview};
+use quorate_base::types::report::{Load, NodeReport, ShardReport};
+use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
+use quorate_base::types::{ClusterId, GroupId, Incarnation, KeyRange, NodeId, ReplicaId, ShardId};
+use quorate_client::admin::ClusterStatus;
+
+use crate::commands::admin::busiest::tests::sample;
+use crate::commands::admin::cluster::groups::view_groups;
+use crate::commands::doctor::observations::{Observations, Placement, Round};
+use crate::commands::doctor::{findings, report};
+
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+const SHARD: ShardId = ShardId(1);
+const MIB: u64 = 1 << 20;
+const HEALTHY: &str = "No problem found in 3 nodes and 1 group.\n";
+
+fn member(id: NodeId) -> Member {
+    let name = if id == NodeId(2) { "beta".to_owned() } else { id.to_string() };
+    Member {
+        id,
+        incarnation: Incarnation([0; 16]),
+        name,
+        node_address: String::new(),
+        client_address: format!("{id}:7400"),
+    }
+}
+
+fn descriptor() -> ShardDescriptor {
+    let replicas = NODES.map(|node| Replica { id: ReplicaId(node.0), node }).into();
+    ShardDescriptor { id: SHARD, range: KeyRange::ALL, epoch: Epoch::default(), replicas }
+}
+
+fn status(node: NodeId) -> NodeStatus {
+    let group = GroupStatus {
+        group: GroupId::Shard(SHARD),
+        replica: ReplicaId(node.0),
+        role: if node == NODES[0] { "leader" } else { "follower" }.to_owned(),
+        leader: Some(NODES[0]),
+        term: 1,
+        last_index: 9_000,
+        applied_index: 9_000,
+        purged_index: 2_000,
+        shard: Some(descriptor()),
+        state_hash: None,
+    };
+    NodeStatus {
+        cluster: ClusterId([0; 16]),
+        member: member(node),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        uptime_s: 100,
+        ready: true,
+        free_bytes: 900 * MIB,
+        disk_full_in_s: None,
+        groups: vec![group],
+        members: NODES.map(member).into(),
+    }
+}
+
+fn node_report(node: NodeId) -> NodeReport {
+    NodeReport {
+        node,
+        capacity_bytes: 1_000 * MIB,
+        used_bytes: 100 * MIB,
+        sync: Duration::from_millis(2),
+        round_trip: Duration::from_micros(400),
+        processor_percent: Some(70),
+        ..NodeReport::default()
+    }
+}
+
+fn placement() -> Placement {
+    let report = ShardReport {
+        shard: SHARD,
+        epoch: Epoch::default(),
+        leader: ReplicaId(1),
+        term: 1,
+        led_for: Duration::ZERO,
+        learners: Vec::new(),
+        lags: Vec::new(),
+        size: Size::default(),
+        load: Load { operations: 3_000, bytes: 0 },
+        sample: Vec::new(),
+    };
+    let mut placement = Placement::default();
+    let (busy_for, quiet_for) = (Duration::ZERO, Duration::ZERO);
+    placement.overview.shards =
+        vec![ShardOverview { shard: descriptor(), report: Some(report), busy_for, quiet_for }];
+    placement.overview.nodes = Vec::from(NODES.map(|node| NodeOverview {
+        member: member(node),
+        report: Some(node_report(node)),
+        duty: Duty::Serve,
+        health: "up".to_owned(),
+        silent_for: Duration::ZERO,
+        replicas: 1,
+        leaders: 0,
+    }));
+    placement
+}
+
+/// The output after five rounds, 2.5 seconds apart. `change` gets each round with its number.
+fn output(change: impl Fn(&mut Round, u64)) -> String {
+    let rounds = (0..5).map(|number| {
+        let inspection = |node| {
+            let mut inspection = Inspection::default();
+            inspection.report = Some(node_report(node));
+            (node, inspection)
+        };
+        let nodes = NODES.map(|node| (node, status(node))).into();
+        let mut round = Round {
+            at: Duration::from_millis(2_500 * number),
+            cluster: ClusterStatus { nodes, silent: BTreeMap::new(), unreachable: BTreeMap::new() },
+            groups: BTreeMap::new(),
+            inspections: NODES.map(inspection).into(),
+            placement: Some(placement()),
+        };
+        change(&mut round, number);
+        Round { groups: view_groups(&round.cluster), ..round }
+    });
+    let seen = Observations::new(rounds.collect());
+    report::text(&findings(&seen), &seen)
+}
+
+impl Round {
+    fn on(&mut self, node: u64) -> &mut Inspection {
+        self.inspections.get_mut(&NodeId(node)).unwrap()
+    }
+
+    fn measured(&mut self, node: u64) -> &mut NodeReport {
+        self.on(node).report.as_mut().unwrap()
+    }
+
+    fn status(&mut self, node: u64) -> &mut NodeStatus {
+        self.cluster.nodes.get_mut(&NodeId(node)).unwrap()
+    }
+
+    fn placed(&mut self) -> &mut Placement {
+        self.placement.as_mut().unwrap()
+    }
+
+    fn disconnect_from_command(&mut self, node: u64) {
+        let node = NodeId(node);
+        self.cluster.nodes.remove(&node);
+        self.cluster.silent.insert(node, (member(node), Error::unavailable(node, "connection refused")));
+    }
+
+    fn stop(&mut self, node: u64) {
+        self.disconnect_from_command(node);
+        self.inspections.remove(&NodeId(node));
+        self.placed().overview.nodes[node as usize - 1].silent_for = Duration::from_secs(30);
+    }
+}
+
+#[test]
+fn peaks_elections_and_a_node_behind_a_tunnel_are_no_findings() {
+    assert_eq!(output(|_, _| {}), HEALTHY);
+    let peak = |round: &mut Round, number| {
+        if number >= 3 {
+            round.measured(2).sync = Duration::from_secs(1);
+            round.measured(2).processor_percent = Some(100);
+            round.status(3).groups[0].applied_index = 1;
+        }
+        if number == 4 {
+            round.status(1).groups[0].role = "candidate".to_owned();
+            round.on(1).groups_lacking_replicas = 1;
+        }
+    };
+    assert_eq!(output(peak), HEALTHY);
+    assert_eq!(output(|round, _| round.disconnect_from_command(3)), HEALTHY);
+    assert_eq!(output(|round, _| round.on(1).shards = vec![(SHARD, sample(1_900, "a a a b"))]), HEALTHY);
+}
+
+#[test]
+fn a_slow_disk_stands_before_a_hot_key() {
+    let found = output(|round, _| {
+        round.measured(2).sync = Duration::from_millis(180);
+        round.on(1).shards = vec![(SHARD, sample(3_000, "counter counter counter b"))];
+    });
+    let expected = "\
+1. The disk of n2 (beta) is slow, and so are the writes that wait for it.
+   A sync takes 180 ms there, and 2.0 ms on the other nodes. n2 (beta) leads 0 of 1 groups.
+   Check the disk, and what else uses it.
+2. The key counter gets 75 % of the requests of shard s1.
+   Its replicas have a load of 3073 operations per second; a shard is busy from 2000 on.
+   A split cannot divide one key. Spread it over several keys, or cache it in its readers.
+";
+    assert_eq!(found, expected);
+}
+
+#[test]
+fn without_a_majority_the_output_says_what_is_missing() {
+    let found = output(|round, _| {
+        [1, 2].into_iter().for_each(|node| round.stop(node));
+        (round.status(3).groups[0].leader, round.placement) = (None, None);
+    });
+    let expected = "\
+1. There is no majority in s1, so requests fail there.
+   No answer from n1, n2 (beta).
+   Start or reconnect the nodes. If they are lost permanently, see `quorate recover --help`.
+Not seen: everything on n1, n2 (beta).
+Not seen: the sizes of shards and keyspaces, and the settings, because placement has not answered.
+";
+    assert_eq!(found, expected);
+}
+
+#[test]
+fn a_disk_that_replaced_versions_fill_names_their_key() {
+    let found = output(|round, number| {
+        let mut parts = DiskParts::default();
+        (parts.engine, parts.versions, parts.log) = (MIB, 20 * MIB * number, 8 * MIB);
+        round.on(1).disk = Some(parts);
+        round.on(3).shards = vec![(SHARD, sample(8, "blob"))];
+        round.on(1).history_held = Some(Duration::from_secs(1_800));
+    });
+    let expected = "\
+1. At the present rate, the disk of n1 is full in 112 seconds.
+   900.00 MiB of 1000.00 MiB are free. The node has 1.00 MiB in its engine, 80.00 MiB of recent and replaced versions, and \
+8.00 MiB of log. Other files take 11.00 MiB. Its current keys and values have 0 B. The requests to s1 have 800 B per second. Its busiest keys: blob (100 %). A backup, \
+an export or a standby holds the history of the last 30 minutes.
+   Overwritten and deleted values are kept for 10 minutes. Write fewer bytes, or enlarge the disk.
+";
+    assert_eq!(found, expected);
+}
+
+#[test]
+fn each_further_cause_has_its_summary() {
+    let summary = |change: fn(&mut Round, u64)| output(change).lines().next().unwrap().to_owned();
+    let found = [
+        summary(|round, _| round.stop(3)),
+        summary(|round, _| round.status(1).groups[0].role = "candidate".to_owned()),
+        summary(|round, _| {
+            round.status(1).groups[0].role = "candidate".to_owned();
+            (2..=3).for_each(|node| round.on(node).sync_under_way = Some(Duration::from_secs(5)));
+        }),
+        summary(|round, _| round.status(3).groups[0].role = "failed".to_owned()),
+        summary(|round, _| round.on(3).refuses_puts = true),
+        summary(|round, _| round.measured(3).used_bytes = 870 * MIB),
+        summary(|round, _| round.status(3).disk_full_in_s = Some(3 * 86_400)),
+        summary(|round, _| (1..=2).for_each(|node| round.measured(node).sync = Duration::from_millis(90))),
+        summary(|round, _| round.status(3).groups[0].applied_index = 4_000),
+        summary(|round, number| {
+            round.on(3).read_time = Some(Duration::from_millis(2));
+            round.on(3).totals.disk_reads = 500 * number;
+        }),
+        summary(|round, number| {
+            (round.on(3).totals.processor_periods, round.on(3).totals.throttled_periods) =
+                (25 * number, 10 * number);
+        }),
+        summary(|round, number| {
+            let mut caller = SlowedCaller::default();
+            (caller.name, caller.refused) = ("address 10.0.0.7".to_owned(), 100 * number);
+            round.on(1).slowed_callers = vec![caller];
+        }),
+        summary(|round, _| round.on(3).certificate_left_s = Some(9 * 86_400)),
+        summary(|round, _| {
+            round.placed().overview.shards[0].report.as_mut().unwrap().size.bytes = 3_000 * MIB;
+            round.placed().engines = [(NODES[0], "sled".to_owned())].into();
+        }),
+    ];
+    let expected = [
+        "1. n3 does not answer.",
+        "1. There is no leader in s1, so requests fail there.",
+        "1. Writes to the disk have stalled on n2 (beta), n3.",
+        "1. Replicas on n3 have stopped.",
+        "1. The disk of n3 is full, so the node refuses puts.",
+        "1. The disk of n3 is 87 % full, so the node gets no further replicas.",
+        "1. At the present rate, the disk of n3 is full in 3 days.",
+        "1. Writes are slow, because most disks are slow.",
+        "1. n3 is behind in 1 group.",
+        "1. Reads on n3 wait for its disk.",
+        "1. The processors of n3 are at their limit.",
+        "1. Requests of address 10.0.0.7 are refused, because it sends too many at once.",
+        "1. The certificate of n3 or its CA expires in 9 days.",
+        "1. Another storage engine suits this much data better.",
+    ];
+    assert_eq!(found, expected);
+}

@@ -1,0 +1,149 @@
+//! The rules for what an administrator should mend soon: clocks, certificates, versions, copies, engines and shards. Pure.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_base::types::outliers::CLOCKS_APART_MS_MAX;
+use quorate_base::types::{NodeId, engine_advice};
+
+use crate::commands::common::text;
+use crate::commands::doctor::finding::{Finding, Kind, bytes, rough};
+use crate::commands::doctor::observations::Observations;
+
+/// Two intervals of daily backups.
+const BACKUP_AGE_MAX: Duration = Duration::from_secs(2 * 86_400);
+const STANDBY_BEHIND_MAX: Duration = Duration::from_secs(60);
+/// With fewer replicas on each node, further shards cost little.
+const REPLICAS_MIN: u32 = 128;
+/// Shards are too many at this multiple of what is needed.
+const SHARDS_FACTOR: u64 = 10;
+
+pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
+    let of_nodes =
+        seen.nodes().into_iter().flat_map(|node| [wrong_clock(seen, node), certificate(seen, node)]);
+    let of_cluster = [standby(seen), backup(seen), versions(seen), large_sled(seen), shards(seen)];
+    of_nodes.chain(of_cluster).flatten().collect()
+}
+
+fn wrong_clock(seen: &Observations, node: NodeId) -> Option<Finding> {
+    let evidence = match seen.inspections().get(&node) {
+        Some(inspection) => {
+            let ahead_ms = inspection.clock_ahead_ms.filter(|ms| ms.unsigned_abs() > CLOCKS_APART_MS_MAX)?;
+            let way = if ahead_ms > 0 { "ahead of" } else { "behind" };
+            format!(
+                "It is {} {way} the clocks of most nodes.",
+                rough(Duration::from_millis(ahead_ms.unsigned_abs()))
+            )
+        }
+        None if seen.last().reporting(node)?.health == "wrong-clock" => {
+            "Placement has found that it differs from the clocks of most nodes, now or a moment ago."
+                .to_owned()
+        }
+        None => return None,
+    };
+    Some(Finding {
+        kind: Kind::WrongClock,
+        nodes: vec![node],
+        summary: format!("The clock of {} is wrong.", seen.name(node)),
+        evidence,
+        next_step:
+            "Synchronize it with NTP. Until then, the node uses the time of the others, and gets no leaders."
+                .to_owned(),
+    })
+}
+
+fn certificate(seen: &Observations, node: NodeId) -> Option<Finding> {
+    let left_s = seen.inspections().get(&node)?.certificate_left_s?;
+    let time = rough(Duration::from_secs(left_s.unsigned_abs()));
+    let when = if left_s < 0 { format!("expired {time} ago") } else { format!("expires in {time}") };
+    Some(Finding {
+        kind: Kind::CertificateExpires,
+        nodes: vec![node],
+        summary: format!("The certificate of {} or its CA {when}.", seen.name(node)),
+        evidence: "With an expired one, no new connection succeeds. The log of the node names the file."
+            .to_owned(),
+        next_step: "Renew it; see \"Renew certificates\" in docs/security.md.".to_owned(),
+    })
+}
+
+fn standby(seen: &Observations) -> Option<Finding> {
+    let behind = seen.inspections().values().filter_map(|it| it.standby_behind).min()?;
+    (behind > STANDBY_BEHIND_MAX).then(|| Finding {
+        kind: Kind::StandbyLags,
+        nodes: Vec::new(),
+        summary: format!("This standby is {} behind its source.", rough(behind)),
+        evidence: "A promotion would lose the writes of that time.".to_owned(),
+        next_step: "Check that `quorate standby run` runs, and read its log.".to_owned(),
+    })
+}
+
+fn backup(seen: &Observations) -> Option<Finding> {
+    let age = seen.inspections().values().filter_map(|it| it.backup_age).min()?;
+    (age > BACKUP_AGE_MAX).then(|| Finding {
+        kind: Kind::OldBackup,
+        nodes: Vec::new(),
+        summary: format!("The last complete backup of all keys is {} old.", rough(age)),
+        evidence: "A restore would lose the writes of that time.".to_owned(),
+        next_step: "Check that `quorate backup run` runs, or make one with `quorate backup create`."
+            .to_owned(),
+    })
+}
+
+fn versions(seen: &Observations) -> Option<Finding> {
+    let mut versions: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+    for (node, status) in &seen.last().cluster.nodes {
+        versions.entry(&status.version).or_default().push(*node);
+    }
+    let listed = versions
+        .iter()
+        .map(|(version, nodes)| format!("{} on {}", text::shown(version.as_bytes()), seen.names(nodes)));
+    (versions.len() > 1).then(|| Finding {
+        kind: Kind::MixedVersions,
+        nodes: Vec::new(),
+        summary: "The nodes run different releases.".to_owned(),
+        evidence: format!("{}.", listed.collect::<Vec<_>>().join("; ")),
+        next_step: "Finish the upgrade. Use new commands and flags only afterwards.".to_owned(),
+    })
+}
+
+fn large_sled(seen: &Observations) -> Option<Finding> {
+    let placement = seen.placement()?;
+    let advice = engine_advice::for_cluster(&placement.overview, &placement.engines)?;
+    let (evidence, next_step) = advice.rsplit_once(". ")?;
+    Some(Finding {
+        kind: Kind::LargeSled,
+        nodes: Vec::new(),
+        summary: "Another storage engine suits this much data better.".to_owned(),
+        evidence: format!("{evidence}."),
+        next_step: format!("{next_step}."),
+    })
+}
+
+fn shards(seen: &Observations) -> Option<Finding> {
+    let (placement, policy) = (seen.placement()?, &seen.policy);
+    let overview = &placement.overview;
+    let reports = || overview.shards.iter().filter_map(|shard| shard.report.as_ref());
+    let (data, keys): (u64, u64) =
+        (reports().map(|it| it.size.bytes).sum(), reports().map(|it| it.size.keys).sum());
+    let load: u64 = reports().map(|report| report.load.cost(policy)).sum();
+    // After a split, each half has half of the limit.
+    let limits = [(data, policy.split_bytes), (keys, policy.split_keys), (load, policy.split_operations)];
+    let for_limits: u64 = limits.into_iter().map(|(sum, limit)| sum / (limit / 2).max(1)).sum();
+    let keyspaces = placement.keyspaces.iter().filter(|known| !known.retired);
+    let for_bounds =
+        keyspaces.map(|known| known.keyspace.bounds().len()).sum::<usize>() + 2 * overview.rules.len();
+    let (count, needed) = (overview.shards.len() as u64, 1 + for_limits + for_bounds as u64);
+    let replicas = overview.nodes.iter().map(|node| node.replicas).max()?;
+    let is_known = reports().count() * 10 >= overview.shards.len() * 9;
+    (is_known && replicas >= REPLICAS_MIN && count >= SHARDS_FACTOR * needed).then(|| Finding {
+        kind: Kind::TooManyShards,
+        nodes: Vec::new(),
+        summary: format!("The cluster has {count} shards, and needs about {needed}."),
+        evidence: format!(
+            "They have {} and a load of {load} operations per second, with up to {replicas} replicas on a node. Writes to more \
+             shards take more processor time.",
+            bytes(data)
+        ),
+        next_step: "Placement merges small and quiet neighbors. `quorate shard explain` says what prevents that.".to_owned(),
+    })
+}

@@ -1,0 +1,86 @@
+//! Collects the observations: asks all nodes and placement every few seconds.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use quorate_api::error::Error;
+use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::engine_advice;
+use quorate_client::Admin;
+
+use crate::commands::admin::cluster::{NODE_DEADLINE, answering_addresses, engines_of, survey};
+use crate::commands::admin::inspections::Inspector;
+use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::failure::Failure;
+use crate::commands::doctor::observations::{Observations, Placement, Round, policy_of};
+
+/// The time is divided into this many parts, with a round before and after each.
+const PARTS: u32 = 4;
+/// The busy shards about which placement is asked.
+const EXPLAINED_MAX: usize = 8;
+
+/// A round that fails or does not end in time is left out, unless it is the only one.
+pub(super) async fn watch(duration: Duration, context: &Context) -> Result<Observations, Failure> {
+    let (admin, began) = (context.admin()?, Instant::now());
+    let end = began + duration + context.timeout();
+    let late = |_| Failure::unreachable("the cluster has not answered in time; raise --timeout");
+    let next_round =
+        async || until_interrupted(async { Ok(timeout_at(end, round(&admin, began, context)).await) }).await;
+    let mut rounds = vec![next_round().await?.map_err(late)??];
+    for part in 1..=PARTS {
+        let due = began + duration * part / PARTS;
+        // Nodes that hang make rounds long. Two rounds must still be apart.
+        let pause = (duration / PARTS / 2).min(NODE_DEADLINE);
+        let earliest = began + rounds[rounds.len() - 1].at + pause;
+        if part < PARTS && due < earliest {
+            continue;
+        }
+        until_interrupted(sleep_until(due.max(earliest)).map(Ok)).await?;
+        rounds.extend(next_round().await?.ok().and_then(Result::ok));
+    }
+    Ok(Observations::new(rounds))
+}
+
+async fn round(admin: &Admin, began: Instant, context: &Context) -> Result<Round, Failure> {
+    let each = context.timeout().min(NODE_DEADLINE);
+    let (cluster, groups) = survey(admin, each, context).await?;
+    let id = cluster.nodes.values().next().expect("a status has at least one node").cluster;
+    // Other endpoints may hang.
+    let (_, admin) = context.clients_of(id, answering_addresses(&cluster, context))?;
+    let (inspector, at) = (Inspector::new(&admin, &cluster, each, context), began.elapsed());
+    let members = cluster.nodes.keys().chain(cluster.silent.keys()).copied();
+    let (answers, placement) = tokio::join!(inspector.inspect(members, None), ask_placement(&admin, each));
+    let mut errors =
+        answers.values().filter_map(|answer| answer.as_ref().err()).chain(placement.as_ref().err());
+    if let Some(denied) = errors.find(|error| matches!(error, Error::PermissionDenied { .. })) {
+        return Err(denied.clone().into());
+    }
+    let inspections = answers.into_iter().filter_map(|(node, answer)| Some((node, answer.ok()?))).collect();
+    Ok(Round { at, cluster, groups, inspections, placement: placement.ok() })
+}
+
+async fn ask_placement(admin: &Admin, each: Duration) -> Result<Placement, Error> {
+    let overview = admin.overview(OverviewQuery { shards: true }, Some(each)).await?;
+    let policy = policy_of(&overview);
+    let busy = overview
+        .shards
+        .iter()
+        .filter(|shard| !shard.busy_for.is_zero() && shard.busy_for >= policy.split_sustained);
+    let mut busy: Vec<_> = busy.collect();
+    busy.sort_by_key(|shard| Reverse(shard.report.as_ref().map(|report| report.load.cost(&policy))));
+    let explained =
+        join_all(busy.iter().take(EXPLAINED_MAX).map(|shard| admin.explain(shard.shard.id, Some(each))));
+    let large = engine_advice::large_nodes(&overview);
+    let (keyspaces, usage, explained, engines) = tokio::join!(
+        admin.keyspaces(Some(each)),
+        admin.keyspace_usage(Some(each)),
+        explained,
+        engines_of(admin, &large, each)
+    );
+    let explained = explained.into_iter().flatten().collect();
+    Ok(Placement { overview, keyspaces: keyspaces?, usage: usage?, explained, engines })
+}
