@@ -18,6 +18,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: quorate, instance: n1 }
             exp_annotations:
+              manual: docs/troubleshooting.md#requests-fail
               summary: 2 groups with a replica on n1 have no leader
               description: >-
                 Their keys cannot be written. `quorate status` names the groups. If a majority of their nodes is down,
@@ -36,6 +37,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: fills }
             exp_annotations:
+              manual: docs/troubleshooting.md#the-disk-fills
               summary: The disk of fills will be full within 4 days
               description: An import can cause this too. Otherwise add disk space or nodes.
 
@@ -62,6 +64,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, namespace: shop, instance: n2 }
             exp_annotations:
+              manual: docs/troubleshooting.md#requests-fail
               summary: More than 1 % of the requests to n2 fail
               description: The errors of the clients say why. Check `quorate status` and the log.
 
@@ -146,6 +149,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: overdue }
             exp_annotations:
+              manual: docs/security.md#renew-certificates
               summary: The certificate of overdue or its CA expires in 20d 0h 0m 0s
               description: Renew it. The manual says how, in the chapter on security.
 
@@ -175,6 +179,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorate }
             exp_annotations:
+              manual: docs/troubleshooting.md#requests-fail
               summary: 1 members of the cluster do not report
               description: "`quorate node list` names them. Start them again, or replace them."
       - eval_time: 10m
@@ -184,6 +189,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorate }
             exp_annotations:
+              manual: docs/troubleshooting.md#requests-fail
               summary: 5 groups have fewer working replicas than their rules require
               description: >-
                 Stop no further node. `quorate placement status` shows repairs in progress, and `quorate shard explain` why a
@@ -206,6 +212,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorate, cluster: lacks }
             exp_annotations:
+              manual: docs/read-replicas.md
               summary: 2 groups have fewer working read replicas than their rules ask for
               description: >-
                 Reads may go to a distant node. `quorate placement status` shows copies in progress, and `quorate shard explain`
@@ -230,6 +237,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorate, cluster: lags }
             exp_annotations:
+              manual: docs/read-replicas.md
               summary: A read replica lacks 10001 log entries
               description: >-
                 Its follower reads return old values. `quorate shard list` names its node. Check the disk and the processors of

@@ -1,4 +1,5 @@
-# Alert rules for Prometheus. Each description says what to do. The scrape job is expected to be named `quorate`.
+# Alert rules for Prometheus. Each description says what to do, and `manual` names the page with more.
+# The scrape job is expected to be named `quorate`.
 # Alerts about a whole cluster tell clusters apart by the labels `namespace` and `cluster`, if the targets have them.
 # backup-alerts.yaml has the rules for `quorate backup run`.
 groups:
@@ -9,6 +10,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
+          manual: docs/troubleshooting.md#a-node-does-not-start
           summary: "{{ $labels.instance }} does not answer"
           description: Start the node again. After 5 minutes, its replicas are replaced by others.
 
@@ -28,6 +30,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
+          manual: docs/troubleshooting.md#requests-fail
           summary: No node of the cluster answers, or none that answers leads a group
           description: Start the nodes. If they are running, check the network and the targets of Prometheus.
 
@@ -36,6 +39,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
+          manual: docs/troubleshooting.md#requests-fail
           summary: "{{ $value }} members of the cluster do not report"
           description: "`quorate node list` names them. Start them again, or replace them."
 
@@ -44,6 +48,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
+          manual: docs/troubleshooting.md#requests-fail
           summary: "{{ $value }} groups have fewer working replicas than their rules require"
           description: >-
             Stop no further node. `quorate placement status` shows repairs in progress, and `quorate shard explain` why a
@@ -54,6 +59,7 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations:
+          manual: docs/read-replicas.md
           summary: "{{ $value }} groups have fewer working read replicas than their rules ask for"
           description: >-
             Reads may go to a distant node. `quorate placement status` shows copies in progress, and `quorate shard explain`
@@ -64,6 +70,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
+          manual: docs/read-replicas.md
           summary: "A read replica lacks {{ $value }} log entries"
           description: >-
             Its follower reads return old values. `quorate shard list` names its node. Check the disk and the processors of
@@ -74,6 +81,7 @@ groups:
         expr: quorate_groups_without_leader > 0 and quorate_without_leader_seconds > 10
         labels: { severity: critical }
         annotations:
+          manual: docs/troubleshooting.md#requests-fail
           summary: "{{ $value }} groups with a replica on {{ $labels.instance }} have no leader"
           description: >-
             Their keys cannot be written. `quorate status` names the groups. If a majority of their nodes is down, start
@@ -83,6 +91,7 @@ groups:
         expr: quorate_groups_failed > 0
         labels: { severity: critical }
         annotations:
+          manual: docs/troubleshooting.md#requests-fail
           summary: "{{ $value }} replicas on {{ $labels.instance }} have stopped"
           description: The log of the node says why. Restart the node.
 
@@ -91,6 +100,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
+          manual: docs/troubleshooting.md#the-disk-fills
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space"
           description: Below 256 MiB, the shards of this node refuse puts. Add disk space or nodes.
 
@@ -101,6 +111,7 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
+          manual: docs/troubleshooting.md#the-disk-fills
           summary: The disk of {{ $labels.instance }} will be full within 4 days
           description: An import can cause this too. Otherwise add disk space or nodes.
 
@@ -109,6 +120,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
+          manual: docs/troubleshooting.md#writes-are-slow
           summary: "One of 100 syncs of the log on {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}"
           description: Writes wait for these syncs. Check the disk, and what else uses it.
 
@@ -123,6 +135,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
+          manual: docs/troubleshooting.md#requests-fail
           summary: More than 1 % of the requests to {{ $labels.instance }} fail
           description: The errors of the clients say why. Check `quorate status` and the log.
 
@@ -131,6 +144,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
+          manual: docs/troubleshooting.md#requests-fail
           summary: Leaders change all the time, as observed by {{ $labels.instance }}
           description: Check the round trips between the nodes, their timeouts, processors and disks.
 
@@ -138,6 +152,7 @@ groups:
         expr: increase(quorate_replica_differences_total[1h]) > 0
         labels: { severity: warning }
         annotations:
+          manual: docs/repair.md#comparison-of-replicas
           summary: A replica differed from the others of its shard
           description: It is rebuilt automatically. Check the disk of the node that the log names.
 
@@ -146,6 +161,7 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
+          manual: docs/repair.md#comparison-of-replicas
           summary: "{{ $labels.instance }} has not compared all its stored data for {{ $value | humanizeDuration }}"
           description: >-
             Damaged data is found late. If the processors are busy, add processors or nodes. Otherwise raise
@@ -156,6 +172,7 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
+          manual: docs/repair.md#comparison-of-replicas
           summary: "{{ $value }} differing replicas on {{ $labels.instance }} are not rebuilt yet"
           description: The log of the node says why.
 
@@ -163,6 +180,7 @@ groups:
         expr: quorate_rebuilds_stuck > 0
         labels: { severity: warning }
         annotations:
+          manual: docs/repair.md#comparison-of-replicas
           summary: "{{ $value }} replicas on {{ $labels.instance }} fail to be rebuilt again and again"
           description: The log of the node says why.
 
@@ -173,6 +191,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
+          manual: docs/troubleshooting.md#requests-fail
           summary: "{{ $labels.instance }} refuses connections or requests"
           description: A limit of the node is reached. The errors of the clients and the log name it.
 
@@ -182,13 +201,15 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
+          manual: docs/security.md#renew-certificates
           summary: "The certificate of {{ $labels.instance }} or its CA expires in {{ $value | humanizeDuration }}"
-          description: Renew it. The manual says how, in the chapter on security.
+          description: Renew it.
 
       - alert: QuorateLogLinesDropped
         expr: rate(quorate_log_lines_dropped_total[5m]) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
+          manual: docs/observability.md#logs
           summary: Log lines of {{ $labels.instance }} are lost
           description: Its standard error is not read. Check the program that collects the logs.

@@ -18,6 +18,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
+          manual: docs/backup.md#schedule
           summary: There is no recent backup
           description: The log of `quorate backup run` says why. If it has no error, check the targets of Prometheus.
 
@@ -33,5 +34,6 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
+          manual: docs/backup.md#proofs
           summary: No recent backup was proved to be restorable
           description: The log of `quorate backup run` says why. Check the free space in its `--prove-dir`.

@@ -123,6 +123,16 @@ fn alerts_for_backups_use_metrics_that_exist() {
     }
 }
 
+#[test]
+fn every_alert_links_to_a_section_of_the_manual() {
+    for file in ["alerts.yaml", "backup-alerts.yaml"] {
+        for alert in read(&format!("deploy/monitoring/{file}")).split("- alert: ").skip(1) {
+            let link = alert.lines().find_map(|line| line.trim().strip_prefix("manual: "));
+            assert!(link.is_some_and(|link| exists(root(), "", link)), "{alert}");
+        }
+    }
+}
+
 /// Whether the file and the heading exist to which a page in `folder` links.
 fn exists(folder: &Path, page: &str, link: &str) -> bool {
     let Some((file, anchor)) = link.split_once('#') else {
