@@ -1,6 +1,6 @@
 //! The command `quorate doctor`: watches the cluster for some seconds, and prints what is wrong.
 //!
-//! `watch.rs` collects [`observations`], and [`findings`] turns them into findings with the rules of the other files.
+//! `watch.rs` collects the observations, and `findings` turns them into findings with the rules of the other files.
 
 mod observations;
 mod finding;
