@@ -995,11 +995,11 @@ async fn shard_list_shows_shards_in_the_order_of_their_keys() {
     let words = ["shard", "list", "--prefix", "b", "-o", "json"];
     let shards = run_command(&cluster, &words).await.json()["shards"].clone();
     let expected = json!([{
-        "shard": "s1", "start": "", "end": "c", "epoch": { "bounds": 3, "conf": 1 }, "leader": 1,
+        "shard": "s1", "start": "", "end": "c", "epoch": { "bounds": 3, "conf": 1 }, "leader": 1, "leader_name": "n1",
         "replicas": [
-            { "replica": 11, "node": 1, "role": "leader" },
-            { "replica": 12, "node": 2, "role": "follower" },
-            { "replica": 13, "node": 3, "role": "follower" },
+            { "replica": 11, "node": 1, "node_name": "n1", "role": "leader" },
+            { "replica": 12, "node": 2, "node_name": "n2", "role": "follower" },
+            { "replica": 13, "node": 3, "node_name": "n3", "role": "follower" },
         ],
     }]);
     assert_eq!(shards, expected);
