@@ -46,7 +46,7 @@ async fn a_cluster_changes_to_fjall_and_back_under_writers_and_kills() {
         }
         support::until("`node list` shows the engine of each node", async || {
             let listed = support::try_run(&rig.endpoints(), "node list --wide").await.unwrap_or_default();
-            listed.lines().filter(|line| line.trim_end().ends_with(kind.name())).count() == 3
+            listed.lines().filter(|line| line.contains(&format!(" {} ", kind.name()))).count() == 3
         })
         .await;
         // Without the option, a node keeps its engine.

@@ -409,6 +409,7 @@ spec:
         annotations:
           description: The log of `quorate backup run` says why. If it has no error, check
             the targets of Prometheus.
+          manual: docs/backup.md#schedule
           summary: There is no recent backup
         expr: ( group by (job, namespace, cluster) (last_over_time(quorate_backup_interval_seconds{namespace="shop",cluster="db"}[6h]))
           unless abs(time() - max by (job, namespace, cluster) (quorate_backup_timestamp_seconds{namespace="shop",cluster="db"}))
@@ -421,6 +422,7 @@ spec:
         annotations:
           description: The log of `quorate backup run` says why. Check the free space
             in its `--prove-dir`.
+          manual: docs/backup.md#proofs
           summary: No recent backup was proved to be restorable
         expr: ( group by (job, namespace, cluster) (last_over_time(quorate_backup_proof_interval_seconds{namespace="shop",cluster="db"}[6h]))
           unless abs(time() - max by (job, namespace, cluster) (quorate_backup_proof_timestamp_seconds{namespace="shop",cluster="db"}))
