@@ -204,7 +204,21 @@ impl Plan {
                 .with_changes_of_seats(&mut randomness)
                 .with_split_of_seats(),
         };
-        if (seed + seed / MERGES).is_multiple_of(2) { plan.with_read_replicas(&mut randomness) } else { plan }
+        let has_read_replicas = (seed + seed / MERGES).is_multiple_of(2);
+        let plan = if has_read_replicas { plan.with_read_replicas(&mut randomness) } else { plan };
+        plan.without_removed_nodes()
+    }
+
+    /// Drains the nodes that would be decommissioned before a pause of all nodes. Placement removes an empty decommissioned node
+    /// after 30 seconds without a report, and a run expects all nodes to return.
+    fn without_removed_nodes(mut self) -> Plan {
+        let pause = self.faults.iter().position(|fault| matches!(fault.what, What::PauseAll { .. }));
+        for fault in &mut self.faults[..pause.unwrap_or(0)] {
+            if let What::Duty { duty: duty @ Duty::Leave, .. } = &mut fault.what {
+                *duty = Duty::Drain;
+            }
+        }
+        self
     }
 
     /// Gives the last one or two nodes read replicas, and adds nodes so that three others remain. Earlier cuts do not include
