@@ -386,7 +386,8 @@ impl Group {
         let (usual, lagging) = share.limits(self.inner.kept);
         let mut spare = log.purgeable(usual.0, usual.1).min(position.index);
         let mut due_at_voters = 0;
-        if let Some(matched) = self.lowest_matched().filter(|matched| *matched < spare) {
+        let lowest_matched = self.lowest_matched();
+        if let Some(matched) = lowest_matched.filter(|matched| *matched < spare) {
             spare = log.purgeable(lagging.0, lagging.1).clamp(matched, spare);
             due_at_voters = log.purgeable(u64::MAX, share.slow_replica_bytes_max(self.inner.kept));
         }
@@ -399,7 +400,9 @@ impl Group {
         }
         if upto > purged {
             assert!(upto <= position.index, "no flush covers entry {upto} of {}", self.id());
-            let _ = raft.trigger().purge_log(upto).await;
+            for index in self.inner.network.held_log.compaction_steps(purged, lowest_matched, upto) {
+                let _ = raft.trigger().purge_log(index).await;
+            }
             self.inner.network.held_log.record_compaction(Compaction {
                 upto,
                 due_at_voters: due_at_voters.min(upto),

@@ -40,6 +40,8 @@ pub(super) struct HeldLog {
     slow_replicas: Mutex<BTreeMap<ReplicaId, SlowReplica>>,
     /// Changes with each log compaction.
     compactions: watch::Sender<Compaction>,
+    /// The last entry of the compaction that openraft was last asked for.
+    requested: Mutex<u64>,
 }
 
 struct Held {
@@ -183,6 +185,20 @@ impl HeldLog {
         slow_replicas.get(&to).map(|slow| slow.pause)
     }
 
+    /// The compactions to request, in this order, for one up to `upto`. openraft removes nothing until a replica that receives
+    /// entries has all those of the highest request. So the entries that the slowest replica has go first, and a request that
+    /// waits for that replica is not raised, or it might never be reached.
+    pub(super) fn compaction_steps(&self, purged: u64, lowest_matched: Option<u64>, upto: u64) -> Vec<u64> {
+        let mut requested = self.requested.locked();
+        let steps = match lowest_matched.filter(|matched| purged < *matched && *matched < upto) {
+            None => vec![upto],
+            Some(matched) if *requested > matched => vec![upto.min(*requested)],
+            Some(matched) => vec![matched, upto],
+        };
+        *requested = steps[steps.len() - 1];
+        steps
+    }
+
     pub(super) fn record_compaction(&self, compaction: Compaction) {
         self.compactions.send_replace(compaction);
     }
@@ -261,5 +277,19 @@ impl Drop for SnapshotHold {
         if let Some(held) = snapshots.iter_mut().find(is_own) {
             held.until = Some(Instant::now() + LINGER);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_compaction_that_waits_for_a_lagging_replica_is_not_raised() {
+        let log = HeldLog::default();
+        assert_eq!(log.compaction_steps(10, Some(20), 50), [20, 50]);
+        assert_eq!(log.compaction_steps(20, Some(40), 70), [50]);
+        assert_eq!(log.compaction_steps(50, Some(60), 90), [60, 90]);
+        assert_eq!(log.compaction_steps(90, Some(60), 110), [110], "it needs a snapshot anyway");
     }
 }
