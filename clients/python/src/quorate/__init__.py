@@ -16,7 +16,7 @@ from quorate.errors import (
     Unavailable,
     UnknownOutcome,
 )
-from quorate.types import Delete, Entry, Event, Put, Reset, Resolved, Written
+from quorate.types import Delete, Entry, Event, History, Put, Reset, Resolved, Written
 
 __version__ = "0.6.0"
 
@@ -29,6 +29,7 @@ __all__ = [
     "Entry",
     "Event",
     "Full",
+    "History",
     "HistoryLost",
     "Incomplete",
     "Invalid",

@@ -18,6 +18,7 @@ from weakref import finalize
 from quorate import ops
 from quorate._asyncio import Driver
 from quorate._rules import arguments, locks, transactions
+from quorate._rules.history import read_history
 from quorate._rules.keys import Keys, conditions_of, read_mode
 from quorate._rules.many import PutMany
 from quorate._rules.scans import Scan
@@ -46,6 +47,7 @@ from quorate.types import (
     Delete,
     Entry,
     Event,
+    History,
     Pairs,
     Put,
     Reset,
@@ -66,6 +68,7 @@ __all__ = [
     "Entry",
     "Event",
     "Full",
+    "History",
     "HistoryLost",
     "Incomplete",
     "Invalid",
@@ -142,6 +145,10 @@ class Client(BaseClient[Driver]):
         """Reads the keys with a prefix, or from `start` to before `end`. Each shard is read at one moment."""
         span = arguments.key_range(prefix, start, end)
         return self._entries(Scan(self._keys, span, read_mode(**consistency), limit, reverse, keys_only))
+
+    async def history(self, key: Data, *, limit: int | None = None) -> History:
+        """Reads the versions of a key that the cluster still has, or the newest `limit` of them."""
+        return await self._driver.run(read_history(self._keys, key, limit))
 
     async def now(
         self, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None

@@ -13,6 +13,7 @@ from weakref import finalize
 from quorate import _process, ops
 from quorate._blocking import Driver
 from quorate._rules import arguments, locks, transactions
+from quorate._rules.history import read_history
 from quorate._rules.keys import Keys, conditions_of, read_mode
 from quorate._rules.many import PutMany
 from quorate._rules.scans import Scan
@@ -20,7 +21,7 @@ from quorate._rules.settings import settings_of
 from quorate._rules.watches import Position, Watcher, watched_range
 from quorate._shared import BaseClient, BaseLock, BaseTransaction, call_transactional, lease_of
 from quorate._transport import Transport, sender_of
-from quorate.types import Conditions, Consistency, Data, Entry, Event, Pairs, Time, Written
+from quorate.types import Conditions, Consistency, Data, Entry, Event, History, Pairs, Time, Written
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -90,6 +91,10 @@ class Client(BaseClient[Driver]):
         """Reads the keys with a prefix, or from `start` to before `end`. Each shard is read at one moment."""
         span = arguments.key_range(prefix, start, end)
         return self._entries(Scan(self._keys, span, read_mode(**consistency), limit, reverse, keys_only))
+
+    def history(self, key: Data, *, limit: int | None = None) -> History:
+        """Reads the versions of a key that the cluster still has, or the newest `limit` of them."""
+        return self._driver.run(read_history(self._keys, key, limit))
 
     def now(self, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None) -> int:
         """A timestamp for `at`, at which these keys have every write that was acknowledged before."""

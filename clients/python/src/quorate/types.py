@@ -69,12 +69,12 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Put(Entry):
-    """Event of a watch: a key has this value."""
+    """Event of a watch, or version in a history: a key has this value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Event of a watch: a key was deleted or has expired."""
+    """Event of a watch, or version in a history: a key was deleted or has expired."""
 
     key: bytes
     version: int
@@ -93,3 +93,13 @@ class Reset:
 
 
 Event: TypeAlias = Put | Delete | Resolved | Reset
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """The result of `history`."""
+
+    versions: tuple[Put | Delete, ...]
+    """The newest first."""
+    since: int
+    """`versions` has all versions from this timestamp on. Earlier ones can be missing."""

@@ -59,6 +59,7 @@ def test_token_from_the_environment_gives_its_rights_only(secure, connect, kind,
         version = orders.put(name, "v")
         assert next(event.version for event in watch if isinstance(event, quorate.Put)) == version
     assert orders.get(name, at=orders.now()).text == "v"
+    assert orders.history(name).versions == (quorate.Put(name.encode(), b"v", version),)
     with pytest.raises(quorate.Denied) as raised:
         db.get(name)
     assert raised.value.reason == "PERMISSION_DENIED"

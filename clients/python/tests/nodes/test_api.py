@@ -28,6 +28,17 @@ def test_put_get_and_delete(db, name):
     assert (db.delete(name), db.delete(name)) == (True, False)
 
 
+def test_history_has_the_versions_of_a_key_in_a_hash_keyspace(db, hashed, name):
+    keys, key = db.keyspace(hashed), name.encode()
+    assert keys.history(key).versions == ()
+    first = Put(key, b"one", keys.put(key, "one"))
+    expiring = Put(key, b"", keys.put(key, "", ttl=600), 600)
+    deletion = Delete(key, keys.write([ops.delete(key)]).version)
+    whole, newest = keys.history(key), keys.history(key, limit=2)
+    assert (whole.versions, newest.versions) == ((deletion, expiring, first), (deletion, expiring))
+    assert whole.since <= first.version < newest.since <= expiring.version
+
+
 def test_failed_condition_changes_nothing(db, name):
     version = db.put(name, "one", if_absent=True)
     for condition in ({"if_absent": True}, {"if_version": 0}, {"if_version": version - 1}, {"if_value": ""}):

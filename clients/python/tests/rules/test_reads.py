@@ -1,12 +1,14 @@
-"""Scans, sessions and reads of one moment."""
+"""Scans, histories, sessions and reads of one moment."""
 
 import pytest
 
 import quorate
 from quorate import ops
+from quorate._rules import failures
+from quorate._rules.history import read_history
 from quorate._rules.keys import LINEARIZABLE, read_mode
 from quorate._rules.scans import Scan
-from quorate.v1.kv_pb2 import READ_KIND_FOLLOWER, FollowResponse, KeyRange, ScanResponse
+from quorate.v1.kv_pb2 import READ_KIND_FOLLOWER, FollowResponse, KeyHistoryResponse, KeyRange, ScanResponse
 
 from .script import BROKEN, Script, done, found, refusal
 
@@ -33,6 +35,45 @@ def test_scan_continues_with_all_resume_fields_and_the_rest_of_its_limit():
 
 def test_scan_with_the_limit_zero_reads_nothing():
     assert scan_keys(Script(), limit=0) == []
+
+
+def history_page(*versions, **fields):
+    return KeyHistoryResponse(versions=[{"key": b"k", "version": version} for version in versions], **fields)
+
+
+@pytest.mark.parametrize(
+    ("limit", "sent", "since"),
+    [(None, [(0, 0), (8, 0), (8, 0), (7, 0), (5, 0)], 2), (3, [(0, 3), (8, 1), (8, 1), (7, 1)], 5)],
+)
+def test_history_follows_the_pages_to_their_end_or_its_limit(limit, sent, since):
+    script = Script(
+        history_page(9, 8, since=8, resume_below=8),
+        BROKEN,
+        history_page(since=7, resume_below=7),
+        history_page(5, since=5, resume_below=5),
+        history_page(since=2),
+    )
+    keys = script.keys.with_session()
+    history = script.run(read_history(keys, "k", limit))
+    assert ([each.version for each in history.versions], history.since) == ([9, 8, 5], since)
+    assert [(request.below, request.limit) for request in script.requests] == sent
+    assert keys.session.as_of == 9
+
+
+def test_history_refuses_the_limit_zero_which_nodes_read_as_no_limit():
+    script = Script()
+    with pytest.raises(quorate.Invalid, match="invalid limit"):
+        script.run(read_history(script.keys, "k", 0))
+
+
+def test_history_at_an_old_node_asks_for_an_upgrade_without_a_retry():
+    unimplemented = failures.of_status("a", "UNIMPLEMENTED", b"")
+    script = Script(unimplemented, unimplemented, found())
+    with pytest.raises(quorate.Invalid, match=r"upgrade the nodes to 0\.6\.0"):
+        script.run(read_history(script.keys, "k", None))
+    assert (script.addresses, script.time) == ("a", 0)
+    # All nodes have Get, so there the cause is a wrong endpoint, and another one can be right.
+    assert script.run(script.keys.get("k")).value == b"v"
 
 
 def test_session_sends_the_highest_time_that_it_has_seen():

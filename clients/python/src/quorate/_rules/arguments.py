@@ -58,6 +58,10 @@ def amount(given: int) -> int:
     return _integer("amount", given, NUMBERS)
 
 
+def count(name: str, given: int) -> int:
+    return _integer(name, given, range(1, 2**32))
+
+
 def unsigned(name: str, given: int) -> int:
     return _integer(name, given, range(2**64))
 

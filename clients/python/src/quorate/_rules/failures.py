@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from google.protobuf.message import DecodeError
 from google.rpc.status_pb2 import Status
 
+from quorate._rules.effects import Method
 from quorate.errors import Denied, Full, HistoryLost, Invalid, QuorateError, Unavailable
 from quorate.v1.error_pb2 import EFFECT_NONE, ErrorDetail
 from quorate.v1.kv_pb2 import DeleteRangeRequest, WriteRequest
@@ -43,6 +44,8 @@ class Failure:
     """The shard or queue that has refused the request, or its invalid field."""
     clock_error_ms: int | None = None
     """What must be added to the time in the request id, if the node has refused that time."""
+    is_unimplemented: bool = False
+    """Whether the server does not know the method."""
 
     @property
     def is_history_lost(self) -> bool:
@@ -76,7 +79,8 @@ def of_status(address: str, text: str, trailer: bytes) -> Failure:
     """The failure of a call, from its text and its trailer `grpc-status-details-bin`."""
     detail = _find_detail(trailer)
     if detail is None:
-        return no_answer(address, _with_advice_on_port(text))
+        failure = no_answer(address, _with_advice_on_port(text))
+        return replace(failure, is_unimplemented=text == "UNIMPLEMENTED")
     kind = detail.WhichOneof("kind") or "other"
     is_behind = detail.too_late_to_know.HasField("behind_ms")
     return Failure(
@@ -88,6 +92,14 @@ def of_status(address: str, text: str, trailer: bytes) -> Failure:
         subject=detail.unavailable.what or detail.overloaded.queue or detail.invalid.field,
         clock_error_ms=_clock_error_ms(detail),
     )
+
+
+def of_method(address: str, method: Method, failure: Failure) -> Failure:
+    """Makes the failure final if the node is older than the method."""
+    if not (failure.is_unimplemented and method.first_release):
+        return failure
+    advice = f"upgrade the nodes to {method.first_release} or later"
+    return Failure("INVALID", f"{address} does not support {method.path}; {advice}")
 
 
 def of_write(request: WriteRequest | DeleteRangeRequest, failure: Failure) -> Failure:

@@ -12,7 +12,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from quorate._rules import retries
 from quorate._rules.effects import HEALTH, SERVING, STATUS, Call, Environment, Method, Sleep, Steps, Wait
-from quorate._rules.failures import NO_TURN, Failure, of_write
+from quorate._rules.failures import NO_TURN, Failure, of_method, of_write
 from quorate._rules.ids import PendingWrite, RequestIds
 from quorate._rules.retries import ATTEMPT_FIRST, SMALL_BYTES_MAX
 from quorate._rules.routes import Routes
@@ -241,6 +241,8 @@ class Sender:
         if write is not None:
             sent.request_id = write.id.bytes
         outcome = yield Call(address, method, sent, timeout, size > SMALL_BYTES_MAX)
+        if isinstance(outcome, Failure):
+            outcome = of_method(address, method, outcome)
         self._note(address, outcome)
         return outcome
 

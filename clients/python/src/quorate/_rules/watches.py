@@ -73,7 +73,7 @@ class Position:
         for change in response.changes:
             if change.version > self._newest.get(change.key, 0):
                 self._newest[change.key] = change.version
-                events.append(_event(change))
+                events.append(change_of(change))
         if response.resolved > self._resolved:
             self._resolved = response.resolved
             self._newest = {key: newest for key, newest in self._newest.items() if newest > self._resolved}
@@ -196,7 +196,7 @@ class Watcher:
         return responses
 
 
-def _event(change: KeyVersion) -> Event:
+def change_of(change: KeyVersion) -> Put | Delete:
     if change.HasField("value"):
         return Put(change.key, change.value, change.version, change.ttl_s or None)
     return Delete(change.key, change.version)

@@ -30,6 +30,8 @@ from quorate.v1.kv_pb2 import WatchRequest as WatchRequest
 from quorate.v1.kv_pb2 import WatchResponse as WatchResponse
 from quorate.v1.kv_pb2 import FollowRequest as FollowRequest
 from quorate.v1.kv_pb2 import FollowResponse as FollowResponse
+from quorate.v1.kv_pb2 import KeyHistoryRequest as KeyHistoryRequest
+from quorate.v1.kv_pb2 import KeyHistoryResponse as KeyHistoryResponse
 from quorate.v1.kv_pb2 import RequestBatch as RequestBatch
 from quorate.v1.kv_pb2 import NumberedRequest as NumberedRequest
 from quorate.v1.kv_pb2 import AnswerBatch as AnswerBatch

@@ -427,6 +427,30 @@ class FollowResponse(_message.Message):
     end: bytes
     def __init__(self, versions: _Optional[_Iterable[_Union[KeyVersion, _Mapping]]] = ..., up_to: _Optional[int] = ..., end: _Optional[bytes] = ...) -> None: ...
 
+class KeyHistoryRequest(_message.Message):
+    __slots__ = ("key", "below", "limit", "cluster_id", "keyspace")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    BELOW_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    below: int
+    limit: int
+    cluster_id: bytes
+    keyspace: str
+    def __init__(self, key: _Optional[bytes] = ..., below: _Optional[int] = ..., limit: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., keyspace: _Optional[str] = ...) -> None: ...
+
+class KeyHistoryResponse(_message.Message):
+    __slots__ = ("versions", "since", "resume_below")
+    VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    RESUME_BELOW_FIELD_NUMBER: _ClassVar[int]
+    versions: _containers.RepeatedCompositeFieldContainer[KeyVersion]
+    since: int
+    resume_below: int
+    def __init__(self, versions: _Optional[_Iterable[_Union[KeyVersion, _Mapping]]] = ..., since: _Optional[int] = ..., resume_below: _Optional[int] = ...) -> None: ...
+
 class RequestBatch(_message.Message):
     __slots__ = ("requests",)
     REQUESTS_FIELD_NUMBER: _ClassVar[int]

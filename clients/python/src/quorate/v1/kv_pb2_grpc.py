@@ -60,6 +60,11 @@ class KvStub(object):
                 request_serializer=quorate_dot_v1_dot_kv__pb2.FollowRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_kv__pb2.FollowResponse.FromString,
                 )
+        self.KeyHistory = channel.unary_unary(
+                '/quorate.v1.Kv/KeyHistory',
+                request_serializer=quorate_dot_v1_dot_kv__pb2.KeyHistoryRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_kv__pb2.KeyHistoryResponse.FromString,
+                )
         self.Requests = channel.stream_stream(
                 '/quorate.v1.Kv/Requests',
                 request_serializer=quorate_dot_v1_dot_kv__pb2.RequestBatch.SerializeToString,
@@ -146,6 +151,15 @@ class KvServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def KeyHistory(self, request, context):
+        """Returns the versions of one key that its shard still has, the newest first: those of the last 10 minutes, and the value
+        that the key had before them. Includes every write that was acknowledged before the call. Needs the right to read the key.
+        INVALID_ARGUMENT for keys of etcd clients. A node before 0.6.0 answers UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Requests(self, request_iterator, context):
         """Carries many requests in one message, which takes far less processor time than a call for each. Each request has the
         rights, limits, errors and guarantees of its call, and gets one answer. There is no order and no atomicity between
@@ -204,6 +218,11 @@ def add_KvServicer_to_server(servicer, server):
                     servicer.Follow,
                     request_deserializer=quorate_dot_v1_dot_kv__pb2.FollowRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_kv__pb2.FollowResponse.SerializeToString,
+            ),
+            'KeyHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.KeyHistory,
+                    request_deserializer=quorate_dot_v1_dot_kv__pb2.KeyHistoryRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_kv__pb2.KeyHistoryResponse.SerializeToString,
             ),
             'Requests': grpc.stream_stream_rpc_method_handler(
                     servicer.Requests,
@@ -371,6 +390,23 @@ class Kv(object):
         return grpc.experimental.unary_unary(request, target, '/quorate.v1.Kv/Follow',
             quorate_dot_v1_dot_kv__pb2.FollowRequest.SerializeToString,
             quorate_dot_v1_dot_kv__pb2.FollowResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def KeyHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorate.v1.Kv/KeyHistory',
+            quorate_dot_v1_dot_kv__pb2.KeyHistoryRequest.SerializeToString,
+            quorate_dot_v1_dot_kv__pb2.KeyHistoryResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
