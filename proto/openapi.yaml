@@ -234,6 +234,58 @@ paths:
         "500": { $ref: "#/components/responses/500" }
         "503": { $ref: "#/components/responses/503" }
         "504": { $ref: "#/components/responses/504" }
+  /v1/history/{key}:
+    parameters:
+      - { name: key, in: path, required: true, schema: { type: string, minLength: 1, maxLength: 2048 },
+          description: "1 to 2,048 bytes. Slashes need no encoding." }
+      - $ref: "#/components/parameters/keyspace"
+      - $ref: "#/components/parameters/cluster"
+      - $ref: "#/components/parameters/timeout_ms"
+    get:
+      operationId: history
+      summary: List the versions of a key, the newest first
+      parameters: &history_parameters
+        - { name: limit, in: query, schema: { type: integer, minimum: 1, maximum: 4294967295 },
+            description: "Most versions in this answer. It also ends after about 10,000 versions or 2 MiB." }
+        - { name: below, in: query, schema: { type: string, pattern: "^[1-9][0-9]{0,19}$" },
+            description: "Only versions below this one: the field `next` of the last answer." }
+      responses: &history_responses
+        "200":
+          description: >-
+            The versions of the last 10 minutes, and the value before them; none for an unknown key. An expiry is a deletion.
+            This answer and those before it have all versions from the timestamp `since` on.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [next, since, versions]
+                additionalProperties: false
+                properties:
+                  next: { type: string, nullable: true, description: "Send it as `below` for earlier versions; null at the end." }
+                  since: { $ref: "#/components/schemas/Timestamp" }
+                  versions: { type: array, items: { $ref: "#/components/schemas/Item" } }
+        "400": { $ref: "#/components/responses/400" }
+        "401": { $ref: "#/components/responses/401" }
+        "403": { $ref: "#/components/responses/403" }
+        "404": { $ref: "#/components/responses/404" }
+        "409": { $ref: "#/components/responses/409" }
+        "429": { $ref: "#/components/responses/429" }
+        "500": { $ref: "#/components/responses/500" }
+        "503": { $ref: "#/components/responses/503" }
+        "504": { $ref: "#/components/responses/504" }
+  /v1/history:
+    description: The same request with the key in a parameter, which clients and proxies do not change.
+    parameters:
+      - { name: key, in: query, required: true, schema: { type: string, minLength: 1, maxLength: 2048 },
+          description: "1 to 2,048 bytes." }
+      - $ref: "#/components/parameters/keyspace"
+      - $ref: "#/components/parameters/cluster"
+      - $ref: "#/components/parameters/timeout_ms"
+    get:
+      operationId: historyByParameter
+      summary: List the versions of a key, the newest first
+      parameters: *history_parameters
+      responses: *history_responses
 components:
   securitySchemes:
     token: { type: http, scheme: bearer, description: "The token of a user, only with TLS." }
@@ -417,7 +469,7 @@ components:
         amount: { oneOf: [{ type: integer, format: int64 }, { type: string, pattern: "^-?[0-9]{1,19}$" }] }
         ttl_s: { $ref: "#/components/schemas/Ttl" }
     Item:
-      description: A version of a key. In a watch, `deleted` can replace the value.
+      description: A version of a key. In a watch or a history, `deleted` can replace the value.
       type: object
       additionalProperties: false
       allOf:
