@@ -70,6 +70,10 @@ tls:
 #   orders: {prefix: orders/, read: true, write: true}
 users: {}
 
+# All nodes, also those with read replicas, log the writes that they receive for keys with these prefixes. A prefix cannot
+# contain a comma. ["*"]: all keys.
+auditWrites: []
+
 backup:
   # A Deployment with `quorate backup run`.
   run:

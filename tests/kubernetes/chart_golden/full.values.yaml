@@ -11,6 +11,7 @@ api: {enabled: true}
 tls: {mode: certManager, extraNames: ["*.etcd.example.org"]}
 users:
   orders: {prefix: "orders/$(ID)", read: true, write: true}
+auditWrites: [config/, "orders/$(ID)"]
 backup:
   enabled: true
   bucket: s3://backups/quorate

@@ -190,6 +190,7 @@ spec:
             - "--advertise-client=$(POD).db-nodes.shop.svc.example.org:7400"
             - "--advertise-etcd=$(POD).db-nodes.shop.svc.example.org:2379"
             - "--advertise-node=$(POD).db-nodes.shop.svc.example.org:7401"
+            - "--audit-writes=config/,orders/$$(ID)"
             - "--auto-join=true"
             - "--cache-bytes=1088MiB"
             - "--data-dir=/data"

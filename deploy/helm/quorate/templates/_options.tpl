@@ -33,6 +33,10 @@ the set have the same options.
 {{- with .Values.engine }}
 {{- $_ := set $options "engine" . }}
 {{- end }}
+{{- with .Values.auditWrites }}
+{{- /* Kubernetes would replace $(NAME) in a prefix with a variable. */}}
+{{- $_ := set $options "audit_writes" (join "," . | replace "$" "$$") }}
+{{- end }}
 {{- range $key, $_ := .Values.config }}
 {{- if or (hasKey $options $key) (has $key (list "tls_dir" "insecure" "engine" "listen_api" "listen_etcd")) }}
 {{- fail (printf "config.%s: the chart sets this option from other values; remove it" $key) }}
