@@ -1,5 +1,6 @@
 //! Reads and writes keys.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use quorate_api::wire::request::{
     TypedRequest, WatchShard,
 };
 use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::read::{HistoryPage, KeyHistory};
 use quorate_base::types::request::{
     Answered, Condition, Mutation, Operation, ReadKind, Requirement, StoredValue, Versioned, Write,
     WriteAnswer, WriteKind,
@@ -305,6 +307,23 @@ impl Kv {
         let (found, answered) = self.sender.send(request, options.deadline).await?;
         answered.iter().try_for_each(|answered| self.received(options.read, answered.as_of))?;
         Ok((found, answered))
+    }
+
+    /// The versions of a key, the newest first: those of the last ten minutes, and the value before them. Includes every write
+    /// that was acknowledged before this call. The stream ends after `limit` versions, and after an error.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for keys of etcd clients, and at a node before 0.6.0.
+    pub fn history(&self, key: Key, limit: Option<NonZeroU32>) -> BoxStream<'static, Result<HistoryPage>> {
+        let first = (self.clone(), Some(KeyHistory { key, below: None, limit }));
+        let pages = futures::stream::try_unfold(first, |(kv, wanted)| async move {
+            let Some(wanted) = wanted else { return Ok(None) };
+            let request = KeyRequest::key_history(wanted.clone()).within(kv.keyspace_position(None));
+            let page = kv.sender.send(request, None).await?;
+            let next = wanted.after(&page);
+            Ok(Some((page, (kv, next))))
+        });
+        pages.boxed()
     }
 
     /// The range of the shard that contains `key`, if it is known. Writes of several keys in this range are

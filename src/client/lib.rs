@@ -17,6 +17,7 @@
 //! | read a range of keys | [`Kv::scan`] |
 //! | read and change several keys atomically | [`Kv::transact`], with an example |
 //! | follow changes | [`Kv::watch`], with an example |
+//! | read earlier values of a key | [`Kv::history`] |
 //! | hold a lock | [`Kv::lock`], with an example |
 //! | store many pairs | [`Kv::put_many`] |
 //! | know whether a failed write was applied, and whether to retry | [`error::Error::effect`], [`error::Error::advice`] |

@@ -48,7 +48,7 @@ use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::inspection::inspect;
 use crate::keys::key_requests::{has_changed, serve_keys};
-use crate::keys::{keyspace_driver, standby, transactions};
+use crate::keys::{key_history, keyspace_driver, standby, transactions};
 use crate::repeat::{Repeatable, repeat};
 use crate::request_kind::{outcome_of, request_kind};
 
@@ -92,12 +92,16 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) ->
     } else {
         Deletion::of_request(caller, &subject, &call.request).map(Box::new)
     };
+    let audited = host.audited_prefixes.begin(caller, &subject, &call, &host.keyspaces);
     let may_wait_long =
         matches!(call.request, Request::Routing(RoutingRequest::Routes(_))) || !call.request.wait().is_zero();
     let origin = admitted.as_ref().map_or(Origin::NODE, Admitted::origin);
     let answer = rights::visible(&subject, origin.around(answer_in_time(host, &subject, call)).await);
     if let Some(change) = change {
         change.end(&answer);
+    }
+    if let Some(audited) = audited {
+        audited.end(&answer);
     }
     if let Some(deletion) = deletion {
         host.deletions.record(*deletion, &answer);
@@ -152,6 +156,9 @@ fn serve_by_kind<'a>(host: &'a Host, call: Call, context: Context<'a>) -> BoxFut
         Request::Keys(request @ KeyRequest::Write(_)) if !context.is_forwarded => {
             serve_write(host, request, context).map_ok(Response::Keys).boxed()
         }
+        Request::Keys(KeyRequest::KeyHistory(wanted)) => key_history::serve(host, wanted, context)
+            .map_ok(|page| Response::Keys(KeyResponse::KeyHistory(page)))
+            .boxed(),
         Request::Keys(request) => serve_keys(host, request, context).map_ok(Response::Keys).boxed(),
         Request::Keyspace(request) => {
             keyspace_driver::serve(host, request, context).map_ok(Response::Keys).boxed()

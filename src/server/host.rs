@@ -45,6 +45,7 @@ use quorate_storage::engine::Engine;
 use quorate_storage::wal::Wal;
 
 use crate::access::deletions::Deletions;
+use crate::access::writes::AuditedPrefixes;
 use crate::admission::fair_use::FairUse;
 use crate::admission::growth::Growth;
 use crate::conditions::Conditions;
@@ -106,6 +107,7 @@ pub struct Host {
     pub report: watch::Receiver<Option<NodeReport>>,
     pub conditions: Conditions,
     pub deletions: Deletions,
+    pub audited_prefixes: AuditedPrefixes,
     /// The limits of callers and keyspaces.
     pub fair_use: FairUse,
     /// The last hour of all nodes, for the console.

@@ -23,7 +23,7 @@ fn kind_of_keys(request: &KeyRequest) -> RequestKind {
     match request {
         KeyRequest::Get(_) => RequestKind::Get,
         KeyRequest::BatchGet(_) => RequestKind::BatchGet,
-        KeyRequest::Scan(_) => RequestKind::Scan,
+        KeyRequest::Scan(_) | KeyRequest::KeyHistory(_) => RequestKind::Scan,
         KeyRequest::Write(Write { kind: WriteKind::Keys { .. } | WriteKind::WithRanges { .. }, .. }) => {
             RequestKind::Write
         }

@@ -221,7 +221,16 @@ async fn with_tls_a_token_gives_the_rights_of_its_user() {
     support::until("the node knows the user", async || curl.send("GET keys/k/a", &[], b"").await.0 == 404)
         .await;
     use_keys(&curl).await;
-    for line in ["GET keys/other", "DELETE keys/other", "GET scan", "GET watch?prefix=other"] {
+    let newest = curl.json(200, "GET history/k/a?limit=1", &[], "").await;
+    assert_eq!(newest["next"], newest["versions"][0]["version"]);
+    let older = format!("GET history?key=k/a&below={}", newest["next"].as_str().unwrap());
+    assert!(
+        curl.json(200, &older, &[], "").await["versions"][0]["version"].as_str().unwrap()
+            < newest["next"].as_str().unwrap()
+    );
+    for line in
+        ["GET history/other", "GET keys/other", "DELETE keys/other", "GET scan", "GET watch?prefix=other"]
+    {
         curl.json(403, line, &[], "").await;
     }
 }

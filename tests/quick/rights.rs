@@ -14,6 +14,7 @@ use quorate::types::caller::Credentials;
 use quorate::types::key::Anchor;
 use quorate::types::node::Member;
 use quorate::types::overview::Arrangement;
+use quorate::types::read::KeyHistory;
 use quorate::types::request::{Condition, Mutation, ReadKind, Requirement, Write, WriteKind};
 use quorate::types::rights::Rights;
 use quorate::types::shard::{Epoch, ShardDescriptor};
@@ -44,6 +45,7 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
     vec![
         ("Kv/Get", Need::Keys, Request::Keys(get("k"))),
         ("Kv/BatchGet", Need::Keys, Request::Keys(batch_get(&["k"]))),
+        ("Kv/KeyHistory", Need::Keys, Request::Keys(key_history("k"))),
         ("Kv/Scan", Need::Keys, Request::Keys(scan(KeyRange::ALL))),
         ("Kv/Put", Need::Keys, Request::Keys(write(vec![put("k")]))),
         ("Kv/Delete", Need::Keys, Request::Keys(write(vec![Mutation::Delete { key: "k".into() }]))),
@@ -97,6 +99,10 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
 fn read_changes(range: KeyRange) -> KeyRequest {
     let (after, up_to) = (Timestamp(1), Timestamp(2));
     KeyRequest::ReadChanges(ReadChanges { range, after, up_to, below: None })
+}
+
+fn key_history(key: &'static str) -> KeyRequest {
+    KeyRequest::KeyHistory(KeyHistory { key: key.into(), below: None, limit: None })
 }
 
 fn follow(range: KeyRange) -> KeyRequest {
@@ -204,6 +210,7 @@ fn every_key_of_a_request_needs_a_right() {
     let exists = |key: &'static str| vec![Condition::Exists { key: key.into() }];
     let allowed = [
         get("r/1"),
+        key_history("r/1"),
         batch_get(&["r/1", "r/2"]),
         scan(KeyRange::of_prefix(b"r/")),
         keys_written(exists("r/1"), vec![put("w/1"), put("w/2")]),
@@ -218,6 +225,7 @@ fn every_key_of_a_request_needs_a_right() {
     }
     let refused = [
         get("w/1"),
+        key_history("w/1"),
         batch_get(&["r/1", "s"]),
         scan(KeyRange::ALL),
         scan(KeyRange { start: "r/5".into(), end: Some("s".into()) }),

@@ -32,6 +32,7 @@ use quorate::types::limits::KeyspaceUsage;
 use quorate::types::log::{LogEntry, Payload, Vote};
 use quorate::types::node::{Identity, JoiningNode, Member};
 use quorate::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
+use quorate::types::read::{HistoryPage, KeyHistory};
 use quorate::types::request::{
     Answered, Condition, KeyValue, KeyVersion, Mutation, ReadKind, Requirement, Versioned, Write,
     WriteAnswer, WriteKind,
@@ -319,6 +320,14 @@ impl RecordingNode {
                     history_ms: 3,
                     clock_ms: 4,
                 })))
+            }
+            Request::Keys(KeyRequest::KeyHistory(wanted)) => {
+                let deletion = KeyVersion { key: wanted.key, value: None, version: Timestamp(3), ttl: None };
+                Response::Keys(KeyResponse::KeyHistory(HistoryPage::new(
+                    vec![deletion],
+                    Timestamp(2),
+                    wanted.below,
+                )))
             }
             Request::Keys(KeyRequest::ReadChanges(wanted)) => {
                 let version = |value| KeyVersion { key: "k".into(), value, version: wanted.up_to, ttl: None };
@@ -856,6 +865,11 @@ fn one_of_each_request() -> Vec<Request> {
         Request::Admin(AdminRequest::SplitShard(SplitShard { shard: ShardId(5), at: key() })),
         Request::Keys(KeyRequest::RaiseTimestamp(RaiseTimestamp { key: key(), at_least: Timestamp(9) })),
         Request::Keys(KeyRequest::HoldHistory(HoldHistory { key: key(), from: Timestamp(9) })),
+        Request::Keys(KeyRequest::KeyHistory(KeyHistory {
+            key: "k".into(),
+            below: Some(Timestamp(7)),
+            limit: 2.try_into().ok(),
+        })),
         read_changes(None),
         read_changes(Some(Timestamp(7))),
         follow(None, None),

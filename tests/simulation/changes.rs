@@ -1,6 +1,7 @@
 //! Short reads of changes during the faults: watches that begin at any moment, and single requests for keys in the middle of a
 //! shard. A watch of all keys does not meet the same faults: it begins once, and its parts begin where shards begin.
 
+use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use quorate::types::read::{ReadChanges, WatchShard};
 use quorate::types::{Key, KeyRange, Timestamp};
 use quorate::wire::request::KeyRequest;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::claims::Claim;
 use super::copies;
@@ -127,10 +128,17 @@ impl Reader {
         else {
             return;
         };
-        let wanted = ReadChanges { range: followed.range.clone(), after, up_to: followed.up_to, below: None };
+        let up_to = followed.up_to;
+        let wanted = ReadChanges { range: followed.range.clone(), after, up_to, below: None };
+        let changed = followed.versions.first().map(|(key, _)| key.clone());
         add(&self.claims, followed);
         if let Ok(read) = read_changes(&Admin::new(Arc::clone(sender)), wanted).await {
             add(&self.claims, read);
+        }
+        if let Some(key) = changed
+            && let Some(history) = history(&Kv::new(Arc::clone(sender)), key, up_to).await
+        {
+            add(&self.claims, history);
         }
     }
 }
@@ -153,4 +161,15 @@ async fn read_changes(admin: &Admin, wanted: ReadChanges) -> Result<Claim> {
     let end = page.rest.map(|rest| rest.start).or(wanted.range.end);
     let range = KeyRange { start: wanted.range.start, end };
     Ok(Claim::new("ReadChanges", range, (wanted.after, wanted.up_to), &page.versions))
+}
+
+/// `up_to` is a timestamp that the shard has reached before this call.
+async fn history(kv: &Kv, key: Key, up_to: Timestamp) -> Option<Claim> {
+    let page = timeout(READ_PAUSE, kv.history(key.clone(), NonZeroU32::new(10)).next()).await.ok()??.ok()?;
+    Some(Claim::new(
+        "KeyHistory",
+        KeyRange::of_key(&key),
+        (Timestamp(page.since.0 - 1), up_to),
+        &page.versions,
+    ))
 }

@@ -525,6 +525,7 @@ impl Machine {
         )?;
         let failing = fails(node);
         Ok(Assembly {
+            audited_prefixes: Default::default(),
             round_trips: None,
             identity: Identity { cluster: CLUSTER, node: self.id, incarnation: member.incarnation },
             member,

@@ -573,6 +573,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Keys(KeyRequest::RaiseTimestamp(_)) => "raise timestamp",
         Request::Keys(KeyRequest::HoldHistory(_)) => "hold history",
         Request::Keys(KeyRequest::ReadChanges(_)) => "read changes",
+        Request::Keys(KeyRequest::KeyHistory(_)) => "key history",
         Request::Keys(KeyRequest::WatchShard(_)) => "follow",
         Request::Admin(_) => "administration",
         Request::Keyspace(_) => "within",

@@ -635,6 +635,39 @@ pub struct FollowResponse {
     #[prost(bytes = "bytes", tag = "3")]
     pub end: ::prost::bytes::Bytes,
 }
+/// Reads one page of the versions of a key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyHistoryRequest {
+    /// The key; 1 to 2,048 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Only versions below this one are returned: resume_below of the page before. Default: begins with the newest version.
+    #[prost(fixed64, tag = "2")]
+    pub below: u64,
+    /// The maximum number of versions. Default: as many as fit into a page, which has about 10,000 versions or 2 MiB at most.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The keyspace of the key: 1 to 64 characters of a-z, 0-9, dot, underscore and dash. NOT_FOUND if it does
+    /// not exist. Default: none; the key is a stored key.
+    #[prost(string, tag = "5")]
+    pub keyspace: ::prost::alloc::string::String,
+}
+/// The response to KeyHistoryRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyHistoryResponse {
+    /// The versions, the newest first. An expiry is a deletion. Empty if the key has not existed in the known time.
+    #[prost(message, repeated, tag = "1")]
+    pub versions: ::prost::alloc::vec::Vec<KeyVersion>,
+    /// This page and the pages before it have all versions from this timestamp on. They say nothing about earlier ones.
+    #[prost(fixed64, tag = "2")]
+    pub since: u64,
+    /// Send it as below for the next page, which can be empty. 0: the shard has no earlier version.
+    #[prost(fixed64, tag = "3")]
+    pub resume_below: u64,
+}
 /// One request in a stream. Up to 1,024 can be in progress, besides those of the kind follow, which count as watches.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NumberedRequest {
@@ -1107,6 +1140,30 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Kv", "Follow"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the versions of one key that its shard still has, the newest first: those of the last 10 minutes, and the value
+        /// that the key had before them. Includes every write that was acknowledged before the call. Needs the right to read the key.
+        /// INVALID_ARGUMENT for keys of etcd clients. A node before 0.6.0 answers UNIMPLEMENTED.
+        pub async fn key_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::KeyHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeyHistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/quorate.v1.Kv/KeyHistory");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Kv", "KeyHistory"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Carries many requests in one message, which takes far less processor time than a call for each. Each request has the
         /// rights, limits, errors and guarantees of its call, and gets one answer. There is no order and no atomicity between
         /// requests. The status of the stream is never the result of a request: a write without an answer has an unknown outcome.
@@ -1226,6 +1283,16 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::FollowRequest>,
         ) -> std::result::Result<tonic::Response<super::FollowResponse>, tonic::Status>;
+        /// Returns the versions of one key that its shard still has, the newest first: those of the last 10 minutes, and the value
+        /// that the key had before them. Includes every write that was acknowledged before the call. Needs the right to read the key.
+        /// INVALID_ARGUMENT for keys of etcd clients. A node before 0.6.0 answers UNIMPLEMENTED.
+        async fn key_history(
+            &self,
+            request: tonic::Request<super::KeyHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeyHistoryResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the Requests method.
         type RequestsStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::AnswerBatch, tonic::Status>,
@@ -1695,6 +1762,49 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FollowSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Kv/KeyHistory" => {
+                    #[allow(non_camel_case_types)]
+                    struct KeyHistorySvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::KeyHistoryRequest>
+                    for KeyHistorySvc<T> {
+                        type Response = super::KeyHistoryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::KeyHistoryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::key_history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = KeyHistorySvc(inner);
                         let codec = crate::wire::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -26,6 +26,7 @@ use crate::wire::request::{
     AdminRequest, AdminResponse, InternalRequest, InternalResponse, KeyRequest, KeyResponse, Page,
     RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest, RoutingResponse,
 };
+use crate::wire::status::needs_release;
 
 /// Why a call that was sent has no response.
 pub(super) enum Failure {
@@ -118,6 +119,12 @@ impl Outgoing {
                 let request = v1::FollowRequest { keyspace, ..kv::follow_out(follow, self.cluster) };
                 let response = self.kv().follow(self.wrap(request)).await?;
                 Ok(KeyResponse::WatchShard(kv::followed_of(response.into_inner())?))
+            }
+            KeyRequest::KeyHistory(wanted) => {
+                let request = v1::KeyHistoryRequest { keyspace, ..kv::key_history_out(wanted, self.cluster) };
+                let response = self.kv().key_history(self.wrap(request)).await;
+                let response = response.map_err(|status| needs_release(status, "history", "0.6.0"))?;
+                Ok(KeyResponse::KeyHistory(kv::history_page_of(response.into_inner())))
             }
             KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) | KeyRequest::ReadChanges(_)
                 if !keyspace.is_empty() =>

@@ -46,6 +46,7 @@ const KV: &[Reader] = &[
     |bytes| read(bytes, kv::written_of),
     |bytes| read(bytes, kv::follow_of),
     |bytes| read(bytes, kv::followed_of),
+    |bytes| read(bytes, kv::key_history_of),
     |bytes| read(bytes, kv::watch_of),
 ];
 

@@ -413,6 +413,15 @@ impl SentCall<'_> {
     }
 }
 
+/// Replaces the status with which a node before `release` answers a call that it lacks.
+pub(super) fn needs_release(status: Status, call: &str, release: &str) -> Status {
+    if status.code() != Code::Unimplemented {
+        return status;
+    }
+    Error::invalid(call, format!("a node does not support it; upgrade all nodes to {release} or later"))
+        .into()
+}
+
 fn is_timeout(status: &Status) -> bool {
     match status.code() {
         Code::DeadlineExceeded => true,

@@ -1,5 +1,6 @@
 //! Reads of a shard's stored keys.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use crate::types::key::Anchor;
@@ -85,6 +86,45 @@ pub struct ChangesPage {
     pub rest: Option<KeyRange>,
     /// [`ReadChanges::below`] for the rest.
     pub rest_below: Option<Timestamp>,
+}
+
+/// Requests one page of the versions of a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyHistory {
+    pub key: Key,
+    /// Only versions below this one: [`HistoryPage::resume_below`] of the page before.
+    pub below: Option<Timestamp>,
+    /// Maximum number of versions.
+    pub limit: Option<NonZeroU32>,
+}
+
+impl KeyHistory {
+    /// The request for the next page. `None` at the end, and at the limit.
+    pub fn after(self, page: &HistoryPage) -> Option<KeyHistory> {
+        let limit = match self.limit {
+            Some(limit) => Some(NonZeroU32::new(limit.get().saturating_sub(page.versions.len() as u32))?),
+            None => None,
+        };
+        Some(KeyHistory { key: self.key, below: Some(page.resume_below?), limit })
+    }
+}
+
+/// Consecutive versions of a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HistoryPage {
+    /// The newest first. An expiry is a deletion.
+    pub versions: Vec<KeyVersion>,
+    /// This page and those before it have all versions from this timestamp on. They say nothing about earlier ones.
+    pub since: Timestamp,
+    /// Where the next page begins. `None`: the shard has no earlier version.
+    pub resume_below: Option<Timestamp>,
+}
+
+impl HistoryPage {
+    pub fn new(versions: Vec<KeyVersion>, since: Timestamp, resume_below: Option<Timestamp>) -> HistoryPage {
+        HistoryPage { versions, since, resume_below }
+    }
 }
 
 /// Requests the next versions of some keys, or waits for them. Any replica answers.

@@ -5,4 +5,6 @@ pub mod passwords;
 pub mod rights;
 pub mod audit;
 pub mod deletions;
+mod write_targets;
+pub mod writes;
 pub(crate) mod certificates;

@@ -139,6 +139,7 @@ pub fn check_keys(subject: &Subject, request: &KeyRequest) -> Result<()> {
     let read = |key: &[u8]| check_key(subject, KeyAccess::Read, key);
     match request {
         KeyRequest::Get(get) => read(&get.key),
+        KeyRequest::KeyHistory(wanted) => read(&wanted.key),
         KeyRequest::BatchGet(get) => get.keys.iter().try_for_each(|key| read(key)),
         KeyRequest::Scan(scan) => check_range(subject, KeyAccess::Read, &scan.range),
         KeyRequest::ReadChanges(wanted) => check_range(subject, KeyAccess::Read, &wanted.range),

@@ -227,6 +227,7 @@ fn operations(request: &KeyRequest) -> usize {
         KeyRequest::Get(_)
         | KeyRequest::Scan(_)
         | KeyRequest::ReadChanges(_)
+        | KeyRequest::KeyHistory(_)
         | KeyRequest::WatchShard(_)
         | KeyRequest::RaiseTimestamp(_)
         | KeyRequest::HoldHistory(_) => 1,

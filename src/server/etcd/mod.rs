@@ -71,6 +71,7 @@ use quorate_cluster::raft::Group;
 use crate::access::audit;
 use crate::access::deletions::Deletion;
 use crate::access::passwords::{Passwords, refused};
+use crate::access::writes::AuditedEtcdWrite;
 use crate::admission::fair_use::{Admitted, Applicant, origin_of, origin_of_tenant};
 use crate::context::Context;
 use crate::etcd::counting::CountedRequest;
@@ -211,6 +212,18 @@ impl EtcdApi {
             Deletion::new(caller, &subject, self.0.keys.keyspace().name.as_str(), range)
                 .log_revision(deleted, revision);
         }
+    }
+
+    /// `None` without `--audit-writes`.
+    pub(super) fn begin_audit<'a>(
+        &'a self,
+        caller: &'a Caller,
+        command: &EtcdCommand,
+    ) -> Option<Box<AuditedEtcdWrite<'a>>> {
+        let host = self.host().ok().filter(|host| !host.audited_prefixes.is_empty())?;
+        let (subject, keyspace) =
+            (host.access.subject(&caller.credentials).ok()?, self.0.keys.keyspace().name.clone());
+        Some(host.audited_prefixes.begin_etcd(caller, &subject, keyspace, command.clone()))
     }
 
     /// Counts a transaction with comparisons. If they have failed, the key of the first one stands for all.

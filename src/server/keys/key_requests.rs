@@ -61,6 +61,7 @@ pub(crate) fn serve_keys<'a>(
         KeyRequest::Get(_)
         | KeyRequest::Scan(_)
         | KeyRequest::ReadChanges(_)
+        | KeyRequest::KeyHistory(_)
         | KeyRequest::RaiseTimestamp(_)
         | KeyRequest::HoldHistory(_) => Repeatable::Read,
     };
@@ -263,6 +264,9 @@ async fn answer_here(
             let part = ReadChanges { range: wanted.range.intersect(&shard), ..wanted.clone() };
             let page = replica.changes(part).boxed().await?;
             Ok(KeyResponse::ReadChanges(scan_part::combined_changes(&wanted.range, &shard, page)))
+        }
+        KeyRequest::KeyHistory(_) => {
+            Err(Error::Internal("no replica answers a request for a history".to_owned()))
         }
         KeyRequest::WatchShard(wanted) => {
             watch_shard::watch(host, replica, wanted, until).boxed().await.map(KeyResponse::WatchShard)

@@ -7,7 +7,7 @@ use quorate_api::wire::request::{BatchGet, Get, Page, Scan, Unordered};
 use quorate_base::types::bucket_scan::BucketScan;
 use quorate_base::types::key::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
 use quorate_base::types::keyspace::{Keyspace, Layout};
-use quorate_base::types::read::{WatchShard, WatchedShard};
+use quorate_base::types::read::{HistoryPage, KeyHistory, WatchShard, WatchedShard};
 use quorate_base::types::request::{
     Answered, Condition, KeyValue, KeyVersion, Mutation, Requirement, WriteKind,
 };
@@ -20,6 +20,15 @@ pub(crate) struct KeyMapper<'a>(pub &'a Keyspace);
 impl KeyMapper<'_> {
     pub(crate) fn get(&self, get: Get) -> Result<Get> {
         Ok(Get { key: self.stored_key("key", &get.key)?, ..get })
+    }
+
+    pub(crate) fn key_history(&self, wanted: KeyHistory) -> Result<KeyHistory> {
+        Ok(KeyHistory { key: self.stored_key("key", &wanted.key)?, ..wanted })
+    }
+
+    pub(crate) fn history_page(&self, mut page: HistoryPage) -> HistoryPage {
+        page.versions.iter_mut().for_each(|version| version.key = self.own_key(version.key.clone()));
+        page
     }
 
     pub(crate) fn batch_get(&self, get: BatchGet) -> Result<BatchGet> {

@@ -19,6 +19,7 @@ use quorate_cluster::node::members::access::Subject;
 use crate::access::rights::check_range;
 use crate::context::Context;
 use crate::host::Host;
+use crate::keys::key_history;
 use crate::keys::key_requests::{ask_keys, serve_keys};
 use crate::keys::keyspace::{BucketPage, KeyMapper, resume_of};
 use crate::keys::standby::is_copied_keyspace;
@@ -32,7 +33,8 @@ pub(crate) async fn serve(host: &Host, within: KeyspaceRequest, context: Context
     let keyspace = found.await?;
     check_whole_ranges(&keyspace, &within.request, context.subject)?;
     if keyspace.stays_whole() {
-        return Err(written_by_etcd_clients());
+        let is_history = matches!(within.request, KeyRequest::KeyHistory(_));
+        return Err(if is_history { key_history::of_etcd_clients() } else { written_by_etcd_clients() });
     }
     let mapper = KeyMapper(&keyspace);
     let ask = |request| serve_keys(host, request, context);
@@ -49,6 +51,10 @@ pub(crate) async fn serve(host: &Host, within: KeyspaceRequest, context: Context
         KeyRequest::Write(write) => {
             let written = write_keys(host, mapper, write, within.resume, context).await;
             written.map(|(outcome, answered)| KeyResponse::Write(outcome, answered))
+        }
+        KeyRequest::KeyHistory(wanted) => {
+            let page = key_history::serve(host, mapper.key_history(wanted)?, context).boxed().await;
+            page.map(|page| KeyResponse::KeyHistory(mapper.history_page(page)))
         }
         KeyRequest::WatchShard(follow) => {
             let followed = ask_keys(host, KeyRequest::watch_shard(mapper.follow(&follow)?), context).await;
@@ -67,6 +73,7 @@ fn check_whole_ranges(keyspace: &Keyspace, request: &KeyRequest, subject: &Subje
     let (access, is_range) = match request {
         KeyRequest::Get(_)
         | KeyRequest::BatchGet(_)
+        | KeyRequest::KeyHistory(_)
         | KeyRequest::RaiseTimestamp(_)
         | KeyRequest::HoldHistory(_) => (KeyAccess::Read, false),
         KeyRequest::Scan(_) | KeyRequest::ReadChanges(_) | KeyRequest::WatchShard(_) => {

@@ -7,5 +7,6 @@ pub(crate) mod watch_shard;
 pub(crate) mod expiry;
 pub(crate) mod sizes;
 pub(crate) mod key_requests;
+pub(crate) mod key_history;
 pub(crate) mod standby;
 pub(crate) mod keyspace_driver;

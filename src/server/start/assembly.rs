@@ -37,6 +37,7 @@ use quorate_cluster::node::selfcheck;
 use quorate_cluster::node::selfcheck::SelfCheck;
 use quorate_cluster::node::selfcheck::checks::Checks;
 
+use crate::access::writes::AuditedPrefixes;
 use crate::admission::fair_use::FairUse;
 use crate::etcd::Writers;
 use crate::etcd_jobs::WriterQueue;
@@ -68,6 +69,7 @@ pub struct Assembly {
     /// The node's labels for placement rules.
     pub labels: Labels,
     pub role: Role,
+    pub audited_prefixes: AuditedPrefixes,
     /// Whether the node is ready.
     pub readiness: Readiness,
     /// Returns how busy the processors are, in percent.
@@ -89,6 +91,7 @@ impl Assembly {
             selfcheck,
             labels,
             role,
+            audited_prefixes,
             readiness,
             processors,
         } = self;
@@ -262,6 +265,7 @@ impl Assembly {
             report,
             conditions: Default::default(),
             deletions: Default::default(),
+            audited_prefixes,
             fair_use: FairUse::new(received_limits),
             history: Default::default(),
             space,

@@ -219,6 +219,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     let leader_timeout = boot.raft.election_timeout_max;
     let mut processors = Processors::over(10);
     let assembly = Assembly {
+        audited_prefixes: options.audit_writes.clone(),
         identity: me,
         member,
         formed,

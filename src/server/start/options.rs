@@ -20,6 +20,7 @@ use quorate_base::types::size::Bytes;
 use quorate_cluster::node::members::initial_nodes::ListedNode;
 use quorate_storage::engine::disk::EngineKind;
 
+use crate::access::writes::AuditedPrefixes;
 use crate::ports::CLIENT_CONNECTIONS_MAX;
 
 /// The declaration of an option, for its flag.
@@ -92,6 +93,10 @@ options! {
         /// Log requests for keys that take at least this long, without the keys; 0s: none
         #[serde(with = "human_duration")]
         log_slow_requests: Duration = Duration::ZERO, "DURATION";
+
+        /// Log the writes of this node's clients to keys with these prefixes, with user and version but without values:
+        /// orders/,config/, or * for all keys [default: none]
+        audit_writes: AuditedPrefixes = AuditedPrefixes::default(), "PREFIXES";
 
         /// Send traces of requests to this collector, with OTLP over HTTP, such as `http://collector:4318` [default:
         /// the collector in `OTEL_EXPORTER_OTLP_ENDPOINT`, or none]
@@ -675,6 +680,7 @@ macro_rules! as_text {
 
 as_text!(InitialCluster);
 as_text!(Addresses);
+as_text!(AuditedPrefixes);
 as_text!(HostNames);
 as_text!(LabelList);
 

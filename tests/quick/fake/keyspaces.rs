@@ -87,6 +87,7 @@ impl State {
             }
             KeyRequest::BatchGet(_)
             | KeyRequest::ReadChanges(_)
+            | KeyRequest::KeyHistory(_)
             | KeyRequest::WatchShard(_)
             | KeyRequest::HoldHistory(_)
             | KeyRequest::RaiseTimestamp(_) => {

@@ -645,6 +645,9 @@ impl State {
     }
 
     fn scan(&mut self, scan: &Scan) -> Result<Page> {
+        if scan.read.at().is_some_and(|at| at < self.oldest) {
+            return Err(Error::invalid("as_of", "may have been deleted"));
+        }
         self.pages += 1;
         let at = self.shard_at(scan.anchor());
         let answered = self.answered_by(at)?;

@@ -96,6 +96,7 @@ impl ClientStreams {
             }
             KeyRequest::Scan(_)
             | KeyRequest::ReadChanges(_)
+            | KeyRequest::KeyHistory(_)
             | KeyRequest::RaiseTimestamp(_)
             | KeyRequest::HoldHistory(_) => return None,
         };
@@ -166,6 +167,7 @@ fn kind_of(request: &KeyRequest, keyspace: String, call: &Call) -> Option<Kind> 
         }
         KeyRequest::Scan(_)
         | KeyRequest::ReadChanges(_)
+        | KeyRequest::KeyHistory(_)
         | KeyRequest::RaiseTimestamp(_)
         | KeyRequest::HoldHistory(_) => None,
     }

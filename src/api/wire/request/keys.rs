@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_base::types::key::Anchor;
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::read::{
-    ChangesPage, ConsistentSnapshot, ReadChanges, Scan, WatchShard, WatchedShard,
+    ChangesPage, ConsistentSnapshot, HistoryPage, KeyHistory, ReadChanges, Scan, WatchShard, WatchedShard,
 };
 use quorate_base::types::request::{
     Answered, KeyValue, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer,
@@ -129,6 +129,8 @@ requests! {
     write: Write(write: Write) -> outcome: WriteAnswer, answered: Answered;
     /// Returns one page of the versions that were made in a span of time. Has stored keys.
     read_changes: ReadChanges(wanted: ReadChanges) -> page: ChangesPage;
+    /// Returns one page of the versions of a key. The receiving node combines other requests, and never forwards this one.
+    key_history: KeyHistory(wanted: KeyHistory) -> page: HistoryPage;
     /// Returns the next versions in a shard, or waits for them.
     watch_shard: WatchShard(watch: WatchShard) -> followed: WatchedShard;
     /// Returns the last timestamp of a shard, and raises it if necessary. Has a stored key.
@@ -186,6 +188,7 @@ impl KeyRequest {
             KeyRequest::Get(get) => Some(get.read),
             KeyRequest::BatchGet(get) => Some(get.read),
             KeyRequest::Scan(scan) => Some(scan.read),
+            KeyRequest::KeyHistory(_) => Some(ReadKind::Linearizable),
             KeyRequest::ReadChanges(_) | KeyRequest::WatchShard(_) => Some(ReadKind::Follower),
             KeyRequest::Write(_) | KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) => None,
         }
@@ -211,6 +214,7 @@ impl KeyRequest {
             KeyRequest::BatchGet(get) => get.keys.first().map(|key| Anchor::At(key)),
             KeyRequest::Scan(scan) => Some(scan.anchor()),
             KeyRequest::Write(write) => Some(Anchor::At(write.first_key())),
+            KeyRequest::KeyHistory(wanted) => Some(Anchor::At(&wanted.key)),
             KeyRequest::ReadChanges(wanted) => Some(Anchor::At(&wanted.range.start)),
             KeyRequest::WatchShard(follow) => Some(Anchor::At((&follow.range.start).max(&follow.part.start))),
             KeyRequest::RaiseTimestamp(raise) => Some(Anchor::At(&raise.key)),
@@ -227,6 +231,7 @@ impl KeyResponse {
             KeyResponse::BatchGet(_, answered) => answered,
             KeyResponse::Scan(page) => slice::from_ref(&page.answered),
             KeyResponse::ReadChanges(_)
+            | KeyResponse::KeyHistory(_)
             | KeyResponse::WatchShard(_)
             | KeyResponse::RaiseTimestamp(_)
             | KeyResponse::HoldHistory(_) => &[],

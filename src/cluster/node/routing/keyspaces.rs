@@ -109,7 +109,8 @@ impl Keyspaces {
         }
     }
 
-    fn get(&self, name: &KeyspaceName) -> Option<Definition> {
+    /// The definition with this name, if it is known.
+    pub fn get(&self, name: &KeyspaceName) -> Option<Definition> {
         let known = self.known.read().expect("nothing panics under this lock");
         known.get(name).cloned()
     }
@@ -134,11 +135,15 @@ impl Keyspaces {
 
     /// The hash keyspace whose prefix a stored key has without being in its bucket. No read in the keyspace finds it.
     pub fn misplacing(&self, stored: &Key) -> Option<Keyspace> {
+        self.hashing(stored).filter(|keyspace| keyspace.user_key(stored).is_none())
+    }
+
+    /// The hash keyspace whose prefix a stored key has.
+    pub fn hashing(&self, stored: &Key) -> Option<Keyspace> {
         let hashed = self.hashed.read().expect("nothing panics under this lock");
         // No prefix begins with another one, so only the last one up to the key is possible.
         let (prefix, keyspace) = hashed.range(..=stored.clone()).next_back()?;
-        let is_misplaced = stored.starts_with(prefix) && keyspace.user_key(stored).is_none();
-        is_misplaced.then(|| keyspace.clone())
+        stored.starts_with(prefix).then(|| keyspace.clone())
     }
 
     /// All definitions, ordered by name.

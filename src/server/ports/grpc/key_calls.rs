@@ -70,6 +70,18 @@ impl KeyCalls {
         Ok(kv::batch_got_out(found)?)
     }
 
+    pub(super) async fn key_history(
+        &self,
+        caller: CallContext,
+        request: v1::KeyHistoryRequest,
+    ) -> Result<v1::KeyHistoryResponse, Status> {
+        let _in_work = self.endpoint.begin()?;
+        let keyspace_position = keyspace_position(&request.keyspace)?;
+        let (wanted, cluster) = kv::key_history_of(request)?;
+        let request = KeyRequest::key_history(wanted).within(keyspace_position);
+        Ok(kv::history_page_out(self.endpoint.ask(caller, request, cluster).await?))
+    }
+
     pub(super) async fn put(
         &self,
         caller: CallContext,

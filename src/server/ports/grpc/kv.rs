@@ -95,6 +95,13 @@ impl Kv for KvService {
         self.calls.follow(self.admit(&request)?, request.into_inner())?.await.map(Response::new)
     }
 
+    async fn key_history(
+        &self,
+        request: Request<v1::KeyHistoryRequest>,
+    ) -> Result<Response<v1::KeyHistoryResponse>, Status> {
+        self.calls.key_history(self.admit(&request)?, request.into_inner()).await.map(Response::new)
+    }
+
     type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::convert::kv::version_of;
+use quorate_api::wire::convert::kv::{history_page_of, version_of};
 use quorate_api::wire::output::{change_object, insert_bytes};
 use quorate_api::wire::proto::v1;
 use quorate_api::wire::proto::v1::condition::Must;
@@ -43,6 +43,7 @@ pub(super) enum Route {
     Get(Key),
     Put(Key),
     Delete(Key),
+    History(Key),
     Scan,
     Write,
     Watch,
@@ -61,8 +62,11 @@ pub(super) struct Call<'a> {
 
 impl Route {
     pub(super) fn of(method: &Method, path: &str) -> Result<Route, Refusal> {
-        let key = if path == "/v1/keys" { Some("") } else { path.strip_prefix("/v1/keys/") };
-        let (route, allowed) = match (key.map(decoded), path) {
+        let key_below = |base: &str| {
+            let rest = path.strip_prefix(base)?;
+            rest.strip_prefix('/').or(rest.is_empty().then_some("")).map(decoded)
+        };
+        let (route, allowed) = match (key_below("/v1/keys"), path) {
             (Some(key), _) if method == Method::PUT => return Ok(Route::Put(key)),
             (Some(key), _) if method == Method::DELETE => return Ok(Route::Delete(key)),
             (Some(key), _) => (Route::Get(key), "GET, HEAD, PUT, DELETE"),
@@ -70,8 +74,9 @@ impl Route {
             (None, "/v1/write") => (Route::Write, "POST"),
             (None, "/v1/watch") => (Route::Watch, "GET"),
             (None, _) => {
-                let reason = "there is no such path; use /v1/keys/KEY, /v1/scan, /v1/write or /v1/watch";
-                return Err(Refusal::new(StatusCode::NOT_FOUND, "INVALID", reason));
+                let reason = "there is no such path; use /v1/keys/KEY, /v1/history/KEY, /v1/scan, /v1/write or /v1/watch";
+                let unknown = || Refusal::new(StatusCode::NOT_FOUND, "INVALID", reason);
+                (Route::History(key_below("/v1/history").ok_or_else(unknown)?), "GET")
             }
         };
         if allowed.split(", ").any(|name| name == method) {
@@ -91,7 +96,7 @@ impl Route {
             Route::Put(_) => VALUE_BYTES_MAX,
             // Twice the largest write, for base64 and escapes.
             Route::Write => BYTES_MIN,
-            Route::Get(_) | Route::Delete(_) | Route::Scan | Route::Watch => 0,
+            Route::Get(_) | Route::Delete(_) | Route::History(_) | Route::Scan | Route::Watch => 0,
         }
     }
 
@@ -123,6 +128,10 @@ impl Route {
                 let (done, mut object) = call.write(conditions, operations).await?;
                 object["numbers"] = done.numbers.iter().map(i64::to_string).collect();
                 Ok(json_response(object))
+            }
+            Route::History(in_path) => {
+                let key = call.query.key(in_path);
+                call.history(key).await
             }
             Route::Scan => call.scan().await,
             Route::Watch => call.watch().await,
@@ -171,6 +180,17 @@ impl<'a> Call<'a> {
             headers.insert("quorate-ttl-left-ms", found.ttl_left_ms.into());
         }
         Ok((headers, found.value).into_response())
+    }
+
+    async fn history(mut self, key: Key) -> Result<Response, Refusal> {
+        let below = self.query.number("below", 1..=u64::MAX)?.unwrap_or(0);
+        let limit = self.query.number("limit", 1..=u32::MAX.into())?.unwrap_or(0) as u32;
+        let (keyspace, cluster_id) = (self.keyspace.clone(), self.cluster_id.clone());
+        let request = self.request(v1::KeyHistoryRequest { key, below, limit, keyspace, cluster_id })?;
+        let page = history_page_of(self.kv.key_history(request).await?.into_inner());
+        let versions: Vec<_> = page.versions.iter().map(change_object).collect();
+        let next = page.resume_below.map(|below| below.0.to_string());
+        Ok(json_response(json!({ "versions": versions, "since": page.since.0.to_string(), "next": next })))
     }
 
     async fn write_key(self, key: Key, operation: v1::Operation) -> Result<Response, Refusal> {

@@ -3,7 +3,9 @@
 mod requests;
 mod responses;
 mod watch;
+mod key_history;
 
+pub use key_history::*;
 pub use requests::*;
 pub use responses::*;
 pub use watch::*;

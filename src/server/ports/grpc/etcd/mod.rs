@@ -180,7 +180,13 @@ impl EtcdService {
         let foreign =
             self.api.check_command(&caller, &command.request).map_err(|error| error_status(&error))?;
         let (_permit, until) = self.admit(request, operations(&command.request)).await?;
-        self.answered(&caller, self.api.command(command, foreign, until).await)
+        let (command, answer_of) = command.split();
+        let audited = self.api.begin_audit(&caller, &command);
+        let answer = self.api.command(TypedRequest::from(command), foreign, until).await;
+        if let Some(audited) = audited {
+            audited.end(&answer);
+        }
+        answer_of(self.answered(&caller, answer)?).map_err(|error| error_status(&error))
     }
 
     fn answered<A>(&self, caller: &Caller, answer: Result<EtcdAnswer<A>>) -> Result<A, Status> {
