@@ -70,7 +70,7 @@
 //! | `quorate-client` | [`client`] | api |
 //! | `quorate-cluster` | [`placement`], [`raft`], [`node`] | storage, api |
 //! | `quorate-server` | [`server`] | cluster, client |
-//! | `quorate-tools` | [`backup`], [`standby`], [`etcd_copy`], [`commands`] | client |
+//! | `quorate-tools` | [`backup`], [`revert`], [`standby`], [`etcd_copy`], [`commands`] | client |
 //! | `quorate-testkit` | [`testkit`] | client |
 //! | `quorate` | [`cli`] | all |
 //!
@@ -87,6 +87,6 @@ pub use quorate_server as server;
 pub use quorate_server::start::config;
 pub use quorate_storage::{engine, machine, mvcc, shard, wal};
 pub use quorate_testkit as testkit;
-pub use quorate_tools::{backup, commands, etcd_copy, standby};
+pub use quorate_tools::{backup, commands, etcd_copy, revert, standby};
 
 pub mod cli;

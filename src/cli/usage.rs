@@ -38,8 +38,9 @@ fn flowing(text: &str) -> String {
 /// Errors repeat arguments, so none of a command for backups may be a key.
 pub fn refuse_backup_keys(root: &Command, words: &[OsString]) -> Result<(), Error> {
     let name = arguments::command_of(root, words).and_then(|(command, _)| command.get_bin_name());
-    let is_for_backups =
-        name.is_some_and(|name| name.split(' ').any(|word| word == "backup" || word == "restore"));
+    let is_for_backups = name.is_some_and(|name| {
+        name.split(' ').any(|word| ["backup", "restore", "history", "revert"].contains(&word))
+    });
     match is_for_backups && words.iter().any(|word| word.to_string_lossy().contains(KEY_PREFIX)) {
         true => Err(Error::raw(
             ErrorKind::ValueValidation,
@@ -58,6 +59,7 @@ pub fn clarify(mut error: Error, root: &Command, words: &[OsString]) -> Error {
     let is_first = !words.iter().any(|word| root.find_subcommand(word).is_some());
     let meant = match typed {
         "set" if is_first => Some("put"),
+        "undo" | "rollback" if is_first => Some("revert"),
         "list" | "ls" if is_first => Some("scan"),
         _ => None,
     };
@@ -90,7 +92,7 @@ fn tip_for_backups(error: &Error, root: &Command, words: &[OsString]) -> Option<
         return Some("to restore a backup, use 'quorate restore PLACE'");
     }
     let name = arguments::command_of(root, words)?.0.get_bin_name()?;
-    let reads_backup = name.ends_with(" restore") || name.ends_with(" backup verify");
+    let reads_backup = [" restore", " revert", " backup verify"].iter().any(|end| name.ends_with(end));
     (reads_backup && is_refused(ContextKind::InvalidArg, "--at"))
         .then_some("to choose a moment, use '--to TIME'")
 }

@@ -51,6 +51,8 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
     let transfers = tokio::spawn(transfer_until(kv.clone(), stop.clone()));
     rig.processes.use_binary(Path::new(env!("CARGO_BIN_EXE_quorate")));
     let lacks_features = is_before_0_5(&earlier).await;
+    let (code, refusal) = support::try_run(&rig.endpoints(), "history aaa").await.unwrap_err();
+    assert!(code == 3 && refusal.contains("upgrade all nodes to 0.6.0"), "{refusal}");
     let mut last = ShardId(1);
     for (node, at) in ALL.into_iter().zip(["g", "n", "v"]) {
         support::wait_acknowledged(&writers, 100, "before the stop").await;

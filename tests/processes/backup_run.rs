@@ -133,14 +133,14 @@ impl Drop for BackupRun {
 }
 
 /// The place of the backups, and a directory for the other files of a test.
-struct Paths {
+pub(crate) struct Paths {
     /// A new folder in the bucket `QUORATE_TEST_BUCKET`, or else in `directory`.
-    place: String,
-    directory: TempDir,
+    pub(crate) place: String,
+    pub(crate) directory: TempDir,
 }
 
 impl Paths {
-    fn new() -> Paths {
+    pub(crate) fn new() -> Paths {
         let directory = tempfile::tempdir().unwrap();
         let parent =
             std::env::var("QUORATE_TEST_BUCKET").unwrap_or_else(|_| directory.path().display().to_string());

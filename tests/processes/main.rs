@@ -5,6 +5,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod audit;
 mod auto_join;
 mod backup;
 mod backup_run;
@@ -23,6 +24,7 @@ mod etcd_locks;
 mod etcd_users;
 mod examples;
 mod expiry;
+mod history;
 mod hostile;
 mod http_api;
 mod keyspace;
@@ -38,6 +40,7 @@ mod recovery;
 #[allow(dead_code, unreachable_pub)]
 mod released_example;
 mod request_ids;
+mod revert;
 mod service;
 mod split;
 mod standby;

@@ -189,6 +189,28 @@ fn check_watch(dir: &Path, rig: &Rig) {
     assert!(printed.as_ref().is_none_or(|line| !line.as_ref().unwrap().contains("later")), "{printed:?}");
 }
 
+/// The rights on keys suffice for a history and a revert. A revert that is only partly allowed changes nothing.
+fn check_history_and_revert(dir: &Path, rig: &Rig) {
+    let root = |words: &str| as_root(dir, rig, &words.split(' ').collect::<Vec<_>>());
+    root("role set past-reader --prefix past/ --read");
+    root("role set past-writer --prefix past/a --write");
+    let created = root("user create editor --role past-reader --role past-writer --token -o json");
+    let created: serde_json::Value = serde_json::from_str(&created).unwrap();
+    fs::write(dir.join("editor.token"), created["token"].as_str().unwrap()).unwrap();
+    root("put past/a 1");
+    root("put past/b 1");
+    for (words, expected) in [
+        ("history past/b", "VERSION"),
+        ("history secret/a", "editor may not do this"),
+        ("revert --all --to 9m --yes", "the right to read"),
+        ("revert --prefix past/ --to 9m --yes", "past/b\\x00); nothing was changed"),
+        ("revert --prefix past/a --to 9m --yes", "1 deleted"),
+    ] {
+        let (_, output) = run(dir, rig, 0, &words.split(' ').collect::<Vec<_>>(), Some("editor.token"));
+        assert!(output.contains(expected), "{words}: {output}");
+    }
+}
+
 /// A client with a token, and its open stream `Kv.Requests`.
 struct StreamUser {
     client: PlainClient,
@@ -375,6 +397,7 @@ async fn rights_are_enforced_by_every_node_and_without_placement() {
     check_etcd(dir, &rig);
     check_tenants(dir, &rig);
     check_watch(dir, &rig);
+    check_history_and_revert(dir, &rig);
     check_streams(dir, &rig).await;
     check_log(dir, &rig).await;
 

@@ -12,6 +12,7 @@ mod incremental;
 mod loads;
 mod place;
 mod placing;
+mod revert;
 mod scheduled;
 mod txn;
 mod users;

@@ -49,6 +49,7 @@ use super::crowds::Crowds;
 use super::fault::{Crash, FIRST_SEAT, Fault, KEYS, Plan, ReadNodes, Scenario, What};
 use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
+use super::reverts::{self, Reverts};
 use super::seats::{self, Seats};
 use super::seeds;
 use super::slowness::{self, Slowness};
@@ -231,7 +232,7 @@ impl Run {
         let (copies, bank) = (Copies::start(&target, &new_key()), Bank::start(&target));
         let (locks, weak_reads) = (Locks::start(&target), WeakReads::start(&target));
         let (counters, crowds) = (Counters::start(&target), Crowds::start(&target));
-        let seats = Seats::start(&target);
+        let (seats, reverts) = (Seats::start(&target), Reverts::start(&target));
         // Their keyspace adds two shards, and nearly doubles the time of a run.
         if self.seed % 100 < 10 {
             self.cluster.lists.start();
@@ -285,6 +286,7 @@ impl Run {
             })
             .await;
         }
+        reverts.stop().into_iter().for_each(|violation| self.watch.report(violation));
         seats.stop().await.into_iter().for_each(|violation| self.watch.report(violation));
         standby.stop().await.into_iter().for_each(|violation| self.watch.report(violation));
         locks.stop().into_iter().chain(weak_reads.stop()).for_each(|violation| self.watch.report(violation));
@@ -301,7 +303,9 @@ impl Run {
             copy.keys.remove(&locks::KEY);
             copy.keys.remove(&counters::KEY);
             copy.keys.remove(&weak_reads::KEY);
-            copy.keys.retain(|key, _| !slowness::is_of_probe(key) && in_etcd_keyspace(key).is_none());
+            copy.keys.retain(|key, _| {
+                !slowness::is_of_probe(key) && !reverts::is_own(key) && in_etcd_keyspace(key).is_none()
+            });
             let overbooked = seats::take_seats(&mut copy.keys);
             let violation = bank::take_accounts(&mut copy.keys).or(overbooked)?;
             Some(format!("copy at {}: {violation}", copy.at))

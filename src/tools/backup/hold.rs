@@ -1,4 +1,4 @@
-//! Makes shards keep their history while a backup, an export or a round of a standby reads it.
+//! Makes shards keep their history while a backup, an export, a revert or a round of a standby reads it.
 //!
 //! Most readers end long before their timestamp leaves the usual history. They send no request for a hold.
 
@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use quorate_api::error::{Error, Result};
 use quorate_base::types::{KeyRange, Timestamp};
 use quorate_client::Snapshots;
-use quorate_client::snapshot::Survey;
+use quorate_client::snapshot::{Survey, first_key};
 
 /// The first hold begins when the timestamp has this part (1/n) of the age of the usual history.
 const FIRST_PART: u64 = 4;
@@ -34,6 +34,22 @@ impl Hold {
         let wait = Duration::from_millis((survey.history_ms / FIRST_PART).saturating_sub(age_ms));
         let interval = Duration::from_millis(survey.history_ms / RENEWAL_PART);
         Hold { snapshots, range, from, wait, interval }
+    }
+
+    /// Holds the history of a range from a timestamp on until `work` ends, as far as the shards and the rights of the caller
+    /// allow it. Cancel-safe if `work` is.
+    pub async fn if_possible<T>(
+        snapshots: Snapshots,
+        range: &KeyRange,
+        from: Timestamp,
+        work: impl Future<Output = T>,
+    ) -> T {
+        // One shard tells the time and the length of the history. If it does not answer, the work reports that.
+        let Ok(survey) = snapshots.survey_known(&KeyRange::of_key(&first_key(range)), &[]).await else {
+            return work.await;
+        };
+        let held = Hold::new(snapshots, &survey, range.clone(), from).during(async { Ok(work.await) });
+        held.await.expect("only a reader fails")
     }
 
     /// Holds the history until `reader` ends. The reader continues if shards refuse that: it may end in time, and shards

@@ -32,6 +32,7 @@ pub mod reader;
 pub mod inventory;
 mod changes;
 pub mod state;
+pub mod versions;
 pub mod proof;
 pub mod window;
 pub mod restorer;

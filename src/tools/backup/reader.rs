@@ -285,7 +285,7 @@ async fn open_at(
     Err(ReadError::NotFound(format!("no complete backup has the state at {}{nearest}", catalog::time_of(at))))
 }
 
-/// The name of the first of these backups that is complete and has all keys of a range.
+/// The name and the moment of the first of these backups that is complete and has all keys of a range.
 async fn first_complete(
     store: &Store,
     folders: Vec<&Folder>,
@@ -294,7 +294,7 @@ async fn first_complete(
     let mut backups = readable(store, folders);
     while let Some(Backup { folder, manifest, .. }) = backups.try_next().await? {
         if manifest.is_complete() && manifest.range().covers(range) {
-            return Ok(Some(folder.name));
+            return Ok(Some(format!("{} (--to {})", folder.name, manifest.timestamp.0)));
         }
     }
     Ok(None)
@@ -680,7 +680,11 @@ mod tests {
         }
         let message = opened(&store, Some(30)).await.unwrap_err().to_string();
         assert!(
-            message.ends_with(&format!("the nearest ones: {}", catalog::name_of(at(10), 1))),
+            message.ends_with(&format!(
+                "the nearest ones: {} (--to {})",
+                catalog::name_of(at(10), 1),
+                at(10).0
+            )),
             "{message}"
         );
     }

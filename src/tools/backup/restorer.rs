@@ -1,9 +1,9 @@
-//! Stores records that a cluster lacks. Newer data is never overwritten: every write has the condition that its
-//! keys are absent.
+//! The conditional writer of a restore and of a revert. Newer data is never overwritten: every write has the condition that its
+//! keys are as they were read.
 //!
-//! A repeated restore therefore skips what an interrupted one has stored.
+//! A restore expects its keys to be absent, so a repeated one skips what an interrupted one has stored.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::ops::AddAssign;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use futures::TryStreamExt;
 use futures::stream::FuturesUnordered;
 
 use quorate_api::error::{Error, Result};
+use quorate_base::injected::is_injected;
 use quorate_base::types::request::{Condition, KeyVersion};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::Kv;
@@ -19,7 +20,7 @@ use quorate_client::kv::{Outcome, ScanOptions, WriteOptions};
 use crate::backup::window::Window;
 
 /// Time limit of a request, for all attempts. Longer than any failover.
-const WAIT: Duration = Duration::from_secs(60);
+pub const WAIT: Duration = Duration::from_secs(60);
 /// Most records in one write.
 const BATCH_RECORDS_MAX: usize = 256;
 /// Most bytes of keys and values in one write, unless it has a single record.
@@ -41,70 +42,82 @@ impl AddAssign for Stored {
     }
 }
 
-/// Stores the records whose keys are absent, in concurrent writes. The records must be in key order.
+/// A put or a deletion that is made only if its key is as expected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Replacement {
+    pub record: KeyVersion,
+    /// The version that the key must have; `ZERO` if it must be absent.
+    pub expected: Timestamp,
+}
+
+/// Stores the records whose keys are absent. The records must be in key order.
 pub async fn store_absent(kv: &Kv, window: &Window, records: Vec<KeyVersion>) -> Result<Stored> {
     let total = records.len() as u64;
-    let batches = batches(kv, absent(kv, records, WAIT).await?).into_iter();
-    let mut writes: FuturesUnordered<_> = batches.map(|batch| window.run(store(kv, batch))).collect();
-    let mut stored = 0;
-    while let Some(more) = writes.try_next().await? {
-        stored += more;
-    }
+    let absent = absent(kv, records, WAIT).await?;
+    let stored = (absent.len() - replace(kv, window, absent).await?.len()) as u64;
     Ok(Stored { stored, skipped: total - stored })
 }
 
-/// Stores records that were found to be absent, usually in one write. Returns how many were still absent.
-async fn store(kv: &Kv, records: Vec<KeyVersion>) -> Result<u64> {
-    let mut stored = 0;
-    let mut waiting = VecDeque::from([records]);
+/// Makes replacements in concurrent writes. They must be in key order. Returns the keys that were not as expected.
+pub async fn replace(kv: &Kv, window: &Window, replacements: Vec<Replacement>) -> Result<Vec<Key>> {
+    let batches = batches(kv, replacements).into_iter();
+    batches.map(|batch| window.run(store(kv, batch))).collect::<FuturesUnordered<_>>().try_concat().await
+}
+
+/// Like [`replace`], usually in one write.
+async fn store(kv: &Kv, replacements: Vec<Replacement>) -> Result<Vec<Key>> {
+    let mut skipped = Vec::new();
+    let mut waiting = VecDeque::from([replacements]);
     while let Some(mut batch) = waiting.pop_front() {
         match store_batch(kv, &batch).await {
-            Ok(Outcome::Done { .. }) => stored += batch.len() as u64,
-            // A client has stored one of the keys since it was found to be absent.
+            Ok(Outcome::Done { .. }) => {}
+            // A client has changed at least one of the keys since it was read.
             Ok(Outcome::ConditionFailed { .. }) => {
-                let left = absent(kv, batch, WAIT).await?;
-                waiting.extend((!left.is_empty()).then_some(left));
+                skipped.extend(take_changed(kv, &mut batch, WAIT).await?);
+                waiting.extend((!batch.is_empty()).then_some(batch));
             }
             // The shard was split, or its range was not known.
             Err(Error::Spanning { key, .. }) if batch.len() > 1 => {
-                let at = batch.iter().position(|record| record.key == key).unwrap_or(batch.len() / 2).max(1);
+                let at = batch.iter().position(|it| it.record.key == key).unwrap_or(batch.len() / 2).max(1);
                 waiting.push_front(batch.split_off(at));
                 waiting.push_front(batch);
             }
             Err(error) => return Err(error),
         }
     }
-    Ok(stored)
+    Ok(skipped)
 }
 
-/// Divides records into writes that probably concern one shard each.
-fn batches(kv: &Kv, records: Vec<KeyVersion>) -> Vec<Vec<KeyVersion>> {
-    let mut batches: Vec<Vec<KeyVersion>> = Vec::new();
+/// Divides replacements into writes that probably concern one shard each.
+fn batches(kv: &Kv, replacements: Vec<Replacement>) -> Vec<Vec<Replacement>> {
+    let mut batches: Vec<Vec<Replacement>> = Vec::new();
     let (mut bytes, mut shard) = (0, None);
-    for record in records {
+    for replacement in replacements {
+        let record = &replacement.record;
         let is_inside = shard.as_ref().is_none_or(|range: &KeyRange| range.contains(&record.key));
         let is_fitting = bytes + record.bytes() <= BATCH_BYTES_MAX;
         match batches.last_mut().filter(|last| is_inside && is_fitting && last.len() < BATCH_RECORDS_MAX) {
             Some(last) => {
                 bytes += record.bytes();
-                last.push(record);
+                last.push(replacement);
             }
             None => {
                 bytes = record.bytes();
                 shard = kv.shard_range(&record.key);
-                batches.push(vec![record]);
+                batches.push(vec![replacement]);
             }
         }
     }
     batches
 }
 
-async fn store_batch(kv: &Kv, batch: &[KeyVersion]) -> Result<Outcome> {
-    let conditions = batch
+async fn store_batch(kv: &Kv, batch: &[Replacement]) -> Result<Outcome> {
+    let checked = if is_injected("revert-overwrites") { &[] } else { batch };
+    let conditions = checked
         .iter()
-        .map(|record| Condition::Version { key: record.key.clone(), version: Timestamp::ZERO })
+        .map(|it| Condition::Version { key: it.record.key.clone(), version: it.expected })
         .collect();
-    let operations = batch.iter().cloned().map(KeyVersion::into_operation).collect();
+    let operations = batch.iter().map(|it| it.record.clone().into_operation()).collect();
     let options = WriteOptions { id: None, deadline: Some(WAIT) };
     match kv.write(Vec::clone(&conditions), Vec::clone(&operations), options).await {
         // Another attempt with the same id returns its outcome, or completes it.
@@ -117,17 +130,29 @@ async fn store_batch(kv: &Kv, batch: &[KeyVersion]) -> Result<Outcome> {
 }
 
 /// The records whose keys do not exist. Each request has the time limit `deadline`.
-pub async fn absent(kv: &Kv, mut batch: Vec<KeyVersion>, deadline: Duration) -> Result<Vec<KeyVersion>> {
+pub async fn absent(kv: &Kv, records: Vec<KeyVersion>, deadline: Duration) -> Result<Vec<Replacement>> {
+    let mut batch =
+        records.into_iter().map(|record| Replacement { record, expected: Timestamp::ZERO }).collect();
+    take_changed(kv, &mut batch, deadline).await?;
+    Ok(batch)
+}
+
+/// Removes the replacements whose keys are not as expected, and returns these keys.
+async fn take_changed(kv: &Kv, batch: &mut Vec<Replacement>, deadline: Duration) -> Result<Vec<Key>> {
     let (Some(first), Some(last)) = (batch.first(), batch.last()) else {
-        return Ok(batch);
+        return Ok(Vec::new());
     };
-    let range = KeyRange { start: first.key.clone(), end: KeyRange::of_key(&last.key).end };
+    let range = KeyRange { start: first.record.key.clone(), end: KeyRange::of_key(&last.record.key).end };
     let mut options = ScanOptions { keys_only: true, ..ScanOptions::of(range) };
     options.options.deadline = Some(deadline);
-    let mut pages = kv.scan(options);
+    let (mut pages, mut versions) = (kv.scan(options), vec![Timestamp::ZERO; batch.len()]);
     while let Some(page) = pages.try_next().await? {
-        let there: HashSet<Key> = page.items.into_iter().map(|item| item.key).collect();
-        batch.retain(|record| !there.contains(&record.key));
+        for item in page.items {
+            if let Ok(index) = batch.binary_search_by(|it| it.record.key.cmp(&item.key)) {
+                versions[index] = item.versioned.version;
+            }
+        }
     }
-    Ok(batch)
+    let mut versions = versions.into_iter();
+    Ok(batch.extract_if(.., |it| versions.next() != Some(it.expected)).map(|it| it.record.key).collect())
 }

@@ -10,6 +10,7 @@ pub mod shards;
 pub mod members;
 pub mod security;
 pub mod copies;
+pub mod past;
 pub mod measure;
 
 use clap::Subcommand;
@@ -23,6 +24,7 @@ use crate::commands::copies::{backup, etcd, export, import, restore, standby};
 use crate::commands::data::{add, keys, lock, txn, watch};
 use crate::commands::measure::bench;
 use crate::commands::members::{node, recover};
+use crate::commands::past::{history, revert};
 use crate::commands::security::{role, user};
 use crate::commands::shards::shard;
 
@@ -47,6 +49,10 @@ pub enum Command {
     Watch(watch::WatchArgs),
     /// Run a command while holding a lock
     Lock(lock::LockArgs),
+    /// Print the earlier values of a key
+    History(history::HistoryArgs),
+    /// Undo a mistake: give keys the values that they had at an earlier moment
+    Revert(Box<revert::RevertArgs>),
     /// Import records from a JSON Lines file, such as an export
     Import(import::ImportArgs),
     /// Export all records, or a range of them, as JSON Lines
@@ -134,6 +140,8 @@ async fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Scan(args) => keys::scan(args, context).await,
         Command::Watch(args) => watch::run(args, context).await,
         Command::Lock(args) => lock::run(args, context).await,
+        Command::History(args) => history::run(args, context).await,
+        Command::Revert(args) => revert::run(*args, context).await,
         Command::Import(args) => import::run(args, context).await,
         Command::Export(args) => export::run(args, context).await,
         Command::Backup(command) => backup::run(command, context).await,

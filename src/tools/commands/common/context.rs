@@ -120,6 +120,13 @@ impl Context {
         }
     }
 
+    /// Writes a remark to standard error. With `-o json` it is left out, because standard error is for the error object.
+    pub fn note(&self, text: &str) {
+        if !self.is_json() {
+            self.environment.notify(text);
+        }
+    }
+
     /// Prints the error of a command.
     pub fn print_failure(&self, failure: &Failure) {
         if failure.message.is_none() {

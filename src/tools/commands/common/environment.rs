@@ -3,13 +3,15 @@
 mod silence;
 
 use std::io;
-use std::io::{BufWriter, IsTerminal, Read, Write};
+use std::io::{BufRead, BufReader, BufWriter, IsTerminal, Read, Write};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use quorate_api::wire::request::Channel;
 use quorate_base::env::clock::Clock;
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::offload;
 use quorate_base::telemetry::log::StandardError;
 use quorate_client::RequestIds;
 
@@ -25,8 +27,12 @@ struct StandardErrorLines(Arc<Mutex<Box<dyn Write + Send>>>);
 
 impl StandardErrorLines {
     fn write(&self, line: &str) {
+        self.write_text(&format!("{line}\n"));
+    }
+
+    fn write_text(&self, text: &str) {
         let mut stderr = self.0.locked();
-        let _ = stderr.write_all(format!("{line}\n").as_bytes());
+        let _ = stderr.write_all(text.as_bytes());
         let _ = stderr.flush();
     }
 }
@@ -39,6 +45,8 @@ pub struct Environment {
     stdout: Mutex<Box<dyn Write + Send>>,
     stderr: StandardErrorLines,
     silence: Arc<Silence>,
+    /// Whether standard input is a terminal.
+    pub stdin_is_terminal: bool,
     /// Whether standard output is a terminal.
     pub stdout_is_terminal: bool,
     /// Whether standard error is a terminal.
@@ -60,6 +68,7 @@ impl Environment {
             BufWriter::new(io::stdout()),
             StandardError,
         );
+        environment.stdin_is_terminal = io::stdin().is_terminal();
         environment.stdout_is_terminal = io::stdout().is_terminal();
         environment.stderr_is_terminal = io::stderr().is_terminal();
         environment
@@ -82,6 +91,7 @@ impl Environment {
             stdout: Mutex::new(Box::new(stdout)),
             stderr,
             silence: Arc::new(Silence::new(move |line| lines.write(line))),
+            stdin_is_terminal: false,
             stdout_is_terminal: false,
             stderr_is_terminal: false,
         }
@@ -104,6 +114,14 @@ impl Environment {
         stdin.take().ok_or_else(|| Failure::bad_input("standard input can be read only once"))
     }
 
+    /// Asks a question on standard error. Returns whether the next line of standard input says yes.
+    pub async fn confirm(&self, question: &str) -> Result<bool, Failure> {
+        self.stderr.write_text(&format!("{question} [y/N] "));
+        let stdin = BufReader::new(self.take_stdin()?);
+        let answer = offload(move || stdin.lines().next()).await.transpose()?.unwrap_or_default();
+        Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
+    }
+
     /// Writes to standard output, buffered until [`Environment::flush`].
     pub fn print(&self, bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
         let mut stdout = self.stdout.locked();
@@ -120,4 +138,9 @@ impl Environment {
     pub fn notify(&self, line: impl AsRef<str>) {
         self.stderr.write(line.as_ref());
     }
+}
+
+/// The directory for large temporary files: `TMPDIR`, or `/var/tmp`. `/tmp` is often in memory.
+pub fn temporary_directory() -> PathBuf {
+    std::env::var_os("TMPDIR").filter(|directory| !directory.is_empty()).unwrap_or("/var/tmp".into()).into()
 }

@@ -22,6 +22,8 @@ pub const EXIT_UNKNOWN: u8 = 5;
 /// A backup was written, but it lacks some data or has some of another moment.
 pub const EXIT_PARTIAL: u8 = 6;
 
+const NOTHING_CHANGED: &str = "; nothing was changed";
+
 /// Why a command failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
@@ -110,6 +112,24 @@ impl Failure {
             self.retry = Some(Retry::Later(wait));
         }
         self
+    }
+
+    /// For a command that has begun to write. Even if the last request changed nothing, earlier ones may have.
+    pub fn unfinished(mut self, command: &str, next_step: &str) -> Failure {
+        self.message = self.message.map(|message| {
+            let cause = message.replace(NOTHING_CHANGED, "");
+            format!("{cause}; the {command} is unfinished; {next_step}")
+        });
+        self.of_several_requests()
+    }
+
+    /// For a command that has not begun to write.
+    pub fn without_effect(self) -> Failure {
+        let say = |message: String| {
+            if message.contains(NOTHING_CHANGED) { message } else { message + NOTHING_CHANGED }
+        };
+        let failure = self.of_several_requests();
+        Failure { message: failure.message.map(say), effect: Some(Effect::None), ..failure }
     }
 
     /// As one JSON object; unknown fields are omitted.

@@ -147,7 +147,20 @@ impl<'a> Steps<'a> {
 
     /// Counts one finished step, and shows it from time to time.
     pub fn advance(&mut self) {
-        self.done += 1;
+        self.advance_by(1);
+    }
+
+    /// Calls a function that prints, and draws the bar again below its text.
+    pub fn hidden<T>(&self, print: impl FnOnce() -> T) -> T {
+        match &self.bar {
+            Some(bar) => bar.suspend(print),
+            None => print(),
+        }
+    }
+
+    /// Like [`Steps::advance`], for any number of steps.
+    pub fn advance_by(&mut self, steps: u64) {
+        self.done += steps;
         if let Some(bar) = &self.bar {
             bar.set_position(self.done);
         } else if self.shown.elapsed() >= LINE_INTERVAL {

@@ -84,7 +84,7 @@ impl BackupArgs {
             Failure { message: failure.message.map(name), ..failure }
         })?;
         if self.key_file.is_some() {
-            chain.backups.iter().try_for_each(|backup| self.check_encryption(backup))?;
+            chain.backups.iter().try_for_each(|backup| check_encryption(backup, self.unencrypted))?;
         }
         Ok((store, chain))
     }
@@ -112,7 +112,8 @@ impl BackupArgs {
         let at = text::timestamp(at);
         let export = context.command(&format!("export moment.jsonl --keyspaces --at {at}"), &[]);
         format!(
-            "\nthe cluster keeps its history for 10 minutes; to add it to the backups, run this at once, and then repeat \
+            "\nto undo a mistake in the running cluster, use `quorate revert --to {at}`\n\
+             the cluster keeps its history for 10 minutes; to add it to the backups, run this at once, and then repeat \
              the command with --to {at}: {create}\n\
              if that makes a full copy, save the moment for `quorate import`: {export}\n{older}"
         )
@@ -152,18 +153,17 @@ impl BackupArgs {
             ))),
         }
     }
+}
 
-    /// Anyone who can write to the place can forge a backup in clear text.
-    fn check_encryption(&self, backup: &Backup) -> Result<(), Failure> {
-        if backup.manifest.key.is_some() || self.unencrypted {
-            return Ok(backup.check_key()?);
-        }
-        let name = &backup.folder.name;
-        let reason = format!(
-            "backup {name} is not encrypted; nothing was changed; to read it anyway, add --unencrypted"
-        );
-        Err(Failure::bad_input(reason).with_kind("NOT_ENCRYPTED"))
+/// For a reader with a key file. Anyone who can write to the place can forge a backup in clear text.
+pub fn check_encryption(backup: &Backup, accepts_unencrypted: bool) -> Result<(), Failure> {
+    if backup.manifest.key.is_some() || accepts_unencrypted {
+        return Ok(backup.check_key()?);
     }
+    let name = &backup.folder.name;
+    let reason =
+        format!("backup {name} is not encrypted; nothing was changed; to read it anyway, add --unencrypted");
+    Err(Failure::bad_input(reason).with_kind("NOT_ENCRYPTED"))
 }
 
 fn parse_moment_now(text: &str) -> Result<GivenMoment, String> {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use futures::stream;
 use futures::stream::StreamExt;
-use futures::{FutureExt, stream};
 
 use quorate_base::types::command::shell_word;
 use quorate_base::types::keyspace::{Keyspace, KeyspaceName, Layout, outside_etcd};
@@ -16,7 +16,6 @@ use quorate_base::types::request::{KeyVersion, ReadKind};
 use quorate_base::types::standby::is_internal_key;
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
 use quorate_client::kv::{ReadOptions, ScanOptions};
-use quorate_client::snapshot::first_key;
 
 use crate::backup::hold::Hold;
 use crate::commands::common::consistency::Moment;
@@ -141,11 +140,10 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
         None => {}
     }
     let mut progress = Progress::start(&context.environment, "exported", None);
-    let hold = maybe_hold(&args, &range, context).await?;
     let copying = copy(&args, &scope, range.clone(), &mut target, &mut progress, context);
     let copying = async {
-        match hold {
-            Some(hold) => hold.during(copying.map(Ok)).await?,
+        match args.timestamp().filter(|_| !range.is_empty()) {
+            Some(at) => Hold::if_possible(context.snapshots()?, &range, at, copying).await,
             None => copying.await,
         }
     };
@@ -171,17 +169,6 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
             Err(Failure { message: failure.message.map(|message| format!("{message}; {next}")), ..failure })
         }
     }
-}
-
-/// The history that an export at one timestamp needs.
-async fn maybe_hold(args: &ExportArgs, range: &KeyRange, context: &Context) -> Result<Option<Hold>, Failure> {
-    let Some(at) = args.timestamp().filter(|_| !range.is_empty()) else {
-        return Ok(None);
-    };
-    let snapshots = context.snapshots()?;
-    // One shard tells the time and the length of the history. If it does not answer, the export reports that.
-    let survey = snapshots.survey_known(&KeyRange::of_key(&first_key(range)), &[]).await.ok();
-    Ok(survey.map(|survey| Hold::new(snapshots, &survey, range.clone(), at)))
 }
 
 /// The timestamp for an export of a standby, at which all writes of its source are whole.

@@ -61,7 +61,8 @@ could be repeated.
 Keys of etcd clients are restored into a cluster whose etcd API was not used yet. The API answers
 UNAVAILABLE until the end. Clients then read all keys again, since earlier revisions are compacted.
 
-With --to, the keys get the values that they had at that time. With --as, a keyspace is restored
+With --to, the missing keys get the values of that time. To undo a mistake, use `quorate revert`
+instead, which also replaces wrong values. With --as, a keyspace is restored
 into a new one, which gets its layout and its placement rules, but not its limits or roles. A
 keyspace that was deleted in this cluster can be restored only with --as.
 
@@ -205,7 +206,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     }
     let age = restore.prepare(&kv, &admin).await?;
     let stored = until_interrupted(restore.store_all(age, &kv, &admin)).await;
-    let stored = stored.map_err(|failure| interrupted(failure, &next_step))?;
+    let stored = stored.map_err(|failure| failure.unfinished("restore", &next_step))?;
     print_result(&chain, stored, started.elapsed(), context)?;
     explain_if_nothing(stored, context);
     Ok(())
@@ -332,7 +333,7 @@ impl<'a> Restore<'a> {
         self.define(|definition| !definitions::is_limit(definition), admin).await?;
         for keyspace in self.selection.etcd_keyspaces() {
             let begun = etcd::begin(kv, &keyspace).await;
-            if !begun.map_err(|error| interrupted(error.into(), "repeat the command"))? {
+            if !begun.map_err(|error| Failure::from(error).unfinished("restore", "repeat the command"))? {
                 return Err(etcd_is_in_use(&keyspace, "no key was restored"));
             }
         }
@@ -371,7 +372,7 @@ impl<'a> Restore<'a> {
         if starts.len() < 2 {
             return vec![range.clone()];
         }
-        note(&format!("spreading {} shards over {nodes} nodes", starts.len()), self.context);
+        self.context.note(&format!("spreading {} shards over {nodes} nodes", starts.len()));
         // Only the speed depends on it. Several parts on the same nodes are slower than one.
         let is_spread = restore_parts::spread(admin, &starts, nodes).await.unwrap_or(false);
         if is_spread { parts } else { vec![range.clone()] }
@@ -479,7 +480,7 @@ impl<'a> Restore<'a> {
             Ok((compared, progress)) => (Some(compared), progress),
             Err(failure) => {
                 let (_, progress) = self.records(Handling::Count).await?;
-                note(&format!("the records were not compared with the cluster: {failure}"), self.context);
+                self.context.note(&format!("the records were not compared with the cluster: {failure}"));
                 (None, progress)
             }
         };
@@ -516,7 +517,7 @@ impl<'a> Restore<'a> {
             && let Ok(Err(refusal)) = timeout(deadline, self.check_cluster(args, &kv, &admin)).await
             && refusal.exit_code == EXIT_BAD_INPUT
         {
-            note(&format!("warning: the restore would be refused: {refusal}"), self.context);
+            self.context.note(&format!("warning: the restore would be refused: {refusal}"));
         }
         self.records(Handling::Compare(&kv, deadline)).await
     }
@@ -542,23 +543,14 @@ fn explain_if_nothing(Stored { stored, skipped }: Stored, context: &Context) {
     let earlier = "if keys were deleted before that moment, choose an earlier one with --to";
     match (stored, skipped) {
         (0, 0) => {
-            note(&format!("nothing to restore: the backup has none of the selected keys; {earlier}"), context)
+            context.note(&format!("nothing to restore: the backup has none of the selected keys; {earlier}"))
         }
-        (0, _) => note(
+        (0, _) => context.note(
             &format!(
                 "nothing to restore: the cluster has all selected keys of the backup, and they are never overwritten; \
-                 {earlier}; to get earlier values back, also delete the wrong ones first"
-            ),
-            context,
-        ),
+                 {earlier}; to get earlier values back, use `quorate revert`"
+            )),
         _ => {}
-    }
-}
-
-/// With JSON, standard error is for the error object.
-fn note(text: &str, context: &Context) {
-    if !context.is_json() {
-        context.environment.notify(text);
     }
 }
 
@@ -619,16 +611,6 @@ fn print_result(
         "seconds": seconds,
     });
     context.print_result(object, &line)
-}
-
-/// The failure of a restore that has begun. Even if the last request changed nothing, earlier ones may have.
-fn interrupted(failure: Failure, next_step: &str) -> Failure {
-    let failure = failure.of_several_requests();
-    let message = failure.message.map(|message| {
-        let cause = message.replace("; nothing was changed", "");
-        format!("{cause}; the restore is unfinished; {next_step}")
-    });
-    Failure { message, ..failure }
 }
 
 fn etcd_is_in_use(keyspace: &Keyspace, effect: &str) -> Failure {

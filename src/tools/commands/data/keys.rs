@@ -116,7 +116,8 @@ impl RangeArgs {
         flags.into_iter().filter_map(|(name, value)| Some((name, value.clone()?))).collect()
     }
 
-    fn is_given(&self) -> bool {
+    /// Whether any of the options is given.
+    pub fn is_given(&self) -> bool {
         self.prefix.is_some() || self.start.is_some() || self.end.is_some()
     }
 }
@@ -126,7 +127,7 @@ impl RangeArgs {
 pub struct KeyspaceArgs {
     /// Keyspace of the keys
     #[arg(long, value_name = "NAME")]
-    keyspace: Option<KeyspaceName>,
+    pub keyspace: Option<KeyspaceName>,
 }
 
 impl KeyspaceArgs {
@@ -306,7 +307,8 @@ pub async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
 #[command(after_help = "\
 Deleting a key that does not exist succeeds. An empty --prefix, or an empty --start without --end,
 is refused: use --all to delete every key. After the deletion of a range, standard error has the
-last moment at which its keys existed; with -o json, that is the field before.
+last moment at which its keys existed, and the command that gets them back. With -o json, that
+moment is the field before.
 
 Example:
   quorate delete greeting
@@ -381,6 +383,11 @@ async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure
         context
             .environment
             .notify(format!("the keys existed until {date}; for 10 minutes, read them with --at {before}"));
+        let keyspace = args.keyspace.keyspace.iter().map(|name| ("keyspace", name.to_string()));
+        let flags: Vec<_> = keyspace.chain(args.range.flags()).chain([("to", before)]).collect();
+        let words =
+            format!("revert --only-missing{}{}", if args.all { " --all" } else { "" }, args.encoding.flag());
+        context.environment.notify(format!("to get them back: {}", context.command(&words, &flags)));
     }
     done.map_err(|failure| {
         let deleted = counted(keys, "key");

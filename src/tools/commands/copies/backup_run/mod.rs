@@ -19,6 +19,7 @@ use quorate_base::env::files::keep_new_files_private;
 use quorate_base::types::size::Bytes;
 
 use crate::commands::common::context::Context;
+use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_time;
 use crate::commands::copies::backup_common::open_store;
@@ -30,8 +31,6 @@ use crate::commands::copies::backup_run::metrics::Metrics;
 const CHANGES_INTERVAL_MAX: Duration = Duration::from_secs(8 * 60);
 /// Longer times are mistakes, and could not be added to a clock.
 const TIME_MAX: Duration = Duration::from_secs(100 * 366 * 24 * 3_600);
-/// The default of `--prove-dir` without `TMPDIR`. `/tmp` is often in memory.
-const TEMPORARY_DIR: &str = "/var/tmp";
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -88,8 +87,7 @@ struct Interval(Option<Duration>);
 
 impl RunArgs {
     fn prove_dir(&self) -> PathBuf {
-        let of_variable = || std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty()).map(PathBuf::from);
-        self.prove_dir.clone().or_else(of_variable).unwrap_or_else(|| TEMPORARY_DIR.into())
+        self.prove_dir.clone().unwrap_or_else(temporary_directory)
     }
 
     fn summary(&self) -> String {

@@ -1,0 +1,124 @@
+//! The output of `revert`.
+
+use serde_json::{Value as Json, json};
+
+use quorate_base::types::{Key, Timestamp};
+
+use crate::commands::common::context::Context;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::render::counted;
+use crate::commands::common::text;
+use crate::commands::data::keys::key_object;
+use crate::commands::past::selection::Selection;
+use crate::revert::{Action, Counts, Plan, Reverted};
+
+/// Keys that are shown before the question.
+const PREVIEW_KEYS: usize = 20;
+
+pub(super) struct Report<'a> {
+    pub(super) selection: &'a Selection,
+    pub(super) to: Timestamp,
+    /// See [`crate::revert::Comparison::short_lived`].
+    pub(super) short_lived: u64,
+    pub(super) context: &'a Context,
+}
+
+/// What all batches have done.
+#[derive(Debug, Default)]
+pub(super) struct Totals {
+    pub(super) counts: Counts,
+    pub(super) skipped: u64,
+    may_have_missed_deletions: bool,
+}
+
+impl Report<'_> {
+    /// The result of a dry run, or of a revert without differences.
+    pub(super) fn print_plan(&self, plan: &mut Plan) -> Result<(), Failure> {
+        for batch in plan.batches()? {
+            batch?.iter().try_for_each(|it| self.print_key(Action::of(it).as_str(), &it.record.key))?;
+        }
+        let line = format!("{}; nothing was changed", self.planned(plan.counts()));
+        self.context.print_result(self.object(plan.counts(), 0, None), &line)
+    }
+
+    /// The first keys and the numbers, for the question.
+    pub(super) fn preview(&self, plan: &mut Plan) -> Result<String, Failure> {
+        let (counts, mut batches, mut lines) = (plan.counts(), plan.batches()?, Vec::new());
+        while lines.len() < PREVIEW_KEYS
+            && let Some(batch) = batches.next()
+        {
+            let shown = batch?.into_iter().take(PREVIEW_KEYS - lines.len());
+            lines.extend(shown.map(|it| self.line(Action::of(&it).as_str(), &it.record.key)));
+        }
+        let more = counts.total() - lines.len() as u64;
+        lines.extend((more > 0).then(|| format!("and {more} more; --dry-run lists all")));
+        lines.push(self.planned(counts));
+        Ok(lines.join("\n"))
+    }
+
+    /// Names the skipped keys of a batch, and adds it to the totals.
+    pub(super) fn add(&self, reverted: &Reverted, totals: &mut Totals) {
+        totals.counts += reverted.counts;
+        totals.skipped += reverted.skipped.len() as u64;
+        if reverted.may_have_missed_deletions
+            && !std::mem::replace(&mut totals.may_have_missed_deletions, true)
+        {
+            self.context.environment.notify(
+                "warning: the cluster no longer has the history since the comparison, so keys that clients have deleted since \
+                 then are created again",
+            );
+        }
+        // A closed output must not stop the revert halfway.
+        let _ = reverted.skipped.iter().try_for_each(|key| self.print_key("skip", key));
+        let _ = self.context.environment.flush();
+    }
+
+    /// `before` is the last timestamp before the revert.
+    pub(super) fn print_result(&self, totals: &Totals, before: Timestamp) -> Result<(), Failure> {
+        let Counts { updated, created, deleted } = totals.counts;
+        let line = format!(
+            "reverted to {}: {updated} updated, {created} created, {deleted} deleted{}",
+            self.to.date(),
+            self.locks()
+        );
+        self.context.print_result(self.object(totals.counts, totals.skipped, Some(before)), &line)?;
+        self.context.environment.flush()
+    }
+
+    fn planned(&self, Counts { updated, created, deleted }: Counts) -> String {
+        format!(
+            "keys that differ from {}: {updated} to update, {created} to create, {deleted} to delete{}",
+            self.to.date(),
+            self.locks()
+        )
+    }
+
+    fn locks(&self) -> String {
+        match self.short_lived {
+            0 => String::new(),
+            count => format!("; left out: {} with a time to live of up to 10 minutes", counted(count, "key")),
+        }
+    }
+
+    fn object(
+        &self,
+        Counts { updated, created, deleted }: Counts,
+        skipped: u64,
+        before: Option<Timestamp>,
+    ) -> Json {
+        json!({
+            "to": text::timestamp(self.to), "updated": updated, "created": created, "deleted": deleted, "skipped": skipped,
+            "short_lived": self.short_lived, "before": before.map(text::timestamp),
+        })
+    }
+
+    fn print_key(&self, action: &str, stored: &Key) -> Result<(), Failure> {
+        let mut object = key_object(&self.selection.user_key(stored));
+        object.insert("action".to_owned(), action.into());
+        self.context.print_result(object, &self.line(action, stored))
+    }
+
+    fn line(&self, action: &str, stored: &Key) -> String {
+        format!("{action} {}", text::shown(&self.selection.user_key(stored)))
+    }
+}

@@ -1,0 +1,147 @@
+//! Finds the earlier state for `revert`, in the cluster or else in backups, and compares it with the present one.
+
+use std::cell::{Cell, RefCell};
+
+use futures::stream::LocalBoxStream;
+use futures::{StreamExt, TryStreamExt, stream};
+
+use quorate_api::error::Error;
+use quorate_base::types::keyspace::{Definition, Keyspace, Layout};
+use quorate_base::types::request::KeyVersion;
+use quorate_base::types::{KeyRange, Timestamp};
+use quorate_client::Kv;
+
+use crate::backup::chain::Chain;
+use crate::backup::hold::Hold;
+use crate::backup::reader::{Wanted, WantedKeys};
+use crate::backup::{definitions, reader, state};
+use crate::commands::common::context::Context;
+use crate::commands::common::environment::temporary_directory;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::progress::Progress;
+use crate::commands::copies::backup_common::with_ticks;
+use crate::commands::copies::keyspace_map::has_same_layout;
+use crate::commands::past::backups::Backups;
+use crate::commands::past::selection::Selection;
+use crate::revert::{Comparison, Plan, Rules, compare, state_at};
+
+type Batches<'a> = LocalBoxStream<'a, Result<Vec<KeyVersion>, Failure>>;
+
+/// Compares the selected keys at `to` with those at `rules.now`.
+pub(super) struct Comparer<'a> {
+    pub(super) selection: &'a Selection,
+    pub(super) to: Timestamp,
+    pub(super) rules: Rules,
+    pub(super) kv: &'a Kv,
+    pub(super) context: &'a Context,
+}
+
+impl Comparer<'_> {
+    /// Uses the cluster if all shards still have the moment.
+    pub(super) async fn with_any_source(&self, backups: Option<&Backups<'_>>) -> Result<Comparison, Failure> {
+        let lost = Cell::new(None);
+        let compared = self.with_cluster(&lost).await;
+        let Some(reason) = lost.take() else { return compared };
+        let reason = format!("the cluster does not have that moment: {reason}");
+        let Some(backups) = backups else {
+            return Err(Failure::not_found(format!(
+                "{reason}; nothing was changed; for an earlier moment, add --backups PLACE"
+            )));
+        };
+        let chain = self.chain(backups).await.map_err(|failure| {
+            let failure = failure.without_effect();
+            Failure { message: failure.message.map(|message| format!("{message}\n{reason}")), ..failure }
+        })?;
+        self.with_chain(backups, &chain).await
+    }
+
+    /// Uses the backups of any cluster. `known` are the keyspaces of the connected one.
+    pub(super) async fn with_backups(
+        &self,
+        backups: &Backups<'_>,
+        known: &[Definition],
+    ) -> Result<Comparison, Failure> {
+        let chain = self.chain(backups).await?;
+        let saved = definitions::keyspaces(&chain.definitions().map_err(Failure::error)?);
+        if let Some(Keyspace { name, .. }) = self.unmatched(known, &saved).or(self.unmatched(&saved, known)) {
+            return Err(Failure::bad_input(format!(
+                "keyspace {name} is not the same in this cluster and in the backup; nothing was changed; select other keys, \
+                 or use `quorate restore`"
+            )));
+        }
+        self.with_chain(backups, &chain).await
+    }
+
+    /// A keyspace with selected keys that the other cluster would store elsewhere.
+    fn unmatched<'k>(&self, own: &'k [Definition], other: &[Definition]) -> Option<&'k Keyspace> {
+        let is_selected = |keyspace: &&Keyspace| match keyspace.layout {
+            Layout::Hash(_) => keyspace.reaches_into(&self.selection.stored),
+            Layout::Ordered => self.selection.keyspace.as_ref() == Some(keyspace),
+        };
+        let mut selected = own.iter().filter(|it| !it.retired).map(|it| &it.keyspace).filter(is_selected);
+        selected.find(|own| {
+            !other.iter().any(|it| it.keyspace.name == own.name && has_same_layout(&it.keyspace, own))
+        })
+    }
+
+    /// Sets `lost` to the reason if it fails because a shard lacks the moment.
+    async fn with_cluster(&self, lost: &Cell<Option<String>>) -> Result<Comparison, Failure> {
+        let failure = |error: Error| {
+            if let Error::Invalid { reason, .. } = &error
+                && error.is_history_lost()
+            {
+                lost.set(Some(reason.clone()));
+            }
+            Failure::from(error)
+        };
+        let earlier = |part| state_at(self.kv, part, self.to).map_err(failure).boxed_local();
+        // A hold of a lost moment would only delay merges and collection.
+        earlier(self.selection.parts().remove(0)).try_next().await?;
+        self.compare(&earlier, self.to).await
+    }
+
+    /// Complete backups that cover all selected keys.
+    async fn chain(&self, backups: &Backups<'_>) -> Result<Chain, Failure> {
+        let keys = WantedKeys::Range(self.selection.stored.clone());
+        let wanted = Wanted { cluster: None, name: None, at: Some(self.to), keys };
+        let (folders, warn) =
+            (backups.folders(self.context).await?, |warning| self.context.environment.notify(warning));
+        let chain = reader::open(&backups.store, &folders, &wanted, &warn).await.map_err(|error| {
+            Failure::from(error)
+                .with_context(format!("search {} for the keys {}", backups.place, self.selection.stored))
+        })?;
+        chain.backups.iter().try_for_each(|backup| backups.check(backup))?;
+        Ok(chain)
+    }
+
+    async fn with_chain(&self, backups: &Backups<'_>, chain: &Chain) -> Result<Comparison, Failure> {
+        let earlier = |part| {
+            state::read(&backups.store, chain, &part).map_ok(|batch| batch.records).err_into().boxed_local()
+        };
+        self.compare(&earlier, self.rules.now).await
+    }
+
+    /// `oldest` is the oldest timestamp at which the cluster is read.
+    async fn compare<'s>(
+        &self,
+        earlier: &dyn Fn(KeyRange) -> Batches<'s>,
+        oldest: Timestamp,
+    ) -> Result<Comparison, Failure> {
+        let progress = RefCell::new(Progress::start(&self.context.environment, "compared", None));
+        let select = |mut batch: Vec<KeyVersion>| {
+            batch.retain(|record| self.selection.contains(&record.key));
+            progress.borrow_mut().advance(batch.len() as u64, batch.iter().map(|it| it.bytes() as u64).sum());
+            batch
+        };
+        let parts = || stream::iter(self.selection.parts());
+        let earlier = parts().flat_map(earlier).map_ok(select);
+        let present =
+            parts().flat_map(|part| state_at(self.kv, part, self.rules.now)).err_into().map_ok(select);
+        let comparing = compare(earlier, present, self.rules, Plan::new(temporary_directory()));
+        let comparing =
+            Hold::if_possible(self.context.snapshots()?, &self.selection.stored, oldest, comparing);
+        let compared = with_ticks(comparing, || progress.borrow_mut().advance(0, 0)).await;
+        progress.borrow().clear();
+        compared
+    }
+}

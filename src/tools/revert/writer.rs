@@ -1,0 +1,104 @@
+//! Writes the replacements of a revert, except those whose keys clients have changed.
+//!
+//! A condition on the version protects each existing key. An absent key has no version, so a condition cannot tell that a client has
+//! deleted it again. The history of its shard can, up to the moment just before the write.
+
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
+
+use quorate_api::error::Result;
+use quorate_api::wire::request::ReadChanges;
+use quorate_base::types::request::{Condition, Operation};
+use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
+use quorate_client::kv::{ReadOptions, WriteOptions};
+use quorate_client::{Admin, Kv};
+
+use crate::backup::restorer::{Replacement, WAIT, replace};
+use crate::backup::window::Window;
+use crate::revert::difference::{Action, Counts};
+
+pub struct Writer {
+    kv: Kv,
+    admin: Admin,
+    window: Window,
+    /// Keys that have changed after this timestamp are skipped.
+    unchanged_since: Timestamp,
+    /// The time of the cluster at `began`.
+    now: Timestamp,
+    began: Instant,
+}
+
+/// The result of some replacements.
+#[derive(Debug, Default)]
+pub struct Reverted {
+    pub counts: Counts,
+    /// The keys that clients have changed.
+    pub skipped: BTreeSet<Key>,
+    /// Whether a shard lacked the history that shows deletions by clients.
+    pub may_have_missed_deletions: bool,
+}
+
+impl Writer {
+    /// `now` is the timestamp of the comparison, which must just have been chosen. `unchanged_since` is that of an earlier one.
+    pub fn new(kv: Kv, admin: Admin, now: Timestamp, unchanged_since: Option<Timestamp>) -> Writer {
+        let unchanged_since = unchanged_since.map_or(now, |since| since.min(now));
+        Writer { kv, admin, window: Window::default(), unchanged_since, now, began: Instant::now() }
+    }
+
+    pub fn unchanged_since(&self) -> Timestamp {
+        self.unchanged_since
+    }
+
+    /// Fails if the cluster refuses writes of this key. Changes nothing, since no key has the version of the condition.
+    pub async fn check(&self, key: Key) -> Result<()> {
+        let never = Condition::Version { key: key.clone(), version: Timestamp::MAX };
+        let options = WriteOptions { id: None, deadline: Some(WAIT) };
+        self.kv.write(vec![never], vec![Operation::Delete { key }], options).await.map(drop)
+    }
+
+    /// The batch must be in key order. After an error or a cancellation, any part of it may have been written.
+    pub async fn write(&self, mut batch: Vec<Replacement>) -> Result<Reverted> {
+        let planned: Vec<(Key, Action)> =
+            batch.iter().map(|it| (it.record.key.clone(), Action::of(it))).collect();
+        let absent =
+            planned.iter().filter(|(_, action)| *action == Action::Create).map(|(key, _)| key.clone());
+        let mut reverted = Reverted::default();
+        self.skip_changed(&absent.collect::<Vec<_>>(), &mut reverted).await?;
+        let newer = batch.iter().filter(|it| it.expected > self.unchanged_since);
+        reverted.skipped.extend(newer.map(|it| it.record.key.clone()));
+        batch.retain(|it| !reverted.skipped.contains(&it.record.key));
+        let now = Timestamp::from_wall(self.now.wall_ms() + self.began.elapsed().as_millis() as u64);
+        for Replacement { record, .. } in &mut batch {
+            // A time that has ended since the comparison gets the shortest rest.
+            record.ttl = record.ttl.and_then(|ttl| ttl.rest(record.version, now).or(Ttl::from_seconds(1)));
+        }
+        reverted.skipped.extend(replace(&self.kv, &self.window, batch).await?);
+        let written = planned.iter().filter(|(key, _)| !reverted.skipped.contains(key));
+        written.for_each(|(_, action)| reverted.counts.count(*action));
+        Ok(reverted)
+    }
+
+    /// Skips those of these rising keys that have any version after `unchanged_since`.
+    async fn skip_changed(&self, mut keys: &[Key], reverted: &mut Reverted) -> Result<()> {
+        while let (Some(first), Some(last)) = (keys.first(), keys.last()) {
+            let options = ReadOptions { deadline: Some(WAIT), ..ReadOptions::default() };
+            let up_to = self.kv.get(first.clone(), options).await?.answered.as_of;
+            let range = KeyRange { start: first.clone(), end: KeyRange::of_key(last).end };
+            let wanted = ReadChanges { range, after: self.unchanged_since.min(up_to), up_to, below: None };
+            let page = match self.admin.read_changes(wanted, Some(WAIT)).await {
+                Err(error) if error.is_history_lost() => {
+                    reverted.may_have_missed_deletions = true;
+                    break;
+                }
+                page => page?,
+            };
+            let changed = page.versions.iter().filter_map(|it| keys.binary_search(&it.key).ok());
+            reverted.skipped.extend(changed.map(|index| keys[index].clone()));
+            let Some(rest) = page.rest else { break };
+            // A page can end between the versions of its first key, of which one is enough.
+            keys = &keys[keys.partition_point(|key| *key < rest.start).max(1)..];
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,64 @@
+//! `--audit-writes`: the lines of all nodes together.
+
+use quorate::testkit::processes::{Options, Processes};
+use quorate::wire::proto::etcd::kv_client::KvClient;
+use quorate::wire::proto::etcd::request_op::Request;
+use quorate::wire::proto::etcd::{PutRequest, RequestOp, TxnRequest};
+use serde_json::Value as Json;
+
+use crate::support::{run, until};
+use crate::{etcd, recovery};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_acknowledged_write_of_an_audited_key_has_one_line_with_its_version() {
+    let make = |mut options: Options| {
+        options.arguments.extend(["--audit-writes=config/,orders/1", "--log-format=json"].map(str::to_owned));
+        Processes::new(options).unwrap()
+    };
+    let rig = etcd::start_with(3, make).await;
+    let nodes = &rig.endpoints();
+    run(nodes, "keyspace create orders --hash --parts 2").await;
+    run(nodes, "put other secret").await;
+    run(nodes, "put --keyspace orders 2 secret").await;
+    let mut expected = Vec::new();
+    for node in 0..3 {
+        for (words, operations) in [
+            ("put config/a secret", "put 'config/a'"),
+            ("delete config/a", "delete 'config/a'"),
+            ("add config/n 1", "add 'config/n'"),
+            ("put --keyspace orders 10 secret", "put 'orders/10'"),
+        ] {
+            let written = run(&rig.processes.client_address(node), &format!("{words} -o json")).await;
+            expected
+                .push(format!("{operations} {}", serde_json::from_str::<Json>(&written).unwrap()["version"]));
+        }
+    }
+    // A revert writes the stored key, which has a bucket.
+    run(nodes, "revert --keyspace orders --to 9m --yes").await;
+    let newest = run(nodes, "history --keyspace orders 10 -o json").await;
+    let newest: Json = serde_json::from_str(newest.lines().next().unwrap()).unwrap();
+    expected.push(format!("delete 'orders/10' {}", newest["version"]));
+
+    recovery::etcd_put(&rig.processes.etcd_address(0)).await;
+    let put = |key: &'static str| {
+        let put = PutRequest { key: key.into(), value: "secret".into(), ..Default::default() };
+        vec![RequestOp { request: Some(Request::RequestPut(put)) }]
+    };
+    let txn = TxnRequest { compare: Vec::new(), success: put("config/taken"), failure: put("config/other") };
+    let response = KvClient::new(etcd::connect(&rig.processes.etcd_address(0)).await).txn(txn).await.unwrap();
+    expected.push(format!("put 'config/taken' {}", response.into_inner().header.unwrap().revision));
+
+    let logs = || (0..3).map(|node| rig.processes.log(node)).collect::<Vec<_>>().join("\n");
+    until("the last write is logged", async || logs().contains("config/taken")).await;
+    let (logs, mut logged) = (logs(), Vec::new());
+    for line in logs.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok()) {
+        if line["message"] == "write" && line["result"] == "done" {
+            let version = line.get("version").unwrap_or(&line["revision"]);
+            logged.push(format!("{} {version}", line["operations"].as_str().unwrap()));
+        }
+    }
+    logged.sort();
+    expected.sort();
+    assert_eq!(logged, expected);
+    assert!(!logs.contains("secret"));
+}

@@ -1,0 +1,185 @@
+//! `quorate revert` with real nodes: both sources, an interruption, and faults of the cluster.
+
+use std::collections::BTreeSet;
+use std::process::Stdio;
+
+use futures::StreamExt;
+use quorate::client::kv::WriteOptions;
+use quorate::client::{Kv, WatchOptions};
+use quorate::types::read::WatchStart;
+use quorate::types::request::Operation;
+use quorate::types::{Key, KeyRange, Timestamp};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value as Json;
+use tokio::process::Child;
+use tokio::time::timeout;
+
+use crate::backup_run::Paths;
+use crate::history::{skip_to, start};
+use crate::support::{self, READY, Rig, run, try_run};
+
+/// Many more than the writes of a revert have at first, so that one can be stopped halfway.
+const MANY: usize = 20_000;
+
+async fn now(rig: &Rig) -> Timestamp {
+    Kv::new(rig.client(&[0])).now(KeyRange::ALL).await.unwrap()
+}
+
+async fn json(node: &str, words: &str) -> Json {
+    serde_json::from_str(&run(node, &format!("{words} -o json")).await).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_kinds_of_keyspaces_are_reverted_from_both_sources_and_back() {
+    let (rig, paths) = (start().await, Paths::new());
+    let (node, place) = (&rig.endpoints(), &paths.place);
+    let in_both = async |commands: &[&str]| {
+        for command in commands {
+            run(node, &format!("{command} --keyspace ordered")).await;
+            run(node, &format!("{command} --keyspace hashed")).await;
+        }
+    };
+    run(node, "keyspace create ordered").await;
+    run(node, "keyspace create hashed --hash --parts 2").await;
+    run(node, &format!("backup create {place}")).await;
+    in_both(&["put a1 same", "put a2 right", "put a3 right", "put b right"]).await;
+    let (right, to) = (run(node, "export").await, now(&rig).await.0);
+    in_both(&["put a2 wrong", "delete a3", "put a4 wrong", "put b wrong"]).await;
+    let wrong = run(node, "export").await;
+    run(node, &format!("backup create {place} --incremental")).await;
+
+    let there_and_back = async |source: &str| {
+        let mut before = None;
+        for keyspace in ["ordered", "hashed"] {
+            let revert = format!("revert --keyspace {keyspace} --to {to} --yes{source}");
+            let result = json(node, &format!("{revert} --prefix a")).await;
+            assert_eq!(["updated", "created", "deleted"].map(|name| &result[name]), [1, 1, 1], "{result}");
+            assert_eq!(json(node, &format!("{revert} b")).await["updated"], 1);
+            before.get_or_insert(result["before"].as_str().unwrap().to_owned());
+        }
+        assert_eq!(run(node, "export").await, right);
+        run(node, &format!("revert --all --yes --to {}", before.unwrap())).await;
+        assert_eq!(run(node, "export").await, wrong);
+    };
+    there_and_back("").await;
+    skip_to(&rig, 11).await;
+    let (code, error) = try_run(node, &format!("revert --all --yes --to {to}")).await.unwrap_err();
+    assert!(
+        code == 4 && error.contains("the oldest readable moment is") && error.contains("add --backups"),
+        "{error}"
+    );
+    there_and_back(&format!(" --backups {place}")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_stay_and_a_long_time_to_live_gets_its_rest() {
+    let rig = start().await;
+    let node = &rig.endpoints();
+    run(node, "put released mine --ttl 10m").await;
+    run(node, "put session alice --ttl 1h").await;
+    let to = json(node, "delete --all").await["before"].as_str().unwrap().to_owned();
+    skip_to(&rig, 5).await;
+    run(node, "cas held mine --expect-absent --ttl 10m").await;
+    assert_eq!(json(node, &format!("revert --all --yes --to {to}")).await["short_lived"], 2);
+    assert_eq!(run(node, "scan --keys-only").await, "held\nsession\n");
+    let rest_s = json(node, "get session").await["ttl_s"].as_u64().unwrap();
+    assert!((3_000..=3_300).contains(&rest_s), "{rest_s}");
+}
+
+fn key(number: usize) -> Key {
+    format!("k/{number:05}").into()
+}
+
+/// A revert of deleted keys that has written some of them, and is paused.
+struct Halfway {
+    process: Child,
+    /// The export before the deletion.
+    expected: String,
+    /// A watch of all changes since the deletion.
+    watch: WatchOptions,
+}
+
+impl Halfway {
+    async fn reach(rig: &Rig, kv: &Kv) -> Halfway {
+        let nodes = &rig.endpoints();
+        for first in (0..MANY).step_by(1_000) {
+            let puts = (first..first + 1_000)
+                .map(|number| Operation::Put { key: key(number), value: "right".into() });
+            kv.write(Vec::new(), puts.collect(), WriteOptions::default()).await.unwrap();
+        }
+        let (expected, deleted) = (run(nodes, "export").await, json(nodes, "delete --prefix k/").await);
+        let watch =
+            WatchOptions { start: WatchStart::After(now(rig).await), ..WatchOptions::of(KeyRange::ALL) };
+        let words =
+            format!("revert --prefix k/ --yes --timeout 60s --to {}", deleted["before"].as_str().unwrap());
+        let process =
+            support::command(nodes, &words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let first_key = async { while kv.get(key(0), Default::default()).await.unwrap().found.is_none() {} };
+        timeout(READY, first_key).await.unwrap();
+        let halfway = Halfway { process, expected, watch };
+        halfway.signal(Signal::STOP);
+        assert!(
+            run(nodes, "scan --count --timeout 60s").await.trim().parse::<usize>().unwrap() < MANY,
+            "the revert has ended"
+        );
+        halfway
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_raw(self.process.id().unwrap() as i32).unwrap(), signal).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_continuation_after_ctrl_c_keeps_what_clients_have_written_and_deleted() {
+    let rig = Rig::start_nodes(1, &[]).await;
+    let node = &rig.endpoints();
+    let halfway = Halfway::reach(&rig, &Kv::new(rig.client(&[0]))).await;
+    halfway.signal(Signal::INT);
+    halfway.signal(Signal::CONT);
+    let error = String::from_utf8(halfway.process.wait_with_output().await.unwrap().stderr).unwrap();
+    let (_, continuation) =
+        error.trim().split_once("the revert is unfinished; to continue: quorate ").expect(&error);
+    for words in ["delete k/00000", "put k/19999 client", "put k/new client"] {
+        run(node, words).await;
+    }
+    let continued = support::command(node, continuation).output().await.unwrap();
+    let printed = String::from_utf8(continued.stdout).unwrap();
+    let skipped: BTreeSet<&str> = printed.lines().filter_map(|line| line.strip_prefix("skip ")).collect();
+    assert_eq!((continued.status.code(), skipped), (Some(1), ["k/00000", "k/19999", "k/new"].into()));
+    for words in [
+        "cas k/00000 right --expect-absent",
+        "cas k/19999 right --expect client",
+        "delete k/new --expect client",
+    ] {
+        run(node, words).await;
+    }
+    assert!(run(node, "export").await == halfway.expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revert_outlasts_a_split_and_a_killed_leader_and_a_watch_sees_each_change_once() {
+    let mut rig = Rig::start(&[]).await;
+    let (nodes, kv) = (&rig.endpoints(), Kv::new(rig.client(&[0, 1, 2])));
+    let halfway = Halfway::reach(&rig, &kv).await;
+    run(nodes, "shard split --at k/15100 --timeout 60s").await;
+    let leader = rig.leader().await;
+    halfway.signal(Signal::CONT);
+    rig.processes.kill(leader).unwrap();
+    let output = halfway.process.wait_with_output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(run(nodes, "export --timeout 60s").await == halfway.expected);
+
+    let (end, mut changed) = (kv.now(KeyRange::ALL).await.unwrap(), Vec::new());
+    let mut batches =
+        kv.watch(WatchOptions { progress: std::time::Duration::from_millis(200), ..halfway.watch });
+    loop {
+        let batch = timeout(READY, batches.next()).await.unwrap().unwrap().unwrap();
+        changed.extend(batch.changes.into_iter().map(|change| change.key));
+        if batch.resolved >= Some(end) {
+            break;
+        }
+    }
+    changed.sort();
+    assert!(changed.iter().cloned().eq((0..MANY).map(key)), "{} changes", changed.len());
+}
