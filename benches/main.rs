@@ -12,8 +12,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use parts::{
-    backup, contention, encryption, full_etcd, idle, large, neighbors, nodes, read_replicas, requests,
-    restore, sustained, watches,
+    backup, contention, encryption, full_etcd, history, idle, large, neighbors, nodes, read_replicas,
+    requests, restore, sustained, watches,
 };
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -53,6 +53,8 @@ enum Part {
     Backup(backup::Args),
     /// Compare backups and restores with and without encryption
     Encryption(encryption::Args),
+    /// Measure the history of a key in many backups, and compare a revert with an import
+    History(history::Args),
     /// Compare the speed of one user alone and beside a user that floods the cluster
     Neighbors(neighbors::Args),
     /// Measure clients that compete for the first job of a queue, and large writes to two shards
@@ -87,6 +89,7 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::Idle(args) => idle::run(&args, directory).await?,
         Part::Backup(args) => backup::run(&args, directory).await?,
         Part::Encryption(args) => encryption::run(&args, directory).await?,
+        Part::History(args) => history::run(&args, directory).await?,
         Part::Neighbors(args) => neighbors::run(&args, directory).await?,
         Part::Contention(args) => contention::run(&args, directory).await?,
     }

@@ -7,3 +7,4 @@ pub(crate) mod probe;
 pub(crate) mod turns;
 pub(crate) mod speed;
 pub(crate) mod chart;
+pub(crate) mod records;

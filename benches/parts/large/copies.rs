@@ -1,14 +1,11 @@
 //! The commands that fill a new cluster: `restore` and `import`.
 
-use std::fs::File;
-use std::io::{BufWriter, Write as _};
 use std::path::Path;
-
-use quorate::commands::measure::load::Sequence;
 
 use super::args::Args;
 use super::report::{print, print_time};
 use crate::Failed;
+use crate::measure::records::write_records;
 use crate::measure::requests::Data;
 use crate::stores::Store;
 use crate::stores::cluster::timed;
@@ -32,16 +29,4 @@ pub(super) async fn import(engine: &str, args: &Args, directory: &Path) -> Resul
     let time = timed(store.cluster()?.command(&["import", &file.display().to_string()])).await?;
     print(&store, "keys imported per second", (args.import_keys as f64 / time.as_secs_f64()).round());
     store.remove()
-}
-
-/// The keys and values have no characters that JSON escapes.
-fn write_records(path: &Path, data: Data) -> Result<(), Failed> {
-    let (mut file, mut random) = (BufWriter::new(File::create(path)?), Sequence::new(0));
-    for number in 0..data.keys {
-        let (key, value) = (Data::key(number), random.value(data.value_bytes));
-        writeln!(file, r#"{{"key":"{}","value":"{}"}}"#, str::from_utf8(&key)?, str::from_utf8(&value)?)?;
-    }
-    file.flush()?;
-    // Otherwise the system writes the file while the nodes sync their logs.
-    Ok(file.get_ref().sync_all()?)
 }
