@@ -38,13 +38,12 @@ class Administrator:
         (self.home / "kubectl").write_text(kubectl)
         path = f"{self.home}:{tools}:{os.environ['PATH']}"
         self.variables = {"PATH": path, "HOME": str(self.home), "KUBECONFIG": str(kubeconfig)}
-        page = (ROOT / "docs/kubernetes.md").read_text()
-        self.manual = page.split("## Run Quorate on Kubernetes\n")[1].split("\n## ")[0]
+        self.manual = (ROOT / "docs/kubernetes.md").read_text()
         self.not_run = set(blocks(self.manual, "sh"))
 
     def follow(self, heading: str, number: int = 0) -> None:
         """Runs a block of commands of the manual."""
-        block = blocks(self.manual.split(f"\n### {heading}\n")[1].split("\n### ")[0], "sh")[number]
+        block = blocks(self.manual.split(f"\n## {heading}\n")[1].split("\n## ")[0], "sh")[number]
         self.not_run.discard(block)
         self.run(block)
 

@@ -16,7 +16,7 @@ from http.client import HTTPException, HTTPResponse
 from pathlib import Path
 from typing import Any
 
-MANUAL = Path(__file__).resolve().parents[2] / "docs/kubernetes.md"
+MANUAL = Path(__file__).resolve().parents[2] / "docs/kubernetes-store.md"
 NODES = (1, 2, 3)
 # API servers refuse a loopback address as their own.
 ADDRESSES = ["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.9"]
