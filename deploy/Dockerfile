@@ -9,6 +9,11 @@ COPY .cargo .cargo
 COPY benches benches
 COPY tests tests
 COPY src src
+COPY LICENSE-APACHE LICENSE-MIT ./
+COPY deploy/notices deploy/notices
+RUN command -v python3 || (apt-get update && apt-get install --yes --no-install-recommends python3)
+RUN install -D --mode 644 --target-directory /doc LICENSE-APACHE LICENSE-MIT \
+    && python3 deploy/notices >/doc/THIRD-PARTY-NOTICES
 # For `quorate --version`: --build-arg QUORATE_COMMIT=$(git rev-parse --short=8 HEAD)
 ARG QUORATE_COMMIT
 # Linked statically, so that the final image needs no libraries.
@@ -22,5 +27,6 @@ COPY --from=build /quorate /quorate
 RUN ["/quorate", "make-data-directory", "/data"]
 RUN ["/quorate", "make-data-directory", "/backups"]
 RUN ["/quorate", "make-data-directory", "/keys"]
+COPY --from=build /doc /usr/share/doc/quorate
 ENTRYPOINT ["/quorate"]
 CMD ["serve"]

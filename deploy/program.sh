@@ -23,6 +23,13 @@ static_program() {
         "Without QUORATE_BINARY, this script builds a static program"
 }
 
+# write_licenses DIRECTORY: the notices describe this checkout and machine, also with QUORATE_BINARY.
+write_licenses() {
+    install -D --mode 644 --target-directory "$1" LICENSE-APACHE LICENSE-MIT
+    deploy/notices >"$1/THIRD-PARTY-NOTICES" || fail "cannot collect the notices of the libraries; nothing was built"
+    chmod 644 "$1/THIRD-PARTY-NOTICES"
+}
+
 build_program() {
     local profile=${QUORATE_PROFILE:-image} commit=${QUORATE_COMMIT:-$(current_commit)} host
     host=$(rustc -vV | sed -n 's/^host: //p')
