@@ -9,17 +9,8 @@
 //! engine for all of its replicas. A new cluster has the placement group and one shard with all keys. Further
 //! shards are created by splits.
 //!
-//! # Guarantees
-//!
-//! - An acknowledged write survives a power cut of all nodes, and the loss of any minority of its replicas.
-//! - Reads and writes are linearizable at every node. A client can request follower reads, which may be
-//!   outdated; the response contains the time of their state.
-//! - A transaction changes all its keys or none, also in several shards, and only if the keys that it has
-//!   read are unchanged.
-//! - A watch returns every version of every key once, and the versions of a key in order, also during
-//!   restarts, splits, merges and moves. If the history that it needs was collected, it ends with an error.
-//! - A write is applied at most once for each request id. If its result is unknown, the error says so.
-//! - Node and replica ids are never reused, so a node with a wiped disk cannot vote under its former id.
+//! Node and replica ids are never reused, so a node with a wiped disk cannot vote under its former id. The README of the
+//! repository has the guarantees for clients.
 //!
 //! # One put
 //!

@@ -1,7 +1,7 @@
 //! The last hour of the cluster, as one node keeps it in memory for the console. Pure.
 //!
 //! Each node keeps copies of the samples of all nodes. So the requests of a lost node stay in the history, and a restarted
-//! node gets the history back. The history ends only if all nodes stop at once. `history_driver.rs` fills it.
+//! node gets the history back. The history ends only if all nodes stop at once. `ports/monitoring/history_driver.rs` fills it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

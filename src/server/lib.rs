@@ -1,5 +1,6 @@
-//! A node as a server: gRPC for clients and other nodes (`grpc/`), and HTTP for probes, metrics and the console
-//! (`http/`). [`handler`] answers all requests, and [`start()`] puts the parts together.
+//! A node as a server. [`ports`] receives requests, [`handler`] answers them, and [`start()`] puts the parts together.
+//!
+//! The modules above [`host`] are its parts. So the drivers of [`health`] that need the whole host stand below it.
 
 pub mod access;
 pub mod health;
@@ -19,11 +20,12 @@ mod keys;
 mod inspection;
 pub mod handler;
 pub mod etcd;
-pub mod http;
 pub mod ports;
 mod readiness_driver;
 mod startup_driver;
-mod history_driver;
 pub mod start;
 
+// The path of earlier releases.
+#[doc(hidden)]
+pub use ports::monitoring as http;
 pub use start::{EXIT_BROKEN, Machine, Running, StartError, start};

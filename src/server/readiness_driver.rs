@@ -17,12 +17,12 @@ use quorate_cluster::raft::Group;
 use quorate_storage::machine::Membership;
 
 use crate::health::readiness::{
-    Availability, AvailabilityTracker, Fault, Report, has_majority, prevents_readiness, reads_here,
+    Abilities, Availability, AvailabilityTracker, Fault, Report, has_majority, prevents_readiness, reads_here,
 };
 use crate::health::readiness_state::Phase;
 use crate::host::Host;
 use crate::host_cell::HostCell;
-use crate::http::Check;
+use crate::ports::monitoring::Check;
 
 /// How often the replicas are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -130,13 +130,14 @@ pub(crate) async fn watch(node: HostCell, leader_timeout: Duration, stop: Cancel
             let group = groups.find(|group| group.id() == id);
             group.is_some_and(|group| has_majority(&group.membership(), &answering))
         };
-        let (readable, mut without_majority) = match asks {
-            true => shards_elsewhere(host, &availabilities, suspects, &answering),
-            false => (Vec::new(), Vec::new()),
+        let ShardsElsewhere { readable, mut without_majority } = if asks {
+            shards_elsewhere(host, &availabilities, suspects, &answering)
+        } else {
+            ShardsElsewhere::default()
         };
-        let elsewhere = !readable.is_empty();
-        let report =
-            tracker.evaluate(&availabilities, &unserved, majority, (elsewhere, host.access.is_ready()));
+        let abilities =
+            Abilities { reads_elsewhere: !readable.is_empty(), knows_users: host.access.is_ready() };
+        let report = tracker.evaluate(&availabilities, &unserved, majority, abilities);
         let (without_leader, longest) = tracker.without_leader(began.elapsed(), &report);
         metrics::groups_without_leader(without_leader, longest);
         without_majority.extend(shards_without_majority(host, &report));
@@ -164,21 +165,29 @@ fn availability(group: &Group, leader_timeout: Duration) -> Availability {
     }
 }
 
-/// The shards without a usable replica here: first the shards that have a majority of answering nodes, then the
-/// others.
+/// The shards without a usable replica here.
+#[derive(Default)]
+struct ShardsElsewhere {
+    /// A majority of their nodes answers.
+    readable: Vec<ShardDescriptor>,
+    without_majority: Vec<ShardDescriptor>,
+}
+
 fn shards_elsewhere(
     host: &Host,
     local: &BTreeMap<GroupId, Availability>,
     suspects: Vec<ShardDescriptor>,
     answering: &BTreeSet<NodeId>,
-) -> (Vec<ShardDescriptor>, Vec<ShardDescriptor>) {
+) -> ShardsElsewhere {
     let unrouted = suspects.into_iter().filter(|shard| host.locate_shard(&shard.range.start).is_none());
     let shards = host.router.known().into_iter().chain(unrouted);
     let elsewhere = shards.filter(|shard| {
         let availability = local.get(&shard.id.group());
         availability.is_none_or(|availability| *availability == Availability::Filling)
     });
-    elsewhere.partition(|shard| has_majority(&Membership::of(&shard.replicas), answering))
+    let (readable, without_majority) =
+        elsewhere.partition(|shard| has_majority(&Membership::of(&shard.replicas), answering));
+    ShardsElsewhere { readable, without_majority }
 }
 
 /// The nodes that answer, including this one.

@@ -53,7 +53,7 @@ const HOMES: &[Home] = &[
     Home {
         names: &["axum"],
         paths: &[
-            "src/server/http/",
+            "src/server/ports/monitoring/",
             "src/server/ports/etcd_json/",
             "src/server/ports/http_api/",
             "src/tools/commands/copies/backup_run/metrics.rs",
@@ -443,7 +443,7 @@ mod bad_sources {
             ("libc", "src/storage/engine/sled.rs"),
             ("tonic", "src/api/wire/ and src/server/ports/"),
             ("bincode", "src/base/codec/"),
-            ("axum", "src/server/http/"),
+            ("axum", "src/server/ports/monitoring/"),
             ("rand", "src/base/env/rng.rs"),
         ] {
             refused("src/high.rs", &format!("use {name}::X;"), home);

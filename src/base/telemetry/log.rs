@@ -21,14 +21,16 @@ const FLUSH_MAX: Duration = Duration::from_secs(1);
 const PACKAGES: [&str; 8] = ["base", "storage", "api", "client", "cluster", "server", "tools", "testkit"];
 
 /// Modules that have moved, with their former and present paths. Filters may still have the former ones.
-const MOVED: [(&str, &str); 15] = [
+const MOVED: [(&str, &str); 17] = [
     ("quorate_server::grpc", "quorate_server::ports"),
     ("quorate_server::grpc", "quorate_server::ports::grpc"),
     ("quorate_server::grpc::etcd::pages", "quorate_server::ports::etcd_json"),
     ("quorate_server::grpc::etcd::json", "quorate_server::ports::etcd_json::translation"),
     ("quorate_server::start::readiness_driver", "quorate_server::readiness_driver"),
     ("quorate_server::start::startup_driver", "quorate_server::startup_driver"),
-    ("quorate_server::start::history_driver", "quorate_server::history_driver"),
+    ("quorate_server::start::history_driver", "quorate_server::ports::monitoring::history_driver"),
+    ("quorate_server::history_driver", "quorate_server::ports::monitoring::history_driver"),
+    ("quorate_server::http", "quorate_server::ports::monitoring"),
     ("quorate_cluster::node::cluster", "quorate_cluster::node::members"),
     ("quorate_cluster::node::cluster::members", "quorate_cluster::node::members::member_list"),
     ("quorate_api::wire::appends", "quorate_api::wire::node_streams::appends"),

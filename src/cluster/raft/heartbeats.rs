@@ -7,7 +7,7 @@
 //!
 //! **Starting the timer late must not delay an election.** The timer starts at most one heartbeat interval after the
 //! leader's lease has ended. openraft waits for its election timeout after that, which is at least three intervals
-//! (`server/start/options.rs` rejects less).
+//! (`server/start/options/checks.rs` rejects less).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

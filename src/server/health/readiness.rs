@@ -74,6 +74,14 @@ pub fn lost_shard<'a>(lost: &'a LostShards, key: &[u8]) -> Option<&'a ShardDescr
     shard.range.contains(key).then_some(shard)
 }
 
+/// What a node can do apart from its own replicas.
+#[derive(Debug, Clone, Copy)]
+pub struct Abilities {
+    /// It can read shards without a replica here.
+    pub reads_elsewhere: bool,
+    pub knows_users: bool,
+}
+
 /// Tracks since when groups have been unavailable.
 #[derive(Debug, Default)]
 pub struct AvailabilityTracker {
@@ -111,14 +119,13 @@ impl AvailabilityTracker {
     }
 
     /// Evaluates the result of [`AvailabilityTracker::update`]. `has_majority` reports whether a majority of
-    /// a group's nodes answers, `elsewhere` whether the node can read shards without a replica here,
-    /// and `users` whether it can recognize users.
+    /// a group's nodes answers.
     pub fn evaluate(
         &mut self,
         availabilities: &BTreeMap<GroupId, Availability>,
         unserved: &BTreeMap<GroupId, Availability>,
         has_majority: impl Fn(GroupId) -> bool,
-        (elsewhere, users): (bool, bool),
+        abilities: Abilities,
     ) -> Report {
         let fault = |group: GroupId, availability: Availability| match availability {
             Availability::Served | Availability::Filling => None,
@@ -128,8 +135,8 @@ impl AvailabilityTracker {
         };
         let faults =
             unserved.iter().filter_map(|(&group, &availability)| Some((group, fault(group, availability)?)));
-        let reads = elsewhere || reads_here(availabilities, unserved);
-        let report = Report { faults: faults.collect(), reads, users };
+        let reads = abilities.reads_elsewhere || reads_here(availabilities, unserved);
+        let report = Report { faults: faults.collect(), reads, users: abilities.knows_users };
         self.was_ready = report.is_ready();
         report
     }
@@ -208,7 +215,12 @@ mod tests {
     fn ready_after(tracker: &mut AvailabilityTracker, ms: u64, letters: &str, majority: bool) -> bool {
         let availabilities = availabilities(letters);
         let unserved = tracker.update(Duration::from_millis(ms), &availabilities);
-        let report = tracker.evaluate(&availabilities, &unserved, |_| majority, (false, true));
+        let report = tracker.evaluate(
+            &availabilities,
+            &unserved,
+            |_| majority,
+            Abilities { reads_elsewhere: false, knows_users: true },
+        );
         report.is_ready()
     }
 
@@ -259,7 +271,12 @@ mod tests {
         let mut at = |seconds, letters| {
             let (now, availabilities) = (Duration::from_secs(seconds), availabilities(letters));
             let unserved = tracker.update(now, &availabilities);
-            let report = tracker.evaluate(&availabilities, &unserved, |_| true, (false, true));
+            let report = tracker.evaluate(
+                &availabilities,
+                &unserved,
+                |_| true,
+                Abilities { reads_elsewhere: false, knows_users: true },
+            );
             let (count, longest) = tracker.without_leader(now, &report);
             (count, longest.as_secs())
         };

@@ -25,6 +25,7 @@ use quorate_base::env::sync::Locked;
 use quorate_base::types::NodeId;
 use quorate_base::types::inspection::DiskParts;
 use quorate_base::types::node::DiskSpace;
+use quorate_cluster::node::agent::reporter::DiskUse;
 use quorate_storage::machine::membership::Membership;
 
 /// The reserved file has this fraction (1/n) of the reserve.
@@ -87,9 +88,9 @@ impl Space {
     }
 
     /// The size and the used space of the disk; 0 before the first check.
-    pub fn disk(&self) -> (u64, u64) {
+    pub fn disk(&self) -> DiskUse {
         let capacity_bytes = self.capacity_bytes.load(Ordering::Relaxed);
-        (capacity_bytes, capacity_bytes.saturating_sub(self.free_bytes()))
+        DiskUse { capacity_bytes, used_bytes: capacity_bytes.saturating_sub(self.free_bytes()) }
     }
 
     /// The free space, including the reserved file.

@@ -6,6 +6,7 @@ pub mod gathering;
 pub mod accept;
 pub mod request_budget;
 pub mod endpoint;
+pub mod monitoring;
 pub mod grpc;
 pub mod http_api;
 mod etcd_json;

@@ -16,8 +16,7 @@ use quorate_base::env::tasks::TaskSet;
 
 use crate::etcd::EtcdApis;
 use crate::host_cell::HostCell;
-use crate::http;
-use crate::ports::{GrpcServer, Stop};
+use crate::ports::{GrpcServer, Stop, monitoring};
 use crate::readiness_driver;
 use crate::start::options::Options;
 use crate::start::start_error::StartError;
@@ -103,7 +102,7 @@ pub(crate) fn serve_http(
     let checks = Arc::new(move || readiness_driver::checks(&checked));
     let node = node.clone();
     listeners.spawn("http", |stop| async move {
-        http::serve(listener, tls, allowed_hosts, checks, node, stop.cancelled_owned()).await?;
+        monitoring::serve(listener, tls, allowed_hosts, checks, node, stop.cancelled_owned()).await?;
         Ok(())
     });
 }
@@ -149,10 +148,9 @@ pub(crate) fn serve_etcd(
     listener: TcpListener,
     grpc: &GrpcServer,
     (apis, grace): (EtcdApis, Duration),
-    (listeners, tasks): (&mut TaskSet, &mut TaskSet),
+    listeners: &mut TaskSet,
 ) {
-    let (grpc, published) = (grpc.clone(), apis.clone());
-    tasks.spawn("etcd addresses", |stop| published.publish(stop));
+    let grpc = grpc.clone();
     listeners.spawn("etcd", move |token| async move {
         Ok(grpc.serve_etcd(listener, apis, Stop { token, grace }).await?)
     });

@@ -3,6 +3,7 @@
 pub mod options;
 pub mod config;
 mod memory;
+mod base;
 pub mod assembly;
 mod start_error;
 mod consensus;
@@ -50,6 +51,7 @@ use crate::health::readiness_state::Readiness;
 use crate::health::space::Space;
 use crate::health::{disk_parts, engine_choice, unused_space};
 use crate::host_cell::HostCell;
+use crate::ports::monitoring::history_driver;
 use crate::ports::{GrpcServer, request_budget};
 use crate::start::assembly::Assembly;
 use crate::start::consensus::{Consensus, consensus_runtime};
@@ -60,7 +62,7 @@ use crate::start::options::Options;
 pub use crate::start::start_error::StartError;
 use crate::start::start_error::{internal, members_failed};
 use crate::start::state_metrics::push_metrics;
-use crate::{history_driver, readiness_driver, startup_driver};
+use crate::{readiness_driver, startup_driver};
 use quorate_api::wire::channel::GrpcChannel;
 use quorate_api::wire::identity::IdentityCell;
 use quorate_api::wire::request::Channel;
@@ -158,7 +160,8 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     releases::check(&setup, Arc::clone(files), options.data_dir.clone(), channel.as_ref()).await?;
     let directory = open_directory(&options, files).await?;
     let Ports { clients, nodes, http, api, etcd } = Ports::open(&options).await?;
-    let addresses = (address(&clients)?, address(&nodes)?, address(&http)?);
+    let (client_address, node_address, http_address) =
+        (address(&clients)?, address(&nodes)?, address(&http)?);
 
     let node = HostCell::logging_slow_requests(options.log_slow_requests);
     let mut listeners = TaskSet::new();
@@ -219,7 +222,6 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     let leader_timeout = boot.raft.election_timeout_max;
     let mut processors = Processors::over(10);
     let assembly = Assembly {
-        audited_prefixes: options.audit_writes.clone(),
         identity: me,
         member,
         formed,
@@ -230,6 +232,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
         selfcheck: selfcheck_options(&options),
         labels: options.labels.0.clone(),
         role: options.role,
+        audited_prefixes: options.audit_writes.clone(),
         readiness: readiness.clone(),
         processors: Box::new(move || processors.busy_percent()),
     };
@@ -250,13 +253,14 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
         let domain = options.etcd_domain.clone();
         let apis =
             EtcdApis::new(node.clone(), machine.clock.clone(), url, domain, options.etcd_version.clone());
-        serve_etcd(listener, &grpc, (apis, grace), (&mut listeners, &mut tasks));
+        tasks.spawn("etcd addresses", |stop| apis.clone().publish(stop));
+        serve_etcd(listener, &grpc, (apis, grace), &mut listeners);
     }
-    info!(cluster = %me.cluster, node = %me.node, name = options.name, clients = %addresses.0, "node started");
+    info!(cluster = %me.cluster, node = %me.node, name = options.name, clients = %client_address, "node started");
     Ok(Running {
-        client_address: addresses.0,
-        node_address: addresses.1,
-        http_address: addresses.2,
+        client_address,
+        node_address,
+        http_address,
         drain_timeout: options.drain_timeout,
         shutdown_delay: options.shutdown_delay,
         readiness,

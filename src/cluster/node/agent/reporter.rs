@@ -47,6 +47,12 @@ const SAMPLE_BYTES_MAX: usize = 1024 * 1024;
 /// Shards with fewer operations per second are reported without a key sample.
 const SAMPLED_FROM: u64 = 20;
 
+/// The disk with the data directory.
+pub struct DiskUse {
+    pub capacity_bytes: u64,
+    pub used_bytes: u64,
+}
+
 /// The sources of a node's report.
 pub struct ReportSources {
     /// The node and its addresses.
@@ -54,7 +60,7 @@ pub struct ReportSources {
     pub labels: Labels,
     pub role: Role,
     /// Returns the size of the disk and the used bytes.
-    pub disk: Box<dyn Fn() -> (u64, u64) + Send + Sync>,
+    pub disk: Box<dyn Fn() -> DiskUse + Send + Sync>,
     /// Returns how busy the processors are, in percent.
     pub processors: Box<dyn FnMut() -> Option<u64> + Send + Sync>,
     /// The limit for sending snapshots, which placement sets.
@@ -214,7 +220,7 @@ impl Reporter {
     }
 
     async fn node(&mut self) -> NodeReport {
-        let (capacity_bytes, used_bytes) = (self.reported.disk)();
+        let DiskUse { capacity_bytes, used_bytes } = (self.reported.disk)();
         let to_peers = self.health.round_trip().await;
         NodeReport {
             node: self.reported.own.id,

@@ -30,9 +30,9 @@ use quorate_base::types::caller::Caller;
 use quorate_base::types::rights::KeyAccess;
 
 use crate::etcd::EtcdApi;
-use crate::http::{Check, METRICS_FORMAT, admit, livez, refusal, report};
 use crate::ports::accept::Peer;
 use crate::ports::grpc::etcd::Calls;
+use crate::ports::monitoring::{Check, METRICS_FORMAT, admit, livez, refusal, report};
 
 /// The content type of a gRPC call begins with this.
 const GRPC: &str = "application/grpc";

@@ -19,8 +19,8 @@ use tracing::debug;
 
 use quorate_api::wire::connector::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 
-use crate::http::accept::IDLE_MAX;
 use crate::ports::accept::Accepted;
+use crate::ports::monitoring::accept::IDLE_MAX;
 use crate::ports::{CALLS_PER_CLIENT_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 
 /// Accepts connections until `closing` is cancelled. Returns when their requests have ended.

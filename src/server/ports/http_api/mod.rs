@@ -34,14 +34,14 @@ use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::Service;
 use quorate_base::telemetry::metrics::Port;
 
-use crate::http::admit;
-use crate::http::rebinding::{AllowedHosts, WRONG_HOST};
 use crate::ports::accept::{Limit, Peer, Sockets, incoming};
 use crate::ports::endpoint::Guard;
 use crate::ports::grpc::kv::KvService;
 use crate::ports::http_api::query::Query;
 use crate::ports::http_api::refusal::Refusal;
 use crate::ports::http_api::routes::{Call, Route};
+use crate::ports::monitoring::admit;
+use crate::ports::monitoring::rebinding::{AllowedHosts, WRONG_HOST};
 use crate::ports::request_budget::{ARRIVAL_MAX, RequestBudget, check_limit};
 use crate::ports::{GrpcServer, Stop, failed, serve_until};
 

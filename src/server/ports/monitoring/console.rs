@@ -24,10 +24,10 @@ use quorate_storage::machine::Membership;
 
 use crate::host::Host;
 use crate::host_cell::HostCell;
-use crate::http::console::outage_json::{Memberships, outage_json, suspected_shards};
-use crate::http::history_json::history_json;
-use crate::http::keyspaces_json::keyspaces_json;
-use crate::http::overview_json::{explanation_json, overview_json};
+use crate::ports::monitoring::console::outage_json::{Memberships, outage_json, suspected_shards};
+use crate::ports::monitoring::history_json::history_json;
+use crate::ports::monitoring::keyspaces_json::keyspaces_json;
+use crate::ports::monitoring::overview_json::{explanation_json, overview_json};
 
 /// The path below `/console/`, the type and the content of each file.
 const FILES: &[(&str, &str, &str)] = &[

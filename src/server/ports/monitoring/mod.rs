@@ -8,6 +8,7 @@
 pub mod accept;
 pub mod overview_json;
 mod keyspaces_json;
+pub(crate) mod history_driver;
 mod history_json;
 pub mod console;
 pub(crate) mod rebinding;
@@ -37,8 +38,8 @@ use quorate_base::types::caller::Caller;
 
 use crate::access::{audit, callers};
 use crate::host_cell::HostCell;
-use crate::http::accept::LimitedListener;
-use crate::http::rebinding::AllowedHosts;
+use crate::ports::monitoring::accept::LimitedListener;
+use crate::ports::monitoring::rebinding::AllowedHosts;
 
 pub(super) const METRICS_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// At 50,000 requests per second, samples use less than 10 MB between two runs.
