@@ -191,7 +191,7 @@ pub fn usage_failure(error: &clap::Error) -> Failure {
 
 fn completions(shell: clap_complete::Shell, context: &Context) -> Result<(), Failure> {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut script);
+    clap_complete::generate(shell, &mut usage::without_hidden(&Cli::command()), "quorate", &mut script);
     context.environment.print(script)
 }
 

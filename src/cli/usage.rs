@@ -2,8 +2,9 @@
 
 use std::ffi::OsString;
 
+use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Command, Error};
+use clap::{Arg, Command, Error};
 
 use quorate_tools::backup::keys::KEY_PREFIX;
 
@@ -18,6 +19,21 @@ pub fn with_flowing_help(mut command: Command) -> Command {
         command = command.after_long_help(flowing(&help));
     }
     command.mut_subcommands(with_flowing_help)
+}
+
+/// The visible commands and options, for completions. Their generator would offer the hidden ones too.
+pub fn without_hidden(command: &Command) -> Command {
+    // Only what a shell needs: rules between options can name hidden ones, or groups.
+    let plain =
+        |argument: &Arg| argument.clone().conflicts_with(Resettable::Reset).requires(Resettable::Reset);
+    let visible = Command::new(command.get_name().to_owned())
+        .about(command.get_about().cloned().unwrap_or_default())
+        .args(command.get_arguments().filter(|argument| !argument.is_hide_set()).map(plain))
+        .subcommands(command.get_subcommands().filter(|inner| !inner.is_hide_set()).map(without_hidden));
+    match command.get_version() {
+        Some(version) => visible.version(version.to_owned()),
+        None => visible,
+    }
 }
 
 /// Joins the lines of each paragraph. Indented lines stay as they are.

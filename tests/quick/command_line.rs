@@ -1181,8 +1181,20 @@ async fn bench_reports_rates_and_percentiles() {
 }
 
 #[tokio::test]
-async fn completions_include_the_commands() {
+async fn synopses_of_manual_pages_show_the_values_of_options() {
+    let directory = tempfile::tempdir().unwrap();
+    run_command(&Cluster::new(), &["manual-pages", directory.path().to_str().unwrap()]).await;
+    let page = std::fs::read_to_string(directory.path().join("quorate-revert.1")).unwrap();
+    let text = [r"\fB", r"\fI", r"\fR", r"\"].iter().fold(page, |text, markup| text.replace(markup, ""));
+    for option in ["] --to MOMENT [", "[--prefix KEY]", "[--all]"] {
+        assert!(text.contains(option), "{option}: {text}");
+    }
+}
+
+#[tokio::test]
+async fn completions_include_only_the_visible_commands() {
     let result = run_command(&Cluster::new(), &["completions", "bash"]).await;
+    assert!(!result.out().contains("make-data-directory") && !result.out().contains("--faults-file"));
     assert!(result.out().contains("transfer") && result.out().contains("--from-line"));
 }
 
