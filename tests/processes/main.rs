@@ -48,6 +48,7 @@ mod tenants;
 mod tls;
 mod traces;
 mod transactions;
+mod tutorial;
 mod users;
 mod verify;
 mod watch;
