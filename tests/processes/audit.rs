@@ -52,7 +52,7 @@ async fn each_acknowledged_write_of_an_audited_key_has_one_line_with_its_version
     until("the last write is logged", async || logs().contains("config/taken")).await;
     let (logs, mut logged) = (logs(), Vec::new());
     for line in logs.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok()) {
-        if line["message"] == "write" && line["result"] == "done" {
+        if line["message"] == "write" && line["result"] != "unknown" {
             let version = line.get("version").unwrap_or(&line["revision"]);
             logged.push(format!("{} {version}", line["operations"].as_str().unwrap()));
         }

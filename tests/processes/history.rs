@@ -18,17 +18,17 @@ use crate::support::{Rig, run, try_run, until};
 
 const KEYS: [&str; 4] = ["a", "g", "n", "x"];
 
-/// One node whose clock [`skip_to`] can advance.
-pub(crate) async fn start() -> Rig {
+/// Nodes with files for faults, such as that of [`skip_to`].
+pub(crate) async fn start(nodes: usize) -> Rig {
     let make = |options| {
         let mut processes = Processes::new(options).unwrap();
         processes.use_faults_files();
         processes
     };
-    Rig::start_with(1, &[], make).await
+    Rig::start_with(nodes, &[], make).await
 }
 
-/// Sets the clock so many minutes ahead, and lets all shards give up the history that is too old then.
+/// Sets the clock of the only node so many minutes ahead, and lets all shards give up the history that is too old then.
 pub(crate) async fn skip_to(rig: &Rig, minutes: u64) {
     let (offset_ms, kv) = (minutes * 60_000, Kv::new(rig.client(&[0])));
     std::fs::write(rig.processes.faults_file(0), json!({ "clock_offset_ms": offset_ms }).to_string())
@@ -82,7 +82,7 @@ async fn history(node: &str, words: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn histories_equal_the_writes_across_a_split_a_full_backup_and_a_gap() {
-    let (rig, plain, encrypted) = (start().await, Paths::new(), Paths::new());
+    let (rig, plain, encrypted) = (start(1).await, Paths::new(), Paths::new());
     let (node, key_file) = (&rig.endpoints(), encrypted.directory.path().join("keys").display().to_string());
     run(node, &format!("backup new-key {key_file}")).await;
     run(node, "keyspace create k").await;

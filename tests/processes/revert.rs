@@ -18,7 +18,8 @@ use crate::backup_run::Paths;
 use crate::history::{skip_to, start};
 use crate::support::{self, READY, Rig, run, try_run};
 
-/// Many more than the writes of a revert have at first, so that one can be stopped halfway.
+/// With such slow syncs, a revert writes about 2,000 keys at a time. So one of [`MANY`] keys can be stopped halfway.
+const SLOW_SYNC_MS: u64 = 550;
 const MANY: usize = 20_000;
 
 async fn now(rig: &Rig) -> Timestamp {
@@ -31,7 +32,7 @@ async fn json(node: &str, words: &str) -> Json {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn both_kinds_of_keyspaces_are_reverted_from_both_sources_and_back() {
-    let (rig, paths) = (start().await, Paths::new());
+    let (rig, paths) = (start(1).await, Paths::new());
     let (node, place) = (&rig.endpoints(), &paths.place);
     let in_both = async |commands: &[&str]| {
         for command in commands {
@@ -72,8 +73,23 @@ async fn both_kinds_of_keyspaces_are_reverted_from_both_sources_and_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_key_gets_back_a_listed_version_that_is_older_than_every_moment() {
+    let (rig, paths) = (start(1).await, Paths::new());
+    let (node, place) = (&rig.endpoints(), &paths.place);
+    let version = json(node, "put k right").await["version"].as_str().unwrap().to_owned();
+    run(node, "put other 1").await;
+    run(node, &format!("backup create {place}")).await;
+    for (minutes, source) in [(11, String::new()), (22, format!(" --backups {place}"))] {
+        skip_to(&rig, minutes).await;
+        run(node, "put k wrong").await;
+        run(node, &format!("revert k --yes --to {version}{source}")).await;
+        assert_eq!(run(node, "get k").await, "right");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn locks_stay_and_a_long_time_to_live_gets_its_rest() {
-    let rig = start().await;
+    let rig = start(1).await;
     let node = &rig.endpoints();
     run(node, "put released mine --ttl 10m").await;
     run(node, "put session alice --ttl 1h").await;
@@ -88,6 +104,13 @@ async fn locks_stay_and_a_long_time_to_live_gets_its_rest() {
 
 fn key(number: usize) -> Key {
     format!("k/{number:05}").into()
+}
+
+fn delay_syncs(rig: &Rig, delay_ms: u64) {
+    for node in 0..rig.processes.count() {
+        std::fs::write(rig.processes.faults_file(node), format!(r#"{{"sync_delay_ms":{delay_ms}}}"#))
+            .unwrap();
+    }
 }
 
 /// A revert of deleted keys that has written some of them, and is paused.
@@ -112,16 +135,18 @@ impl Halfway {
             WatchOptions { start: WatchStart::After(now(rig).await), ..WatchOptions::of(KeyRange::ALL) };
         let words =
             format!("revert --prefix k/ --yes --timeout 60s --to {}", deleted["before"].as_str().unwrap());
+        delay_syncs(rig, SLOW_SYNC_MS);
         let process =
             support::command(nodes, &words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let first_key = async { while kv.get(key(0), Default::default()).await.unwrap().found.is_none() {} };
-        timeout(READY, first_key).await.unwrap();
+        let count = async || run(nodes, "scan --count --timeout 60s").await.trim().parse::<usize>().unwrap();
+        support::until("the revert writes", async || {
+            !run(nodes, "scan --limit 1 --follower").await.is_empty()
+        })
+        .await;
         let halfway = Halfway { process, expected, watch };
         halfway.signal(Signal::STOP);
-        assert!(
-            run(nodes, "scan --count --timeout 60s").await.trim().parse::<usize>().unwrap() < MANY,
-            "the revert has ended"
-        );
+        delay_syncs(rig, 0);
+        assert!(count().await < MANY, "the revert has ended");
         halfway
     }
 
@@ -132,7 +157,7 @@ impl Halfway {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_continuation_after_ctrl_c_keeps_what_clients_have_written_and_deleted() {
-    let rig = Rig::start_nodes(1, &[]).await;
+    let rig = start(1).await;
     let node = &rig.endpoints();
     let halfway = Halfway::reach(&rig, &Kv::new(rig.client(&[0]))).await;
     halfway.signal(Signal::INT);
@@ -140,7 +165,7 @@ async fn the_continuation_after_ctrl_c_keeps_what_clients_have_written_and_delet
     let error = String::from_utf8(halfway.process.wait_with_output().await.unwrap().stderr).unwrap();
     let (_, continuation) =
         error.trim().split_once("the revert is unfinished; to continue: quorate ").expect(&error);
-    for words in ["delete k/00000", "put k/19999 client", "put k/new client"] {
+    for words in ["put k/00000 client", "delete k/00000", "put k/19999 client", "put k/new client"] {
         run(node, words).await;
     }
     let continued = support::command(node, continuation).output().await.unwrap();
@@ -159,7 +184,7 @@ async fn the_continuation_after_ctrl_c_keeps_what_clients_have_written_and_delet
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revert_outlasts_a_split_and_a_killed_leader_and_a_watch_sees_each_change_once() {
-    let mut rig = Rig::start(&[]).await;
+    let mut rig = start(3).await;
     let (nodes, kv) = (&rig.endpoints(), Kv::new(rig.client(&[0, 1, 2])));
     let halfway = Halfway::reach(&rig, &kv).await;
     run(nodes, "shard split --at k/15100 --timeout 60s").await;

@@ -1,8 +1,8 @@
 //! Logs the writes of this node's clients under the target `audit`, for the prefixes of `--audit-writes`, and without values.
 //!
 //! A key of a keyspace counts with the prefix of that keyspace, but without its bucket. So it has one form, whether or not the
-//! request names the keyspace. A key of an etcd client counts as the client has sent it. A refused attempt has no line, since it
-//! changes nothing and clients repeat it.
+//! request names the keyspace. A key of an etcd client counts as the client has sent it. A write that is known to have
+//! changed nothing has no line: clients repeat such attempts often.
 
 use std::fmt;
 use std::str::FromStr;
@@ -127,10 +127,12 @@ pub(crate) struct AuditedWrite<'a> {
 impl AuditedWrite<'_> {
     pub(crate) fn end(mut self, answer: &Result<Response>) {
         match answer {
-            Ok(Response::Keys(KeyResponse::Write(WriteAnswer::Done { version, .. }, _))) => {
+            Ok(Response::Keys(KeyResponse::Write(WriteAnswer::Done { version, .. }, _)))
+                if *version != Timestamp::ZERO =>
+            {
                 (self.line.result, self.line.version) = ("done", Some(*version));
             }
-            Ok(_) => self.line.result = "condition failed",
+            Ok(_) => self.line.targets.clear(),
             Err(error) => self.line.fail(error),
         }
     }

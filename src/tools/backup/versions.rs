@@ -2,11 +2,15 @@
 
 use std::cmp::Reverse;
 
+use futures::StreamExt;
+
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
+use crate::backup::catalog::{Folder, time_in};
 use crate::backup::chain::Backup;
 use crate::backup::manifest::FileEntry;
+use crate::backup::reader;
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
 
@@ -95,6 +99,28 @@ pub async fn read(
         first.from.plus(1)
     };
     Ok(Some(Period { since, up_to: first.to, versions }))
+}
+
+/// The version that a key had at a moment, with a later backup that proves it. `folders` are those of one cluster, oldest first.
+pub async fn find(
+    store: &Store,
+    folders: &[Folder],
+    key: &Key,
+    at: Timestamp,
+) -> Option<(Backup, KeyVersion)> {
+    let later = folders.iter().filter(|folder| time_in(&folder.name) >= Some(at.wall_ms()));
+    let mut backups = reader::backups(store, later.collect());
+    while let Some((_, backup)) = backups.next().await {
+        if let Ok(backup) = backup
+            && let Ok(Some(period)) = read(store, &backup, key, Timeline::default()).await
+            && period.up_to >= at
+            && !period.versions.is_empty()
+        {
+            // If all are newer, later backups cannot have the wanted one either.
+            return period.versions.into_iter().find(|it| it.version <= at).map(|version| (backup, version));
+        }
+    }
+    None
 }
 
 async fn read_file(

@@ -15,11 +15,23 @@ use crate::backup::restorer::WAIT;
 use crate::revert::difference::{Difference, Rules};
 use crate::revert::plan::Plan;
 
+/// Further short-lived keys are only counted.
+const NAMED_MAX: usize = 20;
+
 /// The differences between two states.
 pub struct Comparison {
     pub plan: Plan,
-    /// Number of keys that differ but stay, because they may be locks.
-    pub short_lived: u64,
+    pub short_lived: ShortLived,
+    /// Whether the earlier state has any key.
+    pub has_earlier_keys: bool,
+}
+
+/// The keys that differ but stay, because they may be locks.
+#[derive(Default)]
+pub struct ShortLived {
+    pub count: u64,
+    /// The first ones.
+    pub named: Vec<Key>,
 }
 
 /// The keys of a range at one timestamp, page by page. Needs only the right to read them.
@@ -39,15 +51,20 @@ pub async fn compare<E: From<io::Error>>(
     rules: Rules,
     mut plan: Plan,
 ) -> Result<Comparison, E> {
-    let (mut earlier, mut present, mut short_lived) = (Records::of(earlier), Records::of(present), 0);
+    let (mut earlier, mut present, mut short_lived) =
+        (Records::of(earlier), Records::of(present), ShortLived::default());
+    let has_earlier_keys = earlier.next_key().await?.is_some();
     loop {
         let next = try_join(earlier.next_key(), present.next_key()).await?;
         let Some(key) = next.0.into_iter().chain(next.1).min() else {
-            return Ok(Comparison { plan, short_lived });
+            return Ok(Comparison { plan, short_lived, has_earlier_keys });
         };
         match rules.difference(earlier.take(&key), present.take(&key)) {
             Difference::None => {}
-            Difference::MayBeLock => short_lived += 1,
+            Difference::MayBeLock => {
+                short_lived.count += 1;
+                short_lived.named.extend((short_lived.named.len() < NAMED_MAX).then_some(key));
+            }
             Difference::Replace(replacement) => plan.add(replacement)?,
         }
     }

@@ -8,7 +8,7 @@ mod plan;
 mod compare;
 mod writer;
 
-pub use compare::{Comparison, compare, state_at};
+pub use compare::{Comparison, ShortLived, compare, state_at};
 pub use difference::{Action, Counts, Rules};
 pub use plan::Plan;
 pub use writer::{Reverted, Writer};

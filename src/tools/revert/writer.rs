@@ -42,7 +42,7 @@ pub struct Reverted {
 impl Writer {
     /// `now` is the timestamp of the comparison, which must just have been chosen. `unchanged_since` is that of an earlier one.
     pub fn new(kv: Kv, admin: Admin, now: Timestamp, unchanged_since: Option<Timestamp>) -> Writer {
-        let unchanged_since = unchanged_since.map_or(now, |since| since.min(now));
+        let unchanged_since = unchanged_since.unwrap_or(now);
         Writer { kv, admin, window: Window::default(), unchanged_since, now, began: Instant::now() }
     }
 

@@ -51,6 +51,8 @@ async fn a_backup_that_lacks_keys_or_is_of_another_cluster_deletes_nothing() {
     cluster.state().without_majority = None;
     let right = values(&cluster);
     cluster.store("new", "wrong");
+    // As after a restore into a new cluster, which had no keys an hour ago.
+    refused(&of_other, &cluster, "revert --all --yes --backups PLACE --to 1h", 4, "--from-cluster").await;
     let oldest = cluster.state().timestamp;
     cluster.state().oldest = oldest;
 
@@ -59,7 +61,8 @@ async fn a_backup_that_lacks_keys_or_is_of_another_cluster_deletes_nothing() {
     refused(&of_other, &cluster, &to_other, 4, "--from-cluster").await;
     refused(&encrypted, &cluster, &to_encrypted, 3, "use a --key-file").await;
     refused(&encrypted, &cluster, &format!("{to_encrypted} --key-file missing"), 3, "key file missing").await;
-    refused(&of_prefix, &cluster, "revert a1 --yes --backups PLACE --to 1h", 4, "the nearest ones").await;
+    refused(&of_prefix, &cluster, "revert --prefix a --yes --backups PLACE --to 1h", 4, "the nearest ones")
+        .await;
 
     let from_other = format!("{to_other} --from-cluster {}", other.state().cluster);
     assert_eq!(of_other.run_for_text(&cluster, &from_other.split(' ').collect::<Vec<_>>()).await.code, 0);

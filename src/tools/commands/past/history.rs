@@ -27,6 +27,7 @@ use crate::commands::past::selection::Selection;
 
 /// Backups that are read at the same time. Each can have a file of 16 MiB in memory.
 const BACKUPS_AT_ONCE: usize = 8;
+const DELETED: &str = "(deleted)";
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -165,6 +166,9 @@ impl Listing<'_> {
 
     fn print(&self, period: Period) -> Result<(), Failure> {
         let mut timeline = self.timeline.get();
+        if timeline.since().is_none() && period.up_to != Timestamp::MAX {
+            self.context.note(&format!("this history ends with the last backup, at {}", period.up_to.date()));
+        }
         for entry in timeline.add(period).into_iter().take_while(|_| !self.is_at_limit()) {
             match entry {
                 Entry::Version(found) if found.version < self.since => break,
@@ -187,7 +191,11 @@ impl Listing<'_> {
         self.printed.update(|it| Printed { versions: it.versions + 1, oldest: found.version, ..it });
         let (mut object, time) = (change_object(&found), found.version.date());
         object.insert("time".to_owned(), time.clone().into());
-        let value = found.value.map_or("(deleted)".to_owned(), |value| text::shown(&value));
+        let value = match found.value {
+            None => DELETED.to_owned(),
+            Some(value) if value == DELETED => format!("\"{DELETED}\""),
+            Some(value) => text::shown(&value),
+        };
         self.print_line(object.into(), &row(&time, &text::timestamp(found.version), &value))
     }
 
@@ -216,7 +224,9 @@ impl Listing<'_> {
         if self.context.is_json() {
             return self.context.print_json(json!({ "since": text::timestamp(since) }));
         }
-        self.context.environment.notify(format!("this history begins at {}{advice}", since.date()));
+        if !self.is_complete() {
+            self.context.environment.notify(format!("this history begins at {}{advice}", since.date()));
+        }
         Ok(())
     }
 }

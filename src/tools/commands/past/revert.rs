@@ -24,7 +24,7 @@ use crate::commands::past::backups::BackupsArgs;
 use crate::commands::past::revert_report::{Report, Totals};
 use crate::commands::past::revert_source::Comparer;
 use crate::commands::past::selection::{Selection, way_back};
-use crate::revert::{Comparison, Plan, Rules, Writer};
+use crate::revert::{Action, Comparison, Plan, Rules, Writer};
 
 /// Batches of about 1 MiB that are written at the same time.
 const BATCHES_AT_ONCE: usize = 8;
@@ -39,7 +39,8 @@ The cluster has the last 10 minutes; an earlier moment needs --backups.
 
 A key that a client changes after the comparison is skipped and named, and the exit code is 1. Keys
 with a time to live of up to 10 minutes are left out, because they may be locks. So are the keys of
-etcd clients. Exits with 4 if no source has the moment.
+etcd clients. Exits with 4 if no source has the moment. As in a restore, each read or write of keys is
+tried for at least a minute, whatever --timeout says.
 
 Example:
   quorate revert --prefix user/ --to 5m
@@ -132,8 +133,9 @@ struct Prepared {
 pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
     let Prepared { selection, to, comparison, writer } =
         prepare(&args, context).await.map_err(Failure::without_effect)?;
-    let Comparison { mut plan, short_lived } = comparison;
+    let Comparison { mut plan, short_lived, has_earlier_keys } = comparison;
     let report = Report { selection: &selection, to, short_lived, context };
+    report.warn(has_earlier_keys);
     if args.dry_run || plan.counts().total() == 0 {
         return report.print_plan(&mut plan);
     }
@@ -149,13 +151,13 @@ pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
         Hold::if_possible(context.snapshots()?, &selection.stored, before, write(&mut plan, &writer, &report))
             .await
     };
-    let totals =
-        until_interrupted(writing).await.map_err(|failure| failure.unfinished("revert", &next_step))?;
-    let printed = report.print_result(&totals, before);
+    let totals = until_interrupted(writing).await;
+    let printed = totals.as_ref().map_or(Ok(()), |totals| report.print_result(totals, before));
     let undo = args.command("", vec![("to", text::timestamp(before))], context);
     context.note(&format!(
         "to undo this and all later writes to these keys (after 10 minutes, only with --backups): {undo}"
     ));
+    let totals = totals.map_err(|failure| failure.unfinished("revert", &next_step))?;
     if totals.skipped > 0 {
         let reason = format!(
             "skipped {} that clients have changed since the comparison; all others were reverted",
@@ -181,10 +183,10 @@ async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failu
         None => None,
     };
     let now = kv.now(range()).await?;
-    if to > now {
+    if let Some(late) = unchanged_since.into_iter().chain([to]).find(|moment| *moment > now) {
         return Err(Failure::bad_input(format!(
-            "--to {} is in the future; check its date and its zone",
-            to.date()
+            "{} is in the future; check its date and its zone",
+            late.date()
         )));
     }
     let writer = Writer::new(kv.clone(), context.admin()?, now, unchanged_since);
@@ -256,19 +258,24 @@ async fn ask(preview: &str, context: &Context) -> Result<(), Failure> {
 }
 
 async fn write(plan: &mut Plan, writer: &Writer, report: &Report<'_>) -> Result<Totals, Failure> {
-    let progress = RefCell::new(Steps::start(&report.context.environment, "reverted", plan.counts().total()));
-    let batches =
-        stream::iter(plan.batches()?).map(async |batch| Ok::<_, Failure>(writer.write(batch?).await?));
-    let written = batches.buffer_unordered(BATCHES_AT_ONCE).try_fold(
-        Totals::default(),
-        async |mut totals, reverted| {
-            let mut progress = progress.borrow_mut();
-            progress.hidden(|| report.add(&reverted, &mut totals));
-            progress.advance_by(reverted.counts.total() + reverted.skipped.len() as u64);
-            Ok(totals)
-        },
-    );
-    let written = with_ticks(written, || progress.borrow_mut().advance_by(0)).await;
+    let progress =
+        RefCell::new(Steps::start(&report.context.environment, "reverted at least", plan.counts().total()));
+    let mut totals = Totals::default();
+    // Deletions come first, since the mistake may have filled a keyspace or a disk.
+    for is_deletion in [true, false] {
+        let batches = stream::iter(plan.batches()?).map(async |batch| {
+            let mut batch = batch?;
+            batch.retain(|replacement| (Action::of(replacement) == Action::Delete) == is_deletion);
+            Ok::<_, Failure>(writer.write(batch).await?)
+        });
+        let mut batches = batches.buffer_unordered(BATCHES_AT_ONCE);
+        while let Some(reverted) =
+            with_ticks(batches.try_next(), || progress.borrow_mut().advance_by(0)).await?
+        {
+            progress.borrow().hidden(|| report.add(&reverted, &mut totals));
+            progress.borrow_mut().advance_by(reverted.counts.total() + reverted.skipped.len() as u64);
+        }
+    }
     progress.borrow().clear();
-    written
+    Ok(totals)
 }

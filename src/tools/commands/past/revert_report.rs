@@ -10,7 +10,7 @@ use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::data::keys::key_object;
 use crate::commands::past::selection::Selection;
-use crate::revert::{Action, Counts, Plan, Reverted};
+use crate::revert::{Action, Counts, Plan, Reverted, ShortLived};
 
 /// Keys that are shown before the question.
 const PREVIEW_KEYS: usize = 20;
@@ -18,8 +18,7 @@ const PREVIEW_KEYS: usize = 20;
 pub(super) struct Report<'a> {
     pub(super) selection: &'a Selection,
     pub(super) to: Timestamp,
-    /// See [`crate::revert::Comparison::short_lived`].
-    pub(super) short_lived: u64,
+    pub(super) short_lived: ShortLived,
     pub(super) context: &'a Context,
 }
 
@@ -32,6 +31,19 @@ pub(super) struct Totals {
 }
 
 impl Report<'_> {
+    /// Says what the user may not expect of the comparison.
+    pub(super) fn warn(&self, has_earlier_keys: bool) {
+        if !has_earlier_keys {
+            self.context.note(&format!("warning: none of the selected keys existed at {}", self.to.date()));
+        }
+        for key in &self.short_lived.named {
+            let line = self.line("left out", key);
+            self.context.note(&format!(
+                "{line}, which may be a lock; if it is none, use `quorate history` and `put`"
+            ));
+        }
+    }
+
     /// The result of a dry run, or of a revert without differences.
     pub(super) fn print_plan(&self, plan: &mut Plan) -> Result<(), Failure> {
         for batch in plan.batches()? {
@@ -94,7 +106,7 @@ impl Report<'_> {
     }
 
     fn locks(&self) -> String {
-        match self.short_lived {
+        match self.short_lived.count {
             0 => String::new(),
             count => format!("; left out: {} with a time to live of up to 10 minutes", counted(count, "key")),
         }
@@ -108,7 +120,7 @@ impl Report<'_> {
     ) -> Json {
         json!({
             "to": text::timestamp(self.to), "updated": updated, "created": created, "deleted": deleted, "skipped": skipped,
-            "short_lived": self.short_lived, "before": before.map(text::timestamp),
+            "short_lived": self.short_lived.count, "before": before.map(text::timestamp),
         })
     }
 

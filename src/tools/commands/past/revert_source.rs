@@ -1,9 +1,12 @@
 //! Finds the earlier state for `revert`, in the cluster or else in backups, and compares it with the present one.
 
 use std::cell::{Cell, RefCell};
+use std::pin::pin;
+use std::time::Duration;
 
 use futures::stream::LocalBoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::timeout;
 
 use quorate_api::error::Error;
 use quorate_base::types::keyspace::{Definition, Keyspace, Layout};
@@ -14,7 +17,7 @@ use quorate_client::Kv;
 use crate::backup::chain::Chain;
 use crate::backup::hold::Hold;
 use crate::backup::reader::{Wanted, WantedKeys};
-use crate::backup::{definitions, reader, state};
+use crate::backup::{definitions, reader, state, versions};
 use crate::commands::common::context::Context;
 use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
@@ -24,6 +27,10 @@ use crate::commands::copies::keyspace_map::has_same_layout;
 use crate::commands::past::backups::Backups;
 use crate::commands::past::selection::Selection;
 use crate::revert::{Comparison, Plan, Rules, compare, state_at};
+
+/// A hold delays merges for minutes. So a comparison begins without one, unless its moment is about to leave the history.
+const WITHOUT_HOLD: Duration = Duration::from_secs(10);
+const AGE_WITHOUT_HOLD_MS_MAX: u64 = 9 * 60_000;
 
 type Batches<'a> = LocalBoxStream<'a, Result<Vec<KeyVersion>, Failure>>;
 
@@ -41,18 +48,57 @@ impl Comparer<'_> {
     pub(super) async fn with_any_source(&self, backups: Option<&Backups<'_>>) -> Result<Comparison, Failure> {
         let lost = Cell::new(None);
         let compared = self.with_cluster(&lost).await;
-        let Some(reason) = lost.take() else { return compared };
+        let Some(reason) = lost.take() else {
+            let compared = compared?;
+            // A new cluster has no keys before their restore, but the backups of its predecessor have.
+            if let Some(backups) = backups.filter(|_| !compared.has_earlier_keys) {
+                backups.folders(self.context).await?;
+            }
+            return Ok(compared);
+        };
+        if let Some(version) = self.version_in_cluster().await {
+            return self.with_version(version).await;
+        }
         let reason = format!("the cluster does not have that moment: {reason}");
         let Some(backups) = backups else {
             return Err(Failure::not_found(format!(
                 "{reason}; nothing was changed; for an earlier moment, add --backups PLACE"
             )));
         };
-        let chain = self.chain(backups).await.map_err(|failure| {
-            let failure = failure.without_effect();
-            Failure { message: failure.message.map(|message| format!("{message}\n{reason}")), ..failure }
-        })?;
-        self.with_chain(backups, &chain).await
+        let failure = match self.chain(backups).await {
+            Ok(chain) => return self.with_chain(backups, &chain).await,
+            Err(failure) => failure.without_effect(),
+        };
+        match self.version_in(backups).await {
+            Some(version) => self.with_version(version).await,
+            None => Err(Failure {
+                message: failure.message.map(|message| format!("{message}\n{reason}")),
+                ..failure
+            }),
+        }
+    }
+
+    /// If one key is selected, its version at the moment. The history of a key begins with a value of any age.
+    async fn version_in_cluster(&self) -> Option<KeyVersion> {
+        let mut pages = self.kv.history(self.selection.only_key()?.clone(), None);
+        loop {
+            let versions = pages.next().await?.ok()?.versions;
+            if let Some(found) = versions.into_iter().find(|it| it.version <= self.to) {
+                return Some(found);
+            }
+        }
+    }
+
+    /// The same for backups, also if they lack the moment.
+    async fn version_in(&self, backups: &Backups<'_>) -> Option<KeyVersion> {
+        let (key, folders) = (self.selection.only_key()?, backups.folders(self.context).await.ok()?);
+        let (backup, version) = versions::find(&backups.store, &folders, key, self.to).await?;
+        backups.check(&backup).is_ok().then_some(version)
+    }
+
+    async fn with_version(&self, version: KeyVersion) -> Result<Comparison, Failure> {
+        let records = Vec::from_iter(version.value.is_some().then_some(version));
+        self.compare(&|_| stream::iter([Ok(records.clone())]).boxed_local(), self.rules.now).await
     }
 
     /// Uses the backups of any cluster. `known` are the keyspaces of the connected one.
@@ -137,9 +183,14 @@ impl Comparer<'_> {
         let earlier = parts().flat_map(earlier).map_ok(select);
         let present =
             parts().flat_map(|part| state_at(self.kv, part, self.rules.now)).err_into().map_ok(select);
-        let comparing = compare(earlier, present, self.rules, Plan::new(temporary_directory()));
-        let comparing =
-            Hold::if_possible(self.context.snapshots()?, &self.selection.stored, oldest, comparing);
+        let mut comparing = pin!(compare(earlier, present, self.rules, Plan::new(temporary_directory())));
+        let comparing = async {
+            let is_recent = self.rules.now.wall_ms() - oldest.wall_ms() < AGE_WITHOUT_HOLD_MS_MAX;
+            if is_recent && let Ok(compared) = timeout(WITHOUT_HOLD, &mut comparing).await {
+                return compared;
+            }
+            Hold::if_possible(self.context.snapshots()?, &self.selection.stored, oldest, comparing).await
+        };
         let compared = with_ticks(comparing, || progress.borrow_mut().advance(0, 0)).await;
         progress.borrow().clear();
         compared

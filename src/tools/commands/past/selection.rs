@@ -38,6 +38,11 @@ impl Selection {
         Ok(Selection { keyspace, keys, stored })
     }
 
+    /// The stored key, if only one is selected.
+    pub(super) fn only_key(&self) -> Option<&Key> {
+        self.stored.is_of_key().then_some(&self.stored.start)
+    }
+
     /// The ranges to read, which leave out the keys of etcd clients. There is at least one.
     pub(super) fn parts(&self) -> Vec<KeyRange> {
         outside_etcd(&self.stored)
