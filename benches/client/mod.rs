@@ -36,11 +36,11 @@ pub(crate) enum Api {
 /// How requests reach Quorate's own API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum Way {
-    /// One Kv.Requests stream to each node; scans are calls
+    /// One Kv.Requests stream to each node for all clients; scans are calls, and so are requests that find it full
     Stream,
-    /// One gRPC call for each request
+    /// One gRPC call for each request; about 32 clients share a connection
     Calls,
-    /// The client library for Rust, which chooses the node itself
+    /// The client library for Rust, which chooses the node itself; all clients share one Kv
     Library,
 }
 

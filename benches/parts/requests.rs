@@ -217,8 +217,8 @@ fn maybe_series(
     indexes: impl Iterator<Item = usize>,
 ) -> Option<Series> {
     let name = match (load.operation, way, load.target, load.clients) {
-        (Operation::Put, Way::Stream, Target::Leader, CHART_CLIENTS) => "puts, stream",
-        (Operation::Get, Way::Stream, Target::Leader, CHART_CLIENTS) => "gets, stream",
+        (Operation::Put, Way::Library, Target::Leader, CHART_CLIENTS) => "puts, library",
+        (Operation::Get, Way::Library, Target::Leader, CHART_CLIENTS) => "gets, library",
         (Operation::Put, Way::Calls, Target::Leader, CHART_CLIENTS) => "puts, calls",
         (Operation::Get, Way::Calls, Target::Leader, CHART_CLIENTS) => "gets, calls",
         _ => return None,

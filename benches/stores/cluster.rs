@@ -13,6 +13,7 @@ use quorate::wire::tls::directory::ClientTls;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 
+use super::limit::Limit;
 use crate::Failed;
 use crate::client::library;
 
@@ -62,6 +63,8 @@ pub(crate) struct Setup {
     pub(crate) region: Option<&'static str>,
     /// The nodes reach each other through this process, which can delay their messages.
     pub(crate) has_relay: bool,
+    /// The share of a core for each node. It applies from the start, when a node looks for its limits.
+    pub(crate) processor_percent: Option<u64>,
 }
 
 impl Default for Setup {
@@ -77,6 +80,7 @@ impl Default for Setup {
             scrub: Scrub::Hourly,
             region: None,
             has_relay: false,
+            processor_percent: None,
         }
     }
 }
@@ -93,6 +97,9 @@ pub(crate) struct Cluster {
     /// The arguments in which the nodes differ.
     own_arguments: Vec<Vec<String>>,
     scrub: Scrub,
+    processor_percent: Option<u64>,
+    // Declared after `processes`: the nodes must end before their control groups are removed.
+    limits: Vec<Limit>,
 }
 
 impl Cluster {
@@ -134,9 +141,11 @@ impl Cluster {
             program: setup.program.clone(),
             own_arguments,
             scrub: setup.scrub,
+            processor_percent: setup.processor_percent,
+            limits: Vec::new(),
         };
         cluster.set_scrub(setup.scrub);
-        cluster.processes.start_all()?;
+        (0..setup.nodes).try_for_each(|node| cluster.start_node(node))?;
         cluster.ready().await?;
         Ok(cluster)
     }
@@ -146,7 +155,7 @@ impl Cluster {
         for _ in 0..count {
             let node = self.processes.add(TOKEN)?;
             self.set_arguments(node);
-            self.processes.start(node)?;
+            self.start_node(node)?;
         }
         self.ready().await
     }
@@ -167,7 +176,7 @@ impl Cluster {
             }
             self.own_arguments.push(vec![format!("--labels=region={region}")]);
             self.set_arguments(node);
-            self.processes.start(node)?;
+            self.start_node(node)?;
         }
         self.ready().await
     }
@@ -221,6 +230,14 @@ impl Cluster {
         self.processes.start_all()?;
         self.ready().await?;
         Ok(began.elapsed())
+    }
+
+    fn start_node(&mut self, node: usize) -> Result<(), Failed> {
+        self.processes.start(node)?;
+        if let (Some(percent), Some(pid)) = (self.processor_percent, self.processes.pid(node)) {
+            self.limits.push(Limit::new(pid, percent)?);
+        }
+        Ok(())
     }
 
     fn set_arguments(&mut self, node: usize) {

@@ -10,7 +10,7 @@ const PERIOD_US: u64 = 20_000;
 const ROOT: &str = "/sys/fs/cgroup";
 
 /// A control group with one process. Drop it after the process has ended.
-pub(crate) struct Limit(PathBuf);
+pub(crate) struct Limit(Vec<PathBuf>);
 
 impl Limit {
     pub(crate) fn new(pid: u32, percent: u64) -> Result<Limit, Failed> {
@@ -30,15 +30,19 @@ impl Limit {
     }
 
     fn with(pid: u32, files: &[(&str, String)]) -> Result<Limit, Failed> {
-        let group =
-            Path::new(ROOT).join(if is_unified() { "" } else { "cpu" }).join(format!("quorate-bench-{pid}"));
-        fs::create_dir(&group)
-            .map_err(|error| format!("create {}: {error}; run this part as root", group.display()))?;
-        let limit = Limit(group);
-        for (name, value) in files {
-            fs::write(limit.0.join(name), value)?;
+        // In version 1, a node finds its use of the share with a controller that can have its own hierarchy.
+        let controllers: &[&str] = if is_unified() { &[""] } else { &["cpu", "cpuacct"] };
+        let mut limit = Limit(Vec::new());
+        for controller in controllers {
+            let group = Path::new(ROOT).join(controller).canonicalize()?.join(format!("quorate-bench-{pid}"));
+            if !limit.0.contains(&group) {
+                fs::create_dir(&group)
+                    .map_err(|error| format!("create {}: {error}; run this part as root", group.display()))?;
+                limit.0.push(group);
+            }
         }
-        fs::write(limit.0.join("cgroup.procs"), pid.to_string())?;
+        files.iter().try_for_each(|(name, value)| fs::write(limit.0[0].join(name), value))?;
+        limit.0.iter().try_for_each(|group| fs::write(group.join("cgroup.procs"), pid.to_string()))?;
         Ok(limit)
     }
 }
@@ -49,8 +53,10 @@ fn is_unified() -> bool {
 
 impl Drop for Limit {
     fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir(&self.0) {
-            eprintln!("remove {}: {error}", self.0.display());
+        for group in &self.0 {
+            if let Err(error) = fs::remove_dir(group) {
+                eprintln!("remove {}: {error}", group.display());
+            }
         }
     }
 }

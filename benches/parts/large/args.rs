@@ -35,7 +35,7 @@ pub(super) enum Part {
     Restart,
     /// A new replica of the largest shard on another node
     Replica,
-    /// That new replica, and then its removal
+    /// That new replica, and then its removal, until the node has ended its compactions
     Removal,
     /// The deletion of a million keys, or of a fifth if that is less, and a scan behind them on each node
     Deletion,
@@ -48,6 +48,10 @@ pub(super) enum Part {
 }
 
 #[derive(clap::Args)]
+#[command(after_help = "\
+First, 16 clients fill the stores in turns, while another one reads a key every 10 ms. A write has 1,000 keys for Quorate and \
+128 for etcd. Writes that are refused as OVERLOADED, or that meet a split or a new leader, are counted and repeated. Any other \
+failure, or no answer within 10 seconds, makes the run fail. After a failure, the other parts are still measured.")]
 pub(crate) struct Args {
     /// Number of keys
     #[arg(long, default_value_t = 5_000_000, value_parser = clap::value_parser!(u64).range(1_000..))]
