@@ -27,7 +27,7 @@ fn a_write_to_an_isolated_leader_is_not_lost() {
         isolate_leader(cluster);
         put(&kv, "a", "new").await;
         sleep(SETTLED).await;
-        assert_eq!(get(&kv, "a").await.unwrap(), "new", "an acknowledged write is lost");
+        assert_eq!(get(&kv, "a").await, Some("new".into()), "an acknowledged write is lost");
     });
 }
 
