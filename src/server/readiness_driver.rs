@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::{Instant, interval};
+use tokio::time::{Instant, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
+use quorate_api::wire::request::{Call, InternalRequest, NodeSurvey};
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::telemetry::metrics;
 use quorate_base::types::node::DiskSpace;
@@ -17,7 +18,8 @@ use quorate_cluster::raft::Group;
 use quorate_storage::machine::Membership;
 
 use crate::health::readiness::{
-    Abilities, Availability, AvailabilityTracker, Fault, Report, has_majority, prevents_readiness, reads_here,
+    Abilities, Availability, AvailabilityTracker, Fault, Report, has_majority, newest_voters,
+    prevents_readiness, reads_here,
 };
 use crate::health::readiness_state::Phase;
 use crate::host::Host;
@@ -26,6 +28,10 @@ use crate::ports::monitoring::Check;
 
 /// How often the replicas are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a group lacks a leader before other nodes are asked for its voters, and the pause between such questions.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a node may take to list its replicas.
+const SURVEY_MAX: Duration = Duration::from_secs(1);
 
 /// The checks for `/readyz`. All of them pass exactly if the node is ready.
 pub(crate) fn checks(node: &HostCell) -> Vec<Check> {
@@ -68,7 +74,9 @@ fn group_check(group: &Group, fault: Option<Fault>) -> Check {
     let why = match fault {
         None | Some(Fault::Failed) => "",
         Some(Fault::NoLeader) => "; no leader can be reached",
-        Some(Fault::NoMajority) => "; no majority of its nodes answers, so no node can read it",
+        Some(Fault::NoMajority | Fault::NoNewerMajority) => {
+            "; no majority of its nodes answers, so no node can read it"
+        }
     };
     Check {
         name: group.id().to_string(),
@@ -106,6 +114,7 @@ pub(crate) async fn watch(node: HostCell, leader_timeout: Duration, stop: Cancel
     let host = node.get()?;
     let began = Instant::now();
     let mut tracker = AvailabilityTracker::default();
+    let mut newest = NewestVoters::default();
     let mut ticks = interval(CHECK_INTERVAL);
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let groups = host.registry.groups();
@@ -125,10 +134,9 @@ pub(crate) async fn watch(node: HostCell, leader_timeout: Duration, stop: Cancel
             true => answering(host).await,
             false => BTreeSet::new(),
         };
-        let majority = |id: GroupId| {
-            let mut groups = groups.iter();
-            let group = groups.find(|group| group.id() == id);
-            group.is_some_and(|group| has_majority(&group.membership(), &answering))
+        let why_unserved = |id: GroupId| {
+            let group = groups.iter().find(|group| group.id() == id);
+            group.map_or(Fault::NoMajority, |group| newest.why_unserved(group, &answering))
         };
         let ShardsElsewhere { readable, mut without_majority } = if asks {
             shards_elsewhere(host, &availabilities, suspects, &answering)
@@ -137,14 +145,61 @@ pub(crate) async fn watch(node: HostCell, leader_timeout: Duration, stop: Cancel
         };
         let abilities =
             Abilities { reads_elsewhere: !readable.is_empty(), knows_users: host.access.is_ready() };
-        let report = tracker.evaluate(&availabilities, &unserved, majority, abilities);
+        let report = tracker.evaluate(&availabilities, &unserved, why_unserved, abilities);
         let (without_leader, longest) = tracker.without_leader(began.elapsed(), &report);
         metrics::groups_without_leader(without_leader, longest);
         without_majority.extend(shards_without_majority(host, &report));
         host.readiness.set_lost(tracker.lost(began.elapsed(), without_majority));
         host.readiness.set_report(report);
+        newest.update(host, &answering).await;
     }
     Ok(())
+}
+
+/// The voters that other nodes know, while a group has no leader although it seems to have a majority. Only a leader tells a
+/// replica of a change that it has missed, such as its own removal.
+#[derive(Default)]
+struct NewestVoters {
+    groups: BTreeMap<GroupId, Membership>,
+    next_survey: Option<Instant>,
+}
+
+impl NewestVoters {
+    fn why_unserved(&self, group: &Group, answering: &BTreeSet<NodeId>) -> Fault {
+        if !has_majority(&group.membership(), answering) {
+            Fault::NoMajority
+        } else if self.groups.get(&group.id()).is_some_and(|newest| !has_majority(newest, answering)) {
+            Fault::NoNewerMajority
+        } else {
+            Fault::NoLeader
+        }
+    }
+
+    async fn update(&mut self, host: &Host, answering: &BTreeSet<NodeId>) {
+        let is_doubtful = |fault: &Fault| matches!(fault, Fault::NoLeader | Fault::NoNewerMajority);
+        if !host.readiness.report().faults.values().any(is_doubtful)
+            || host.members.list().iter().all(|member| answering.contains(&member.id))
+        {
+            *self = NewestVoters::default();
+            return;
+        }
+        if Instant::now() < *self.next_survey.get_or_insert_with(|| Instant::now() + SURVEY_INTERVAL) {
+            return;
+        }
+        let surveys = join_all(answering.iter().map(|node| survey(host, *node))).await;
+        let replicas = surveys.into_iter().flatten().flat_map(|survey| survey.replicas);
+        *self = NewestVoters { groups: newest_voters(replicas.collect()), next_survey: None };
+    }
+}
+
+/// `None` if the node does not answer in time.
+async fn survey(host: &Host, node: NodeId) -> Option<NodeSurvey> {
+    if node == host.identity.node {
+        return timeout(SURVEY_MAX, host.survivor.survey(Vec::new())).await.ok()?.ok();
+    }
+    let request = InternalRequest::survey_node(Vec::new());
+    let call = Call { request, deadline: SURVEY_MAX, forwarded: true, cluster: None };
+    host.channel.node(node).ask(call).await.ok().map(|survey| *survey)
 }
 
 /// The shards with a replica here that have no majority.

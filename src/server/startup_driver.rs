@@ -16,6 +16,7 @@ use quorate_base::types::{GroupId, NodeId, ReplicaId, ShardId};
 use quorate_cluster::node::replicas::barrier;
 use quorate_cluster::raft::Group;
 
+use crate::health::readiness::Fault;
 use crate::health::startup::{KnownGroup, Startup, Wait};
 use crate::host::Host;
 use crate::host_cell::HostCell;
@@ -117,8 +118,12 @@ async fn round(host: &Host, startup: &mut Startup, growth: &mut Growth) -> Vec<W
         Err(_) if startup.replaced.is_empty() => (Vec::new(), false),
         Err(error) => return vec![Wait::Placement { reason: error.to_string() }],
     };
-    let local =
-        |group: &Group| KnownGroup { id: group.id(), membership: group.membership(), may_be_outdated: false };
+    let faults = host.readiness.report().faults;
+    let local = |group: &Group| KnownGroup {
+        id: group.id(),
+        membership: group.membership(),
+        may_be_outdated: faults.get(&group.id()) == Some(&Fault::NoNewerMajority),
+    };
     groups.extend(host.registry.groups().iter().map(local));
     startup.waits(&groups, is_paused).into_iter().chain(growth.wait()).collect()
 }

@@ -146,19 +146,31 @@ async fn a_node_that_no_other_node_can_reach_is_not_ready() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_becomes_ready_beside_a_shard_without_a_majority() {
+async fn a_node_becomes_ready_beside_shards_without_a_majority_also_if_it_has_missed_its_removal() {
     let mut rig = Rig::start(&[]).await;
     let first = rig.processes.client_address(0);
     run(&first, "placement pause").await;
-    run(&first, "shard split --at m").await;
+    run(&first, "shard split --at m --at t").await;
+    // A node that has not applied the splits could not vote in the new shards.
+    for node in 0..3 {
+        until("the splits are applied", async || rig.ready(&[node]).await[0].groups.len() == 4).await;
+    }
+    let mut shards = rig.ready(&[0]).await.remove(0).groups.into_iter().filter_map(|group| group.shard);
+    let middle = shards.find(|shard| shard.range.contains(b"m")).unwrap().id;
     run(&first, "shard remove-replica s1 --node n2").await;
-    until("the replica is destroyed", async || rig.ready(&[1]).await[0].groups.len() == 2).await;
-    // Placement may not have recorded the removal yet.
-    rig.processes.kill_all().unwrap();
+    until("the replica is destroyed", async || rig.ready(&[1]).await[0].groups.len() == 3).await;
+    rig.processes.kill(1).unwrap();
+    run(&first, &format!("shard remove-replica {middle} --node n2")).await;
+    // Placement may not have recorded the removals yet.
+    for node in [0, 2] {
+        rig.processes.kill(node).unwrap();
+    }
     for node in [0, 1] {
         rig.processes.start(node).unwrap();
     }
     until("both nodes are ready", async || is_ready(&rig, 0).await && is_ready(&rig, 1).await).await;
     run(&first, "put z 1").await;
-    try_run(&first, "put a 1 --timeout 2s").await.unwrap_err();
+    for key in ["a", "m"] {
+        try_run(&first, &format!("put {key} 1 --timeout 2s")).await.unwrap_err();
+    }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
+use quorate_api::wire::request::SurveyedReplica;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{GroupId, Key, NodeId, ShardId};
 use quorate_storage::machine::Membership;
@@ -35,6 +36,8 @@ pub enum Fault {
     NoLeader,
     /// No majority of its nodes answers, so no node can read it.
     NoMajority,
+    /// The same, but the replica has missed a change of the voters. A majority of those that it knows answers.
+    NoNewerMajority,
 }
 
 /// The result of the last check.
@@ -61,7 +64,7 @@ pub fn prevents_readiness(group: GroupId, fault: Fault) -> bool {
     match fault {
         Fault::Failed => true,
         Fault::NoLeader => group != GroupId::Placement,
-        Fault::NoMajority => false,
+        Fault::NoMajority | Fault::NoNewerMajority => false,
     }
 }
 
@@ -118,20 +121,18 @@ impl AvailabilityTracker {
         unserved
     }
 
-    /// Evaluates the result of [`AvailabilityTracker::update`]. `has_majority` reports whether a majority of
-    /// a group's nodes answers.
+    /// Evaluates the result of [`AvailabilityTracker::update`]. `why_unserved` returns why a group has no leader.
     pub fn evaluate(
         &mut self,
         availabilities: &BTreeMap<GroupId, Availability>,
         unserved: &BTreeMap<GroupId, Availability>,
-        has_majority: impl Fn(GroupId) -> bool,
+        why_unserved: impl Fn(GroupId) -> Fault,
         abilities: Abilities,
     ) -> Report {
         let fault = |group: GroupId, availability: Availability| match availability {
             Availability::Served | Availability::Filling => None,
             Availability::Failed => Some(Fault::Failed),
-            Availability::Unserved if has_majority(group) => Some(Fault::NoLeader),
-            Availability::Unserved => Some(Fault::NoMajority),
+            Availability::Unserved => Some(why_unserved(group)),
         };
         let faults =
             unserved.iter().filter_map(|(&group, &availability)| Some((group, fault(group, availability)?)));
@@ -179,6 +180,18 @@ pub fn reads_here(
     groups.any(|group| *group != GroupId::Placement && !unserved.contains_key(group))
 }
 
+/// The voters of each group, according to the replica with the newest log.
+pub fn newest_voters(mut replicas: Vec<SurveyedReplica>) -> BTreeMap<GroupId, Membership> {
+    replicas.sort_by_key(|replica| replica.last);
+    let mut newest = BTreeMap::new();
+    for SurveyedReplica { shard, voters, .. } in replicas {
+        let nodes = voters.iter().flatten().map(|voter| (voter.id, voter.node)).collect();
+        let voters = voters.iter().map(|set| set.iter().map(|voter| voter.id).collect()).collect();
+        newest.insert(shard.id.group(), Membership { voters, nodes });
+    }
+    newest
+}
+
 /// Whether a majority of the voters is on answering nodes. During a membership change, this must hold for
 /// both sets of voters.
 pub fn has_majority(membership: &Membership, answering: &BTreeSet<NodeId>) -> bool {
@@ -218,7 +231,7 @@ mod tests {
         let report = tracker.evaluate(
             &availabilities,
             &unserved,
-            |_| majority,
+            |_| if majority { Fault::NoLeader } else { Fault::NoMajority },
             Abilities { reads_elsewhere: false, knows_users: true },
         );
         report.is_ready()
@@ -274,7 +287,7 @@ mod tests {
             let report = tracker.evaluate(
                 &availabilities,
                 &unserved,
-                |_| true,
+                |_| Fault::NoLeader,
                 Abilities { reads_elsewhere: false, knows_users: true },
             );
             let (count, longest) = tracker.without_leader(now, &report);

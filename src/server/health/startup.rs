@@ -93,9 +93,9 @@ pub struct Startup {
 pub struct KnownGroup {
     pub id: GroupId,
     pub membership: Membership,
-    /// True for a record of placement that no running leader keeps up to date. It may show a majority that the group does
-    /// not have, and would then never change. Only a node that replaces a member still waits because of it, since data is
-    /// at stake then.
+    /// True for a record of placement that no running leader keeps up to date, and for a replica that has missed a change of
+    /// the voters. It may show a majority that the group does not have, and would then never change. Only a node that
+    /// replaces a member still waits because of it, since data is at stake then.
     pub may_be_outdated: bool,
 }
 
