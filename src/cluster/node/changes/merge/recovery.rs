@@ -130,11 +130,7 @@ impl Recovery {
             return;
         }
         let merges = self.merges.clone();
-        let work = async move {
-            let outcome = merges.resolve_left(&left, attempt, right).await;
-            (attempt.left, outcome)
-        };
-        self.work.push(work.boxed());
+        self.start(attempt.left, async move { merges.resolve_left(&left, attempt, right).await });
     }
 
     fn is_frozen_long(&mut self, shard: ShardId, attempt: MergeAttempt) -> bool {
@@ -152,8 +148,17 @@ impl Recovery {
         }
         debug!(%shard, ?attempt, "asking for the result of the merge that has frozen the shard");
         let merges = self.merges.clone();
-        let work = async move { (shard, merges.ask_result(&right, attempt).await) };
-        self.work.push(work.boxed());
+        self.start(shard, async move { merges.ask_result(&right, attempt).await });
+    }
+
+    /// The work ends with a pause, because the next search repeats it at once if the merge is still open.
+    fn start(&mut self, shard: ShardId, work: impl Future<Output = Result<()>> + Send + 'static) {
+        let paused = async move {
+            let outcome = work.await;
+            sleep(CHECK_BUSY).await;
+            (shard, outcome)
+        };
+        self.work.push(paused.boxed());
     }
 
     fn end(&mut self, shard: ShardId, outcome: Result<()>) {
