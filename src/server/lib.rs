@@ -21,6 +21,7 @@ mod inspection;
 pub mod handler;
 pub mod etcd;
 pub mod ports;
+mod newest_voters;
 mod readiness_driver;
 mod startup_driver;
 pub mod start;

@@ -4,11 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::join_all;
-use tokio::time::{Instant, interval, timeout};
+use futures::future::{join, join_all};
+use tokio::time::{Instant, interval};
 use tokio_util::sync::CancellationToken;
 
-use quorate_api::wire::request::{Call, InternalRequest, NodeSurvey};
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::telemetry::metrics;
 use quorate_base::types::node::DiskSpace;
@@ -18,20 +17,16 @@ use quorate_cluster::raft::Group;
 use quorate_storage::machine::Membership;
 
 use crate::health::readiness::{
-    Abilities, Availability, AvailabilityTracker, Fault, Report, has_majority, newest_voters,
-    prevents_readiness, reads_here,
+    Abilities, Availability, AvailabilityTracker, Fault, Report, has_majority, prevents_readiness, reads_here,
 };
 use crate::health::readiness_state::Phase;
 use crate::host::Host;
 use crate::host_cell::HostCell;
+use crate::newest_voters::NewestVoters;
 use crate::ports::monitoring::Check;
 
 /// How often the replicas are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a group lacks a leader before other nodes are asked for its voters, and the pause between such questions.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a node may take to list its replicas.
-const SURVEY_MAX: Duration = Duration::from_secs(1);
 
 /// The checks for `/readyz`. All of them pass exactly if the node is ready.
 pub(crate) fn checks(node: &HostCell) -> Vec<Check> {
@@ -111,12 +106,18 @@ fn disk_check(host: &Host) -> Check {
 
 /// Checks until `stop`. A leader without messages for `leader_timeout` counts as unreachable.
 pub(crate) async fn watch(node: HostCell, leader_timeout: Duration, stop: CancellationToken) -> TaskResult {
-    let host = node.get()?;
+    let (host, newest) = (node.get()?, NewestVoters::default());
+    let surveys = newest.run(host);
+    stop.run_until_cancelled(join(check_regularly(host, leader_timeout, &newest), surveys)).await;
+    Ok(())
+}
+
+async fn check_regularly(host: &Host, leader_timeout: Duration, newest: &NewestVoters) {
     let began = Instant::now();
     let mut tracker = AvailabilityTracker::default();
-    let mut newest = NewestVoters::default();
     let mut ticks = interval(CHECK_INTERVAL);
-    while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+    loop {
+        ticks.tick().await;
         let groups = host.registry.groups();
         let availabilities: BTreeMap<GroupId, Availability> =
             groups.iter().map(|group| (group.id(), availability(group, leader_timeout))).collect();
@@ -151,60 +152,13 @@ pub(crate) async fn watch(node: HostCell, leader_timeout: Duration, stop: Cancel
         without_majority.extend(shards_without_majority(host, &report));
         host.readiness.set_lost(tracker.lost(began.elapsed(), without_majority));
         host.readiness.set_report(report);
-        newest.update(host, &answering).await;
     }
-    Ok(())
-}
-
-/// The voters that other nodes know, while a group has no leader although it seems to have a majority. Only a leader tells a
-/// replica of a change that it has missed, such as its own removal.
-#[derive(Default)]
-struct NewestVoters {
-    groups: BTreeMap<GroupId, Membership>,
-    next_survey: Option<Instant>,
-}
-
-impl NewestVoters {
-    fn why_unserved(&self, group: &Group, answering: &BTreeSet<NodeId>) -> Fault {
-        if !has_majority(&group.membership(), answering) {
-            Fault::NoMajority
-        } else if self.groups.get(&group.id()).is_some_and(|newest| !has_majority(newest, answering)) {
-            Fault::NoNewerMajority
-        } else {
-            Fault::NoLeader
-        }
-    }
-
-    async fn update(&mut self, host: &Host, answering: &BTreeSet<NodeId>) {
-        let is_doubtful = |fault: &Fault| matches!(fault, Fault::NoLeader | Fault::NoNewerMajority);
-        if !host.readiness.report().faults.values().any(is_doubtful)
-            || host.members.list().iter().all(|member| answering.contains(&member.id))
-        {
-            *self = NewestVoters::default();
-            return;
-        }
-        if Instant::now() < *self.next_survey.get_or_insert_with(|| Instant::now() + SURVEY_INTERVAL) {
-            return;
-        }
-        let surveys = join_all(answering.iter().map(|node| survey(host, *node))).await;
-        let replicas = surveys.into_iter().flatten().flat_map(|survey| survey.replicas);
-        *self = NewestVoters { groups: newest_voters(replicas.collect()), next_survey: None };
-    }
-}
-
-/// `None` if the node does not answer in time.
-async fn survey(host: &Host, node: NodeId) -> Option<NodeSurvey> {
-    if node == host.identity.node {
-        return timeout(SURVEY_MAX, host.survivor.survey(Vec::new())).await.ok()?.ok();
-    }
-    let request = InternalRequest::survey_node(Vec::new());
-    let call = Call { request, deadline: SURVEY_MAX, forwarded: true, cluster: None };
-    host.channel.node(node).ask(call).await.ok().map(|survey| *survey)
 }
 
 /// The shards with a replica here that have no majority.
 fn shards_without_majority(host: &Host, report: &Report) -> Vec<ShardDescriptor> {
-    let faults = report.faults.iter().filter(|(_, fault)| **fault == Fault::NoMajority);
+    let faults =
+        report.faults.iter().filter(|(_, fault)| matches!(fault, Fault::NoMajority | Fault::NoNewerMajority));
     faults.filter_map(|(group, _)| host.registry.descriptor(*group).ok()).collect()
 }
 

@@ -173,4 +173,6 @@ async fn a_node_becomes_ready_beside_shards_without_a_majority_also_if_it_has_mi
     for key in ["a", "m"] {
         try_run(&first, &format!("put {key} 1 --timeout 2s")).await.unwrap_err();
     }
+    rig.processes.start(2).unwrap();
+    until("the removed replicas end", async || rig.ready(&[1]).await[0].groups.len() == 2).await;
 }

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
-use quorate_api::wire::request::SurveyedReplica;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{GroupId, Key, NodeId, ShardId};
 use quorate_storage::machine::Membership;
@@ -36,7 +35,7 @@ pub enum Fault {
     NoLeader,
     /// No majority of its nodes answers, so no node can read it.
     NoMajority,
-    /// The same, but the replica has missed a change of the voters. A majority of those that it knows answers.
+    /// No majority of the newest voters answers. This replica has an older membership, which seems to have one.
     NoNewerMajority,
 }
 
@@ -89,6 +88,8 @@ pub struct Abilities {
 #[derive(Debug, Default)]
 pub struct AvailabilityTracker {
     served: BTreeMap<GroupId, Duration>,
+    /// The groups that the last check has found unavailable for too long.
+    late: BTreeSet<GroupId>,
     /// Since when shards have had no majority.
     without_majority: BTreeMap<ShardId, (Duration, ShardDescriptor)>,
     /// Since when groups have had no leader.
@@ -109,7 +110,8 @@ impl AvailabilityTracker {
         for (&group, &availability) in availabilities {
             // A replica that appears on a ready node comes from a split or a move, and will have a leader
             // soon.
-            if availability == Availability::Served || (self.was_ready && !self.served.contains_key(&group)) {
+            let is_new = !self.served.contains_key(&group) && !self.late.contains(&group);
+            if availability == Availability::Served || (self.was_ready && is_new) {
                 self.served.insert(group, now);
             }
             let served = self.served.get(&group);
@@ -118,6 +120,7 @@ impl AvailabilityTracker {
                 unserved.insert(group, availability);
             }
         }
+        self.late = unserved.keys().copied().collect();
         unserved
     }
 
@@ -178,18 +181,6 @@ pub fn reads_here(
 ) -> bool {
     let mut groups = availabilities.keys();
     groups.any(|group| *group != GroupId::Placement && !unserved.contains_key(group))
-}
-
-/// The voters of each group, according to the replica with the newest log.
-pub fn newest_voters(mut replicas: Vec<SurveyedReplica>) -> BTreeMap<GroupId, Membership> {
-    replicas.sort_by_key(|replica| replica.last);
-    let mut newest = BTreeMap::new();
-    for SurveyedReplica { shard, voters, .. } in replicas {
-        let nodes = voters.iter().flatten().map(|voter| (voter.id, voter.node)).collect();
-        let voters = voters.iter().map(|set| set.iter().map(|voter| voter.id).collect()).collect();
-        newest.insert(shard.id.group(), Membership { voters, nodes });
-    }
-    newest
 }
 
 /// Whether a majority of the voters is on answering nodes. During a membership change, this must hold for
@@ -276,6 +267,13 @@ mod tests {
         assert!(ready_after(&mut tracker, 0, "s", true));
         assert!(ready_after(&mut tracker, 1_000, "su", true));
         assert!(!ready_after(&mut tracker, 2_500, "su", true));
+    }
+
+    #[test]
+    fn a_shard_without_a_leader_since_the_start_is_not_new() {
+        let mut tracker = AvailabilityTracker::default();
+        assert!(ready_after(&mut tracker, 0, "su", false));
+        assert_eq!(tracker.update(Duration::from_millis(200), &availabilities("su")).len(), 1);
     }
 
     #[test]
