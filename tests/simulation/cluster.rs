@@ -35,6 +35,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::fault::{Crash, Plan, Sizes};
+use super::invariants::records;
 use super::lists::Lists;
 use super::net::{Net, Reached};
 use super::steps::{SteppedEngine, SteppedFiles, Steps};
@@ -199,6 +200,9 @@ impl Cluster {
             Ok(assembly) => assembly,
             Err(error) => return machine.remain_stopped(&error.to_string()),
         };
+        if let Err(why) = records::have_stored_owners(&assembly.boot.engine) {
+            fail(format!("at the start, {why}"));
+        }
         adapt(&mut assembly);
         let introductions = has_introductions.then(|| machine.introductions(&assembly));
         let reached =

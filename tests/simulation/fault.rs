@@ -189,6 +189,11 @@ const HOUR_MS: i64 = 3_600_000;
 /// The shortest pause of all nodes. Intents are then older than the part of the history that replicas compare.
 const OUTAGE_MS: u64 = 160_000;
 
+/// True for one mixed run in eight. Its clients wait for a node until its fault has ended, instead of asking another one.
+pub fn has_patient_clients(seed: u64) -> bool {
+    seed < FIRST_OF_BANK && seed % MERGES == 5
+}
+
 impl Plan {
     /// Creates the plan of a seed.
     pub fn of(seed: u64) -> Plan {
@@ -204,6 +209,7 @@ impl Plan {
                 .with_changes_of_seats(&mut randomness)
                 .with_split_of_seats(),
         };
+        let plan = if has_patient_clients(seed) { plan.with_unanswered_leader() } else { plan };
         let has_read_replicas = (seed + seed / MERGES).is_multiple_of(2);
         let plan = if has_read_replicas { plan.with_read_replicas(&mut randomness) } else { plan };
         plan.without_removed_nodes()
@@ -239,6 +245,23 @@ impl Plan {
             self.faults.push(Fault { at_ms: randomness.below(last_ms), what });
         }
         self.faults.insert(0, Fault { at_ms: 0, what: What::Rule { prefix: "", replicas: 3 } });
+        self.faults.sort_by_key(|fault| fault.at_ms);
+        self
+    }
+
+    /// Before the other faults, the first leader sends entries but receives nothing until it needs a snapshot. So it never
+    /// learns that the next leader has committed them.
+    fn with_unanswered_leader(mut self) -> Plan {
+        const BEGINS_MS: u64 = 500;
+        const CUT_MS: u64 = 2_500;
+        const COMPACTED_MS: u64 = BEGINS_MS + CUT_MS - 500;
+        self.sizes.entries_kept = 0;
+        self.faults.iter_mut().filter(|it| it.at_ms > BEGINS_MS).for_each(|fault| fault.at_ms += CUT_MS);
+        let links = (2..=self.nodes).map(|other| (other, 1)).collect();
+        self.faults.push(Fault { at_ms: BEGINS_MS, what: What::Cut { links, for_ms: CUT_MS } });
+        self.faults.extend(
+            (2..=self.nodes).map(|node| Fault { at_ms: COMPACTED_MS, what: What::Checkpoint { node } }),
+        );
         self.faults.sort_by_key(|fault| fault.at_ms);
         self
     }
@@ -420,13 +443,18 @@ impl Plan {
         };
         let mut faults = vec![Fault { at_ms: 0, what: What::Rule { prefix: "", replicas: 3 } }];
         faults.extend(slowness.into_iter().map(|what| Fault { at_ms: BEGINS_MS, what }));
+        // A new leader sends a slow replica a snapshot. Only a leader that stays keeps its log for that replica, so
+        // every second set of five cases begins without changes.
+        let calm_ms = if seed % 10 < 5 { 0 } else { LASTING_MS * 2 / 3 };
         let changes = [
             What::Transfer { key: BEFORE_PROBES, to: 1 },
             What::Split { key: BEFORE_PROBES },
             What::Transfer { key: BEFORE_PROBES, to: 2 },
         ];
         faults.extend(
-            (1..).zip(changes).map(|(number, what)| Fault { at_ms: BEGINS_MS + number * 3_000, what }),
+            (1..)
+                .zip(changes)
+                .map(|(number, what)| Fault { at_ms: BEGINS_MS + calm_ms + number * 3_000, what }),
         );
         for number in 0..12 {
             let (key, to) = (randomness.below(KEYS), 1 + randomness.below(NODES));
@@ -436,7 +464,7 @@ impl Plan {
                 2 => What::Transfer { key, to },
                 _ => What::Order { key, to },
             };
-            let period_ms = if number % 2 == 0 { LASTING_MS } else { LASTING_MS / 12 };
+            let period_ms = if number % 2 == 0 { LASTING_MS - calm_ms } else { LASTING_MS / 12 };
             faults.push(Fault { at_ms: BEGINS_MS + LASTING_MS - randomness.below(period_ms), what });
         }
         faults.sort_by_key(|fault| fault.at_ms);

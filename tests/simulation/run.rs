@@ -5,6 +5,7 @@ mod read_replicas;
 mod only_bank;
 mod recovery;
 mod absence;
+mod power_cut;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -46,7 +47,7 @@ use super::cluster::{Cluster, EPOCH_MS, Opened};
 use super::copies::{Copies, new_key};
 use super::counters::{self, Counters};
 use super::crowds::Crowds;
-use super::fault::{Crash, FIRST_SEAT, Fault, KEYS, Plan, ReadNodes, Scenario, What};
+use super::fault::{Crash, FIRST_SEAT, Fault, KEYS, Plan, ReadNodes, Scenario, What, has_patient_clients};
 use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
 use super::reverts::{self, Reverts};
@@ -224,6 +225,7 @@ impl Run {
             clients: 5,
             seed: self.seed,
             request_timeout: Duration::from_secs(6),
+            attempt: Duration::from_secs(if has_patient_clients(self.seed) { 6 } else { 1 }),
             pause: Duration::from_millis(15),
             ..mix::Options::default()
         };
@@ -325,6 +327,7 @@ impl Run {
         self.lose_quiet_leader().await;
         self.check(&target, history, options.clients).await;
         self.wait_for("removed replicas leave no records", PATIENCE, Run::has_no_leftovers).await;
+        self.cut_all_power().await;
     }
 
     /// Ends the node that leads most groups after no log has changed for a while. The heartbeats of such groups

@@ -13,11 +13,13 @@ use std::time::Duration;
 
 use quorate::client::Kv;
 use quorate::client::kv::{ReadOptions, WriteOptions};
+use quorate::env::rng::Randomness;
 use quorate::env::sync::Locked;
-use quorate::error::Result;
+use quorate::error::{Error, Result};
 use quorate::testkit::mix::Target;
-use quorate::types::request::Operation;
-use quorate::types::{Key, NodeId, ReplicaId, Ttl};
+use quorate::types::request::{Mutation, Operation, Write, WriteKind};
+use quorate::types::{Key, NodeId, ReplicaId, RequestId, Ttl};
+use quorate::wire::request::{Call, KeyRequest};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -35,6 +37,10 @@ const FAST_MAX: Duration = Duration::from_secs(2);
 const TTL_S: u32 = 2;
 /// How much later than its time to live a key may end. A new leader may count that time again.
 const EXPIRY_LATE_MAX: Duration = Duration::from_secs(4);
+/// How much later for each further leader, also that of a new shard.
+const EXPIRY_RESTART_MAX: Duration = Duration::from_secs(TTL_S as u64 + 1);
+const DIRECT_PUT: &str = "a put without the library";
+const EXPIRY: &str = "the end of a key";
 /// How long an entry may stay in a log that is too long. In this time, a leader finds that a voter does not catch up.
 const OVERDUE_MAX: Duration = Duration::from_secs(50);
 
@@ -46,6 +52,10 @@ pub struct Slowness {
     late: Arc<Mutex<Vec<Late>>>,
     /// When a slow node led a shard of the probes.
     led_slowly: Vec<Instant>,
+    /// When the replica of a slow node knew no leader for the direct puts.
+    without_leader: Vec<Instant>,
+    /// When each leader of the expiring keys was first seen, by its replica, term and bounds.
+    leaders: BTreeMap<(ReplicaId, u64, u64), Instant>,
     /// For each log, the last entry beyond its limit at moments of the last [`OVERDUE_MAX`].
     due: BTreeMap<ReplicaId, VecDeque<(Instant, u64)>>,
     long_logs: BTreeMap<ReplicaId, String>,
@@ -55,6 +65,7 @@ pub struct Slowness {
 struct Late {
     what: String,
     began: Instant,
+    limit: Duration,
     has_failed: bool,
     ended: Instant,
 }
@@ -75,7 +86,7 @@ impl Slowness {
         for address in &target.addresses {
             let one = Target { addresses: vec![address.clone()], ..target.clone() };
             let (kv, node) = (Kv::new(copies::sender(&one, 0)), address.clone());
-            probes.spawn(Probe { kv, node, started: target.started, late: Arc::clone(&late) }.run());
+            probes.spawn(Probe { kv, node, target: one, late: Arc::clone(&late) }.run());
         }
         probes.spawn(write_much(Kv::new(copies::sender(target, 0))));
         Some(Slowness {
@@ -84,6 +95,8 @@ impl Slowness {
             _probes: probes,
             late,
             led_slowly: Vec::new(),
+            without_leader: Vec::new(),
+            leaders: BTreeMap::new(),
             due: BTreeMap::new(),
             long_logs: BTreeMap::new(),
         })
@@ -94,6 +107,7 @@ impl Slowness {
         if self.slow_nodes.contains(&node) && PREFIXES.iter().any(leads) {
             self.led_slowly.push(Instant::now());
         }
+        self.observe_leader(node, opened);
         for group in opened.registry.groups() {
             let Some(log) = opened.wal.log(group.replica()) else { continue };
             let due = self.due.entry(group.replica()).or_default();
@@ -117,9 +131,41 @@ impl Slowness {
             true => !late.has_failed,
             false => self.led_slowly.iter().any(|at| *at + FAST_MAX >= late.began && *at <= late.ended),
         };
+        let is_explained = |late: &Late| {
+            !late.has_failed && late.ended - late.began <= late.limit + self.explained_delay(late)
+        };
         let late = self.late.locked();
-        let late = late.iter().filter(|late| !is_excused(late)).map(|late| late.what.clone());
-        self.long_logs.values().cloned().chain(late).collect()
+        let late = late.iter().filter(|late| !is_excused(late) && !is_explained(late));
+        self.long_logs.values().cloned().chain(late.map(|late| late.what.clone())).collect()
+    }
+
+    fn observe_leader(&mut self, node: NodeId, opened: &Opened) {
+        let Ok(replica) = opened.registry.shard_of(PREFIXES[1].as_bytes()) else { return };
+        match replica.group().leading() {
+            Ok(term) => {
+                let bounds = replica.reader().row().descriptor.epoch.bounds;
+                self.leaders.entry((replica.group().replica(), term, bounds)).or_insert_with(Instant::now);
+            }
+            Err(Error::NotLeader { leader: None, .. }) if self.slow_nodes.contains(&node) => {
+                self.without_leader.push(Instant::now());
+            }
+            Err(_) => {}
+        }
+    }
+
+    /// The delay of a probe that changes of the leader explain.
+    fn explained_delay(&self, late: &Late) -> Duration {
+        let is_during = |at: &&Instant| (late.began..late.ended).contains(at);
+        let is_direct = |node| late.what.starts_with(&format!("{DIRECT_PUT} through {node} "));
+        if late.what.starts_with(EXPIRY) {
+            EXPIRY_RESTART_MAX * self.leaders.values().filter(is_during).skip(1).count() as u32
+        } else if self.slow_nodes.iter().any(is_direct) {
+            // A replica follows a new leader only after a sync. Its node is not ready meanwhile.
+            let mut moments = self.without_leader.iter().filter(is_during);
+            moments.next().zip(moments.next_back()).map_or(Duration::ZERO, |(first, last)| *last - *first)
+        } else {
+            Duration::ZERO
+        }
     }
 }
 
@@ -137,7 +183,7 @@ async fn write_much(kv: Kv) {
 struct Probe {
     kv: Kv,
     node: String,
-    started: Instant,
+    target: Target,
     late: Arc<Mutex<Vec<Late>>>,
 }
 
@@ -151,6 +197,7 @@ impl Probe {
         loop {
             sleep(PAUSE).await;
             self.measure("a put", FAST_MAX, self.kv.put(second.clone(), "1".into(), write)).await;
+            self.measure(DIRECT_PUT, FAST_MAX, self.put_at_node(second.clone())).await;
             self.measure("a get", FAST_MAX, self.kv.get(second.clone(), read)).await;
             let puts = [&first, &second].map(|key| Operation::Put { key: key.clone(), value: "2".into() });
             self.measure("a write to two shards", FAST_MAX, self.kv.write(Vec::new(), puts.into(), write))
@@ -165,7 +212,22 @@ impl Probe {
                 }
                 Ok(())
             };
-            self.measure("the end of a key", ttl.duration() + EXPIRY_LATE_MAX, expired).await;
+            self.measure(EXPIRY, ttl.duration() + EXPIRY_LATE_MAX, expired).await;
+        }
+    }
+
+    /// Asks only the node of the probe. The library would follow a refusal to the leader.
+    async fn put_at_node(&self, key: Key) -> Result<()> {
+        let id = RequestId::new(self.target.wall.wall_ms(), Randomness.bytes());
+        let operations = vec![Mutation::put(key, "4".into(), None)];
+        let write = Write { id, kind: WriteKind::Keys { conditions: Vec::new(), operations } };
+        let node = self.target.channel.address(&self.node);
+        loop {
+            let request = KeyRequest::write(write.clone());
+            if node.ask(Call { request, deadline: DEADLINE, forwarded: false, cluster: None }).await.is_ok() {
+                return Ok(());
+            }
+            sleep(PAUSE / 5).await;
         }
     }
 
@@ -177,10 +239,10 @@ impl Probe {
         };
         let ended = Instant::now();
         if error.is_some() || ended - began > limit {
-            let (node, at, took) = (&self.node, began - self.started, ended - began);
+            let (node, at, took) = (&self.node, began - self.target.started, ended - began);
             let what =
                 format!("{what} through {node} at {at:?} has taken {took:?}, with the error {error:?}");
-            self.late.locked().push(Late { what, began, has_failed: error.is_some(), ended });
+            self.late.locked().push(Late { what, began, limit, has_failed: error.is_some(), ended });
         }
     }
 }

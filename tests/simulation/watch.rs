@@ -316,6 +316,12 @@ impl Watch {
         state.has_time_limits = true;
     }
 
+    /// Disables the time limits again, and the minimum number of voters.
+    pub fn allow_outage(&self) {
+        let mut state = self.state();
+        (state.has_time_limits, state.voters.least) = (false, 0);
+    }
+
     /// Records that a node has ended.
     pub fn ended(&self, node: NodeId) {
         let mut state = self.state();

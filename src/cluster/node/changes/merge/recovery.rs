@@ -24,7 +24,8 @@ use crate::raft::Leadership;
 
 /// How long a shard stays frozen before its leader asks for the result of the merge.
 const ASK_AFTER: Duration = Duration::from_millis(300);
-/// The pause between two searches, with and without a shard that takes part in a merge.
+/// The pause between two searches, with and without a shard that takes part in a merge. The first is also the
+/// pause after an attempt.
 const CHECK_BUSY: Duration = Duration::from_millis(50);
 const CHECK_IDLE: Duration = Duration::from_millis(200);
 
