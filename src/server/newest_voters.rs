@@ -50,14 +50,18 @@ impl NewestVoters {
             if !faults.values().any(|fault| matches!(fault, Fault::NoLeader | Fault::NoNewerMajority)) {
                 waits_since = Instant::now();
             } else if waits_since.elapsed() >= SURVEY_INTERVAL {
-                let nodes: Vec<NodeId> = host.members.list().iter().map(|member| member.id).collect();
-                for survey in
-                    join_all(nodes.into_iter().map(|node| survey(host, node))).await.into_iter().flatten()
-                {
-                    self.record(survey.replicas);
-                }
+                self.maybe_survey(host).await;
                 waits_since = Instant::now();
             }
+        }
+    }
+
+    /// While all members answer, any voters have a majority. Surveys would then only slow down the elections of many groups.
+    async fn maybe_survey(&self, host: &Host) {
+        let nodes: Vec<NodeId> = host.members.list().iter().map(|member| member.id).collect();
+        if join_all(nodes.iter().map(|node| host.answers(*node))).await.contains(&false) {
+            let surveys = join_all(nodes.iter().map(|node| survey(host, *node))).await;
+            surveys.into_iter().flatten().for_each(|survey| self.record(survey.replicas));
         }
     }
 
