@@ -173,7 +173,7 @@ pub const FIRST_OF_BANK: u64 = 1_000_000;
 pub const FIRST_OF_RECOVERY: u64 = 2_000_000;
 /// Seeds from this one on recover through a node that was down. Twelve seeds in a row have all cases.
 pub const FIRST_OF_ABSENCE: u64 = 3_000_000;
-/// Seeds from this one on have the mixed workload with lasting slowness. Five seeds in a row have all cases.
+/// Seeds from this one on have the mixed workload with lasting slowness. Five seeds in a row have all kinds of it.
 pub const FIRST_OF_SLOWNESS: u64 = 4_000_000;
 /// How long that slowness lasts.
 const LASTING_MS: u64 = 120_000;

@@ -37,10 +37,7 @@ const FAST_MAX: Duration = Duration::from_secs(2);
 const TTL_S: u32 = 2;
 /// How much later than its time to live a key may end. A new leader may count that time again.
 const EXPIRY_LATE_MAX: Duration = Duration::from_secs(4);
-/// How much later for each further leader, also that of a new shard.
-const EXPIRY_RESTART_MAX: Duration = Duration::from_secs(TTL_S as u64 + 1);
 const DIRECT_PUT: &str = "a put without the library";
-const EXPIRY: &str = "the end of a key";
 /// How long an entry may stay in a log that is too long. In this time, a leader finds that a voter does not catch up.
 const OVERDUE_MAX: Duration = Duration::from_secs(50);
 
@@ -54,8 +51,6 @@ pub struct Slowness {
     led_slowly: Vec<Instant>,
     /// When the replica of a slow node knew no leader for the direct puts.
     without_leader: Vec<Instant>,
-    /// When each leader of the expiring keys was first seen, by its replica, term and bounds.
-    leaders: BTreeMap<(ReplicaId, u64, u64), Instant>,
     /// For each log, the last entry beyond its limit at moments of the last [`OVERDUE_MAX`].
     due: BTreeMap<ReplicaId, VecDeque<(Instant, u64)>>,
     long_logs: BTreeMap<ReplicaId, String>,
@@ -65,7 +60,6 @@ pub struct Slowness {
 struct Late {
     what: String,
     began: Instant,
-    limit: Duration,
     has_failed: bool,
     ended: Instant,
 }
@@ -96,7 +90,6 @@ impl Slowness {
             late,
             led_slowly: Vec::new(),
             without_leader: Vec::new(),
-            leaders: BTreeMap::new(),
             due: BTreeMap::new(),
             long_logs: BTreeMap::new(),
         })
@@ -107,7 +100,12 @@ impl Slowness {
         if self.slow_nodes.contains(&node) && PREFIXES.iter().any(leads) {
             self.led_slowly.push(Instant::now());
         }
-        self.observe_leader(node, opened);
+        if self.slow_nodes.contains(&node)
+            && let Ok(replica) = opened.registry.shard_of(PREFIXES[1].as_bytes())
+            && let Err(Error::NotLeader { leader: None, .. }) = replica.group().leading()
+        {
+            self.without_leader.push(Instant::now());
+        }
         for group in opened.registry.groups() {
             let Some(log) = opened.wal.log(group.replica()) else { continue };
             let due = self.due.entry(group.replica()).or_default();
@@ -131,41 +129,20 @@ impl Slowness {
             true => !late.has_failed,
             false => self.led_slowly.iter().any(|at| *at + FAST_MAX >= late.began && *at <= late.ended),
         };
-        let is_explained = |late: &Late| {
-            !late.has_failed && late.ended - late.began <= late.limit + self.explained_delay(late)
-        };
         let late = self.late.locked();
-        let late = late.iter().filter(|late| !is_excused(late) && !is_explained(late));
+        let late = late.iter().filter(|late| !is_excused(late) && !self.has_waited_for_leader(late));
         self.long_logs.values().cloned().chain(late.map(|late| late.what.clone())).collect()
     }
 
-    fn observe_leader(&mut self, node: NodeId, opened: &Opened) {
-        let Ok(replica) = opened.registry.shard_of(PREFIXES[1].as_bytes()) else { return };
-        match replica.group().leading() {
-            Ok(term) => {
-                let bounds = replica.reader().row().descriptor.epoch.bounds;
-                self.leaders.entry((replica.group().replica(), term, bounds)).or_insert_with(Instant::now);
-            }
-            Err(Error::NotLeader { leader: None, .. }) if self.slow_nodes.contains(&node) => {
-                self.without_leader.push(Instant::now());
-            }
-            Err(_) => {}
-        }
-    }
-
-    /// The delay of a probe that changes of the leader explain.
-    fn explained_delay(&self, late: &Late) -> Duration {
-        let is_during = |at: &&Instant| (late.began..late.ended).contains(at);
+    /// Whether a direct put was late only because the slow replica follows a new leader after a sync.
+    fn has_waited_for_leader(&self, late: &Late) -> bool {
         let is_direct = |node| late.what.starts_with(&format!("{DIRECT_PUT} through {node} "));
-        if late.what.starts_with(EXPIRY) {
-            EXPIRY_RESTART_MAX * self.leaders.values().filter(is_during).skip(1).count() as u32
-        } else if self.slow_nodes.iter().any(is_direct) {
-            // A replica follows a new leader only after a sync. Its node is not ready meanwhile.
-            let mut moments = self.without_leader.iter().filter(is_during);
-            moments.next().zip(moments.next_back()).map_or(Duration::ZERO, |(first, last)| *last - *first)
-        } else {
-            Duration::ZERO
-        }
+        let mut moments = self.without_leader.iter().filter(|at| (late.began..late.ended).contains(at));
+        let waited =
+            moments.next().zip(moments.next_back()).map_or(Duration::ZERO, |(first, last)| *last - *first);
+        self.slow_nodes.iter().any(is_direct)
+            && !late.has_failed
+            && late.ended - late.began <= FAST_MAX + waited
     }
 }
 
@@ -212,7 +189,7 @@ impl Probe {
                 }
                 Ok(())
             };
-            self.measure(EXPIRY, ttl.duration() + EXPIRY_LATE_MAX, expired).await;
+            self.measure("the end of a key", ttl.duration() + EXPIRY_LATE_MAX, expired).await;
         }
     }
 
@@ -242,7 +219,7 @@ impl Probe {
             let (node, at, took) = (&self.node, began - self.target.started, ended - began);
             let what =
                 format!("{what} through {node} at {at:?} has taken {took:?}, with the error {error:?}");
-            self.late.locked().push(Late { what, began, limit, has_failed: error.is_some(), ended });
+            self.late.locked().push(Late { what, began, has_failed: error.is_some(), ended });
         }
     }
 }
