@@ -28,11 +28,11 @@ tests:
     interval: 1m
     input_series:
       - series: quorate_free_space_bytes{instance="fills"}
-        values: 100000000000-50000000x1000
+        values: 100000000000-50000000x300
       - series: quorate_free_space_bytes{instance="stays"}
-        values: 100000000000-100000x1000
+        values: 100000000000-100000x300
     alert_rule_test:
-      - eval_time: 15h
+      - eval_time: 5h
         alertname: QuorateDiskFullSoon
         exp_alerts:
           - exp_labels: { severity: warning, instance: fills }
@@ -87,6 +87,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: quorate, namespace: down }
             exp_annotations: &down
+              manual: docs/troubleshooting.md#requests-fail
               summary: No node of the cluster answers, or none that answers leads a group
               description: Start the nodes. If they are running, check the network and the targets of Prometheus.
           - exp_labels: { severity: critical, job: quorate, namespace: gone }
@@ -151,7 +152,7 @@ tests:
             exp_annotations:
               manual: docs/security.md#renew-certificates
               summary: The certificate of overdue or its CA expires in 20d 0h 0m 0s
-              description: Renew it. The manual says how, in the chapter on security.
+              description: Renew it.
 
   - name: a cluster is down when Prometheus has no target at all
     interval: 30s
@@ -266,6 +267,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: fails }
             exp_annotations: &missing
+              manual: docs/backup.md#schedule
               summary: There is no recent backup
               description: The log of `quorate backup run` says why. If it has no error, check the targets of Prometheus.
 
@@ -318,6 +320,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: fails }
             exp_annotations: &unproved
+              manual: docs/backup.md#proofs
               summary: No recent backup was proved to be restorable
               description: The log of `quorate backup run` says why. Check the free space in its `--prove-dir`.
 
