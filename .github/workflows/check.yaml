@@ -26,4 +26,6 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - run: cargo fmt --check
       - run: cargo clippy --locked --all-targets -- -D warnings
+      # --all-targets leaves out the test programs with `test = false`.
+      - run: cargo clippy --locked --test '*' -- -D warnings
       - run: cargo test --locked
