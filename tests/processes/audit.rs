@@ -1,12 +1,16 @@
 //! `--audit-writes`: the lines of all nodes together.
 
+use std::collections::BTreeSet;
+
+use quorate::client::Kv;
 use quorate::testkit::processes::{Options, Processes};
+use quorate::types::request::Operation;
 use quorate::wire::proto::etcd::kv_client::KvClient;
 use quorate::wire::proto::etcd::request_op::Request;
 use quorate::wire::proto::etcd::{PutRequest, RequestOp, TxnRequest};
 use serde_json::Value as Json;
 
-use crate::support::{run, until};
+use crate::support::{Rig, run, until};
 use crate::{etcd, recovery};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -61,4 +65,21 @@ async fn each_acknowledged_write_of_an_audited_key_has_one_line_with_its_version
     expected.sort();
     assert_eq!(logged, expected);
     assert!(!logs.contains("secret"));
+
+    check_that_a_large_write_is_divided(&rig).await;
+}
+
+/// The keys take more than 4 MiB as text.
+async fn check_that_a_large_write_is_divided(rig: &Rig) {
+    let keys = (0..450).map(|number| [format!("config/long{number:03}").as_bytes(), &[0xff; 2_000]].concat());
+    let mut operations: Vec<Operation> = keys.map(|key| Operation::Delete { key: key.into() }).collect();
+    operations.push(Operation::Put { key: "config/short".into(), value: "1".into() });
+    Kv::connect(&rig.endpoints()).unwrap().write(Vec::new(), operations, Default::default()).await.unwrap();
+
+    let logs = || (0..3).map(|node| rig.processes.log(node)).collect::<Vec<_>>().join("\n");
+    until("the last part is logged", async || logs().contains("config/short")).await;
+    let logs = logs();
+    let numbers = logs.split("config/long").skip(1).filter_map(|rest| rest.get(..3));
+    assert_eq!(numbers.collect::<BTreeSet<_>>().len(), 450);
+    assert!(logs.contains(r#""part":"1/225""#) && logs.lines().all(|line| line.len() < 32 * 1024));
 }

@@ -14,9 +14,11 @@ use tracing::warn;
 use tracing_subscriber::fmt::MakeWriter;
 
 use crate::telemetry::metrics;
+use crate::types::key::REQUEST_BYTES_MAX;
 
-/// Most bytes of waiting lines. Full: further lines are dropped and counted.
-const WAITING_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Most bytes of waiting lines. Full: further lines are dropped and counted. The audit lines of the largest request
+/// must fit, in which a byte of a key can take seven.
+const WAITING_BYTES_MAX: usize = 8 * REQUEST_BYTES_MAX;
 /// Memory that an empty buffer keeps.
 const BUFFER_BYTES_KEPT: usize = 64 * 1024;
 

@@ -26,6 +26,8 @@ use crate::access::write_targets::Target;
 
 /// Stands for the empty prefix.
 const ALL_KEYS: &str = "*";
+/// The text of the operations in one line, unless a single one is longer. Collectors of logs cut or drop long lines.
+const OPERATIONS_BYTES_MAX: usize = 16 * 1024;
 
 /// The prefixes whose writes are logged, separated by commas: `orders/,config/`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -216,17 +218,21 @@ impl Line<'_> {
     fn log(&self) {
         let is_audited =
             |target: &&Target| self.prefixes.0.iter().any(|prefix| prefix.overlaps(&target.keys));
-        let operations: Vec<String> = self.targets.iter().filter(is_audited).map(Target::to_string).collect();
-        if operations.is_empty() {
-            return;
+        let parts = divided(self.targets.iter().filter(is_audited).map(Target::to_string));
+        for (number, operations) in (1..).zip(&parts) {
+            self.log_part(operations, (parts.len() > 1).then(|| format!("{number}/{}", parts.len())));
         }
+    }
+
+    fn log_part(&self, operations: &str, part: Option<String>) {
         info!(
             target: "audit",
             user = self.user,
             credentials = %self.caller.credentials,
             address = address(self.caller),
             keyspace = self.keyspace.as_ref().map(KeyspaceName::as_str),
-            operations = operations.join(", "),
+            operations,
+            part,
             request_id = self.request.map(|id| id.to_string()),
             result = self.result,
             // As text, because many readers of JSON round such numbers.
@@ -235,4 +241,18 @@ impl Line<'_> {
             "write"
         );
     }
+}
+
+/// Joins operations into one text for each line.
+fn divided(operations: impl Iterator<Item = String>) -> Vec<String> {
+    let mut parts: Vec<String> = Vec::new();
+    for operation in operations {
+        match parts.last_mut() {
+            Some(last) if last.len() + operation.len() < OPERATIONS_BYTES_MAX => {
+                last.extend([", ", &operation])
+            }
+            Some(_) | None => parts.push(operation),
+        }
+    }
+    parts
 }
