@@ -17,6 +17,7 @@ pub mod view;
 pub mod plan;
 pub mod manual_operators;
 mod report_history;
+mod new_members;
 pub mod observed;
 pub mod node_removal;
 pub mod shortage;

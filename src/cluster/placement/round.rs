@@ -38,7 +38,7 @@ pub fn changes(
 ) -> Vec<Change> {
     let mut changes = ended_operators(state, view, policy, now);
     changes.extend(node_descriptions(state, observed));
-    changes.extend(reporting_changes(state, view, policy, now));
+    changes.extend(reporting_changes(state, observed, view, policy, now));
     changes.extend(node_removals(state, view, policy));
     let removal = access::removal_of_secrets(state);
     changes.extend(removal.map(|command| Change { command, events: Vec::new() }));
@@ -172,11 +172,17 @@ fn node_descriptions(state: &PlacementState, observed: &ObservedState) -> Vec<Ch
 }
 
 /// Records nodes that have stopped reporting, and nodes that report again.
-fn reporting_changes(state: &PlacementState, view: &View, policy: &Policy, now: Timestamp) -> Vec<Change> {
+fn reporting_changes(
+    state: &PlacementState,
+    observed: &ObservedState,
+    view: &View,
+    policy: &Policy,
+    now: Timestamp,
+) -> Vec<Change> {
     let noted = view.nodes.values().filter_map(|node| {
         let health = node.health(policy);
         let is_silent = health >= Health::Suspect;
-        if is_silent == state.node(node.id).is_silent() {
+        if is_silent == state.node(node.id).is_silent() || observed.awaits_first_report(node.id) {
             return None;
         }
         let silent_ms = u64::try_from(node.silent_for.as_millis()).unwrap_or(u64::MAX);
@@ -424,6 +430,25 @@ mod tests {
         assert_eq!(setup.round(6), [""; 0], "already recorded");
         let since = setup.state.node(NodeId(1)).silent_since;
         assert_eq!(since, Some(WALL), "the time of its last report");
+    }
+
+    #[test]
+    fn a_new_node_has_time_for_its_first_report() {
+        let mut setup = Setup::new(0);
+        let round = |setup: &mut Setup, at_s| {
+            (1..=3).for_each(|node| setup.report_at(at_s, node, 0, Duration::ZERO));
+            setup.round(at_s)
+        };
+        assert_eq!(round(&mut setup, 60), [""; 0]);
+
+        setup.state.apply(PlacementCommand::AddMember(JoiningNode {
+            incarnation: Incarnation([4; 16]),
+            name: "new".to_owned(),
+            node_address: String::new(),
+            client_address: String::new(),
+        }));
+        assert_eq!(round(&mut setup, 61), [""; 0]);
+        assert_eq!(round(&mut setup, 91), ["n100 (new) stopped reporting"]);
     }
 
     #[test]
