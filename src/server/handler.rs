@@ -347,6 +347,10 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
 
 async fn transfer_leader(host: &Host, transfer: TransferLeader, context: Context<'_>) -> Result<()> {
     let outcome = match host.registry.group(transfer.group) {
+        // Nothing is left to do, if a majority confirms that this node leads. The request may be a repetition.
+        Ok(group) if transfer.to == Some(host.identity.node) && group.leading().is_ok() => {
+            host.read_position(transfer.group, None).await.map(drop)
+        }
         Ok(group) => group.transfer_leader(transfer.to).await,
         Err(error) => Err(error),
     };

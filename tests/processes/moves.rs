@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::client::Kv;
 use quorate::client::kv::{ReadOptions, WriteOptions};
+use quorate::client::{Admin, Kv};
 use quorate::engine::{BufferedEngine, Engine, buffer, disk};
 use quorate::testkit::mix::layout::Layout;
 use quorate::testkit::processes::TOKEN;
@@ -31,6 +31,7 @@ const WITHOUT_PLACEMENT: Duration = Duration::from_secs(5);
 async fn three_nodes_are_replaced_by_two_during_writes() {
     let mut rig = Rig::start(support::SMALL_LOG).await;
     support::pause_placement(&rig.nodes).await;
+    transfer_to_the_leader(&mut rig).await;
     split(&rig, "emptied/").await;
     let new = join(&mut rig, 2).await;
     let writers = support::write(&rig.nodes, "emptied/", 11);
@@ -230,4 +231,13 @@ fn keys_on_disk(rig: &Rig, node: usize) -> Vec<String> {
         Arc::new(BufferedEngine::on_disk(&path, &options, &buffer::Options::default()).unwrap());
     let keys = engine.scan(&[0x10], &[0x11], false);
     keys.map(|pair| pair.unwrap().0.escape_ascii().to_string()).collect()
+}
+
+/// Succeeds, so that a transfer can be repeated after a lost answer.
+async fn transfer_to_the_leader(rig: &mut Rig) {
+    let leader = NodeId(rig.leader().await as u64 + 1);
+    Admin::new(rig.client(&INITIAL))
+        .transfer_leader(ShardId(1).group(), Some(leader), Some(READY))
+        .await
+        .unwrap();
 }
