@@ -18,6 +18,7 @@ pub mod transaction;
 pub mod rule;
 pub mod read_replicas;
 pub mod node;
+pub mod node_names;
 pub mod access;
 pub mod password;
 pub mod rights;

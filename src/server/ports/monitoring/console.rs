@@ -19,6 +19,7 @@ use serde_json::{Value as Json, json};
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{AdminRequest, Call, OverviewQuery, Service, TypedRequest};
 use quorate_base::env::sync::Locked;
+use quorate_base::types::node_names::NodeNames;
 use quorate_base::types::{Key, NodeId, ShardId, engine_advice};
 use quorate_storage::machine::Membership;
 
@@ -127,8 +128,12 @@ async fn explain(node: &HostCell, query: RawQuery) -> Result<Json> {
     let shard = parameter(&query, "shard=").and_then(|text| text.parse().ok());
     let shard = shard.ok_or_else(|| Error::invalid("shard", "must be a shard number, as in ?shard=7"))?;
     let mut explained = ask(node, AdminRequest::explain(ShardId(shard))).await?;
-    // The level `view` gives no right to read a key.
-    explained.findings.iter_mut().for_each(|finding| finding.hide_key());
+    let names = NodeNames::of(&node.get()?.members.list());
+    for finding in &mut explained.findings {
+        // The level `view` gives no right to read a key.
+        finding.hide_key();
+        finding.text = names.in_text(&finding.text);
+    }
     Ok(explanation_json(&explained))
 }
 

@@ -5,6 +5,7 @@
 
 use serde_json::{Value as Json, json};
 
+use quorate_base::types::node_names::NodeNames;
 use quorate_base::types::overview::{
     Event, Explained, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
 };
@@ -23,6 +24,7 @@ const POLICY: [&str; 4] = ["split_bytes", "split_operations", "operation_bytes",
 /// The overview, as received by the node `answered_by`.
 pub fn overview_json(overview: &Overview, cluster: ClusterId, answered_by: NodeId) -> Json {
     let default = Rule::default();
+    let names = NodeNames::of(overview.nodes.iter().map(|node| &node.member));
     let shards = overview.shards.iter();
     let rules = overview.rules.iter().map(|it| rule(it, &overview.read_replicas(&it.prefix)));
     json!({
@@ -36,8 +38,8 @@ pub fn overview_json(overview: &Overview, cluster: ClusterId, answered_by: NodeI
         "shards": shards
             .map(|it| shard(it, rule_index(&overview.rules, &default, &it.shard.range)))
             .collect::<Vec<Json>>(),
-        "operators": overview.operators.iter().map(operator).collect::<Vec<Json>>(),
-        "events": overview.events.iter().rev().take(EVENTS_MAX).map(event).collect::<Vec<Json>>(),
+        "operators": overview.operators.iter().map(|it| operator(it, &names)).collect::<Vec<Json>>(),
+        "events": overview.events.iter().rev().take(EVENTS_MAX).map(|it| event(it, &names)).collect::<Vec<Json>>(),
         "rules": std::iter::once(rule(&default, &[])).chain(rules).collect::<Vec<Json>>(),
     })
 }
@@ -119,13 +121,13 @@ fn shard(overview: &ShardOverview, rule: usize) -> Json {
     })
 }
 
-fn operator(operator: &OperatorOverview) -> Json {
-    let step = (operator.progress == "next").then_some(&operator.step);
+fn operator(operator: &OperatorOverview, names: &NodeNames) -> Json {
+    let step = (operator.progress == "next").then(|| names.in_text(&operator.step));
     json!({
         "shard": operator.shard.0,
         "aim": operator.aim,
-        "action": operator.action,
-        "reason": operator.reason,
+        "action": names.in_text(&operator.action),
+        "reason": names.in_text(&operator.reason),
         "progress": operator.progress,
         "step": step,
         "bytes": operator.bytes,
@@ -133,8 +135,8 @@ fn operator(operator: &OperatorOverview) -> Json {
     })
 }
 
-fn event(event: &Event) -> Json {
-    json!({ "at_ms": event.at.wall_ms(), "text": event.text })
+fn event(event: &Event, names: &NodeNames) -> Json {
+    json!({ "at_ms": event.at.wall_ms(), "text": names.in_text(&event.text) })
 }
 
 fn rule(rule: &Rule, read_replicas: &[ReadReplicas]) -> Json {

@@ -167,7 +167,9 @@ function endText(end) {
 function nodeNameText(id) {
   const node = page.snapshot.nodes.get(id);
   if (!node) return `${nodeText(id)} (not a member)`;
-  return node.name === nodeText(id) ? node.name : `${nodeText(id)} ${plain(node.name)}`;
+  const isMeantToo = (other) => other.id !== id && [other.name, nodeText(other.id)].includes(node.name);
+  const isAmbiguous = [...page.snapshot.nodes.values()].some(isMeantToo);
+  return isAmbiguous ? `${plain(node.name)} (ID ${nodeText(id)})` : plain(node.name);
 }
 
 function measure() {
@@ -866,7 +868,7 @@ function isOnMarkedNode(shard) {
 }
 
 function shardText(shard) {
-  const leader = shard.leader === null ? 'no leader known' : `leader ${nodeText(shard.leader.node)}`;
+  const leader = shard.leader === null ? 'no leader known' : `leader ${nodeNameText(shard.leader.node)}`;
   const range = `${shortened(startText(shard.start), 40)} to ${shortened(endText(shard.end), 40)}`;
   const load = measure().text(loadOf(shard));
   return [`s${shard.id}`, shard.name ?? range, byteText(shard.bytes), leader, load, ...signTexts(shard)].join(', ');
