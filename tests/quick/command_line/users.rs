@@ -93,9 +93,10 @@ async fn a_password_is_read_from_standard_input_and_only_its_hash_is_sent() {
     run_all(&cluster, &["role set r --prefix a --read"]).await;
     let create = ["user", "create", "kube", "--role", "r", "--password"];
     let change = ["user", "password", "kube"];
-    for (words, password) in [(&create[..], "first"), (&change, "second")] {
+    for (words, password) in [(&create[..], "first "), (&change, "second")] {
         let result = run_with_stdin(&cluster, words, format!("{password}\n").as_bytes()).await;
         assert_eq!(result.code, 0, "{}", result.err);
+        assert_eq!(result.err.contains("ends with white space"), password.ends_with(' '), "{}", result.err);
         let stored = cluster.state().access.1.user(&name("kube")).unwrap().password.unwrap();
         assert!(stored.token_for(password).is_some());
     }

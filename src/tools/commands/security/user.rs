@@ -304,7 +304,14 @@ fn read_password(context: &Context) -> Result<String, Failure> {
         0 => "standard input has no password",
         PASSWORD_BYTES_MAX.. => "the password is too long",
         _ if is_token(password) => "a password must not begin like a token",
-        _ => return Ok(password.to_owned()),
+        _ => {
+            if password.trim() != password {
+                context.environment.notify(
+                    "warning: the password begins or ends with white space, which clients must send too",
+                );
+            }
+            return Ok(password.to_owned());
+        }
     };
     Err(Failure::bad_input(format!("{reason}; nothing was changed")))
 }
