@@ -12,6 +12,7 @@ use quorate::testkit::relay::{Link, Relay, Rule};
 use quorate::types::request::{Condition, Operation};
 use quorate::wire::proto::etcd::PutRequest;
 use quorate::wire::proto::etcd::kv_client::KvClient;
+use serde_json::Value as Json;
 use tokio::process::Child;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -77,6 +78,11 @@ async fn each_fault_of_a_node_is_the_first_finding() {
     (1..=2).for_each(|node| set_faults(&rig, node, "{}"));
     drop(writes);
 
+    relay.set(&Link::between(&[2], &[0, 1]), Rule::CUT);
+    wait_first(nodes, "", "unreachable_node_port", "n1, n2 cannot connect to the node port of n3, 127.")
+        .await;
+    relay.heal();
+
     rig.processes.pause(2).unwrap();
     let all = &format!("{},{nodes}", rig.processes.client_address(2));
     wait_first(all, "", "silent_node", "n3 does not answer").await;
@@ -87,6 +93,12 @@ async fn each_fault_of_a_node_is_the_first_finding() {
     rig.processes.kill_these(&[1, 2]).unwrap();
     let report = wait_first(all, "", "no_majority", "No answer from n2, n3").await;
     assert!(report["not_seen"].to_string().contains("placement has not answered"), "{report:#}");
+
+    let recover = "recover --lost n2,n3";
+    let plan: Json = serde_json::from_str(&run(nodes, &format!("{recover} -o json")).await).unwrap();
+    run(nodes, &format!("{recover} --plan {}", plan["plan"].as_str().unwrap())).await;
+    wait_first(nodes, "", "too_few_replicas", "has 1 working voter, and the rule for every key requires 3")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -203,6 +215,10 @@ async fn each_problem_of_clients_and_data_is_the_first_finding() {
     run(node, &format!("backup create {}", directory.path().display())).await;
     set_faults(&rig, 0, r#"{"clock_offset_ms": 260000000}"#);
     wait_first(node, "", "old_backup", "is 3 days old").await;
+
+    run(node, "put written/ahead 1").await;
+    set_faults(&rig, 0, "{}");
+    wait_first(node, "", "shard_ahead", "are up to 3 days ahead of the clocks").await;
 }
 
 fn keep_processor_busy() -> Child {

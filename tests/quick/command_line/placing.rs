@@ -7,7 +7,7 @@ use quorate::types::node::Duty;
 use serde_json::{Value as Json, json};
 use tokio::process::Command;
 
-use super::fake::Cluster;
+use super::fake::{Cluster, Fault};
 use super::{ClusterWithPorts, CommandResult, run_command};
 
 /// Four nodes and three shards. Node 4 has no replica, except of the first shard if `first_on_four` is set.
@@ -75,11 +75,11 @@ async fn several_nodes_and_all_nodes_with_a_name_are_selected_and_missing_ones_c
     assert_eq!(duty(&cluster, 3), None);
 
     let words = ["node", "decommission", "twin", "gone", "n4", "--if-exists", "--no-wait"];
-    let out = "decommissioning n3\ndecommissioning n4\n";
+    let out = "decommissioning twin (ID n3)\ndecommissioning twin (ID n4)\n";
     check(&run_command(&cluster, &words).await, 0, out, &["node gone does not exist; skipped"]);
     assert_eq!([3, 4].map(|node| duty(&cluster, node)), [Some(Duty::Leave); 2]);
     let result = run_command(&cluster, &["node", "recommission", "gone", "twin", "--if-exists"]).await;
-    check(&result, 0, "n3 is back in service\nn4 is back in service\n", &[]);
+    check(&result, 0, "twin (ID n3) is back in service\ntwin (ID n4) is back in service\n", &[]);
     let result = run_command(&cluster, &["node", "decommission", "gone", "--if-exists"]).await;
     check(&result, 0, "", &["skipped"]);
 }
@@ -187,14 +187,31 @@ async fn a_node_can_be_selected_by_name() {
         &["shard", "move", "s1", "--from", "n0", "--to", "n1"],
     ] {
         let result = run_command(&cluster, words).await;
-        check(&result, 3, "", &["n1 is ambiguous: n1 (n0), n2 (n1); nothing was changed"]);
+        check(&result, 3, "", &["n1 is ambiguous: n0 (ID n1), n1 (ID n2); nothing was changed"]);
     }
     let words = ["node", "drain", "n0", "--no-wait"];
-    check(&run_command(&cluster, &words).await, 0, "draining n1\n", &[]);
+    check(&run_command(&cluster, &words).await, 0, "draining n0\n", &[]);
     let words = ["node", "drain", "--id", "n2", "--no-wait"];
-    check(&run_command(&cluster, &words).await, 0, "draining n2\n", &[]);
+    check(&run_command(&cluster, &words).await, 0, "draining n1 (ID n2)\n", &[]);
     let listed = run_command(&cluster, &["shard", "list", "--wide"]).await;
-    assert!(listed.out().contains("n1 (n0) leader"), "{}", listed.out());
+    assert!(listed.out().contains("n0 leader"), "{}", listed.out());
+
+    run_command(&cluster, &[&MOVE[..], &["--id", "--no-wait"]].concat()).await;
+    let listed = run_command(&cluster, &["operator", "list"]).await;
+    assert!(listed.out().contains("move r11 from n0 to n3 (ID n4)"), "{}", listed.out());
+    let listed = run_command(&cluster, &["operator", "list", "-o", "json"]).await;
+    assert_eq!(listed.json()["operators"][0]["action"], "move r11 from n1 to n4");
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_are_asked_again_if_none_has_answered() {
+    for words in [&["status"][..], &["shard", "list"], &["shard", "explain", "s1"], &["shard", "merge", "s1"]]
+    {
+        let cluster = four_nodes(false);
+        (1..=3).for_each(|node| cluster.fault(node, Fault::Hang));
+        let result = run_command(&cluster, words).await;
+        assert_eq!(result.code, 0, "{words:?}: {}", result.err);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -261,7 +278,7 @@ async fn waiting_continues_after_a_change_of_placements_leader_but_not_without_p
     let (result, ()) = tokio::join!(run_command(&cluster, &words), end);
     let err = [
         "it has no leader; gave up after 10000 ms",
-        "; the decommission of n2 continues; to cancel it: quorate --endpoints n1:7400,n2:7400,n3:7400 node recommission --id n2\n",
+        "; the decommission of n2 continues; to cancel it: quorate --endpoints n1:7400,n2:7400,n3:7400 node recommission n2\n",
     ];
     check(&result, 2, "", &err);
 }
@@ -551,6 +568,8 @@ async fn rules_are_set_listed_and_deleted() {
     let out = "user/: 5 replicas spread over rack, only on region=eu and disk=ssd, never on zone=c, leaders preferred on zone=a\n";
     let warning = "warning: only 0 of 3 nodes have the labels for 5 replicas of user/; ";
     check(&result, 0, out, &[warning]);
+    let result = run_command(&cluster, &["rule", "set", "", "--replicas", "5"]).await;
+    assert!(result.err.contains("needs 5 replicas, but the cluster has 3 suitable nodes"), "{}", result.err);
     let result = run_command(&cluster, &["rule", "set", ""]).await;
     check(&result, 0, "every key: 3 replicas spread over zone\n", &[]);
     assert_eq!(result.err, "");
@@ -616,7 +635,7 @@ async fn an_interrupted_wait_reports_what_continues() {
     let output = drain.wait_with_output().await.unwrap();
     let err = String::from_utf8(output.stderr).unwrap();
     let expected =
-        "error: interrupted; the drain of n1 continues; to cancel it: quorate node recommission --id n1\n";
+        "error: interrupted; the drain of n1 continues; to cancel it: quorate node recommission n1\n";
     assert_eq!(output.status.code(), Some(1), "{err}");
     assert!(err.ends_with(expected), "{err}");
     assert_eq!(duty(&served.cluster, 1), Some(Duty::Drain));

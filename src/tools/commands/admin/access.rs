@@ -10,6 +10,7 @@ use quorate_base::types::access::{AccessChange, Level};
 use quorate_base::types::overview::Arrangement;
 use quorate_client::Admin;
 
+use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 
@@ -40,8 +41,9 @@ pub(crate) async fn change(change: AccessChange, admin: &Admin, context: &Contex
         if Instant::now() >= end {
             let reason = match overview {
                 Ok(overview) => {
-                    let names: Vec<String> = overview.pending.iter().map(ToString::to_string).collect();
-                    format!("{} did not confirm it and may use the former users and roles", names.join(", "))
+                    let nodes = Nodes::ask(admin, context).await.unwrap_or_default();
+                    let names = nodes.all_shown(&overview.pending);
+                    format!("{names} did not confirm it and may use the former users and roles")
                 }
                 Err(error) => format!("it is not known whether all nodes use it: {error}"),
             };

@@ -25,7 +25,7 @@ use crate::standby::reading;
 
 pub(crate) use engines::engines_of;
 pub(crate) use groups::LEADER;
-pub(crate) use survey::{answering_addresses, survey};
+pub(crate) use survey::{answering_addresses, ask_nodes, survey};
 
 /// Time limit for the request to each node, so that a stopped node does not delay the command for long.
 pub(crate) const NODE_DEADLINE: Duration = Duration::from_secs(2);
@@ -57,7 +57,10 @@ pub async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> 
     let each = context.timeout().min(NODE_DEADLINE);
     let end = Instant::now() + Duration::from_secs(args.wait);
     loop {
-        let seen = survey(&admin, each, context).await;
+        // With `--wait`, this loop repeats the question.
+        let cluster =
+            if args.wait == 0 { ask_nodes(&admin, context).await } else { admin.cluster(each).await };
+        let seen = async { survey(cluster?, each, context).await }.await;
         if is_final(&seen) || Instant::now() + POLL_INTERVAL > end {
             let (cluster, groups) = seen?;
             let source = match leaderless(&groups) {
@@ -98,7 +101,8 @@ pub async fn explain_failure(mut failure: Failure, context: &Context) -> Failure
     let Ok(admin) = context.admin() else {
         return failure;
     };
-    let seen = survey(&admin, context.timeout().min(EXPLAIN_DEADLINE), context);
+    let each = context.timeout().min(EXPLAIN_DEADLINE);
+    let seen = async { survey(admin.cluster(each).await?, each, context).await };
     if let Ok(Ok((cluster, groups))) = tokio::time::timeout(EXPLAIN_MAX, seen).await
         && let Some(outage) = outage(&cluster, &groups)
     {
@@ -136,7 +140,7 @@ fn print_status(
         context.environment.print(format!("cluster {}{}\n\n", status.cluster, role.unwrap_or_default()))?;
     }
     context.environment.print(format!("{}\n\n", node_table(cluster)))?;
-    context.environment.print(format!("{}\n", group_table(groups)))?;
+    context.environment.print(format!("{}\n", group_table(groups, &Nodes::seen(cluster))))?;
     for status in cluster.nodes.values() {
         if let Some(days) = status
             .disk_full_in_s
@@ -190,15 +194,15 @@ fn node_table(cluster: &ClusterStatus) -> Table {
     table
 }
 
-fn group_table(groups: &Groups) -> Table {
+fn group_table(groups: &Groups, nodes: &Nodes) -> Table {
     let mut table = table(&["GROUP", "LEADER", "TERM", "NODE", "REPLICA", "ROLE", "APPLIED", "LAG", "LOG"]);
     for (group, view) in groups {
         for (node, seen) in &view.replicas {
             table.add_row([
                 group.to_string(),
-                view.leader().map_or("none".to_string(), |leader| leader.to_string()),
+                view.leader().map_or("none".to_string(), |leader| nodes.shown(leader)),
                 seen.term.to_string(),
-                node.to_string(),
+                nodes.shown(*node),
                 seen.replica.to_string(),
                 render::role(seen.replica, &seen.role).to_owned(),
                 seen.applied_index.to_string(),

@@ -51,21 +51,21 @@ async fn list(context: &Context) -> Result<(), Failure> {
         let list = json!({ "paused": overview.paused, "operators": operators });
         return context.print_json(list);
     }
+    let nodes = Nodes::listed(&overview);
     let mut table = table(&["SHARD", "GOAL", "ACTION", "NEXT", "EXPIRES", "REASON"]);
     for operator in &overview.operators {
         table.add_row([
             operator.shard.to_string(),
             Goal::title(&operator.aim).to_owned(),
-            operator.action.clone(),
-            operator.step.clone(),
+            nodes.in_text(&operator.action),
+            nodes.in_text(&operator.step),
             render::until(overview.at, operator.expires),
-            operator.reason.clone(),
+            nodes.in_text(&operator.reason),
         ]);
     }
     if overview.paused {
         context.environment.notify("placement is paused");
     }
-    Nodes::listed(&overview).notify_names(context);
     context.environment.print(format!("{table}\n"))
 }
 
@@ -107,7 +107,7 @@ async fn cancel(args: CancelArgs, context: &Context) -> Result<(), Failure> {
         }
         other => other.into(),
     })?;
-    let line = format!("canceled: {shard}: {}", operator.action);
+    let line = format!("canceled: {shard}: {}", Nodes::listed(&overview).in_text(&operator.action));
     context.print_result(operator_json(operator), &line)
 }
 

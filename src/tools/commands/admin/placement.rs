@@ -71,7 +71,7 @@ async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> {
     if context.is_json() {
         return context.print_json(status_json(&overview, events));
     }
-    Nodes::listed(&overview).notify_names(context);
+    let nodes = Nodes::listed(&overview);
     let mut lines = status_lines(&overview);
     if !events.is_empty() {
         lines.push(String::new());
@@ -79,7 +79,7 @@ async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> {
     let shown = events.iter();
     lines.extend(shown.map(|event| {
         let ago = render::ago(event.at, overview.at);
-        format!("{ago}: {}", event.text)
+        format!("{ago}: {}", nodes.in_text(&event.text))
     }));
     context.environment.print(lines.join("\n") + "\n")
 }

@@ -9,8 +9,8 @@ use quorate_api::error::Error;
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::Key;
 use quorate_base::types::access::Level;
-use quorate_base::types::node::Duty;
-use quorate_base::types::overview::{Arrangement, Overview};
+use quorate_base::types::node::{Duty, Role};
+use quorate_base::types::overview::{Arrangement, NodeOverview, Overview};
 use quorate_base::types::read_replicas::{self, ReadReplicas};
 use quorate_base::types::rule::{Label, Labels, Rule};
 use quorate_client::Admin;
@@ -255,11 +255,12 @@ async fn set_one(GivenRule { rule, read_replicas }: &GivenRule, admin: &Admin) -
 fn warnings(GivenRule { rule, read_replicas }: &GivenRule, overview: &Overview) -> Vec<String> {
     let of_read_replicas =
         read_replicas.iter().flat_map(|wanted| read_replica_warnings(rule, wanted, overview));
-    voter_warning(rule, overview).into_iter().chain(of_read_replicas).collect()
+    let of_voters = label_warning(rule, overview).or_else(|| count_warning(rule, overview));
+    of_voters.into_iter().chain(of_read_replicas).collect()
 }
 
 /// Says that the labels of the rule exclude too many nodes.
-fn voter_warning(rule: &Rule, overview: &Overview) -> Option<String> {
+fn label_warning(rule: &Rule, overview: &Overview) -> Option<String> {
     let all = node_labels(overview).count();
     let fitting = node_labels(overview).filter(|labels| rule.refusal(labels).is_none()).count();
     (fitting < all.min(rule.replicas)).then(|| {
@@ -269,6 +270,26 @@ fn voter_warning(rule: &Rule, overview: &Overview) -> Option<String> {
              nodes stay there until there are enough"
         )
     })
+}
+
+/// Says that the cluster has too few nodes for the rule.
+fn count_warning(rule: &Rule, overview: &Overview) -> Option<String> {
+    let suitable = overview.nodes.iter().filter(|node| is_suitable(node, rule)).count();
+    (suitable < rule.replicas).then(|| {
+        format!(
+            "warning: the rule for {} needs {}, but the cluster has {}; the missing replicas are added when there are enough",
+            named(&rule.prefix),
+            render::counted(rule.replicas, "replica"),
+            render::counted(suitable, "suitable node")
+        )
+    })
+}
+
+/// Whether a node can have a voter of a shard with this rule in the long run.
+pub(crate) fn is_suitable(node: &NodeOverview, rule: &Rule) -> bool {
+    let report = node.report.as_ref();
+    let is_allowed = report.is_none_or(|it| it.role != Role::Placement && rule.refusal(&it.labels).is_none());
+    is_allowed && node.duty != Duty::Leave && node.health != "dead"
 }
 
 fn read_replica_warnings(rule: &Rule, wanted: &ReadReplicas, overview: &Overview) -> Vec<String> {

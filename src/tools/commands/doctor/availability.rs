@@ -8,6 +8,7 @@ use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::doctor::finding::{Finding, Kind, rough};
 use crate::commands::doctor::observations::{Observations, Round};
+use crate::commands::doctor::repairs::Repairs;
 
 pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
     let lost = lasting(seen, |round| without_majority(&round.cluster, &round.groups));
@@ -79,28 +80,35 @@ fn silent_node(seen: &Observations, node: NodeId) -> Finding {
     if let Some(known) = seen.last().overview_of(node).filter(|known| known.report.is_some()) {
         evidence += &format!(" Its last report was {} ago.", rough(known.silent_for));
     }
+    let outlook = match Repairs::of(seen) {
+        Some(repairs) => repairs.outlook(node),
+        None => "Its replicas are not replaced while placement does not answer.".to_owned(),
+    };
     Finding {
         kind: Kind::SilentNode,
         nodes: vec![node],
         summary: format!("{} does not answer.", seen.name(node)),
         evidence,
-        next_step: format!(
-            "Start or reconnect it, and stop no other node. If it is lost, add a new node; its replicas are replaced after {}.",
-            rough(seen.policy.replace_after)
-        ),
+        next_step: format!("Start or reconnect it, and stop no other node. {outlook}"),
     }
 }
 
 fn too_few_replicas(seen: &Observations) -> Option<Finding> {
     let lacking =
         |round: &Round| round.inspections.values().map(|it| it.groups_lacking_replicas).max().unwrap_or(0);
-    let evidence = match seen.recent().iter().map(lacking).min().unwrap_or(0) {
+    let count = seen.recent().iter().map(lacking).min().unwrap_or(0);
+    let repairs = Repairs::of(seen).filter(|repairs| count > 0 || repairs.is_alone_by_accident(seen.last()));
+    if let Some(finding) = repairs.and_then(|repairs| repairs.lacking_shards()) {
+        return Some(finding);
+    }
+
+    let evidence = match count {
         0 => {
             let warnings = lasting(seen, |round| Vec::from_iter(two_voters(&round.cluster, &round.groups)));
             format!("{}.", warnings.into_iter().next()?)
         }
         count => format!(
-            "Placement counts {} with fewer working voters than the rules require.",
+            "Placement counts {} with fewer working voters than required. Its own group counts too, and needs three or five nodes.",
             counted(count, "group")
         ),
     };

@@ -4,12 +4,15 @@
 
 mod observations;
 mod finding;
+mod repairs;
 mod availability;
+mod node_ports;
 mod disks;
 mod speed;
 mod traffic;
 mod upkeep;
 mod report;
+mod probes;
 mod watch;
 #[cfg(test)]
 mod tests;
@@ -26,7 +29,8 @@ use crate::commands::doctor::observations::Observations;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Prints the worst problem first, each with its evidence and a next step. It changes nothing, needs the
-level view, and works without a majority. It ends at the latest --timeout after --duration.
+level view, and works without a majority. It ends at the latest --timeout after --duration. With the
+level operate, it also checks the timestamps of shards.
 
 Exits with 0 without findings, with 1 if there are some, and with 2 if no node answers.
 
@@ -59,8 +63,14 @@ pub async fn run(args: DoctorArgs, context: &Context) -> Result<(), Failure> {
 
 /// What is wrong, the worst first.
 fn findings(seen: &Observations) -> Vec<Finding> {
-    let rules =
-        [availability::findings, disks::findings, speed::findings, traffic::findings, upkeep::findings];
+    let rules = [
+        availability::findings,
+        node_ports::findings,
+        disks::findings,
+        speed::findings,
+        traffic::findings,
+        upkeep::findings,
+    ];
     let mut findings: Vec<Finding> = rules.iter().flat_map(|rules| rules(seen)).collect();
     findings.sort_by_key(|finding| finding.kind);
     findings

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::ReadableShard;
 use quorate_base::types::inspection::{Inspection, KeySample};
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::limits::KeyspaceUsage;
 use quorate_base::types::overview::{Explained, NodeOverview, Overview};
 use quorate_base::types::policy::Policy;
 use quorate_base::types::report::NodeReport;
-use quorate_base::types::{NodeId, ShardId};
+use quorate_base::types::{GroupId, NodeId, ShardId};
 use quorate_client::admin::ClusterStatus;
 
 use crate::commands::admin::busiest::Busiest;
@@ -24,9 +26,20 @@ pub(super) struct Round {
     pub(super) cluster: ClusterStatus,
     pub(super) groups: Groups,
     pub(super) inspections: BTreeMap<NodeId, Inspection>,
+    pub(super) failed_calls: BTreeMap<Link, Error>,
     /// `None` if placement has not answered.
     pub(super) placement: Option<Placement>,
 }
+
+/// The way from one node to the node port of another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Link {
+    pub(super) from: NodeId,
+    pub(super) to: NodeId,
+}
+
+/// The answers of the shards' leaders about their timestamps.
+pub(super) type Timestamps = BTreeMap<GroupId, Result<ReadableShard>>;
 
 /// The answers of placement.
 #[derive(Debug, Clone, Default)]
@@ -47,7 +60,8 @@ pub(super) struct Observations {
     pub(super) rounds: Vec<Round>,
     /// The limits of placement, or their defaults if it has not answered.
     pub(super) policy: Policy,
-    nodes: Nodes,
+    pub(super) timestamps: Timestamps,
+    pub(super) members: Nodes,
 }
 
 /// The first and the last inspection of a node.
@@ -104,11 +118,11 @@ impl Round {
 }
 
 impl Observations {
-    pub(super) fn new(rounds: Vec<Round>) -> Observations {
-        let nodes = Nodes::seen(&rounds.last().expect("there is at least one round").cluster);
+    pub(super) fn new(rounds: Vec<Round>, timestamps: Timestamps) -> Observations {
+        let members = Nodes::seen(&rounds.last().expect("there is at least one round").cluster);
         let placement = rounds.iter().rev().find_map(|round| round.placement.as_ref());
         let policy = placement.map(|placement| policy_of(&placement.overview)).unwrap_or_default();
-        Observations { rounds, policy, nodes }
+        Observations { rounds, policy, timestamps, members }
     }
 
     pub(super) fn last(&self) -> &Round {
@@ -130,18 +144,18 @@ impl Observations {
         cluster.nodes.keys().chain(cluster.silent.keys()).copied().collect()
     }
 
-    /// The id of a node, with its name if that is different.
+    /// The name of a node, with its id if the name is ambiguous.
     pub(super) fn name(&self, node: NodeId) -> String {
-        self.nodes.shown(node)
+        self.members.shown(node)
     }
 
     pub(super) fn names(&self, nodes: &[NodeId]) -> String {
-        nodes.iter().map(|node| self.name(*node)).collect::<Vec<_>>().join(", ")
+        self.members.all_shown(nodes)
     }
 
     /// The name alone.
     pub(super) fn given_name(&self, node: NodeId) -> Option<&str> {
-        self.nodes.name(node)
+        self.members.name(node)
     }
 
     /// The last reports of the nodes.

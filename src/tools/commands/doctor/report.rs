@@ -2,8 +2,10 @@
 
 use serde_json::{Value as Json, json};
 
+use quorate_api::error::Error;
 use quorate_base::types::NodeId;
 
+use crate::commands::admin::cluster::groups::named;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::doctor::availability::silent_nodes;
@@ -61,5 +63,17 @@ fn unseen(seen: &Observations) -> Vec<String> {
                 .to_owned(),
         );
     }
+    unseen.extend(unseen_timestamps(seen));
     unseen
+}
+
+fn unseen_timestamps(seen: &Observations) -> Option<String> {
+    if seen.timestamps.values().any(|answer| matches!(answer, Err(Error::PermissionDenied { .. }))) {
+        return Some("the timestamps of shards, because they need the level operate.".to_owned());
+    }
+
+    let failed = seen.timestamps.iter().filter(|(_, answer)| answer.is_err());
+    let shards: Vec<String> = failed.map(|(shard, _)| shard.to_string()).collect();
+    (!shards.is_empty())
+        .then(|| format!("the timestamps of {}, because no leader has answered.", named(shards)))
 }

@@ -65,7 +65,10 @@ fn slow_disks(seen: &Observations) -> Vec<Finding> {
         ),
         next_step: match seen.led_by(*node) {
             0 => "Check the disk, and what else uses it.".to_owned(),
-            1.. => format!("Move its leaders with `quorate node drain --id {node}`. Check the disk, and what else uses it."),
+            1.. => format!(
+                "Move its leaders with `quorate node drain {}`. Check the disk, and what else uses it.",
+                seen.members.arguments(&[*node])
+            ),
         },
     });
     findings.chain(of_most.clone()).collect()

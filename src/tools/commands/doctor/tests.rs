@@ -9,13 +9,14 @@ use quorate_base::types::inspection::{DiskParts, Inspection, SlowedCaller};
 use quorate_base::types::node::{Duty, Member};
 use quorate_base::types::overview::{NodeOverview, ShardOverview};
 use quorate_base::types::report::{Load, NodeReport, ShardReport};
+use quorate_base::types::rule::Rule;
 use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
 use quorate_base::types::{ClusterId, GroupId, Incarnation, KeyRange, NodeId, ReplicaId, ShardId};
 use quorate_client::admin::ClusterStatus;
 
 use crate::commands::admin::busiest::tests::sample;
 use crate::commands::admin::cluster::groups::view_groups;
-use crate::commands::doctor::observations::{Observations, Placement, Round};
+use crate::commands::doctor::observations::{Link, Observations, Placement, Round};
 use crate::commands::doctor::{findings, report};
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -29,7 +30,7 @@ fn member(id: NodeId) -> Member {
         id,
         incarnation: Incarnation([0; 16]),
         name,
-        node_address: String::new(),
+        node_address: format!("{id}:7401"),
         client_address: format!("{id}:7400"),
     }
 }
@@ -120,12 +121,13 @@ fn output(change: impl Fn(&mut Round, u64)) -> String {
             cluster: ClusterStatus { nodes, silent: BTreeMap::new(), unreachable: BTreeMap::new() },
             groups: BTreeMap::new(),
             inspections: NODES.map(inspection).into(),
+            failed_calls: BTreeMap::new(),
             placement: Some(placement()),
         };
         change(&mut round, number);
         Round { groups: view_groups(&round.cluster), ..round }
     });
-    let seen = Observations::new(rounds.collect());
+    let seen = Observations::new(rounds.collect(), BTreeMap::new());
     report::text(&findings(&seen), &seen)
 }
 
@@ -152,7 +154,14 @@ impl Round {
         self.cluster.silent.insert(node, (member(node), Error::unavailable(node, "connection refused")));
     }
 
+    fn close_node_port(&mut self, node: u64) {
+        let to = NodeId(node);
+        let links = NODES.into_iter().filter(|from| *from != to).map(|from| Link { from, to });
+        self.failed_calls.extend(links.map(|link| (link, Error::unavailable(to, "connection refused"))));
+    }
+
     fn stop(&mut self, node: u64) {
+        self.close_node_port(node);
         self.disconnect_from_command(node);
         self.inspections.remove(&NodeId(node));
         self.placed().overview.nodes[node as usize - 1].silent_for = Duration::from_secs(30);
@@ -169,6 +178,7 @@ fn peaks_elections_and_a_node_behind_a_tunnel_are_no_findings() {
             round.status(3).groups[0].applied_index = 1;
         }
         if number == 4 {
+            round.close_node_port(2);
             round.status(1).groups[0].role = "candidate".to_owned();
             round.on(1).groups_lacking_replicas = 1;
         }
@@ -185,8 +195,8 @@ fn a_slow_disk_stands_before_a_hot_key() {
         round.on(1).shards = vec![(SHARD, sample(3_000, "counter counter counter b"))];
     });
     let expected = "\
-1. The disk of n2 (beta) is slow, and so are the writes that wait for it.
-   A sync takes 180 ms there, and 2.0 ms on the other nodes. n2 (beta) leads 0 of 1 groups.
+1. The disk of beta is slow, and so are the writes that wait for it.
+   A sync takes 180 ms there, and 2.0 ms on the other nodes. beta leads 0 of 1 groups.
    Check the disk, and what else uses it.
 2. The key counter gets 75 % of the requests of shard s1.
    Its replicas have a load of 3073 operations per second; a shard is busy from 2000 on.
@@ -203,10 +213,66 @@ fn without_a_majority_the_output_says_what_is_missing() {
     });
     let expected = "\
 1. There is no majority in s1, so requests fail there.
-   No answer from n1, n2 (beta).
+   No answer from n1, beta.
    Start or reconnect the nodes. If they are lost permanently, see `quorate recover --help`.
-Not seen: everything on n1, n2 (beta).
+Not seen: everything on n1, beta.
 Not seen: the sizes of shards and keyspaces, and the settings, because placement has not answered.
+";
+    assert_eq!(found, expected);
+}
+
+#[test]
+fn a_closed_node_port_is_named_also_if_only_placement_hears_the_node() {
+    let expected = "1. n1, n3 cannot connect to the node port of beta, n2:7401.";
+    assert_eq!(output(|round, _| round.close_node_port(2)).lines().next(), Some(expected));
+
+    let behind_tunnel = output(|round, _| {
+        round.close_node_port(2);
+        round.disconnect_from_command(2);
+        round.inspections.remove(&NodeId(2));
+    });
+    assert_eq!(behind_tunnel.lines().next(), Some(expected));
+}
+
+#[test]
+fn a_repair_is_promised_only_if_it_can_happen() {
+    let outlook = |paused, duty| {
+        let found = output(|round, _| {
+            round.stop(3);
+            let overview = &mut round.placed().overview;
+            overview.paused = paused;
+            overview.nodes.push(NodeOverview {
+                member: member(NodeId(4)),
+                duty,
+                ..overview.nodes[0].clone()
+            });
+        });
+        found.lines().nth(2).unwrap().split_once("no other node. ").unwrap().1.to_owned()
+    };
+    assert_eq!(
+        outlook(false, Duty::Serve),
+        "Placement replaces its replicas 5 minutes after its last report."
+    );
+    assert_eq!(
+        outlook(true, Duty::Serve),
+        "Placement is paused, and repairs nothing until `quorate placement resume`."
+    );
+    assert_eq!(
+        outlook(false, Duty::Drain),
+        "If it is lost, add a node: no other one can take its replicas of s1."
+    );
+}
+
+#[test]
+fn too_few_replicas_are_named_with_shard_rule_and_cause() {
+    let found = output(|round, _| {
+        round.placed().overview.rules = vec![Rule { replicas: 5, ..Rule::default() }];
+        round.on(1).groups_lacking_replicas = 1;
+    });
+    let expected = "\
+1. There are too few replicas of s1.
+   s1 has 3 working voters, and the rule for every key requires 5.
+   No further node can take a replica; see `quorate shard explain s1`. Start or add nodes, or change the rule with `quorate rule set`.
 ";
     assert_eq!(found, expected);
 }
@@ -235,6 +301,7 @@ fn each_further_cause_has_its_summary() {
     let summary = |change: fn(&mut Round, u64)| output(change).lines().next().unwrap().to_owned();
     let found = [
         summary(|round, _| round.stop(3)),
+        summary(|round, _| round.placed().overview.paused = true),
         summary(|round, _| round.status(1).groups[0].role = "candidate".to_owned()),
         summary(|round, _| {
             round.status(1).groups[0].role = "candidate".to_owned();
@@ -267,8 +334,9 @@ fn each_further_cause_has_its_summary() {
     ];
     let expected = [
         "1. n3 does not answer.",
+        "1. Placement is paused.",
         "1. There is no leader in s1, so requests fail there.",
-        "1. Writes to the disk have stalled on n2 (beta), n3.",
+        "1. Writes to the disk have stalled on beta, n3.",
         "1. Replicas on n3 have stopped.",
         "1. The disk of n3 is full, so the node refuses puts.",
         "1. The disk of n3 is 87 % full, so the node gets no further replicas.",

@@ -1,11 +1,14 @@
-//! The rules for what an administrator should mend soon: clocks, certificates, versions, copies, engines and shards. Pure.
+//! The rules for what an administrator should mend soon: clocks, certificates, a pause, versions, copies, engines and shards.
+//! Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_base::types::outliers::CLOCKS_APART_MS_MAX;
 use quorate_base::types::{NodeId, engine_advice};
+use quorate_client::snapshot_time::{common_timestamp, is_ahead};
 
+use crate::commands::admin::cluster::groups::named;
 use crate::commands::common::text;
 use crate::commands::doctor::finding::{Finding, Kind, bytes, rough};
 use crate::commands::doctor::observations::Observations;
@@ -13,6 +16,8 @@ use crate::commands::doctor::observations::Observations;
 /// Two intervals of daily backups.
 const BACKUP_AGE_MAX: Duration = Duration::from_secs(2 * 86_400);
 const STANDBY_BEHIND_MAX: Duration = Duration::from_secs(60);
+/// Timestamps that are ahead advance a tenth more slowly than the clock.
+const CATCH_UP_FACTOR: u32 = 10;
 /// With fewer replicas on each node, further shards cost little.
 const REPLICAS_MIN: u32 = 128;
 /// Shards are too many at this multiple of what is needed.
@@ -21,7 +26,15 @@ const SHARDS_FACTOR: u64 = 10;
 pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
     let of_nodes =
         seen.nodes().into_iter().flat_map(|node| [wrong_clock(seen, node), certificate(seen, node)]);
-    let of_cluster = [standby(seen), backup(seen), versions(seen), large_sled(seen), shards(seen)];
+    let of_cluster = [
+        shards_ahead(seen),
+        pause(seen),
+        standby(seen),
+        backup(seen),
+        versions(seen),
+        large_sled(seen),
+        shards(seen),
+    ];
     of_nodes.chain(of_cluster).flatten().collect()
 }
 
@@ -49,6 +62,36 @@ fn wrong_clock(seen: &Observations, node: NodeId) -> Option<Finding> {
         next_step:
             "Synchronize it with NTP. Until then, the node uses the time of the others, and gets no leaders."
                 .to_owned(),
+    })
+}
+
+/// The shards that a backup would not read at the same moment as the others.
+fn shards_ahead(seen: &Observations) -> Option<Finding> {
+    let mut shards: Vec<_> = seen.timestamps.values().flatten().cloned().collect();
+    let at = common_timestamp(&shards);
+    shards.retain(|shard| is_ahead(shard, at));
+    let ahead = Duration::from_millis(shards.iter().map(|shard| shard.last.wall_ms() - at.wall_ms()).max()?);
+
+    let ids = named(shards.iter().map(|it| it.shard.id.to_string()).collect());
+    Some(Finding {
+        kind: Kind::ShardAhead,
+        nodes: Vec::new(),
+        summary: format!("The timestamps of {ids} are up to {} ahead of the clocks.", rough(ahead)),
+        evidence: "Clocks were fast, or are slow now. Backups are not complete, and writes to several shards can fail.".to_owned(),
+        next_step: format!(
+            "Check the clocks. If they are right, this ends within about {}; make a backup then.",
+            rough(ahead * CATCH_UP_FACTOR)
+        ),
+    })
+}
+
+fn pause(seen: &Observations) -> Option<Finding> {
+    seen.placement()?.overview.paused.then(|| Finding {
+        kind: Kind::PlacementPaused,
+        nodes: Vec::new(),
+        summary: "Placement is paused.".to_owned(),
+        evidence: "It replaces no replicas, moves no leaders, and splits and merges no shards.".to_owned(),
+        next_step: "Continue with `quorate placement resume`.".to_owned(),
     })
 }
 

@@ -11,12 +11,14 @@ use quorate_api::error::Error;
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::engine_advice;
 use quorate_client::Admin;
+use quorate_client::admin::ClusterStatus;
 
-use crate::commands::admin::cluster::{NODE_DEADLINE, answering_addresses, engines_of, survey};
+use crate::commands::admin::cluster::{NODE_DEADLINE, answering_addresses, ask_nodes, engines_of, survey};
 use crate::commands::admin::inspections::Inspector;
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
 use crate::commands::doctor::observations::{Observations, Placement, Round, policy_of};
+use crate::commands::doctor::probes;
 
 /// The time is divided into this many parts, with a round before and after each.
 const PARTS: u32 = 4;
@@ -28,9 +30,26 @@ pub(super) async fn watch(duration: Duration, context: &Context) -> Result<Obser
     let (admin, began) = (context.admin()?, Instant::now());
     let end = began + duration + context.timeout();
     let late = |_| Failure::unreachable("the cluster has not answered in time; raise --timeout");
-    let next_round =
-        async || until_interrupted(async { Ok(timeout_at(end, round(&admin, began, context)).await) }).await;
-    let mut rounds = vec![next_round().await?.map_err(late)??];
+    let first =
+        until_interrupted(timeout_at(end, round(&admin, began, context)).map(Ok)).await?.map_err(late)??;
+
+    let answering = answering_admin(&first.cluster, context)?;
+    let timestamps = probes::timestamps(&answering, &first.groups, context.timeout().min(NODE_DEADLINE), end);
+    let rounds = all_rounds(first.clone(), &admin, began, duration, context);
+    let both = async { Ok(tokio::join!(rounds, timestamps)) };
+    let (rounds, timestamps) = until_interrupted(both).await?;
+    Ok(Observations::new(rounds, timestamps))
+}
+
+async fn all_rounds(
+    first: Round,
+    admin: &Admin,
+    began: Instant,
+    duration: Duration,
+    context: &Context,
+) -> Vec<Round> {
+    let end = began + duration + context.timeout();
+    let mut rounds = vec![first];
     for part in 1..=PARTS {
         let due = began + duration * part / PARTS;
         // Nodes that hang make rounds long. Two rounds must still be apart.
@@ -39,28 +58,38 @@ pub(super) async fn watch(duration: Duration, context: &Context) -> Result<Obser
         if part < PARTS && due < earliest {
             continue;
         }
-        until_interrupted(sleep_until(due.max(earliest)).map(Ok)).await?;
-        rounds.extend(next_round().await?.ok().and_then(Result::ok));
+        sleep_until(due.max(earliest)).await;
+        rounds.extend(timeout_at(end, round(admin, began, context)).await.ok().and_then(Result::ok));
     }
-    Ok(Observations::new(rounds))
+    rounds
+}
+
+/// Uses only the endpoints that have answered. Others may hang.
+fn answering_admin(cluster: &ClusterStatus, context: &Context) -> Result<Admin, Failure> {
+    let id = cluster.nodes.values().next().expect("a status has at least one node").cluster;
+    let (_, admin) = context.clients_of(id, answering_addresses(cluster, context))?;
+    Ok(admin)
 }
 
 async fn round(admin: &Admin, began: Instant, context: &Context) -> Result<Round, Failure> {
     let each = context.timeout().min(NODE_DEADLINE);
-    let (cluster, groups) = survey(admin, each, context).await?;
-    let id = cluster.nodes.values().next().expect("a status has at least one node").cluster;
-    // Other endpoints may hang.
-    let (_, admin) = context.clients_of(id, answering_addresses(&cluster, context))?;
+    let (cluster, groups) = survey(ask_nodes(admin, context).await?, each, context).await?;
+    let admin = answering_admin(&cluster, context)?;
     let (inspector, at) = (Inspector::new(&admin, &cluster, each, context), began.elapsed());
     let members = cluster.nodes.keys().chain(cluster.silent.keys()).copied();
-    let (answers, placement) = tokio::join!(inspector.inspect(members, None), ask_placement(&admin, each));
+    let (answers, placement, failed_calls) = tokio::join!(
+        inspector.inspect(members, None),
+        ask_placement(&admin, each),
+        probes::failed_calls(&admin, &cluster, answering_addresses(&cluster, context), each)
+    );
+
     let mut errors =
         answers.values().filter_map(|answer| answer.as_ref().err()).chain(placement.as_ref().err());
     if let Some(denied) = errors.find(|error| matches!(error, Error::PermissionDenied { .. })) {
         return Err(denied.clone().into());
     }
     let inspections = answers.into_iter().filter_map(|(node, answer)| Some((node, answer.ok()?))).collect();
-    Ok(Round { at, cluster, groups, inspections, placement: placement.ok() })
+    Ok(Round { at, cluster, groups, inspections, failed_calls, placement: placement.ok() })
 }
 
 async fn ask_placement(admin: &Admin, each: Duration) -> Result<Placement, Error> {

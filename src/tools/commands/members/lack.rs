@@ -7,6 +7,7 @@ use quorate_base::types::rule::{Rule, rule_of};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{KeyRange, NodeId, ShardId};
 
+use crate::commands::admin::nodes::Nodes;
 use crate::commands::admin::rule;
 use crate::commands::common::render::counted;
 
@@ -43,11 +44,7 @@ impl Lack {
             return Some(Lack::Majority(shard.id));
         }
         let rule = rule_of(&overview.rules, &Rule::default(), &shard.range).clone();
-        let is_allowed = |node: &&NodeOverview| {
-            node.report.as_ref().is_none_or(|report| rule.refusal(&report.labels).is_none())
-        };
-        let suitable = staying(overview).filter(|node| !has_role(node, Role::Placement)).filter(is_allowed);
-        let remaining = suitable.filter(|node| node.health != "dead").count();
+        let remaining = overview.nodes.iter().filter(|node| rule::is_suitable(node, &rule)).count();
         (remaining < rule.replicas).then_some(Lack::Nodes { rule, remaining })
     }
 
@@ -73,6 +70,7 @@ impl Lack {
 
     /// What is missing, and what to do. `command` completes the words of a command.
     pub(crate) fn advice(&self, overview: &Overview, command: impl Fn(&str) -> String) -> String {
+        let nodes = Nodes::listed(overview);
         match self {
             Lack::Majority(shard) => format!(
                 "{shard} has no majority; start its nodes, or see `quorate recover --help` if they are lost permanently"
@@ -96,8 +94,9 @@ impl Lack {
                 }
             }
             Lack::Reports(node) => format!(
-                "{node} does not report; start it, add a node, or decommission it too: {}",
-                command(&format!("node decommission --id {node}"))
+                "{} does not report; start it, add a node, or decommission it too: {}",
+                nodes.shown(*node),
+                command(&format!("node decommission {}", nodes.arguments(&[*node])))
             ),
             Lack::PlacementNodes => {
                 "too few nodes remain for the placement group; add one with the role both or placement"

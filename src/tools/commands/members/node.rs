@@ -15,7 +15,7 @@ use quorate_base::types::overview::{NodeOverview, Overview};
 use quorate_base::types::report::NodeReport;
 use quorate_client::admin::ClusterStatus;
 
-use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, engines_of};
+use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, ask_nodes, engines_of};
 use crate::commands::admin::inspections::Inspector;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
@@ -79,7 +79,7 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     let each = context.timeout().min(NODE_DEADLINE);
     let admin = context.admin()?;
     let (cluster, overview) =
-        tokio::join!(admin.cluster(each), admin.overview(OverviewQuery::default(), Some(each)));
+        tokio::join!(ask_nodes(&admin, context), admin.overview(OverviewQuery::default(), Some(each)));
     let cluster = cluster?;
     let answering: Vec<&Member> = cluster.nodes.values().map(|status| &status.member).collect();
     let inspector = Inspector::new(&admin, &cluster, each, context);

@@ -12,7 +12,7 @@ use quorate_api::error::Error;
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::access::Level;
 use quorate_base::types::node::Duty;
-use quorate_base::types::overview::{Arrangement, NodeOverview, Overview};
+use quorate_base::types::overview::{Arrangement, Overview};
 use quorate_base::types::{NodeId, ShardId};
 use quorate_client::Admin;
 
@@ -122,60 +122,75 @@ struct Several {
 
 /// Moves all leaders off a node.
 pub async fn drain(args: DrainArgs, context: &Context) -> Result<(), Failure> {
-    let node = set_duty(&args.which, Duty::Drain, context).await?;
+    let admin = context.admin()?;
+    let members = members(&admin).await?;
+    let node = members.find(&args.which.node, args.which.by)?;
+    let name = members.shown(node);
+
+    let set = admin.arrange(Arrangement::SetDuty { node, duty: Duty::Drain }, None).await;
+    set.map_err(|error| members.in_error(error))?;
     if args.no_wait {
-        return print_recorded(node, Duty::Drain, &format!("draining {node}"), context);
+        return print_recorded(node, Duty::Drain, &format!("draining {name}"), context);
     }
-    let done = wait(node, &[node], Evacuation::Drain, context).await?;
+    let done = wait(node, &[node], &members, Evacuation::Drain, context).await?;
     if done.leads_placement {
         let transfer = context.command("shard transfer-leader placement", &[]);
         context
             .environment
-            .notify(format!("{node} still leads the placement group; to transfer it: {transfer}"));
+            .notify(format!("{name} still leads the placement group; to transfer it: {transfer}"));
     }
     let object = json!({ "node": node.0, "duty": Duty::Drain.as_str(), "leaders": 0 });
-    context.print_result(object, &format!("{node} is drained: it leads no shards"))
+    context.print_result(object, &format!("{name} is drained: it leads no shards"))
 }
 
 /// Moves all leaders and replicas off nodes.
 pub async fn decommission(args: DecommissionArgs, context: &Context) -> Result<(), Failure> {
-    let nodes = set_duties(&args.which, Duty::Leave, context).await?;
+    let members = members(&context.admin()?).await?;
+    let nodes = set_duties(&args.which, Duty::Leave, &members, context).await?;
     for &node in &nodes {
-        match args.no_wait {
-            true => print_recorded(node, Duty::Leave, &format!("decommissioning {node}"), context)?,
-            false => await_decommission(node, &nodes, context).await?,
+        if args.no_wait {
+            print_recorded(node, Duty::Leave, &format!("decommissioning {}", members.shown(node)), context)?;
+        } else {
+            await_decommission(node, &nodes, &members, context).await?;
         }
     }
     Ok(())
 }
 
-async fn await_decommission(node: NodeId, all: &[NodeId], context: &Context) -> Result<(), Failure> {
-    let done = wait(node, all, Evacuation::Decommission, context).await?;
+async fn await_decommission(
+    node: NodeId,
+    all: &[NodeId],
+    members: &Nodes,
+    context: &Context,
+) -> Result<(), Failure> {
+    let name = members.shown(node);
+    let done = wait(node, all, members, Evacuation::Decommission, context).await?;
     if !done.is_known {
         return Err(Failure::error(format!(
-            "{node} does not answer: it has no replicas of shards, but may still have one of the placement group; \
+            "{name} does not answer: it has no replicas of shards, but may still have one of the placement group; \
              repeat the command"
         )));
     }
     let duty = Duty::Leave.as_str();
     let object = json!({ "node": node.0, "duty": duty, "leaders": 0, "replicas": 0, "safe": true });
-    let line = format!("{node} is decommissioned: it is safe to stop it and delete its data");
+    let line = format!("{name} is decommissioned: it is safe to stop it and delete its data");
     context.print_result(object, &line)?;
-    advise_on_certificate(node, context);
+    advise_on_certificate(&name, context);
     Ok(())
 }
 
-fn advise_on_certificate(node: NodeId, context: &Context) {
+fn advise_on_certificate(name: &str, context: &Context) {
     if context.global.tls_dir.is_some() {
         context.environment.notify(format!(
-            "delete the certificate of {node} too: its holder can do everything in the cluster until it expires"
+            "delete the certificate of {name} too: its holder can do everything in the cluster until it expires"
         ));
     }
 }
 
 pub async fn recommission(args: RecommissionArgs, context: &Context) -> Result<(), Failure> {
-    for node in set_duties(&args.which, Duty::Serve, context).await? {
-        print_recorded(node, Duty::Serve, &format!("{node} is back in service"), context)?;
+    let members = members(&context.admin()?).await?;
+    for node in set_duties(&args.which, Duty::Serve, &members, context).await? {
+        print_recorded(node, Duty::Serve, &format!("{} is back in service", members.shown(node)), context)?;
     }
     Ok(())
 }
@@ -183,7 +198,10 @@ pub async fn recommission(args: RecommissionArgs, context: &Context) -> Result<(
 /// Removes a dead node from the cluster.
 pub async fn remove(args: RemoveArgs, context: &Context) -> Result<(), Failure> {
     let admin = context.admin()?;
-    let node = find(&args.which, &admin).await?;
+    let members = members(&admin).await?;
+    let node = members.find(&args.which.node, args.which.by)?;
+    let name = members.shown(node);
+
     let arrangement = Arrangement::RemoveNode { node };
     let removed = admin.arrange(arrangement, None).await;
     removed.map_err(|error| match error {
@@ -192,11 +210,11 @@ pub async fn remove(args: RemoveArgs, context: &Context) -> Result<(), Failure> 
             "the cluster has nodes of an earlier version, which cannot remove a node; nothing was changed; retry after \
              upgrading all nodes",
         ),
-        other => other.into(),
+        other => members.in_error(other),
     })?;
     let object = json!({ "node": node.0, "removed": true });
-    context.print_result(object, &format!("{node} was removed from the cluster"))?;
-    advise_on_certificate(node, context);
+    context.print_result(object, &format!("{name} was removed from the cluster"))?;
+    advise_on_certificate(&name, context);
     Ok(())
 }
 
@@ -205,19 +223,14 @@ fn print_recorded(node: NodeId, duty: Duty, line: &str, context: &Context) -> Re
     context.print_result(object, line)
 }
 
-/// Records the administrative state and returns the id of the node.
-async fn set_duty(which: &Which, duty: Duty, context: &Context) -> Result<NodeId, Failure> {
+/// Records the administrative state, and returns the ids of the nodes. Changes nothing unless all nodes are found.
+async fn set_duties(
+    which: &Several,
+    duty: Duty,
+    members: &Nodes,
+    context: &Context,
+) -> Result<Vec<NodeId>, Failure> {
     let admin = context.admin()?;
-    let node = find(which, &admin).await?;
-    let arrangement = Arrangement::SetDuty { node, duty };
-    admin.arrange(arrangement, None).await?;
-    Ok(node)
-}
-
-/// Like [`set_duty`]. Changes nothing unless all nodes are found.
-async fn set_duties(which: &Several, duty: Duty, context: &Context) -> Result<Vec<NodeId>, Failure> {
-    let admin = context.admin()?;
-    let members = members(&admin).await?;
     let mut nodes = Vec::new();
     for word in &which.nodes {
         match which.if_exists && members.lacks(word, which.by) {
@@ -227,30 +240,25 @@ async fn set_duties(which: &Several, duty: Duty, context: &Context) -> Result<Ve
     }
     nodes.sort();
     nodes.dedup();
-    members.notify_names(context);
+
     for (done, &node) in nodes.iter().enumerate() {
         let set = admin.arrange(Arrangement::SetDuty { node, duty }, None).await;
         set.map_err(|error| match done {
-            0 => Failure::from(error),
-            _ => Failure::from(error)
-                .with_context(format!("the duty of {} is now {duty}; {node}", listed(&nodes[..done], ", "))),
+            0 => members.in_error(error),
+            _ => members.in_error(error).with_context(format!(
+                "the duty of {} is now {duty}; {}",
+                members.all_shown(&nodes[..done]),
+                members.shown(node)
+            )),
         })?;
     }
     Ok(nodes)
-}
-
-async fn find(which: &Which, admin: &Admin) -> Result<NodeId, Failure> {
-    members(admin).await?.find(&which.node, which.by)
 }
 
 /// Placement answers requests for unknown nodes only after a delay, so nodes are looked up first.
 async fn members(admin: &Admin) -> Result<Nodes, Failure> {
     let overview = admin.overview(OverviewQuery::default(), None).await;
     Ok(Nodes::listed(&overview.map_err(access::needs(Level::Operate))?))
-}
-
-fn listed(nodes: &[NodeId], separator: &str) -> String {
-    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(separator)
 }
 
 /// The result of waiting.
@@ -264,23 +272,26 @@ struct Done {
 async fn wait(
     node: NodeId,
     all: &[NodeId],
+    members: &Nodes,
     evacuation: Evacuation,
     context: &Context,
 ) -> Result<Done, Failure> {
     let admin = context.admin()?;
-    // The id is unambiguous, even if it is also the name of another node.
-    let cancel = context.command(&format!("node recommission --id {}", listed(all, " ")), &[]);
+    let cancel = context.command(&format!("node recommission {}", members.arguments(all)), &[]);
     let in_force =
-        format!("the {} of {} continues; to cancel it: {cancel}", evacuation.name(), listed(all, ", "));
+        format!("the {} of {} continues; to cancel it: {cancel}", evacuation.name(), members.all_shown(all));
     let mut waiting = Waiting::start(context, in_force)?;
     let mut countdown = Countdown::start(&context.environment);
-    let ended = wait_with(node, evacuation, &admin, &mut waiting, &mut countdown, context).await;
+    let ended =
+        wait_with(node, &members.shown(node), evacuation, &admin, &mut waiting, &mut countdown, context)
+            .await;
     countdown.clear();
     ended
 }
 
 async fn wait_with(
     id: NodeId,
+    name: &str,
     evacuation: Evacuation,
     admin: &Admin,
     waiting: &mut Waiting<'_>,
@@ -295,10 +306,10 @@ async fn wait_with(
         let overview = waiting.poll().await?;
         let mut nodes = overview.nodes.iter();
         let Some(node) = nodes.find(|node| node.member.id == id) else {
-            return removed(id, evacuation);
+            return removed(name, evacuation);
         };
         if node.duty != evacuation.duty() {
-            return Err(canceled(node, evacuation));
+            return Err(canceled(name, node.duty, evacuation));
         }
         let mut remaining = evacuation::reported_by_placement(node);
         if evacuation.is_done(remaining)
@@ -346,18 +357,18 @@ fn activity(overview: &Overview, node: NodeId) -> Option<String> {
 }
 
 /// Placement removes a node only when it has no replicas.
-fn removed(node: NodeId, evacuation: Evacuation) -> Result<Done, Failure> {
+fn removed(name: &str, evacuation: Evacuation) -> Result<Done, Failure> {
     match evacuation {
         Evacuation::Decommission => Ok(Done { leads_placement: false, is_known: true }),
         Evacuation::Drain => {
-            Err(Failure::not_found(format!("{node} was removed from the cluster during the drain")))
+            Err(Failure::not_found(format!("{name} was removed from the cluster during the drain")))
         }
     }
 }
 
-fn canceled(node: &NodeOverview, evacuation: Evacuation) -> Failure {
-    let (id, duty, name) = (node.member.id, node.duty, evacuation.name());
-    Failure::error(format!("the {name} of {id} was canceled by another command; its duty is now {duty}"))
+fn canceled(name: &str, duty: Duty, evacuation: Evacuation) -> Failure {
+    let what = evacuation.name();
+    Failure::error(format!("the {what} of {name} was canceled by another command; its duty is now {duty}"))
 }
 
 /// Explains why there is no progress, for one of the remaining shards. An error is only shown: waiting
@@ -377,6 +388,7 @@ async fn reason(node: NodeId, evacuation: Evacuation, admin: &Admin, context: &C
         return "placement has not received all reports yet".to_owned();
     };
     let held = explain::held_back(admin, shard, each).await.unwrap_or_else(|failure| failure.to_string());
+    let held = Nodes::listed(&overview).in_text(&held);
     let group = shard.group();
     match lack(node, evacuation, shard, &overview) {
         Some(lack) => {

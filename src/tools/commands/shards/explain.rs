@@ -17,7 +17,7 @@ use quorate_client::Admin;
 use quorate_client::admin::ClusterStatus;
 
 use crate::commands::admin::busiest::{Busiest, listed};
-use crate::commands::admin::cluster::NODE_DEADLINE;
+use crate::commands::admin::cluster::{NODE_DEADLINE, ask_nodes};
 use crate::commands::admin::inspections::Inspector;
 use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
@@ -50,7 +50,7 @@ pub struct ExplainArgs {
 pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
     args.target.check()?;
     let admin = context.admin()?;
-    let cluster = admin.cluster(context.timeout().min(NODE_DEADLINE)).await?;
+    let cluster = ask_nodes(&admin, context).await?;
     let shard = args.target.find(&cluster)?;
     let explained = admin.explain(shard, None).await?;
     let read_replicas = read_replicas(&explained, &admin).await?;
@@ -138,7 +138,7 @@ fn shown(explained: &Explained, read_replicas: &[ReadReplicas], busiest: &Busies
     lines.push(replica_table(explained, nodes).to_string());
     lines.push(String::new());
     let findings = explained.findings.iter();
-    lines.extend(findings.map(line));
+    lines.extend(findings.map(|found| nodes.in_text(&line(found))));
     lines.join("\n") + "\n"
 }
 

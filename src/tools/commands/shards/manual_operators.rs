@@ -10,6 +10,7 @@ use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{ShardId, Timestamp};
 use quorate_client::Admin;
 
+use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::LINE_INTERVAL;
@@ -30,15 +31,13 @@ pub(crate) async fn submit(
     let Err(error) = admin.arrange(arrangement, None).await else {
         return Ok(());
     };
-    let seen = admin.overview(OverviewQuery::default(), None).await;
-    let is_there = seen.is_ok_and(|overview| {
-        let operator = manual_operator(&overview, shard);
-        operator.is_some_and(&is_requested)
-    });
-    match is_there {
-        true => Ok(()),
-        false => Err(error.into()),
+    let Ok(overview) = admin.overview(OverviewQuery::default(), None).await else {
+        return Err(error.into());
+    };
+    if manual_operator(&overview, shard).is_some_and(is_requested) {
+        return Ok(());
     }
+    Err(Nodes::listed(&overview).in_error(error))
 }
 
 /// Whether placement knows a shard as its nodes do. It learns of a split only with their next reports, and until then
@@ -72,10 +71,7 @@ pub(crate) async fn wait(shard: ShardId, what: &str, context: &Context) -> Resul
         let Some(operator) = manual_operator(&overview, shard) else {
             return Ok(overview);
         };
-        let step = match overview.paused {
-            true => &resume,
-            false => &operator.step,
-        };
+        let step = if overview.paused { &resume } else { &Nodes::listed(&overview).in_text(&operator.step) };
         if *step != last_step {
             context.environment.notify(format!("{shard}: {step}"));
             last_step.clone_from(step);
@@ -91,10 +87,11 @@ pub(crate) async fn wait(shard: ShardId, what: &str, context: &Context) -> Resul
 
 /// The current step of an operator, and why it can take long.
 pub(crate) fn activity(operator: &OperatorOverview, overview: &Overview) -> String {
-    let step = format!("{}: {}", operator.shard.group(), operator.step);
+    let nodes = Nodes::listed(overview);
+    let step = format!("{}: {}", operator.shard.group(), nodes.in_text(&operator.step));
     let is_needed = |node: &&NodeOverview| operator.to_node == Some(node.member.id);
     if let Some(node) = overview.nodes.iter().find(is_needed).filter(|node| node.health != "up") {
-        return format!("{step} ({} is {})", node.member.id, node.health);
+        return format!("{step} ({} is {})", nodes.shown(node.member.id), node.health);
     }
     match (operator.right_shard, operator.bytes) {
         (Some(_), _) => format!(
@@ -117,7 +114,7 @@ pub(crate) fn failure_with_events(
     let last = named.len().saturating_sub(EVENTS_SHOWN);
     for event in &named[last..] {
         message.push_str("\n  ");
-        message.push_str(event);
+        message.push_str(&Nodes::listed(ended).in_text(event));
     }
     Failure::error(message)
 }

@@ -16,7 +16,8 @@ use quorate_client::Admin;
 use quorate_client::admin::ShardView;
 
 use crate::commands::admin::access;
-use crate::commands::admin::cluster::NODE_DEADLINE;
+use crate::commands::admin::cluster::ask_nodes;
+use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_BAD_INPUT, Failure};
 use crate::commands::common::waiting::POLL_INTERVAL;
@@ -65,7 +66,7 @@ struct Pair {
 pub async fn run(args: MergeArgs, context: &Context) -> Result<(), Failure> {
     args.target.check()?;
     let admin = context.admin()?;
-    let cluster = admin.cluster(each(context)).await?;
+    let cluster = ask_nodes(&admin, context).await?;
     let pair = pair(&cluster.shards(), args.target.find(&cluster)?)?;
     let (left, right) = (pair.left, pair.right.id);
     let started = Instant::now();
@@ -95,14 +96,14 @@ async fn request(
     loop {
         let overview = admin.overview(OverviewQuery { shards: true }, None).await;
         let overview = overview.map_err(access::needs(Level::Operate))?;
-        let shards = admin.shards(each(context)).await?;
+        let shards = ask_nodes(admin, context).await?.shards();
         if is_one(&shards, pair) {
             return Ok(None);
         }
         check_neighbors(&shards, pair)?;
         if let Some(change) = other_change(pair, &shards, &overview).filter(|_| started.elapsed() < limit) {
             if change != shown && !context.is_json() {
-                context.environment.notify(format!("waiting: {change}"));
+                context.environment.notify(format!("waiting: {}", Nodes::listed(&overview).in_text(&change)));
             }
             (refusal, shown) = (None, change);
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -198,7 +199,7 @@ async fn check(
 ) -> Result<(), Failure> {
     for attempt in 0..CHECKS_MAX {
         tokio::time::sleep(POLL_INTERVAL * attempt.min(1)).await;
-        if is_one(&admin.shards(each(context)).await?, pair) {
+        if is_one(&ask_nodes(admin, context).await?.shards(), pair) {
             return Ok(());
         }
     }
@@ -215,11 +216,6 @@ fn is_one(shards: &[ShardView], pair: &Pair) -> bool {
     let mut shards = shards.iter().map(|view| &view.shard);
     let left = shards.find(|shard| shard.id == pair.left);
     left.is_some_and(|left| left.range.contains(&pair.right.range.start))
-}
-
-/// Time limit for the request to each node.
-fn each(context: &Context) -> Duration {
-    context.timeout().min(NODE_DEADLINE)
 }
 
 #[cfg(test)]

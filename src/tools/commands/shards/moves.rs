@@ -12,7 +12,7 @@ use quorate_client::Admin;
 use quorate_client::admin::ShardView;
 
 use crate::commands::admin::access;
-use crate::commands::admin::cluster::NODE_DEADLINE;
+use crate::commands::admin::cluster::ask_nodes;
 use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
@@ -93,7 +93,7 @@ pub async fn run(args: MoveArgs, context: &Context) -> Result<(), Failure> {
 /// The state of placement when it knows the shard as the nodes do, or at the time limit.
 async fn wait_until_reported(shard: ShardId, admin: &Admin, context: &Context) -> Result<Overview, Failure> {
     let until = Instant::now() + context.timeout();
-    let shards = admin.shards(context.timeout().min(NODE_DEADLINE)).await?;
+    let shards = ask_nodes(admin, context).await?.shards();
     let seen = shards.iter().map(|view| &view.shard).find(|seen| seen.id == shard);
     loop {
         let overview = admin.overview(OverviewQuery { shards: true }, None).await;
@@ -113,11 +113,10 @@ async fn check(
     admin: &Admin,
     context: &Context,
 ) -> Result<(), Failure> {
-    let each = context.timeout().min(NODE_DEADLINE);
     let mut seen = String::new();
     for attempt in 0..CHECKS_MAX {
         tokio::time::sleep(POLL_INTERVAL * attempt.min(1)).await;
-        let shards = admin.shards(each).await?;
+        let shards = ask_nodes(admin, context).await?.shards();
         match locate(&shards, wanted) {
             Location::There => return Ok(()),
             Location::Elsewhere(nodes) => seen = nodes,
@@ -125,7 +124,7 @@ async fn check(
     }
     let Move { shard, from, to } = wanted;
     let message = format!("no replica of {shard} was moved from {from} to {to}: {seen}");
-    Err(manual_operators::failure_with_events(message, shard, since, ended))
+    Err(manual_operators::failure_with_events(Nodes::listed(ended).in_text(&message), shard, since, ended))
 }
 
 /// Where the replicas of the shard are.

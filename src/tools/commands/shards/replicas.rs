@@ -8,9 +8,9 @@ use serde_json::json;
 use quorate_api::error::Error;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{NodeId, ReplicaId, ShardId};
-use quorate_client::Admin;
+use quorate_client::admin::ClusterStatus;
 
-use crate::commands::admin::cluster::NODE_DEADLINE;
+use crate::commands::admin::cluster::ask_nodes;
 use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
@@ -43,11 +43,13 @@ pub async fn add(args: AddReplicaArgs, context: &Context) -> Result<(), Failure>
     let admin = context.admin()?;
     let nodes = Nodes::ask(&admin, context).await?;
     let node = nodes.find(&args.node, args.by)?;
+    let name = nodes.shown(node);
     let deadline = Some(deadline(context));
     let progress =
-        || format!("waiting for the copy of {shard} on {node}; the shard's leader logs how much it has sent");
-    let changed = with_progress(admin.add_replica(shard, node, deadline), progress, context).await?;
-    print(&changed, &format!("added a replica of {shard} on {}", nodes.shown(node)), context)
+        || format!("waiting for the copy of {shard} on {name}; the shard's leader logs how much it has sent");
+    let changed = with_progress(admin.add_replica(shard, node, deadline), progress, context).await;
+    let changed = changed.map_err(|error| nodes.in_error(error))?;
+    print(&changed, &format!("added a replica of {shard} on {name}"), context)
 }
 
 #[derive(Debug, Args)]
@@ -82,17 +84,18 @@ struct Which {
 pub async fn remove(args: RemoveReplicaArgs, context: &Context) -> Result<(), Failure> {
     let RemoveReplicaArgs { shard, which, by } = args;
     let admin = context.admin()?;
+    let cluster = ask_nodes(&admin, context).await?;
     let replica = match (which.replica, which.node) {
-        (Some(replica), _) => with_number(&admin, shard, replica).await,
+        (Some(replica), _) => with_number(&cluster, shard, replica),
         (None, Some(node)) => {
-            let nodes = Nodes::ask(&admin, context).await?;
-            replica_on(&admin, shard, nodes.find(&node, by)?).await?
+            replica_on(&cluster, shard, Nodes::ask(&admin, context).await?.find(&node, by)?)?
         }
         (None, None) => return Err(Error::invalid("replica", "--node or --replica is required").into()),
     };
     let deadline = Some(deadline(context));
     let progress = || format!("waiting for {shard} to remove {replica}");
-    let changed = with_progress(admin.remove_replica(shard, replica, deadline), progress, context).await?;
+    let changed = with_progress(admin.remove_replica(shard, replica, deadline), progress, context).await;
+    let changed = changed.map_err(|error| Nodes::seen(&cluster).in_error(error))?;
     print(&changed, &format!("removed replica {replica} of {shard}"), context)
 }
 
@@ -101,21 +104,21 @@ fn deadline(context: &Context) -> Duration {
 }
 
 /// People read only the number of a read replica, which is a part of its id.
-async fn with_number(admin: &Admin, shard: ShardId, given: ReplicaId) -> ReplicaId {
-    let shards = admin.shards(NODE_DEADLINE).await.unwrap_or_default();
+fn with_number(cluster: &ClusterStatus, shard: ShardId, given: ReplicaId) -> ReplicaId {
+    let shards = cluster.shards();
     let mut read_replicas =
         shards.iter().filter(|view| view.shard.id == shard).flat_map(|view| view.shard.read_replicas());
     read_replicas.find(|replica| replica.id.number() == given.0).map_or(given, |replica| replica.id)
 }
 
 /// Finds the replica of a shard on a node in the newest reported membership.
-async fn replica_on(admin: &Admin, shard: ShardId, node: NodeId) -> Result<ReplicaId, Failure> {
-    let cluster = admin.cluster(NODE_DEADLINE).await?;
+fn replica_on(cluster: &ClusterStatus, shard: ShardId, node: NodeId) -> Result<ReplicaId, Failure> {
     let groups = cluster.nodes.values().flat_map(|status| &status.groups);
     let known = groups.filter_map(|group| group.shard.as_ref());
     let latest = known.filter(|known| known.id == shard).max_by_key(|known| known.epoch.conf);
     let found = latest.and_then(|shard| shard.replica_on(node));
-    let missing = || Error::NotFound { what: format!("a replica of {shard} on {node}") };
+    let missing =
+        || Error::NotFound { what: format!("a replica of {shard} on {}", Nodes::seen(cluster).shown(node)) };
     Ok(found.ok_or_else(missing)?.id)
 }
 

@@ -21,7 +21,7 @@ use quorate_client::admin::{ClusterStatus, ShardView};
 use quorate_client::kv::ScanOptions;
 use quorate_client::shards::Shards;
 
-use crate::commands::admin::cluster::NODE_DEADLINE;
+use crate::commands::admin::cluster::{NODE_DEADLINE, ask_nodes};
 use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
@@ -150,7 +150,7 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
         None => Bytes::new(),
     };
     let wanted = KeyRange::of_prefix(&prefix);
-    let cluster = context.admin()?.cluster(each(context)).await?;
+    let cluster = ask_nodes(&context.admin()?, context).await?;
     let mut shards = cluster.shards();
     shards.retain(|view| view.shard.range.overlaps(&wanted));
     for (member, error) in cluster.silent.values() {
@@ -196,9 +196,6 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
         cells.extend(size_cells(report(view)).into_iter().filter(|_| has_size));
         table.add_row(cells);
     }
-    if !args.wide {
-        nodes.notify_names(context);
-    }
     context.environment.print(format!("{table}\n"))
 }
 
@@ -207,10 +204,10 @@ fn row(view: &ShardView, nodes: &Nodes, is_wide: bool) -> Vec<String> {
     let (start, end) = bounds(&shard.range);
     let shown = |key: String| if is_wide { key } else { shortened(&key, KEY_CHARS_MAX) };
     let replicas = view.replicas.iter().filter(|seen| !seen.replica.id.is_read_replica());
-    let replicas = replicas.map(|seen| match (&seen.role, seen.replica.node) {
+    let replicas = replicas.map(|seen| match (&seen.role, nodes.shown(seen.replica.node)) {
         (None, node) => format!("{node} silent"),
-        (Some(role), node) if is_wide => format!("{} {role}", nodes.shown(node)),
-        (Some(_), node) => node.to_string(),
+        (Some(role), node) if is_wide => format!("{node} {role}"),
+        (Some(_), node) => node,
     });
     vec![
         shard.id.to_string(),
@@ -318,7 +315,7 @@ async fn split(args: SplitArgs, context: &Context) -> Result<(), Failure> {
         let reason = "SHARD works only with a single --at: after a split, the right half is another shard";
         return Err(Failure::bad_input(reason));
     }
-    let mut splitter = Splitter { admin: context.admin()?, each: each(context), shards: Shards::default() };
+    let mut splitter = Splitter { admin: context.admin()?, context, shards: Shards::default() };
     splitter.load_shards().await?;
     let mut steps = Steps::start(&context.environment, "split", split_keys.len() as u64);
     let mut done = Vec::new();
@@ -370,22 +367,16 @@ fn print_splits(
 }
 
 /// Splits shards, and caches the current shards.
-struct Splitter {
+struct Splitter<'a> {
     admin: Admin,
-    each: Duration,
+    context: &'a Context,
     shards: Shards,
 }
 
-impl Splitter {
+impl Splitter<'_> {
     /// Updates the cached shards.
     async fn load_shards(&mut self) -> Result<(), Failure> {
-        let mut views = self.admin.shards(self.each).await;
-        if views.is_err() {
-            // Each node was asked only once. A status waits for a busy node as long as `--timeout` allows.
-            self.admin.status(None).await?;
-            views = self.admin.shards(self.each).await;
-        }
-        for view in views? {
+        for view in ask_nodes(&self.admin, self.context).await?.shards() {
             self.shards.learn(view.shard);
         }
         Ok(())
@@ -506,10 +497,10 @@ async fn transfer_leader(args: TransferLeaderArgs, context: &Context) -> Result<
         Some(word) => Some(Nodes::ask(&admin, context).await?.find(&word, by)?),
         None => None,
     };
-    let cluster = admin.cluster(each(context)).await?;
+    let cluster = ask_nodes(&admin, context).await?;
     let (before, nodes) = (cluster.leader_of(group), Nodes::seen(&cluster));
     if to.is_none() || to != before {
-        admin.transfer_leader(group, to, None).await?;
+        admin.transfer_leader(group, to, None).await.map_err(|error| nodes.in_error(error))?;
     }
     let leader = wait_for_leader(&admin, group, (before, to), context).await?;
     let object = json!({
@@ -531,7 +522,8 @@ async fn wait_for_leader(
 ) -> Result<NodeId, Failure> {
     let end = Instant::now() + context.timeout().min(ELECTED_MAX);
     loop {
-        let leader = admin.cluster(each(context)).await?.leader_of(group);
+        let cluster = ask_nodes(admin, context).await?;
+        let leader = cluster.leader_of(group);
         let is_done = match to {
             Some(_) => leader == to,
             None => leader != before,
@@ -540,6 +532,7 @@ async fn wait_for_leader(
             Some(leader) if is_done => return Ok(leader),
             _ if Instant::now() < end => tokio::time::sleep(LEADER_PAUSE).await,
             Some(leader) => {
+                let leader = Nodes::seen(&cluster).shown(leader);
                 return Err(Failure::error(format!(
                     "the leadership of {group} was not transferred: {leader} leads it; retry"
                 )));

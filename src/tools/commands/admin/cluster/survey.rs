@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use tokio::time::Instant;
 
-use quorate_api::error::Error;
+use quorate_api::error::{Advice, Error};
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::overview::Overview;
 use quorate_base::types::{GroupId, Key};
@@ -15,6 +16,7 @@ use quorate_client::admin::ClusterStatus;
 use quorate_client::kv::ReadOptions;
 use quorate_client::{Admin, Kv, Sender};
 
+use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::cluster::groups::{
     GroupView, Groups, Leadership, may_be_incomplete, view_groups,
 };
@@ -23,14 +25,34 @@ use crate::commands::common::failure::Failure;
 
 /// Reads in progress. Each read of a shard without a majority takes its whole time limit.
 const READS_MAX: usize = 256;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The status of all nodes. If none answers at once, waits for the first one as long as `--timeout` allows.
+pub(crate) async fn ask_nodes(admin: &Admin, context: &Context) -> Result<ClusterStatus, Error> {
+    let end = Instant::now() + context.timeout();
+    let mut each = context.timeout().min(NODE_DEADLINE);
+    loop {
+        let error = match admin.cluster(each).await {
+            Err(error) if !matches!(error.advice(), Advice::Fix | Advice::Stop) => error,
+            answer => return answer,
+        };
+
+        let left = end.saturating_duration_since(Instant::now() + RETRY_PAUSE);
+        if left < RETRY_PAUSE {
+            return Err(error);
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+        // Busy nodes may need longer than the first limit.
+        each = left.min(2 * NODE_DEADLINE);
+    }
+}
 
 /// The nodes and their groups. Each request has the time limit `each`.
 pub(crate) async fn survey(
-    admin: &Admin,
+    cluster: ClusterStatus,
     each: Duration,
     context: &Context,
 ) -> Result<(ClusterStatus, Groups), Failure> {
-    let cluster = admin.cluster(each).await?;
     let mut groups = view_groups(&cluster);
     let is_incomplete = may_be_incomplete(&cluster, &groups);
     if is_incomplete || groups.values().any(is_in_doubt) {
