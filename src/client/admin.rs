@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use quorate_api::error::{Error, Result};
+use quorate_api::error::{Advice, Error, Result};
 use quorate_api::wire::request::{
     AddReplica, AdminRequest, ChangesPage, GroupStatus, HoldHistory, KeyRequest, NodeStatus, OverviewQuery,
     RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName, SplitShard, StatusQuery, TransferLeader,
@@ -197,6 +197,18 @@ impl Admin {
         Ok(cluster)
     }
 
+    /// Like [`Admin::cluster`]. If no node responds, waits for one within the time limit of the client, and then asks all
+    /// nodes again. Cancel-safe.
+    pub async fn cluster_with_retries(&self, each: Duration) -> Result<ClusterStatus> {
+        match self.cluster(each).await {
+            Err(error) if !matches!(error.advice(), Advice::Fix | Advice::Stop) => {
+                self.status(None).await?;
+                self.cluster(each).await
+            }
+            answer => answer,
+        }
+    }
+
     /// Transfers the leadership of a group to the node `to`, or to a node that the leader selects. It can be
     /// repeated safely, so attempts without a response are repeated. Cancel-safe.
     pub async fn transfer_leader(
@@ -307,7 +319,19 @@ impl Admin {
         at_least: Timestamp,
         deadline: Option<Duration>,
     ) -> Result<ReadableShard> {
-        let raise = KeyRequest::raise_timestamp(RaiseTimestamp { key, at_least });
+        let raise = KeyRequest::raise_timestamp(RaiseTimestamp { key, at_least, skip_undecided: false });
+        Ok(*self.sender.send(raise, deadline).await?)
+    }
+
+    /// Like [`Admin::raise_timestamp`], but does not wait for undecided writes to several shards. The last timestamp can
+    /// therefore be below their versions. Cancel-safe.
+    pub async fn reach_timestamp(
+        &self,
+        key: Key,
+        at_least: Timestamp,
+        deadline: Option<Duration>,
+    ) -> Result<ReadableShard> {
+        let raise = KeyRequest::raise_timestamp(RaiseTimestamp { key, at_least, skip_undecided: true });
         Ok(*self.sender.send(raise, deadline).await?)
     }
 

@@ -116,6 +116,11 @@ impl Snapshots {
         Ok(Survey { at, shards, ahead, silent, history_ms })
     }
 
+    /// The timestamps of the first shard of a range. Does not wait for its undecided writes. Cancel-safe.
+    pub async fn first_shard(&self, range: &KeyRange) -> Result<ReadableShard> {
+        self.admin.reach_timestamp(first_key(range), Timestamp::ZERO, None).await
+    }
+
     /// Calls [`Admin::hold_history`] for all shards of a range. Cancel-safe.
     ///
     /// # Errors
@@ -128,7 +133,8 @@ impl Snapshots {
 
     /// The ranges of the shards. Only a hint, so that most shards are asked at once.
     async fn known(&self) -> Result<Vec<KeyRange>> {
-        Ok(self.admin.shards(STATUS_WAIT).await?.into_iter().map(|known| known.shard.range).collect())
+        let cluster = self.admin.cluster_with_retries(STATUS_WAIT).await?;
+        Ok(cluster.shards().into_iter().map(|known| known.shard.range).collect())
     }
 
     /// Reads a range forwards at one timestamp, page by page. After an error the stream ends.
@@ -141,7 +147,7 @@ impl Snapshots {
                 return Ok(None);
             };
             let key = scan.range.start.clone();
-            let shard = snapshots.admin.raise_timestamp(key, at, Some(RAISE_WAIT)).await?.shard.range;
+            let shard = snapshots.admin.reach_timestamp(key, at, Some(RAISE_WAIT)).await?.shard.range;
             let part = ScanOptions { range: scan.range.intersect(&shard), ..scan.clone() };
             let rest = KeyRange { start: shard.end.clone().unwrap_or_default(), end: scan.range.end.clone() };
             let left = shard.end.is_some() && !rest.is_empty();

@@ -12,7 +12,7 @@ use quorate_api::etcd::names;
 use quorate_api::standby_record::is_write_of_run;
 use quorate_api::wire::request::{
     Channel, Confirmation, CreateReplica, Creation, GroupStatus, JoinRequest, JoinResponse, MembershipStatus,
-    NodeStatus, ReadableShard, ReplicaName, SplitShard, StatusQuery,
+    NodeStatus, RaiseTimestamp, ReadableShard, ReplicaName, SplitShard, StatusQuery,
 };
 use quorate_base::env::tasks::offload;
 use quorate_base::types::node::{DiskSpace, Identity, JoiningNode, Member};
@@ -295,14 +295,14 @@ impl Host {
         Ok(())
     }
 
-    /// The timestamps of a shard that this node leads. Raises the last one to `at_least`.
-    pub async fn raise_timestamp(&self, replica: &Replica, at_least: Timestamp) -> Result<ReadableShard> {
-        let readable = replica.readable().await?;
-        if readable.last >= at_least {
+    /// The timestamps of a shard that this node leads. Raises the last one if the request asks for that.
+    pub async fn raise_timestamp(&self, replica: &Replica, raise: &RaiseTimestamp) -> Result<ReadableShard> {
+        let readable = replica.readable(raise.skip_undecided).await?;
+        if readable.last >= raise.at_least {
             return Ok(readable);
         }
         self.check_space_of(replica, DiskSpace::Low)?;
-        replica.raise_to(at_least).await
+        replica.raise_to(raise.at_least, raise.skip_undecided).await
     }
 
     /// Keeps the history of a shard that this node leads.

@@ -115,7 +115,11 @@ fn hold_history() -> KeyRequest {
 }
 
 fn raise_timestamp() -> KeyRequest {
-    KeyRequest::RaiseTimestamp(RaiseTimestamp { key: "k".into(), at_least: Timestamp(1) })
+    KeyRequest::RaiseTimestamp(RaiseTimestamp {
+        key: "k".into(),
+        at_least: Timestamp(1),
+        skip_undecided: false,
+    })
 }
 
 fn get(key: &'static str) -> KeyRequest {

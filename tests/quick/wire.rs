@@ -863,7 +863,11 @@ fn one_of_each_request() -> Vec<Request> {
         Request::Admin(AdminRequest::Inspect(inspection::query())),
         Request::Admin(AdminRequest::TransferLeader(TransferLeader { group: shard, to: Some(NodeId(3)) })),
         Request::Admin(AdminRequest::SplitShard(SplitShard { shard: ShardId(5), at: key() })),
-        Request::Keys(KeyRequest::RaiseTimestamp(RaiseTimestamp { key: key(), at_least: Timestamp(9) })),
+        Request::Keys(KeyRequest::RaiseTimestamp(RaiseTimestamp {
+            key: key(),
+            at_least: Timestamp(9),
+            skip_undecided: true,
+        })),
         Request::Keys(KeyRequest::HoldHistory(HoldHistory { key: key(), from: Timestamp(9) })),
         Request::Keys(KeyRequest::KeyHistory(KeyHistory {
             key: "k".into(),

@@ -2125,6 +2125,10 @@ pub struct RaiseTimestampRequest {
     /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
     #[prost(bytes = "bytes", tag = "3")]
     pub cluster_id: ::prost::bytes::Bytes,
+    /// Do not wait for undecided writes to several shards. last_timestamp can then be below their versions, even if
+    /// they were acknowledged. Reads still wait for such writes to their own keys. Default: wait, as 0.6.0 always does.
+    #[prost(bool, tag = "4")]
+    pub skip_undecided: bool,
 }
 /// The response to RaiseTimestampRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -1,5 +1,9 @@
 //! Answers a request for the versions of one key. It uses only requests that nodes of 0.5.0 answer too.
 
+use std::time::Duration;
+
+use tokio::time::sleep;
+
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{Get, KeyRequest, RaiseTimestamp, ReadChanges};
 use quorate_base::types::keyspace::in_etcd_keyspace;
@@ -14,6 +18,8 @@ use crate::keys::key_requests::ask_keys;
 
 /// The oldest readable timestamp rises with each write. A page ends this far above it.
 const FLOOR_MARGIN_MS: u64 = 10_000;
+/// The pause before a page is read again, after the shard has dropped a part of its history.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// One page for a stored key, if the caller may read that key.
 pub(crate) async fn serve(host: &Host, wanted: KeyHistory, context: Context<'_>) -> Result<HistoryPage> {
@@ -26,7 +32,7 @@ pub(crate) async fn serve(host: &Host, wanted: KeyHistory, context: Context<'_>)
     loop {
         match read(host, &wanted, context).await {
             // The floor jumps at a merge, at the end of a hold, and at the first write after a pause.
-            Err(error) if error.is_history_lost() && !context.left().is_zero() => {}
+            Err(error) if error.is_history_lost() && context.left() > RETRY_PAUSE => sleep(RETRY_PAUSE).await,
             page => return page,
         }
     }
@@ -38,7 +44,13 @@ pub(crate) fn of_etcd_clients() -> Error {
 
 async fn read(host: &Host, wanted: &KeyHistory, context: Context<'_>) -> Result<HistoryPage> {
     let KeyHistory { key, below, limit } = wanted.clone();
-    let raise = RaiseTimestamp { key: key.clone(), at_least: Timestamp::ZERO };
+    if below.is_none() {
+        // Waits for an undecided write of this key, which may be acknowledged already. Other keys must not delay the page.
+        let latest = Get { key: key.clone(), read: ReadKind::Linearizable };
+        ask_keys(host, KeyRequest::get(latest), context).await?;
+    }
+
+    let raise = RaiseTimestamp { key: key.clone(), at_least: Timestamp::ZERO, skip_undecided: true };
     let shard = ask_keys(host, KeyRequest::raise_timestamp(raise), context).await?;
     let floor = Timestamp::from_wall(shard.oldest.wall_ms() + FLOOR_MARGIN_MS).min(shard.last);
     if let Some(below) = below.filter(|below| *below <= floor) {

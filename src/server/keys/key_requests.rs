@@ -272,7 +272,7 @@ async fn answer_here(
             watch_shard::watch(host, replica, wanted, until).boxed().await.map(KeyResponse::WatchShard)
         }
         KeyRequest::RaiseTimestamp(raise) => {
-            let raised = host.raise_timestamp(replica, raise.at_least).boxed().await?;
+            let raised = host.raise_timestamp(replica, raise).boxed().await?;
             scan_part::range_with(raised.shard.clone(), &raise.key)?;
             Ok(KeyResponse::RaiseTimestamp(Box::new(raised)))
         }

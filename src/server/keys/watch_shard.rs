@@ -83,10 +83,12 @@ pub(crate) async fn reach(host: &Host, replica: &Replica, at: Timestamp, until: 
 }
 
 async fn raise(host: &Host, key: &Key, at_least: Timestamp, until: Instant) -> Result<()> {
-    let forwarded = || KeyRequest::raise_timestamp(RaiseTimestamp { key: key.clone(), at_least });
+    // The read that follows waits for the undecided writes to its own keys.
+    let raise = &RaiseTimestamp { key: key.clone(), at_least, skip_undecided: true };
+    let forwarded = || KeyRequest::raise_timestamp(raise.clone());
     let here = |replica: Replica| async move {
         replica.group().leading()?;
-        host.raise_timestamp(&replica, at_least).await.map(Box::new)
+        host.raise_timestamp(&replica, raise).await.map(Box::new)
     };
     host.answer(key, forwarded, Context::of_node(&host.access, until), here).await.map(drop)
 }

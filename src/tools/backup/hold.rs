@@ -7,9 +7,10 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::ReadableShard;
 use quorate_base::types::{KeyRange, Timestamp};
 use quorate_client::Snapshots;
-use quorate_client::snapshot::{Survey, first_key};
+use quorate_client::snapshot::Survey;
 
 /// The first hold begins when the timestamp has this part (1/n) of the age of the usual history.
 const FIRST_PART: u64 = 4;
@@ -29,10 +30,17 @@ pub struct Hold {
 impl Hold {
     /// For the history of a range from a timestamp on. The survey must be recent.
     pub fn new(snapshots: Snapshots, survey: &Survey, range: KeyRange, from: Timestamp) -> Hold {
-        let now_ms = survey.shards.iter().map(|shard| shard.clock_ms.max(shard.last.wall_ms())).max();
+        Hold::of_shards(snapshots, &survey.shards, range, from)
+    }
+
+    fn of_shards(snapshots: Snapshots, shards: &[ReadableShard], range: KeyRange, from: Timestamp) -> Hold {
+        let now_ms = shards.iter().map(|shard| shard.clock_ms.max(shard.last.wall_ms())).max();
         let age_ms = now_ms.unwrap_or_default().saturating_sub(from.wall_ms());
-        let wait = Duration::from_millis((survey.history_ms / FIRST_PART).saturating_sub(age_ms));
-        let interval = Duration::from_millis(survey.history_ms / RENEWAL_PART);
+        // A shard without a majority removes nothing.
+        let history_ms = shards.iter().map(|shard| shard.history_ms).min().unwrap_or(u64::MAX);
+
+        let wait = Duration::from_millis((history_ms / FIRST_PART).saturating_sub(age_ms));
+        let interval = Duration::from_millis(history_ms / RENEWAL_PART);
         Hold { snapshots, range, from, wait, interval }
     }
 
@@ -45,10 +53,10 @@ impl Hold {
         work: impl Future<Output = T>,
     ) -> T {
         // One shard tells the time and the length of the history. If it does not answer, the work reports that.
-        let Ok(survey) = snapshots.survey_known(&KeyRange::of_key(&first_key(range)), &[]).await else {
+        let Ok(shard) = snapshots.first_shard(range).await else {
             return work.await;
         };
-        let held = Hold::new(snapshots, &survey, range.clone(), from).during(async { Ok(work.await) });
+        let held = Hold::of_shards(snapshots, &[shard], range.clone(), from).during(async { Ok(work.await) });
         held.await.expect("only a reader fails")
     }
 

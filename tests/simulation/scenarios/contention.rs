@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use futures::future::join_all;
 use quorate::backup::copier::{Copier, Node};
 use quorate::backup::store::Store;
@@ -15,7 +16,7 @@ use quorate::env::throttle::SnapshotThrottle;
 use quorate::error::Error;
 use quorate::node::replicas::replica::Replica;
 use quorate::types::overview::Arrangement;
-use quorate::types::request::{Condition, Mutation, Operation, Requirement};
+use quorate::types::request::{Condition, Mutation, Operation, ReadKind, Requirement};
 use quorate::types::transaction::{Attempt, Part, Prepare, Step, StepOutcome};
 use quorate::types::{Key, KeyRange, NodeId, RequestId, ShardId, Timestamp};
 use tokio::task::JoinSet;
@@ -26,6 +27,7 @@ use crate::levels::simulated;
 use crate::simulation::cluster::{Cluster, EPOCH_MS};
 use crate::simulation::fault::Crash;
 use crate::simulation::net::{CLIENTS, Slow};
+use crate::time_limits::kill;
 
 /// One key in each shard of [`three_shards`].
 const KEYS: [&str; 3] = ["a", "m", "z"];
@@ -263,10 +265,8 @@ fn writes_to_several_shards_work_while_the_clock_of_a_leader_is_an_hour_wrong_an
     });
 }
 
-/// Stores an intent on `z`, and then ends the two nodes that do not lead its shard. Returns the remaining node and the
-/// timestamp of the intent.
-async fn lose_majority_with_intent(cluster: &mut Cluster) -> (NodeId, Timestamp) {
-    let (survivor, replica) = leader_of(cluster, "z");
+/// Stores an intent on `z` that the first shard must decide. Returns its timestamp.
+async fn store_intent(replica: &Replica) -> Timestamp {
     let operations = vec![Mutation::Put { key: "z".into(), value: "undecided".into() }];
     let prepare = Prepare {
         attempt: Attempt { shard: ShardId(1), term: 1, number: 1 },
@@ -276,6 +276,46 @@ async fn lose_majority_with_intent(cluster: &mut Cluster) -> (NodeId, Timestamp)
     };
     let outcome = replica.step(Step::PrepareKeepingHistory(prepare)).await.unwrap();
     let StepOutcome::Prepared { timestamp, .. } = outcome else { panic!("{outcome:?}") };
+    timestamp
+}
+
+#[test]
+fn an_undecided_write_delays_only_reads_of_the_past_of_its_own_keys() {
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        count(&kv(cluster, &clock), &[], ["y", "z"]).await;
+        let (leader, replica) = leader_of(cluster, "z");
+        let lost = cluster.ids().into_iter().find(|node| *node != leader).unwrap();
+
+        // With two voters, one crash takes the majority of the first shard only.
+        let first = leader_of(cluster, "a").1.reader().descriptor();
+        let admin = Admin::new(client(&[leader], cluster, &clock));
+        admin.remove_replica(first.id, first.replica_on(leader).unwrap().id, None).await.unwrap();
+        kill(cluster, lost);
+        sleep(SETTLED).await;
+        store_intent(&replica).await;
+
+        for node in cluster.ids().into_iter().filter(|node| *node != lost) {
+            for (key, is_readable) in [("z", false), ("y", true)] {
+                let kv = Kv::new(client(&[node], cluster, &clock));
+                let history = kv.history(key.into(), None).next().await.unwrap();
+                let read = ReadKind::At(Timestamp::from_wall(clock.wall_ms()));
+                let found = kv.get(key.into(), ReadOptions { read, deadline: None }).await;
+                assert_eq!(
+                    [history.is_ok(), found.is_ok()],
+                    [is_readable; 2],
+                    "{key} at {node}: {history:?} {found:?}"
+                );
+            }
+        }
+    });
+}
+
+/// Stores an intent on `z`, and then ends the two nodes that do not lead its shard. Returns the remaining node and the
+/// timestamp of the intent.
+async fn lose_majority_with_intent(cluster: &mut Cluster) -> (NodeId, Timestamp) {
+    let (survivor, replica) = leader_of(cluster, "z");
+    let timestamp = store_intent(&replica).await;
     let lost: Vec<NodeId> = cluster.ids().into_iter().filter(|node| *node != survivor).collect();
     cluster.crash(&lost, Crash::Kill { kept: u64::MAX }, None, Duration::from_secs(3_600));
     assert_eq!(cluster.collect_ended().nodes, lost);

@@ -93,12 +93,18 @@ pub fn held_of(response: v1::HoldHistoryResponse) -> Result<ShardDescriptor> {
 
 pub fn raise_of(request: v1::RaiseTimestampRequest) -> Result<ForCluster<RaiseTimestamp>> {
     let (cluster, key) = (cluster_of(&request.cluster_id)?, key_in_shard(request.key)?);
-    Ok((RaiseTimestamp { key, at_least: Timestamp(request.at_least) }, cluster))
+    let at_least = Timestamp(request.at_least);
+    Ok((RaiseTimestamp { key, at_least, skip_undecided: request.skip_undecided }, cluster))
 }
 
 pub fn raise_out(raise: RaiseTimestamp, cluster: Option<ClusterId>) -> v1::RaiseTimestampRequest {
-    let RaiseTimestamp { key, at_least } = raise;
-    v1::RaiseTimestampRequest { key, at_least: at_least.0, cluster_id: cluster_bytes(cluster) }
+    let RaiseTimestamp { key, at_least, skip_undecided } = raise;
+    v1::RaiseTimestampRequest {
+        key,
+        at_least: at_least.0,
+        skip_undecided,
+        cluster_id: cluster_bytes(cluster),
+    }
 }
 
 pub fn raised_out(raised: ReadableShard) -> v1::RaiseTimestampResponse {

@@ -79,6 +79,8 @@ pub struct RaiseTimestamp {
     pub key: Key,
     /// The timestamp that the shard must have reached; `ZERO` for any.
     pub at_least: Timestamp,
+    /// Does not wait for undecided writes to several shards, so [`ReadableShard::last`] can be below their versions.
+    pub skip_undecided: bool,
 }
 
 /// Makes the shard with a key keep its history.

@@ -498,12 +498,15 @@ impl Replica {
     }
 
     /// The timestamps at which the shard can be read. Fails unless this replica is the leader. The last one
-    /// includes every write acknowledged before this call.
-    pub async fn readable(&self) -> Result<ReadableShard> {
+    /// includes every write acknowledged before this call; with `skip_undecided`, except those that are undecided here.
+    pub async fn readable(&self, skip_undecided: bool) -> Result<ReadableShard> {
         let position = self.read_position().await?;
         self.group().wait_applied(position).await?;
-        let (range, last) = (self.reader().descriptor().range, self.reader().last_timestamp());
-        self.wait_decided(Scope::Range(&range), last).await?;
+        if !skip_undecided {
+            let range = self.reader().descriptor().range;
+            self.wait_decided(Scope::Range(&range), self.reader().last_timestamp()).await?;
+        }
+
         let row = self.reader().row();
         // The left neighbour may have absorbed a frozen shard and acknowledged newer writes to its keys.
         if row.frozen().is_some() {
@@ -520,7 +523,7 @@ impl Replica {
 
     /// Raises the last timestamp to `at_least`, after the clock has passed it. Adopting the timestamp instead
     /// would advance the shard's timestamps ahead of the clock, and delay writes at other leaders. Cancel-safe.
-    pub async fn raise_to(&self, at_least: Timestamp) -> Result<ReadableShard> {
+    pub async fn raise_to(&self, at_least: Timestamp, skip_undecided: bool) -> Result<ReadableShard> {
         loop {
             let ahead_ms = at_least.plus(0xffff).wall_ms().saturating_sub(self.inner.clock.wall_ms());
             if ahead_ms > OBSERVE_AHEAD_MS_MAX {
@@ -534,7 +537,7 @@ impl Replica {
             sleep(Duration::from_millis(ahead_ms)).await;
         }
         self.raise_timestamp().await?;
-        match self.readable().await? {
+        match self.readable(skip_undecided).await? {
             readable if readable.last >= at_least => Ok(readable),
             _ => Err(Error::unavailable(self.group().id(), "its range or its leader has changed")),
         }

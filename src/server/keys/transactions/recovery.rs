@@ -124,11 +124,12 @@ async fn pass_possible_commit(
     if row.undecided.intents(&range).any(|(_, intent)| intent.attempt == *attempt && intent.is_change) {
         return Ok(());
     }
-    let at_least = Timestamp::ZERO;
-    let forwarded = || KeyRequest::raise_timestamp(RaiseTimestamp { key: first_key.clone(), at_least });
+    // The attempt has ended in the first shard, so the writes that are undecided there are other ones.
+    let raise = &RaiseTimestamp { key: first_key.clone(), at_least: Timestamp::ZERO, skip_undecided: true };
+    let forwarded = || KeyRequest::raise_timestamp(raise.clone());
     let here = |first: Replica| async move {
         first.group().leading()?;
-        first.readable().await.map(Box::new)
+        host.raise_timestamp(&first, raise).await.map(Box::new)
     };
     let first = host.answer(first_key, forwarded, Context::of_node(&host.access, until), here).await?;
     // A commit is refused if the clocks differ by more, and a wrong clock must not spread.

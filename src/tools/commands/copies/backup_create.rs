@@ -532,7 +532,7 @@ fn unfinished(error: Error) -> Failure {
 
 /// The cluster, and clients that begin at each node that answers.
 async fn nodes(context: &Context) -> Result<(ClusterId, Vec<Node>), Failure> {
-    let status = context.admin()?.cluster(STATUS_WAIT).await?;
+    let status = context.admin()?.cluster_with_retries(STATUS_WAIT).await?;
     let given = context.endpoints();
     let cluster = status.nodes.values().next().expect("the status has at least one node").cluster;
     let nodes = status.nodes.values().map(|node| {

@@ -580,7 +580,7 @@ fn is_of_etcd(definition: &Arrangement) -> bool {
 /// Versions must not go back: clients may have seen the versions in the backup. Returns the age of the restored
 /// state, by the clock of the shard with this key.
 async fn wait_for_clock(admin: &Admin, key: Key, at: Timestamp) -> Result<Duration, Failure> {
-    let clock = admin.raise_timestamp(key, Timestamp::ZERO, None).await?;
+    let clock = admin.reach_timestamp(key, Timestamp::ZERO, None).await?;
     let time_ms = at.wall_ms();
     let behind_ms = time_ms.saturating_sub(clock.clock_ms);
     let behind = Duration::from_millis(behind_ms);

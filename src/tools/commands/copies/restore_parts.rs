@@ -98,7 +98,7 @@ pub(super) async fn spread(admin: &Admin, starts: &[Key], nodes: usize) -> Resul
 
 /// Lets a shard begin with a key. The new shards get different leaders, since placement first moves replicas that do not lead.
 async fn split_at(admin: &Admin, key: &Key, number: usize) -> Result<()> {
-    let shard = admin.raise_timestamp(key.clone(), Timestamp::ZERO, None).await?.shard;
+    let shard = admin.reach_timestamp(key.clone(), Timestamp::ZERO, None).await?.shard;
     if shard.range.start == key {
         return Ok(());
     }

@@ -202,14 +202,16 @@ class RemoveReplicaResponse(_message.Message):
     def __init__(self, shard: _Optional[_Union[ShardDescriptor, _Mapping]] = ...) -> None: ...
 
 class RaiseTimestampRequest(_message.Message):
-    __slots__ = ("key", "at_least", "cluster_id")
+    __slots__ = ("key", "at_least", "cluster_id", "skip_undecided")
     KEY_FIELD_NUMBER: _ClassVar[int]
     AT_LEAST_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    SKIP_UNDECIDED_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     at_least: int
     cluster_id: bytes
-    def __init__(self, key: _Optional[bytes] = ..., at_least: _Optional[int] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
+    skip_undecided: bool
+    def __init__(self, key: _Optional[bytes] = ..., at_least: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., skip_undecided: bool = ...) -> None: ...
 
 class RaiseTimestampResponse(_message.Message):
     __slots__ = ("shard", "last_timestamp", "oldest_timestamp", "history_ms", "clock_ms")
