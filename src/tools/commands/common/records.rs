@@ -122,6 +122,9 @@ pub fn other_format(first_line: &[u8]) -> Option<&'static str> {
         [b'{'] | [b'{', b'\r', ..] => Some(
             "the input has JSON objects over several lines, but import needs one on each line; convert it with: jq -c . FILE",
         ),
+        line if line.starts_with(br#"{"header":"#) => Some(
+            "the input looks like the JSON of etcdctl; to copy the keys of an etcd, use: quorate etcd copy --from URL",
+        ),
         [b'{', ..] => None,
         line if line.iter().any(|byte| b",;\t".contains(byte)) => Some(
             "the input looks like CSV, but import needs a JSON object on each line, such as {\"key\":\"a\",\"value\":\"b\"}",
@@ -320,6 +323,7 @@ mod tests {
             ("[", Some("JSON array")),
             (r#"[{"key":"a","value":"b"}]"#, Some("JSON array")),
             ("{", Some("over several lines")),
+            (r#"{"header":{"revision":2},"kvs":[{"key":"YQ=="}]}"#, Some("quorate etcd copy")),
             ("key;value", Some("CSV")),
             ("a\tb", Some("CSV")),
             (r#"{"key":"a,b"}"#, None),
