@@ -48,14 +48,16 @@ impl Terminal {
     }
 
     /// The last number that was printed after this text.
-    fn number_after(&self, text: &str) -> String {
+    fn numbers_after(&self, text: &str) -> String {
         let output = self.output();
         output
             .rsplit_once(text)
             .map_or("", |(_, rest)| rest)
             .chars()
-            .take_while(char::is_ascii_digit)
-            .collect()
+            .take_while(|letter| letter.is_ascii_digit() || *letter == ',')
+            .collect::<String>()
+            .trim_end_matches(',')
+            .to_owned()
     }
 
     async fn interrupt(mut self) {
@@ -104,8 +106,8 @@ async fn the_commands_of_the_tutorial_print_what_it_shows() {
             third.run(&commands.replace("quorate serve", "exec quorate serve"), "node is ready").await
         } else {
             let commands = commands
-                .replace("PID", &first.number_after("pid "))
-                .replace("VERSION", &second.number_after("--to "));
+                .replace("PID", &first.numbers_after("pid "))
+                .replace("VERSIONS", &second.numbers_after("--undo-delete "));
             second.run(&format!("{commands}echo {END}\n"), END).await
         };
         check(&printed, blocks(text, "text")[0]);

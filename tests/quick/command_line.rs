@@ -15,6 +15,7 @@ mod placing;
 mod revert;
 mod scheduled;
 mod txn;
+mod undo;
 mod users;
 mod watching;
 
@@ -382,7 +383,9 @@ async fn delete_removes_a_key_or_a_range_and_prints_the_number_of_keys() {
     assert_eq!(run_command(&cluster, &["delete", "q"]).await.out(), "deleted 1\n");
     assert_eq!(run_command(&cluster, &["delete", "q"]).await.out(), "nothing changed\n");
     let result = run_command(&cluster, &["delete", "--prefix", "p/", "-o", "json"]).await;
-    assert_eq!(result.json(), json!({ "deleted": 25_000, "before": "111411200000025006" }));
+    let undo = "quorate --endpoints n1:7400,n2:7400,n3:7400 revert --prefix p/ \
+                --undo-delete 111411200000025007,111411200000025009,111411200000025011";
+    assert_eq!(result.json(), json!({ "deleted": 25_000, "before": "111411200000025006", "undo": undo }));
     assert!(cluster.state().data.is_empty());
 }
 
@@ -510,7 +513,8 @@ async fn an_import_from_standard_input_stops_at_an_invalid_line_and_can_resume_t
     all[149] = "no JSON".to_string();
     let result = run_with_stdin(&cluster, &["import", "-"], all.join("\n").as_bytes()).await;
     assert_eq!(result.code, 3);
-    let end = "149 records were stored; to continue: quorate --endpoints n1:7400,n2:7400,n3:7400 import - --from-line 150\n";
+    let end = "149 records were stored; to continue: quorate --endpoints n1:7400,n2:7400,n3:7400 import - \
+               --began-after 111411200000000001 --from-line 150\n";
     assert!(result.err.ends_with(end), "{}", result.err);
     all[149] = lines(150)[149].clone();
     let words = ["import", "-", "--from-line", "150"];
@@ -555,7 +559,7 @@ async fn the_later_of_two_records_with_the_same_key_is_kept() {
     let cluster = Cluster::new();
     // The first put of the key gets no answer, and is sent again when the others may be done.
     cluster.state().hang_value = Some("1".into());
-    let input = [("a", "1"), ("b", "x"), ("a", "2"), ("a", "3")];
+    let input = [("first", "x"), ("a", "1"), ("b", "x"), ("a", "2"), ("a", "3")];
     let line = |(key, value)| json!({ "key": key, "value": value }).to_string();
     let input = input.map(line).join("\n");
     let result = run_with_stdin(&cluster, &["import", "-"], input.as_bytes()).await;
@@ -712,7 +716,7 @@ async fn keys_of_etcd_clients_are_imported_into_a_new_cluster_only() {
     let new = Cluster::new();
     new.state().puts_left = Some(2);
     let stopped = run_command(&new, &["import", file, "--in-flight", "1"]).await;
-    let (_, command) = stopped.err.trim_end().split_once("n3:7400 ").unwrap();
+    let (_, command) = stopped.err.trim_end().rsplit_once("n3:7400 ").unwrap();
     assert!(command.ends_with(" --from-line 202"), "{command}");
     let revisions = names::keyspace().stored_range(&names::revisions_from(0));
     let newest = || new.state().data.keys().rfind(|key| revisions.contains(key)).cloned();
@@ -1313,7 +1317,7 @@ async fn an_interrupted_import_reports_at_once_how_to_resume() {
     let output = import.wait_with_output().await.unwrap();
     let err = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{err}");
-    assert!(err.starts_with("error: interrupted; "), "{err}");
+    assert!(err.starts_with("to undo the import: ") && err.contains("\nerror: interrupted; "), "{err}");
     let from: usize = err.trim().rsplit(' ').next().unwrap().parse().unwrap();
     let stored = served.cluster.state().versions.len();
     assert!(stored < 1_000 && from <= stored + 1, "{stored}: {err}");

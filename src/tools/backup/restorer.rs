@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::TryStreamExt;
 use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Error, Result};
 use quorate_base::injected::is_injected;
@@ -21,6 +22,8 @@ use crate::backup::window::Window;
 
 /// Time limit of a request, for all attempts. Longer than any failover.
 pub const WAIT: Duration = Duration::from_secs(60);
+/// The pause before a write to a full keyspace is repeated. Nodes report sizes every second.
+const FULL_PAUSE: Duration = Duration::from_millis(500);
 /// Most records in one write.
 const BATCH_RECORDS_MAX: usize = 256;
 /// Most bytes of keys and values in one write, unless it has a single record.
@@ -54,18 +57,26 @@ pub struct Replacement {
 pub async fn store_absent(kv: &Kv, window: &Window, records: Vec<KeyVersion>) -> Result<Stored> {
     let total = records.len() as u64;
     let absent = absent(kv, records, WAIT).await?;
-    let stored = (absent.len() - replace(kv, window, absent).await?.len()) as u64;
+    let stored = (absent.len() - replace(kv, window, absent, Duration::ZERO).await?.len()) as u64;
     Ok(Stored { stored, skipped: total - stored })
 }
 
 /// Makes replacements in concurrent writes. They must be in key order. Returns the keys that were not as expected.
-pub async fn replace(kv: &Kv, window: &Window, replacements: Vec<Replacement>) -> Result<Vec<Key>> {
+/// Each write to a full keyspace is repeated for `space_wait`.
+pub async fn replace(
+    kv: &Kv,
+    window: &Window,
+    replacements: Vec<Replacement>,
+    space_wait: Duration,
+) -> Result<Vec<Key>> {
     let batches = batches(kv, replacements).into_iter();
-    batches.map(|batch| window.run(store(kv, batch))).collect::<FuturesUnordered<_>>().try_concat().await
+    let writes = batches.map(|batch| window.run(store(kv, batch, space_wait)));
+    writes.collect::<FuturesUnordered<_>>().try_concat().await
 }
 
 /// Like [`replace`], usually in one write.
-async fn store(kv: &Kv, replacements: Vec<Replacement>) -> Result<Vec<Key>> {
+async fn store(kv: &Kv, replacements: Vec<Replacement>, space_wait: Duration) -> Result<Vec<Key>> {
+    let began = Instant::now();
     let mut skipped = Vec::new();
     let mut waiting = VecDeque::from([replacements]);
     while let Some(mut batch) = waiting.pop_front() {
@@ -80,6 +91,10 @@ async fn store(kv: &Kv, replacements: Vec<Replacement>) -> Result<Vec<Key>> {
             Err(Error::Spanning { key, .. }) if batch.len() > 1 => {
                 let at = batch.iter().position(|it| it.record.key == key).unwrap_or(batch.len() / 2).max(1);
                 waiting.push_front(batch.split_off(at));
+                waiting.push_front(batch);
+            }
+            Err(Error::KeyspaceFull { .. }) if began.elapsed() < space_wait => {
+                sleep(FULL_PAUSE).await;
                 waiting.push_front(batch);
             }
             Err(error) => return Err(error),

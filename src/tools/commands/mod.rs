@@ -21,7 +21,7 @@ use crate::commands::admin::{cluster, keyspace, operator, placement, rule};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::copies::{backup, etcd, export, import, restore, standby};
-use crate::commands::data::{add, keys, lock, txn, watch};
+use crate::commands::data::{add, delete, keys, lock, txn, watch};
 use crate::commands::measure::bench;
 use crate::commands::members::{node, recover};
 use crate::commands::past::{history, revert};
@@ -36,7 +36,7 @@ pub enum Command {
     /// Store a value
     Put(keys::PutArgs),
     /// Delete a key or a range of keys
-    Delete(keys::DeleteArgs),
+    Delete(delete::DeleteArgs),
     /// Compare and set: store a value only if the key is as expected
     Cas(keys::CasArgs),
     /// Add to a number, such as a counter
@@ -133,7 +133,7 @@ async fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
     match command {
         Command::Get(args) => keys::get(args, context).await,
         Command::Put(args) => keys::put(args, context).await,
-        Command::Delete(args) => keys::delete(args, context).await,
+        Command::Delete(args) => delete::delete(args, context).await,
         Command::Cas(args) => keys::cas(args, context).await,
         Command::Add(args) => add::run(args, context).await,
         Command::Txn(args) => txn::run(args, context).await,

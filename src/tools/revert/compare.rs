@@ -1,5 +1,6 @@
 //! Compares an earlier state of some keys with the present one.
 
+use std::collections::BTreeMap;
 use std::{io, vec};
 
 use futures::future::try_join;
@@ -12,23 +13,44 @@ use quorate_client::Kv;
 use quorate_client::kv::{ReadOptions, ScanOptions};
 
 use crate::backup::restorer::WAIT;
-use crate::revert::difference::{Difference, Rules};
+use crate::revert::difference::{Difference, Omission, Rules};
 use crate::revert::plan::Plan;
 
-/// Further short-lived keys are only counted.
+/// Further keys that are left out for the same reason are only counted.
 const NAMED_MAX: usize = 20;
 
 /// The differences between two states.
 pub struct Comparison {
     pub plan: Plan,
-    pub short_lived: ShortLived,
+    pub left_out: BTreeMap<Omission, LeftOut>,
     /// Whether the earlier state has any key.
     pub has_earlier_keys: bool,
 }
 
-/// The keys that differ but stay, because they may be locks.
+impl Comparison {
+    pub(super) fn new(plan: Plan, has_earlier_keys: bool) -> Comparison {
+        Comparison { plan, left_out: BTreeMap::new(), has_earlier_keys }
+    }
+
+    pub(super) fn add(&mut self, key: Key, difference: Difference) -> io::Result<()> {
+        match difference {
+            Difference::None => {}
+            Difference::LeftOut(omission) => {
+                let left_out = self.left_out.entry(omission).or_default();
+                left_out.count += 1;
+                if left_out.named.len() < NAMED_MAX {
+                    left_out.named.push(key);
+                }
+            }
+            Difference::Replace(planned) => self.plan.add(planned)?,
+        }
+        Ok(())
+    }
+}
+
+/// Keys that differ but stay.
 #[derive(Default)]
-pub struct ShortLived {
+pub struct LeftOut {
     pub count: u64,
     /// The first ones.
     pub named: Vec<Key>,
@@ -49,39 +71,35 @@ pub async fn compare<E: From<io::Error>>(
     earlier: impl Stream<Item = Result<Vec<KeyVersion>, E>> + Unpin,
     present: impl Stream<Item = Result<Vec<KeyVersion>, E>> + Unpin,
     rules: Rules,
-    mut plan: Plan,
+    plan: Plan,
 ) -> Result<Comparison, E> {
-    let (mut earlier, mut present, mut short_lived) =
-        (Records::of(earlier), Records::of(present), ShortLived::default());
-    let has_earlier_keys = earlier.next_key().await?.is_some();
+    let mut earlier = Records::of(earlier);
+    let mut present = Records::of(present);
+    let mut comparison = Comparison::new(plan, earlier.next_key().await?.is_some());
+
     loop {
         let next = try_join(earlier.next_key(), present.next_key()).await?;
         let Some(key) = next.0.into_iter().chain(next.1).min() else {
-            return Ok(Comparison { plan, short_lived, has_earlier_keys });
+            return Ok(comparison);
         };
-        match rules.difference(earlier.take(&key), present.take(&key)) {
-            Difference::None => {}
-            Difference::MayBeLock => {
-                short_lived.count += 1;
-                short_lived.named.extend((short_lived.named.len() < NAMED_MAX).then_some(key));
-            }
-            Difference::Replace(replacement) => plan.add(replacement)?,
-        }
+        let difference = rules.difference(earlier.take(&key), present.take(&key));
+        comparison.add(key, difference)?;
     }
 }
 
-struct Records<S> {
+/// Reads batches of records in key order, one record at a time.
+pub(super) struct Records<S> {
     /// `None` after its end.
     batches: Option<S>,
     batch: vec::IntoIter<KeyVersion>,
 }
 
 impl<E, S: Stream<Item = Result<Vec<KeyVersion>, E>> + Unpin> Records<S> {
-    fn of(batches: S) -> Records<S> {
+    pub(super) fn of(batches: S) -> Records<S> {
         Records { batches: Some(batches), batch: Vec::new().into_iter() }
     }
 
-    async fn next_key(&mut self) -> Result<Option<Key>, E> {
+    pub(super) async fn next_key(&mut self) -> Result<Option<Key>, E> {
         while self.batch.as_slice().is_empty()
             && let Some(batches) = &mut self.batches
         {
@@ -91,6 +109,14 @@ impl<E, S: Stream<Item = Result<Vec<KeyVersion>, E>> + Unpin> Records<S> {
             }
         }
         Ok(self.batch.as_slice().first().map(|record| record.key.clone()))
+    }
+
+    /// Drops the records of lower keys, and takes the next one of this key.
+    pub(super) async fn seek(&mut self, key: &Key) -> Result<Option<KeyVersion>, E> {
+        while self.next_key().await?.is_some_and(|next| next < key) {
+            self.batch.next();
+        }
+        Ok(self.take(key))
     }
 
     /// The next record, if it has this key.

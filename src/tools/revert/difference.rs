@@ -2,11 +2,14 @@
 
 use std::ops::AddAssign;
 
-use quorate_base::types::Timestamp;
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::ttl::RESTARTED_MAX;
+use quorate_base::types::{Key, Timestamp};
 
 use crate::backup::restorer::Replacement;
+
+/// Times to live that end this close together are equal: a revert stores a rest in whole seconds, and its write takes time.
+const SAME_END_MS: u64 = 2_000;
 
 /// Selects the differences that are reverted.
 #[derive(Debug, Clone, Copy)]
@@ -15,34 +18,112 @@ pub struct Rules {
     pub now: Timestamp,
     /// Existing keys stay as they are.
     pub only_missing: bool,
+    /// Keys that may be locks are reverted too.
+    pub include_short_lived: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Difference {
     None,
-    /// The key differs, but has a short time to live at one of the moments. A change could give a lock two holders.
+    LeftOut(Omission),
+    Replace(Planned),
+}
+
+/// Why a key stays as it is, although it differs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Omission {
+    /// It has a short time to live. A change could give a lock two holders.
     MayBeLock,
+    /// It is absent, and the time to live of its earlier value is over.
+    Expired,
+    /// Its last change is not a part of the mistake that is undone.
+    OtherWrite,
+}
+
+/// The change of one key.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Planned {
     /// Its record has the version and the time to live of the earlier value.
-    Replace(Replacement),
+    pub replacement: Replacement,
+    /// Whether the key is created or gets a longer value.
+    pub needs_space: bool,
+}
+
+impl Planned {
+    pub fn key(&self) -> &Key {
+        &self.replacement.record.key
+    }
+
+    pub fn action(&self) -> Action {
+        match (&self.replacement.record.value, self.replacement.expected) {
+            (None, _) => Action::Delete,
+            (Some(_), Timestamp::ZERO) => Action::Create,
+            (Some(_), _) => Action::Update,
+        }
+    }
 }
 
 impl Rules {
+    /// The difference between two moments. An unchanged value keeps a renewed time to live.
     pub(super) fn difference(&self, earlier: Option<KeyVersion>, present: Option<KeyVersion>) -> Difference {
-        // The lengths are not compared, because a revert itself stores only the rest of a time to live.
-        let content =
-            |state: &Option<KeyVersion>| state.as_ref().map(|it| (it.value.clone(), it.ttl.is_some()));
-        if content(&earlier) == content(&present) || self.only_missing && present.is_some() {
+        if is_preserved(&earlier, &present) || self.only_missing && present.is_some() {
             return Difference::None;
         }
-        if earlier.iter().chain(&present).filter_map(|it| it.ttl).any(|ttl| ttl.duration() <= RESTARTED_MAX) {
-            return Difference::MayBeLock;
+
+        let was_permanent = earlier.as_ref().is_some_and(|earlier| earlier.ttl.is_none());
+        if !was_permanent && self.may_be_lock(&present) {
+            return Difference::LeftOut(Omission::MayBeLock);
         }
-        let expected = present.as_ref().map_or(Timestamp::ZERO, |present| present.version);
-        let is_alive = |it: &KeyVersion| it.ttl.is_none_or(|ttl| ttl.rest(it.version, self.now).is_some());
-        let deletion = present.map(|present| KeyVersion { value: None, ttl: None, ..present });
-        let record = earlier.filter(is_alive).or(deletion);
-        record.map_or(Difference::None, |record| Difference::Replace(Replacement { record, expected }))
+        self.replace(earlier, present)
     }
+
+    /// Brings the earlier state back, as far as its time to live allows that.
+    pub(super) fn replace(&self, earlier: Option<KeyVersion>, present: Option<KeyVersion>) -> Difference {
+        if self.may_be_lock(&earlier) {
+            return Difference::LeftOut(Omission::MayBeLock);
+        }
+
+        let is_alive = |it: &KeyVersion| it.ttl.is_none_or(|ttl| ttl.rest(it.version, self.now).is_some());
+        let earlier = earlier.filter(is_alive);
+        let needs_space = earlier.as_ref().map(KeyVersion::bytes) > present.as_ref().map(KeyVersion::bytes);
+        let expected = present.as_ref().map_or(Timestamp::ZERO, |present| present.version);
+
+        let deletion = present.map(|present| KeyVersion { value: None, ttl: None, ..present });
+        match earlier.or(deletion) {
+            Some(record) => {
+                Difference::Replace(Planned { replacement: Replacement { record, expected }, needs_space })
+            }
+            None => Difference::LeftOut(Omission::Expired),
+        }
+    }
+
+    fn may_be_lock(&self, state: &Option<KeyVersion>) -> bool {
+        let ttl = state.as_ref().and_then(|state| state.ttl);
+        !self.include_short_lived && ttl.is_some_and(|ttl| ttl.duration() <= RESTARTED_MAX)
+    }
+}
+
+/// Whether two states of a key are equal, except that the time to live of the second may end later.
+pub(super) fn is_preserved(first: &Option<KeyVersion>, second: &Option<KeyVersion>) -> bool {
+    let (Some(first), Some(second)) = (first, second) else {
+        return first.is_none() && second.is_none();
+    };
+
+    let lasts_as_long = match (end_ms(first), end_ms(second)) {
+        (Some(first_ms), Some(second_ms)) => second_ms + SAME_END_MS >= first_ms,
+        (first_ms, second_ms) => first_ms == second_ms,
+    };
+    lasts_as_long && first.value == second.value
+}
+
+/// Whether `next` is the deletion that has ended the time to live of `stored`.
+pub(super) fn is_expiry(stored: &KeyVersion, next: &KeyVersion) -> bool {
+    next.value.is_none()
+        && end_ms(stored).is_some_and(|end_ms| next.version.wall_ms() + SAME_END_MS >= end_ms)
+}
+
+fn end_ms(stored: &KeyVersion) -> Option<u64> {
+    stored.ttl.map(|ttl| stored.version.wall_ms() + u64::from(ttl.seconds()) * 1_000)
 }
 
 /// The kind of a replacement.
@@ -54,14 +135,6 @@ pub enum Action {
 }
 
 impl Action {
-    pub fn of(replacement: &Replacement) -> Action {
-        match (&replacement.record.value, replacement.expected) {
-            (None, _) => Action::Delete,
-            (Some(_), Timestamp::ZERO) => Action::Create,
-            (Some(_), _) => Action::Update,
-        }
-    }
-
     pub fn as_str(self) -> &'static str {
         match self {
             Action::Update => "update",
@@ -102,36 +175,60 @@ impl AddAssign for Counts {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use quorate_base::types::Ttl;
 
     use super::*;
 
+    /// The rules at second 1,000.
+    pub(in crate::revert) fn rules(include_short_lived: bool) -> Rules {
+        Rules { now: Timestamp::from_wall(1_000_000), only_missing: false, include_short_lived }
+    }
+
+    /// Parses `VALUE@SECOND` or `VALUE@SECOND+TTL`. A deletion has the value `-`.
+    pub(in crate::revert) fn version(text: &'static str) -> Option<KeyVersion> {
+        let (value, times) = text.split_once('@')?;
+        let (second, ttl_s) = times.split_once('+').unwrap_or((times, "0"));
+        Some(KeyVersion {
+            key: "k".into(),
+            value: Some(value.into()).filter(|_| value != "-"),
+            version: Timestamp::from_wall(second.parse::<u64>().unwrap() * 1_000),
+            ttl: Ttl::from_seconds(ttl_s.parse().unwrap()),
+        })
+    }
+
+    pub(in crate::revert) fn described(difference: Difference) -> String {
+        match difference {
+            Difference::None => "none".to_owned(),
+            Difference::LeftOut(omission) => format!("{omission:?}"),
+            Difference::Replace(planned) => match &planned.replacement.record.value {
+                Some(value) => format!("{} {}", planned.action().as_str(), value.escape_ascii()),
+                None => "delete".to_owned(),
+            },
+        }
+    }
+
     #[test]
     fn times_to_live_protect_locks_and_keep_expired_values_away() {
-        let stored = |(value, ttl_s): (&'static str, u32)| KeyVersion {
-            key: "k".into(),
-            value: Some(value.into()),
-            version: Timestamp(1),
-            ttl: Ttl::from_seconds(ttl_s),
-        };
-        let rules = Rules { now: Timestamp::from_wall(1_000_000), only_missing: false };
-        for (earlier, present, expected) in [
-            (Some(("a", 600)), None, "lock"),
-            (None, Some(("a", 600)), "lock"),
-            (Some(("a", 0)), Some(("b", 10)), "lock"),
-            (Some(("a", 1_001)), None, "create"),
-            (Some(("a", 1_000)), None, "none"),
-            (Some(("a", 1_000)), Some(("b", 0)), "delete"),
-            (Some(("a", 1_000)), Some(("a", 5_000)), "none"),
-            (Some(("a", 0)), Some(("a", 5_000)), "update"),
+        for (earlier, present, by_default, with_short_lived) in [
+            ("a@900+600", "", "MayBeLock", "create a"),
+            ("a@900+60", "", "MayBeLock", "Expired"),
+            ("", "a@990+600", "MayBeLock", "delete"),
+            ("a@900+600", "a@990+600", "none", "none"),
+            ("a@1", "b@990+20", "update a", "update a"),
+            ("a@1", "a@990+20", "update a", "update a"),
+            ("a@1+1000", "", "create a", "create a"),
+            ("a@1+999", "", "Expired", "Expired"),
+            ("a@1+999", "b@990", "delete", "delete"),
+            ("a@1+999", "a@990+5000", "none", "none"),
+            ("a@1+5000", "a@990+4010", "none", "none"),
+            ("a@1+5000", "a@990+700", "update a", "update a"),
+            ("a@1+5000", "a@990+20", "MayBeLock", "update a"),
+            ("a@1", "a@990+5000", "update a", "update a"),
         ] {
-            let found = match rules.difference(earlier.map(stored), present.map(stored)) {
-                Difference::None => "none",
-                Difference::MayBeLock => "lock",
-                Difference::Replace(replacement) => Action::of(&replacement).as_str(),
-            };
-            assert_eq!(found, expected, "from {present:?} to {earlier:?}");
+            let found =
+                [false, true].map(|it| described(rules(it).difference(version(earlier), version(present))));
+            assert_eq!(found, [by_default, with_short_lived], "from {present:?} to {earlier:?}");
         }
     }
 }

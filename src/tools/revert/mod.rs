@@ -2,13 +2,19 @@
 //!
 //! [`compare()`] reads both states in key order, and keeps the differences in a [`Plan`]. [`Writer`] then changes each key on the
 //! condition that it is still as it was compared. All keys are stored keys, so hash keyspaces need nothing special.
+//!
+//! [`trace()`] makes a plan from the history instead, to undo one [`Mistake`] and no other write.
 
 mod difference;
+mod mistake;
 mod plan;
 mod compare;
+mod trace;
 mod writer;
 
-pub use compare::{Comparison, ShortLived, compare, state_at};
-pub use difference::{Action, Counts, Rules};
+pub use compare::{Comparison, LeftOut, compare, state_at};
+pub use difference::{Action, Counts, Omission, Planned, Rules};
+pub use mistake::{ImportedRecords, Mistake, Versions, digest};
 pub use plan::Plan;
+pub use trace::{changes, trace};
 pub use writer::{Reverted, Writer};

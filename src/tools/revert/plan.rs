@@ -12,7 +12,7 @@ use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{Key, Timestamp, Ttl, Value};
 
 use crate::backup::restorer::Replacement;
-use crate::revert::difference::{Action, Counts};
+use crate::revert::difference::{Counts, Planned};
 
 /// A smaller plan needs no file, for which a container may have no directory.
 const MEMORY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -20,8 +20,8 @@ const MEMORY_BYTES_MAX: usize = 16 * 1024 * 1024;
 const BATCH_BYTES: usize = 1024 * 1024;
 const FORMAT: u8 = 1;
 
-/// A replacement in the file. The expected version comes last.
-type Row = (Key, Option<Value>, Timestamp, Option<Ttl>, Timestamp);
+/// A replacement in the file. The expected version and `needs_space` come last.
+type Row = (Key, Option<Value>, Timestamp, Option<Ttl>, Timestamp, bool);
 
 pub struct Plan {
     directory: PathBuf,
@@ -47,13 +47,14 @@ impl Plan {
         }
     }
 
-    pub(super) fn add(&mut self, replacement: Replacement) -> io::Result<()> {
-        self.counts.count(Action::of(&replacement));
+    pub fn add(&mut self, planned: Planned) -> io::Result<()> {
+        self.counts.count(planned.action());
+        let Planned { replacement, needs_space } = planned;
         self.batch_bytes += replacement.record.bytes() + size_of::<Row>();
         let Replacement { record: KeyVersion { key, value, version, ttl }, expected } = replacement;
         // Copies, because a key or a value keeps the whole page in memory that it was read with.
         let value = value.as_deref().map(Value::copy_from_slice);
-        self.batch.push((Key::copy_from_slice(&key), value, version, ttl, expected));
+        self.batch.push((Key::copy_from_slice(&key), value, version, ttl, expected, needs_space));
         if self.batch_bytes >= BATCH_BYTES { self.end_batch() } else { Ok(()) }
     }
 
@@ -62,7 +63,7 @@ impl Plan {
     }
 
     /// Reads the plan from its start.
-    pub fn batches(&mut self) -> io::Result<impl Iterator<Item = io::Result<Vec<Replacement>>>> {
+    pub fn batches(&mut self) -> io::Result<impl Iterator<Item = io::Result<Vec<Planned>>>> {
         self.end_batch()?;
         self.file.rewind()?;
         Ok(self.lengths.iter().map(|length| {
@@ -70,11 +71,11 @@ impl Plan {
             self.file.read_exact(&mut bytes)?;
             let rows: Vec<Row> =
                 value::decode("the temporary file", FORMAT, &bytes).map_err(io::Error::other)?;
-            let replacement = |(key, value, version, ttl, expected)| Replacement {
-                record: KeyVersion { key, value, version, ttl },
-                expected,
+            let planned = |(key, value, version, ttl, expected, needs_space)| Planned {
+                replacement: Replacement { record: KeyVersion { key, value, version, ttl }, expected },
+                needs_space,
             };
-            Ok(rows.into_iter().map(replacement).collect())
+            Ok(rows.into_iter().map(planned).collect())
         }))
     }
 

@@ -4,6 +4,7 @@
 //! deleted it again. The history of its shard can, up to the moment just before the write.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -16,7 +17,10 @@ use quorate_client::{Admin, Kv};
 
 use crate::backup::restorer::{Replacement, WAIT, replace};
 use crate::backup::window::Window;
-use crate::revert::difference::{Action, Counts};
+use crate::revert::difference::{Action, Counts, Planned};
+
+/// How long a write waits for space in a full keyspace. Nodes learn of freed space only with the next reports of sizes.
+const SPACE_WAIT: Duration = Duration::from_secs(30);
 
 pub struct Writer {
     kv: Kv,
@@ -50,6 +54,16 @@ impl Writer {
         self.unchanged_since
     }
 
+    /// Also skips the keys that have changed after this timestamp.
+    pub fn skip_changes_after(&mut self, timestamp: Timestamp) {
+        self.unchanged_since = self.unchanged_since.min(timestamp);
+    }
+
+    /// Whether changes from before the comparison make it skip keys too.
+    pub fn skips_compared_keys(&self) -> bool {
+        self.unchanged_since < self.now
+    }
+
     /// Fails if the cluster refuses writes of this key. Changes nothing, since no key has the version of the condition.
     pub async fn check(&self, key: Key) -> Result<()> {
         let never = Condition::Version { key: key.clone(), version: Timestamp::MAX };
@@ -57,26 +71,36 @@ impl Writer {
         self.kv.write(vec![never], vec![Operation::Delete { key }], options).await.map(drop)
     }
 
-    /// The batch must be in key order. After an error or a cancellation, any part of it may have been written.
-    pub async fn write(&self, mut batch: Vec<Replacement>) -> Result<Reverted> {
-        let planned: Vec<(Key, Action)> =
-            batch.iter().map(|it| (it.record.key.clone(), Action::of(it))).collect();
-        let absent =
-            planned.iter().filter(|(_, action)| *action == Action::Create).map(|(key, _)| key.clone());
-        let mut reverted = Reverted::default();
-        self.skip_changed(&absent.collect::<Vec<_>>(), &mut reverted).await?;
-        let newer = batch.iter().filter(|it| it.expected > self.unchanged_since);
-        reverted.skipped.extend(newer.map(|it| it.record.key.clone()));
-        batch.retain(|it| !reverted.skipped.contains(&it.record.key));
-        let now = Timestamp::from_wall(self.now.wall_ms() + self.began.elapsed().as_millis() as u64);
-        for Replacement { record, .. } in &mut batch {
-            // A time that has ended since the comparison gets the shortest rest.
-            record.ttl = record.ttl.and_then(|ttl| ttl.rest(record.version, now).or(Ttl::from_seconds(1)));
-        }
-        reverted.skipped.extend(replace(&self.kv, &self.window, batch).await?);
-        let written = planned.iter().filter(|(key, _)| !reverted.skipped.contains(key));
-        written.for_each(|(_, action)| reverted.counts.count(*action));
+    /// Finds the keys of a batch that are already known to be skipped. Changes nothing. The batch must be in key order.
+    pub async fn find_skipped(&self, batch: &[Planned]) -> Result<Reverted> {
+        let newer = batch.iter().filter(|it| it.replacement.expected > self.unchanged_since);
+        let mut reverted =
+            Reverted { skipped: newer.map(Planned::key).cloned().collect(), ..Reverted::default() };
+
+        let absent = batch.iter().filter(|it| it.action() == Action::Create);
+        let absent: Vec<Key> = absent.map(Planned::key).cloned().collect();
+        self.skip_changed(&absent, &mut reverted).await?;
         Ok(reverted)
+    }
+
+    /// The batch must be in key order. After an error or a cancellation, any part of it may have been written.
+    pub async fn write(&self, batch: Vec<Planned>) -> Result<Reverted> {
+        let mut reverted = self.find_skipped(&batch).await?;
+
+        let unchanged = batch.iter().filter(|it| !reverted.skipped.contains(it.key()));
+        let replacements = unchanged.map(|it| self.with_rest_of_ttl(it.replacement.clone())).collect();
+        reverted.skipped.extend(replace(&self.kv, &self.window, replacements, SPACE_WAIT).await?);
+
+        let written = batch.iter().filter(|it| !reverted.skipped.contains(it.key()));
+        written.for_each(|it| reverted.counts.count(it.action()));
+        Ok(reverted)
+    }
+
+    fn with_rest_of_ttl(&self, Replacement { mut record, expected }: Replacement) -> Replacement {
+        let now = Timestamp::from_wall(self.now.wall_ms() + self.began.elapsed().as_millis() as u64);
+        // A time that has ended since the comparison gets the shortest rest.
+        record.ttl = record.ttl.and_then(|ttl| ttl.rest(record.version, now).or(Ttl::from_seconds(1)));
+        Replacement { record, expected }
     }
 
     /// Skips those of these rising keys that have any version after `unchanged_since`.

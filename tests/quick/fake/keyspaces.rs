@@ -65,7 +65,12 @@ impl State {
             }
             KeyRequest::Write(mut write) => {
                 match &mut write.kind {
-                    WriteKind::Range { range, .. } => *range = all(range),
+                    WriteKind::Range { range, .. } => {
+                        *range = all(range);
+                        if let Some(resume) = &within.resume {
+                            range.start = resume.clone();
+                        }
+                    }
                     WriteKind::Keys { conditions, operations } => {
                         operations.iter_mut().for_each(store_operation);
                         conditions.iter_mut().for_each(store_condition);

@@ -71,7 +71,7 @@ pub(crate) struct State {
     /// Every version ever written, in order.
     pub(crate) versions: Vec<(Key, RequestId)>,
     /// All versions, deletions too.
-    history: Vec<KeyVersion>,
+    pub(crate) history: Vec<KeyVersion>,
     /// The history before this timestamp is not kept.
     pub(crate) oldest: Timestamp,
     outcomes: HashMap<RequestId, WriteAnswer>,
@@ -552,7 +552,7 @@ impl State {
     }
 
     /// A write of another client.
-    fn change(&mut self, operations: Vec<Mutation>) {
+    pub(crate) fn change(&mut self, operations: Vec<Mutation>) {
         self.apply(&Write { id: RequestId([0; 16]), kind: WriteKind::of(Vec::new(), operations) });
     }
 

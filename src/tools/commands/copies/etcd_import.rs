@@ -22,6 +22,7 @@ pub const IN_USE: &str = "ETCD_KEYSPACE_IN_USE";
 pub struct EtcdImport {
     kv: Kv,
     is_left_out: bool,
+    is_dry_run: bool,
     /// The newest revision in the file, of each keyspace that is being imported.
     newest: BTreeMap<KeyspaceName, i64>,
 }
@@ -29,7 +30,12 @@ pub struct EtcdImport {
 impl EtcdImport {
     /// Starts without a keyspace. `is_left_out`: no key of etcd clients is imported.
     pub fn new(kv: Kv, is_left_out: bool) -> EtcdImport {
-        EtcdImport { kv, is_left_out, newest: BTreeMap::new() }
+        EtcdImport { kv, is_left_out, is_dry_run: false, newest: BTreeMap::new() }
+    }
+
+    /// From now on, keyspaces are only checked.
+    pub fn set_dry_run(&mut self) {
+        self.is_dry_run = true;
     }
 
     /// Whether keyspaces of etcd clients are left out.
@@ -63,7 +69,7 @@ impl EtcdImport {
         }
         if !self.newest.contains_key(&name) {
             self.check(&name).await?;
-            if !etcd::begin(&self.kv, &Keyspace::for_etcd(name.clone())).await? {
+            if !self.is_dry_run && !etcd::begin(&self.kv, &Keyspace::for_etcd(name.clone())).await? {
                 return Err(in_use(&name));
             }
         }

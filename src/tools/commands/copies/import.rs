@@ -19,15 +19,16 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use serde_json::json;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval, sleep_until};
 
 use quorate_api::error::{Advice, Effect, Error};
-use quorate_base::types::Key;
 use quorate_base::types::command::shell_word;
-use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
+use quorate_base::types::keyspace::{Keyspace, KeyspaceName, in_etcd_keyspace};
+use quorate_base::types::{Key, Timestamp};
 use quorate_client::Kv;
 use quorate_client::batches::{Batch, Batches, Entry};
-use quorate_client::kv::WriteOptions;
+use quorate_client::kv::{Outcome, WriteOptions};
 
 use crate::backup::window::Window;
 use crate::commands::common::context::Context;
@@ -36,6 +37,7 @@ use crate::commands::common::progress::Progress;
 use crate::commands::common::records::{Line, Record};
 use crate::commands::common::text;
 use crate::commands::copies::etcd_import::EtcdImport;
+use crate::commands::copies::import_preview::Preview;
 use crate::commands::copies::lines::Item;
 use crate::commands::copies::record_mapper::RecordMapper;
 use crate::commands::copies::{etcd_import, lines};
@@ -71,7 +73,11 @@ Each request is retried for up to --timeout (60s), and for as long as the cluste
 After an error, the command exits with 1, 2 or 3 and prints the command that continues the import.
 Storing a record twice is harmless.
 
+Standard error has the command that undoes the import; with -o json, it is the field undo. That
+command needs the same input, and keeps what clients have written since.
+
 Example:
+  quorate import users.jsonl --dry-run
   quorate import users.jsonl
   quorate import orders.jsonl --keyspace orders
   quorate import users.jsonl --rate 500 --from-line 1201
@@ -94,6 +100,12 @@ pub struct ImportArgs {
     /// First line to import, to continue an interrupted import
     #[arg(long, value_name = "LINE", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     from_line: u64,
+    /// The version before the interrupted import, so that one command undoes all its parts
+    #[arg(long, value_name = "VERSION", requires = "from_line")]
+    began_after: Option<u64>,
+    /// Count the new, changed and equal keys, but change nothing
+    #[arg(long)]
+    dry_run: bool,
 }
 
 /// Why the import stops early.
@@ -103,7 +115,7 @@ enum Stop {
         line: u64,
         failure: Failure,
     },
-    Unreadable(io::Error),
+    Unreadable(Failure),
     Refused {
         line: u64,
         key: Key,
@@ -119,31 +131,69 @@ pub async fn run(args: ImportArgs, context: &Context) -> Result<(), Failure> {
     let kv = context.separate_kv(0, deadline)?.outlasting_overload();
     let etcd = EtcdImport::new(kv.clone(), args.without_etcd);
     let mut record_mapper = RecordMapper::start(args.keyspace.as_ref(), etcd, context).await?;
+    if args.dry_run {
+        record_mapper.set_dry_run();
+    }
+
     let within = record_mapper.within().cloned();
     let (source, bytes_total) = open(&args, &mut record_mapper, context).await?;
     let (sender, lines) = mpsc::channel(GROUPS_WAITING_MAX);
     let from_line = first_line(&args, within.as_ref());
     let reader = tokio::task::spawn_blocking(move || lines::read_items(source, from_line, &sender));
+    let (sender, records) = mpsc::channel(RECORDS_WAITING_MAX);
+    let mapping = map_all(&mut record_mapper, lines, sender, context);
+
+    if args.dry_run {
+        let mut progress = Progress::start(&context.environment, "compared", bytes_total);
+        let preview = alongside(mapping, Preview::of(records, &kv, &mut progress)).await;
+        progress.clear();
+
+        let preview = preview.map_err(Failure::without_effect)?;
+        end_of_input(reader, &args.file).await?;
+        return preview.print(context);
+    }
+
     let progress = Progress::start(&context.environment, "imported", bytes_total);
     let mut import = Import::new(kv, &args, within, progress);
-    let (sender, records) = mpsc::channel(RECORDS_WAITING_MAX);
-    let mapping = async {
-        map_all(&mut record_mapper, lines, sender, context).await;
-        std::future::pending().await
-    };
-    tokio::select! {
-        () = import.run(records) => {}
-        () = mapping => {}
-    }
+    alongside(mapping, import.run(records)).await;
     import.progress.clear();
+
     if import.stop.is_none() {
-        let read = reader.await.map_err(|error| Failure::error(error.to_string()))?;
-        import.stop = read.err().map(Stop::Unreadable);
+        import.stop = end_of_input(reader, &args.file).await.err().map(Stop::Unreadable);
     }
     if import.stop.is_none() {
         import.stop = record_mapper.etcd.finish(context).await.err().map(Stop::Unfinished);
     }
-    import.finish(&args, context)
+
+    // Only a regular file has a length, and can be read again.
+    let input = if bytes_total.is_some() { &args.file } else { "-" };
+    let undo = import.writes_done.undo_command(input, &args, context);
+    if let Some(undo) = &undo {
+        let how = if input == "-" { ", pipe the same input into" } else { "" };
+        context.note(&format!("to undo the import{how}: {undo}"));
+    }
+    import.finish(&args, undo, context)
+}
+
+/// Runs `mapping` for as long as the consumer of its records runs.
+async fn alongside<T>(mapping: impl Future<Output = ()>, consumer: impl Future<Output = T>) -> T {
+    let mapping = async {
+        mapping.await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        result = consumer => result,
+        never = mapping => never,
+    }
+}
+
+/// Fails if the reader has stopped before the end of the file.
+async fn end_of_input(reader: JoinHandle<io::Result<()>>, file: &str) -> Result<(), Failure> {
+    let read = reader.await.map_err(|error| Failure::error(error.to_string()))?;
+    read.map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => Failure::bad_input(format!("{file}: {error}")),
+        _ => Failure::error(format!("{file}: {error}")),
+    })
 }
 
 /// The first line to read. All keys of an etcd keyspace are imported together.
@@ -224,17 +274,52 @@ async fn map_all(
 }
 
 /// A batch with the result of its write.
-type Stored = (Batch, Result<(), Error>);
+type Stored = (Batch, Result<Outcome, Error>);
 
 async fn store(kv: Kv, window: Arc<Window>, batch: Batch) -> Stored {
     let puts = batch.entries.iter().map(Entry::put).collect();
     let written = window.run(kv.write(Vec::new(), puts, WriteOptions::default())).await;
-    (batch, written.map(drop))
+    (batch, written.map(|written| written.outcome))
 }
 
 /// Whether parts of a refused write may succeed, as when its keys belong to several shards, or one record is invalid.
 fn may_succeed_in_parts(error: &Error) -> bool {
     error.effect() == Effect::None && matches!(error.advice(), Advice::Fix)
+}
+
+/// The versions that an import has made.
+#[derive(Default)]
+struct WritesDone {
+    /// The last timestamp before them.
+    before: Option<Timestamp>,
+    last: Option<Timestamp>,
+    /// Whether a write has an unknown outcome, and so may have a version after `last`.
+    has_unknown: bool,
+    /// A revert cannot change the keys of etcd clients.
+    has_revertible_keys: bool,
+}
+
+impl WritesDone {
+    fn add(&mut self, batch: &Batch, written: &Result<Outcome, Error>) {
+        self.has_revertible_keys |= batch.entries.iter().any(|entry| in_etcd_keyspace(&entry.key).is_none());
+        self.has_unknown |= written.as_ref().is_err_and(|error| error.effect() == Effect::Unknown);
+
+        // Each shard has its own timestamps, so a later write can have a lower one.
+        if let Ok(Outcome::Done { version, .. }) = written {
+            self.before = self.before.into_iter().chain(version.0.checked_sub(1).map(Timestamp)).min();
+            self.last = self.last.max(Some(*version));
+        }
+    }
+
+    fn undo_command(&self, input: &str, args: &ImportArgs, context: &Context) -> Option<String> {
+        let before = self.before.filter(|_| self.has_revertible_keys)?;
+        let until = self.last.filter(|_| !self.has_unknown);
+
+        let mut flags = Vec::from_iter(args.keyspace.iter().map(|name| ("keyspace", name.to_string())));
+        flags.extend([("undo-import", input.to_owned()), ("to", text::timestamp(before))]);
+        flags.extend(until.map(|until| ("until", text::timestamp(until))));
+        Some(context.command("revert", &flags))
+    }
 }
 
 struct Import<'a> {
@@ -250,6 +335,7 @@ struct Import<'a> {
     batches: Batches,
     window: Arc<Window>,
     writes: FuturesUnordered<BoxFuture<'static, Stored>>,
+    writes_done: WritesDone,
     /// The first line that may not be stored.
     resume: Option<u64>,
     last_line: u64,
@@ -270,6 +356,7 @@ impl<'a> Import<'a> {
             batches: Batches::default(),
             window: Arc::default(),
             writes: FuturesUnordered::new(),
+            writes_done: WritesDone { before: args.began_after.map(Timestamp), ..WritesDone::default() },
             resume: None,
             last_line: args.from_line - 1,
             stop: None,
@@ -331,7 +418,9 @@ impl<'a> Import<'a> {
     }
 
     fn start_writes(&mut self) {
-        while self.writes.len() < self.window.size()
+        // The first write runs alone, so that the undo also covers later ones that get no answer.
+        let writes_max = if self.writes_done.last.is_some() { self.window.size() } else { 1 };
+        while self.writes.len() < writes_max
             && let Some(batch) = self.batches.start().or_else(|| self.batches.start_full())
         {
             self.writes.push(Box::pin(store(self.kv.clone(), Arc::clone(&self.window), batch)));
@@ -344,9 +433,11 @@ impl<'a> Import<'a> {
             return;
         }
         self.batches.finish(&batch, |key| self.kv.shard_range(key));
+        self.writes_done.add(&batch, &written);
+
         let bytes = batch.entries.iter().map(|entry| entry.bytes);
         match written {
-            Ok(()) => self.progress.advance(batch.entries.len() as u64, bytes.sum()),
+            Ok(_) => self.progress.advance(batch.entries.len() as u64, bytes.sum()),
             Err(error) => self.refuse(&batch.entries[0], error),
         }
     }
@@ -361,6 +452,7 @@ impl<'a> Import<'a> {
     /// Does not wait for running writes, so their records count as not stored.
     fn interrupt(&mut self) {
         self.stop = Some(Stop::Interrupted);
+        self.writes_done.has_unknown |= !self.writes.is_empty();
         self.writes.clear();
         if let Some(first) = self.batches.first_busy() {
             self.resume_at(first);
@@ -371,12 +463,14 @@ impl<'a> Import<'a> {
         self.resume = Some(self.resume.map_or(line, |first| first.min(line)));
     }
 
-    fn finish(mut self, args: &ImportArgs, context: &Context) -> Result<(), Failure> {
+    fn finish(mut self, args: &ImportArgs, undo: Option<String>, context: &Context) -> Result<(), Failure> {
         let Some(stop) = self.stop.take() else {
             let object = json!({
                 "records": self.progress.records(),
                 "bytes": self.progress.bytes(),
                 "seconds": self.progress.elapsed().as_secs_f64(),
+                "before": self.writes_done.before.map(text::timestamp),
+                "undo": undo,
             });
             return context.print_result(object, &self.progress.summary());
         };
@@ -387,17 +481,13 @@ impl<'a> Import<'a> {
                 self.resume_at(line);
                 failure.with_context(format!("line {line}"))
             }
-            Stop::Unreadable(error) if error.kind() == io::ErrorKind::InvalidData => {
-                Failure::bad_input(format!("{}: {error}", args.file))
-            }
-            Stop::Unreadable(error) => Failure::error(format!("{}: {error}", args.file)),
             Stop::Refused { line, key, error } => {
                 let within = self.within.as_ref();
                 let key = within.and_then(|it| it.user_key(&key)).unwrap_or(key);
                 let key = text::shown(&key);
                 Failure::from(error).with_context(format!("line {line}, key {key}"))
             }
-            Stop::Unfinished(failure) => failure,
+            Stop::Unreadable(failure) | Stop::Unfinished(failure) => failure,
             Stop::Interrupted => Failure::new(EXIT_ERROR, "interrupted"),
         };
         // The request id is not needed: storing the record again is harmless.
@@ -408,7 +498,9 @@ impl<'a> Import<'a> {
             records => format!("{records} records were"),
         };
         let without_etcd = args.without_etcd || failure.kind == etcd_import::IN_USE;
-        let command = continue_command(&ImportArgs { without_etcd, ..args.clone() }, line, context);
+        let began_after = self.writes_done.before.map(|before| before.0);
+        let command =
+            continue_command(&ImportArgs { without_etcd, began_after, ..args.clone() }, line, context);
         failure.message =
             failure.message.map(|message| format!("{message}; {records} stored; to continue: {command}"));
         Err(failure)
@@ -418,7 +510,11 @@ impl<'a> Import<'a> {
 fn continue_command(args: &ImportArgs, line: u64, context: &Context) -> String {
     let keyspace = args.keyspace.as_ref().map(|name| ("keyspace", name.to_string()));
     let rate = args.rate.map(|rate| ("rate", rate.to_string()));
-    let flags: Vec<_> = keyspace.into_iter().chain(rate).chain([("from-line", line.to_string())]).collect();
+    let began_after = args.began_after.map(|version| ("began-after", version.to_string()));
+    let from_line = Some(("from-line", line.to_string()));
+    let flags: Vec<_> = [keyspace, rate, began_after, from_line].into_iter().flatten().collect();
+
     let etcd = if args.without_etcd { " --without-etcd" } else { "" };
-    context.command(&format!("import {}{etcd}", shell_word(&args.file)), &flags)
+    let dry_run = if args.dry_run { " --dry-run" } else { "" };
+    context.command(&format!("import {}{etcd}{dry_run}", shell_word(&args.file)), &flags)
 }

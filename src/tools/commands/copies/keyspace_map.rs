@@ -18,6 +18,11 @@ impl KeyspaceMap {
         KeyspaceMap(keyspaces)
     }
 
+    pub fn insert(&mut self, keyspace: Keyspace) {
+        let index = self.0.partition_point(|known| known.prefix < keyspace.prefix);
+        self.0.insert(index, keyspace);
+    }
+
     pub fn named(&self, name: &KeyspaceName) -> Option<&Keyspace> {
         self.0.iter().find(|keyspace| keyspace.name == *name)
     }

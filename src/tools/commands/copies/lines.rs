@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use quorate_api::standby_record::etcd_keyspace_of;
 use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
 
-use crate::commands::common::records::Line;
+use crate::commands::common::records::{Line, Record};
 use crate::commands::common::{input, records};
 use crate::commands::copies::keyspace_map::KeyspaceMap;
 
@@ -101,6 +101,17 @@ pub fn read_items(
         }
         if sender.blocking_send(std::mem::take(&mut group)).is_err() || is_bad {
             break;
+        }
+    }
+    Ok(())
+}
+
+/// Visits the valid records of a source. Blocks while it reads.
+pub fn for_each_record(source: impl Read + Send + 'static, mut visit: impl FnMut(Record)) -> io::Result<()> {
+    let mut items = Items::new(source, 1)?;
+    while let Some(item) = items.next()? {
+        if let Ok(Line::Record(record)) = item.content {
+            visit(record);
         }
     }
     Ok(())

@@ -4,6 +4,7 @@ pub mod keyspace_map;
 pub mod lines;
 pub mod etcd_import;
 pub mod record_mapper;
+mod import_preview;
 pub mod import;
 pub mod output;
 pub mod export;

@@ -18,6 +18,7 @@ pub struct RecordMapper {
     known: Option<KeyspaceMap>,
     /// The keys of etcd clients.
     pub etcd: EtcdImport,
+    is_dry_run: bool,
 }
 
 impl RecordMapper {
@@ -31,7 +32,13 @@ impl RecordMapper {
             Some(name) => Some(keyspace_named(name, context).await?),
             None => None,
         };
-        Ok(RecordMapper { within, known: None, etcd })
+        Ok(RecordMapper { within, known: None, etcd, is_dry_run: false })
+    }
+
+    /// From now on, mapping changes nothing in the cluster.
+    pub fn set_dry_run(&mut self) {
+        self.is_dry_run = true;
+        self.etcd.set_dry_run();
     }
 
     pub fn within(&self) -> Option<&Keyspace> {
@@ -75,6 +82,12 @@ impl RecordMapper {
                 false => Err(Failure::bad_input(keyspace_map::other_layout(&name))),
             };
         }
+        if self.is_dry_run {
+            context.note(&format!("would create keyspace {name}"));
+            self.known.get_or_insert_default().insert(keyspace);
+            return Ok(());
+        }
+
         let admin = context.admin()?;
         let create = Arrangement::CreateKeyspace(keyspace);
         let created = admin.arrange(create, None).await;

@@ -1,4 +1,4 @@
-//! Commands for single keys and for ranges: get, put, delete, cas, scan.
+//! Commands for single keys and for ranges: get, put, cas, scan.
 //!
 //! `get` prints exactly the bytes of the value, so that files and pipes receive what was stored. It adds a
 //! newline only on a terminal.
@@ -18,14 +18,14 @@ use quorate_api::error::{Effect, Error};
 use quorate_api::wire::request::Page;
 use quorate_base::types::key::VALUE_BYTES_MAX;
 use quorate_base::types::keyspace::{KeyspaceName, outside_etcd};
-use quorate_base::types::request::{Condition, DELETE_RANGE_KEYS_MAX, KeyValue, Operation};
+use quorate_base::types::request::{Condition, KeyValue, Operation};
 use quorate_base::types::ttl::RESTARTED_MAX;
 use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 use quorate_client::Kv;
 use quorate_client::kv::{Expiring, Outcome, ReadOptions, ScanOptions, WriteOptions, Written};
 
 use crate::commands::common::consistency::ConsistencyArgs;
-use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_UNKNOWN, Failure, Retry};
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
@@ -35,8 +35,6 @@ use crate::commands::common::waiting::with_progress;
 /// Limits for showing a value in an error.
 const VALUE_READ_MAX: Duration = Duration::from_secs(1);
 const SHOWN_LETTERS_MAX: usize = 200;
-/// Time limit of each step of a range deletion. A large node with sled pauses for many seconds when its buffer is full.
-const DELETION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Encoding of keys and values in arguments.
 #[derive(Debug, Clone, Args)]
@@ -153,7 +151,7 @@ pub struct RetryArgs {
     /// Request ID of an earlier attempt with an unknown outcome. The write is applied at most once. Do not use
     /// the ID for another write
     #[arg(long, value_name = "ID", value_parser = text::decode_request_id)]
-    request_id: Option<RequestId>,
+    pub(super) request_id: Option<RequestId>,
 }
 
 impl RetryArgs {
@@ -305,134 +303,6 @@ pub async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Deleting a key that does not exist succeeds. An empty --prefix, or an empty --start without --end,
-is refused: use --all to delete every key. After the deletion of a range, standard error has the
-last moment at which its keys existed, and the command that gets them back. With -o json, that
-moment is the field before.
-
-Example:
-  quorate delete greeting
-  quorate delete lock --expect worker-1
-  quorate delete --prefix session/
-  quorate delete --keyspace orders --all")]
-pub struct DeleteArgs {
-    /// Key to delete
-    #[arg(conflicts_with_all = ["prefix", "start", "end", "all"])]
-    key: Option<String>,
-    /// Delete KEY only if it has this value; exit codes as for cas
-    #[arg(long, value_name = "VALUE", requires = "key", conflicts_with_all = ["prefix", "start", "end", "all", "expect_version"])]
-    expect: Option<String>,
-    /// Delete KEY only if it has this version
-    #[arg(long, value_name = "VERSION", requires = "key", conflicts_with_all = ["prefix", "start", "end", "all"])]
-    expect_version: Option<u64>,
-    #[command(flatten)]
-    range: RangeArgs,
-    /// Delete every key of the cluster, or of --keyspace
-    #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
-    all: bool,
-    #[command(flatten)]
-    keyspace: KeyspaceArgs,
-    #[command(flatten)]
-    encoding: EncodingArgs,
-    #[command(flatten)]
-    retry: RetryArgs,
-}
-
-/// Deletes a key or a range of keys.
-pub async fn delete(args: DeleteArgs, context: &Context) -> Result<(), Failure> {
-    let Some(key) = &args.key else {
-        return delete_range(args, context).await;
-    };
-    let key = args.encoding.decode("KEY", key)?;
-    let options = args.retry.options();
-    let kv = args.keyspace.kv(context)?;
-    if args.expect.is_none() && args.expect_version.is_none() {
-        return print_written(&key, kv.delete(key.clone(), options).await?, context);
-    }
-    let DeleteArgs { expect, expect_version, .. } = args;
-    let expected = Expected { expect, expect_version, expect_absent: false, expect_present: false };
-    let condition = expected.condition(key.clone(), &args.encoding)?;
-    let written = kv.write(vec![condition.clone()], vec![Operation::Delete { key }], options).await;
-    print_conditional(&condition, written.map_err(failure_of_unrepeatable)?, &kv, context).await
-}
-
-async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure> {
-    if !args.all && !args.range.is_given() {
-        return Err(Failure::bad_input("nothing to delete: give KEY, --prefix, --start and --end, or --all"));
-    }
-    if args.retry.request_id.is_some() {
-        return Err(Failure::bad_input(
-            "--request-id works only with KEY: a range is deleted by several writes, and can safely be deleted again",
-        ));
-    }
-    let range = args.range.range(&args.encoding)?;
-    // An unset shell variable must not delete every key.
-    if !args.all && range == KeyRange::ALL {
-        return Err(Failure::bad_input(
-            "an empty --prefix or --start selects every key; nothing was deleted; to delete every key use --all",
-        ));
-    }
-    let kv = args.keyspace.kv(context)?;
-    let (deadline, deleted) = (context.global.timeout.unwrap_or(DELETION_TIMEOUT), Cell::default());
-    let deleting = until_interrupted(delete_all(&kv, &range, deadline, &deleted));
-    let progress = || format!("deleted {} so far", counted(deleted.get().keys, "key"));
-    let done = with_progress(deleting, progress, context).await;
-    let Deleted { keys, before } = deleted.get();
-    if let Some(before) = before.filter(|_| !context.is_json()) {
-        let (date, before) = (before.date(), text::timestamp(before));
-        context
-            .environment
-            .notify(format!("the keys existed until {date}; for 10 minutes, read them with --at {before}"));
-        let keyspace = args.keyspace.keyspace.iter().map(|name| ("keyspace", name.to_string()));
-        let flags: Vec<_> = keyspace.chain(args.range.flags()).chain([("to", before)]).collect();
-        let words =
-            format!("revert --only-missing{}{}", if args.all { " --all" } else { "" }, args.encoding.flag());
-        context.environment.notify(format!("to get them back: {}", context.command(&words, &flags)));
-    }
-    done.map_err(|failure| {
-        let deleted = counted(keys, "key");
-        failure
-            .of_several_requests()
-            .with_context(format!("after {deleted} were deleted (it is safe to repeat the command)"))
-    })?;
-    context.print_result(
-        json!({ "deleted": keys, "before": before.map(text::timestamp) }),
-        &format!("deleted {keys}"),
-    )
-}
-
-/// What the steps of a range deletion have done.
-#[derive(Debug, Clone, Copy, Default)]
-struct Deleted {
-    keys: u64,
-    /// The last timestamp at which all of them existed.
-    before: Option<Timestamp>,
-}
-
-async fn delete_all(
-    kv: &Kv,
-    range: &KeyRange,
-    deadline: Duration,
-    deleted: &Cell<Deleted>,
-) -> Result<(), Failure> {
-    let mut resume = None;
-    loop {
-        let options = WriteOptions { deadline: Some(deadline), ..WriteOptions::default() };
-        let (page, version) =
-            kv.delete_range_with_version(range.clone(), resume, DELETE_RANGE_KEYS_MAX, options).await?;
-        let Deleted { keys, before } = deleted.get();
-        // Each shard has its own timestamps, so a later step can have a lower one.
-        let before = before.into_iter().chain(version.0.checked_sub(1).map(Timestamp)).min();
-        deleted.set(Deleted { keys: keys + u64::from(page.deleted), before });
-        resume = page.resume;
-        if resume.is_none() {
-            return Ok(());
-        }
-    }
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
 Exits with 1 and prints the current version if the key is not as expected. Exits with 5 if it is
 unknown whether the value was stored: then repeat the command with the --request-id that it prints.
 
@@ -468,20 +338,20 @@ pub struct CasArgs {
 pub struct Expected {
     /// Store only if the key has this value
     #[arg(long, value_name = "VALUE")]
-    expect: Option<String>,
+    pub(super) expect: Option<String>,
     /// Store only if the key has this version, as printed by `get -o json`
     #[arg(long, value_name = "VERSION")]
-    expect_version: Option<u64>,
+    pub(super) expect_version: Option<u64>,
     /// Store only if the key does not exist
     #[arg(long)]
-    expect_absent: bool,
+    pub(super) expect_absent: bool,
     /// Store only if the key exists
     #[arg(long)]
-    expect_present: bool,
+    pub(super) expect_present: bool,
 }
 
 impl Expected {
-    fn condition(&self, key: Key, encoding: &EncodingArgs) -> Result<Condition, Failure> {
+    pub(super) fn condition(&self, key: Key, encoding: &EncodingArgs) -> Result<Condition, Failure> {
         if let Some(value) = &self.expect {
             let value = encoding.decode("--expect", value)?;
             return Ok(Condition::Value { key, value });
@@ -650,7 +520,7 @@ fn print_page(page: &Page, keys_only: bool, context: &Context) -> Result<(), Fai
     Ok(())
 }
 
-async fn print_conditional(
+pub(super) async fn print_conditional(
     condition: &Condition,
     written: Written,
     kv: &Kv,
@@ -680,7 +550,7 @@ pub(crate) async fn failure_of_condition(condition: &Condition, actual: Timestam
     failure
 }
 
-fn print_written(key: &[u8], written: Written, context: &Context) -> Result<(), Failure> {
+pub(super) fn print_written(key: &[u8], written: Written, context: &Context) -> Result<(), Failure> {
     let (version, deleted) = match written.outcome {
         Outcome::Done { version, deleted } => (version, deleted),
         Outcome::ConditionFailed { actual, .. } => return Err(not_as_expected(key, actual)),

@@ -4,5 +4,6 @@ mod backups;
 mod selection;
 pub mod history;
 mod revert_source;
+mod revert_mistake;
 mod revert_report;
 pub mod revert;

@@ -14,17 +14,19 @@ use crate::backup::hold::Hold;
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::consistency::Moment;
 use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Steps;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::copies::backup_common::{warn_of_hash_keyspace, with_ticks};
 use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs, RangeArgs};
-use crate::commands::past::backups::BackupsArgs;
+use crate::commands::past::backups::{Backups, BackupsArgs};
+use crate::commands::past::revert_mistake::{MistakeArgs, plan_undo};
 use crate::commands::past::revert_report::{Report, Totals};
 use crate::commands::past::revert_source::Comparer;
 use crate::commands::past::selection::{Selection, way_back};
-use crate::revert::{Action, Comparison, Plan, Rules, Writer};
+use crate::revert::{Action, Comparison, Mistake, Plan, Planned, Rules, Writer};
 
 /// Batches of about 1 MiB that are written at the same time.
 const BATCHES_AT_ONCE: usize = 8;
@@ -37,13 +39,17 @@ Updates the keys that had another value, creates the deleted ones again, and del
 These are ordinary writes: watchers see them, and they can be reverted. They are not atomic together.
 The cluster has the last 10 minutes; an earlier moment needs --backups.
 
+A range deletion and an import print a command with --undo-delete or --undo-import. It gives each key
+the value that the mistake has replaced, and leaves out the keys that clients have changed since.
+
 A key that a client changes after the comparison is skipped and named, and the exit code is 1. Keys
-with a time to live of up to 10 minutes are left out, because they may be locks. So are the keys of
-etcd clients. Exits with 4 if no source has the moment. As in a restore, each read or write of keys is
-tried for at least a minute, whatever --timeout says.
+with a time to live of up to 10 minutes may be locks, and are left out unless they were permanent at
+the moment. Keys of etcd clients are left out too. Exits with 4 if no source has the moment. As in a
+restore, each read or write of keys is tried for at least a minute, whatever --timeout says.
 
 Example:
   quorate revert --prefix user/ --to 5m
+  quorate revert --prefix user/ --to 5m --unchanged-since 3m
   quorate revert greeting --to 117812215154081792 --yes
   quorate revert --keyspace orders --to 2026-12-20T14:00:00Z --backups /backups --dry-run
   quorate revert --all --only-missing --to 2h --backups s3://backups/quorate --key-file backup.keys")]
@@ -52,8 +58,8 @@ pub struct RevertArgs {
     #[arg(conflicts_with_all = ["prefix", "start", "end", "all"])]
     key: Option<String>,
     /// The moment before the mistake: a time ago such as 5m, a date such as 2026-12-20T02:00:03Z, or a version
-    #[arg(long, value_name = "MOMENT", value_parser = Moment::parse)]
-    to: Moment,
+    #[arg(long, value_name = "MOMENT", value_parser = Moment::parse, required_unless_present = "undo_delete")]
+    to: Option<Moment>,
     #[command(flatten)]
     range: RangeArgs,
     /// Revert every key of the cluster
@@ -64,7 +70,12 @@ pub struct RevertArgs {
     /// Only create deleted keys again
     #[arg(long)]
     only_missing: bool,
-    /// Skip the keys that have changed after this moment, to continue an interrupted revert
+    #[command(flatten)]
+    mistake: MistakeArgs,
+    /// Also revert keys with a time to live of up to 10 minutes, such as sessions. A lock can get two holders
+    #[arg(long)]
+    include_short_lived: bool,
+    /// Skip the keys that have changed after this moment, such as the end of the mistake
     #[arg(long, value_name = "MOMENT", value_parser = Moment::parse)]
     unchanged_since: Option<Moment>,
     /// List all keys that differ, but change nothing
@@ -88,7 +99,8 @@ impl RevertArgs {
             None => self.range.range(&self.encoding)?,
         };
         // An unset shell variable must not select every key.
-        let is_all_meant = self.all || self.keyspace.keyspace.is_some() && !self.range.is_given();
+        let is_limited = self.keyspace.keyspace.is_some() || self.mistake.undo_import.is_some();
+        let is_all_meant = self.all || is_limited && !self.range.is_given();
         if keys == KeyRange::ALL && !is_all_meant {
             return Err(Failure::bad_input(
                 "give KEY, a --prefix or --start that is not empty, --end, --keyspace, or --all for every key",
@@ -100,7 +112,9 @@ impl RevertArgs {
     /// A revert of the same keys, with the same backups.
     fn command(&self, switches: &str, more: Vec<(&str, String)>, context: &Context) -> String {
         let all = if self.all { " --all" } else { "" };
-        let words = format!("revert{all}{switches}{}{}", self.backups.switch(), self.encoding.flag());
+        let short_lived = if self.include_short_lived { " --include-short-lived" } else { "" };
+        let words =
+            format!("revert{all}{short_lived}{switches}{}{}", self.backups.switch(), self.encoding.flag());
         let keyspace = self.keyspace.keyspace.iter().map(|name| ("keyspace", name.to_string())).collect();
         let command = context
             .command(&words, &[keyspace, self.range.flags(), more, self.backups.place_flags()].concat());
@@ -112,13 +126,28 @@ impl RevertArgs {
     }
 
     fn continuation(&self, to: Timestamp, writer: &Writer, context: &Context) -> String {
-        let mut flags =
-            vec![("to", text::timestamp(to)), ("unchanged-since", text::timestamp(writer.unchanged_since()))];
+        let mut flags = self.mistake.flags();
+        flags.extend(self.to.map(|_| ("to", text::timestamp(to))));
+        flags.push(("unchanged-since", text::timestamp(writer.unchanged_since())));
         flags.extend(self.backups.cluster_flag());
         let switches = [(self.only_missing, " --only-missing"), (self.yes, " --yes")];
         let switches: String =
             switches.into_iter().filter_map(|(is_given, switch)| is_given.then_some(switch)).collect();
         format!("to continue: {}", self.command(&switches, flags, context))
+    }
+
+    /// How to undo this revert, which has begun after `before`.
+    fn undo_advice(&self, before: Timestamp, context: &Context) -> String {
+        if self.mistake.undo_import.is_some() {
+            return "to undo this, repeat the import".to_owned();
+        }
+
+        let others = match self.unchanged_since {
+            Some(_) => format!("all other writes to these keys since {}", before.date()),
+            None => "all later writes to these keys".to_owned(),
+        };
+        let command = self.command("", vec![("to", text::timestamp(before))], context);
+        format!("to undo this and {others} (after 10 minutes, only with --backups): {command}")
     }
 }
 
@@ -133,35 +162,54 @@ struct Prepared {
 pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
     let Prepared { selection, to, comparison, writer } =
         prepare(&args, context).await.map_err(Failure::without_effect)?;
-    let Comparison { mut plan, short_lived, has_earlier_keys } = comparison;
-    let report = Report { selection: &selection, to, short_lived, context };
+    let Comparison { mut plan, left_out, has_earlier_keys } = comparison;
+    let report = Report { selection: &selection, to, left_out, context };
     report.warn(has_earlier_keys);
-    if args.dry_run || plan.counts().total() == 0 {
-        return report.print_plan(&mut plan);
+
+    let mut totals = Totals::default();
+    if writer.skips_compared_keys() {
+        plan = without_skipped(plan, &writer, &report, &mut totals).await.map_err(Failure::without_effect)?;
     }
+    if args.dry_run || plan.counts().total() + totals.skipped == 0 {
+        return report.print_plan(&mut plan, totals.skipped);
+    }
+
     check_writes(&mut plan, &writer, context).await.map_err(Failure::without_effect)?;
     if !args.yes {
-        ask(&report.preview(&mut plan)?, context).await.map_err(Failure::without_effect)?;
+        ask(&report.preview(&mut plan, totals.skipped)?, context).await.map_err(Failure::without_effect)?;
     }
-    let (next_step, before) = (args.continuation(to, &writer, context), writer.unchanged_since());
+    carry_out(&args, plan, &writer, &report, totals).await
+}
+
+/// Writes a confirmed plan, and prints the result. `totals` has the keys that were skipped before.
+async fn carry_out(
+    args: &RevertArgs,
+    mut plan: Plan,
+    writer: &Writer,
+    report: &Report<'_>,
+    totals: Totals,
+) -> Result<(), Failure> {
+    let context = report.context;
+    let next_step = args.continuation(report.to, writer, context);
+    let before = writer.unchanged_since();
+
     let writing = async {
         if plan.counts().total() > QUICK_KEYS_MAX {
             context.environment.notify(format!("if this revert is interrupted, {next_step}"));
         }
-        Hold::if_possible(context.snapshots()?, &selection.stored, before, write(&mut plan, &writer, &report))
-            .await
+        let writing = write(&mut plan, writer, report, totals);
+        Hold::if_possible(context.snapshots()?, &report.selection.stored, before, writing).await
     };
     let totals = until_interrupted(writing).await;
     let printed = totals.as_ref().map_or(Ok(()), |totals| report.print_result(totals, before));
-    let undo = args.command("", vec![("to", text::timestamp(before))], context);
-    context.note(&format!(
-        "to undo this and all later writes to these keys (after 10 minutes, only with --backups): {undo}"
-    ));
+    context.note(&args.undo_advice(before, context));
+
     let totals = totals.map_err(|failure| failure.unfinished("revert", &next_step))?;
     if totals.skipped > 0 {
         let reason = format!(
-            "skipped {} that clients have changed since the comparison; all others were reverted",
-            counted(totals.skipped, "key")
+            "skipped {} that clients have changed since {}; all others were reverted",
+            counted(totals.skipped, "key"),
+            before.date()
         );
         return Err(Failure::error(reason).with_kind("KEYS_SKIPPED"));
     }
@@ -171,13 +219,19 @@ pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
 async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failure> {
     let (keys, backups, kv) = (args.keys()?, args.backups.open()?, context.kv()?.outlasting_overload());
     let known = keyspaces(args, context).await?;
-    let selection = Selection::new(keys, args.keyspace.keyspace.as_ref(), &known)?;
-    if selection.keyspace.is_none() {
+    let mut selection = Selection::new(keys, args.keyspace.keyspace.as_ref(), &known)?;
+    let mistake = args.mistake.read(&mut selection, context).await?;
+    if selection.keyspace.is_none() && args.mistake.undo_import.is_none() {
         warn_of_keyspaces(&selection.stored, &known, context);
     }
+
     let range = || selection.stored.clone();
+    let to = match (&args.mistake.undo_delete, args.to) {
+        (Some(versions), _) => versions.before(),
+        (None, to) => to.expect("clap requires one of both").timestamp(&kv, range()).await?,
+    };
     // A read at zero would be an invalid request.
-    let to = args.to.timestamp(&kv, range()).await?.max(Timestamp(1));
+    let to = to.max(Timestamp(1));
     let unchanged_since = match args.unchanged_since {
         Some(moment) => Some(moment.timestamp(&kv, range()).await?),
         None => None,
@@ -189,14 +243,63 @@ async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failu
             late.date()
         )));
     }
-    let writer = Writer::new(kv.clone(), context.admin()?, now, unchanged_since);
-    let rules = Rules { now, only_missing: args.only_missing };
+
+    let mut writer = Writer::new(kv.clone(), context.admin()?, now, unchanged_since);
+    let only_missing = args.only_missing || args.mistake.undo_delete.is_some();
+    let rules = Rules { now, only_missing, include_short_lived: args.include_short_lived };
     let comparer = Comparer { selection: &selection, to, rules, kv: &kv, context };
+    let comparison = compare(args, mistake, &comparer, backups, &known, &mut writer).await?;
+    Ok(Prepared { selection, to, comparison, writer })
+}
+
+/// Finds a mistake in the history of the cluster. Without a mistake or its history, compares both moments.
+async fn compare(
+    args: &RevertArgs,
+    mistake: Option<Mistake>,
+    comparer: &Comparer<'_>,
+    backups: Option<Backups<'_>>,
+    known: &[Definition],
+    writer: &mut Writer,
+) -> Result<Comparison, Failure> {
+    if let Some(mistake) = &mistake
+        && args.backups.reads_cluster()
+        && let Some(comparison) = plan_undo(mistake, comparer).await?
+    {
+        return Ok(comparison);
+    }
+
     let comparison = match &backups {
-        Some(backups) if !args.backups.reads_cluster() => comparer.with_backups(backups, &known).await?,
+        Some(backups) if !args.backups.reads_cluster() => comparer.with_backups(backups, known).await?,
         backups => comparer.with_any_source(backups.as_ref()).await?,
     };
-    Ok(Prepared { selection, to, comparison, writer })
+    if mistake.is_some() {
+        writer.skip_changes_after(args.mistake.until().unwrap_or(Timestamp::MAX));
+        comparer.context.environment.notify(format!(
+            "warning: without the history in the cluster, the keys get their state of {}; that also undoes what \
+             clients have written during the mistake, or deleted since",
+            comparer.to.date()
+        ));
+    }
+    Ok(comparison)
+}
+
+/// Names the keys that the writer would skip, and removes them from the plan. So a preview shows what the run does.
+async fn without_skipped(
+    mut plan: Plan,
+    writer: &Writer,
+    report: &Report<'_>,
+    totals: &mut Totals,
+) -> Result<Plan, Failure> {
+    let mut rest = Plan::new(temporary_directory());
+    for batch in plan.batches()? {
+        let batch = batch?;
+        let found = writer.find_skipped(&batch).await?;
+        report.add(&found, totals);
+
+        let mut unchanged = batch.into_iter().filter(|it| !found.skipped.contains(it.key()));
+        unchanged.try_for_each(|it| rest.add(it))?;
+    }
+    Ok(rest)
 }
 
 /// The keyspaces of the cluster. If they are only needed for warnings, a revert also works without placement.
@@ -209,9 +312,12 @@ async fn keyspaces(args: &RevertArgs, context: &Context) -> Result<Vec<Definitio
 
 fn warn_of_keyspaces(range: &KeyRange, known: &[Definition], context: &Context) {
     warn_of_hash_keyspace(range, known, context);
-    for Definition { keyspace, retired } in known {
-        if *retired && keyspace.reaches_into(range) && !keyspace.is_for_etcd() {
-            let name = &keyspace.name;
+    for Definition { keyspace, retired } in known.iter().filter(|it| it.keyspace.reaches_into(range)) {
+        let name = &keyspace.name;
+        if !retired && keyspace.is_for_etcd() {
+            context.note(&format!("left out: keyspace {name}, which has the keys of etcd clients"));
+        }
+        if *retired && !keyspace.is_for_etcd() {
             context.note(&format!(
                 "warning: keyspace {name} stays deleted, even if its stored keys return; {}",
                 way_back(name)
@@ -234,7 +340,7 @@ async fn check_writes(plan: &mut Plan, writer: &Writer, context: &Context) -> Re
     let bounds: BTreeSet<Key> = ranges.flat_map(|range| range.end.into_iter().chain([range.start])).collect();
     let mut unchecked_from = Key::new();
     for batch in plan.batches()? {
-        for key in batch?.into_iter().map(|replacement| replacement.record.key) {
+        for key in batch?.into_iter().map(|it| it.replacement.record.key) {
             if key >= unchecked_from {
                 writer.check(key.clone()).await?;
                 let Some(bound) = bounds.iter().find(|bound| **bound > key) else { return Ok(()) };
@@ -257,15 +363,25 @@ async fn ask(preview: &str, context: &Context) -> Result<(), Failure> {
     if context.environment.confirm(&question).await? { Ok(()) } else { Err(Failure::error("not confirmed")) }
 }
 
-async fn write(plan: &mut Plan, writer: &Writer, report: &Report<'_>) -> Result<Totals, Failure> {
+async fn write(
+    plan: &mut Plan,
+    writer: &Writer,
+    report: &Report<'_>,
+    mut totals: Totals,
+) -> Result<Totals, Failure> {
     let progress =
         RefCell::new(Steps::start(&report.context.environment, "reverted at least", plan.counts().total()));
-    let mut totals = Totals::default();
-    // Deletions come first, since the mistake may have filled a keyspace or a disk.
-    for is_deletion in [true, false] {
+
+    // Space is freed first, since the mistake may have filled a keyspace or a disk. A full disk accepts only deletions.
+    let passes: [fn(&Planned) -> bool; 3] = [
+        |it| it.action() == Action::Delete,
+        |it| it.action() != Action::Delete && !it.needs_space,
+        |it| it.needs_space,
+    ];
+    for is_due in passes {
         let batches = stream::iter(plan.batches()?).map(async |batch| {
             let mut batch = batch?;
-            batch.retain(|replacement| (Action::of(replacement) == Action::Delete) == is_deletion);
+            batch.retain(is_due);
             Ok::<_, Failure>(writer.write(batch).await?)
         });
         let mut batches = batches.buffer_unordered(BATCHES_AT_ONCE);

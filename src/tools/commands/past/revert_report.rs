@@ -1,5 +1,7 @@
 //! The output of `revert`.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value as Json, json};
 
 use quorate_base::types::{Key, Timestamp};
@@ -10,7 +12,7 @@ use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::data::keys::key_object;
 use crate::commands::past::selection::Selection;
-use crate::revert::{Action, Counts, Plan, Reverted, ShortLived};
+use crate::revert::{Counts, LeftOut, Omission, Plan, Reverted};
 
 /// Keys that are shown before the question.
 const PREVIEW_KEYS: usize = 20;
@@ -18,7 +20,7 @@ const PREVIEW_KEYS: usize = 20;
 pub(super) struct Report<'a> {
     pub(super) selection: &'a Selection,
     pub(super) to: Timestamp,
-    pub(super) short_lived: ShortLived,
+    pub(super) left_out: BTreeMap<Omission, LeftOut>,
     pub(super) context: &'a Context,
 }
 
@@ -36,35 +38,40 @@ impl Report<'_> {
         if !has_earlier_keys {
             self.context.note(&format!("warning: none of the selected keys existed at {}", self.to.date()));
         }
-        for key in &self.short_lived.named {
-            let line = self.line("left out", key);
-            self.context.note(&format!(
-                "{line}, which may be a lock; if it is none, use `quorate history` and `put`"
-            ));
+
+        for (omission, left_out) in &self.left_out {
+            let reason = match omission {
+                Omission::MayBeLock => "which may be a lock; if it is none, add --include-short-lived",
+                Omission::Expired => "whose time to live is over",
+                Omission::OtherWrite => "which another write has changed",
+            };
+            for key in &left_out.named {
+                self.context.note(&format!("{}, {reason}", self.line("left out", key)));
+            }
         }
     }
 
     /// The result of a dry run, or of a revert without differences.
-    pub(super) fn print_plan(&self, plan: &mut Plan) -> Result<(), Failure> {
+    pub(super) fn print_plan(&self, plan: &mut Plan, skipped: u64) -> Result<(), Failure> {
         for batch in plan.batches()? {
-            batch?.iter().try_for_each(|it| self.print_key(Action::of(it).as_str(), &it.record.key))?;
+            batch?.iter().try_for_each(|it| self.print_key(it.action().as_str(), it.key()))?;
         }
-        let line = format!("{}; nothing was changed", self.planned(plan.counts()));
-        self.context.print_result(self.object(plan.counts(), 0, None), &line)
+        let line = format!("{}; nothing was changed", self.planned(plan.counts(), skipped));
+        self.context.print_result(self.object(plan.counts(), skipped, None), &line)
     }
 
     /// The first keys and the numbers, for the question.
-    pub(super) fn preview(&self, plan: &mut Plan) -> Result<String, Failure> {
+    pub(super) fn preview(&self, plan: &mut Plan, skipped: u64) -> Result<String, Failure> {
         let (counts, mut batches, mut lines) = (plan.counts(), plan.batches()?, Vec::new());
         while lines.len() < PREVIEW_KEYS
             && let Some(batch) = batches.next()
         {
             let shown = batch?.into_iter().take(PREVIEW_KEYS - lines.len());
-            lines.extend(shown.map(|it| self.line(Action::of(&it).as_str(), &it.record.key)));
+            lines.extend(shown.map(|it| self.line(it.action().as_str(), it.key())));
         }
         let more = counts.total() - lines.len() as u64;
         lines.extend((more > 0).then(|| format!("and {more} more; --dry-run lists all")));
-        lines.push(self.planned(counts));
+        lines.push(self.planned(counts, skipped));
         Ok(lines.join("\n"))
     }
 
@@ -76,8 +83,8 @@ impl Report<'_> {
             && !std::mem::replace(&mut totals.may_have_missed_deletions, true)
         {
             self.context.environment.notify(
-                "warning: the cluster no longer has the history since the comparison, so keys that clients have deleted since \
-                 then are created again",
+                "warning: the cluster lacks the history that shows which keys clients have deleted meanwhile, so these \
+                 keys are created again",
             );
         }
         // A closed output must not stop the revert halfway.
@@ -91,25 +98,32 @@ impl Report<'_> {
         let line = format!(
             "reverted to {}: {updated} updated, {created} created, {deleted} deleted{}",
             self.to.date(),
-            self.locks()
+            self.omissions()
         );
         self.context.print_result(self.object(totals.counts, totals.skipped, Some(before)), &line)?;
         self.context.environment.flush()
     }
 
-    fn planned(&self, Counts { updated, created, deleted }: Counts) -> String {
+    fn planned(&self, Counts { updated, created, deleted }: Counts, skipped: u64) -> String {
+        let skipped = if skipped > 0 { format!(", {skipped} to skip") } else { String::new() };
         format!(
-            "keys that differ from {}: {updated} to update, {created} to create, {deleted} to delete{}",
+            "keys that differ from {}: {updated} to update, {created} to create, {deleted} to delete{skipped}{}",
             self.to.date(),
-            self.locks()
+            self.omissions()
         )
     }
 
-    fn locks(&self) -> String {
-        match self.short_lived.count {
-            0 => String::new(),
-            count => format!("; left out: {} with a time to live of up to 10 minutes", counted(count, "key")),
+    fn omissions(&self) -> String {
+        let mut text = String::new();
+        for (omission, left_out) in &self.left_out {
+            let reason = match omission {
+                Omission::MayBeLock => "with a time to live of up to 10 minutes",
+                Omission::Expired => "whose time to live is over",
+                Omission::OtherWrite => "that other writes have changed",
+            };
+            text += &format!("; left out: {} {reason}", counted(left_out.count, "key"));
         }
+        text
     }
 
     fn object(
@@ -118,9 +132,11 @@ impl Report<'_> {
         skipped: u64,
         before: Option<Timestamp>,
     ) -> Json {
+        let count = |omission| self.left_out.get(&omission).map_or(0, |left_out| left_out.count);
         json!({
             "to": text::timestamp(self.to), "updated": updated, "created": created, "deleted": deleted, "skipped": skipped,
-            "short_lived": self.short_lived.count, "before": before.map(text::timestamp),
+            "short_lived": count(Omission::MayBeLock), "expired": count(Omission::Expired),
+            "changed_by_others": count(Omission::OtherWrite), "before": before.map(text::timestamp),
         })
     }
 

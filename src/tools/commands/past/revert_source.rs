@@ -174,16 +174,35 @@ impl Comparer<'_> {
         oldest: Timestamp,
     ) -> Result<Comparison, Failure> {
         let progress = RefCell::new(Progress::start(&self.context.environment, "compared", None));
-        let select = |mut batch: Vec<KeyVersion>| {
-            batch.retain(|record| self.selection.contains(&record.key));
-            progress.borrow_mut().advance(batch.len() as u64, batch.iter().map(|it| it.bytes() as u64).sum());
-            batch
-        };
+        let select = |batch| self.select(batch, &progress);
         let parts = || stream::iter(self.selection.parts());
         let earlier = parts().flat_map(earlier).map_ok(select);
         let present =
             parts().flat_map(|part| state_at(self.kv, part, self.rules.now)).err_into().map_ok(select);
-        let mut comparing = pin!(compare(earlier, present, self.rules, Plan::new(temporary_directory())));
+
+        let comparing = compare(earlier, present, self.rules, Plan::new(temporary_directory()));
+        self.with_history(oldest, &progress, comparing).await
+    }
+
+    /// Keeps and counts the records of the selected keys.
+    pub(super) fn select(
+        &self,
+        mut batch: Vec<KeyVersion>,
+        progress: &RefCell<Progress<'_>>,
+    ) -> Vec<KeyVersion> {
+        batch.retain(|record| self.selection.contains(&record.key));
+        progress.borrow_mut().advance(batch.len() as u64, batch.iter().map(|it| it.bytes() as u64).sum());
+        batch
+    }
+
+    /// Runs a comparison that needs the history from `oldest` on, and shows its progress.
+    pub(super) async fn with_history<T>(
+        &self,
+        oldest: Timestamp,
+        progress: &RefCell<Progress<'_>>,
+        comparing: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let mut comparing = pin!(comparing);
         let comparing = async {
             let is_recent = self.rules.now.wall_ms() - oldest.wall_ms() < AGE_WITHOUT_HOLD_MS_MAX;
             if is_recent && let Ok(compared) = timeout(WITHOUT_HOLD, &mut comparing).await {

@@ -1,0 +1,209 @@
+//! `quorate delete`. A range is deleted in steps, whose versions identify the deletion for `revert`.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::time::Duration;
+
+use clap::Args;
+use futures::FutureExt;
+use serde_json::json;
+use tokio::time::timeout;
+
+use quorate_api::error::Effect;
+use quorate_base::types::request::{DELETE_RANGE_KEYS_MAX, Operation};
+use quorate_base::types::{KeyRange, Timestamp};
+use quorate_client::Kv;
+use quorate_client::kv::WriteOptions;
+
+use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::failure::Failure;
+use crate::commands::common::render::counted;
+use crate::commands::common::text;
+use crate::commands::common::waiting::with_progress;
+use crate::commands::data::keys::{
+    EncodingArgs, Expected, KeyspaceArgs, RangeArgs, RetryArgs, failure_of_unrepeatable, print_conditional,
+    print_written,
+};
+use crate::revert::Versions;
+
+/// Time limit of each step of a range deletion. A large node with sled pauses for many seconds when its buffer is full.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long Ctrl-C waits for the running step, whose version the undo needs.
+const LAST_STEP_WAIT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Deleting a key that does not exist succeeds. An empty --prefix, or an empty --start without --end,
+is refused: use --all to delete every key. After the deletion of a range, standard error has the
+last moment before it, and the command that gets the keys back. With -o json, these are the fields
+before and undo.
+
+Example:
+  quorate delete greeting
+  quorate delete lock --expect worker-1
+  quorate delete --prefix session/
+  quorate delete --keyspace orders --all")]
+pub struct DeleteArgs {
+    /// Key to delete
+    #[arg(conflicts_with_all = ["prefix", "start", "end", "all"])]
+    key: Option<String>,
+    /// Delete KEY only if it has this value; exit codes as for cas
+    #[arg(long, value_name = "VALUE", requires = "key", conflicts_with_all = ["prefix", "start", "end", "all", "expect_version"])]
+    expect: Option<String>,
+    /// Delete KEY only if it has this version
+    #[arg(long, value_name = "VERSION", requires = "key", conflicts_with_all = ["prefix", "start", "end", "all"])]
+    expect_version: Option<u64>,
+    #[command(flatten)]
+    range: RangeArgs,
+    /// Delete every key of the cluster, or of --keyspace
+    #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
+    all: bool,
+    #[command(flatten)]
+    keyspace: KeyspaceArgs,
+    #[command(flatten)]
+    encoding: EncodingArgs,
+    #[command(flatten)]
+    retry: RetryArgs,
+}
+
+/// Deletes a key or a range of keys.
+pub async fn delete(args: DeleteArgs, context: &Context) -> Result<(), Failure> {
+    let Some(key) = &args.key else {
+        return delete_range(args, context).await;
+    };
+    let key = args.encoding.decode("KEY", key)?;
+    let options = args.retry.options();
+    let kv = args.keyspace.kv(context)?;
+    if args.expect.is_none() && args.expect_version.is_none() {
+        return print_written(&key, kv.delete(key.clone(), options).await?, context);
+    }
+    let DeleteArgs { expect, expect_version, .. } = args;
+    let expected = Expected { expect, expect_version, expect_absent: false, expect_present: false };
+    let condition = expected.condition(key.clone(), &args.encoding)?;
+    let written = kv.write(vec![condition.clone()], vec![Operation::Delete { key }], options).await;
+    print_conditional(&condition, written.map_err(failure_of_unrepeatable)?, &kv, context).await
+}
+
+fn range_of(args: &DeleteArgs) -> Result<KeyRange, Failure> {
+    if !args.all && !args.range.is_given() {
+        return Err(Failure::bad_input("nothing to delete: give KEY, --prefix, --start and --end, or --all"));
+    }
+    if args.retry.request_id.is_some() {
+        return Err(Failure::bad_input(
+            "--request-id works only with KEY: a range is deleted by several writes, and can safely be deleted again",
+        ));
+    }
+    let range = args.range.range(&args.encoding)?;
+    // An unset shell variable must not delete every key.
+    if !args.all && range == KeyRange::ALL {
+        return Err(Failure::bad_input(
+            "an empty --prefix or --start selects every key; nothing was deleted; to delete every key use --all",
+        ));
+    }
+    Ok(range)
+}
+
+async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure> {
+    let range = range_of(&args)?;
+    let kv = args.keyspace.kv(context)?;
+    let deadline = context.global.timeout.unwrap_or(DELETION_TIMEOUT);
+
+    let deletion = RefCell::new(Deletion::default());
+    let progress = || format!("deleted {} so far", counted(deletion.borrow().keys, "key"));
+    let done =
+        with_progress(delete_until_interrupted(&kv, &range, deadline, &deletion), progress, context).await;
+
+    let Deletion { keys, steps, has_unknown_step, .. } = deletion.take();
+    let versions = Versions::of_steps(steps, !has_unknown_step);
+    let undo = versions.as_ref().map(|versions| undo_command(&args, versions, context));
+    if let (Some(versions), Some(undo)) = (&versions, &undo) {
+        note_undo(versions, undo, context);
+    }
+
+    let when = format!("after {} were deleted (it is safe to repeat the command)", counted(keys, "key"));
+    done.map_err(|failure| failure.of_several_requests().with_context(when))?;
+
+    let before = versions.map(|versions| text::timestamp(versions.before()));
+    context
+        .print_result(json!({ "deleted": keys, "before": before, "undo": undo }), &format!("deleted {keys}"))
+}
+
+fn undo_command(args: &DeleteArgs, versions: &Versions, context: &Context) -> String {
+    let mut flags = Vec::from_iter(args.keyspace.keyspace.iter().map(|name| ("keyspace", name.to_string())));
+    flags.extend(args.range.flags());
+    flags.push(("undo-delete", versions.to_string()));
+
+    let all = if args.all { " --all" } else { "" };
+    context.command(&format!("revert{all}{}", args.encoding.flag()), &flags)
+}
+
+fn note_undo(versions: &Versions, command: &str, context: &Context) {
+    let date = versions.before().date();
+    let before = text::timestamp(versions.before());
+    context.note(&format!("the keys existed until {date}; for 10 minutes, read them with --at {before}"));
+
+    let others = match versions {
+        Versions::Listed(_) => "",
+        Versions::Span { last: Some(_), .. } => ", with those that clients have deleted at the same time",
+        Versions::Span { last: None, .. } => ", with those that clients have deleted since then",
+    };
+    context.note(&format!("to get them back{others}: {command}"));
+}
+
+/// What the steps of a range deletion have done.
+#[derive(Debug, Default)]
+struct Deletion {
+    keys: u64,
+    /// The versions of the steps that have deleted keys. Each shard has its own timestamps, so a later step can have a lower one.
+    steps: BTreeSet<Timestamp>,
+    /// Whether one more step may have deleted keys.
+    has_unknown_step: bool,
+    /// No further step begins.
+    is_interrupted: bool,
+}
+
+async fn delete_until_interrupted(
+    kv: &Kv,
+    range: &KeyRange,
+    deadline: Duration,
+    deletion: &RefCell<Deletion>,
+) -> Result<(), Failure> {
+    let mut deleting = pin!(delete_in_steps(kv, range, deadline, deletion));
+    let interruption = match until_interrupted(deleting.as_mut().map(Ok)).await {
+        Ok(done) => return done,
+        Err(interruption) => interruption,
+    };
+
+    deletion.borrow_mut().is_interrupted = true;
+    let _ = timeout(LAST_STEP_WAIT, deleting).await;
+    Err(interruption)
+}
+
+async fn delete_in_steps(
+    kv: &Kv,
+    range: &KeyRange,
+    deadline: Duration,
+    deletion: &RefCell<Deletion>,
+) -> Result<(), Failure> {
+    let options = WriteOptions { deadline: Some(deadline), ..WriteOptions::default() };
+    let mut resume = None;
+    while !deletion.borrow().is_interrupted {
+        deletion.borrow_mut().has_unknown_step = true;
+        let step = kv.delete_range_with_version(range.clone(), resume, DELETE_RANGE_KEYS_MAX, options).await;
+
+        let mut deletion = deletion.borrow_mut();
+        deletion.has_unknown_step = step.as_ref().is_err_and(|error| error.effect() == Effect::Unknown);
+        let (page, version) = step?;
+        deletion.keys += u64::from(page.deleted);
+        if page.deleted > 0 {
+            deletion.steps.insert(version);
+        }
+
+        resume = page.resume;
+        if resume.is_none() {
+            break;
+        }
+    }
+    Ok(())
+}

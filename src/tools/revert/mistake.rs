@@ -1,0 +1,259 @@
+//! Tells the writes of one range deletion or import from those of other clients. Pure.
+//!
+//! Such a command has many steps, and clients write between them. So no single moment has the values that it has replaced. They are
+//! in the history of each key, directly before the version that the command has made.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use sha2::{Digest as _, Sha256};
+
+use quorate_base::types::request::KeyVersion;
+use quorate_base::types::{KeyRange, Timestamp};
+
+use crate::revert::difference::{Difference, Omission, Rules, is_expiry, is_preserved};
+
+/// More versions would make a command too long to copy.
+const LISTED_MAX: usize = 16;
+
+/// A command that is undone.
+pub enum Mistake {
+    Deletion(Versions),
+    Import {
+        records: Arc<ImportedRecords>,
+        /// The version of its last write, if that is known.
+        until: Option<Timestamp>,
+    },
+}
+
+impl Mistake {
+    fn has_made(&self, change: &KeyVersion) -> bool {
+        match (self, &change.value) {
+            (Mistake::Deletion(versions), None) => versions.contains(change.version),
+            (Mistake::Import { records, until }, Some(value)) => {
+                until.is_none_or(|until| change.version <= until) && records.contains(&change.key, value)
+            }
+            (Mistake::Deletion(_), Some(_)) | (Mistake::Import { .. }, None) => false,
+        }
+    }
+}
+
+/// The versions of the steps of a range deletion. As text: `5,7,9`, `5..9`, or `5..` if the last one is unknown.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Versions {
+    Listed(BTreeSet<Timestamp>),
+    /// Also contains the versions of other clients.
+    Span {
+        first: Timestamp,
+        last: Option<Timestamp>,
+    },
+}
+
+impl Versions {
+    /// `None` without steps. `is_complete` is false if a further step has an unknown outcome.
+    pub fn of_steps(steps: BTreeSet<Timestamp>, is_complete: bool) -> Option<Versions> {
+        let first = *steps.first()?;
+        if is_complete && steps.len() <= LISTED_MAX {
+            return Some(Versions::Listed(steps));
+        }
+        Some(Versions::Span { first, last: steps.last().copied().filter(|_| is_complete) })
+    }
+
+    /// The last timestamp before all steps.
+    pub fn before(&self) -> Timestamp {
+        let first = match self {
+            Versions::Listed(steps) => steps.first().copied().unwrap_or(Timestamp::ZERO),
+            Versions::Span { first, .. } => *first,
+        };
+        Timestamp(first.0.saturating_sub(1))
+    }
+
+    fn contains(&self, version: Timestamp) -> bool {
+        match self {
+            Versions::Listed(steps) => steps.contains(&version),
+            Versions::Span { first, last } => *first <= version && last.is_none_or(|last| version <= last),
+        }
+    }
+}
+
+impl fmt::Display for Versions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Versions::Listed(steps) => {
+                let steps: Vec<String> = steps.iter().map(|step| step.0.to_string()).collect();
+                f.write_str(&steps.join(","))
+            }
+            Versions::Span { first, last: Some(last) } => write!(f, "{}..{}", first.0, last.0),
+            Versions::Span { first, last: None } => write!(f, "{}..", first.0),
+        }
+    }
+}
+
+impl FromStr for Versions {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Versions, Self::Err> {
+        let forms =
+            "must be the versions that `quorate delete` has printed: VERSION[,VERSION...] or FIRST..[LAST]";
+        let version = |text: &str| text.parse().map(Timestamp).map_err(|_| forms);
+        match text.split_once("..") {
+            Some((first, "")) => Ok(Versions::Span { first: version(first)?, last: None }),
+            Some((first, last)) => Ok(Versions::Span { first: version(first)?, last: Some(version(last)?) }),
+            None => text.split(',').map(version).collect::<Result<_, _>>().map(Versions::Listed),
+        }
+    }
+}
+
+/// The records of an import, with their stored keys. Keeps only digests, so memory does not depend on the sizes of records.
+#[derive(Default)]
+pub struct ImportedRecords {
+    keys: HashSet<u128>,
+    records: HashSet<u128>,
+    range: Option<KeyRange>,
+}
+
+impl ImportedRecords {
+    pub fn add(&mut self, key: &[u8], value: &[u8]) {
+        self.keys.insert(digest(&[key]));
+        self.records.insert(digest(&[key, value]));
+
+        let own = KeyRange::of_key(key);
+        self.range = Some(match self.range.take() {
+            Some(range) => KeyRange { start: range.start.min(own.start), end: range.end.max(own.end) },
+            None => own,
+        });
+    }
+
+    /// From the lowest key to the highest; `None` without records.
+    pub fn range(&self) -> Option<&KeyRange> {
+        self.range.as_ref()
+    }
+
+    pub fn has_key(&self, key: &[u8]) -> bool {
+        self.keys.contains(&digest(&[key]))
+    }
+
+    fn contains(&self, key: &[u8], value: &[u8]) -> bool {
+        self.records.contains(&digest(&[key, value]))
+    }
+}
+
+/// Stands for these parts in a large set.
+pub fn digest(parts: &[&[u8]]) -> u128 {
+    let mut hasher = Sha256::new();
+    for part in parts {
+        hasher.update(part.len().to_le_bytes());
+        hasher.update(part);
+    }
+    u128::from_le_bytes(hasher.finalize()[..16].try_into().expect("SHA-256 has 32 bytes"))
+}
+
+/// Looks for a mistake in the changes of one key since the mistake began.
+pub(super) struct KeyTrace<'a> {
+    mistake: &'a Mistake,
+    newest: Option<KeyVersion>,
+    /// The number of changes after `made`.
+    later_changes: u64,
+    /// The last version of the mistake.
+    made: Option<KeyVersion>,
+    /// The last change of another client before `made`.
+    replaced: Option<KeyVersion>,
+}
+
+impl<'a> KeyTrace<'a> {
+    pub(super) fn new(mistake: &'a Mistake) -> KeyTrace<'a> {
+        KeyTrace { mistake, newest: None, later_changes: 0, made: None, replaced: None }
+    }
+
+    /// Adds the next older change.
+    pub(super) fn add(&mut self, change: KeyVersion) {
+        self.newest.get_or_insert_with(|| change.clone());
+        if self.mistake.has_made(&change) {
+            self.made.get_or_insert(change);
+        } else if self.made.is_some() {
+            self.replaced.get_or_insert(change);
+        } else {
+            self.later_changes += 1;
+        }
+    }
+
+    pub(super) fn is_affected(&self) -> bool {
+        self.made.is_some()
+    }
+
+    /// `initial` is the state of the key before all changes.
+    pub(super) fn difference(self, initial: Option<KeyVersion>, rules: Rules) -> Difference {
+        let (Some(made), Some(newest)) = (self.made, self.newest) else {
+            return match self.mistake {
+                Mistake::Deletion(_) => Difference::None,
+                // The record may have been edited since the import.
+                Mistake::Import { .. } => Difference::LeftOut(Omission::OtherWrite),
+            };
+        };
+
+        let has_expired = self.later_changes == 1 && is_expiry(&made, &newest);
+        let has_other_write = self.later_changes > 0 && !has_expired;
+        let earlier = self.replaced.or(initial).filter(|it| it.value.is_some());
+        let present = Some(newest).filter(|it| it.value.is_some());
+
+        // A longer time to live is a renewal only if another client has stored it.
+        if is_preserved(&earlier, &present) && (has_other_write || is_preserved(&present, &earlier)) {
+            Difference::None
+        } else if has_other_write {
+            Difference::LeftOut(Omission::OtherWrite)
+        } else {
+            rules.replace(earlier, present)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::revert::difference::tests::{described, rules, version};
+
+    #[test]
+    fn the_undo_of_an_import_takes_back_its_times_to_live_and_their_expiry() {
+        let mut records = ImportedRecords::default();
+        records.add(b"k", b"i");
+        let mistake =
+            Mistake::Import { records: Arc::new(records), until: Some(Timestamp::from_wall(900_000)) };
+
+        for (initial, changes, expected) in [
+            ("a@1", "i@900+20 -@920", "create a"),
+            ("a@1", "i@900+20 -@910", "OtherWrite"),
+            ("a@1", "i@900+20 c@910 -@920", "OtherWrite"),
+            ("a@1", "i@900 i@901", "OtherWrite"),
+            ("", "i@900+200", "delete"),
+            ("", "i@900+20 -@920", "none"),
+            ("a@1+5000", "i@900+200", "update a"),
+            ("i@1+5000", "i@900+5000", "update i"),
+            ("a@890+200", "i@900", "MayBeLock"),
+        ] {
+            let mut trace = KeyTrace::new(&mistake);
+            changes.rsplit(' ').filter_map(version).for_each(|change| trace.add(change));
+            assert_eq!(
+                described(trace.difference(version(initial), rules(false))),
+                expected,
+                "{initial} {changes}"
+            );
+        }
+    }
+
+    #[test]
+    fn many_steps_and_an_unknown_one_become_a_span() {
+        for (count, is_complete, text, contained) in
+            [(3, true, "2,4,6", 3), (17, true, "2..34", 33), (3, false, "2..", 98)]
+        {
+            let steps = (1..=count).map(|step| Timestamp(2 * step)).collect();
+            let versions = Versions::of_steps(steps, is_complete).unwrap();
+
+            assert_eq!(versions.to_string(), text);
+            assert_eq!(versions.before(), Timestamp(1));
+            assert_eq!((0..100).filter(|it| versions.contains(Timestamp(*it))).count(), contained);
+            assert_eq!(text.parse(), Ok(versions));
+        }
+    }
+}
