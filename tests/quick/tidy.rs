@@ -44,7 +44,12 @@ const HOMES: &[Home] = &[
     },
     Home {
         names: &["hyper_util"],
-        paths: &["src/api/wire/tls/", "src/api/wire/http_client.rs", "src/server/ports/http_api/"],
+        paths: &[
+            "src/api/wire/tls/",
+            "src/api/wire/http_client.rs",
+            "src/api/wire/sockets.rs",
+            "src/server/ports/http_api/",
+        ],
     },
     Home { names: &["ring"], paths: &["src/tools/backup/s3/signature.rs", "src/tools/backup/keys.rs"] },
     Home { names: &["argon2"], paths: &["src/base/types/password.rs"] },

@@ -261,10 +261,6 @@ impl Peer {
         self.headers.get().cloned().unwrap_or_default()
     }
 
-    fn not_connected(&self) -> Error {
-        Error::unavailable(&self.what, "could not connect in time")
-    }
-
     /// Makes an error final if a retry of the client cannot succeed. A node retries, because the other node may be
     /// restarted without TLS. A node also needs another port than a client.
     fn error_of_call(&self, error: Error) -> Error {
@@ -411,8 +407,9 @@ async fn send(peer: &Peer, call: Call) -> Result<Response> {
     }
     // A frame has no headers.
     if let Some(streams) = streams_of(peer, &call).filter(|_| span.is_none()) {
-        let opening = streams.open(connector_of(peer, &call.request), &peer.what, || peer.headers());
-        let stream = timeout_at(deadline, opening).await.map_err(|_| peer.not_connected())??;
+        let connector = connector_of(peer, &call.request);
+        let opening = streams.open(connector, &peer.what, || peer.headers());
+        let stream = timeout_at(deadline, opening).await.map_err(|_| connector.not_connected())??;
         return stream.call(call.request, sent, deadline).await;
     }
     // Boxed, because its state is several times as large as that of the streams.
@@ -429,7 +426,7 @@ async fn send_as_call(
     let apart = peer.client_connectors.as_ref().and_then(|connectors| connectors.of(&call));
     let connector = apart.as_ref().unwrap_or_else(|| connector_of(peer, &call.request));
     let connection =
-        timeout_at(deadline, connector.connection()).await.map_err(|_| peer.not_connected())??;
+        timeout_at(deadline, connector.connection()).await.map_err(|_| connector.not_connected())??;
     if matches!(call.request, Request::Internal(InternalRequest::Form(_))) {
         connector.expire(&connection, FORMATION_CONNECTION_AGE_MAX);
     }

@@ -4,7 +4,7 @@
 use std::error::Error as StdError;
 use std::io;
 use std::io::ErrorKind;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -17,12 +17,11 @@ use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::spawn_on;
 
 use crate::error::{Error, Result};
+use crate::wire::sockets::{Resolver, Sockets};
 use crate::wire::status::{from_status, is_connection_failure};
 use crate::wire::tls::connect::TlsTransport;
 use crate::wire::tls::directory::{OutgoingTls, TlsError};
 
-/// Short, because the kernel of a running node accepts a connection at once, even if the node is busy.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Shorter than an election timeout, so that a restarted node is reached before an election.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// Low, because a failed connection costs little and a starting node must be found quickly.
@@ -78,10 +77,14 @@ pub struct Connector {
     /// Where the connection is read and written. `None`: in the runtime that needs it first.
     runtime: Option<Handle>,
     what: String,
-    state: Mutex<ConnectorState>,
-    // Held while connecting, so that concurrent callers wait for the same attempt.
-    connecting: tokio::sync::Mutex<()>,
+    resolver: Resolver,
+    state: Arc<Mutex<ConnectorState>>,
+    /// Locked while a caller waits for it, so that concurrent callers share one attempt.
+    attempt: tokio::sync::Mutex<Option<Attempt>>,
 }
+
+/// A task that connects, and records its result in the [`ConnectorState`].
+type Attempt = AbortOnDropHandle<Result<Connection, FailedAttempt>>;
 
 #[derive(Debug, Default)]
 struct ConnectorState {
@@ -99,7 +102,7 @@ pub struct Connection {
     opened: Instant,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct FailedAttempt {
     until: Instant,
     backoff: Duration,
@@ -114,8 +117,9 @@ impl Connector {
             tls,
             runtime: None,
             what: what.to_owned(),
-            state: Mutex::default(),
-            connecting: tokio::sync::Mutex::default(),
+            resolver: Resolver::of_system(),
+            state: Arc::default(),
+            attempt: tokio::sync::Mutex::default(),
         }
     }
 
@@ -130,26 +134,37 @@ impl Connector {
     }
 
     /// Returns the connection and connects first if necessary. After an error, nothing was sent. Cancel-safe:
-    /// the next caller starts a new attempt.
+    /// the attempt continues for the next caller, since the lookup of a name can take longer than any call.
     pub async fn connection(&self) -> Result<Connection> {
         if let Some(connection) = self.current()? {
             return Ok(connection);
         }
-        let _connecting = self.connecting.lock().await;
+
+        let mut attempt = self.attempt.lock().await;
+        // Its result may be outdated. The state has what is still valid.
+        drop(attempt.take_if(|attempt| attempt.is_finished()));
         if let Some(connection) = self.current()? {
             return Ok(connection);
         }
-        let endpoint = self.endpoint.clone()?;
-        if let Some(tls) = &self.tls {
-            tls.config().await.map_err(TlsError::of_call)?;
-        }
-        let connecting = connect(endpoint, self.tls.clone());
-        let connecting = AbortOnDropHandle::new(spawn_on(&self.runtime(), connecting));
-        match connecting.await {
-            Ok(Ok(channel)) => Ok(self.connected(channel)),
-            Ok(Err(error)) => Err(self.failed(reason(&error))),
-            Err(stopped) => Err(self.failed(sentence(&stopped))),
-        }
+
+        let ended = match attempt.as_mut() {
+            Some(running) => running.await,
+            None => attempt.insert(self.begin_attempt().await?).await,
+        };
+        *attempt = None;
+
+        let connected = ended.unwrap_or_else(|stopped| Err(self.state.locked().failed(sentence(&stopped))));
+        connected.map_err(|failed| self.unavailable(&failed.reason, failed.backoff))
+    }
+
+    /// The error of a caller whose deadline has passed before it had a connection.
+    pub(super) fn not_connected(&self) -> Error {
+        let reason = if self.resolver.is_looking_up() {
+            "the lookup of its name did not finish in time; check the name servers"
+        } else {
+            "could not connect in time"
+        };
+        Error::unavailable(&self.what, reason)
     }
 
     /// Discards the connection if it caused the failure of a call. This includes a connection to another node or cluster: the
@@ -195,24 +210,21 @@ impl Connector {
         Err(self.unavailable(&failed_attempt.reason, wait))
     }
 
-    fn connected(&self, channel: Channel) -> Connection {
-        let mut state = self.state.locked();
-        state.failed_attempt = None;
-        state.connected += 1;
-        let number = state.connected;
-        let connection = Connection { channel, number, opened: Instant::now() };
-        state.connection = Some(connection.clone());
-        connection
-    }
+    async fn begin_attempt(&self) -> Result<Attempt> {
+        let endpoint = self.endpoint.clone()?;
+        if let Some(tls) = &self.tls {
+            tls.config().await.map_err(TlsError::of_call)?;
+        }
 
-    fn failed(&self, reason: String) -> Error {
-        let mut state = self.state.locked();
-        let backoff =
-            state.failed_attempt.as_ref().map_or(BACKOFF_MIN, |last| BACKOFF_MAX.min(last.backoff * 2));
-        let error = self.unavailable(&reason, backoff);
-        let until = Instant::now() + backoff;
-        state.failed_attempt = Some(FailedAttempt { until, backoff, reason });
-        error
+        let connecting = connect(endpoint, self.resolver.sockets(), self.tls.clone());
+        let state = Arc::clone(&self.state);
+        let attempt = async move {
+            match connecting.await {
+                Ok(channel) => Ok(state.locked().connected(channel)),
+                Err(error) => Err(state.locked().failed(reason(&error))),
+            }
+        };
+        Ok(AbortOnDropHandle::new(spawn_on(&self.runtime(), attempt)))
     }
 
     fn unavailable(&self, reason: &str, retry_after: Duration) -> Error {
@@ -220,10 +232,30 @@ impl Connector {
     }
 }
 
-async fn connect(endpoint: Endpoint, tls: Option<OutgoingTls>) -> Result<Channel, transport::Error> {
+impl ConnectorState {
+    fn connected(&mut self, channel: Channel) -> Connection {
+        self.failed_attempt = None;
+        self.connected += 1;
+        let connection = Connection { channel, number: self.connected, opened: Instant::now() };
+        self.connection.insert(connection).clone()
+    }
+
+    fn failed(&mut self, reason: String) -> FailedAttempt {
+        let backoff =
+            self.failed_attempt.as_ref().map_or(BACKOFF_MIN, |last| BACKOFF_MAX.min(last.backoff * 2));
+        let until = Instant::now() + backoff;
+        self.failed_attempt.insert(FailedAttempt { until, backoff, reason }).clone()
+    }
+}
+
+async fn connect(
+    endpoint: Endpoint,
+    sockets: Sockets,
+    tls: Option<OutgoingTls>,
+) -> Result<Channel, transport::Error> {
     match tls {
-        None => endpoint.connect_timeout(CONNECT_TIMEOUT).connect().await,
-        Some(tls) => endpoint.connect_with_connector(TlsTransport::new(tls, CONNECT_TIMEOUT)).await,
+        None => endpoint.connect_with_connector(sockets).await,
+        Some(tls) => endpoint.connect_with_connector(TlsTransport::new(tls, sockets)).await,
     }
 }
 
@@ -233,7 +265,6 @@ fn endpoint(address: &str, keep_alive: KeepAlive) -> Result<Endpoint> {
         Error::invalid("address", format!("{address:?} is not host:port: {}", sentence(&error)))
     })?;
     Ok(endpoint
-        .tcp_nodelay(true)
         .http2_keep_alive_interval(keep_alive.interval)
         .keep_alive_timeout(keep_alive.timeout)
         .keep_alive_while_idle(keep_alive.idle)
@@ -273,9 +304,11 @@ pub fn sentence(error: &dyn StdError) -> String {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
     use futures::future::join_all;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
+    use tokio::sync::{mpsc, oneshot};
     use tokio::time::timeout;
     use tonic::client::GrpcService as _;
 
@@ -364,5 +397,30 @@ mod tests {
         assert_eq!(answer.unwrap().status(), 200);
         let (late, _) = server.await.unwrap();
         assert!(late > 1_024, "only {late} responses were late");
+    }
+
+    #[tokio::test]
+    async fn a_slow_lookup_is_named_and_continues_for_the_next_caller() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (name_server, mut lookups) = mpsc::channel(1);
+        let mut connector =
+            Connector::new(&format!("n1.test:{}", address.port()), "n1", KeepAlive::NODE, None);
+        connector.resolver = Resolver::new(Arc::new(move |_name| {
+            let (answer, answered) = oneshot::channel();
+            name_server.try_send(answer).unwrap();
+            answered.map(|addresses| Ok(addresses.unwrap())).boxed()
+        }));
+
+        for _ in 0..3 {
+            timeout(Duration::from_millis(10), connector.connection()).await.unwrap_err();
+        }
+        let lookup = lookups.recv().await.unwrap();
+        assert!(connector.not_connected().to_string().contains("the lookup of its name"));
+
+        lookup.send(vec![address]).expect("the first lookup is still awaited");
+        timeout(Duration::from_secs(10), connector.connection()).await.unwrap().unwrap();
+        assert!(lookups.is_empty());
+        assert!(connector.not_connected().to_string().contains("could not connect in time"));
     }
 }

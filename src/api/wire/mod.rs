@@ -26,6 +26,7 @@ pub mod status;
 pub mod output;
 pub mod codec;
 pub mod checked;
+mod sockets;
 pub mod tls;
 pub mod http_client;
 pub mod trace;

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::io::AsyncBufReadExt as _;
@@ -19,6 +18,7 @@ use tokio_rustls::client::TlsStream;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
+use crate::wire::sockets::Sockets;
 use crate::wire::tls::configs::node_name;
 use crate::wire::tls::directory::{ClientTls, OutgoingTls};
 use crate::wire::tls::failure::explain;
@@ -30,15 +30,11 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub(crate) struct TlsTransport {
     tls: OutgoingTls,
-    sockets: HttpConnector,
+    sockets: Sockets,
 }
 
 impl TlsTransport {
-    /// `connect_timeout` does not include the handshake.
-    pub(crate) fn new(tls: OutgoingTls, connect_timeout: Duration) -> TlsTransport {
-        let mut sockets = HttpConnector::new();
-        sockets.set_nodelay(true);
-        sockets.set_connect_timeout(Some(connect_timeout));
+    pub(in crate::wire) fn new(tls: OutgoingTls, sockets: Sockets) -> TlsTransport {
         TlsTransport { tls, sockets }
     }
 }
