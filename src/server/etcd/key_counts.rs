@@ -6,9 +6,13 @@
 //!
 //! Segments have their numbers at one revision, the last known one. The creations and deletions up to it are kept too, so the
 //! numbers at earlier revisions follow from them. All keys here are stored keys.
+//!
+//! Following a large change can take much longer than counting a range again. So a count at a revision that is not known
+//! is kept apart, as *fixed* counts. They serve the further pages of its list, and join the others when these reach their revision.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
+use std::time::Duration;
 
 use quorate_base::injected::is_injected;
 use quorate_base::types::{Key, KeyRange, Timestamp};
@@ -19,10 +23,16 @@ pub(super) const SEGMENT_KEYS: usize = 256;
 const GROWTH_MAX: i64 = 4;
 /// Memory for the segments: enough for 20 million keys of 60 bytes. Full: further ranges are counted each time.
 const SEGMENTS_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Memory for the creations and deletions. Full: the oldest ones go, and ranges at their revisions are counted each time.
+/// Memory for the creations and deletions. Full: the oldest ones go, and ranges at their revisions are counted again.
 const CHANGES_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Revisions whose changes are added in one step.
 const REVISIONS_AT_ONCE: i64 = 1_000;
+/// Revisions with fixed counts, which together get the memory for segments once more. Full: the first ones go.
+const FIXED_MAX: usize = 32;
+/// About the time of counting one key with a short value.
+const WAIT_PER_KEY: Duration = Duration::from_micros(2);
+/// Enough to follow a few changes.
+const WAIT_MIN: Duration = Duration::from_millis(10);
 
 /// The revisions above `after`, up to and including `up_to`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,8 +66,17 @@ struct Segment {
     keys: i64,
 }
 
+/// All counts of a keyspace. At most one of its parts knows a revision.
 #[derive(Debug)]
-pub(super) struct KeyCounts {
+pub(super) struct KeyspaceCounts {
+    followed: KeyCounts,
+    /// Each knows one revision.
+    fixed: VecDeque<KeyCounts>,
+}
+
+/// The counts at consecutive revisions.
+#[derive(Debug)]
+struct KeyCounts {
     segment_keys: usize,
     /// By their first keys. They do not overlap.
     segments: BTreeMap<Key, Segment>,
@@ -67,12 +86,90 @@ pub(super) struct KeyCounts {
     /// In the order of their revisions.
     changes: VecDeque<CountChange>,
     changes_bytes: usize,
-    /// The numbers at this revision and at earlier ones cannot be known any more.
-    lost: i64,
+}
+
+impl KeyspaceCounts {
+    pub(super) fn new(revision: i64, segment_keys: usize) -> KeyspaceCounts {
+        KeyspaceCounts { followed: KeyCounts::new(revision, segment_keys), fixed: VecDeque::new() }
+    }
+
+    /// How long a count should wait for missing changes: about the time that they would save. `None`: not at all.
+    pub(super) fn wait_max(&self, range: &KeyRange, revision: i64) -> Option<Duration> {
+        if self.missing(revision).is_none() || self.helping_with(range, revision).is_some() {
+            return None;
+        }
+
+        let keys: i64 = self.followed.segments_in(range).map(|segment| segment.keys).sum();
+        (keys > 0).then(|| WAIT_MIN + WAIT_PER_KEY * u32::try_from(keys).unwrap_or(u32::MAX))
+    }
+
+    /// The keys of the segments with which a range begins, and the part behind them. `None`: it has no whole segment.
+    pub(super) fn beginning(&self, range: &KeyRange, revision: i64) -> Option<Known> {
+        Some(self.helping_with(range, revision)?.beginning(range, revision))
+    }
+
+    /// Takes all keys that a range has at a revision, in order.
+    pub(super) fn add_keys(&mut self, range: &KeyRange, keys: &[Key], revision: i64) {
+        if self.followed.knows(revision) {
+            return self.followed.add_keys(range, keys, revision);
+        }
+
+        let index = self.fixed.iter().position(|fixed| fixed.knows(revision));
+        let found = index.and_then(|index| self.fixed.remove(index));
+        let mut fixed = found.unwrap_or_else(|| KeyCounts::new(revision, self.followed.segment_keys));
+        fixed.add_keys(range, keys, revision);
+        self.fixed.push_back(fixed);
+
+        while self.fixed.len() > FIXED_MAX || self.fixed_bytes() > SEGMENTS_BYTES_MAX {
+            self.fixed.pop_front();
+        }
+    }
+
+    /// The next revisions whose changes are needed to follow up to a revision.
+    pub(super) fn missing(&self, revision: i64) -> Option<Revisions> {
+        let after = self.followed.known.up_to;
+        (revision > after).then(|| Revisions { after, up_to: revision.min(after + REVISIONS_AT_ONCE) })
+    }
+
+    /// Takes all creations and deletions of the missing revisions, in order.
+    pub(super) fn add_changes(&mut self, revisions: Revisions, changes: Vec<CountChange>) {
+        self.followed.add_changes(revisions, changes);
+        self.absorb_fixed();
+    }
+
+    /// Begins again at a revision, because missing changes cannot be read any more, as after a compaction or a recovery.
+    pub(super) fn restart_at(&mut self, revision: i64) {
+        self.followed = KeyCounts::new(revision, self.followed.segment_keys);
+        self.absorb_fixed();
+    }
+
+    /// Forgets the changes before a moment.
+    pub(super) fn forget_before(&mut self, oldest: Timestamp) {
+        self.followed.forget_while(|_, change| change.timestamp < oldest);
+    }
+
+    fn helping_with(&self, range: &KeyRange, revision: i64) -> Option<&KeyCounts> {
+        let mut parts = std::iter::once(&self.followed).chain(&self.fixed);
+        parts.find(|counts| counts.knows(revision) && counts.helps_with(range))
+    }
+
+    fn fixed_bytes(&self) -> usize {
+        self.fixed.iter().map(|fixed| fixed.segments_bytes).sum()
+    }
+
+    fn absorb_fixed(&mut self) {
+        for fixed in std::mem::take(&mut self.fixed) {
+            if self.followed.knows(fixed.known.up_to) {
+                self.followed.absorb(fixed);
+            } else {
+                self.fixed.push_back(fixed);
+            }
+        }
+    }
 }
 
 impl KeyCounts {
-    pub(super) fn new(revision: i64, segment_keys: usize) -> KeyCounts {
+    fn new(revision: i64, segment_keys: usize) -> KeyCounts {
         KeyCounts {
             segment_keys,
             segments: BTreeMap::new(),
@@ -80,60 +177,45 @@ impl KeyCounts {
             known: Revisions { after: revision, up_to: revision },
             changes: VecDeque::new(),
             changes_bytes: 0,
-            lost: 0,
         }
     }
 
-    /// Whether a range has a whole segment. Otherwise nothing here shortens its count.
-    pub(super) fn helps_with(&self, range: &KeyRange) -> bool {
-        self.segments.range(range.start.clone()..).next().is_some_and(|(_, first)| range.covers(&first.range))
+    /// The whole segments in a range.
+    fn segments_in(&self, range: &KeyRange) -> impl Iterator<Item = &Segment> {
+        let from_start = self.segments.range(range.start.clone()..).map(|(_, segment)| segment);
+        from_start.take_while(|segment| range.covers(&segment.range))
     }
 
-    /// The next revisions whose changes are needed for the numbers at a revision.
-    pub(super) fn missing(&self, revision: i64) -> Option<Revisions> {
-        let Revisions { after, up_to } = self.known;
-        if revision > up_to {
-            return Some(Revisions { after: up_to, up_to: revision.min(up_to + REVISIONS_AT_ONCE) });
-        }
-        let earlier = Revisions { after: revision.max(after - REVISIONS_AT_ONCE), up_to: after };
-        (revision < after && revision > self.lost).then_some(earlier)
+    /// Whether anything here shortens the count of a range.
+    fn helps_with(&self, range: &KeyRange) -> bool {
+        self.segments_in(range).next().is_some()
     }
 
-    /// Takes all creations and deletions of missing revisions, in order. Another task may have added them meanwhile.
-    pub(super) fn add_changes(&mut self, revisions: Revisions, changes: Vec<CountChange>) {
-        let bytes: usize = changes.iter().map(CountChange::bytes).sum();
-        if revisions.after == self.known.up_to {
-            changes.iter().for_each(|change| self.apply(change));
-            self.changes.extend(changes);
-            self.known.up_to = revisions.up_to;
-        } else if revisions.up_to == self.known.after {
-            changes.into_iter().rev().for_each(|change| self.changes.push_front(change));
-            self.known.after = revisions.after;
-        } else {
-            return;
+    /// Takes the segments of fixed counts at a known revision, where it has none itself.
+    fn absorb(&mut self, mut fixed: KeyCounts) {
+        for change in self.changes_after(fixed.known.up_to, &KeyRange::ALL) {
+            fixed.apply(change);
         }
-        self.changes_bytes += bytes;
+
+        for segment in fixed.segments.into_values() {
+            if !self.overlaps(&segment.range) && self.segments_bytes <= SEGMENTS_BYTES_MAX {
+                self.insert(segment);
+            }
+        }
+    }
+
+    fn add_changes(&mut self, revisions: Revisions, changes: Vec<CountChange>) {
+        assert_eq!(revisions.after, self.known.up_to, "one task adds all changes, in order");
+        changes.iter().for_each(|change| self.apply(change));
+        self.known.up_to = revisions.up_to;
+
+        self.changes_bytes += changes.iter().map(CountChange::bytes).sum::<usize>();
+        self.changes.extend(changes);
         self.forget_while(|counts, _| counts.changes_bytes > CHANGES_BYTES_MAX);
     }
 
-    /// Records that the changes of missing revisions cannot be read any more, as after a compaction or a recovery. `wanted` is the
-    /// revision for which they were missing.
-    pub(super) fn lose_changes(&mut self, revisions: Revisions, wanted: i64) {
-        if revisions.after == self.known.up_to {
-            *self = KeyCounts::new(wanted, self.segment_keys);
-        } else if revisions.up_to == self.known.after {
-            self.lost = self.lost.max(revisions.after);
-        }
-    }
-
-    /// Forgets the changes before a moment.
-    pub(super) fn forget_before(&mut self, oldest: Timestamp) {
-        self.forget_while(|_, change| change.timestamp < oldest);
-    }
-
-    /// Takes all keys that a range has at a revision, in order.
-    pub(super) fn add_keys(&mut self, range: &KeyRange, keys: &[Key], revision: i64) {
-        if !self.knows(revision) || self.overlaps(range) || self.segments_bytes > SEGMENTS_BYTES_MAX {
+    fn add_keys(&mut self, range: &KeyRange, keys: &[Key], revision: i64) {
+        if self.overlaps(range) || self.segments_bytes > SEGMENTS_BYTES_MAX {
             return;
         }
         // A slice of a page would keep the whole page in memory.
@@ -149,11 +231,7 @@ impl KeyCounts {
         later.iter().for_each(|change| self.apply(change));
     }
 
-    /// The keys of the segments with which a range begins, and the part behind them.
-    pub(super) fn beginning(&self, range: &KeyRange, revision: i64) -> Known {
-        if !self.knows(revision) {
-            return Known { keys: 0, unknown: Some(range.clone()) };
-        }
+    fn beginning(&self, range: &KeyRange, revision: i64) -> Known {
         let (mut keys, mut next) = (0, Some(&range.start));
         for (start, segment) in self.segments.range(range.start.clone()..) {
             if Some(start) != next || !range.covers(&segment.range) {
@@ -185,7 +263,7 @@ impl KeyCounts {
 
     fn forget_while(&mut self, is_surplus: impl Fn(&KeyCounts, &CountChange) -> bool) {
         while let Some(oldest) = self.changes.front().filter(|oldest| is_surplus(self, oldest)) {
-            (self.known.after, self.lost) = (oldest.revision, oldest.revision - 1);
+            self.known.after = oldest.revision;
             while let Some(change) = self.changes.pop_front_if(|it| it.revision == self.known.after) {
                 self.changes_bytes -= change.bytes();
             }
@@ -302,10 +380,11 @@ mod tests {
         }
 
         /// The number of keys, and how many of them were read.
-        fn count(&self, counts: &mut KeyCounts, mut range: KeyRange, revision: i64) -> (i64, i64) {
+        fn count(&self, counts: &mut KeyspaceCounts, mut range: KeyRange, revision: i64) -> (i64, i64) {
             let (mut known, mut read) = (0, 0);
             loop {
-                let Known { keys, unknown } = counts.beginning(&range, revision);
+                let nothing = Known { keys: 0, unknown: Some(range.clone()) };
+                let Known { keys, unknown } = counts.beginning(&range, revision).unwrap_or(nothing);
                 known += keys;
                 let Some(unknown) = unknown else { break };
                 let keys = self.keys(&unknown, revision);
@@ -325,13 +404,14 @@ mod tests {
         let (mut counted, mut read) = (0, 0);
         for seed in 0..20 {
             let mut random = Seeded::new(seed);
-            let (history, mut counts) = (History::random(&mut random), KeyCounts::new(30, 2));
+            let (history, mut counts) = (History::random(&mut random), KeyspaceCounts::new(30, 2));
             for newest in 30..400 {
                 let revision = newest - random.below(30) as i64;
-                while let Some(missing) = counts.missing(revision) {
-                    match random.below(50) {
-                        0 => counts.lose_changes(missing, revision),
-                        _ => (0..2).for_each(|_| counts.add_changes(missing, history.changes(missing))),
+                // The changes are followed with a delay.
+                if let Some(missing) = counts.missing(newest - random.below(10) as i64) {
+                    match random.below(200) {
+                        0 => counts.restart_at(missing.up_to),
+                        _ => counts.add_changes(missing, history.changes(missing)),
                     }
                 }
                 let end = (random.below(4) > 0).then(|| key(KEYS / 2 + random.below(KEYS / 2)));
@@ -347,5 +427,25 @@ mod tests {
             }
         }
         assert!(2 * read < counted, "{read} of {counted}");
+    }
+
+    #[test]
+    fn a_list_waits_briefly_for_missing_changes_and_then_counts_only_once() {
+        let history = History([60, 50, 45].map(|keys| (0..keys).map(key).collect()).into());
+        let listed = KeyRange { start: key(0), end: Some(key(20)) };
+        let other = KeyRange { start: key(20), end: None };
+        let mut counts = KeyspaceCounts::new(0, 2);
+        assert_eq!(history.count(&mut counts, listed.clone(), 0), (20, 20));
+
+        assert_eq!(counts.wait_max(&listed, 1), Some(WAIT_MIN + 20 * WAIT_PER_KEY));
+        assert_eq!(history.count(&mut counts, listed.clone(), 1), (20, 20));
+        assert_eq!(counts.wait_max(&listed, 1), None);
+        assert_eq!(history.count(&mut counts, listed, 1), (20, 0));
+
+        assert_eq!(counts.wait_max(&other, 1), None);
+        assert_eq!(history.count(&mut counts, other.clone(), 1), (30, 30));
+        let missing = counts.missing(2).unwrap();
+        counts.add_changes(missing, history.changes(missing));
+        assert_eq!(history.count(&mut counts, other, 2), (25, 0));
     }
 }

@@ -1,11 +1,14 @@
-//! Counts the keys of a range with [`KeyCounts`], and keeps those current while clients count.
+//! Counts the keys of a range with [`KeyspaceCounts`], and keeps those current while clients count.
+//!
+//! Only one task reads the changes of new revisions. A request waits for it about as long as counting would take, and then counts.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
-use tokio::time::{Instant, sleep};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use quorate_api::error::Result;
@@ -18,7 +21,7 @@ use quorate_base::telemetry::metrics;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::etcd::feed::Revision;
-use crate::etcd::key_counts::{CountChange, KeyCounts, Known, Revisions};
+use crate::etcd::key_counts::{CountChange, KeyspaceCounts, Known, Revisions};
 use crate::etcd::keys::scan;
 use crate::etcd::range::{COUNTED_PER_PAGE, Head, PAGE_BYTES_MAX, PAGE_MAX};
 use crate::etcd::{EtcdApi, Inner};
@@ -39,19 +42,28 @@ pub(super) struct SharedCounts {
     segment_keys: usize,
     /// `None` while no client counts long ranges. Otherwise a task follows the revisions.
     kept: Mutex<Option<Kept>>,
+    /// Wakes that task.
+    changes_wanted: Arc<Notify>,
+    /// Wakes the requests that wait for it.
+    changes_added: Notify,
 }
 
 struct Kept {
-    counts: KeyCounts,
+    counts: KeyspaceCounts,
     used: Instant,
 }
 
 impl SharedCounts {
     pub(super) fn new(segment_keys: usize) -> SharedCounts {
-        SharedCounts { segment_keys, kept: Mutex::default() }
+        SharedCounts {
+            segment_keys,
+            kept: Mutex::default(),
+            changes_wanted: Arc::default(),
+            changes_added: Notify::new(),
+        }
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut KeyCounts) -> T) -> Option<T> {
+    fn with<T>(&self, work: impl FnOnce(&mut KeyspaceCounts) -> T) -> Option<T> {
         self.kept.locked().as_mut().map(|kept| work(&mut kept.counts))
     }
 
@@ -59,9 +71,22 @@ impl SharedCounts {
     fn keep(&self, revision: i64) -> bool {
         let (mut kept, used) = (self.kept.locked(), Instant::now());
         let is_first = kept.is_none();
-        let counts = kept.take().map_or_else(|| KeyCounts::new(revision, self.segment_keys), |it| it.counts);
+        let counts =
+            kept.take().map_or_else(|| KeyspaceCounts::new(revision, self.segment_keys), |it| it.counts);
         *kept = Some(Kept { counts, used });
         is_first
+    }
+
+    /// Returns when no changes up to a revision are missing. Cancel-safe: it only waits.
+    async fn followed_to(&self, revision: i64) {
+        self.changes_wanted.notify_one();
+        loop {
+            let added = self.changes_added.notified();
+            if self.with(|counts| counts.missing(revision)).flatten().is_none() {
+                return;
+            }
+            added.await;
+        }
     }
 
     /// Returns whether they were forgotten.
@@ -73,15 +98,22 @@ impl SharedCounts {
 impl EtcdApi {
     /// The number of stored keys in a range at a revision. Cancel-safe: what was counted stays known.
     pub(super) async fn count(&self, range: KeyRange, at: Head) -> Result<i64> {
-        let (counts, mut count, mut left) = (&self.0.counts, 0, Some(range));
+        let counts = &self.0.counts;
+        if let Some(wait_max) = counts.with(|counts| counts.wait_max(&range, at.revision)).flatten() {
+            // Without the changes, the range is read again.
+            let _ = timeout(wait_max, counts.followed_to(at.revision)).await;
+        }
+
+        let mut count = 0;
+        let mut left = Some(range);
         while let Some(range) = left.take() {
-            let known = self.known_beginning(&range, at.revision).await?;
+            let known = self.known_beginning(&range, at.revision);
             count += known.keys;
             let Some(unknown) = known.unknown else { break };
             let (read, keys) = self.first_keys(unknown, at.as_of).await?;
             count += keys.len() as i64;
             if count >= (SEGMENTS_MIN * counts.segment_keys) as i64 {
-                self.use_counts(at.revision).await?;
+                self.use_counts(at.revision);
                 counts.with(|counts| counts.add_keys(&read, &keys, at.revision));
             }
             left = read.end.map(|start| KeyRange { start, end: range.end }).filter(|rest| !rest.is_empty());
@@ -89,13 +121,13 @@ impl EtcdApi {
         Ok(count)
     }
 
-    async fn known_beginning(&self, range: &KeyRange, revision: i64) -> Result<Known> {
-        let nothing = Known { keys: 0, unknown: Some(range.clone()) };
-        if self.0.counts.with(|counts| counts.helps_with(range)) != Some(true) {
-            return Ok(nothing);
-        }
-        self.use_counts(revision).await?;
-        Ok(self.0.counts.with(|counts| counts.beginning(range, revision)).unwrap_or(nothing))
+    fn known_beginning(&self, range: &KeyRange, revision: i64) -> Known {
+        let Some(known) = self.0.counts.with(|counts| counts.beginning(range, revision)).flatten() else {
+            return Known { keys: 0, unknown: Some(range.clone()) };
+        };
+
+        self.use_counts(revision);
+        known
     }
 
     /// A first part of a range, and all its keys.
@@ -108,12 +140,11 @@ impl EtcdApi {
         Ok((KeyRange { start: range.start, end }, page.items.into_iter().map(|item| item.key).collect()))
     }
 
-    /// Prepares the counts for a request at this revision.
-    async fn use_counts(&self, revision: i64) -> Result<()> {
+    /// Records a use of the counts. The first one creates them at this revision.
+    fn use_counts(&self, revision: i64) {
         if self.0.counts.keep(revision) {
-            spawn(follow(Arc::downgrade(&self.0)));
+            spawn(follow(Arc::downgrade(&self.0), Arc::clone(&self.0.counts.changes_wanted)));
         }
-        self.add_missing(revision).boxed().await
     }
 
     /// Adds the changes that the counts lack for a revision.
@@ -123,8 +154,9 @@ impl EtcdApi {
             match self.count_changes(missing).await {
                 Ok(Some(changes)) => counts.with(|counts| counts.add_changes(missing, changes)),
                 Err(error) if !error.is_history_lost() => return Err(error),
-                Ok(None) | Err(_) => counts.with(|counts| counts.lose_changes(missing, revision)),
+                Ok(None) | Err(_) => counts.with(|counts| counts.restart_at(revision)),
             };
+            counts.changes_added.notify_waiters();
         }
         Ok(())
     }
@@ -175,10 +207,10 @@ impl EtcdApi {
     }
 }
 
-/// Keeps the counts current until they are forgotten. The next request then has little to add.
-async fn follow(api: Weak<Inner>) {
+/// Keeps the counts current until they are forgotten. The next request then has little to wait for.
+async fn follow(api: Weak<Inner>, changes_wanted: Arc<Notify>) {
     loop {
-        sleep(FOLLOW_INTERVAL).await;
+        let _ = timeout(FOLLOW_INTERVAL, changes_wanted.notified()).await;
         let Some(api) = api.upgrade().map(EtcdApi) else { return };
         if api.0.counts.forget_if_unused() {
             return;
