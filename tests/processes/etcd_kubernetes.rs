@@ -7,6 +7,7 @@ use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 use quorate::testkit::processes::Processes;
 use quorate::wire::proto::etcd::kv_client::KvClient;
+use quorate::wire::proto::etcd::range_request::SortOrder;
 use quorate::wire::proto::etcd::request_op::Request;
 use quorate::wire::proto::etcd::watch_client::WatchClient;
 use quorate::wire::proto::etcd::watch_request::RequestUnion;
@@ -41,6 +42,9 @@ async fn a_long_answer_ends_before_its_limit_and_the_next_one_continues_it() {
     assert_eq!((second.more, first.kvs.len() + second.kvs.len()), (false, KEYS));
     let keys = read(RangeRequest { keys_only: true, ..all.clone() }).await;
     assert_eq!((keys.more, keys.kvs.len()), (false, KEYS));
+    let last = read(RangeRequest { limit: 3, sort_order: SortOrder::Descend.into(), ..all.clone() }).await;
+    assert_eq!(Vec::from_iter(last.kvs.into_iter().map(|kv| kv.key)), ["s/39", "s/38", "s/37"]);
+    assert_eq!((last.more, last.count), (true, KEYS as i64));
     let counted = read(RangeRequest { count_only: true, ..all }).await;
     assert_eq!((counted.more, counted.kvs.len(), counted.count), (false, 0, KEYS as i64));
 }

@@ -9,13 +9,17 @@ use quorate::etcd::election::Entered;
 use quorate::etcd::names;
 use quorate::etcd::names::{Change, Record};
 use quorate::etcd::overlay::{Found, View};
+use quorate::etcd::range::Selection;
 use quorate::etcd::txn::{Failure, History};
 use quorate::testkit::etcd_model::EtcdModel;
 use quorate::testkit::etcd_requests::{EtcdCall, EtcdRequests};
 use quorate::types::{Key, KeyRange, Timestamp, Value};
+use quorate::wire::proto::etcd::range_request::{SortOrder, SortTarget};
 use quorate::wire::proto::etcd::request_op::Request;
 use quorate::wire::proto::etcd::response_op::Response;
-use quorate::wire::proto::etcd::{LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse};
+use quorate::wire::proto::etcd::{
+    KeyValue, LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+};
 use quorate::wire::request::{EtcdAnswer, EtcdCommand, EtcdResponse};
 
 type Keys = BTreeMap<Key, Value>;
@@ -179,4 +183,40 @@ fn candidates_lead_in_the_order_in_which_they_entered() {
     enter(&mut stored, 0x1f, "one");
     assert!(!txn(&mut stored, election::proclaim(&one.candidate, "late".into())).succeeded);
     assert!(!txn(&mut stored, election::resign(&one.candidate)).succeeded);
+}
+
+#[test]
+fn a_read_with_a_limit_keeps_few_keys_and_stops_early_in_the_order_of_keys() {
+    const VALUE: &[u8] = &[0; 10_000];
+    // The order, the lowest revision, the keys of the response, and how many of 100 keys are read.
+    let cases = [
+        (SortTarget::Key, SortOrder::Ascend, 0, [0, 1], 3),
+        (SortTarget::Key, SortOrder::Descend, 0, [99, 98], 3),
+        (SortTarget::Key, SortOrder::None, 9, [9, 19], 30),
+        (SortTarget::Mod, SortOrder::Descend, 0, [9, 19], 100),
+    ];
+    for (target, order, min_mod_revision, expected, expected_reads) in cases {
+        let mut request = RangeRequest { limit: 2, min_mod_revision, ..Default::default() };
+        request.set_sort_target(target);
+        request.set_sort_order(order);
+
+        let mut selection = Selection::new(&request);
+        let mut reads = 0_u8;
+        while reads < 100 && selection.keys_wanted() > 0 {
+            let key = if selection.is_reverse() { 99 - reads } else { reads };
+            let mod_revision = i64::from(key % 10);
+            selection.add(KeyValue {
+                key: vec![key].into(),
+                value: VALUE.into(),
+                mod_revision,
+                ..Default::default()
+            });
+            reads += 1;
+            assert!(selection.bytes() < 6 * VALUE.len(), "{request:?}");
+        }
+
+        let response = selection.into_response(100, 1);
+        let keys: Vec<u8> = response.kvs.iter().map(|kv| kv.key[0]).collect();
+        assert_eq!((keys, reads, response.more), (expected.to_vec(), expected_reads, true), "{request:?}");
+    }
 }

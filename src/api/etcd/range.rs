@@ -5,45 +5,117 @@ use quorate_base::types::Key;
 use crate::wire::proto::etcd::range_request::{SortOrder, SortTarget};
 use crate::wire::proto::etcd::{KeyValue, RangeRequest, RangeResponse, ResponseHeader};
 
-/// What a read needs besides the number of keys.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Needed {
-    /// No keys.
-    Nothing,
-    /// The first keys in order, one more than the limit.
-    First(usize),
-    /// All keys.
-    Everything,
+/// Collects the keys of a response while its range is read. It keeps only keys that can be part of the response.
+pub struct Selection<'a> {
+    request: &'a RangeRequest,
+    /// One more than the limit, which shows whether there are more keys.
+    keys_max: usize,
+    kvs: Vec<KeyValue>,
+    bytes: usize,
 }
 
-/// Which keys must be read for a request.
-pub fn needed(request: &RangeRequest) -> Needed {
-    if request.count_only {
-        return Needed::Nothing;
+impl<'a> Selection<'a> {
+    /// Begins without keys.
+    pub fn new(request: &'a RangeRequest) -> Selection<'a> {
+        let keys_max = limit_of(request).map_or(usize::MAX, |limit| limit.saturating_add(1));
+        Selection { request, keys_max, kvs: Vec::new(), bytes: 0 }
     }
-    let limit = usize::try_from(request.limit).unwrap_or(0);
-    let is_plain = request.sort_order() == SortOrder::None && !has_filter(request);
-    if limit > 0 && is_plain { Needed::First(limit.saturating_add(1)) } else { Needed::Everything }
+
+    /// Whether the range must be read from its end.
+    pub fn is_reverse(&self) -> bool {
+        self.request.sort_target() == SortTarget::Key && self.request.sort_order() == SortOrder::Descend
+    }
+
+    /// How many further keys of the range may be needed.
+    pub fn keys_wanted(&self) -> usize {
+        if self.request.count_only {
+            return 0;
+        }
+        if self.request.sort_target() != SortTarget::Key && !is_plain(self.request) {
+            return usize::MAX;
+        }
+
+        let missing = self.keys_max - self.kvs.len();
+        if missing > 0 && has_filter(self.request) { usize::MAX } else { missing }
+    }
+
+    /// Takes the next key of the range.
+    pub fn add(&mut self, mut kv: KeyValue) {
+        if self.keys_wanted() == 0 || !passes(self.request, &kv) {
+            return;
+        }
+
+        if self.request.keys_only && self.request.sort_target() != SortTarget::Value {
+            kv.value = Key::new();
+        }
+        // A slice of a page would keep the whole page in memory.
+        kv.key = Key::copy_from_slice(&kv.key);
+        self.bytes += bytes_of(&kv);
+        self.kvs.push(kv);
+
+        // Sorting after each key would take quadratic time.
+        if self.kvs.len() >= self.keys_max.saturating_mul(2) {
+            sort(self.request, &mut self.kvs);
+            self.kvs.truncate(self.keys_max);
+            self.bytes = self.kvs.iter().map(bytes_of).sum();
+        }
+    }
+
+    /// The memory that the kept keys take.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// `count` is the number of keys in the range.
+    pub fn into_response(self, count: i64, revision: i64) -> RangeResponse {
+        let Selection { request, mut kvs, .. } = self;
+        sort(request, &mut kvs);
+
+        let limit = limit_of(request).unwrap_or(usize::MAX);
+        let more = kvs.len() > limit;
+        kvs.truncate(limit);
+        if request.keys_only {
+            kvs.iter_mut().for_each(|kv| kv.value = Key::new());
+        }
+
+        let header = Some(ResponseHeader { revision, ..Default::default() });
+        RangeResponse { header, kvs, more, count }
+    }
+}
+
+/// The response for a range with these keys, in ascending order.
+pub fn respond(request: &RangeRequest, mut kvs: Vec<KeyValue>, revision: i64) -> RangeResponse {
+    let count = kvs.len() as i64;
+    let mut selection = Selection::new(request);
+    if selection.is_reverse() {
+        kvs.reverse();
+    }
+
+    kvs.into_iter().for_each(|kv| selection.add(kv));
+    selection.into_response(count, revision)
+}
+
+/// Whether a request asks for a page of a list, which its client continues behind the last key.
+pub fn is_page(request: &RangeRequest) -> bool {
+    request.limit > 0 && request.sort_target() == SortTarget::Key && is_plain(request)
+}
+
+fn limit_of(request: &RangeRequest) -> Option<usize> {
+    usize::try_from(request.limit).ok().filter(|limit| *limit > 0)
+}
+
+fn bytes_of(kv: &KeyValue) -> usize {
+    size_of::<KeyValue>() + kv.key.len() + kv.value.len()
+}
+
+fn is_plain(request: &RangeRequest) -> bool {
+    request.sort_order() == SortOrder::None && !has_filter(request)
 }
 
 fn has_filter(request: &RangeRequest) -> bool {
     let RangeRequest { min_mod_revision, max_mod_revision, min_create_revision, max_create_revision, .. } =
         *request;
     [min_mod_revision, max_mod_revision, min_create_revision, max_create_revision] != [0; 4]
-}
-
-/// The response with the keys that [`needed`] asks for. `count` is the number of keys in the range.
-pub fn respond(request: &RangeRequest, mut kvs: Vec<KeyValue>, count: i64, revision: i64) -> RangeResponse {
-    kvs.retain(|kv| passes(request, kv));
-    sort(request, &mut kvs);
-    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-    let more = limit.is_some_and(|limit| kvs.len() > limit);
-    kvs.truncate(limit.unwrap_or(usize::MAX));
-    if request.keys_only {
-        kvs.iter_mut().for_each(|kv| kv.value = Key::new());
-    }
-    let header = Some(ResponseHeader { revision, ..Default::default() });
-    RangeResponse { header, kvs, more, count }
 }
 
 fn passes(request: &RangeRequest, kv: &KeyValue) -> bool {

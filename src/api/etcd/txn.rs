@@ -264,13 +264,7 @@ impl<'a, V: History> Evaluation<'a, V> {
         if !is_complete {
             return Err(EtcdRefusal::TooManyOperations.into());
         }
-        let count = found.len() as i64;
-        let kvs: Vec<KeyValue> = match range::needed(request) {
-            range::Needed::Nothing => Vec::new(),
-            range::Needed::First(keys) => messages(found.into_iter().take(keys)),
-            range::Needed::Everything => messages(found),
-        };
-        Ok(range::respond(request, kvs, count, self.current_revision()))
+        Ok(range::respond(request, messages(found), self.current_revision()))
     }
 
     /// A transaction.

@@ -24,10 +24,12 @@
 //! | `apis.rs` | selects the keyspace by host name |
 //! | `writers.rs`, `writer.rs`, `session.rs` | start the writers, take the token, and order the changes |
 //! | `range.rs` | answers reads on any node, from one consistent snapshot |
+//! | `answer_budget.rs` | limits the memory of large answers |
 //! | `key_counts.rs`, `key_counts_driver.rs` | count the keys of long ranges without reading them again |
 //! | `feed.rs`, `watch.rs` | read new revisions, and send their events to watchers |
 //! | `rights.rs`, `users.rs`, `users_driver.rs` | check callers, and manage users and roles |
 
+pub(crate) mod answer_budget;
 mod counting;
 mod keys;
 mod feed;

@@ -6,19 +6,19 @@ use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names::Record;
-use quorate_api::etcd::range::{Needed, needed, respond};
+use quorate_api::etcd::range::{Selection, is_page, respond};
 use quorate_api::etcd::{check, names};
-use quorate_api::wire::proto::etcd::range_request::SortTarget;
 use quorate_api::wire::proto::etcd::{
-    HashKvResponse, KeyValue, LeaseStatus, RangeRequest, RangeResponse, ResponseHeader,
+    HashKvResponse, LeaseStatus, RangeRequest, RangeResponse, ResponseHeader,
 };
 use quorate_api::wire::request::{EtcdRefusal, Page, Scan};
 use quorate_base::env::sync::Locked;
 use quorate_base::telemetry::metrics::RequestKind;
 use quorate_base::types::request::{KeyValue as StoredValue, ReadKind};
-use quorate_base::types::{KeyRange, Timestamp, Value};
+use quorate_base::types::{KeyRange, Timestamp};
 
 use crate::etcd::EtcdApi;
+use crate::etcd::answer_budget::{ANSWERS_BYTES_MAX, AnswerBudget, Reservation};
 use crate::etcd::counting::CountedRequest;
 use crate::etcd::keys::scan;
 
@@ -30,6 +30,8 @@ pub(super) const COUNTED_PER_PAGE: u32 = 10_000;
 const ANSWER_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// An answer to a request with a limit ends after this many bytes. The client continues as after the limit.
 const LIMITED_ANSWER_BYTES: usize = 32 * 1024 * 1024;
+/// An answer is read up to this length without the budget, so that small reads never wait for large ones.
+const SMALL_ANSWER_BYTES: u32 = 256 * 1024;
 /// How long one page may take. As in etcd, a long list may take longer than any other request.
 pub(super) const PAGE_MAX: Duration = super::REQUEST_MAX;
 /// How long the record of a change may take.
@@ -45,19 +47,30 @@ pub(crate) struct Head {
 }
 
 impl EtcdApi {
-    /// Reads a range.
+    /// Reads a range for a caller in this process, which shares no budget with others.
     pub async fn range(
         &self,
         request: &RangeRequest,
         until: Instant,
     ) -> Result<Result<RangeResponse, EtcdRefusal>> {
+        self.range_within(request, &mut AnswerBudget::new(ANSWERS_BYTES_MAX).reservation(), until).await
+    }
+
+    /// Reads a range. A large answer waits until `memory` has grown to its length.
+    pub(crate) async fn range_within(
+        &self,
+        request: &RangeRequest,
+        memory: &mut Reservation,
+        until: Instant,
+    ) -> Result<Result<RangeResponse, EtcdRefusal>> {
         let counted = CountedRequest::begin(RequestKind::EtcdRange, until);
-        counted.end(self.answer_range(request, until).await)
+        counted.end(self.answer_range(request, memory, until).await)
     }
 
     async fn answer_range(
         &self,
         request: &RangeRequest,
+        memory: &mut Reservation,
         until: Instant,
     ) -> Result<Result<RangeResponse, EtcdRefusal>> {
         if let Err(refusal) = check::range(request) {
@@ -77,7 +90,7 @@ impl EtcdApi {
                 Err(refusal) => return Ok(Err(refusal)),
             };
             attempts -= 1;
-            match self.read(request, head.revision, as_of).await {
+            match self.read(request, memory, head.revision, as_of).await {
                 Err(error) if error.is_history_lost() && as_of != head.as_of => {
                     return Ok(Err(EtcdRefusal::Compacted));
                 }
@@ -95,8 +108,7 @@ impl EtcdApi {
         };
         let record: Option<Record> = found.map(|found| decoded("a record", &found.value)).transpose()?;
         let kvs = Vec::from_iter(record.map(|record| record.into_message(request.key.clone())));
-        let count = kvs.len() as i64;
-        Ok(Some(respond(request, kvs, count, revision)))
+        Ok(Some(respond(request, kvs, revision)))
     }
 
     /// The newest revision at a timestamp. Reads between two writes share one search.
@@ -190,56 +202,39 @@ impl EtcdApi {
         Ok((record.transpose()?, page.as_of))
     }
 
-    async fn read(&self, request: &RangeRequest, revision: i64, as_of: Timestamp) -> Result<RangeResponse> {
-        let range = names::records(&names::requested_range(&request.key, &request.range_end));
-        let (kvs, rest) = self.records(request, range, as_of).await?;
-        let unread = match rest {
-            Some(rest) => {
-                let revision = if request.revision > 0 { request.revision } else { revision };
-                Box::pin(self.count(rest, Head { revision, as_of })).await?
-            }
-            None => 0,
-        };
-        let count = kvs.len() as i64 + unread;
-        let response = respond(request, kvs, count, revision);
-        Ok(RangeResponse { more: response.more || (unread > 0 && !request.count_only), ..response })
-    }
-
-    /// The records that a request needs from a stored range, and the rest of that.
-    async fn records(
+    async fn read(
         &self,
         request: &RangeRequest,
-        range: KeyRange,
+        memory: &mut Reservation,
+        revision: i64,
         as_of: Timestamp,
-    ) -> Result<(Vec<KeyValue>, Option<KeyRange>)> {
-        let (keys_max, bytes_enough) = match needed(request) {
-            Needed::Nothing => (0, 0),
-            Needed::First(keys) if request.sort_target() == SortTarget::Key => (keys, LIMITED_ANSWER_BYTES),
-            Needed::First(keys) => (keys, usize::MAX),
-            Needed::Everything => (usize::MAX, usize::MAX),
-        };
-        let needs_values = !request.keys_only || request.sort_target() == SortTarget::Value;
-        let (mut kvs, mut bytes) = (Vec::new(), 0);
+    ) -> Result<RangeResponse> {
+        let range = names::records(&names::requested_range(&request.key, &request.range_end));
+        let bytes_enough = if is_page(request) { LIMITED_ANSWER_BYTES } else { usize::MAX };
+        let mut selection = Selection::new(request);
+        let mut read = 0;
         let mut left = Some(range).filter(|range| !range.is_empty());
-        while let Some(range) = left.take_if(|_| kvs.len() < keys_max && bytes < bytes_enough) {
-            let keys = (keys_max - kvs.len()).min(PAGE_KEYS_MAX) as u32;
-            let scan = scan(range, keys, PAGE_BYTES_MAX, Some(as_of));
+        while let Some(range) =
+            left.take_if(|_| selection.keys_wanted() > 0 && selection.bytes() < bytes_enough)
+        {
+            let keys_max = selection.keys_wanted().min(PAGE_KEYS_MAX) as u32;
+            let bytes_max = reserve_page(memory, selection.bytes()).await?;
+            let scan =
+                Scan { reverse: selection.is_reverse(), ..scan(range, keys_max, bytes_max, Some(as_of)) };
             let page = self.page(scan, Instant::now() + PAGE_MAX).await?;
-            for item in page.items {
-                // The revisions of a key are stored with its value.
-                let mut record: Record = decoded("a record", &item.versioned.value)?;
-                if !needs_values {
-                    record.value = Value::new();
-                }
-                bytes += size_of::<KeyValue>() + item.key.len() + record.value.len();
-                kvs.extend(names::user_key(&item.key).map(|key| record.into_message(key)));
-            }
-            if bytes > ANSWER_BYTES_MAX {
-                return Err(Error::invalid("limit", "the answer would be longer than 512 MiB; set a limit"));
-            }
+
+            read += page.items.len() as i64;
+            select(&mut selection, page.items)?;
             left = page.rest;
         }
-        Ok((kvs, left))
+
+        let at = Head { revision: if request.revision > 0 { request.revision } else { revision }, as_of };
+        let unread = match left {
+            Some(rest) => Box::pin(self.count(rest, at)).await?,
+            None => 0,
+        };
+        let response = selection.into_response(read + unread, revision);
+        Ok(RangeResponse { more: response.more || (unread > 0 && !request.count_only), ..response })
     }
 
     /// A hash of all keys at a revision.
@@ -285,6 +280,34 @@ impl EtcdApi {
     pub(crate) async fn page(&self, scan: Scan, until: Instant) -> Result<Page> {
         self.0.keys.page(scan, until).await
     }
+}
+
+/// Waits until an answer of this length may grow by a page. Returns the length of that page.
+async fn reserve_page(memory: &mut Reservation, answer_bytes: usize) -> Result<u32> {
+    if answer_bytes < SMALL_ANSWER_BYTES as usize {
+        return Ok(SMALL_ANSWER_BYTES);
+    }
+
+    Box::pin(memory.grow_to(answer_bytes + PAGE_BYTES_MAX as usize)).await?;
+    Ok(PAGE_BYTES_MAX)
+}
+
+/// Adds stored records to a selection.
+fn select(selection: &mut Selection<'_>, items: Vec<StoredValue>) -> Result<()> {
+    for item in items {
+        let record: Record = decoded("a record", &item.versioned.value)?;
+        if let Some(key) = names::user_key(&item.key) {
+            selection.add(record.into_message(key));
+        }
+    }
+
+    if selection.bytes() > ANSWER_BYTES_MAX {
+        return Err(Error::invalid(
+            "limit",
+            "the answer would be longer than 512 MiB; set a limit, or lower it",
+        ));
+    }
+    Ok(())
 }
 
 fn scan_of_head(as_of: Option<Timestamp>) -> Scan {

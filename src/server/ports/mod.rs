@@ -47,6 +47,7 @@ use quorate_api::wire::tls::directory::NodeTls;
 use quorate_base::telemetry::metrics::Port;
 use quorate_base::types::RequestId;
 
+use crate::etcd::answer_budget::ANSWERS_BYTES_MAX;
 use crate::ports::accept::{Limit, Sockets};
 use crate::ports::endpoint::{Endpoint, Guard};
 use crate::ports::grpc::forwards::ForwardEndpoint;
@@ -102,6 +103,8 @@ pub struct GrpcServer {
     client_ports: usize,
     /// The budget of each port for clients.
     request_bytes: usize,
+    /// The budget for large answers to etcd clients.
+    answer_bytes: usize,
     /// Shared by gRPC and the HTTP API.
     clients_budget: RequestBudget,
     /// `None`: without TLS.
@@ -142,6 +145,7 @@ impl GrpcServer {
             client_connections_max: CLIENT_CONNECTIONS_MAX,
             client_ports: 1,
             request_bytes: request_budget::BYTES_MAX,
+            answer_bytes: ANSWERS_BYTES_MAX,
             clients_budget: RequestBudget::of_clients(request_budget::BYTES_MAX),
             tls: None,
             runtime: None,
@@ -162,6 +166,11 @@ impl GrpcServer {
     /// forwards and replicates.
     pub fn with_request_bytes(self, request_bytes: usize) -> GrpcServer {
         GrpcServer { request_bytes, clients_budget: RequestBudget::of_clients(request_bytes), ..self }
+    }
+
+    /// Sets the budget for large answers to etcd clients.
+    pub(crate) fn with_answer_bytes(self, answer_bytes: usize) -> GrpcServer {
+        GrpcServer { answer_bytes, ..self }
     }
 
     /// Answers the requests that other nodes forward in this runtime, because they may wait for the disk. Their messages

@@ -33,6 +33,7 @@ use quorate_base::types::access::Level;
 use quorate_base::types::caller::Credentials;
 
 use crate::access::{audit, callers};
+use crate::etcd::answer_budget::UnsentAnswer;
 use crate::ports::accept::Peer;
 use crate::ports::endpoint::overloaded;
 
@@ -199,7 +200,8 @@ where
             let response = answering.await?;
             // The request is no longer in memory.
             drop(held);
-            Ok(response.map(|body| Body::new(OutgoingBody { body, _open: open })))
+            let unsent = response.extensions().get().cloned();
+            Ok(response.map(|body| Body::new(OutgoingBody { body, unsent, _open: open })))
         };
         answered.boxed()
     }
@@ -450,6 +452,7 @@ impl HttpBody for IncomingBody {
 /// A response body. The call counts as in progress until it is dropped.
 struct OutgoingBody {
     body: Body,
+    unsent: Option<UnsentAnswer>,
     _open: OwnedSemaphorePermit,
 }
 
@@ -461,7 +464,8 @@ impl HttpBody for OutgoingBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, Status>>> {
-        Pin::new(&mut self.body).poll_frame(context)
+        let polled = Pin::new(&mut self.body).poll_frame(context);
+        polled.map_ok(|frame| frame.map_data(|bytes| UnsentAnswer::attach(self.unsent.as_ref(), bytes)))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -51,8 +51,8 @@ use crate::health::readiness_state::Readiness;
 use crate::health::space::Space;
 use crate::health::{disk_parts, engine_choice, unused_space};
 use crate::host_cell::HostCell;
+use crate::ports::GrpcServer;
 use crate::ports::monitoring::history_driver;
-use crate::ports::{GrpcServer, request_budget};
 use crate::start::assembly::Assembly;
 use crate::start::consensus::{Consensus, consensus_runtime};
 use crate::start::listeners::{
@@ -145,7 +145,7 @@ pub fn start(options: Options, machine: Machine) -> LocalBoxFuture<'static, Resu
 
 async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, StartError> {
     options.validate()?;
-    let request_bytes = fit_into_memory(&mut options);
+    let sizes = fit_into_memory(&mut options);
     open_files::raise_limit();
     metrics::install();
     let files = &machine.files;
@@ -171,7 +171,8 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
         .with_tls(tls.clone())
         .with_client_connections(options.client_connections_max)
         .with_client_ports(1 + usize::from(api.is_some()) + usize::from(etcd.is_some()))
-        .with_request_bytes(request_bytes)
+        .with_request_bytes(sizes.request_bytes)
+        .with_answer_bytes(sizes.answer_bytes)
         .answering_in(Handle::current());
     let (readiness, grace) = (Readiness::default(), options.drain_timeout);
     consensus.enter(|| serve_nodes(nodes, &grpc, &identity, (readiness.watch(), grace), &mut listeners));
@@ -308,23 +309,27 @@ impl Running {
     }
 }
 
-/// Adapts the caches to the limit of the node's control group. Returns the budget for requests of clients.
-fn fit_into_memory(options: &mut Options) -> usize {
+/// Adapts the caches to the limit of the node's control group. Returns all chosen sizes.
+fn fit_into_memory(options: &mut Options) -> memory::MemoryPlan {
     let Some(limit_bytes) = ControlGroups::find(&read_file).memory_limit_bytes(&read_file) else {
-        return request_budget::BYTES_MAX;
+        return memory::plan(options, u64::MAX);
     };
-    let memory::MemoryPlan { cache_bytes, log_cache_bytes, request_bytes, needed_bytes } =
-        memory::plan(options, limit_bytes);
+
+    let plan = memory::plan(options, limit_bytes);
+    let memory::MemoryPlan { cache_bytes, log_cache_bytes, request_bytes, answer_bytes, needed_bytes } = plan;
     (options.cache_bytes, options.log_cache_bytes) = (cache_bytes, log_cache_bytes);
     let (cache_bytes, log_cache_bytes) = (cache_bytes.0, log_cache_bytes.0);
-    info!(limit_bytes, cache_bytes, log_cache_bytes, request_bytes, "sizes chosen for the memory limit");
+    info!(
+        limit_bytes,
+        cache_bytes, log_cache_bytes, request_bytes, answer_bytes, "sizes chosen for the memory limit"
+    );
     if needed_bytes > limit_bytes {
         warn!(
             limit_bytes,
             needed_bytes, "the node may be killed under load; raise its memory limit or lower --cache-bytes"
         );
     }
-    request_bytes
+    plan
 }
 
 fn formation_setup(options: &Options) -> Setup {

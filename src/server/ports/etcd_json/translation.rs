@@ -11,7 +11,7 @@ use tonic::body::Body;
 use tonic::codec::{DecodeBuf, Decoder, EncodeBody, EncodeBuf, Encoder};
 use tonic::codegen::Service as _;
 use tonic::codegen::http::header::CONTENT_TYPE;
-use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, Version};
+use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use tonic::service::Routes;
 use tonic::{Code, Status, Streaming};
 
@@ -20,6 +20,7 @@ use quorate_api::wire::etcd_json::JsonMethod;
 use quorate_api::wire::request::EtcdRefusal;
 
 use crate::access::callers;
+use crate::etcd::answer_budget::UnsentAnswer;
 use crate::ports::accept::Peer;
 use crate::ports::grpc::etcd::MESSAGE_BYTES_MAX;
 use crate::ports::request_budget::RequestBudget;
@@ -49,7 +50,7 @@ pub(crate) struct JsonAnswer {
 
 /// The body of an answer.
 pub(crate) enum JsonBody {
-    Whole(String),
+    Whole(Bytes),
     /// One line for each message of a stream.
     Lines(BoxStream<'static, String>),
 }
@@ -82,8 +83,10 @@ impl JsonApi {
             .map_ok(|requests| stream::iter(requests.into_iter().map(Ok::<_, Status>)))
             .try_flatten()
             .inspect_err(move |status| drop(seen.set(status.clone())));
-        let responses = self.send(request(method, peer, headers, requests)).await;
-        let mut responses = responses.map(move |response| {
+
+        let Ok(response) = self.services.clone().call(request(method, peer, headers, requests)).await;
+        let unsent: Option<UnsentAnswer> = response.extensions().get().cloned();
+        let mut responses = messages(response).map(move |response| {
             method.response(response?).map_err(|error| Status::internal(error.to_string()))
         });
         // The service of watches takes a request that cannot be read for the end of the connection.
@@ -92,24 +95,25 @@ impl JsonApi {
             Some(Err(status)) => http_status(status.code()),
             Some(Ok(_)) | None => StatusCode::OK,
         };
-        let body = match method.has_response_stream() {
-            true => JsonBody::Lines(stream::iter(first).chain(responses).map(line).boxed()),
-            false => JsonBody::Whole(first.map_or_else(String::new, |first| first.unwrap_or_else(error))),
+
+        let body = if method.has_response_stream() {
+            JsonBody::Lines(stream::iter(first).chain(responses).map(line).boxed())
+        } else {
+            let json = first.map_or_else(String::new, |first| first.unwrap_or_else(error));
+            JsonBody::Whole(UnsentAnswer::attach(unsent.as_ref(), json.into()))
         };
         JsonAnswer { status, body }
     }
+}
 
-    /// The responses of a service. The last one can be an error.
-    async fn send(&self, request: Request<Body>) -> BoxStream<'static, Result<Bytes, Status>> {
-        let Ok(response) = self.services.clone().call(request).await;
-        match Status::from_header_map(response.headers()) {
-            Some(status) => stream::iter([Err(status)]).boxed(),
-            None => {
-                let (status, body) = (response.status(), response.into_body());
-                Streaming::new_response(EncodedMessages, body, status, None, Some(usize::MAX)).boxed()
-            }
-        }
+/// The messages in the response of a service. The last one can be an error.
+fn messages(response: Response<Body>) -> BoxStream<'static, Result<Bytes, Status>> {
+    if let Some(status) = Status::from_header_map(response.headers()) {
+        return stream::iter([Err(status)]).boxed();
     }
+
+    let status = response.status();
+    Streaming::new_response(EncodedMessages, response.into_body(), status, None, Some(usize::MAX)).boxed()
 }
 
 /// Reads a body and encodes its requests. Its bytes are taken from the budget meanwhile.

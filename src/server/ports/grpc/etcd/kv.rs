@@ -23,10 +23,17 @@ impl Kv for EtcdService {
         let RangeRequest { key, range_end, .. } = request.get_ref();
         self.check(&caller_of(&request), || [Need::read(key, range_end)])?;
         let (_permit, until) = self.admit(&request, 1).await?;
-        let read = self.api.range(request.get_ref(), until).await;
+
+        let mut memory = self.answers.reservation();
+        let read = self.api.range_within(request.get_ref(), &mut memory, until).await;
         let response = read.map_err(|error| error_status(&error))?.map_err(refusal_status)?;
         let header = self.api.header(response.header);
-        Ok(Response::new(RangeResponse { header, ..response }))
+
+        let mut response = Response::new(RangeResponse { header, ..response });
+        if let Some(unsent) = memory.into_unsent() {
+            response.extensions_mut().insert(unsent);
+        }
+        Ok(response)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {

@@ -43,6 +43,7 @@ use quorate_base::types::caller::Caller;
 use quorate_base::types::rights::KeyAccess;
 
 use crate::admission::fair_use::Admitted;
+use crate::etcd::answer_budget::AnswerBudget;
 use crate::etcd::{EtcdApi, EtcdApis};
 use crate::ports::accept::Limit;
 use crate::ports::endpoint::{caller_of, deadline_of};
@@ -69,6 +70,7 @@ impl GrpcServer {
             node: self.service.clone(),
             budget: RequestBudget::of_clients(self.request_bytes),
             public_budget: RequestBudget::of_health(),
+            answers: AnswerBudget::new(self.answer_bytes),
             health: HealthReporter::new(),
             closing: stop.token.clone(),
         };
@@ -94,6 +96,7 @@ struct Services {
     budget: RequestBudget,
     /// For calls that need no credentials.
     public_budget: RequestBudget,
+    answers: AnswerBudget,
     /// For the health checks of gRPC.
     health: HealthReporter,
     closing: CancellationToken,
@@ -111,7 +114,7 @@ async fn forget_health(mut health: HealthReporter, closing: CancellationToken) -
 impl Services {
     /// The services and pages of one keyspace.
     fn of_keyspace(&self, api: EtcdApi) -> Routes {
-        let service = EtcdService { api, closing: self.closing.clone() };
+        let service = EtcdService { api, answers: self.answers.clone(), closing: self.closing.clone() };
         let (calls, budget) = (Calls::default(), &self.budget);
         let kv = KvServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let health = HealthServer::new(HealthService::from_health_reporter(self.health.clone()));
@@ -135,6 +138,7 @@ impl Services {
 #[derive(Clone)]
 pub(super) struct EtcdService {
     api: EtcdApi,
+    answers: AnswerBudget,
     /// Ends the watches when the node stops.
     closing: CancellationToken,
 }
