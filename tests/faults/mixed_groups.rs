@@ -1,4 +1,4 @@
-//! Groups with replicas of this and of an earlier release, whose Raft libraries differ. While clients write, the leadership
+//! Groups with replicas of this and of an earlier release, whose Raft libraries may differ. While clients write, the leadership
 //! goes both ways, leaders of both releases are killed during changes of the voters, and a replica is moved.
 
 use std::path::{Path, PathBuf};

@@ -31,6 +31,11 @@ use crate::support::{READY, Rig, run, until};
 const ALL: [usize; 3] = [0, 1, 2];
 /// The first split puts them into different shards.
 const ACCOUNTS: [&str; 2] = ["account", "wallet"];
+/// Equal to the version of the last release until the next one is prepared.
+const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
+/// All releases before 0.5.0 report this version.
+const BEFORE_0_5: &str = "0.1.0";
+const BEFORE_0_6: [&str; 2] = [BEFORE_0_5, "0.5.0"];
 const READ_REPLICA_RULE: &str = "rule set copied/ --read-replicas 1:region=eu";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,9 +55,9 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
     let clients = Load::writing(&kv, keys.collect());
     let transfers = tokio::spawn(transfer_until(kv.clone(), stop.clone()));
     rig.processes.use_binary(Path::new(env!("CARGO_BIN_EXE_quorate")));
-    let lacks_features = is_before_0_5(&earlier).await;
-    let (code, refusal) = support::try_run(&rig.endpoints(), "history aaa").await.unwrap_err();
-    assert!(code == 3 && refusal.contains("upgrade all nodes to 0.6.0"), "{refusal}");
+    let release = release_of(&earlier).await;
+    let lacks_features = release == BEFORE_0_5;
+    check_history(&rig, &release).await;
     let mut last = ShardId(1);
     for (node, at) in ALL.into_iter().zip(["g", "n", "v"]) {
         support::wait_acknowledged(&writers, 100, "before the stop").await;
@@ -66,9 +71,9 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
         support::wait_acknowledged(&writers, 100, "with one node stopped").await;
         rig.processes.start(node).unwrap();
         rig.ready(&ALL).await;
-        check_versions(&rig, node).await;
+        check_versions(&rig, node, &release).await;
         if node == 0 {
-            check_doctor(&rig).await;
+            check_doctor(&rig, &release).await;
         }
         // Replicas of both releases apply this split.
         let split = admin.split_shard(last, Bytes::from(at), None).await;
@@ -122,7 +127,7 @@ async fn earlier_backups_are_restored_and_the_earlier_release_reads_or_refuses_e
 
     run(&original, &format!("backup new-key {key_file}")).await;
     run(&original, &format!("backup create {place} --key-file {key_file}")).await;
-    if !is_before_0_5(&earlier).await {
+    if release_of(&earlier).await != BEFORE_0_5 {
         let verified =
             output_of(&earlier, &original, &format!("backup verify {place} --key-file {key_file}")).await;
         return assert!(verified.status.success(), "{verified:?}");
@@ -186,30 +191,49 @@ async fn check_read_replicas_refused(rig: &Rig) {
     assert!(!run(&rig.endpoints(), "rule list").await.contains("copied/"));
 }
 
-/// Checks that `quorate status` tells the nodes up to `upgraded` from the others.
-async fn check_versions(rig: &Rig, upgraded: usize) {
+/// All nodes run the earlier release.
+async fn check_history(rig: &Rig, earlier: &str) {
+    run(&rig.endpoints(), "put color crimson").await;
+    let history = support::try_run(&rig.endpoints(), "history color").await;
+
+    if BEFORE_0_6.contains(&earlier) {
+        let (code, refusal) = history.unwrap_err();
+        assert!(code == 3 && refusal.contains("upgrade all nodes to 0.6.0"), "{refusal}");
+    } else {
+        let history = history.unwrap();
+        assert!(history.contains("crimson"), "{history}");
+    }
+}
+
+/// Checks that `quorate status` shows this release for the nodes up to `upgraded`, and for the others only if they report it too.
+async fn check_versions(rig: &Rig, upgraded: usize, earlier: &str) {
     until("the status shows which nodes are upgraded", async || {
         let status = support::try_run(&rig.endpoints(), "status").await.unwrap_or_default();
         ALL.into_iter().all(|node| {
             let line = status.lines().find(|line| line.contains(&rig.processes.client_address(node)));
             let version = line.and_then(|line| line.split_whitespace().last());
-            version.is_some_and(|version| (version == env!("CARGO_PKG_VERSION")) == (node <= upgraded))
+            let has_this_version = node <= upgraded || earlier == THIS_RELEASE;
+            version.is_some_and(|version| (version == THIS_RELEASE) == has_this_version)
         })
     })
     .await;
 }
 
 /// It is asked through a node of the earlier release, and only n1 is upgraded.
-async fn check_doctor(rig: &Rig) {
+async fn check_doctor(rig: &Rig, earlier: &str) {
     let report = support::doctor::report(&rig.processes.client_address(1), "").await;
     let has_kind = |finding: &Json| finding["kind"] == "mixed_versions";
-    assert!(report["findings"].as_array().unwrap().iter().any(has_kind), "{report:#}");
-    assert!(report["not_seen"].to_string().contains("n3, because it runs release"), "{report:#}");
+    let is_mixed = report["findings"].as_array().unwrap().iter().any(has_kind);
+    assert_eq!(is_mixed, earlier != THIS_RELEASE, "{report:#}");
+
+    let is_unseen = report["not_seen"].to_string().contains("n3, because it runs release");
+    assert_eq!(is_unseen, BEFORE_0_6.contains(&earlier), "{report:#}");
 }
 
-/// Those releases all call themselves 0.1.0.
-async fn is_before_0_5(program: &Path) -> bool {
-    Command::new(program).arg("--version").output().await.unwrap().stdout.starts_with(b"quorate 0.1.0")
+/// The version that a program reports.
+async fn release_of(program: &Path) -> String {
+    let output = Command::new(program).arg("--version").output().await.unwrap();
+    String::from_utf8(output.stdout).unwrap().split_whitespace().nth(1).unwrap().to_owned()
 }
 
 /// `None` if the test is skipped.
