@@ -65,11 +65,11 @@ fn is_of_network(error: &Error) -> bool {
     )
 }
 
-/// Asks the shards that have a leader, as a backup does. A raise to zero changes nothing.
+/// Asks the shards that have a leader. Each has reached the timestamp zero, so this changes nothing.
 pub(super) async fn timestamps(admin: &Admin, groups: &Groups, each: Duration, end: Instant) -> Timestamps {
     let led = groups.iter().filter(|(_, view)| view.leader().is_some());
     let mut questions = led.filter_map(|(group, view)| {
-        let answer = admin.raise_timestamp(view.probe_key()?, Timestamp::ZERO, Some(each));
+        let answer = admin.reach_timestamp(view.probe_key()?, Timestamp::ZERO, Some(each));
         Some(async move { (*group, answer.await) })
     });
 

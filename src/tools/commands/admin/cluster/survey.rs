@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use tokio::time::Instant;
 
-use quorate_api::error::{Advice, Error};
+use quorate_api::error::Error;
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::overview::Overview;
 use quorate_base::types::{GroupId, Key};
@@ -25,26 +24,10 @@ use crate::commands::common::failure::Failure;
 
 /// Reads in progress. Each read of a shard without a majority takes its whole time limit.
 const READS_MAX: usize = 256;
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The status of all nodes. If none answers at once, waits for the first one as long as `--timeout` allows.
 pub(crate) async fn ask_nodes(admin: &Admin, context: &Context) -> Result<ClusterStatus, Error> {
-    let end = Instant::now() + context.timeout();
-    let mut each = context.timeout().min(NODE_DEADLINE);
-    loop {
-        let error = match admin.cluster(each).await {
-            Err(error) if !matches!(error.advice(), Advice::Fix | Advice::Stop) => error,
-            answer => return answer,
-        };
-
-        let left = end.saturating_duration_since(Instant::now() + RETRY_PAUSE);
-        if left < RETRY_PAUSE {
-            return Err(error);
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
-        // Busy nodes may need longer than the first limit.
-        each = left.min(2 * NODE_DEADLINE);
-    }
+    admin.cluster_with_retries(context.timeout().min(NODE_DEADLINE)).await
 }
 
 /// The nodes and their groups. Each request has the time limit `each`.
