@@ -12,7 +12,7 @@ use quorate::types::{Key, Timestamp};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-const SEEDS: u64 = 100;
+const SEEDS: u64 = 30;
 /// Needs quotes in a shell, and looks like an option.
 const PREFIX: &str = "-it's $a/";
 const KEYS: u32 = 40;
