@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
+use quorate::backup::catalog::Scope;
 use quorate::backup::store::Store;
 use quorate::commands::security::cert;
 use quorate::commands::security::cert::authority::Holder;
@@ -41,6 +42,21 @@ async fn files_survive_refused_requests_and_cut_connections() {
         assert_eq!(store.read(name).await.unwrap(), None);
     }
     assert_eq!(storage.keys(), ["a/other"]);
+}
+
+#[tokio::test]
+async fn a_listing_from_a_backup_has_the_files_of_that_backup() {
+    let storage = Storage::start().await;
+    let store = open("s3://backups", &storage.variables()).unwrap();
+    let names = ["c/1-7/file", "c/2-7/file", "c/3-7/file"];
+    for name in names {
+        store.write(name, Bytes::new()).await.unwrap();
+    }
+
+    for (scope, first) in [(Scope::from_backup("c", "2-7"), 1), (Scope::after_backup("c", "2-7"), 2)] {
+        let files = store.listing(&scope).await.unwrap().files;
+        assert_eq!(files.into_iter().map(|file| file.name).collect::<Vec<_>>(), names[first..]);
+    }
 }
 
 #[tokio::test]

@@ -293,9 +293,13 @@ impl Content {
         assert_eq!(query["list-type"], "2");
         let after = query.get("continuation-token").or(query.get("start-after")).cloned().unwrap_or_default();
         let page = if self.is_reliable { USUAL_PAGE } else { PAGE };
+        // Like SeaweedFS, and unlike AWS, it skips a folder whose name is `start-after`.
+        let skipped = format!("{after}/");
         let keys = self.objects.range((Bound::Excluded(after), Bound::Unbounded)).map(|(key, _)| key);
-        let keys: Vec<&String> =
-            keys.filter(|key| key.starts_with(&query["prefix"])).take(page + 1).collect();
+        let keys: Vec<&String> = keys
+            .filter(|key| key.starts_with(&query["prefix"]) && !key.starts_with(&skipped))
+            .take(page + 1)
+            .collect();
         let is_truncated = keys.len() > page;
         let mut xml = format!("<ListBucketResult><IsTruncated>{is_truncated}</IsTruncated>");
         for key in keys.iter().take(page) {

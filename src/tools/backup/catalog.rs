@@ -44,7 +44,10 @@ impl Scope {
 
     /// A backup and the later ones of its cluster.
     pub fn from_backup(cluster: &str, name: &str) -> Scope {
-        Scope { after: format!("{cluster}/{name}"), ..Scope::of_cluster(cluster) }
+        // SeaweedFS skips a whole folder if the listing starts after its exact name.
+        let mut after = format!("{cluster}/{name}");
+        after.pop();
+        Scope { after, ..Scope::of_cluster(cluster) }
     }
 
     /// Only the later ones.
