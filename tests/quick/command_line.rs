@@ -10,6 +10,7 @@ mod beside;
 mod encrypted;
 mod incremental;
 mod loads;
+mod moments;
 mod place;
 mod placing;
 mod revert;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use quorate_api::error::Result;
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::injected::is_injected;
+use quorate_base::types::Timestamp;
 use quorate_base::types::recovery::RECOVERY_SETTING;
 use quorate_client::Admin;
 
@@ -24,6 +25,12 @@ impl Recovery {
         let settings = admin.overview(OverviewQuery::default(), deadline).await?.settings;
         let found = settings.into_iter().find(|setting| setting.name == RECOVERY_SETTING);
         Ok(Recovery(found.map(|setting| setting.value).unwrap_or_default()))
+    }
+
+    /// Whether there was no recovery, or it began before a moment. If the time fell in the recovery and the moment exists
+    /// twice, the later one is meant.
+    pub fn is_before(&self, moment: Timestamp) -> bool {
+        self.0.is_empty() || self.0.parse().is_ok_and(|began_ms: u64| began_ms < moment.wall_ms())
     }
 
     /// Whether there was certainly no recovery since a backup that has recorded this one, or has recorded none.

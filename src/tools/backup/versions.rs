@@ -101,7 +101,8 @@ pub async fn read(
     Ok(Some(Period { since, up_to: first.to, versions }))
 }
 
-/// The version that a key had at a moment, with a later backup that proves it. `folders` are those of one cluster, oldest first.
+/// The last version of a key up to a moment, with the later backup that has it. A recovery between the moment and that backup
+/// can have lost a newer one. `folders` are those of one cluster, oldest first.
 pub async fn find(
     store: &Store,
     folders: &[Folder],

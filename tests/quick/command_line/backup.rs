@@ -1,5 +1,6 @@
 //! Backups and restores that are interrupted, incomplete or damaged.
 
+use super::place::Place;
 use super::*;
 
 use quorate::etcd::names;
@@ -289,4 +290,16 @@ async fn commands_for_cron_print_nothing_unless_there_is_a_problem() {
     cluster.state().pages_left = Some(0);
     let failed = run_command(&cluster, &["backup", "create", path, "--quiet"]).await;
     assert!(failed.code == 1 && failed.err.contains("the backup is unfinished"), "{}", failed.err);
+}
+
+#[tokio::test]
+async fn a_backup_asks_again_if_no_node_answers_at_first() {
+    let (cluster, place) = (Cluster::new(), Place::new());
+    cluster.store("k", "v");
+    for node in 1..=3 {
+        cluster.fault(node, Fault::Refuse(Error::unavailable("the node", "connection refused")));
+    }
+
+    place.create(&cluster, &[]).await;
+    assert_eq!(place.restored(&[]).await, values(&cluster));
 }

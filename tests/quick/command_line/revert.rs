@@ -114,3 +114,17 @@ async fn a_revert_skips_a_key_that_a_client_writes_after_the_comparison() {
     assert_eq!(found, [&b"client"[..], b"right", b"right"], "a revert has overwritten a client");
     assert!(result.code == 1 && result.out().starts_with("skip a1\n"), "{result:?}");
 }
+
+#[tokio::test]
+async fn a_history_shortens_long_values_only_in_its_table() {
+    let (cluster, place) = (filled(), Place::new());
+    let value = "v".repeat(5_000);
+    cluster.store("long", value.clone());
+    place.create(&cluster, &[]).await;
+
+    let id = cluster.state().cluster.to_string();
+    let words = ["history", "long", "--backups", "PLACE", "--from-cluster", &id];
+    let table = place.run_for_text(&cluster, &words).await;
+    assert!(table.out.len() < 500 && table.out().contains("v… (5000 bytes"), "{}", table.out());
+    assert_eq!(place.run(&cluster, &words).await.json_lines()[0]["value"], value);
+}

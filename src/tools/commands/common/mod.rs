@@ -2,6 +2,7 @@
 
 pub mod failure;
 pub mod text;
+mod dates;
 pub mod input;
 pub mod token;
 pub mod global;

@@ -4,8 +4,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use clap::ValueEnum;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 pub use quorate_api::wire::output::{insert_bytes, insert_ttl};
 use quorate_base::types::{GroupId, NodeId, RequestId, ShardId, Timestamp, Ttl};
@@ -127,16 +125,6 @@ pub fn decode_ttl(text: &str) -> Result<Ttl, String> {
     seconds
         .and_then(Ttl::from_seconds)
         .ok_or_else(|| "must be whole seconds, from 1s to 136 years".to_owned())
-}
-
-/// Parses a timestamp as it is printed, or a date with its zone. This machine, a log and a container can have different
-/// time zones, so none is assumed.
-pub fn decode_timestamp(text: &str) -> Option<Timestamp> {
-    if let Ok(timestamp) = text.parse() {
-        return Some(Timestamp(timestamp));
-    }
-    let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
-    u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok().map(Timestamp::from_wall)
 }
 
 /// A timestamp as a string of digits: many JSON readers round numbers of this size.

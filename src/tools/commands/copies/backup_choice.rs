@@ -3,17 +3,20 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use futures::StreamExt;
 
 use quorate_base::env::clock::Clock;
+use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
 use quorate_base::types::command::shell_word;
 use quorate_base::types::{ClusterId, KeyRange, Timestamp};
 
 use crate::backup::catalog::{Folder, Scope};
 use crate::backup::chain::{Backup, Chain};
+use crate::backup::manifest::Manifest;
 use crate::backup::reader::{ReadError, Wanted, WantedKeys};
 use crate::backup::store::Store;
 use crate::backup::{catalog, reader};
-use crate::commands::common::consistency::Moment;
+use crate::commands::common::consistency::{AHEAD_MS_MAX, Moment, time_before, unplaceable};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_cluster;
@@ -28,8 +31,7 @@ const HISTORY_MS: u64 = 600_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct GivenMoment {
     at: Timestamp,
-    /// Whether it was given as a time ago, so that the same command means another moment later.
-    is_relative: bool,
+    form: Moment,
 }
 
 /// The backup that a command reads.
@@ -86,6 +88,9 @@ impl BackupArgs {
         if self.key_file.is_some() {
             chain.backups.iter().try_for_each(|backup| check_encryption(backup, self.unencrypted))?;
         }
+        if self.to.is_some_and(|to| to.form.is_time()) {
+            check_time(&store, &folders, &chain).await?;
+        }
         Ok((store, chain))
     }
 
@@ -121,12 +126,12 @@ impl BackupArgs {
 
     /// Whether the options name the same moment whenever they are used.
     pub fn is_fixed(&self) -> bool {
-        self.to.is_some_and(|to| !to.is_relative) || self.backup.is_some()
+        self.to.is_some() && !self.is_relative() || self.backup.is_some()
     }
 
-    /// Whether `--to` is a time ago.
+    /// Whether `--to` is a time ago, so that the same command means another moment later.
     pub fn is_relative(&self) -> bool {
-        self.to.is_some_and(|to| to.is_relative)
+        self.to.is_some_and(|to| matches!(to.form, Moment::Now | Moment::Ago(_)))
     }
 
     /// The options that open the same state again, as switches and as flags with values.
@@ -166,21 +171,54 @@ pub fn check_encryption(backup: &Backup, accepts_unencrypted: bool) -> Result<()
     Err(Failure::bad_input(reason).with_kind("NOT_ENCRYPTED"))
 }
 
+/// For a moment that was given as a time. Fails if the backups show that timestamps were ahead of the clocks while the changes
+/// in the last backup of the chain were made.
+pub async fn check_time(store: &Store, folders: &[Folder], chain: &Chain) -> Result<(), Failure> {
+    let Backup { folder: last, manifest, .. } = chain.last();
+    let end_ms = manifest.timestamp.wall_ms();
+    // The time of a backup names that backup.
+    let Some(since) = manifest.changes_since().filter(|_| chain.at.wall_ms() < end_ms) else {
+        return Ok(());
+    };
+    let refusal = |folder: &Folder| {
+        unplaceable(chain.at, &format!("timestamps were ahead of the clocks at backup {}", folder.name))
+    };
+    if end_ms > Clock::system().wall_ms() + OBSERVE_AHEAD_MS_MAX {
+        return Err(refusal(last));
+    }
+
+    let span_ms = since.wall_ms()..end_ms;
+    let meanwhile = folders.iter().filter(|folder| {
+        folder.cluster == last.cluster
+            && catalog::time_in(&folder.name).is_some_and(|time| span_ms.contains(&time))
+    });
+    let mut backups = reader::backups(store, meanwhile.collect());
+    while let Some((folder, backup)) = backups.next().await {
+        if backup.is_ok_and(|backup| has_shard_ahead(&backup.manifest)) {
+            return Err(refusal(folder));
+        }
+    }
+    Ok(())
+}
+
+fn has_shard_ahead(manifest: &Manifest) -> bool {
+    let limit_ms = manifest.timestamp.wall_ms() + AHEAD_MS_MAX;
+    manifest.outside.iter().any(|range| !range.may_miss_writes && range.to.wall_ms() > limit_ms)
+}
+
 fn parse_moment_now(text: &str) -> Result<GivenMoment, String> {
     parse_moment(text, Clock::system().wall_ms())
 }
 
 /// Accepts the moments of reads. A time ago counts from the clock of this machine, since the cluster may be lost.
 fn parse_moment(text: &str, now_ms: u64) -> Result<GivenMoment, String> {
-    let ago = |age_ms: u128| GivenMoment {
-        at: Timestamp::from_wall(now_ms.saturating_sub(u64::try_from(age_ms).unwrap_or(u64::MAX))),
-        is_relative: true,
+    let form = Moment::parse(text)?;
+    let at = match form {
+        Moment::Now => Timestamp::from_wall(now_ms),
+        Moment::Ago(age) => time_before(now_ms, age),
+        Moment::Date(at) | Moment::At(at) => at,
     };
-    Ok(match Moment::parse(text)? {
-        Moment::Now => ago(0),
-        Moment::Ago(age) => ago(age.as_millis()),
-        Moment::At(at) => GivenMoment { at, is_relative: false },
-    })
+    Ok(GivenMoment { at, form })
 }
 
 #[cfg(test)]
@@ -197,10 +235,10 @@ mod tests {
             "2025-12-19 21:30:03.5-04:30",
             &expected.0.to_string(),
         ] {
-            assert_eq!(parse_moment(text, 0), Ok(GivenMoment { at: expected, is_relative: false }), "{text}");
+            assert_eq!(parse_moment(text, 0).unwrap().at, expected, "{text}");
         }
         let ago = parse_moment("5m", expected.wall_ms() + 300_000);
-        assert_eq!(ago, Ok(GivenMoment { at: expected, is_relative: true }));
+        assert_eq!(ago.unwrap().at, expected);
         for text in ["2025-12-20 02:00:03", "2025-12-20T02:00:03.5", "2025-12-20", "1969-12-31T23:00:00Z", ""]
         {
             assert!(parse_moment(text, 0).is_err(), "{text}");

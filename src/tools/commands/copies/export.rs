@@ -99,7 +99,7 @@ impl ExportArgs {
     /// The timestamp for all shards, after `now` or a time ago was replaced by one.
     fn timestamp(&self) -> Option<Timestamp> {
         match self.at {
-            Some(Moment::At(at)) => Some(at),
+            Some(Moment::Date(at) | Moment::At(at)) => Some(at),
             Some(Moment::Now | Moment::Ago(_)) | None => None,
         }
     }
@@ -130,7 +130,9 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
     if let Some(moment) = args.at {
         args.at = Some(Moment::At(match moment {
             Moment::Now => context.snapshots()?.now(&range).await?,
-            Moment::Ago(_) | Moment::At(_) => moment.timestamp(&context.kv()?, range.clone()).await?,
+            Moment::Ago(_) | Moment::Date(_) | Moment::At(_) => {
+                moment.timestamp(&context.kv()?, range.clone()).await?
+            }
         }));
     }
     let mut target = Target::open(&args, &scope)?;

@@ -1,13 +1,14 @@
 //! The backups that `history` and `revert` read. Unlike a restore, they never guess the cluster: a revert deletes the keys that
 //! its source lacks.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
 
-use quorate_base::types::ClusterId;
+use quorate_base::types::{ClusterId, Timestamp};
 
-use crate::backup::catalog::{Folder, Scope};
+use crate::backup::catalog::{Folder, Scope, time_in};
 use crate::backup::chain::Backup;
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
@@ -87,6 +88,31 @@ impl Backups<'_> {
             )));
         }
         Ok(folders)
+    }
+
+    /// Fails if a moment may be one of a cluster that the connected one was restored from: it is before the first backup of the
+    /// connected cluster, and the place has earlier backups of another one.
+    pub(super) async fn check_no_predecessor(&self, at: Timestamp, context: &Context) -> Result<(), Failure> {
+        let first_ms = self.folders(context).await?.iter().filter_map(|folder| time_in(&folder.name)).min();
+        if first_ms <= Some(at.wall_ms()) {
+            return Ok(());
+        }
+
+        let all = self.store.folders(&Scope::default()).await.map_err(ReadError::from)?;
+        let earlier = all.iter().filter(|folder| folder.is_finished && time_in(&folder.name) < first_ms);
+        let options: BTreeSet<String> =
+            earlier.map(|folder| format!("--from-cluster {}", folder.cluster)).collect();
+        if options.is_empty() {
+            return Ok(());
+        }
+
+        Err(Failure::not_found(format!(
+            "{} is before the first backup of this cluster, and {} has earlier backups of another one; nothing was changed; if \
+             this cluster was restored from those, add {}; otherwise leave out --backups",
+            at.date(),
+            self.place,
+            Vec::from_iter(options).join(" or ")
+        )))
     }
 
     /// Fails unless the options allow reading this backup.

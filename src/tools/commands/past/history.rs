@@ -1,7 +1,7 @@
 //! `quorate history`: prints the versions of a key from the cluster, and then the earlier ones from backups.
 
 use std::cell::Cell;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU32, NonZeroU64};
 
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
@@ -20,7 +20,7 @@ use crate::commands::common::consistency::Moment;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Steps;
-use crate::commands::common::text;
+use crate::commands::common::{render, text};
 use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs};
 use crate::commands::past::backups::{Backups, BackupsArgs};
 use crate::commands::past::selection::Selection;
@@ -28,6 +28,8 @@ use crate::commands::past::selection::Selection;
 /// Backups that are read at the same time. Each can have a file of 16 MiB in memory.
 const BACKUPS_AT_ONCE: usize = 8;
 const DELETED: &str = "(deleted)";
+/// The table shortens longer values.
+const VALUE_CHARS_MAX: usize = 200;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -35,8 +37,9 @@ Prints the newest version first. The cluster has the versions of the last 10 min
 before them. Incremental backups have all earlier ones. A time that no source has is printed as a
 gap, and standard error says where the history begins. An expiry looks like a deletion.
 
-With -o json, each version is one line. A gap has the fields gap_after and gap_before, and the last
-line has only the field since. Exits with 4 if there is no version.
+The table shortens values to 200 characters. With -o json, each version is one line with its whole
+value. A gap has the fields gap_after and gap_before, and the last line has only the field since.
+Exits with 4 if there is no version.
 
 Example:
   quorate history greeting
@@ -49,7 +52,7 @@ pub struct HistoryArgs {
     #[arg(long, value_name = "COUNT")]
     limit: Option<NonZeroU32>,
     /// Leave out the versions before this moment: a time ago such as 2h, a date such as 2026-12-20T02:00:03Z, or a version
-    #[arg(long, value_name = "MOMENT", value_parser = Moment::parse)]
+    #[arg(long, value_name = "MOMENT", value_parser = parse_since)]
     since: Option<Moment>,
     #[command(flatten)]
     keyspace: KeyspaceArgs,
@@ -65,7 +68,7 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), Failure> {
     let known = if keyspace.is_some() { context.admin()?.keyspaces(None).await? } else { Vec::new() };
     let selection = Selection::new(KeyRange::of_key(&key), keyspace, &known)?;
     let (kv, since) = (context.kv()?, args.since.unwrap_or(Moment::At(Timestamp::ZERO)));
-    let since = since.timestamp(&kv, selection.stored.clone()).await?;
+    let since = since.unchecked_timestamp(&kv, selection.stored.clone()).await?;
     let listing = Listing {
         key,
         since,
@@ -194,7 +197,7 @@ impl Listing<'_> {
         let value = match found.value {
             None => DELETED.to_owned(),
             Some(value) if value == DELETED => format!("\"{DELETED}\""),
-            Some(value) => text::shown(&value),
+            Some(value) => value_cell(&value),
         };
         self.print_line(object.into(), &row(&time, &text::timestamp(found.version), &value))
     }
@@ -229,6 +232,22 @@ impl Listing<'_> {
         }
         Ok(())
     }
+}
+
+/// Any number is a valid lower bound for versions.
+fn parse_since(text: &str) -> Result<Moment, String> {
+    match text.parse::<NonZeroU64>() {
+        Ok(version) => Ok(Moment::At(Timestamp(version.get()))),
+        Err(_) => Moment::parse(text),
+    }
+}
+
+fn value_cell(value: &[u8]) -> String {
+    let shown = text::shown(value);
+    if shown.chars().count() <= VALUE_CHARS_MAX {
+        return shown;
+    }
+    format!("{} ({} bytes; -o json prints all)", render::shortened(&shown, VALUE_CHARS_MAX), value.len())
 }
 
 fn row(time: &str, version: &str, value: &str) -> String {

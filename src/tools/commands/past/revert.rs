@@ -247,7 +247,14 @@ async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failu
     let mut writer = Writer::new(kv.clone(), context.admin()?, now, unchanged_since);
     let only_missing = args.only_missing || args.mistake.undo_delete.is_some();
     let rules = Rules { now, only_missing, include_short_lived: args.include_short_lived };
-    let comparer = Comparer { selection: &selection, to, rules, kv: &kv, context };
+    let comparer = Comparer {
+        selection: &selection,
+        to,
+        is_time: args.to.is_some_and(Moment::is_time),
+        rules,
+        kv: &kv,
+        context,
+    };
     let comparison = compare(args, mistake, &comparer, backups, &known, &mut writer).await?;
     Ok(Prepared { selection, to, comparison, writer })
 }

@@ -9,6 +9,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::timeout;
 
 use quorate_api::error::Error;
+use quorate_api::wire::request::recoveries;
 use quorate_base::types::keyspace::{Definition, Keyspace, Layout};
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{KeyRange, Timestamp};
@@ -17,11 +18,14 @@ use quorate_client::Kv;
 use crate::backup::chain::Chain;
 use crate::backup::hold::Hold;
 use crate::backup::reader::{Wanted, WantedKeys};
+use crate::backup::recovery::Recovery;
 use crate::backup::{definitions, reader, state, versions};
+use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
 use crate::commands::common::environment::temporary_directory;
-use crate::commands::common::failure::Failure;
+use crate::commands::common::failure::{EXIT_NOT_FOUND, Failure};
 use crate::commands::common::progress::Progress;
+use crate::commands::copies::backup_choice::check_time;
 use crate::commands::copies::backup_common::with_ticks;
 use crate::commands::copies::keyspace_map::has_same_layout;
 use crate::commands::past::backups::Backups;
@@ -38,6 +42,8 @@ type Batches<'a> = LocalBoxStream<'a, Result<Vec<KeyVersion>, Failure>>;
 pub(super) struct Comparer<'a> {
     pub(super) selection: &'a Selection,
     pub(super) to: Timestamp,
+    /// Whether `to` was given as a date or a time ago.
+    pub(super) is_time: bool,
     pub(super) rules: Rules,
     pub(super) kv: &'a Kv,
     pub(super) context: &'a Context,
@@ -52,30 +58,42 @@ impl Comparer<'_> {
             let compared = compared?;
             // A new cluster has no keys before their restore, but the backups of its predecessor have.
             if let Some(backups) = backups.filter(|_| !compared.has_earlier_keys) {
-                backups.folders(self.context).await?;
+                backups.check_no_predecessor(self.to, self.context).await?;
             }
             return Ok(compared);
         };
+
+        let reason = format!("the cluster does not have that moment: {reason}");
+        if let Some(backups) = backups {
+            return self.with_own_backups(backups, &reason).await;
+        }
+        match self.version_in_cluster().await {
+            Some(version) => self.with_version(version).await,
+            None => Err(Failure::not_found(format!(
+                "{reason}; nothing was changed; for an earlier moment, add --backups PLACE"
+            ))),
+        }
+    }
+
+    /// Only if no backup has the moment, the value of a single key is inferred from its versions. `reason` says why the cluster
+    /// is not used.
+    async fn with_own_backups(&self, backups: &Backups<'_>, reason: &str) -> Result<Comparison, Failure> {
+        let failure = match self.chain(backups).await {
+            Ok(chain) => return self.with_chain(backups, &chain).await,
+            Err(failure) => failure,
+        };
+
         if let Some(version) = self.version_in_cluster().await {
             return self.with_version(version).await;
         }
-        let reason = format!("the cluster does not have that moment: {reason}");
-        let Some(backups) = backups else {
-            return Err(Failure::not_found(format!(
-                "{reason}; nothing was changed; for an earlier moment, add --backups PLACE"
-            )));
-        };
-        let failure = match self.chain(backups).await {
-            Ok(chain) => return self.with_chain(backups, &chain).await,
-            Err(failure) => failure.without_effect(),
-        };
-        match self.version_in(backups).await {
-            Some(version) => self.with_version(version).await,
-            None => Err(Failure {
-                message: failure.message.map(|message| format!("{message}\n{reason}")),
-                ..failure
-            }),
+        if let Some(version) = self.version_in(backups).await {
+            return self.with_version(version).await;
         }
+
+        let of_predecessor = backups.check_no_predecessor(self.to, self.context).await.err();
+        let failure =
+            of_predecessor.filter(|it| it.exit_code == EXIT_NOT_FOUND).unwrap_or(failure).without_effect();
+        Err(Failure { message: failure.message.map(|message| format!("{message}\n{reason}")), ..failure })
     }
 
     /// If one key is selected, its version at the moment. The history of a key begins with a value of any age.
@@ -84,7 +102,7 @@ impl Comparer<'_> {
         loop {
             let versions = pages.next().await?.ok()?.versions;
             if let Some(found) = versions.into_iter().find(|it| it.version <= self.to) {
-                return Some(found);
+                return self.was_current(&found, None).await.then_some(found);
             }
         }
     }
@@ -93,7 +111,30 @@ impl Comparer<'_> {
     async fn version_in(&self, backups: &Backups<'_>) -> Option<KeyVersion> {
         let (key, folders) = (self.selection.only_key()?, backups.folders(self.context).await.ok()?);
         let (backup, version) = versions::find(&backups.store, &folders, key, self.to).await?;
-        backups.check(&backup).is_ok().then_some(version)
+        backups.check(&backup).ok()?;
+        self.was_current(&version, backup.manifest.recovery.as_ref()).await.then_some(version)
+    }
+
+    /// Whether the last known version up to the moment was certainly the value then. A later recovery can have lost a newer
+    /// one. `recorded` is the last recovery before the backup with that version.
+    async fn was_current(&self, found: &KeyVersion, recorded: Option<&Recovery>) -> bool {
+        match recorded {
+            _ if found.version == self.to => true,
+            Some(recovery) => recovery.is_before(self.to),
+            None => self.has_no_later_recovery().await.unwrap_or(false),
+        }
+    }
+
+    /// Asks placement only about a recovered shard, since that needs the level `view`.
+    async fn has_no_later_recovery(&self) -> Result<bool, Failure> {
+        let admin = self.context.admin()?;
+        let shards = admin.cluster_with_retries(NODE_DEADLINE).await?.shards();
+        let of_key = shards.iter().filter(|known| known.shard.range.overlaps(&self.selection.stored));
+        if of_key.map(|known| recoveries(known.shard.epoch)).max() == Some(0) {
+            return Ok(true);
+        }
+
+        Ok(Recovery::last(&admin, None).await?.is_before(self.to))
     }
 
     async fn with_version(&self, version: KeyVersion) -> Result<Comparison, Failure> {
@@ -161,6 +202,10 @@ impl Comparer<'_> {
     }
 
     async fn with_chain(&self, backups: &Backups<'_>, chain: &Chain) -> Result<Comparison, Failure> {
+        if self.is_time {
+            check_time(&backups.store, &backups.folders(self.context).await?, chain).await?;
+        }
+
         let earlier = |part| {
             state::read(&backups.store, chain, &part).map_ok(|batch| batch.records).err_into().boxed_local()
         };
