@@ -1189,9 +1189,9 @@ async fn bench_reports_rates_and_percentiles() {
 async fn synopses_of_manual_pages_show_the_values_of_options() {
     let directory = tempfile::tempdir().unwrap();
     run_command(&Cluster::new(), &["manual-pages", directory.path().to_str().unwrap()]).await;
-    let page = std::fs::read_to_string(directory.path().join("quorate-revert.1")).unwrap();
+    let page = std::fs::read_to_string(directory.path().join("quorate-etcd-copy.1")).unwrap();
     let text = [r"\fB", r"\fI", r"\fR", r"\"].iter().fold(page, |text, markup| text.replace(markup, ""));
-    for option in ["] --to MOMENT [", "[--prefix KEY]", "[--all]"] {
+    for option in ["] --from URL [", "[--prefix KEY]", "[--finish]"] {
         assert!(text.contains(option), "{option}: {text}");
     }
 }
