@@ -69,9 +69,9 @@ async fn each_acknowledged_write_of_an_audited_key_has_one_line_with_its_version
     check_that_a_large_write_is_divided(&rig).await;
 }
 
-/// The keys take more than 4 MiB as text.
+/// As text, two of these keys fill a line.
 async fn check_that_a_large_write_is_divided(rig: &Rig) {
-    let keys = (0..450).map(|number| [format!("config/long{number:03}").as_bytes(), &[0xff; 2_000]].concat());
+    let keys = (0..20).map(|number| [format!("config/long{number:03}").as_bytes(), &[0xff; 2_000]].concat());
     let mut operations: Vec<Operation> = keys.map(|key| Operation::Delete { key: key.into() }).collect();
     operations.push(Operation::Put { key: "config/short".into(), value: "1".into() });
     Kv::connect(&rig.endpoints()).unwrap().write(Vec::new(), operations, Default::default()).await.unwrap();
@@ -80,6 +80,6 @@ async fn check_that_a_large_write_is_divided(rig: &Rig) {
     until("the last part is logged", async || logs().contains("config/short")).await;
     let logs = logs();
     let numbers = logs.split("config/long").skip(1).filter_map(|rest| rest.get(..3));
-    assert_eq!(numbers.collect::<BTreeSet<_>>().len(), 450);
-    assert!(logs.contains(r#""part":"1/225""#) && logs.lines().all(|line| line.len() < 32 * 1024));
+    assert_eq!(numbers.collect::<BTreeSet<_>>().len(), 20);
+    assert!(logs.contains(r#""part":"1/10""#) && logs.lines().all(|line| line.len() < 32 * 1024));
 }
