@@ -1,6 +1,7 @@
 //! Deletes the keys whose time to live is over, in the shards that this node leads. [`quorate_storage::shard::expiry`] has the rules.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -12,11 +13,12 @@ use tracing::debug;
 
 use quorate_api::error::{Error, Result};
 use quorate_base::env::rng::Randomness;
+use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{TaskResult, offload, spawn};
 use quorate_base::types::request::{Condition, Mutation, Write, WriteKind};
-use quorate_base::types::{Key, ReplicaId, RequestId, Timestamp};
+use quorate_base::types::{Key, KeyRange, ReplicaId, RequestId, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
-use quorate_storage::shard::expiry::Expiries;
+use quorate_storage::shard::expiry::{Expiries, TimesLeft};
 use quorate_storage::shard::recent::NewVersion;
 
 use crate::host::Host;
@@ -32,6 +34,11 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 const DELETED_MAX: usize = 1_000;
 /// Deletions that take longer are repeated.
 const DELETION_MAX: Duration = Duration::from_secs(2);
+/// How long the counts of a shard wait for the shard that has taken its keys. Unless this node leads that one, they are dropped.
+const PASSED_ON_FOR: Duration = Duration::from_secs(5);
+
+/// The counts of the keys that shards have lost in splits and merges, each with the time of that.
+type PassedOn = Arc<Mutex<Vec<(Instant, TimesLeft)>>>;
 
 /// A replica, and the term in which it leads.
 type Leadership = (ReplicaId, u64);
@@ -39,13 +46,19 @@ type Leadership = (ReplicaId, u64);
 /// Runs until the node stops. Only a shard that has had expiring keys gets a task.
 pub(crate) async fn run(node: HostCell, stop: CancellationToken) -> TaskResult {
     let mut shards: BTreeMap<Leadership, LedShard> = BTreeMap::new();
+    let passed_on = PassedOn::default();
     while stop.run_until_cancelled(sleep(TICK)).await.is_some() {
         let Ok(host) = node.get() else { continue };
+        passed_on.locked().retain(|(since, _)| since.elapsed() < PASSED_ON_FOR);
+
         let mut before = std::mem::take(&mut shards);
         for replica in host.registry.shards_where(Replica::leads) {
             let Ok(term) = replica.group().leading() else { continue };
             let leadership = (replica.group().replica(), term);
-            shards.insert(leadership, LedShard::next(before.remove(&leadership), &node, replica).await?);
+            shards.insert(
+                leadership,
+                LedShard::next(before.remove(&leadership), &node, replica, &passed_on).await?,
+            );
         }
     }
     Ok(())
@@ -63,6 +76,7 @@ impl LedShard {
         before: Option<LedShard>,
         node: &HostCell,
         replica: Replica,
+        passed_on: &PassedOn,
     ) -> Result<LedShard, JoinError> {
         let seen = match before {
             Some(LedShard::Expiring(task)) if !task.is_finished() => return Ok(LedShard::Expiring(task)),
@@ -73,30 +87,71 @@ impl LedShard {
         Ok(match seen.map(|seen| replica.reader().expiring_since(seen)) {
             Some((Some(new), added)) if new.is_empty() => LedShard::Permanent(added),
             Some(_) | None => {
-                LedShard::Expiring(AbortOnDropHandle::new(spawn(expire(node.clone(), replica, seen))))
+                let count = ShardCount::new(replica, Arc::clone(passed_on));
+                LedShard::Expiring(AbortOnDropHandle::new(spawn(expire(node.clone(), count, seen))))
             }
         })
     }
 }
 
-/// Counts the time of a shard's keys, and deletes them. `seen`: there were none after this number of changes.
-async fn expire(node: HostCell, replica: Replica, mut seen: Option<u64>) -> u64 {
-    let (mut expiries, mut looked) = (Expiries::default(), Instant::now());
-    loop {
-        let found = new_versions(&replica, seen).await;
+/// The counted times of the keys of a led shard.
+struct ShardCount {
+    replica: Replica,
+    expiries: Expiries,
+    /// The range of the shard at the last look.
+    range: KeyRange,
+    looked: Instant,
+    passed_on: PassedOn,
+}
+
+impl ShardCount {
+    fn new(replica: Replica, passed_on: PassedOn) -> ShardCount {
+        let range = replica.reader().descriptor().range;
+        ShardCount { replica, expiries: Expiries::default(), range, looked: Instant::now(), passed_on }
+    }
+
+    /// Counts the time since the last look, and begins that of new versions. Returns the number of all changes.
+    async fn look(&mut self, seen: Option<u64>) -> Result<u64> {
+        let searched = self.replica.reader().descriptor().range;
+        let (versions, added) = new_versions(&self.replica, seen).await?;
+
         // After the search, so that no time before a version was applied counts for it.
-        let passed = std::mem::replace(&mut looked, Instant::now());
-        if replica.group().is_served(SILENCE_MAX) {
-            expiries.advance((looked - passed).min(COUNTED_MAX));
+        let previous = std::mem::replace(&mut self.looked, Instant::now());
+        if self.replica.group().is_served(SILENCE_MAX) {
+            self.expiries.advance((self.looked - previous).min(COUNTED_MAX));
         }
+        versions.into_iter().for_each(|(version, age)| self.expiries.begin(version, age));
+
+        let mut passed_on = self.passed_on.locked();
+        passed_on.iter_mut().for_each(|(_, times)| self.expiries.continue_from(times, &searched));
+        let range = self.replica.reader().descriptor().range;
+        if range != self.range || range != searched {
+            passed_on.push((self.looked, self.expiries.take_where(|key| !range.contains(key))));
+            self.range = range;
+        }
+        Ok(added)
+    }
+}
+
+impl Drop for ShardCount {
+    /// A shard that ends while it is frozen was probably absorbed by its neighbor.
+    fn drop(&mut self) {
+        if self.replica.reader().row().frozen().is_some() {
+            self.passed_on.locked().push((Instant::now(), self.expiries.take_where(|_| true)));
+        }
+    }
+}
+
+/// Counts the time of a shard's keys, and deletes them. `seen`: there were none after this number of changes.
+async fn expire(node: HostCell, mut count: ShardCount, mut seen: Option<u64>) -> u64 {
+    let replica = count.replica.clone();
+    loop {
         let deleted = async {
-            let (versions, added) = found?;
-            seen = Some(added);
-            versions.into_iter().for_each(|(version, age)| expiries.begin(version, age));
-            delete_due(node.get()?, &replica, &mut expiries).await
+            seen = Some(count.look(seen).await?);
+            delete_due(node.get()?, &replica, &mut count.expiries).await
         };
         match (deleted.await, seen) {
-            (Ok(_), Some(seen)) if expiries.is_empty() => return seen,
+            (Ok(_), Some(seen)) if count.expiries.is_empty() => return seen,
             (Ok(DELETED_MAX), _) => continue,
             (Ok(_), _) => {}
             (Err(error), _) => {
@@ -124,7 +179,10 @@ async fn new_versions(replica: &Replica, seen: Option<u64>) -> Result<(Vec<(NewV
 
 /// Returns the number of versions that are gone.
 async fn delete_due(host: &Host, replica: &Replica, expiries: &mut Expiries) -> Result<usize> {
-    let due: Vec<(Key, Timestamp)> = expiries.due().take(DELETED_MAX).collect();
+    // Keys that cannot be deleted yet would fill every round.
+    let is_stuck = replica.stuck_keys();
+    let due: Vec<(Key, Timestamp)> =
+        expiries.due().filter(|(key, _)| !is_stuck(key)).take(DELETED_MAX).collect();
     if due.is_empty() {
         return Ok(0);
     }

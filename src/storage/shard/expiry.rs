@@ -10,15 +10,17 @@
 //! - **Time counts only while a majority answers the leader.** Otherwise all locks would end after a pause of all nodes,
 //!   before their holders can renew them.
 //! - **A new leader gives a key at most [`RESTARTED_MAX`] more.** Otherwise a key with a long time to live might never end.
+//! - **After a split or a merge, a node continues its own count** ([`TimesLeft`]). Otherwise each would begin all times again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::time::Duration;
 
 use quorate_base::codec::layout;
 use quorate_base::codec::layout::{Family, KeyParts};
 use quorate_base::injected::is_injected;
 use quorate_base::types::ttl::RESTARTED_MAX;
-use quorate_base::types::{Key, Timestamp};
+use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::machine::MachineError;
 use crate::mvcc::version::Header;
@@ -33,6 +35,10 @@ pub struct Expiries {
     keys: BTreeMap<Key, (Timestamp, Duration)>,
     ends: BTreeSet<(Duration, Key)>,
 }
+
+/// The time that was left to versions when they left their shard.
+#[derive(Debug, Default)]
+pub struct TimesLeft(BTreeMap<Key, (Timestamp, Duration)>);
 
 impl Expiries {
     /// Whether no key is waiting for its end.
@@ -53,9 +59,30 @@ impl Expiries {
         };
         let left = ttl.duration().saturating_sub(age).max(ttl.duration().min(RESTARTED_MAX));
         let end = self.counted + if is_injected("key-expires-early") { left / 2 } else { left };
-        self.forget(&key);
-        self.keys.insert(key.clone(), (version, end));
-        self.ends.insert((end, key));
+        self.set_end(key, version, end);
+    }
+
+    /// Removes the keys that the shard has lost.
+    pub fn take_where(&mut self, is_lost: impl Fn(&Key) -> bool) -> TimesLeft {
+        self.ends.retain(|(_, key)| !is_lost(key));
+        let lost = self.keys.extract_if(.., |key, _| is_lost(key));
+        TimesLeft(
+            lost.map(|(key, (version, end))| (key, (version, end.saturating_sub(self.counted)))).collect(),
+        )
+    }
+
+    /// Takes the times of the keys in the shard's range. They apply only to the same version.
+    pub fn continue_from(&mut self, times: &mut TimesLeft, range: &KeyRange) {
+        let bounds = (
+            Bound::Included(range.start.clone()),
+            range.end.clone().map_or(Bound::Unbounded, Bound::Excluded),
+        );
+        for (key, (version, left)) in times.0.extract_if(bounds, |_, _| true) {
+            let end = self.counted + left;
+            if self.keys.get(&key).is_some_and(|(known, later)| *known == version && end < *later) {
+                self.set_end(key, version, end);
+            }
+        }
     }
 
     /// The versions whose time is over, the earliest first.
@@ -69,6 +96,12 @@ impl Expiries {
         if let Some((_, end)) = self.keys.remove(key) {
             self.ends.remove(&(end, key.clone()));
         }
+    }
+
+    fn set_end(&mut self, key: Key, version: Timestamp, end: Duration) {
+        self.forget(&key);
+        self.keys.insert(key.clone(), (version, end));
+        self.ends.insert((end, key));
     }
 }
 
@@ -134,6 +167,23 @@ mod tests {
         expiries.forget(&"other".into());
         assert_eq!(due_after(&mut expiries, 8), "");
         assert_eq!(due_after(&mut expiries, 1), "lock@3");
+    }
+
+    #[test]
+    fn the_count_of_another_shard_continues_only_for_the_same_version() {
+        let mut parent = Expiries::default();
+        ["left", "renewed", "same"].into_iter().for_each(|key| begin(&mut parent, (key, 1), 10, 0));
+        assert_eq!(due_after(&mut parent, 7), "");
+
+        let mut child = Expiries::default();
+        begin(&mut child, ("renewed", 2), 10, 0);
+        begin(&mut child, ("same", 1), 10, 0);
+        let range = KeyRange { start: "m".into(), end: None };
+        child.continue_from(&mut parent.take_where(|key| range.contains(key)), &range);
+
+        assert_eq!(due_after(&mut child, 2), "");
+        assert_eq!(due_after(&mut child, 1), "same@1");
+        assert_eq!(due_after(&mut parent, 3), "left@1");
     }
 
     #[test]

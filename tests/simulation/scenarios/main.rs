@@ -8,6 +8,7 @@ mod simulation;
 
 mod contention;
 mod etcd_leases;
+mod expiry;
 mod history;
 mod levels;
 mod promises;

@@ -39,6 +39,13 @@ impl Replica {
         (!self.is_stuck(claim)).then(|| self.reservations().reserve(claim))
     }
 
+    /// Returns a test of whether a change of a key would now wait for an intent that is not expected to be decided soon.
+    pub fn stuck_keys(&self) -> impl Fn(&Key) -> bool + use<> {
+        let row = self.reader().row();
+        let stuck_before = self.time_ago(STUCK_AFTER);
+        move |key| row.undecided.against_change(key).any(|intent| intent.timestamp < stuck_before)
+    }
+
     /// Waits until no intent prevents a write in this shard. Cancel-safe.
     ///
     /// # Errors

@@ -14,6 +14,7 @@ use tracing::debug;
 
 use quorate_api::error::Result;
 use quorate_api::wire::request::{AttemptQuestion, KeyRequest, RaiseTimestamp};
+use quorate_base::env::rng::Randomness;
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
 use quorate_base::types::Timestamp;
@@ -86,7 +87,12 @@ async fn search(host: &Host, met: &BTreeSet<Attempt>, sweep: &mut Sweep) -> BTre
         let replica = host.registry.shard(attempt.shard);
         replica.is_ok_and(|replica| replica.group().leading() == Ok(attempt.term))
     });
-    work.truncate(WRITES_MAX);
+    if work.len() > WRITES_MAX {
+        // Writes that wait for a shard without a majority must not fill every search.
+        let first = Randomness.below(work.len() as u64);
+        work.rotate_left(first as usize);
+        work.truncate(WRITES_MAX);
+    }
     let work = work.into_iter().map(|(attempt, work)| async move {
         if let Err(error) = work.await {
             debug!(%attempt, %error, "undecided write not finished; this is repeated");

@@ -1,0 +1,77 @@
+//! Times to live that meet splits, merges and undecided writes.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate::client::Kv;
+use quorate::client::kv::{ReadOptions, WriteOptions};
+use quorate::node::changes::merge::MergePlan;
+use quorate::types::transaction::{Attempt, Protect, Step};
+use quorate::types::{Key, KeyRange, RequestId, Ttl};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::contention::{leader_of, three_shards};
+use crate::levels::simulated;
+use crate::time_limits::{NODES, clients};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[test]
+fn splits_and_a_merge_do_not_begin_a_time_to_live_again() {
+    simulated(async |cluster| {
+        let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+        let shard_of = |key| leader_of(cluster, key).1.reader().descriptor();
+        let end = Instant::now() + 20 * SECOND;
+        put(&kv, "z".into(), 20).await;
+
+        for at in ["u", "v"] {
+            sleep(5 * SECOND).await;
+            admin.split_shard(shard_of("z").id, at.into(), None).await.unwrap();
+        }
+        sleep(5 * SECOND).await;
+        let [left, right] = ["u", "z"].map(shard_of);
+        let plan =
+            MergePlan { left: left.id, left_epoch: left.epoch, right: right.id, right_epoch: right.epoch };
+        cluster.opened(leader_of(cluster, "u").0).unwrap().merges.merge(plan).await.unwrap();
+
+        sleep_until(end).await;
+        assert!(exists(&kv, "z").await, "the key has expired early");
+        sleep(3 * SECOND).await;
+        assert!(!exists(&kv, "z").await, "the time has begun again");
+    });
+}
+
+#[test]
+fn keys_in_a_protected_range_do_not_keep_others_from_expiring() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        join_all((0..1_000).map(|number| put(&kv, format!("a/{number}").into(), 3))).await;
+
+        // The shard that decides the write does not answer.
+        let shard = leader_of(cluster, "z").1.reader().descriptor().id;
+        for node in NODES {
+            cluster.opened(node).unwrap().registry.shard(shard).unwrap().group().stop().await;
+        }
+        let protect = Protect {
+            attempt: Attempt { shard, term: 1, number: 1 },
+            first_key: "z".into(),
+            request: RequestId([1; 16]),
+            range: KeyRange::of_prefix(b"a/"),
+        };
+        leader_of(cluster, "a").1.step(Step::Protect(protect)).await.unwrap();
+
+        put(&kv, "b".into(), 5).await;
+        sleep(7 * SECOND).await;
+        assert!(exists(&kv, "a/1").await, "the range is not protected");
+        assert!(!exists(&kv, "b").await, "the key waits for the protected ones");
+    });
+}
+
+async fn put(kv: &Kv, key: Key, ttl_s: u32) {
+    let ttl = Ttl::from_seconds(ttl_s).unwrap();
+    kv.put_with_ttl(Vec::new(), (key, "held".into()), ttl, WriteOptions::default()).await.unwrap();
+}
+
+async fn exists(kv: &Kv, key: &'static str) -> bool {
+    kv.get(key.into(), ReadOptions::default()).await.unwrap().found.is_some()
+}
