@@ -20,6 +20,7 @@ use quorate_cluster::node::routing::routes::Target;
 use quorate_cluster::raft::{Group, Leadership};
 
 use crate::context::Context;
+use crate::health::readiness::has_majority;
 use crate::host::Host;
 
 /// Minimum time to wait for another node's answer, even if a newer route points elsewhere: the route may be
@@ -73,6 +74,11 @@ impl Host {
             {
                 leader
             }
+            Local::OrAtLeader(Err(Error::NotLeader { .. })) | Local::Final(Err(Error::NotLeader { .. }))
+                if !context.is_forwarded && self.is_left_out(replica.group()) =>
+            {
+                return self.forward_by_key(key, request(), context.until).boxed().await;
+            }
             Local::OrAtLeader(answer) | Local::Final(answer) => return answer,
         };
         match self.forward_to_leader(&replica, leader, request(), context.until).boxed().await {
@@ -117,6 +123,13 @@ impl Host {
         let answer = timeout(ANSWER_MAX, self.forward(node, locate, ANSWER_MAX)).await;
         // A node without any shard answers `NotFound`, and a busy one `Overloaded`.
         matches!(answer, Ok(Ok(_) | Err(Error::NotFound { .. } | Error::Overloaded { .. })))
+    }
+
+    /// Whether the other voters probably have a leader that this replica does not hear, because its disk is slow or its port is
+    /// closed. During an election or without a majority, a forwarded write would only risk an unknown outcome.
+    fn is_left_out(&self, group: &Group) -> bool {
+        group.time_since_leader_message() >= ELECTED_WITHIN
+            && has_majority(&group.membership(), &self.fitness.others().into_keys().collect())
     }
 
     /// Forwards a request to another node.

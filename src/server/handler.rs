@@ -328,6 +328,10 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
             InternalResponse::RecoverNode
         }
         InternalRequest::Clock => InternalResponse::Clock(host.clock.unchecked_ms(), host.clock.median_ms()),
+        InternalRequest::Fitness(route) => {
+            let group = route.map(|route| host.registry.receiver(route)).transpose()?;
+            InternalResponse::Fitness(host.fitness.own(group.as_ref()))
+        }
         InternalRequest::QuietHeartbeats(quiet) => {
             let receiver = |route| host.registry.receiver(route).ok();
             InternalResponse::QuietHeartbeats(host.heard_lists.answer(&quiet, receiver))

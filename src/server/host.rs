@@ -21,6 +21,7 @@ use quorate_base::types::request::{Mutation, Write, WriteKind};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::transaction::{Prepare, Step};
 use quorate_base::types::{GroupId, Key, NodeId, Position, ShardId, Timestamp};
+use quorate_cluster::node::agent::fitness::FitnessTable;
 use quorate_cluster::node::changes::membership::MembershipChanges;
 use quorate_cluster::node::changes::merge::Merges;
 use quorate_cluster::node::changes::split;
@@ -105,6 +106,8 @@ pub struct Host {
     pub wal: Wal,
     /// What the node has last measured for placement.
     pub report: watch::Receiver<Option<NodeReport>>,
+    /// How well this node and the others could lead.
+    pub fitness: Arc<FitnessTable>,
     pub conditions: Conditions,
     pub deletions: Deletions,
     pub audited_prefixes: AuditedPrefixes,

@@ -13,6 +13,7 @@ pub(super) fn request_kind(request: &Request) -> RequestKind {
             InternalRequest::ReadPosition(..)
             | InternalRequest::QuietHeartbeats(_)
             | InternalRequest::Terms(_)
+            | InternalRequest::Fitness(_)
             | InternalRequest::ReadPositions(_),
         ) => RequestKind::Raft,
         Request::Admin(_) | Request::Routing(_) | Request::Internal(_) => RequestKind::Control,

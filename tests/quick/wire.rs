@@ -51,7 +51,7 @@ use quorate::wire::proto::v1::placement_client::PlacementClient;
 use quorate::wire::request::{
     APPENDS_IN_FLIGHT_MAX, AddReplica, AdminRequest, AdminResponse, AppendRequest, AppendResponse, BatchGet,
     BecomeLeader, Call, ChangesPage, Channel, Check, CheckResult, Confirmation, ConsistentSnapshot,
-    CreateReplica, Creation, FormRequest, FormResponse, Get, GroupStatus, HashedRange, HoldHistory,
+    CreateReplica, Creation, Fitness, FormRequest, FormResponse, Get, GroupStatus, HashedRange, HoldHistory,
     InitialNode, InternalRequest, InternalResponse, JoinRequest, JoinResponse, KeyRequest, KeyResponse,
     MembershipStatus, NodeStatus, Page, QuietAnswer, QuietHeartbeat, QuietHeartbeats, RaftRequest,
     RaftResponse, RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName, Request, Response, Route,
@@ -290,6 +290,7 @@ impl RecordingNode {
                     feature_level: 2,
                     is_standby: true,
                     read_only_nodes: vec![NodeId(4)],
+                    is_drained: Some(false),
                 }))
             }
             Request::Admin(AdminRequest::Overview(_)) => {
@@ -429,6 +430,14 @@ impl RecordingNode {
             }
             Request::Internal(InternalRequest::RecoverNode(_)) => {
                 Response::Internal(InternalResponse::RecoverNode)
+            }
+            Request::Internal(InternalRequest::Fitness(route)) => {
+                Response::Internal(InternalResponse::Fitness(Fitness {
+                    sync: Duration::from_millis(3),
+                    apply: Duration::from_millis(700),
+                    silent_nodes: vec![NodeId(2)],
+                    avoids_leadership: route.is_some(),
+                }))
             }
             Request::Internal(InternalRequest::Clock) => {
                 Response::Internal(InternalResponse::Clock(7, Some(8)))
@@ -892,6 +901,8 @@ fn one_of_each_request() -> Vec<Request> {
             (shard, confirmation),
             (GroupId::Placement, confirmation),
         ])),
+        Request::Internal(InternalRequest::Fitness(None)),
+        Request::Internal(InternalRequest::Fitness(Some(route(shard)))),
         Request::Internal(InternalRequest::Terms(vec![route(shard), route(GroupId::Placement)])),
         Request::Internal(InternalRequest::Form(form)),
         Request::Internal(InternalRequest::Join(JoinRequest {

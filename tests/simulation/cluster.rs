@@ -2,6 +2,7 @@
 //! engine that lose unsynced data. Nodes can be stopped at any moment and restarted with the remaining data.
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -91,6 +92,7 @@ struct Machine {
     /// The members at the time when it joined. Empty for an initial node.
     joined_with: Vec<Member>,
     labels: Labels,
+    apply_delay_ms: Arc<AtomicU64>,
 }
 
 /// A running node.
@@ -364,6 +366,11 @@ impl Cluster {
         self.machine(id).disk.set_busy_ms(busy_ms);
     }
 
+    /// Lets a node take this long to apply each entry.
+    pub fn slow_apply(&self, id: NodeId, entry_ms: u64) {
+        self.find(id).apply_delay_ms.store(entry_ms, Ordering::Relaxed);
+    }
+
     /// The step counter of a running node.
     pub fn steps(&self, id: NodeId) -> Option<Arc<Steps>> {
         Some(Arc::clone(&self.find(id).node.as_ref()?.steps))
@@ -463,6 +470,7 @@ impl Machine {
             starts: Vec::new(),
             joined_with,
             labels: Labels::new(),
+            apply_delay_ms: Arc::default(),
         }
     }
 
@@ -553,6 +561,7 @@ impl Machine {
                 raft: raft::Options {
                     entries_kept: sizes.entries_kept,
                     bytes_kept: LOG_BYTES_KEPT,
+                    apply_delay_ms: Arc::clone(&self.apply_delay_ms),
                     // So groups are idle several times in a run.
                     idle_after: Duration::from_millis(300),
                     ..raft::Options::default()

@@ -124,6 +124,10 @@ pub enum What {
     Lossy { lost_per_mille: u64, doubled_per_mille: u64, for_ms: u64 },
     /// Delays each batch of log writes of a node.
     SlowDisk { node: u64, busy_ms: u64, for_ms: u64 },
+    /// Delays each entry that a node applies.
+    SlowApply { node: u64, entry_ms: u64, for_ms: u64 },
+    /// Lets no other node connect to a node, which can still call them.
+    ClosedPort { node: u64, for_ms: u64 },
     /// Fills the disk of a node.
     FullDisk { node: u64, for_ms: u64 },
     /// Lets one of the next syncs of a node's disk fail.
@@ -173,7 +177,7 @@ pub const FIRST_OF_BANK: u64 = 1_000_000;
 pub const FIRST_OF_RECOVERY: u64 = 2_000_000;
 /// Seeds from this one on recover through a node that was down. Twelve seeds in a row have all cases.
 pub const FIRST_OF_ABSENCE: u64 = 3_000_000;
-/// Seeds from this one on have the mixed workload with lasting slowness. Five seeds in a row have all kinds of it.
+/// Seeds from this one on have the mixed workload with lasting slowness. The seven seeds from 4,000,007 on have all kinds of it.
 pub const FIRST_OF_SLOWNESS: u64 = 4_000_000;
 /// How long that slowness lasts.
 const LASTING_MS: u64 = 120_000;
@@ -426,23 +430,30 @@ impl Plan {
         }
     }
 
-    /// A voter or a read replica has a slow disk or link for minutes, or all disks are slow. Meanwhile shards are split,
+    /// A voter or a read replica has a slow disk or link for minutes, a voter applies slowly or has a closed port, or all
+    /// disks are slow. Meanwhile shards are split,
     /// merged and moved, and get other leaders. The slow replicas learn of that late.
     fn slowness(seed: u64, randomness: &mut Seeded) -> Plan {
         const NODES: u64 = 4;
         const BEGINS_MS: u64 = 2 * READ_REPLICAS_MS;
         let slow_disk = |node, busy_ms| What::SlowDisk { node, busy_ms, for_ms: LASTING_MS };
         let narrow_link = |node| What::NarrowLink { node, bytes_per_s: 1_000, for_ms: LASTING_MS };
+        let has_unfit_leader = seed % 20 < 10;
         // The last node has only read replicas.
         let slowness = match seed % 5 {
             0 => vec![narrow_link(3)],
             1 => vec![slow_disk(3, 12_000)],
+            2 if has_unfit_leader => vec![What::ClosedPort { node: 3, for_ms: LASTING_MS }],
+            3 if has_unfit_leader => vec![What::SlowApply { node: 3, entry_ms: 200, for_ms: LASTING_MS }],
             2 => vec![narrow_link(NODES)],
             3 => vec![slow_disk(NODES, 12_000)],
             _ => (1..=NODES).map(|node| slow_disk(node, 200)).collect(),
         };
         let mut faults = vec![Fault { at_ms: 0, what: What::Rule { prefix: "", replicas: 3 } }];
         faults.extend(slowness.into_iter().map(|what| Fault { at_ms: BEGINS_MS, what }));
+        if has_unfit_leader {
+            faults.push(Fault { at_ms: BEGINS_MS - 500, what: What::Transfer { key: BEFORE_PROBES, to: 3 } });
+        }
         // A new leader sends a slow replica a snapshot. Only a leader that stays keeps its log for that replica, so
         // every second set of five cases begins without changes.
         let calm_ms = if seed % 10 < 5 { 0 } else { LASTING_MS * 2 / 3 };
@@ -490,6 +501,8 @@ impl Plan {
     pub fn slow_nodes(&self) -> Vec<u64> {
         let slow = self.faults.iter().filter_map(|fault| match fault.what {
             What::SlowDisk { node, for_ms: LASTING_MS, .. }
+            | What::SlowApply { node, for_ms: LASTING_MS, .. }
+            | What::ClosedPort { node, for_ms: LASTING_MS }
             | What::NarrowLink { node, for_ms: LASTING_MS, .. } => Some(node),
             _ => None,
         });
@@ -762,6 +775,8 @@ impl What {
             | What::Cut { for_ms, .. }
             | What::Slow { for_ms, .. }
             | What::NarrowLink { for_ms, .. }
+            | What::SlowApply { for_ms, .. }
+            | What::ClosedPort { for_ms, .. }
             | What::Lossy { for_ms, .. }
             | What::SlowDisk { for_ms, .. }
             | What::FullDisk { for_ms, .. } => *for_ms,

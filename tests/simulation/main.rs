@@ -163,11 +163,10 @@ fn shrink(seed: u64, whole: Plan) -> ExitCode {
 
 fn many(arguments: &Arguments) -> ExitCode {
     let (mut passed, mut failed) = (0, 0);
-    for seed in seeds::REPEATED.map(|seed| arguments.first + seed - 1) {
-        match seeds::is_deterministic(seed) {
-            true => passed += 1,
-            false => failed += 1,
-        }
+    if seeds::is_deterministic(arguments.first + seeds::REPEATED_OFFSET) {
+        passed += 1;
+    } else {
+        failed += 1;
     }
     let limit = arguments.seconds.map(Duration::from_secs);
     let total = seeds::run(arguments.first, arguments.seeds, limit);

@@ -52,6 +52,8 @@ const HELD_INTERVAL: Duration = Duration::from_millis(10);
 pub struct LinkState {
     /// Directed links on which nothing arrives.
     pub cut: BTreeSet<(NodeId, NodeId)>,
+    /// Nodes to which other nodes have no connection. The connections that they open themselves work in both directions.
+    pub closed: BTreeSet<NodeId>,
     /// Nodes with slow links.
     pub slow: BTreeMap<NodeId, Slow>,
     /// Nodes that receive only so many bytes of entries and snapshots per second.
@@ -189,9 +191,10 @@ impl Net {
         messages.then(carry).boxed()
     }
 
-    /// Delays each request while the entries for its receiver are held.
+    /// Delays each request while the entries for its receiver are held, or its port is closed.
     fn released(
         self: &Arc<Net>,
+        from: NodeId,
         receiver: (NodeId, GroupId),
         requests: BoxStream<'static, AppendRequest>,
     ) -> BoxStream<'static, AppendRequest> {
@@ -199,6 +202,7 @@ impl Net {
         let release = move |request| {
             let net = Arc::clone(&net);
             async move {
+                net.wait_for_port(from, receiver.0).await;
                 while net.state().links.held.contains(&receiver) {
                     sleep(HELD_INTERVAL).await;
                 }
@@ -235,6 +239,18 @@ impl Net {
                 sleep(after).await;
                 Err(Error::unavailable(to, "the connection broke"))
             }
+        }
+    }
+
+    /// Like [`Net::travel`], from the node that has opened the connection. A firewall drops the packets for a closed port.
+    async fn travel_to_port(&self, from: NodeId, to: NodeId) -> Result<()> {
+        self.wait_for_port(from, to).await;
+        self.travel(from, to).await
+    }
+
+    async fn wait_for_port(&self, from: NodeId, to: NodeId) {
+        while from != CLIENTS && self.state().links.closed.contains(&to) {
+            sleep(10 * HELD_INTERVAL).await;
         }
     }
 
@@ -304,7 +320,7 @@ impl Connection {
             report.node.feature_level = level;
         }
         let (write, what) = (call.request.write_id(), kind(&call.request));
-        self.net.travel(self.from, self.to).await?;
+        self.net.travel_to_port(self.from, self.to).await?;
         let reached = match call.request {
             Request::Internal(InternalRequest::Form(_)) => self.net.find(self.to)?,
             _ => self.net.find_member(self.from, self.to)?,
@@ -458,7 +474,7 @@ impl Service for Connection {
         let term = Arc::new(AtomicU64::new(0));
         let (sent, answering) = (Arc::clone(&term), Arc::clone(&self.net.watch));
         let bytes = |request: &AppendRequest| request.entries.iter().map(|it| it.payload.bytes().len()).sum();
-        let requests = self.net.released((to, route.group), requests);
+        let requests = self.net.released(from, (to, route.group), requests);
         let requests = self.stream((from, to), self.net.carried(to, requests, bytes), &broken);
         let requests = requests
             .take_while(|request| std::future::ready(request.is_some()))
@@ -527,7 +543,7 @@ impl Service for Connection {
         let connection = self.clone();
         async move {
             let (from, to) = (connection.from, connection.to);
-            connection.net.travel(from, to).await?;
+            connection.net.travel_to_port(from, to).await?;
             let broken = CancellationToken::new();
             let chunks = connection.net.carried(to, chunks, |chunk| chunk.as_ref().map_or(0, Bytes::len));
             let chunks = connection.stream((from, to), chunks, &broken);
@@ -595,6 +611,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Internal(InternalRequest::HoldKeys(_)) => "hold keys",
         Request::Internal(InternalRequest::SurveyNode(_)) => "survey",
         Request::Internal(InternalRequest::RecoverNode(_)) => "step of a recovery",
+        Request::Internal(InternalRequest::Fitness(_)) => "fitness",
         Request::Internal(InternalRequest::Clock) => "clock",
     }
 }

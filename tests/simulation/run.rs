@@ -170,6 +170,7 @@ struct NodeFaults {
     paused: bool,
     is_full: bool,
     busy_ms: u64,
+    apply_ms: u64,
     clock_jump_ms: i64,
 }
 
@@ -410,6 +411,8 @@ impl Run {
             | What::Cut { for_ms, .. }
             | What::Slow { for_ms, .. }
             | What::NarrowLink { for_ms, .. }
+            | What::SlowApply { for_ms, .. }
+            | What::ClosedPort { for_ms, .. }
             | What::Lossy { for_ms, .. }
             | What::SlowDisk { for_ms, .. }
             | What::FullDisk { for_ms, .. } => {
@@ -471,6 +474,12 @@ impl Run {
                     let known = nodes.entry(NodeId(*node)).or_default();
                     known.busy_ms = known.busy_ms.max(*busy_ms);
                 }
+                What::SlowApply { node, entry_ms, .. } => {
+                    nodes.entry(NodeId(*node)).or_default().apply_ms = *entry_ms;
+                }
+                What::ClosedPort { node, .. } => {
+                    link_state.closed.insert(NodeId(*node));
+                }
                 What::Cut { links, .. } => link_state.cut.extend(pairs(links)),
                 What::Slow { node, delay_ms, clients, .. } => {
                     let known = link_state.slow.entry(NodeId(*node)).or_default();
@@ -503,6 +512,7 @@ impl Run {
             self.cluster.pause(id, faults.paused);
             self.cluster.fill_disk(id, faults.is_full);
             self.cluster.slow_disk(id, faults.busy_ms);
+            self.cluster.slow_apply(id, faults.apply_ms);
             let step_ms = self.clock_steps.get(&id).copied().unwrap_or(0);
             self.cluster.clock(id).set_offset_ms(step_ms + faults.clock_jump_ms);
         }

@@ -263,8 +263,8 @@ pub fn report(seed: u64, outcome: &Outcome) -> String {
     report
 }
 
-/// Seeds that are run twice.
-pub const REPEATED: [u64; 2] = [3, 5];
+/// The seed that is run twice, counted from the first one.
+pub const REPEATED_OFFSET: u64 = 2;
 
 /// Runs a seed twice, in two threads, and compares all events.
 pub fn is_deterministic(seed: u64) -> bool {

@@ -3,6 +3,7 @@
 //! 1. No log passes its limit.
 //! 2. Requests that need no slow replica keep their speed at every node, and their keys expire in time.
 //! 3. If all nodes are slow, requests with a long time limit succeed.
+//! 4. A slow leader soon transfers its role.
 //!
 //! Probes with keys of their own run beside the mixed workload, one through each node. One more client writes more than a narrow
 //! link carries.
@@ -15,7 +16,7 @@ use quorate::client::Kv;
 use quorate::client::kv::{ReadOptions, WriteOptions};
 use quorate::env::rng::Randomness;
 use quorate::env::sync::Locked;
-use quorate::error::{Error, Result};
+use quorate::error::Result;
 use quorate::testkit::mix::Target;
 use quorate::types::request::{Mutation, Operation, Write, WriteKind};
 use quorate::types::{Key, NodeId, ReplicaId, RequestId, Ttl};
@@ -37,7 +38,11 @@ const FAST_MAX: Duration = Duration::from_secs(2);
 const TTL_S: u32 = 2;
 /// How much later than its time to live a key may end. A new leader may count that time again.
 const EXPIRY_LATE_MAX: Duration = Duration::from_secs(4);
-const DIRECT_PUT: &str = "a put without the library";
+/// What a further leader adds: the time to live, and one look at its shards before and after it.
+const RESTART_MAX: Duration = Duration::from_secs(TTL_S as u64 + 1);
+const END_OF_KEY: &str = "the end of a key";
+/// How much longer a request through a healthy node may take while a slow node leads.
+const UNFIT_LEADER_MAX: Duration = Duration::from_secs(8);
 /// How long an entry may stay in a log that is too long. In this time, a leader finds that a voter does not catch up.
 const OVERDUE_MAX: Duration = Duration::from_secs(50);
 
@@ -49,8 +54,8 @@ pub struct Slowness {
     late: Arc<Mutex<Vec<Late>>>,
     /// When a slow node led a shard of the probes.
     led_slowly: Vec<Instant>,
-    /// When the replica of a slow node knew no leader for the direct puts.
-    without_leader: Vec<Instant>,
+    /// When each healthy node began to lead the shard of the expiring keys.
+    leaders: Vec<(Instant, NodeId)>,
     /// For each log, the last entry beyond its limit at moments of the last [`OVERDUE_MAX`].
     due: BTreeMap<ReplicaId, VecDeque<(Instant, u64)>>,
     long_logs: BTreeMap<ReplicaId, String>,
@@ -61,6 +66,9 @@ struct Late {
     what: String,
     began: Instant,
     has_failed: bool,
+    node: String,
+    /// By how much it has passed its limit.
+    excess: Duration,
     ended: Instant,
 }
 
@@ -89,7 +97,7 @@ impl Slowness {
             _probes: probes,
             late,
             led_slowly: Vec::new(),
-            without_leader: Vec::new(),
+            leaders: Vec::new(),
             due: BTreeMap::new(),
             long_logs: BTreeMap::new(),
         })
@@ -100,11 +108,11 @@ impl Slowness {
         if self.slow_nodes.contains(&node) && PREFIXES.iter().any(leads) {
             self.led_slowly.push(Instant::now());
         }
-        if self.slow_nodes.contains(&node)
-            && let Ok(replica) = opened.registry.shard_of(PREFIXES[1].as_bytes())
-            && let Err(Error::NotLeader { leader: None, .. }) = replica.group().leading()
+        if !self.slow_nodes.contains(&node)
+            && leads(&PREFIXES[1])
+            && self.leaders.last().is_none_or(|(_, last)| *last != node)
         {
-            self.without_leader.push(Instant::now());
+            self.leaders.push((Instant::now(), node));
         }
         for group in opened.registry.groups() {
             let Some(log) = opened.wal.log(group.replica()) else { continue };
@@ -125,24 +133,24 @@ impl Slowness {
 
     /// Stops the probes and returns the violations.
     pub fn stop(self) -> Vec<String> {
-        let is_excused = |late: &Late| match self.are_all_slow {
-            true => !late.has_failed,
-            false => self.led_slowly.iter().any(|at| *at + FAST_MAX >= late.began && *at <= late.ended),
-        };
         let late = self.late.locked();
-        let late = late.iter().filter(|late| !is_excused(late) && !self.has_waited_for_leader(late));
+        let late = late.iter().filter(|late| !self.is_excused(late));
         self.long_logs.values().cloned().chain(late.map(|late| late.what.clone())).collect()
     }
 
-    /// Whether a direct put was late only because the slow replica follows a new leader after a sync.
-    fn has_waited_for_leader(&self, late: &Late) -> bool {
-        let is_direct = |node| late.what.starts_with(&format!("{DIRECT_PUT} through {node} "));
-        let mut moments = self.without_leader.iter().filter(|at| (late.began..late.ended).contains(at));
-        let waited =
-            moments.next().zip(moments.next_back()).map_or(Duration::ZERO, |(first, last)| *last - *first);
-        self.slow_nodes.iter().any(is_direct)
-            && !late.has_failed
-            && late.ended - late.began <= FAST_MAX + waited
+    fn is_excused(&self, late: &Late) -> bool {
+        if self.are_all_slow {
+            return !late.has_failed;
+        }
+        if self.led_slowly.iter().any(|at| *at + FAST_MAX >= late.began && *at <= late.ended) {
+            let is_at_slow_node = self.slow_nodes.iter().any(|node| node.to_string() == late.node);
+            return is_at_slow_node || (!late.has_failed && late.excess <= UNFIT_LEADER_MAX);
+        }
+
+        // Each other leader begins a time to live again. The limit of the probe allows for one.
+        let leaders = self.leaders.iter().filter(|(at, _)| (late.began..late.ended).contains(at)).count();
+        let restarts = leaders.saturating_sub(1) as u32;
+        late.what.starts_with(END_OF_KEY) && !late.has_failed && late.excess <= restarts * RESTART_MAX
     }
 }
 
@@ -174,7 +182,7 @@ impl Probe {
         loop {
             sleep(PAUSE).await;
             self.measure("a put", FAST_MAX, self.kv.put(second.clone(), "1".into(), write)).await;
-            self.measure(DIRECT_PUT, FAST_MAX, self.put_at_node(second.clone())).await;
+            self.measure("a put without the library", FAST_MAX, self.put_at_node(second.clone())).await;
             self.measure("a get", FAST_MAX, self.kv.get(second.clone(), read)).await;
             let puts = [&first, &second].map(|key| Operation::Put { key: key.clone(), value: "2".into() });
             self.measure("a write to two shards", FAST_MAX, self.kv.write(Vec::new(), puts.into(), write))
@@ -189,7 +197,7 @@ impl Probe {
                 }
                 Ok(())
             };
-            self.measure("the end of a key", ttl.duration() + EXPIRY_LATE_MAX, expired).await;
+            self.measure(END_OF_KEY, ttl.duration() + EXPIRY_LATE_MAX, expired).await;
         }
     }
 
@@ -219,7 +227,14 @@ impl Probe {
             let (node, at, took) = (&self.node, began - self.target.started, ended - began);
             let what =
                 format!("{what} through {node} at {at:?} has taken {took:?}, with the error {error:?}");
-            self.late.locked().push(Late { what, began, has_failed: error.is_some(), ended });
+            self.late.locked().push(Late {
+                what,
+                began,
+                has_failed: error.is_some(),
+                node: node.clone(),
+                excess: took.saturating_sub(limit),
+                ended,
+            });
         }
     }
 }

@@ -6539,6 +6539,9 @@ pub struct ReportResponse {
     /// The ids of the nodes that may have read replicas only.
     #[prost(uint64, repeated, tag = "17")]
     pub read_only_nodes: ::prost::alloc::vec::Vec<u64>,
+    /// Whether the reporting node is being drained or decommissioned. Release 0.6.0 does not set it.
+    #[prost(bool, optional, tag = "18")]
+    pub is_drained: ::core::option::Option<bool>,
 }
 /// A keyspace that has reached its limit.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7208,6 +7211,29 @@ pub struct ReadClockResponse {
     /// The time of most clocks as the node has measured it, in milliseconds since 1970; 0 if it has not.
     #[prost(uint64, tag = "2")]
     pub median_ms: u64,
+}
+/// Asks how well a node could lead.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadFitnessRequest {
+    /// A replica on the receiver. If it is not set, the response describes only the node.
+    #[prost(message, optional, tag = "1")]
+    pub route: ::core::option::Option<Route>,
+}
+/// The response to ReadFitnessRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadFitnessResponse {
+    /// How long a sync of the node's log takes at present, in milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub sync_ms: u64,
+    /// How long the replica takes at present to apply an entry that it knows to be committed, in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub apply_ms: u64,
+    /// The ids of the nodes that have not answered the node's last call.
+    #[prost(uint64, repeated, tag = "3")]
+    pub silent_nodes: ::prost::alloc::vec::Vec<u64>,
+    /// Whether the node is stopping, drained or low on disk space, or has just given up a leadership for its slowness.
+    #[prost(bool, tag = "4")]
+    pub avoids_leadership: bool,
 }
 /// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
-use tonic::{Status, transport};
+use tonic::{Code, Status, transport};
 
 use quorate_base::types::{ClusterId, Key};
 
@@ -394,6 +394,15 @@ impl Outgoing {
                 let response = self.transport().read_clock(self.wrap(v1::ReadClockRequest {})).await?;
                 let v1::ReadClockResponse { wall_ms, median_ms } = response.into_inner();
                 Ok(InternalResponse::Clock(wall_ms, (median_ms != 0).then_some(median_ms)))
+            }
+            InternalRequest::Fitness(route) => {
+                let request = self.wrap(convert::fitness_request_out(route));
+                let response = match self.transport().read_fitness(request).await {
+                    // A node of release 0.6.0 has answered, so it must not count as silent.
+                    Err(status) if status.code() == Code::Unimplemented => v1::ReadFitnessResponse::default(),
+                    response => response?.into_inner(),
+                };
+                Ok(InternalResponse::Fitness(convert::fitness_of(response)))
             }
             InternalRequest::QuietHeartbeats(_)
             | InternalRequest::Terms(_)

@@ -122,6 +122,8 @@ pub struct ReportReply {
     pub is_standby: bool,
     /// The nodes that may have read replicas only.
     pub read_only_nodes: Vec<NodeId>,
+    /// Whether the reporting node is being drained or decommissioned; `None` from release 0.6.0.
+    pub is_drained: Option<bool>,
 }
 
 /// Changes of placement's state since a change number, oldest first. Each record is included once, in its

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -68,6 +69,8 @@ pub struct Options {
     pub entries_kept: u64,
     /// Upper limit for the size of these entries. Default 64 MiB. `log_share.rs` adapts both limits.
     pub bytes_kept: u64,
+    /// The additional time that applying each entry takes. Only simulations change it.
+    pub apply_delay_ms: Arc<AtomicU64>,
 }
 
 impl Default for Options {
@@ -80,6 +83,7 @@ impl Default for Options {
             idle_after: Duration::from_secs(3),
             entries_kept: 10_000,
             bytes_kept: 64 << 20,
+            apply_delay_ms: Arc::default(),
         }
     }
 }

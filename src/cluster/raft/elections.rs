@@ -20,6 +20,8 @@ use crate::raft::{Group, Leadership};
 const PERMITS_MAX: usize = 32;
 /// How often permits that have ended are given to waiting groups. Most elections take longer.
 pub(super) const PERMITS_INTERVAL: Duration = Duration::from_millis(20);
+/// A voter that applies late stands for election this many leases after the others.
+const LATE_VOTER_LEASES: u32 = 2;
 
 /// The last permit of a replica.
 #[derive(Debug, Clone, Copy)]
@@ -113,6 +115,11 @@ impl Group {
         if age < lease && matches!(leadership, Leadership::Following { leader: Some(_) }) {
             return None;
         }
+
+        // A voter that applies late would answer no request, so the others stand first.
+        let wait = if self.apply_delay().has_backlog { LATE_VOTER_LEASES * lease } else { Duration::ZERO };
+        let age = age.checked_sub(wait)?;
+
         let last_permit = self.inner.last_permit().filter(|permit| permit.began.elapsed() < age);
         let is_waiting = last_permit.is_none_or(|permit| permit.began.elapsed() >= lease);
         let has_first_permit = last_permit.is_some_and(|permit| permit.is_first && !is_waiting);

@@ -34,12 +34,10 @@ use crate::raft::config::{Command, Metrics, Options, Raft, TypeConfig};
 use crate::raft::distance::Distance;
 use crate::raft::elections::ElectionPermit;
 use crate::raft::heartbeats::LeaderMessages;
-use crate::raft::held_log::{Compaction, SnapshotLimits};
 use crate::raft::lists::Listed;
 use crate::raft::local_replicas::LocalReplicas;
-use crate::raft::log_share::LogShare;
 use crate::raft::log_store::LogStore;
-use crate::raft::network::{Network, STALLED_AFTER};
+use crate::raft::network::Network;
 use crate::raft::questions::ReadQuestions;
 use crate::raft::quiet::Heartbeats;
 use crate::raft::reads::LastRound;
@@ -135,7 +133,7 @@ pub(super) struct Inner {
     pub(super) network: Network,
     pub(super) config: Arc<openraft::Config>,
     /// Entries and bytes that stay in the log before a checkpoint.
-    kept: (u64, u64),
+    pub(super) kept: (u64, u64),
     heartbeat: Duration,
     pub(super) send_interval: Duration,
     pub(super) idle_after: Duration,
@@ -148,6 +146,8 @@ pub(super) struct Inner {
     refuses_leadership: AtomicBool,
     /// The last term in which this replica was asked to transfer its leadership.
     pub(super) transfer_term: AtomicU64,
+    /// The last term in which such a transfer took too long.
+    pub(super) overdue_transfer_term: AtomicU64,
     /// The origin of the times in `heartbeats`.
     pub(super) opened: Instant,
     last_permit: Mutex<Option<ElectionPermit>>,
@@ -181,8 +181,14 @@ impl Group {
     pub async fn open(opening: Opening) -> Result<Group> {
         let config = opening.options.build(opening.group.to_string()).map_err(Error::Internal)?;
         let (machine, local_replicas) = (opening.machine, opening.local_replicas);
-        let hosted =
-            HostedMachine::new(machine, opening.flush, opening.fail, local_replicas, opening.apply_threads);
+        let hosted = HostedMachine::new(
+            machine,
+            opening.flush,
+            opening.fail,
+            local_replicas,
+            opening.apply_threads,
+            Arc::clone(&opening.options.apply_delay_ms),
+        );
         let network = Network {
             group: opening.group,
             from: opening.replica,
@@ -194,7 +200,7 @@ impl Group {
             voter_readers: Arc::default(),
             read_replica_readers: Arc::default(),
         };
-        let store = LogStore::new(opening.log, opening.committed);
+        let store = LogStore::new(opening.log, opening.committed, Arc::clone(&hosted.backlog));
         let elects = !opening.refuses_leadership;
         let raft = start(opening.replica, &config, elects, &network, &store, &hosted).await?;
         let inner = Arc::new(Inner {
@@ -213,6 +219,7 @@ impl Group {
             leadership: watch::Sender::new(Leadership::Following { leader: None }),
             refuses_leadership: AtomicBool::new(opening.refuses_leadership),
             transfer_term: AtomicU64::new(0),
+            overdue_transfer_term: AtomicU64::new(0),
             opened: Instant::now(),
             last_permit: Mutex::default(),
             heartbeats: Mutex::default(),
@@ -372,74 +379,6 @@ impl Group {
             Leadership::Leading { .. } => Duration::ZERO,
             Leadership::Following { .. } | Leadership::Failed => self.inner.leader_messages().age(),
         }
-    }
-
-    /// Records the position that an engine flush covers, and lets openraft purge the log up to it. `applied`
-    /// must have been read before the flush began. Cheap for an idle group.
-    pub async fn checkpointed(&self, applied: Applied, share: LogShare) {
-        let Some(position) = applied.position else {
-            return;
-        };
-        let is_more = self.inner.hosted.checkpointed(applied);
-        let raft = self.inner.raft();
-        let log = self.inner.store.log();
-        let (usual, lagging) = share.limits(self.inner.kept);
-        let mut spare = log.purgeable(usual.0, usual.1).min(position.index);
-        let mut due_at_voters = 0;
-        let lowest_matched = self.lowest_matched();
-        if let Some(matched) = lowest_matched.filter(|matched| *matched < spare) {
-            spare = log.purgeable(lagging.0, lagging.1).clamp(matched, spare);
-            due_at_voters = log.purgeable(u64::MAX, share.slow_replica_bytes_max(self.inner.kept));
-        }
-        let outgoing = self.purgeable_beside_snapshots(share);
-        let upto = spare.min(outgoing.unwrap_or(u64::MAX));
-        let purged = log.state().purged.map_or(0, |purged| purged.index);
-        // Both calls fail only if the group has stopped; its supervisor handles that.
-        if is_more {
-            let _ = raft.trigger().snapshot().await;
-        }
-        if upto > purged {
-            assert!(upto <= position.index, "no flush covers entry {upto} of {}", self.id());
-            for index in self.inner.network.held_log.compaction_steps(purged, lowest_matched, upto) {
-                let _ = raft.trigger().purge_log(index).await;
-            }
-            self.inner.network.held_log.record_compaction(Compaction {
-                upto,
-                due_at_voters: due_at_voters.min(upto),
-                last: log.state().last.map_or(0, |last| last.index),
-                is_stalled: self.is_stalled(),
-            });
-        }
-    }
-
-    /// The last entry that no outgoing snapshot needs; `None` when there is no limit. Cancels the snapshots whose log
-    /// is too long.
-    fn purgeable_beside_snapshots(&self, share: LogShare) -> Option<u64> {
-        let held_log = &self.inner.network.held_log;
-        // Most groups send none, and need not count their log.
-        held_log.purgeable()?;
-        let limits = SnapshotLimits {
-            disk_bytes: share.snapshot_bytes_max(self.inner.kept),
-            usual_bytes: share.slow_replica_bytes_max(self.inner.kept),
-            is_stalled: self.is_stalled(),
-        };
-        held_log.cancel_beyond(&limits, |bytes| self.inner.store.log().purgeable(u64::MAX, bytes));
-        held_log.purgeable()
-    }
-
-    /// Whether entries wait for a majority, and none has been applied for a while.
-    fn is_stalled(&self) -> bool {
-        let has_waiting = self.inner.store.log().state().last > *self.applied().borrow();
-        has_waiting
-            && Instant::now().checked_sub(STALLED_AFTER).is_some_and(|since| !self.has_changed_since(since))
-    }
-
-    /// The last entry that all replicas are known to have; `None` if this replica does not lead.
-    fn lowest_matched(&self) -> Option<u64> {
-        let metrics = self.inner.raft().metrics();
-        let metrics = metrics.borrow_watched();
-        let matched = metrics.replication.as_ref()?.values();
-        matched.map(|matched| matched.as_ref().map_or(0, |matched| matched.index())).min()
     }
 
     /// The state machine's position. A checkpoint reads it before it flushes.

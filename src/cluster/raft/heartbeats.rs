@@ -213,7 +213,7 @@ impl Group {
             NextHeartbeat::Full => !self.send_full_heartbeat(),
             NextHeartbeat::Quiet | NextHeartbeat::Paused => false,
         };
-        self.run_timer(timer_runs);
+        self.run_timer(timer_runs || self.is_transfer_overdue(term));
         quiet
     }
 

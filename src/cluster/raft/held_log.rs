@@ -5,7 +5,7 @@
 //! has not delivered yet. A slow replica must not fill the leader's disk in either way. So its transfer is ended, and its next
 //! snapshot begins after a pause. `slow_voter.rs` decides that for a voter. A voter that its group waits for is always spared.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -186,14 +186,16 @@ impl HeldLog {
     }
 
     /// The compactions to request, in this order, for one up to `upto`. openraft removes nothing until a replica that receives
-    /// entries has all those of the highest request. So the entries that the slowest replica has go first, and a request that
-    /// waits for that replica is not raised, or it might never be reached.
-    pub(super) fn compaction_steps(&self, purged: u64, lowest_matched: Option<u64>, upto: u64) -> Vec<u64> {
+    /// entries has all those of the highest request. So the entries that each lagging replica has go first, and a request that
+    /// waits for such a replica is not raised, or it might never be reached. `matched` has the last entry of each replica.
+    pub(super) fn compaction_steps(&self, purged: u64, matched: &BTreeSet<u64>, upto: u64) -> Vec<u64> {
         let mut requested = self.requested.locked();
-        let steps = match lowest_matched.filter(|matched| purged < *matched && *matched < upto) {
-            None => vec![upto],
-            Some(matched) if *requested > matched => vec![upto.min(*requested)],
-            Some(matched) => vec![matched, upto],
+        // A replica that lacks purged entries needs a snapshot anyway.
+        let lagging = || matched.range(purged..upto).copied();
+        let steps = if lagging().any(|matched| matched < *requested) {
+            vec![upto.min(*requested)]
+        } else {
+            lagging().chain([upto]).collect()
         };
         *requested = steps[steps.len() - 1];
         steps
@@ -287,9 +289,10 @@ mod tests {
     #[test]
     fn a_compaction_that_waits_for_a_lagging_replica_is_not_raised() {
         let log = HeldLog::default();
-        assert_eq!(log.compaction_steps(10, Some(20), 50), [20, 50]);
-        assert_eq!(log.compaction_steps(20, Some(40), 70), [50]);
-        assert_eq!(log.compaction_steps(50, Some(60), 90), [60, 90]);
-        assert_eq!(log.compaction_steps(90, Some(60), 110), [110], "it needs a snapshot anyway");
+        assert_eq!(log.compaction_steps(10, &[20].into(), 50), [20, 50]);
+        assert_eq!(log.compaction_steps(20, &[40].into(), 70), [50]);
+        assert_eq!(log.compaction_steps(50, &[60].into(), 90), [60, 90]);
+        assert_eq!(log.compaction_steps(90, &[60].into(), 110), [110], "it needs a snapshot anyway");
+        assert_eq!(log.compaction_steps(110, &[60, 120].into(), 150), [120, 150], "a second replica lags");
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{StreamExt, stream};
 use openraft::raft::TransferLeaderRequest;
 
 use quorate_api::error::{Error, Result};
@@ -78,6 +78,12 @@ impl Group {
         &self,
         requests: BoxStream<'static, AppendRequest>,
     ) -> BoxStream<'static, Result<AppendResponse>> {
+        let requests = stream::unfold((self.clone(), requests), async |(group, mut requests)| {
+            let request = requests.next().await?;
+            group.wait_for_room().await;
+            Some((request, (group, requests)))
+        });
+
         // A request that cannot be decoded ends the stream; the leader starts another one.
         let requests =
             requests.map(convert::to_raft_append).take_while(|rpc| futures::future::ready(rpc.is_ok()));

@@ -15,6 +15,7 @@ use quorate_base::types::Position;
 use quorate_base::types::log::LogEntry;
 use quorate_storage::wal::ReplicaLog;
 
+use crate::raft::backlog::Backlog;
 use crate::raft::config::{Entry, LogId, RaftVote, TypeConfig};
 use crate::raft::convert;
 use crate::raft::lists::Sleep;
@@ -27,14 +28,15 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 pub(super) struct LogStore {
     log: ReplicaLog,
     committed: Option<Position>,
+    backlog: Arc<Backlog>,
     /// Ends with each append.
     pub(super) sleep: Arc<Sleep>,
 }
 
 impl LogStore {
     /// `committed`: an entry of this log that is known to be committed.
-    pub(super) fn new(log: ReplicaLog, committed: Option<Position>) -> LogStore {
-        LogStore { log, committed, sleep: Arc::default() }
+    pub(super) fn new(log: ReplicaLog, committed: Option<Position>, backlog: Arc<Backlog>) -> LogStore {
+        LogStore { log, committed, backlog, sleep: Arc::default() }
     }
 
     pub(super) fn log(&self) -> &ReplicaLog {
@@ -167,7 +169,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     /// openraft calls it after it has sent a commit, and before it publishes its metrics.
-    async fn save_committed(&mut self, _committed: Option<LogId>) -> Result<(), io::Error> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
+        self.backlog.record_commit(committed.map_or(0, |committed| committed.index()));
         maybe_preempt().await;
         Ok(())
     }

@@ -28,7 +28,7 @@
 //! - **A read confirms with a majority that there is no later leader**, in a round of its own (`reads.rs`).
 //!   openraft's own confirmation is not used, because it cannot share a message between groups.
 //! - **A leader that transfers its leadership proposes nothing more in its term**, so it repeats the request
-//!   until another replica leads (`transfer.rs`).
+//!   until another replica leads, or stands for election itself (`transfer.rs`).
 //! - **A panic or an error in the state machine ends the process. After a failure of openraft the group is
 //!   reopened** on the same store, a limited number of times, and only after its queued log writes and its
 //!   previous apply task have ended (`supervisor.rs`).
@@ -39,6 +39,7 @@
 //! whose log does not change are sent together, without openraft (`quiet.rs`), and after that only the number
 //! of their list (`lists.rs`).
 
+mod apply_delay;
 mod distance;
 mod last_change;
 mod quiet;
@@ -49,6 +50,8 @@ mod commits;
 mod config;
 mod convert;
 mod group;
+mod backlog;
+mod compaction;
 mod successor;
 mod inbound;
 mod replica_creation;
@@ -69,6 +72,7 @@ mod transfer;
 #[cfg(test)]
 mod suite;
 
+pub use apply_delay::{ApplyDelay, DELAY_VALID_FOR, LATE_FROM};
 pub use config::Options;
 #[doc(hidden)]
 pub use convert::is_membership;

@@ -3,7 +3,9 @@
 use std::any::Any;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -11,6 +13,7 @@ use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{OwnedMutexGuard, watch};
+use tokio::time::sleep;
 
 use quorate_base::env::disk_reads::DiskReads;
 use quorate_base::env::sync::Locked;
@@ -26,6 +29,7 @@ use quorate_storage::machine::{
 };
 use quorate_storage::wal::ReplicaLog;
 
+use crate::raft::backlog::Backlog;
 use crate::raft::config::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::raft::convert;
 use crate::raft::last_change::LastChange;
@@ -73,6 +77,9 @@ pub(super) struct HostedMachine {
     early_reads: FindEarlyReads,
     threads: Arc<ApplyThreads>,
     pub(super) last_change: LastChange,
+    pub(super) backlog: Arc<Backlog>,
+    /// See [`Options::apply_delay_ms`](crate::raft::Options::apply_delay_ms).
+    delay_ms: Arc<AtomicU64>,
 }
 
 impl HostedMachine {
@@ -82,12 +89,15 @@ impl HostedMachine {
         fail: Fail,
         local_replicas: Arc<dyn LocalReplicas>,
         threads: Arc<ApplyThreads>,
+        delay_ms: Arc<AtomicU64>,
     ) -> Arc<HostedMachine> {
         let applied = machine.applied();
         Arc::new(HostedMachine {
             receiver: machine.receiver(),
             early_reads: machine.early_reads(),
             applied: watch::Sender::new(applied.position),
+            backlog: Arc::new(Backlog::new(applied.position.map_or(0, |position| position.index))),
+            delay_ms,
             // The node flushes its engine before it opens a group.
             checkpointed: Mutex::new(applied),
             machine: Mutex::new(machine),
@@ -112,15 +122,13 @@ impl HostedMachine {
         self.applied.subscribe()
     }
 
-    /// Records the position that a flush covers; true when it is later than the recorded one.
-    pub(super) fn checkpointed(&self, applied: Applied) -> bool {
+    /// Records the position that a flush covers.
+    pub(super) fn checkpointed(&self, applied: Applied) {
         let mut checkpointed = self.checkpointed.locked();
         // A snapshot may have been installed since the position was read.
-        let is_more = applied.position > checkpointed.position;
-        if is_more {
+        if applied.position > checkpointed.position {
             *checkpointed = applied;
         }
-        is_more
     }
 
     /// Runs `work` with exclusive access to the state machine. Blocks. An error or panic ends the process.
@@ -219,6 +227,7 @@ impl HostedMachine {
     }
 
     fn publish(&self, position: Option<Position>) {
+        self.backlog.record_applied(position.map_or(0, |position| position.index));
         self.applied.send_if_modified(|applied| std::mem::replace(applied, position) != position);
         self.last_change.record();
     }
@@ -293,6 +302,12 @@ impl Applier {
         // The state machine would wait for each key in turn, and so would the groups that share its thread.
         self.hosted.threads.early_reads.run_all((self.hosted.early_reads)(&batch.entries)).await;
         self.log.synced(last.index).await?;
+
+        let delay_ms = self.hosted.delay_ms.load(Ordering::Relaxed);
+        if delay_ms > 0 {
+            sleep(Duration::from_millis(delay_ms * batch.entries.len() as u64)).await;
+        }
+
         loop {
             let prerequisite;
             (batch, prerequisite) = self.apply_some(batch).await?;

@@ -31,7 +31,7 @@ impl StoppedReplica {
         (flush, fail): (Flush, Fail),
         local_replicas: Arc<dyn LocalReplicas>,
     ) -> StoppedReplica {
-        let hosted = HostedMachine::new(machine, flush, fail, local_replicas, Arc::default());
+        let hosted = HostedMachine::new(machine, flush, fail, local_replicas, Arc::default(), Arc::default());
         StoppedReplica { hosted, log }
     }
 

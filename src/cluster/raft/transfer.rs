@@ -13,28 +13,31 @@
 //! - After the transfer has begun, the old leader repeats the request, to all other voters in turn, until
 //!   another replica leads. Repeating is safe: two candidates cannot both win a term, and requests of an
 //!   earlier term are rejected. It costs at most a term.
+//! - If no other replica leads after two leases, the old leader stands for election itself. The answers also tell it of a new
+//!   leader that cannot call it.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::request::{BecomeLeader, Call, RaftRequest, Route};
+use quorate_api::wire::request::{BecomeLeader, Call, Fitness, InternalRequest, RaftRequest, Route};
 use quorate_base::env::tasks;
 use quorate_base::types::shard::Replica;
 use quorate_base::types::{NodeId, ReplicaId};
 
-use crate::raft::{Group, convert};
+use crate::raft::{Group, LATE_FROM, convert};
 
 /// Log entries that a successor may lack: it receives them while it is elected.
 const LACKS_MAX: u64 = 1_000;
 
 impl Group {
-    /// Transfers the leadership to the replica on `node`, or to the most up-to-date voter that would lead.
+    /// Transfers the leadership to the replica on `node`, or to the most up-to-date voter that would lead. A voter
+    /// that syncs or applies late is the last choice.
     /// Returns when that replica has been asked, not when it has been elected. If it is not elected, another
     /// voter leads. Takes a round trip before the leader stops proposing.
     ///
@@ -62,18 +65,36 @@ impl Group {
         Ok(())
     }
 
-    /// The index of the first candidate that would lead. Asks one after the other.
+    /// Whether this leader has begun to transfer its role.
+    pub fn is_transferring(&self) -> bool {
+        self.leading().is_ok_and(|term| self.inner.is_transferring(term))
+    }
+
+    /// Asks another voter how well it could lead.
+    pub async fn fitness_of(&self, voter: Replica) -> Result<Fitness> {
+        let route = Route { group: self.id(), from: self.replica(), to: voter.id };
+        let request = InternalRequest::fitness(Some(route));
+        let call = Call { request, deadline: self.lease(), forwarded: false, cluster: None };
+        self.inner.network.channel.node(voter.node).ask(call).await
+    }
+
+    /// The index of the first candidate that would lead, preferably a prompt one. Asks one after the other.
     async fn first_willing(&self, term: u64, candidates: &[Replica]) -> Result<usize> {
         let time_limit = Duration::from_millis(self.inner.config.election_timeout_min);
-        let mut refused = self.not_leading();
+        let mut fallback = Err(self.not_leading());
         for (index, candidate) in candidates.iter().enumerate() {
             let question = BecomeLeader { dry_run: true, ..self.offer(term, candidate.id).await? };
-            match self.ask_to_lead(*candidate, question, time_limit).await {
-                Ok(()) => return Ok(index),
-                Err(error) => refused = error,
+            let answer = self.ask_to_lead(*candidate, question, time_limit).await;
+            if answer.is_ok() && (candidates.len() == 1 || !self.is_late(*candidate).await) {
+                return Ok(index);
             }
+            fallback = fallback.or(answer.map(|()| index));
         }
-        Err(refused)
+        fallback
+    }
+
+    async fn is_late(&self, voter: Replica) -> bool {
+        self.fitness_of(voter).await.is_ok_and(|fitness| fitness.delay() >= LATE_FROM)
     }
 
     /// The current term, and the other voters in the order in which they are asked to lead.
@@ -145,10 +166,20 @@ impl Group {
         self.heartbeat() * 3 / 2
     }
 
+    /// Whether this leader should stand for election again, because no successor has taken over.
+    pub(super) fn is_transfer_overdue(&self, term: u64) -> bool {
+        self.inner.overdue_transfer_term.load(Ordering::SeqCst) == term
+    }
+
     /// Asks one voter after the other until this replica no longer leads in `term` or has stopped.
     async fn retry_until_transferred(self, term: u64, successors: Vec<Replica>) {
+        let began = Instant::now();
         for successor in successors.iter().cycle() {
             sleep(self.elected_within()).await;
+            if began.elapsed() >= 2 * self.lease() {
+                self.inner.overdue_transfer_term.fetch_max(term, Ordering::SeqCst);
+            }
+
             let Ok(offer) = self.offer(term, successor.id).await else {
                 return;
             };

@@ -206,6 +206,7 @@ impl Endpoint {
                 | Request::Internal(
                     InternalRequest::QuietHeartbeats(_)
                         | InternalRequest::Terms(_)
+                        | InternalRequest::Fitness(_)
                         | InternalRequest::ReadPositions(_)
                 )
         );

@@ -64,11 +64,12 @@ impl Assembly {
         let base = Base::open(self.boot, self.identity, self.members, space, tasks).await?;
         let disk_full_in = base.watch_disk(tasks);
         let placement = base.start_placement(tasks);
-        let ShardChanges { changes, merges, steps } = base.start_shard_changes(&placement, tasks);
+        let (latest, report) = watch::channel(None);
+        let fitness = base.watch_fitness(self.readiness.clone(), report.clone(), tasks);
+        let ShardChanges { changes, merges, steps } = base.start_shard_changes(&placement, &fitness, tasks);
         let (space, wal) = (Arc::clone(&base.space), base.stores.wal());
         let (limits, received_limits) = watch::channel(Limits::default());
         let (counter, counted_bytes) = watch::channel(Default::default());
-        let (latest, report) = watch::channel(None);
         let reported = ReportSources {
             own: self.member.clone(),
             labels: self.labels,
@@ -80,6 +81,7 @@ impl Assembly {
             latest,
             counted_bytes,
             standby: Arc::clone(&base.standby),
+            fitness: Arc::clone(&fitness),
             clock: base.clock.clone(),
             round_trips: self.round_trips.clone(),
             syncs: Box::new(move || wal.syncs()),
@@ -122,6 +124,7 @@ impl Assembly {
             engine: stores.engine(),
             wal: stores.wal(),
             report,
+            fitness,
             conditions: Default::default(),
             deletions: Default::default(),
             audited_prefixes: self.audited_prefixes,

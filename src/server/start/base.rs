@@ -13,10 +13,12 @@ use quorate_base::env::files::Files;
 use quorate_base::env::tasks::{TaskSet, offload};
 use quorate_base::types::NodeId;
 use quorate_base::types::node::{DiskSpace, Identity, Member};
-use quorate_cluster::node::agent::forecast;
+use quorate_base::types::report::NodeReport;
+use quorate_cluster::node::agent::fitness::FitnessTable;
 use quorate_cluster::node::agent::health::NodeHealth;
 use quorate_cluster::node::agent::reporter::{ReportSources, Reporter};
 use quorate_cluster::node::agent::stepper::{StepQueue, Stepper, Worker};
+use quorate_cluster::node::agent::{forecast, succession_driver};
 use quorate_cluster::node::changes::membership::{MembershipChanger, MembershipChanges};
 use quorate_cluster::node::changes::merge::Merges;
 use quorate_cluster::node::members::access::Access;
@@ -36,6 +38,7 @@ use quorate_cluster::node::selfcheck;
 use quorate_cluster::node::selfcheck::SelfCheck;
 use quorate_cluster::node::selfcheck::checks::Checks;
 
+use crate::health::readiness_state::Readiness;
 use crate::health::space::Space;
 use crate::health::space_driver;
 
@@ -144,9 +147,27 @@ impl Base {
         placement
     }
 
+    /// Starts the tasks that transfer the leaderships for which this node is unfit.
+    pub(super) fn watch_fitness(
+        &self,
+        readiness: Readiness,
+        report: watch::Receiver<Option<NodeReport>>,
+        tasks: &mut TaskSet,
+    ) -> Arc<FitnessTable> {
+        let space = Arc::clone(&self.space);
+        let sheds_leaders = move || readiness.is_stopping() || space.disk_space() != DiskSpace::Enough;
+        let table = Arc::new(FitnessTable::new(self.identity.node, self.stores.wal(), sheds_leaders));
+
+        let registry = Arc::clone(&self.stores.registry);
+        tasks.spawn("fitness", |stop| Arc::clone(&table).run(self.nodes(), Arc::clone(&self.channel), stop));
+        tasks.spawn("succession", |stop| succession_driver::run(Arc::clone(&table), registry, report, stop));
+        table
+    }
+
     pub(super) fn start_shard_changes(
         &self,
         placement: &PlacementClient,
+        fitness: &Arc<FitnessTable>,
         tasks: &mut TaskSet,
     ) -> ShardChanges {
         let (changes, changer) = MembershipChanger::new(
@@ -172,6 +193,7 @@ impl Base {
             merges: merges.clone(),
             router: Arc::clone(&self.router),
             channel: Arc::clone(&self.channel),
+            fitness: Arc::clone(fitness),
             disk_space: Arc::new(move || space.disk_space()),
         });
         tasks.spawn("placement steps", |stop| stepper.run(stop));

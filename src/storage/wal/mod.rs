@@ -250,6 +250,7 @@ struct Syncs {
     count: u64,
     last: Duration,
     began: Option<Instant>,
+    ended: Option<Instant>,
 }
 
 /// Statistics about syncs.
@@ -259,6 +260,8 @@ pub struct SyncStats {
     pub count: u64,
     /// Duration of the last write and its sync.
     pub last: Duration,
+    /// Time since the end of that sync.
+    pub since_last: Duration,
     /// Duration of the write in progress so far.
     pub under_way: Option<Duration>,
 }
@@ -544,6 +547,7 @@ impl Wal {
         SyncStats {
             count: syncs.count,
             last: syncs.last,
+            since_last: syncs.ended.map_or(Duration::MAX, |ended| ended.elapsed()),
             under_way: syncs.began.map(|began| began.elapsed()),
         }
     }

@@ -122,9 +122,12 @@ impl Writer {
             }
             let busy = self.spares.disk_busy();
             if !busy.is_zero() {
+                // The wait is part of the sync, as on a real disk.
+                self.shared.syncs.locked().began = Some(Instant::now());
                 sleep(busy).await;
             }
             self.write_batch()?;
+            self.shared.syncs.locked().began = None;
         }
         Ok(())
     }
@@ -245,7 +248,7 @@ impl Writer {
             batch.start + records as u64 <= self.shared.options.segment_bytes,
             "a batch would pass the end of its segment"
         );
-        self.shared.syncs.locked().began = Some(Instant::now());
+        self.shared.syncs.locked().began.get_or_insert_with(Instant::now);
         let file = &self.segment.file;
         let path = || segment_path(&self.shared.dir, self.segment.sequence);
         let written = file.write_at(&batch.bytes, batch.start);
@@ -259,6 +262,7 @@ impl Writer {
         syncs.count += 1;
         let began = syncs.began.take();
         syncs.last = began.map_or(syncs.last, |began| began.elapsed());
+        syncs.ended = Some(Instant::now());
         metrics::log_synced(syncs.last, batch.records.len(), records);
         Ok(())
     }

@@ -16,3 +16,4 @@ mod ranges;
 mod read_replicas;
 mod steps;
 mod time_limits;
+mod unfit_leaders;

@@ -176,6 +176,7 @@ pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
         limits,
         is_standby,
         read_only_nodes,
+        is_drained,
     } = orders;
     let full = limits.full.into_iter().map(|FullKeyspace { name, prefix, limit_bytes }| v1::FullKeyspace {
         name,
@@ -201,6 +202,7 @@ pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
         limited_keyspaces: usage_out(limits.usage),
         is_standby,
         read_only_nodes: read_only_nodes.into_iter().map(|node| node.0).collect(),
+        is_drained,
         feature_level,
     }
 }
@@ -234,6 +236,7 @@ pub fn report_reply_of(response: v1::ReportResponse) -> Result<ReportReply> {
         feature_level: response.feature_level,
         is_standby: response.is_standby,
         read_only_nodes: response.read_only_nodes.into_iter().map(NodeId).collect(),
+        is_drained: response.is_drained,
     })
 }
 

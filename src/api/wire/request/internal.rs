@@ -11,7 +11,7 @@ use quorate_base::types::{GroupId, Key, NodeId, Position, Timestamp};
 use crate::wire::merge::{MergeReply, MergeRequest};
 use crate::wire::request::{
     AttemptQuestion, Check, CheckResult, Confirmation, CreateReplica, Creation, EtcdAnswer, EtcdRequest,
-    FormRequest, FormResponse, HoldKeys, JoinRequest, JoinResponse, MembershipStatus, NodeSurvey,
+    Fitness, FormRequest, FormResponse, HoldKeys, JoinRequest, JoinResponse, MembershipStatus, NodeSurvey,
     QuietAnswer, QuietHeartbeats, RecoveryStep, ReplicaName, Route, StepRequest, requests,
 };
 
@@ -64,6 +64,8 @@ requests! {
     /// Returns the time on the wall clock of the receiving node, and the median of all clocks if that node has measured it.
     /// Both are in milliseconds since 1970.
     clock: Clock -> wall_ms: u64, median_ms: Option<u64>;
+    /// Returns how well the receiving node could lead, with this replica if one is named.
+    fitness: Fitness(route: Option<Route>) -> fitness: Fitness;
     /// The heartbeats of the quiet groups that the sender leads, to their replicas on the receiving node.
     quiet_heartbeats: QuietHeartbeats(quiet: QuietHeartbeats) -> answer: QuietAnswer;
     /// Returns the last term in which each of these replicas on the receiving node voted or followed a leader; `None` if it

@@ -1,9 +1,11 @@
 //! Messages between replicas of one Raft group. Pure.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use quorate_base::types::log::{LogEntry, Vote};
-use quorate_base::types::{GroupId, Position, ReplicaId};
+use quorate_base::types::{GroupId, NodeId, Position, ReplicaId};
 
 use crate::wire::request::{Audience, Request, Requests, Response, TypedRequest, requests};
 
@@ -153,6 +155,26 @@ pub struct BecomeLeader {
     pub last: Option<Position>,
     /// The receiver reports whether it would accept, and changes nothing.
     pub dry_run: bool,
+}
+
+/// How well a node could lead. A node of release 0.6.0 has the default.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Fitness {
+    /// How long a sync of its log takes at present.
+    pub sync: Duration,
+    /// How long its replica takes at present to apply a committed entry. Zero if the request names no replica.
+    pub apply: Duration,
+    /// The nodes that have not answered its last call.
+    pub silent_nodes: Vec<NodeId>,
+    /// Whether it would soon transfer the leadership again, for example because it is being drained.
+    pub avoids_leadership: bool,
+}
+
+impl Fitness {
+    /// How long a write would wait for the node.
+    pub fn delay(&self) -> Duration {
+        self.sync.max(self.apply)
+    }
 }
 
 /// The first message of a snapshot; the chunks follow.

@@ -1,6 +1,9 @@
-//! Reports to placement, and performs the steps that placement returns.
+//! Reports to placement, and performs the steps that placement returns. Transfers the leaderships for which this node is unfit.
 
 pub mod forecast;
 pub mod health;
+mod succession;
+pub mod fitness;
+pub mod succession_driver;
 pub mod stepper;
 pub mod reporter;

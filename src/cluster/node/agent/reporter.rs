@@ -23,6 +23,7 @@ use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{NodeId, ShardId};
 use quorate_storage::wal::SyncStats;
 
+use crate::node::agent::fitness::FitnessTable;
 use crate::node::agent::health::NodeHealth;
 use crate::node::agent::stepper::StepQueue;
 use crate::node::members::access::Access;
@@ -73,6 +74,8 @@ pub struct ReportSources {
     pub counted_bytes: watch::Receiver<BTreeMap<ShardId, u64>>,
     /// Receives whether the cluster is a standby.
     pub standby: Arc<StandbyMark>,
+    /// Receives whether the node is being drained.
+    pub fitness: Arc<FitnessTable>,
     pub clock: Clock,
     /// The distances to all nodes; `None` on a node without a region.
     pub round_trips: Option<Arc<RoundTrips>>,
@@ -188,6 +191,7 @@ impl Reporter {
                 return Ok(Standing::Removed);
             }
             self.acknowledged.record(due);
+            self.reported.fitness.set_drained(orders.is_drained);
             // Several reports of one round may return the same step. The second one is ignored while the
             // first is running.
             self.steps.push(orders.steps);

@@ -27,6 +27,8 @@ use quorate_base::types::report::ShardStep;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{GroupId, NodeId, ShardId};
 
+use crate::node::agent::fitness::FitnessTable;
+use crate::node::agent::succession_driver::check_successor;
 use crate::node::changes::membership::MembershipChanges;
 use crate::node::changes::membership_step::MembershipChange;
 use crate::node::changes::merge::{MergePlan, Merges};
@@ -92,6 +94,7 @@ pub struct Worker {
     pub router: Arc<Router>,
     /// Has the free disk space of the other nodes.
     pub channel: Arc<dyn Channel>,
+    pub fitness: Arc<FitnessTable>,
     /// Returns the free disk space of this node.
     pub disk_space: Arc<dyn Fn() -> DiskSpace + Send + Sync>,
 }
@@ -217,7 +220,9 @@ impl Worker {
             }
             Step::TransferLeader(node) => {
                 check_target_space(id, (self.disk_space)(), self.channel.disk_space(*node))?;
-                self.registry.group(id)?.transfer_leader(Some(*node)).await
+                let group = self.registry.group(id)?;
+                check_successor(&self.fitness, &group, *node).await?;
+                group.transfer_leader(Some(*node)).await
             }
             Step::Split(at) => self.split(&self.registry.shard(order.shard)?, at).await,
             Step::Merge { right, epoch } => {

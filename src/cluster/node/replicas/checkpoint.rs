@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
+use futures::{FutureExt, StreamExt, stream};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -30,6 +30,8 @@ const FLUSHES_WAITING_MAX: usize = 64;
 /// How long a group may take to accept the position of a checkpoint. A group that waits for the next flush to
 /// install a snapshot must not delay that flush. It gets the position of the next checkpoint.
 const NOTIFY_MAX: Duration = Duration::from_secs(1);
+/// Groups that get that position at the same time, so that their waits do not add up.
+const NOTIFIED_AT_ONCE: usize = 64;
 /// How often an engine that has no work left is asked whether it has some again.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -125,13 +127,14 @@ impl Checkpointer {
         self.checkpoints.last.send_replace(Instant::now());
         let groups = covered.len();
         let spare_disk_bytes = *self.checkpoints.spare_disk_bytes.borrow();
-        for (group, applied) in covered {
+        let notify = |(group, applied): (Group, Applied)| async move {
             let share =
                 LogShare { groups, shard_bytes: self.registry.bytes_of(group.id()), spare_disk_bytes };
             if timeout(NOTIFY_MAX, group.checkpointed(applied, share)).await.is_err() {
                 debug!(group = %group.id(), "group busy; it gets the position of the next checkpoint");
             }
-        }
+        };
+        stream::iter(covered).for_each_concurrent(NOTIFIED_AT_ONCE, notify).await;
         Ok(self.forget_ended(needed).await?)
     }
 

@@ -67,9 +67,11 @@ impl StoreBuilder<TypeConfig, LogStore, LoggedApplier, KeptAlive> for Builder {
             fail(),
             Arc::new(NoLocalReplicas),
             Arc::default(),
+            Arc::default(),
         );
+        let backlog = Arc::clone(&hosted.backlog);
         let applier = hosted.applier(applied_log.clone()).await;
-        Ok(((directory, wal), LogStore::new(log, None), LoggedApplier { applier, applied_log }))
+        Ok(((directory, wal), LogStore::new(log, None, backlog), LoggedApplier { applier, applied_log }))
     }
 }
 

@@ -270,6 +270,13 @@ impl Transport for TransportService {
         self.serve(request, recovery::step_of, ask, |()| v1::RecoverNodeResponse {}).await
     }
 
+    async fn read_fitness(
+        &self,
+        request: Request<v1::ReadFitnessRequest>,
+    ) -> Result<Response<v1::ReadFitnessResponse>, Status> {
+        self.serve(request, convert::fitness_request_of, InternalRequest::fitness, convert::fitness_out).await
+    }
+
     async fn read_clock(
         &self,
         request: Request<v1::ReadClockRequest>,

@@ -1,17 +1,19 @@
 //! Converts the Raft messages in `transport.proto`. Pure.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use quorate_base::types::log::{LogEntry, Payload, Vote};
 use quorate_base::types::node::DiskSpace;
-use quorate_base::types::{GroupId, Position, ReplicaId};
+use quorate_base::types::{GroupId, NodeId, Position, ReplicaId};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::{group_number, group_of, required};
 use crate::wire::proto::v1;
 use crate::wire::request::{
-    AppendRequest, AppendResponse, BecomeLeader, Confirmation, QuietAnswer, QuietHeartbeat, QuietHeartbeats,
-    Route, SnapshotHeader, VoteRequest, VoteResponse,
+    AppendRequest, AppendResponse, BecomeLeader, Confirmation, Fitness, QuietAnswer, QuietHeartbeat,
+    QuietHeartbeats, Route, SnapshotHeader, VoteRequest, VoteResponse,
 };
 
 pub fn position_out(position: Position) -> v1::Position {
@@ -267,6 +269,32 @@ pub fn become_leader_of(request: v1::TakeLeadRequest) -> Result<(Route, BecomeLe
         dry_run: request.only_asked,
     };
     Ok((route_of(request.route)?, take))
+}
+
+pub fn fitness_request_out(route: Option<Route>) -> v1::ReadFitnessRequest {
+    v1::ReadFitnessRequest { route: route.map(route_out) }
+}
+
+pub fn fitness_request_of(request: v1::ReadFitnessRequest) -> Result<Option<Route>> {
+    request.route.map(|route| route_of(Some(route))).transpose()
+}
+
+pub fn fitness_out(fitness: Fitness) -> v1::ReadFitnessResponse {
+    v1::ReadFitnessResponse {
+        sync_ms: fitness.sync.as_millis() as u64,
+        apply_ms: fitness.apply.as_millis() as u64,
+        silent_nodes: fitness.silent_nodes.into_iter().map(|node| node.0).collect(),
+        avoids_leadership: fitness.avoids_leadership,
+    }
+}
+
+pub fn fitness_of(response: v1::ReadFitnessResponse) -> Fitness {
+    Fitness {
+        sync: Duration::from_millis(response.sync_ms),
+        apply: Duration::from_millis(response.apply_ms),
+        silent_nodes: response.silent_nodes.into_iter().map(NodeId).collect(),
+        avoids_leadership: response.avoids_leadership,
+    }
 }
 
 pub fn header_out(header: SnapshotHeader) -> v1::snapshot_request::Header {

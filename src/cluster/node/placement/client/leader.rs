@@ -13,7 +13,7 @@ use quorate_api::wire::request::{
 };
 use quorate_base::types::access::{AccessChange, AccessOverview};
 use quorate_base::types::keyspace::Definition;
-use quorate_base::types::node::Member;
+use quorate_base::types::node::{Duty, Member};
 use quorate_base::types::overview::{Explained, Overview};
 use quorate_base::types::placement::{Changes, ReportReply};
 use quorate_base::types::policy::Policy;
@@ -102,6 +102,7 @@ impl PlacementClient {
             limits: self.shared.observed.limits(term, &state),
             is_standby: standby::is_marked(state.settings()),
             read_only_nodes: read_only::nodes(&state),
+            is_drained: Some(state.node(node).duty != Duty::Serve),
         })
     }
 

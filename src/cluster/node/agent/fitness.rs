@@ -1,0 +1,143 @@
+//! What a node knows about how well it and the other nodes could lead.
+//!
+//! Each node asks each other one once a second. The answer names the nodes that the other one cannot call. So a node whose port
+//! is closed learns of that through the connections that it opens itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
+
+use quorate_api::wire::request::{Call, Channel, Fitness, InternalRequest};
+use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::types::NodeId;
+use quorate_storage::wal::Wal;
+
+use crate::node::members::member_list::Nodes;
+use crate::raft::{DELAY_VALID_FOR, Group};
+
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
+/// A node that needs longer counts as silent.
+const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// An answer is current until the next one is expected.
+const ANSWER_VALID_FOR: Duration = Duration::from_millis(1_500);
+/// How long a node avoids leadership after it has given one up for its slowness.
+const REST: Duration = Duration::from_secs(30);
+
+/// The fitness of this node, and the last answers of the others.
+pub struct FitnessTable {
+    me: NodeId,
+    wal: Wal,
+    sheds_leaders: Box<dyn Fn() -> bool + Send + Sync>,
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// `None` for a node that has not answered the last call.
+    answers: BTreeMap<NodeId, Option<(Instant, Fitness)>>,
+    is_drained: Option<bool>,
+    rests_until: Option<Instant>,
+}
+
+impl FitnessTable {
+    /// `sheds_leaders` returns whether the node is stopping or low on disk space.
+    pub fn new(
+        me: NodeId,
+        wal: Wal,
+        sheds_leaders: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> FitnessTable {
+        FitnessTable { me, wal, sheds_leaders: Box::new(sheds_leaders), known: Mutex::default() }
+    }
+
+    /// Asks the other nodes until `stop`. A silent node does not delay the calls to the others.
+    pub async fn run(
+        self: Arc<Self>,
+        nodes: Nodes,
+        channel: Arc<dyn Channel>,
+        stop: CancellationToken,
+    ) -> TaskResult {
+        let mut ticks = interval(ASK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut asked = BTreeSet::new();
+        let mut calls = FuturesUnordered::new();
+
+        loop {
+            // All of these are cancel-safe.
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(()),
+                Some(node) = calls.next() => {
+                    asked.remove(&node);
+                }
+                _ = ticks.tick() => {
+                    let nodes = nodes();
+                    self.known.locked().answers.retain(|node, _| nodes.contains(node));
+                    let due = nodes.into_iter().filter(|node| *node != self.me && asked.insert(*node));
+                    calls.extend(due.map(|node| self.ask(node, channel.as_ref())));
+                }
+            }
+        }
+    }
+
+    /// The fitness of this node, for this group if one is given.
+    pub fn own(&self, group: Option<&Group>) -> Fitness {
+        let syncs = self.wal.syncs();
+        let last_sync = if syncs.since_last < DELAY_VALID_FOR { syncs.last } else { Duration::ZERO };
+
+        let known = self.known.locked();
+        let silent = known.answers.iter().filter(|(_, answer)| answer.is_none());
+        let rests = known.rests_until.is_some_and(|until| Instant::now() < until);
+        Fitness {
+            sync: last_sync.max(syncs.under_way.unwrap_or_default()),
+            apply: group.map_or(Duration::ZERO, |group| group.apply_delay().latest),
+            silent_nodes: silent.map(|(node, _)| *node).collect(),
+            avoids_leadership: rests || known.is_drained == Some(true) || (self.sheds_leaders)(),
+        }
+    }
+
+    /// The other nodes that have just answered.
+    pub fn others(&self) -> BTreeMap<NodeId, Fitness> {
+        let known = self.known.locked();
+        let current = known.answers.iter().filter_map(|(node, answer)| {
+            let (_, fitness) = answer.as_ref().filter(|(at, _)| at.elapsed() < ANSWER_VALID_FOR)?;
+            Some((*node, fitness.clone()))
+        });
+        current.collect()
+    }
+
+    pub(super) fn me(&self) -> NodeId {
+        self.me
+    }
+
+    /// Whether this node is being drained or decommissioned; `None` if placement has not said so.
+    pub(super) fn is_drained(&self) -> Option<bool> {
+        self.known.locked().is_drained
+    }
+
+    pub(super) fn set_drained(&self, is_drained: Option<bool>) {
+        self.known.locked().is_drained = is_drained;
+    }
+
+    pub(super) fn begin_rest(&self) {
+        self.known.locked().rests_until = Some(Instant::now() + REST);
+    }
+
+    /// Records the answer of a node, and returns that node.
+    async fn ask(&self, node: NodeId, channel: &dyn Channel) -> NodeId {
+        let call = Call {
+            request: InternalRequest::fitness(None),
+            deadline: ANSWER_MAX,
+            forwarded: false,
+            cluster: None,
+        };
+        let answer = channel.node(node).ask(call).await;
+        self.known.locked().answers.insert(node, answer.ok().map(|fitness| (Instant::now(), fitness)));
+        node
+    }
+}

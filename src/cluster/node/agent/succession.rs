@@ -1,0 +1,126 @@
+//! Decides when a leader transfers its role without an order of placement, and to which voter. Pure.
+//!
+//! Raft keeps a leader as long as its followers hear it. But other nodes must also be able to call it, and it must sync and apply
+//! in time. Placement cannot ensure that: it may be paused, or have such a leader itself.
+//!
+//! This is only a preference: without a better voter, the leader stays. The leadership does not go back and forth, because
+//! both this leader and the transfers of placement follow one order, [`Candidates::is_better`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_api::wire::request::Fitness;
+use quorate_base::types::NodeId;
+
+use crate::raft::{ApplyDelay, LATE_FROM};
+
+/// A leader is slow when its entries have been late for this long.
+const LATE_FOR_MAX: Duration = Duration::from_secs(2);
+/// A successor must be this many times as fast.
+const FASTER_TIMES: u32 = 5;
+const SATURATED_PERCENT: u64 = 90;
+/// Saturated processors explain delays up to this one. They are left to placement, since the load would follow the leadership.
+const SATURATED_DELAY_MAX: Duration = Duration::from_secs(4);
+
+/// Whether a leader should look for a faster voter.
+pub(super) fn is_slow(apply: ApplyDelay, sync: Duration, processor_percent: Option<u64>) -> bool {
+    let is_saturated = processor_percent.is_some_and(|percent| percent >= SATURATED_PERCENT);
+    let is_explained = is_saturated && sync < LATE_FROM && apply.latest < SATURATED_DELAY_MAX;
+    apply.late_for >= LATE_FOR_MAX && !is_explained
+}
+
+/// What the leader of a group knows about its possible successors.
+pub(super) struct Candidates {
+    pub(super) leader: NodeId,
+    /// The nodes of all voters.
+    pub(super) voters: Vec<NodeId>,
+    /// All nodes that answer the leader, and the leader itself.
+    pub(super) nodes: BTreeMap<NodeId, Fitness>,
+}
+
+impl Candidates {
+    /// The voters that should lead instead of the leader, the best first.
+    pub(super) fn successors(&self) -> Vec<NodeId> {
+        let mut successors = self.voters.clone();
+        successors.retain(|voter| self.is_better(*voter, self.leader) && self.can_be_elected(*voter));
+        successors.sort_by_key(|voter| {
+            let fitness = &self.nodes[voter];
+            (self.failing_callers(*voter), fitness.avoids_leadership, fitness.delay() >= LATE_FROM)
+        });
+        successors
+    }
+
+    /// Whether one node would be a clearly better leader than another. A slow leader is better than one that cannot be called.
+    pub(super) fn is_better(&self, one: NodeId, other: NodeId) -> bool {
+        let (Some(of_one), Some(of_other)) = (self.nodes.get(&one), self.nodes.get(&other)) else {
+            return false;
+        };
+        if self.failing_callers(one) != self.failing_callers(other) {
+            return self.failing_callers(one) < self.failing_callers(other);
+        }
+
+        let is_faster = of_other.delay() >= LATE_FROM.max(of_one.delay().saturating_mul(FASTER_TIMES));
+        is_faster && !of_one.avoids_leadership
+    }
+
+    /// The number of nodes that cannot call this one.
+    fn failing_callers(&self, node: NodeId) -> usize {
+        self.nodes.values().filter(|caller| caller.silent_nodes.contains(&node)).count()
+    }
+
+    /// Whether a voter can call a majority that stores its votes in time. Otherwise a transfer would leave no leader at all.
+    fn can_be_elected(&self, candidate: NodeId) -> bool {
+        let silent = &self.nodes[&candidate].silent_nodes;
+        let votes = |voter: &&NodeId| {
+            !silent.contains(voter) && self.nodes.get(voter).is_some_and(|fitness| fitness.sync < LATE_FROM)
+        };
+        votes(&&candidate) && self.voters.iter().filter(votes).count() > self.voters.len() / 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The successors of n1 among three voters. A third node that is not listed is down.
+    fn successors(nodes: &[&Fitness]) -> Vec<u64> {
+        let voters = [1, 2, 3].map(NodeId);
+        let nodes = voters.into_iter().zip(nodes.iter().copied().cloned()).collect();
+        let candidates = Candidates { leader: voters[0], voters: voters.into(), nodes };
+        candidates.successors().into_iter().map(|node| node.0).collect()
+    }
+
+    #[test]
+    fn a_leader_yields_only_to_a_better_voter_that_can_be_elected() {
+        let well = &Fitness::default();
+        let applies = |seconds| Fitness { apply: Duration::from_secs(seconds), ..well.clone() };
+        let misses = |nodes: &[u64]| Fitness {
+            silent_nodes: nodes.iter().copied().map(NodeId).collect(),
+            ..well.clone()
+        };
+        let slow_disk = &Fitness { sync: Duration::from_secs(3), ..well.clone() };
+        let drained = &Fitness { avoids_leadership: true, ..well.clone() };
+
+        assert_eq!(successors(&[well, well, well]), [0; 0]);
+        assert_eq!(successors(&[&applies(9), &applies(1), well]), [3, 2]);
+        assert_eq!(successors(&[&applies(3), &applies(1), drained]), [0; 0]);
+        assert_eq!(successors(&[&applies(3), well]), [2]);
+        assert_eq!(successors(&[slow_disk, well]), [0; 0], "the vote of the leader would be late");
+        assert_eq!(successors(&[well, &misses(&[1]), &misses(&[1])]), [2, 3]);
+        assert_eq!(
+            successors(&[&misses(&[3]), &misses(&[1, 3])]),
+            [0; 0],
+            "only the leader reaches a majority"
+        );
+        assert_eq!(successors(&[well, well, &misses(&[1, 2])]), [0; 0], "the fault is that of n3");
+    }
+
+    #[test]
+    fn saturated_processors_alone_make_no_leader_slow() {
+        let second = Duration::from_secs(1);
+        let late = ApplyDelay { latest: second, late_for: 60 * second, has_backlog: true };
+        assert!(is_slow(late, Duration::ZERO, Some(50)));
+        assert!(is_slow(late, second, Some(100)));
+        assert!(!is_slow(late, Duration::ZERO, Some(100)));
+    }
+}

@@ -1,0 +1,118 @@
+//! Transfers the leaderships of this node while it is slow or cannot be called. `succession.rs` has the rules.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::{FutureExt, StreamExt, stream};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use quorate_api::error::{Error, Result};
+use quorate_base::env::tasks::TaskResult;
+use quorate_base::injected::is_injected;
+use quorate_base::types::NodeId;
+use quorate_base::types::report::NodeReport;
+
+use crate::node::agent::fitness::FitnessTable;
+use crate::node::agent::succession::{Candidates, is_slow};
+use crate::node::replicas::registry::Registry;
+use crate::raft::Group;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long other nodes must report that they cannot call this one. After a restart or a partition, their next call succeeds
+/// within this time.
+const UNREACHABLE_FOR_MIN: Duration = Duration::from_secs(3);
+/// Groups that look for a successor at the same time. The others wait.
+const SEARCHES_MAX: usize = 16;
+
+/// Checks the groups that this node leads until `stop`.
+pub async fn run(
+    table: Arc<FitnessTable>,
+    registry: Arc<Registry>,
+    report: watch::Receiver<Option<NodeReport>>,
+    stop: CancellationToken,
+) -> TaskResult {
+    let mut unreachable_for = Duration::ZERO;
+    while stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some() {
+        // Counting checks leaves out the time for which this process was paused.
+        let is_missed = table.others().values().any(|other| other.silent_nodes.contains(&table.me()));
+        unreachable_for = if is_missed { unreachable_for + CHECK_INTERVAL } else { Duration::ZERO };
+        let is_unreachable = unreachable_for > UNREACHABLE_FOR_MIN;
+        let processor_percent = report.borrow().as_ref().and_then(|report| report.processor_percent);
+        let sync = table.own(None).sync;
+
+        let mut unfit = registry.groups();
+        unfit.retain(|group| {
+            group.leading().is_ok()
+                && (is_unreachable || is_slow(group.apply_delay(), sync, processor_percent))
+                && !is_injected("unfit-leader-stays")
+        });
+        let transfers = stream::iter(unfit)
+            .for_each_concurrent(SEARCHES_MAX, |group| maybe_transfer(&table, group, is_unreachable));
+        stop.run_until_cancelled(transfers.boxed()).await;
+    }
+    Ok(())
+}
+
+/// Refuses a transfer of placement that its target would reverse. A node that is being drained accepts any successor.
+pub(super) async fn check_successor(table: &FitnessTable, group: &Group, successor: NodeId) -> Result<()> {
+    if table.is_drained() != Some(false) {
+        return Ok(());
+    }
+
+    let mut candidates = last_answers(table, group);
+    ask_voters(&mut candidates, group, &[successor]).await;
+    if candidates.is_better(table.me(), successor) {
+        let reason = "it syncs or applies slowly, or other nodes cannot call it; the leader was not changed";
+        return Err(Error::unavailable(successor, reason));
+    }
+    Ok(())
+}
+
+async fn maybe_transfer(table: &FitnessTable, group: Group, is_unreachable: bool) {
+    // The last answers describe only the nodes. Without a better node, the replicas need not be asked.
+    let mut candidates = last_answers(table, &group);
+    let possible = candidates.successors();
+    ask_voters(&mut candidates, &group, &possible).await;
+
+    for to in candidates.successors() {
+        if group.is_transferring() || group.transfer_leader(Some(to)).await.is_err() {
+            continue;
+        }
+        if is_unreachable {
+            warn!(group = %group.id(), %to, "other nodes cannot call this node; transferring the leadership");
+        } else {
+            let delay_ms = group.apply_delay().latest.as_millis() as u64;
+            warn!(group = %group.id(), %to, delay_ms, "this node syncs or applies slowly; transferring the leadership");
+            table.begin_rest();
+        }
+        return;
+    }
+}
+
+fn last_answers(table: &FitnessTable, group: &Group) -> Candidates {
+    let mut nodes = table.others();
+    nodes.insert(table.me(), table.own(Some(group)));
+
+    let membership = group.membership();
+    let voters =
+        membership.nodes.iter().filter(|(id, _)| membership.voters.iter().any(|set| set.contains(id)));
+    Candidates { leader: table.me(), voters: voters.map(|(_, node)| *node).collect(), nodes }
+}
+
+/// Replaces the answers of these nodes by those of their replicas.
+async fn ask_voters(candidates: &mut Candidates, group: &Group, nodes: &[NodeId]) {
+    let mut voters = group.view().replicas;
+    voters.retain(|voter| nodes.contains(&voter.node));
+
+    let answers = join_all(voters.iter().map(|voter| group.fitness_of(*voter))).await;
+    for (voter, answer) in voters.iter().zip(answers) {
+        match answer {
+            Ok(fitness) => candidates.nodes.insert(voter.node, fitness),
+            Err(_) => candidates.nodes.remove(&voter.node),
+        };
+    }
+}

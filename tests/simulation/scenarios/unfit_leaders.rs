@@ -1,0 +1,149 @@
+//! Voters that their group hears, but that could not serve as its leader. Placement is paused unless a test says otherwise.
+
+use std::time::Duration;
+
+use quorate::client::kv::WriteOptions;
+use quorate::client::{Admin, Kv};
+use quorate::raft::Group;
+use quorate::types::node::Duty;
+use quorate::types::overview::Arrangement;
+use quorate::types::{GroupId, NodeId};
+use tokio::time::{Instant, sleep};
+
+use crate::contention::{SETTLED, leader_of, three_shards};
+use crate::levels::simulated;
+use crate::simulation::cluster::{Cluster, LOG_BYTES_KEPT};
+use crate::time_limits::{FAILOVER_MAX, NODES, clients, kill, let_lead, wait};
+
+const LEADER: NodeId = NODES[0];
+const REPLACED_WITHIN: Duration = Duration::from_secs(10);
+const SLOW_ENTRY_MS: u64 = 30_000;
+
+#[test]
+fn a_leader_that_cannot_do_its_work_is_replaced_once() {
+    let faults: [fn(&mut Cluster); 3] = [
+        |cluster| cluster.net.change(|links| links.closed = [LEADER].into()),
+        |cluster| cluster.slow_apply(LEADER, SLOW_ENTRY_MS),
+        |cluster| cluster.slow_disk(LEADER, 1_000_000),
+    ];
+    for (number, inject) in faults.into_iter().enumerate() {
+        simulated(async |cluster| {
+            let (kv, admin) = with_known_leader(cluster).await;
+            let groups = [group_at(cluster, NODES[1]), placement_at(cluster, NODES[1])];
+            inject(cluster);
+
+            let resumed = admin.arrange(Arrangement::SetPaused(false), None);
+            let (written, resumed, ()) = tokio::join!(
+                kv.put("a".into(), "1".into(), WriteOptions::default()),
+                resumed,
+                sleep(REPLACED_WITHIN)
+            );
+            let leaders = groups.each_ref().map(|group| group.leader(NODES[1]).unwrap());
+            assert!(!leaders.contains(&LEADER), "fault {number}: the unfit leader stays");
+            written.and(resumed).unwrap();
+
+            for _ in 0..90 {
+                put(&kv, 1).await;
+                sleep(Duration::from_secs(1)).await;
+                assert_ne!(groups[0].leader(NODES[1]), Some(LEADER), "fault {number}: it leads again");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_voter_that_applies_slowly_is_not_the_successor() {
+    for (slow, prompt) in [(NODES[1], NODES[2]), (NODES[2], NODES[1])] {
+        for is_killed in [true, false] {
+            simulated(async |cluster| {
+                let (kv, _) = with_known_leader(cluster).await;
+                cluster.slow_apply(slow, SLOW_ENTRY_MS);
+                put(&kv, 1).await;
+                sleep(Duration::from_secs(1)).await;
+
+                let term = group_at(cluster, LEADER).leading().unwrap();
+                let began = Instant::now();
+                if is_killed {
+                    kill(cluster, LEADER);
+                } else {
+                    group_at(cluster, LEADER).transfer_leader(None).await.unwrap();
+                }
+                put(&kv, 1).await;
+
+                assert!(began.elapsed() < FAILOVER_MAX, "{:?}", began.elapsed());
+                assert_eq!(group_at(cluster, prompt).leading(), Ok(term + 1), "killed: {is_killed}");
+            });
+        }
+    }
+}
+
+#[test]
+fn a_drain_falls_back_to_a_slow_voter_which_keeps_the_role() {
+    simulated(async |cluster| {
+        let (kv, admin) = with_known_leader(cluster).await;
+        NODES[1..].iter().for_each(|node| cluster.slow_apply(*node, 800));
+        put(&kv, 1).await;
+        sleep(Duration::from_secs(1)).await;
+
+        admin.arrange(Arrangement::SetDuty { node: LEADER, duty: Duty::Drain }, None).await.unwrap();
+        admin.arrange(Arrangement::SetPaused(false), None).await.unwrap();
+        wait(REPLACED_WITHIN * 4 / 5, || group_at(cluster, LEADER).leading().is_err()).await;
+        for _ in 0..20 {
+            put(&kv, 1).await;
+            assert_ne!(leader_of(cluster, "a").0, LEADER);
+        }
+    });
+}
+
+#[test]
+fn a_voter_that_applies_slowly_accepts_a_limited_log() {
+    const VALUE_BYTES: u64 = 1_000;
+    simulated(async |cluster| {
+        let (kv, _) = with_known_leader(cluster).await;
+        cluster.slow_apply(NODES[2], SLOW_ENTRY_MS);
+        for _ in 0..100 {
+            put(&kv, VALUE_BYTES).await;
+            sleep(Duration::from_millis(100)).await;
+        }
+
+        let slow = group_at(cluster, NODES[2]).view();
+        assert!(slow.last_index - slow.applied_index <= LOG_BYTES_KEPT / VALUE_BYTES + 2, "{slow:?}");
+    });
+}
+
+#[test]
+fn a_transfer_ends_if_the_successor_dies_and_the_third_voter_refuses() {
+    simulated(async |cluster| {
+        let (kv, _) = with_known_leader(cluster).await;
+        group_at(cluster, NODES[2]).refuse_leadership();
+        group_at(cluster, LEADER).transfer_leader(Some(NODES[1])).await.unwrap();
+        kill(cluster, NODES[1]);
+
+        let began = Instant::now();
+        put(&kv, 1).await;
+        assert!(began.elapsed() < FAILOVER_MAX, "{:?}", began.elapsed());
+    });
+}
+
+/// Lets [`LEADER`] lead placement and the shard of the key `a`.
+async fn with_known_leader(cluster: &Cluster) -> (Kv, Admin) {
+    let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+    let_lead(cluster, &admin, "a", LEADER).await;
+    if placement_at(cluster, LEADER).leading().is_err() {
+        admin.transfer_leader(GroupId::Placement, Some(LEADER), None).await.unwrap();
+        sleep(SETTLED).await;
+    }
+    (kv, admin)
+}
+
+fn group_at(cluster: &Cluster, node: NodeId) -> Group {
+    cluster.opened(node).unwrap().registry.shard_of(b"a").unwrap().group().clone()
+}
+
+fn placement_at(cluster: &Cluster, node: NodeId) -> Group {
+    cluster.opened(node).unwrap().registry.group(GroupId::Placement).unwrap()
+}
+
+async fn put(kv: &Kv, bytes: u64) {
+    kv.put("a".into(), vec![1; bytes as usize].into(), WriteOptions::default()).await.unwrap();
+}
