@@ -15,7 +15,7 @@ use quorate_base::types::overview::{NodeOverview, Overview};
 use quorate_base::types::report::NodeReport;
 use quorate_client::admin::ClusterStatus;
 
-use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, ask_nodes, engines_of};
+use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, ask_nodes, engines_of, is_slow_lookup};
 use crate::commands::admin::inspections::Inspector;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
@@ -78,9 +78,13 @@ pub async fn run(command: NodeCommand, context: &Context) -> Result<(), Failure>
 async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     let each = context.timeout().min(NODE_DEADLINE);
     let admin = context.admin()?;
-    let (cluster, overview) =
-        tokio::join!(ask_nodes(&admin, context), admin.overview(OverviewQuery::default(), Some(each)));
+    let ask_placement = || admin.overview(OverviewQuery::default(), Some(each));
+    let (cluster, mut overview) = tokio::join!(ask_nodes(&admin, context), ask_placement());
     let cluster = cluster?;
+    if overview.as_ref().is_err_and(is_slow_lookup) {
+        overview = ask_placement().await;
+    }
+
     let answering: Vec<&Member> = cluster.nodes.values().map(|status| &status.member).collect();
     let inspector = Inspector::new(&admin, &cluster, each, context);
     let (engines, inspections) = if args.wide || context.is_json() {

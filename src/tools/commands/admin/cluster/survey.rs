@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use tokio::time::{Instant, timeout_at};
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::OverviewQuery;
@@ -24,10 +25,27 @@ use crate::commands::common::failure::Failure;
 
 /// Reads in progress. Each read of a shard without a majority takes its whole time limit.
 const READS_MAX: usize = 256;
+/// How much longer nodes are asked while their names are looked up. The system tries its second name server after 5 s.
+const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The status of all nodes. If none answers at once, waits for the first one as long as `--timeout` allows.
 pub(crate) async fn ask_nodes(admin: &Admin, context: &Context) -> Result<ClusterStatus, Error> {
-    admin.cluster_with_retries(context.timeout().min(NODE_DEADLINE)).await
+    let began = Instant::now();
+    let each = context.timeout().min(NODE_DEADLINE);
+    let mut cluster = admin.cluster_with_retries(each).await?;
+
+    let end = Instant::now() + context.timeout().saturating_sub(began.elapsed()).min(LOOKUP_WAIT_MAX);
+    while cluster.silent.values().any(|(_, error)| is_slow_lookup(error))
+        && let Ok(Ok(later)) = timeout_at(end, admin.cluster(each)).await
+    {
+        cluster = later;
+    }
+    Ok(cluster)
+}
+
+/// Whether a node was not asked, because the lookup of its name is still in progress.
+pub(crate) fn is_slow_lookup(error: &Error) -> bool {
+    matches!(error, Error::Unavailable { reason, .. } if reason.starts_with("the lookup of its name"))
 }
 
 /// The nodes and their groups. Each request has the time limit `each`.
