@@ -22,6 +22,8 @@ use crate::backup_run::BackupRun;
 use crate::etcd;
 use crate::support::{self, READY, Rig, run, try_run, until};
 
+mod unknown_node;
+
 const RECOVER: &str = "recover --lost n2,n3";
 
 /// The plan, and the command that carries it out.
@@ -86,7 +88,7 @@ async fn the_survivor_keeps_what_the_plan_promises_and_new_nodes_replace_the_los
     interrupted.kill().await.unwrap();
     rig.processes.start(0).unwrap();
     until("the survivor answers", async || try_run(&survivor, &command).await.is_ok()).await;
-    assert!(run(&survivor, &command).await.contains("is complete"), "a repetition does no harm");
+    assert!(run(&all, &command).await.contains("is complete"), "a repetition does no harm");
 
     for lost in [1, 2] {
         rig.processes.start(lost).unwrap();
@@ -118,31 +120,6 @@ async fn the_survivor_keeps_what_the_plan_promises_and_new_nodes_replace_the_los
     for key in (0..promised).flat_map(pair) {
         assert!(kv.get(key.clone(), ReadOptions::default()).await.unwrap().found.is_some(), "{key:?}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_recovery_is_refused_until_the_survivor_knows_all_running_endpoints() {
-    let mut rig = Rig::start(&[]).await;
-    rig.processes.kill(0).unwrap();
-    let joined = rig.add(TOKEN);
-    rig.processes.start(joined).unwrap();
-    rig.ready(&[joined]).await;
-    rig.processes.kill_these(&[1, 2]).unwrap();
-    // The node that has joined does not find it there.
-    rig.processes.change_ports(0).unwrap();
-    rig.processes.start(0).unwrap();
-    let (survivor, other) = (rig.processes.client_address(0), rig.processes.client_address(joined));
-    let both = format!("{survivor},{other}");
-    until("the survivor answers", async || try_run(&survivor, RECOVER).await.is_ok()).await;
-    let join = rig.processes.node_address(joined);
-    assert_refused(&both, RECOVER, &format!("Restart n1 with --join {join}")).await;
-
-    rig.processes.kill(0).unwrap();
-    rig.processes.set_arguments(0, &["--join", &join]);
-    rig.processes.start(0).unwrap();
-    until("the survivor answers", async || try_run(&survivor, RECOVER).await.is_ok()).await;
-    run(&both, &plan(&both).await.1).await;
-    run(&other, "put k v").await;
 }
 
 async fn single_node(directory: &Path) -> Processes {
@@ -181,7 +158,7 @@ async fn next(responses: &mut Streaming<WatchResponse>) -> WatchResponse {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watches_backups_and_a_standby_notice_the_writes_that_the_survivor_has_missed() {
+async fn watches_backups_reverts_and_a_standby_notice_the_writes_that_the_survivor_has_missed() {
     let (mut rig, directory) = (etcd::start(3).await, tempfile::tempdir().unwrap());
     let (all, survivor) = (rig.endpoints(), rig.processes.client_address(0));
     let (others, etcd_address) = (rig.processes.client_address(1), rig.processes.etcd_address(0));
@@ -200,7 +177,7 @@ async fn watches_backups_and_a_standby_notice_the_writes_that_the_survivor_has_m
     rig.processes.kill(0).unwrap();
     let lost_version = run(&others, "put k lost").await.replace("version ", "");
     let lost_revision = etcd_put(&rig.processes.etcd_address(1)).await;
-    run(&others, &backup).await;
+    let backed_up: Json = serde_json::from_str(&run(&others, &format!("{backup} -o json")).await).unwrap();
     let scheduled = directory.path().join("scheduled").display().to_string();
     let mut backup_run = BackupRun::start(&all, &format!("{scheduled} --prove never"));
     backup_run.next_full_backup().await;
@@ -237,6 +214,16 @@ async fn watches_backups_and_a_standby_notice_the_writes_that_the_survivor_has_m
     let restored = restored_node.client_address(0);
     run(&restored, &format!("restore {scheduled}")).await;
     assert_eq!(run(&restored, "get k").await.trim(), "kept");
+
+    // The version that the survivor has kept is older than the moment, but it is not the value of that moment.
+    let revert = format!("revert k --yes --to {}", backed_up["timestamp"].as_str().unwrap());
+    let backups = format!("--backups {}", directory.path().join("backups").display());
+    let before_backup = format!("revert k --yes {backups} --to {}", lost_version.trim());
+    assert_eq!(try_run(&survivor, &revert).await.unwrap_err().0, 4);
+    for revert in [format!("{revert} {backups}"), before_backup] {
+        run(&survivor, &revert).await;
+        assert_eq!(run(&survivor, "get k").await.trim(), "lost");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

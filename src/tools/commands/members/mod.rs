@@ -4,4 +4,5 @@ pub mod evacuation;
 mod lack;
 pub mod node_state;
 pub mod node;
+mod recover_endpoints;
 pub mod recover;

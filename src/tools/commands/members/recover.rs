@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Advice, Effect, Error};
-use quorate_api::wire::request::{NodeStatus, OverviewQuery};
+use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::keyspace::outside_etcd;
 use quorate_base::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
 use quorate_base::types::rule::{Labels, Rule};
@@ -20,6 +20,7 @@ use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
 use crate::commands::common::waiting::POLL_INTERVAL;
+use crate::commands::members::recover_endpoints::EndpointAnswers;
 
 /// Time limit of the recovery, unless `--timeout` is given.
 const RECOVERY_MAX: Duration = Duration::from_secs(600);
@@ -35,8 +36,8 @@ const INTRODUCED_MAX: Duration = Duration::from_secs(5);
 Without --plan, prints what would be kept and changes nothing. With --plan, each shard without a majority
 continues with the data of one surviving replica, and the lost nodes are removed from the cluster. This
 cannot be undone, and acknowledged writes can be lost. If the lost nodes can return, wait for them instead.
-After an interruption, repeat the command. With users, it needs the level admin. Name all running nodes in
---endpoints, so that the recovery misses none.
+After an interruption, repeat the command. With users, it needs the level admin. Name all nodes that are
+not lost in --endpoints, so that the recovery misses none. Only endpoints of lost nodes may be silent.
 
 Example:
   quorate recover --lost n2,n3
@@ -55,13 +56,22 @@ pub struct RecoverArgs {
 
 pub async fn run(args: RecoverArgs, context: &Context) -> Result<(), Failure> {
     let request = RecoveryRequest { lost: args.lost, plan: args.plan, accept_loss: args.accept_loss };
-    let report = ask(&request, context).await?;
+    let admin = context.admin()?;
+    let endpoints = checked_endpoints(&request, &admin, context).await?;
+    let report = ask(&request, &admin, &endpoints.coordinator, context).await?;
+
     let mut lines = kept(&report);
-    match request.plan {
-        Some(_) => lines.extend(next_steps(&report).into_iter().chain(rule_warnings(context).await)),
-        None => lines.extend(warnings(&report).into_iter().chain([confirmation(&request, &report, context)])),
+    let mut object = object(&report, request.plan.is_some());
+    if request.plan.is_some() {
+        lines.extend(next_steps(&report));
+        lines.extend(rule_warnings(context).await);
+    } else {
+        let requirement = endpoints.requirement(&request);
+        object["requirement"] = requirement.as_str().into();
+        lines.extend(warnings(&report));
+        lines.extend([requirement, confirmation(&request, &report, context)]);
     }
-    context.print_result(object(&report, request.plan.is_some()), &lines.join("\n"))
+    context.print_result(object, &lines.join("\n"))
 }
 
 /// The rules that allow no voter on any survivor, as when only read replicas were left. Their shards keep a single voter.
@@ -93,61 +103,44 @@ fn rule_warning(rule: &Rule, survivors: &[&Labels]) -> Option<String> {
     })
 }
 
-/// The first endpoint that answers, once all that answer know each other. A recovery that misses a running node could give
-/// the keys of its shards to a second group.
-async fn survivor(admin: &Admin, context: &Context) -> Result<String, Failure> {
+/// The answers of the endpoints, once they allow the recovery.
+async fn checked_endpoints(
+    request: &RecoveryRequest,
+    admin: &Admin,
+    context: &Context,
+) -> Result<EndpointAnswers, Failure> {
+    let refusal = |reason| failure(Error::invalid("endpoints", reason), false);
     let until = Instant::now() + INTRODUCED_MAX;
     loop {
-        let (address, running) = running_nodes(admin, context).await?;
-        match stranger(&running) {
-            None => return Ok(address),
-            Some(reason) if Instant::now() >= until => {
-                return Err(failure(Error::invalid("endpoints", reason), false));
-            }
+        let answers = ask_endpoints(admin, context).await?;
+        if let Some(reason) = answers.unexplained_silence(request) {
+            return Err(refusal(reason));
+        }
+
+        match answers.stranger() {
+            None => return Ok(answers),
+            Some(reason) if Instant::now() >= until => return Err(refusal(reason)),
             Some(_) => sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-/// The first endpoint that answers, and all answers.
-async fn running_nodes(admin: &Admin, context: &Context) -> Result<(String, Vec<NodeStatus>), Error> {
-    let (endpoints, limit) = (context.endpoints(), context.timeout().min(ANSWER_MAX));
+async fn ask_endpoints(admin: &Admin, context: &Context) -> Result<EndpointAnswers, Error> {
+    let endpoints = context.endpoints();
+    let limit = context.timeout().min(ANSWER_MAX);
     let answers = join_all(endpoints.iter().map(|address| admin.status_of(address, limit))).await;
-    let first = answers.iter().position(Result::is_ok).unwrap_or(0);
-    if let Some(Err(error)) = answers.get(first) {
-        return Err(error.clone());
-    }
-    Ok((endpoints[first].clone(), answers.into_iter().flatten().collect()))
+    EndpointAnswers::new(endpoints.into_iter().zip(answers))
 }
 
-/// Describes a running node that another one does not know.
-fn stranger(running: &[NodeStatus]) -> Option<String> {
-    let mut pairs = running.iter().flat_map(|node| running.iter().map(move |other| (node, other)));
-    pairs.find_map(|(node, other)| {
-        let (name, other_name) = (&node.member.name, &other.member.name);
-        if node.cluster != other.cluster {
-            return Some(format!(
-                "{name} at {} and {other_name} at {} belong to different clusters; name only nodes of one in --endpoints",
-                node.member.client_address, other.member.client_address
-            ));
-        }
-        node.members.iter().all(|known| known.id != other.member.id).then(|| {
-            format!(
-                "{other_name} is running, but {name} does not know it, so both could serve the same keys after a \
-                 recovery. Restart {name} with --join {}, and request the plan again. If {other_name} was removed from \
-                 the cluster, stop it instead",
-                other.member.node_address
-            )
-        })
-    })
-}
-
-async fn ask(request: &RecoveryRequest, context: &Context) -> Result<RecoveryReport, Failure> {
-    let admin = context.admin()?;
-    let address = survivor(&admin, context).await?;
+async fn ask(
+    request: &RecoveryRequest,
+    admin: &Admin,
+    address: &str,
+    context: &Context,
+) -> Result<RecoveryReport, Failure> {
     let deadline = context.global.timeout.unwrap_or(RECOVERY_MAX);
     let has_plan = request.plan.is_some();
-    let answer = async { Ok(admin.recover(&address, request.clone(), deadline).await) };
+    let answer = async { Ok(admin.recover(address, request.clone(), deadline).await) };
     match until_interrupted(answer).await {
         Ok(answer) => answer.map_err(|error| failure(error, has_plan)),
         Err(_interrupted) if has_plan => Err(incomplete(Failure::error(""), "interrupted")),
