@@ -30,6 +30,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 const WRONG_RECEIVER_AGE_MAX: Duration = Duration::from_secs(1);
 /// How the reason of an error begins if no process answers at the address.
 pub const NO_NODE: &str = "no node answers";
+const SLOW_LOOKUP: &str = "the lookup of its name did not finish in time; check the name servers";
 /// HTTP/2 flow-control window of one stream in bytes. A large append fits.
 pub const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// HTTP/2 flow-control window of one connection in bytes.
@@ -159,11 +160,7 @@ impl Connector {
 
     /// The error of a caller whose deadline has passed before it had a connection.
     pub(super) fn not_connected(&self) -> Error {
-        let reason = if self.resolver.is_looking_up() {
-            "the lookup of its name did not finish in time; check the name servers"
-        } else {
-            "could not connect in time"
-        };
+        let reason = if self.resolver.is_looking_up() { SLOW_LOOKUP } else { "could not connect in time" };
         Error::unavailable(&self.what, reason)
     }
 
@@ -286,6 +283,11 @@ fn reason(error: &transport::Error) -> String {
         }
         Some(_) | None => sentence(error),
     }
+}
+
+/// Whether a node was not asked, because the lookup of its name is still in progress.
+pub fn is_slow_lookup(error: &Error) -> bool {
+    matches!(error, Error::Unavailable { reason, .. } if reason.starts_with(SLOW_LOOKUP))
 }
 
 /// The message of an error with its causes.

@@ -25,7 +25,7 @@ use crate::standby::reading;
 
 pub(crate) use engines::engines_of;
 pub(crate) use groups::LEADER;
-pub(crate) use survey::{answering_addresses, ask_nodes, is_slow_lookup, survey};
+pub(crate) use survey::{answering_addresses, ask_nodes, survey};
 
 /// Time limit for the request to each node, so that a stopped node does not delay the command for long.
 pub(crate) const NODE_DEADLINE: Duration = Duration::from_secs(2);

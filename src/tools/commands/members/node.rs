@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use comfy_table::Table;
 use serde_json::{Value as Json, json};
 
+use quorate_api::wire::connector::is_slow_lookup;
 use quorate_api::wire::request::{NodeStatus, OverviewQuery};
 use quorate_base::types::NodeId;
 use quorate_base::types::inspection::{DiskParts, Inspection};
@@ -15,7 +16,7 @@ use quorate_base::types::overview::{NodeOverview, Overview};
 use quorate_base::types::report::NodeReport;
 use quorate_client::admin::ClusterStatus;
 
-use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, ask_nodes, engines_of, is_slow_lookup};
+use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, ask_nodes, engines_of};
 use crate::commands::admin::inspections::Inspector;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;

@@ -9,6 +9,7 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 
 use quorate_api::error::Error;
+use quorate_api::wire::connector::is_slow_lookup;
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::overview::Overview;
 use quorate_base::types::{GroupId, Key};
@@ -41,11 +42,6 @@ pub(crate) async fn ask_nodes(admin: &Admin, context: &Context) -> Result<Cluste
         cluster = later;
     }
     Ok(cluster)
-}
-
-/// Whether a node was not asked, because the lookup of its name is still in progress.
-pub(crate) fn is_slow_lookup(error: &Error) -> bool {
-    matches!(error, Error::Unavailable { reason, .. } if reason.starts_with("the lookup of its name"))
 }
 
 /// The nodes and their groups. Each request has the time limit `each`.
