@@ -132,7 +132,7 @@ impl Moment {
 /// The refusal of a time that does not say which versions were written before it.
 pub(crate) fn unplaceable(at: Timestamp, reason: &str) -> Failure {
     Failure::bad_input(format!(
-        "cannot tell which versions were written before {}, because {reason}; nothing was changed; give a version instead: \
+        "cannot tell which versions were written before {}, because {reason}; nothing was changed, and waiting does not help; give a version instead: \
          the last good one that `quorate history KEY` prints, or {} if no clock had been wrong until that time",
         at.date(),
         text::timestamp(at)

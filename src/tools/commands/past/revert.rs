@@ -6,13 +6,14 @@ use std::collections::BTreeSet;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 
+use quorate_base::env::clock::Clock;
 use quorate_base::types::command::shell_word;
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::backup::hold::Hold;
 use crate::commands::admin::cluster::NODE_DEADLINE;
-use crate::commands::common::consistency::Moment;
+use crate::commands::common::consistency::{AHEAD_MS_MAX, Moment};
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
@@ -165,6 +166,9 @@ pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
     let Comparison { mut plan, left_out, has_earlier_keys } = comparison;
     let report = Report { selection: &selection, to, left_out, context };
     report.warn(has_earlier_keys);
+    if matches!(args.to, Some(Moment::Date(_))) {
+        warn_of_fast_clock(writer.unchanged_since(), context);
+    }
 
     let mut totals = Totals::default();
     if writer.skips_compared_keys() {
@@ -179,6 +183,18 @@ pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
         ask(&report.preview(&mut plan, totals.skipped)?, context).await.map_err(Failure::without_effect)?;
     }
     carry_out(&args, plan, &writer, &report, totals).await
+}
+
+/// A date is read as a time of the cluster, which has reached the timestamp `reached`.
+fn warn_of_fast_clock(reached: Timestamp, context: &Context) {
+    let ahead_ms = reached.wall_ms().saturating_sub(Clock::system().wall_ms());
+    if ahead_ms > AHEAD_MS_MAX {
+        context.note(&format!(
+            "warning: the clock of the cluster is {} s ahead of this machine, so a date from this machine also undoes \
+             earlier writes; give a version or a time ago instead",
+            ahead_ms / 1_000
+        ));
+    }
 }
 
 /// Writes a confirmed plan, and prints the result. `totals` has the keys that were skipped before.

@@ -29,7 +29,7 @@ use crate::revert::{Comparison, ImportedRecords, Mistake, Plan, Versions, change
 #[derive(Debug, Args)]
 pub(super) struct MistakeArgs {
     /// Undo only the range deletion that has printed these versions. Replaces --to
-    #[arg(long, value_name = "VERSIONS", conflicts_with_all = ["to", "only_missing", "undo_import", "until"])]
+    #[arg(long, value_name = "VERSIONS", value_parser = parse_versions, conflicts_with_all = ["to", "only_missing", "undo_import", "until"])]
     pub(super) undo_delete: Option<Versions>,
     /// Undo only the import of this file, which began after --to; - reads standard input
     #[arg(long, value_name = "FILE", conflicts_with = "only_missing")]
@@ -75,6 +75,18 @@ impl MistakeArgs {
         let records = Arc::new(input.records);
         selection.restrict_to(Arc::clone(&records))?;
         Ok(Some(Mistake::Import { records, until: self.until() }))
+    }
+}
+
+/// Refuses a version that was cut off when the command was copied.
+fn parse_versions(text: &str) -> Result<Versions, String> {
+    let versions = text.parse()?;
+    let mut numbers = text.split([',', '.']).filter(|number| !number.is_empty());
+    let digits = numbers.next().map(str::len);
+
+    match numbers.find(|number| Some(number.len()) != digits) {
+        Some(number) => Err(format!("{number} is not a whole version; copy the command again")),
+        None => Ok(versions),
     }
 }
 
