@@ -7231,7 +7231,7 @@ pub struct ReadFitnessResponse {
     /// The ids of the nodes that have not answered the node's last call.
     #[prost(uint64, repeated, tag = "3")]
     pub silent_nodes: ::prost::alloc::vec::Vec<u64>,
-    /// Whether the node is stopping, drained or low on disk space, or has just given up a leadership for its slowness.
+    /// Whether the node is stopping, drained or low on disk space.
     #[prost(bool, tag = "4")]
     pub avoids_leadership: bool,
 }

@@ -398,8 +398,10 @@ impl Outgoing {
             InternalRequest::Fitness(route) => {
                 let request = self.wrap(convert::fitness_request_out(route));
                 let response = match self.transport().read_fitness(request).await {
-                    // A node of release 0.6.0 has answered, so it must not count as silent.
-                    Err(status) if status.code() == Code::Unimplemented => v1::ReadFitnessResponse::default(),
+                    // A node of release 0.6.0 has answered, so it must not count as silent. But it may be slow or drained.
+                    Err(status) if status.code() == Code::Unimplemented => {
+                        v1::ReadFitnessResponse { avoids_leadership: true, ..Default::default() }
+                    }
                     response => response?.into_inner(),
                 };
                 Ok(InternalResponse::Fitness(convert::fitness_of(response)))

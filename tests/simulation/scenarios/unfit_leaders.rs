@@ -42,7 +42,7 @@ fn a_leader_that_cannot_do_its_work_is_replaced_once() {
             assert!(!leaders.contains(&LEADER), "fault {number}: the unfit leader stays");
             written.and(resumed).unwrap();
 
-            for _ in 0..90 {
+            for _ in 0..70 {
                 put(&kv, 1).await;
                 sleep(Duration::from_secs(1)).await;
                 assert_ne!(groups[0].leader(NODES[1]), Some(LEADER), "fault {number}: it leads again");

@@ -157,7 +157,7 @@ pub struct BecomeLeader {
     pub dry_run: bool,
 }
 
-/// How well a node could lead. A node of release 0.6.0 has the default.
+/// How well a node could lead.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fitness {
     /// How long a sync of its log takes at present.

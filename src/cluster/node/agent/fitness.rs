@@ -26,8 +26,9 @@ const ASK_INTERVAL: Duration = Duration::from_secs(1);
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// An answer is current until the next one is expected.
 const ANSWER_VALID_FOR: Duration = Duration::from_millis(1_500);
-/// How long a node avoids leadership after it has given one up for its slowness.
-const REST: Duration = Duration::from_secs(30);
+/// The first [`Rest`] of a node. It doubles if the node is slow again within [`REST_MAX`].
+const REST_MIN: Duration = Duration::from_secs(30);
+const REST_MAX: Duration = Duration::from_secs(600);
 
 /// The fitness of this node, and the last answers of the others.
 pub struct FitnessTable {
@@ -42,7 +43,16 @@ struct Known {
     /// `None` for a node that has not answered the last call.
     answers: BTreeMap<NodeId, Option<(Instant, Fitness)>>,
     is_drained: Option<bool>,
-    rests_until: Option<Instant>,
+    rest: Option<Rest>,
+}
+
+/// The time in which a node still reports the delay for which it has given up a leadership. Otherwise it would look prompt
+/// whenever no entry waits, and get the role back.
+#[derive(Clone, Copy)]
+struct Rest {
+    began: Instant,
+    length: Duration,
+    delay: Duration,
 }
 
 impl FitnessTable {
@@ -92,12 +102,13 @@ impl FitnessTable {
 
         let known = self.known.locked();
         let silent = known.answers.iter().filter(|(_, answer)| answer.is_none());
-        let rests = known.rests_until.is_some_and(|until| Instant::now() < until);
+        let rest = known.rest.filter(|rest| rest.began.elapsed() < rest.length);
+        let earlier_delay = rest.map_or(Duration::ZERO, |rest| rest.delay);
         Fitness {
             sync: last_sync.max(syncs.under_way.unwrap_or_default()),
-            apply: group.map_or(Duration::ZERO, |group| group.apply_delay().latest),
+            apply: group.map_or(Duration::ZERO, |group| group.apply_delay().latest.max(earlier_delay)),
             silent_nodes: silent.map(|(node, _)| *node).collect(),
-            avoids_leadership: rests || known.is_drained == Some(true) || (self.sheds_leaders)(),
+            avoids_leadership: known.is_drained == Some(true) || (self.sheds_leaders)(),
         }
     }
 
@@ -124,8 +135,14 @@ impl FitnessTable {
         self.known.locked().is_drained = is_drained;
     }
 
-    pub(super) fn begin_rest(&self) {
-        self.known.locked().rests_until = Some(Instant::now() + REST);
+    pub(super) fn begin_rest(&self, delay: Duration) {
+        let mut known = self.known.locked();
+        let length = match known.rest {
+            Some(last) if last.began.elapsed() < last.length => last.length,
+            Some(last) if last.began.elapsed() < last.length + REST_MAX => REST_MAX.min(2 * last.length),
+            Some(_) | None => REST_MIN,
+        };
+        known.rest = Some(Rest { began: Instant::now(), length, delay });
     }
 
     /// Records the answer of a node, and returns that node.

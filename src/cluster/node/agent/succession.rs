@@ -29,6 +29,13 @@ pub(super) fn is_slow(apply: ApplyDelay, sync: Duration, processor_percent: Opti
     apply.late_for >= LATE_FOR_MAX && !is_explained
 }
 
+/// Why a leader looks for a successor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reason {
+    Slow,
+    Unreachable,
+}
+
 /// What the leader of a group knows about its possible successors.
 pub(super) struct Candidates {
     pub(super) leader: NodeId,
@@ -40,9 +47,13 @@ pub(super) struct Candidates {
 
 impl Candidates {
     /// The voters that should lead instead of the leader, the best first.
-    pub(super) fn successors(&self) -> Vec<NodeId> {
+    pub(super) fn successors(&self, reason: Reason) -> Vec<NodeId> {
         let mut successors = self.voters.clone();
         successors.retain(|voter| self.is_better(*voter, self.leader) && self.can_be_elected(*voter));
+        if reason == Reason::Unreachable {
+            successors.retain(|voter| self.failing_callers(*voter) < self.failing_callers(self.leader));
+        }
+
         successors.sort_by_key(|voter| {
             let fitness = &self.nodes[voter];
             (self.failing_callers(*voter), fitness.avoids_leadership, fitness.delay() >= LATE_FROM)
@@ -87,7 +98,7 @@ mod tests {
         let voters = [1, 2, 3].map(NodeId);
         let nodes = voters.into_iter().zip(nodes.iter().copied().cloned()).collect();
         let candidates = Candidates { leader: voters[0], voters: voters.into(), nodes };
-        candidates.successors().into_iter().map(|node| node.0).collect()
+        candidates.successors(Reason::Slow).into_iter().map(|node| node.0).collect()
     }
 
     #[test]

@@ -17,7 +17,7 @@ use quorate_base::types::NodeId;
 use quorate_base::types::report::NodeReport;
 
 use crate::node::agent::fitness::FitnessTable;
-use crate::node::agent::succession::{Candidates, is_slow};
+use crate::node::agent::succession::{Candidates, Reason, is_slow};
 use crate::node::replicas::registry::Registry;
 use crate::raft::Group;
 
@@ -44,14 +44,20 @@ pub async fn run(
         let processor_percent = report.borrow().as_ref().and_then(|report| report.processor_percent);
         let sync = table.own(None).sync;
 
-        let mut unfit = registry.groups();
-        unfit.retain(|group| {
-            group.leading().is_ok()
-                && (is_unreachable || is_slow(group.apply_delay(), sync, processor_percent))
-                && !is_injected("unfit-leader-stays")
+        let mut led = registry.groups();
+        led.retain(|group| group.leading().is_ok() && !is_injected("unfit-leader-stays"));
+        let unfit = led.into_iter().filter_map(|group| {
+            let reason = if is_slow(group.apply_delay(), sync, processor_percent) {
+                Reason::Slow
+            } else if is_unreachable {
+                Reason::Unreachable
+            } else {
+                return None;
+            };
+            Some((group, reason))
         });
         let transfers = stream::iter(unfit)
-            .for_each_concurrent(SEARCHES_MAX, |group| maybe_transfer(&table, group, is_unreachable));
+            .for_each_concurrent(SEARCHES_MAX, |(group, reason)| maybe_transfer(&table, group, reason));
         stop.run_until_cancelled(transfers.boxed()).await;
     }
     Ok(())
@@ -72,22 +78,27 @@ pub(super) async fn check_successor(table: &FitnessTable, group: &Group, success
     Ok(())
 }
 
-async fn maybe_transfer(table: &FitnessTable, group: Group, is_unreachable: bool) {
+async fn maybe_transfer(table: &FitnessTable, group: Group, reason: Reason) {
+    let delay = group.apply_delay().latest;
+
     // The last answers describe only the nodes. Without a better node, the replicas need not be asked.
     let mut candidates = last_answers(table, &group);
-    let possible = candidates.successors();
+    let possible = candidates.successors(reason);
     ask_voters(&mut candidates, &group, &possible).await;
 
-    for to in candidates.successors() {
+    for to in candidates.successors(reason) {
         if group.is_transferring() || group.transfer_leader(Some(to)).await.is_err() {
             continue;
         }
-        if is_unreachable {
-            warn!(group = %group.id(), %to, "other nodes cannot call this node; transferring the leadership");
-        } else {
-            let delay_ms = group.apply_delay().latest.as_millis() as u64;
-            warn!(group = %group.id(), %to, delay_ms, "this node syncs or applies slowly; transferring the leadership");
-            table.begin_rest();
+        match reason {
+            Reason::Unreachable => {
+                warn!(group = %group.id(), %to, "other nodes cannot call this node; transferring the leadership");
+            }
+            Reason::Slow => {
+                let delay_ms = delay.as_millis() as u64;
+                warn!(group = %group.id(), %to, delay_ms, "this node syncs or applies slowly; transferring the leadership");
+                table.begin_rest(delay);
+            }
         }
         return;
     }
