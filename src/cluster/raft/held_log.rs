@@ -153,6 +153,8 @@ impl HeldLog {
             age: held.began.elapsed(),
             waited: taken.waited + taken.waiting(),
             taken_bytes: taken.bytes,
+            idle: taken.waiting(),
+            has_ended: held.until.is_some(),
             was_slow: self.last_pause(held.to).is_some(),
         };
         transfer.log_bytes_max(limits.usual_bytes).filter(|_| !limits.is_stalled)

@@ -59,7 +59,8 @@ impl Group {
     /// openraft answers however long earlier entries wait for their sync. Then a replica whose disk has stalled would look healthy
     /// on both nodes: it would be ready and a successor, and keys would expire while no renewal can be committed.
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
-        let rpc = convert::to_raft_append(request).map_err(|error| Error::Internal(error.to_string()))?;
+        let rpc = convert::to_raft_append(self.limit_commit(request))
+            .map_err(|error| Error::Internal(error.to_string()))?;
         let answer = self.inner.raft().append_entries(rpc).await;
         let answer = convert::to_append_response(answer.map_err(|error| self.inner.raft_error(&error))?);
         if matches!(answer, AppendResponse::Matched(_)) && !is_injected("heartbeat-before-sync") {
@@ -81,7 +82,7 @@ impl Group {
         let requests = stream::unfold((self.clone(), requests), async |(group, mut requests)| {
             let request = requests.next().await?;
             group.wait_for_room().await;
-            Some((request, (group, requests)))
+            Some((group.limit_commit(request), (group, requests)))
         });
 
         // A request that cannot be decoded ends the stream; the leader starts another one.
@@ -148,6 +149,17 @@ impl Group {
         let request = TransferLeaderRequest::new(vote, offer.to, offer.last.map(convert::to_log_id));
         let answer = self.inner.raft().handle_transfer_leader(request).await;
         answer.map(|taken| taken.is_ok()).map_err(|fatal| self.inner.stopped(&fatal))
+    }
+
+    /// While syncs stall, tells openraft only of committed entries that are synced here. openraft would queue the others for
+    /// applying, and each log compaction would wait behind them. Later heartbeats repeat the commit.
+    fn limit_commit(&self, mut request: AppendRequest) -> AppendRequest {
+        let synced = self.inner.store.log().last_synced_if_slower(STALLED_AFTER);
+        // An entry of another term may differ from the log of this leader.
+        if synced.is_some_and(|synced| synced.term == request.vote.term) {
+            request.committed = request.committed.min(synced);
+        }
+        request
     }
 }
 

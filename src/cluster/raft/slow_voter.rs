@@ -31,6 +31,10 @@ pub(super) struct Transfer {
     /// The part of that time in which the sender waited for the voter, and not for its own disk or rate limit.
     pub(super) waited: Duration,
     pub(super) taken_bytes: u64,
+    /// Time since the voter took the last chunk.
+    pub(super) idle: Duration,
+    /// Whether the voter has installed it, or the sending has failed.
+    pub(super) has_ended: bool,
     /// Whether the voter was too slow a short time ago.
     pub(super) was_slow: bool,
 }
@@ -39,6 +43,11 @@ impl Transfer {
     /// The most log that may be written meanwhile; `None` if only the disk limits it. A voter that takes the snapshot faster
     /// than the log grows will catch up, whatever the size of both.
     pub(super) fn log_bytes_max(&self, usual_bytes: u64) -> Option<u64> {
+        // Chunks need no sync, so a slow disk shows only after the last one. But the first installation may take long anyway.
+        if self.idle >= PATIENCE && (self.was_slow || self.has_ended) {
+            return Some(usual_bytes);
+        }
+
         let is_judged = (self.was_slow || self.age >= PATIENCE) && 2 * self.waited > self.age;
         is_judged.then(|| usual_bytes.max(self.taken_bytes))
     }
@@ -66,12 +75,28 @@ mod tests {
     fn the_log_after_a_snapshot_is_limited_only_if_the_voter_is_the_bottleneck() {
         let limit = |age_s, waited_s, taken_bytes, was_slow| {
             let (age, waited) = (Duration::from_secs(age_s), Duration::from_secs(waited_s));
-            Transfer { age, waited, taken_bytes, was_slow }.log_bytes_max(64)
+            Transfer { age, waited, taken_bytes, was_slow, idle: Duration::ZERO, has_ended: false }
+                .log_bytes_max(64)
         };
         assert_eq!(limit(20, 19, 10, false), Some(64));
         assert_eq!(limit(20, 19, 500, false), Some(500));
         assert_eq!(limit(20, 5, 10, true), None, "the rate limit of the sender delays it");
         assert_eq!(limit(5, 5, 10, false), None);
         assert_eq!(limit(5, 5, 10, true), Some(64));
+
+        let after_last_chunk = |was_slow, has_ended| {
+            Transfer {
+                age: PATIENCE,
+                waited: PATIENCE,
+                idle: PATIENCE,
+                taken_bytes: 500,
+                was_slow,
+                has_ended,
+            }
+            .log_bytes_max(64)
+        };
+        assert_eq!(after_last_chunk(false, false), Some(500));
+        assert_eq!(after_last_chunk(true, false), Some(64));
+        assert_eq!(after_last_chunk(false, true), Some(64));
     }
 }

@@ -410,6 +410,14 @@ impl ReplicaLog {
         self.completed(|_| Some(last)).await
     }
 
+    /// The last durable entry, if the last sync or a waiting append has taken longer than `limit`.
+    pub fn last_synced_if_slower(&self, limit: Duration) -> Option<Position> {
+        let was_slow = self.queue.shared.syncs.locked().last > limit;
+        let state = self.replica.state();
+        let is_slow = was_slow || state.pending.front().is_some_and(|write| write.began.elapsed() > limit);
+        if is_slow { state.logged.last() } else { None }
+    }
+
     /// Waits until `write_in` returns the number of a write that is complete.
     async fn completed(&self, write_in: impl Fn(&State) -> Option<u64>) -> io::Result<()> {
         let mut completed = self.replica.completed.subscribe();
