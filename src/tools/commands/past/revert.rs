@@ -13,7 +13,7 @@ use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::backup::hold::Hold;
 use crate::commands::admin::cluster::NODE_DEADLINE;
-use crate::commands::common::consistency::{AHEAD_MS_MAX, Moment};
+use crate::commands::common::consistency::{AHEAD_MS_MAX, Moment, unplaceable};
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
@@ -163,12 +163,13 @@ struct Prepared {
 pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
     let Prepared { selection, to, comparison, writer } =
         prepare(&args, context).await.map_err(Failure::without_effect)?;
+    if matches!(args.to, Some(Moment::Date(_))) {
+        check_date(to, writer.unchanged_since())?;
+    }
+
     let Comparison { mut plan, left_out, has_earlier_keys } = comparison;
     let report = Report { selection: &selection, to, left_out, context };
     report.warn(has_earlier_keys);
-    if matches!(args.to, Some(Moment::Date(_))) {
-        warn_of_fast_clock(writer.unchanged_since(), context);
-    }
 
     let mut totals = Totals::default();
     if writer.skips_compared_keys() {
@@ -185,16 +186,18 @@ pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
     carry_out(&args, plan, &writer, &report, totals).await
 }
 
-/// A date is read as a time of the cluster, which has reached the timestamp `reached`.
-fn warn_of_fast_clock(reached: Timestamp, context: &Context) {
-    let ahead_ms = reached.wall_ms().saturating_sub(Clock::system().wall_ms());
-    if ahead_ms > AHEAD_MS_MAX {
-        context.note(&format!(
-            "warning: the clock of the cluster is {} s ahead of this machine, so a date from this machine also undoes \
-             earlier writes; give a version or a time ago instead",
-            ahead_ms / 1_000
-        ));
+/// Refuses a date that may come from this machine while the cluster, which has `reached` a timestamp, is ahead of it. Writes from
+/// before that date would be undone too.
+fn check_date(date: Timestamp, reached: Timestamp) -> Result<(), Failure> {
+    let now_ms = Clock::system().wall_ms();
+    let ahead_ms = reached.wall_ms().saturating_sub(now_ms);
+    if ahead_ms <= AHEAD_MS_MAX || date.wall_ms() > now_ms {
+        return Ok(());
     }
+    Err(unplaceable(
+        date,
+        &format!("the cluster is {} s ahead of the clock of this machine", ahead_ms / 1_000),
+    ))
 }
 
 /// Writes a confirmed plan, and prints the result. `totals` has the keys that were skipped before.
