@@ -27,7 +27,7 @@ use crate::commands::past::revert_mistake::{MistakeArgs, plan_undo};
 use crate::commands::past::revert_report::{Report, Totals};
 use crate::commands::past::revert_source::Comparer;
 use crate::commands::past::selection::{Selection, way_back};
-use crate::revert::{Action, Comparison, Mistake, Plan, Planned, Rules, Writer};
+use crate::revert::{Action, Comparison, Mistake, Omission, Plan, Planned, Rules, Writer};
 
 /// Batches of about 1 MiB that are written at the same time.
 const BATCHES_AT_ONCE: usize = 8;
@@ -169,7 +169,14 @@ pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
 
     let Comparison { mut plan, left_out, has_earlier_keys } = comparison;
     let report = Report { selection: &selection, to, left_out, context };
-    report.warn(has_earlier_keys);
+    // An import of new keys has replaced none.
+    report.warn(has_earlier_keys || args.mistake.undo_import.is_some());
+    if plan.counts().total() == 0 && report.left_out.contains_key(&Omission::OtherWrite) {
+        context.note(&format!(
+            "to undo the other writes too, revert these keys with only --to {}",
+            text::timestamp(to)
+        ));
+    }
 
     let mut totals = Totals::default();
     if writer.skips_compared_keys() {
@@ -274,8 +281,25 @@ async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failu
         kv: &kv,
         context,
     };
-    let comparison = compare(args, mistake, &comparer, backups, &known, &mut writer).await?;
+    let comparison = compare(args, mistake, &comparer, backups, &known, &mut writer).await;
+    let comparison = comparison.map_err(|failure| advise_narrowing(failure, args))?;
     Ok(Prepared { selection, to, comparison, writer })
+}
+
+/// Adds advice to a failure that a smaller selection avoids.
+fn advise_narrowing(mut failure: Failure, args: &RevertArgs) -> Failure {
+    let Some(message) = &mut failure.message else {
+        return failure;
+    };
+
+    if failure.kind == "PERMISSION_DENIED" && args.mistake.undo_import.is_some() {
+        message.push_str("; run the command once for each prefix that you may read, with --prefix");
+    } else if message.contains("ahead of the clock of the leader") {
+        message.push_str(
+            "; run the command once for each shard, with --start and --end from `quorate shard list`",
+        );
+    }
+    failure
 }
 
 /// Finds a mistake in the history of the cluster. Without a mistake or its history, compares both moments.
