@@ -74,6 +74,13 @@ impl Candidates {
         is_faster && !of_one.avoids_leadership
     }
 
+    /// Whether so many voters are known to sync late that the votes of any election would expire.
+    pub(super) fn are_votes_late(&self) -> bool {
+        let is_late =
+            |voter: &&NodeId| self.nodes.get(voter).is_some_and(|fitness| fitness.sync >= LATE_FROM);
+        self.voters.iter().filter(is_late).count() > self.voters.len() / 2
+    }
+
     /// The number of nodes that cannot call this one.
     fn failing_callers(&self, node: NodeId) -> usize {
         self.nodes.values().filter(|caller| caller.silent_nodes.contains(&node)).count()

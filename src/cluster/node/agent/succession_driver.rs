@@ -63,7 +63,8 @@ pub async fn run(
     Ok(())
 }
 
-/// Refuses a transfer of placement that its target would reverse. A node that is being drained accepts any successor.
+/// Refuses a transfer of placement that its target would reverse, or that would leave no leader. A node that is being
+/// drained accepts any successor.
 pub(super) async fn check_successor(table: &FitnessTable, group: &Group, successor: NodeId) -> Result<()> {
     if table.is_drained() != Some(false) {
         return Ok(());
@@ -71,6 +72,12 @@ pub(super) async fn check_successor(table: &FitnessTable, group: &Group, success
 
     let mut candidates = last_answers(table, group);
     ask_voters(&mut candidates, group, &[successor]).await;
+    if candidates.are_votes_late() {
+        return Err(Error::unavailable(
+            group.id(),
+            "most voters sync too slowly for an election; the leader was not changed",
+        ));
+    }
     if candidates.is_better(table.me(), successor) {
         let reason = "it syncs or applies slowly, or other nodes cannot call it; the leader was not changed";
         return Err(Error::unavailable(successor, reason));
