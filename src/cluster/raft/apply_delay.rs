@@ -67,6 +67,11 @@ impl ApplyTimer {
         self.timed = Some(self.newest).filter(|newest| newest.index > index);
     }
 
+    /// Whether a committed entry is not applied yet.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.timed.is_some()
+    }
+
     pub(super) fn delay(&self, now: Duration) -> ApplyDelay {
         let last = if now < self.last.end + DELAY_VALID_FOR { self.last } else { EndedWait::default() };
         let waiting = self.timed.map_or(Duration::ZERO, |timed| now.saturating_sub(timed.learned));

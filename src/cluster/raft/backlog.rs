@@ -2,8 +2,11 @@
 
 use std::sync::Mutex;
 
-use tokio::time::Instant;
+use futures::stream::BoxStream;
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, timeout};
 
+use quorate_api::wire::request::AppendRequest;
 use quorate_base::env::sync::Locked;
 
 use crate::raft::Group;
@@ -24,6 +27,10 @@ impl Backlog {
         self.timer.locked().record_commit(index, self.opened.elapsed());
     }
 
+    fn is_waiting(&self) -> bool {
+        self.timer.locked().is_waiting()
+    }
+
     pub(super) fn record_applied(&self, index: u64) {
         self.timer.locked().record_applied(index, self.opened.elapsed());
     }
@@ -36,21 +43,52 @@ impl Group {
         backlog.timer.locked().delay(backlog.opened.elapsed())
     }
 
-    /// Waits while a follower applies late, and more entries wait than its log may keep. Its leader then treats it like any
-    /// voter that receives too little (`slow_voter.rs`). Only committed entries make it wait, so it needs no further message to
-    /// continue. Cancel-safe.
-    pub(super) async fn wait_for_room(&self) {
+    /// Holds back the requests of the leader while more entries wait than the log may keep. The leader then treats this
+    /// replica like any that receives too little (`slow_voter.rs`).
+    pub(super) fn within_backlog_limit(
+        &self,
+        requests: BoxStream<'static, AppendRequest>,
+    ) -> BoxStream<'static, AppendRequest> {
+        let limited = stream::unfold(
+            (self.clone(), requests, 0),
+            async |(group, mut requests, mut unchecked_bytes)| {
+                let request = requests.next().await?;
+                let (_, bytes_kept) = group.inner.kept;
+                if unchecked_bytes >= portion_bytes(bytes_kept) {
+                    // Earlier requests may still be on their way to the log, which counts only synced entries.
+                    let previous = request.previous.map_or(0, |previous| previous.index);
+                    let _ = timeout(group.heartbeat(), group.inner.store.log().synced(previous)).await;
+                    unchecked_bytes = 0;
+                }
+                if unchecked_bytes == 0 && !request.entries.is_empty() {
+                    group.wait_for_room().await;
+                }
+
+                unchecked_bytes +=
+                    request.entries.iter().map(|entry| entry.payload.bytes().len()).sum::<usize>();
+                Some((request, (group, requests, unchecked_bytes)))
+            },
+        );
+        limited.boxed()
+    }
+
+    /// Only committed entries make it wait, so it needs no further message to continue. Cancel-safe.
+    async fn wait_for_room(&self) {
         let (_, bytes_kept) = self.inner.kept;
-        while self.apply_delay().has_backlog {
-            let mut applied = self.applied();
+        let mut applied = self.applied();
+        while self.inner.hosted.backlog.is_waiting() && self.check_not_ended().is_ok() {
             let applied_index = applied.borrow_and_update().map_or(0, |position| position.index);
-            let has_room = applied_index >= self.inner.store.log().purgeable(u64::MAX, bytes_kept);
-            if has_room || self.check_not_ended().is_err() {
+            if applied_index >= self.inner.store.log().purgeable(u64::MAX, bytes_kept) {
                 return;
             }
 
-            // The backlog can also end just before the subscription, and the replica at any time.
-            let _ = tokio::time::timeout(self.heartbeat(), applied.changed()).await;
+            // The replica can end without a change.
+            let _ = timeout(self.heartbeat(), applied.changed()).await;
         }
     }
+}
+
+/// A follower checks its backlog each time it has received this much. So a message must not be larger.
+pub(super) fn portion_bytes(bytes_kept: u64) -> usize {
+    (bytes_kept / 8).max(1) as usize
 }

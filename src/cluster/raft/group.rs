@@ -30,6 +30,7 @@ use quorate_base::types::{GroupId, NodeId, Position, ReplicaId, RequestId};
 use quorate_storage::machine::{Applied, MachineError, StateMachine};
 use quorate_storage::wal::ReplicaLog;
 
+use crate::raft::backlog::portion_bytes;
 use crate::raft::config::{Command, Metrics, Options, Raft, TypeConfig};
 use crate::raft::distance::Distance;
 use crate::raft::elections::ElectionPermit;
@@ -200,7 +201,8 @@ impl Group {
             voter_readers: Arc::default(),
             read_replica_readers: Arc::default(),
         };
-        let store = LogStore::new(opening.log, opening.committed, Arc::clone(&hosted.backlog));
+        let store = LogStore::new(opening.log, opening.committed, Arc::clone(&hosted.backlog))
+            .reading_at_most(portion_bytes(opening.options.bytes_kept));
         let elects = !opening.refuses_leadership;
         let raft = start(opening.replica, &config, elects, &network, &store, &hosted).await?;
         let inner = Arc::new(Inner {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::stream::BoxStream;
-use futures::{StreamExt, stream};
 use openraft::raft::TransferLeaderRequest;
 
 use quorate_api::error::{Error, Result};
@@ -79,11 +79,8 @@ impl Group {
         &self,
         requests: BoxStream<'static, AppendRequest>,
     ) -> BoxStream<'static, Result<AppendResponse>> {
-        let requests = stream::unfold((self.clone(), requests), async |(group, mut requests)| {
-            let request = requests.next().await?;
-            group.wait_for_room().await;
-            Some((group.limit_commit(request), (group, requests)))
-        });
+        let group = self.clone();
+        let requests = self.within_backlog_limit(requests).map(move |request| group.limit_commit(request));
 
         // A request that cannot be decoded ends the stream; the leader starts another one.
         let requests =

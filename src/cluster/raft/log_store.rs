@@ -29,6 +29,8 @@ pub(super) struct LogStore {
     log: ReplicaLog,
     committed: Option<Position>,
     backlog: Arc<Backlog>,
+    /// Limit of bytes for one read.
+    read_bytes: usize,
     /// Ends with each append.
     pub(super) sleep: Arc<Sleep>,
 }
@@ -36,7 +38,12 @@ pub(super) struct LogStore {
 impl LogStore {
     /// `committed`: an entry of this log that is known to be committed.
     pub(super) fn new(log: ReplicaLog, committed: Option<Position>, backlog: Arc<Backlog>) -> LogStore {
-        LogStore { log, committed, backlog, sleep: Arc::default() }
+        LogStore { log, committed, backlog, read_bytes: READ_BYTES_MAX, sleep: Arc::default() }
+    }
+
+    /// Lowers the size of the messages to followers.
+    pub(super) fn reading_at_most(self, bytes: usize) -> LogStore {
+        LogStore { read_bytes: self.read_bytes.min(bytes), ..self }
     }
 
     pub(super) fn log(&self) -> &ReplicaLog {
@@ -45,7 +52,7 @@ impl LogStore {
 
     /// The first entries of the range; at least one unless the range is empty.
     async fn read_some(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
-        let entries = read_some(&self.log, range).await?;
+        let entries = read_up_to(&self.log, range, self.read_bytes).await?;
         entries.into_iter().map(|entry| convert::to_entry(entry).map_err(io::Error::other)).collect()
     }
 
@@ -77,14 +84,18 @@ fn without_command(mut entry: Entry) -> Entry {
 
 /// The first entries of the range that the log contains.
 pub(super) async fn read_some(log: &ReplicaLog, range: Range<u64>) -> io::Result<Vec<LogEntry>> {
+    read_up_to(log, range, READ_BYTES_MAX).await
+}
+
+async fn read_up_to(log: &ReplicaLog, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
     if range.is_empty() {
         return Ok(Vec::new());
     }
     if log.is_cached(&range) {
-        return log.read(range, READ_BYTES_MAX);
+        return log.read(range, bytes_max);
     }
     let log = log.clone();
-    offload(move || log.read(range, READ_BYTES_MAX)).await
+    offload(move || log.read(range, bytes_max)).await
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {

@@ -107,7 +107,7 @@ fn a_voter_that_applies_slowly_accepts_a_limited_log() {
         }
 
         let slow = group_at(cluster, NODES[2]).view();
-        assert!(slow.last_index - slow.applied_index <= LOG_BYTES_KEPT / VALUE_BYTES + 2, "{slow:?}");
+        assert!(slow.last_index - slow.applied_index <= LOG_BYTES_KEPT * 5 / 4 / VALUE_BYTES, "{slow:?}");
     });
 }
 
