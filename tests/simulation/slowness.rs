@@ -19,7 +19,7 @@ use quorate::env::sync::Locked;
 use quorate::error::Result;
 use quorate::testkit::mix::Target;
 use quorate::types::request::{Mutation, Operation, Write, WriteKind};
-use quorate::types::{Key, NodeId, ReplicaId, RequestId, Ttl};
+use quorate::types::{GroupId, Key, NodeId, ReplicaId, RequestId, Ttl};
 use quorate::wire::request::{Call, KeyRequest};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -52,6 +52,8 @@ pub struct Slowness {
     are_all_slow: bool,
     _probes: JoinSet<()>,
     late: Arc<Mutex<Vec<Late>>>,
+    /// The shards of the probes as each node knows them. A slow node can lead one before it has applied a merge.
+    probed: BTreeMap<NodeId, Vec<GroupId>>,
     /// When a slow node led a shard of the probes.
     led_slowly: Vec<Instant>,
     /// When each healthy node began to lead the shard of the expiring keys.
@@ -96,6 +98,7 @@ impl Slowness {
             slow_nodes,
             _probes: probes,
             late,
+            probed: BTreeMap::new(),
             led_slowly: Vec::new(),
             leaders: Vec::new(),
             due: BTreeMap::new(),
@@ -105,7 +108,11 @@ impl Slowness {
 
     pub fn observe(&mut self, node: NodeId, opened: &Opened) {
         let leads = |prefix: &&str| opened.registry.shard_of(prefix.as_bytes()).is_ok_and(|it| it.leads());
-        if self.slow_nodes.contains(&node) && PREFIXES.iter().any(leads) {
+        let shards = PREFIXES.iter().filter_map(|prefix| opened.registry.shard_of(prefix.as_bytes()).ok());
+        self.probed.insert(node, shards.map(|shard| shard.group().id()).collect());
+        let leads_group =
+            |id: &GroupId| opened.registry.group(*id).is_ok_and(|group| group.leading().is_ok());
+        if self.slow_nodes.contains(&node) && self.probed.values().flatten().any(leads_group) {
             self.led_slowly.push(Instant::now());
         }
         if !self.slow_nodes.contains(&node)
