@@ -200,12 +200,7 @@ async fn each_problem_of_clients_and_data_is_the_first_finding() {
     let writes = puts(node, "--keys 1000");
     set_faults(&rig, 0, r#"{"sync_delay_ms": 250}"#);
     wait_first(node, "", "slow_disks", "A sync takes about").await;
-    // Requests stay in progress for long, so that their number reaches the share of a caller.
     run(node, "placement set slow_min 1h").await;
-    set_faults(&rig, 0, r#"{"sync_delay_ms": 1000}"#);
-    let flood = in_background(node, "bench put --clients 4000 --duration 10m");
-    wait_first(node, "", "flooding_caller", "Requests of address 127.0.0.1 are refused").await;
-    drop(flood);
     set_faults(&rig, 0, "{}");
     let busy = std::thread::available_parallelism().unwrap().get();
     let others: Vec<Child> = (0..busy).map(|_| keep_processor_busy()).collect();
@@ -219,6 +214,19 @@ async fn each_problem_of_clients_and_data_is_the_first_finding() {
     run(node, "put written/ahead 1").await;
     set_faults(&rig, 0, "{}");
     wait_first(node, "", "shard_ahead", "are up to 3 days ahead of the clocks").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flood_is_the_first_finding() {
+    // The node must accept 2,048 requests during one sync. Beside other clusters, they wait in its sockets instead.
+    let _machine = support::machine::take_all_permits();
+    let rig = start(1).await;
+    let node = &rig.endpoints();
+
+    run(node, "placement set slow_min 1h").await;
+    set_faults(&rig, 0, r#"{"sync_delay_ms": 1000}"#);
+    let _flood = in_background(node, "bench put --clients 4000 --duration 10m");
+    wait_first(node, "", "flooding_caller", "Requests of address 127.0.0.1 are refused").await;
 }
 
 fn keep_processor_busy() -> Child {

@@ -30,6 +30,6 @@ pub async fn wait_first(endpoints: &str, flags: &str, kind: &str, text: &str) ->
         if first["kind"] == kind && first.to_string().contains(text) {
             return report;
         }
-        assert!(Instant::now() < end, "the first finding is not {kind} with {text:?}: {report:#}");
+        assert!(Instant::now() < end, "the first finding is not {kind} with {text:?}: {report}");
     }
 }
