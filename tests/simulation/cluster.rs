@@ -39,7 +39,6 @@ use super::fault::{Crash, Plan, Sizes};
 use super::invariants::records;
 use super::lists::Lists;
 use super::net::{Net, Reached};
-use super::processors;
 use super::steps::{SteppedEngine, SteppedFiles, Steps};
 use super::trace::Trace;
 use super::watch::Watch;
@@ -141,7 +140,7 @@ impl Cluster {
         Cluster {
             net,
             lists: Arc::default(),
-            adapt: if plan.has_busy_nodes() { processors::make_busy_at_times } else { |_| {} },
+            adapt: |_| {},
             machines: machines.collect(),
             sizes: plan.sizes,
             trace,

@@ -9,7 +9,6 @@
 
 pub mod state;
 pub mod machine;
-pub mod average;
 pub mod node;
 pub mod shard;
 pub mod operator;

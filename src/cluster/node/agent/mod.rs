@@ -6,5 +6,4 @@ mod succession;
 pub mod fitness;
 pub mod succession_driver;
 pub mod stepper;
-mod loads;
 pub mod reporter;

@@ -10,7 +10,6 @@ mod node_ports;
 mod disks;
 mod speed;
 mod traffic;
-mod processors;
 mod upkeep;
 mod report;
 mod probes;
@@ -70,7 +69,6 @@ fn findings(seen: &Observations) -> Vec<Finding> {
         disks::findings,
         speed::findings,
         traffic::findings,
-        processors::findings,
         upkeep::findings,
     ];
     let mut findings: Vec<Finding> = rules.iter().flat_map(|rules| rules(seen)).collect();
