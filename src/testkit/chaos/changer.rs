@@ -77,8 +77,11 @@ impl Changer {
     }
 
     async fn spread_by_hand(&self) -> Result<()> {
-        let first = self.admin.shards(ASK).await?;
-        let mut shard = first.first().map(|view| view.shard.id);
+        // An earlier run may have left shards. The keys of this run are new, so one shard has them all.
+        let shards = self.admin.shards(ASK).await?;
+        let has_keys =
+            |view: &&ShardView| self.split_keys.first().is_some_and(|key| view.shard.range.contains(key));
+        let mut shard = shards.iter().find(has_keys).map(|view| view.shard.id);
         for split_key in self.split_keys.iter().step_by(3) {
             let Some(id) = shard else { break };
             let (_, right) = self.admin.split_shard(id, split_key.clone(), Some(PATIENCE)).await?;
