@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use futures::{FutureExt, StreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::v2::RaftNetworkV2;
@@ -29,6 +29,7 @@ use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::metrics::SnapshotWay;
 use quorate_base::types::log::Vote;
 use quorate_base::types::{GroupId, NodeId, Position, ReplicaId, ReplicaKind, shard};
+use quorate_storage::engine::long_reads;
 use quorate_storage::machine::SnapshotSource;
 
 use crate::raft::commits::{FollowerReaders, join_commits};
@@ -363,6 +364,8 @@ async fn send_heartbeat(
 /// How long a receiver may take no further chunk, or install the snapshot.
 const STALL_MAX: Duration = Duration::from_secs(120);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// On a busy node, the way to a thread for blocking work and back takes far longer than reading one chunk.
+const CHUNKS_READ_AT_ONCE: usize = 16;
 
 /// The receiver has stalled. The snapshot must not block others that wait to be sent.
 fn timed_out(after: Duration) -> Error {
@@ -384,28 +387,37 @@ async fn stalled(route: Route, last: watch::Receiver<Taken>) {
     }
 }
 
-/// Reads a snapshot's chunks on threads that may block. The receiver and the node's rate limit determine the
-/// speed. Records the progress in `taken`.
+/// The chunks of a snapshot. The receiver and the node's rate limit determine the speed. Records the progress in `taken`.
 fn chunks(
     source: Box<dyn SnapshotSource>,
     snapshot_throttle: &Arc<SnapshotThrottle>,
     taken: watch::Sender<Taken>,
 ) -> BoxStream<'static, Result<Bytes, Error>> {
-    let snapshot_throttle = Arc::clone(snapshot_throttle);
-    stream::unfold(Some((source, snapshot_throttle, taken)), |sending| async move {
-        let (mut source, snapshot_throttle, taken) = sending?;
+    let sending = (read_chunks(source), Arc::clone(snapshot_throttle), taken);
+    stream::unfold(sending, |(mut chunks, snapshot_throttle, taken)| async move {
         taken.send_modify(Taken::end_wait);
-        let (next, source) = offload(move || (source.next(), source)).await;
+        let next = chunks.next().await;
+
         let bytes = next.iter().flatten().map(Bytes::len).sum::<usize>();
         if bytes > 0 {
             snapshot_throttle.wait_for(bytes).await;
         }
         taken.send_modify(|taken| taken.offer(bytes));
-        match next {
-            Ok(Some(chunk)) => Some((Ok(chunk), Some((source, snapshot_throttle, taken)))),
-            Ok(None) => None,
-            Err(error) => Some((Err(Error::Internal(format!("read a snapshot: {error}"))), None)),
-        }
+        Some((next?, (chunks, snapshot_throttle, taken)))
     })
     .boxed()
+}
+
+/// Reads the chunks on threads that may block. Ends after an error.
+fn read_chunks(source: Box<dyn SnapshotSource>) -> BoxStream<'static, Result<Bytes, Error>> {
+    let read_some = |mut source: Box<dyn SnapshotSource>| {
+        let chunks = std::iter::from_fn(|| source.next().transpose()).take(CHUNKS_READ_AT_ONCE);
+        let chunks = long_reads::run(|| chunks.collect::<Result<Vec<Bytes>, _>>());
+        let chunks = chunks.map_err(|error| Error::Internal(format!("read a snapshot: {error}")))?;
+        if chunks.is_empty() {
+            return Ok::<_, Error>(None);
+        }
+        Ok(Some((stream::iter(chunks).map(Ok), source)))
+    };
+    stream::try_unfold(source, move |source| offload(move || read_some(source))).try_flatten().boxed()
 }

@@ -15,6 +15,7 @@ pub mod sled;
 pub mod fjall;
 pub mod rewrite;
 mod delayed;
+pub mod long_reads;
 pub mod buffer;
 
 pub use buffer::BufferedEngine;

@@ -104,23 +104,29 @@ impl<'k> Current<'k> {
             (Some(_), None) => overlay.delete(layout::expiring(self.slot, self.key)),
             (None, None) | (Some(_), Some(_)) => {}
         }
-        let aside = self.newest.as_ref().map(|(header, record)| self.aside(*header, record.len(), &version));
-        if let Some((aside, (_, record))) = aside.zip(self.newest) {
-            overlay.put(aside, record);
+        if let Some((header, record)) = self.newest {
+            let put_at = Some(version.author.timestamp).filter(|_| version.content != Content::Tombstone);
+            overlay.put(older_location(self.slot, self.key, header, record.len(), put_at), record);
         }
         overlay.put(self.location, version.encode());
     }
+}
 
-    /// Where the present version goes when this one replaces it.
-    fn aside(&self, replaced: Header, bytes: usize, by: &Version) -> Vec<u8> {
-        let Author { timestamp, .. } = replaced.author;
-        let is_deletion = by.content == Content::Tombstone;
-        if !is_deletion && !replaced.is_tombstone() && !replaced.is_chunked() {
-            let ended = layout::ended(self.slot, self.key, timestamp, by.author.timestamp);
-            if ended.len() + bytes <= STORED_BYTES_MAX {
-                return ended;
-            }
+/// Where a replaced version of this many bytes is stored. `put_at` is the timestamp of the next version, unless that is a
+/// deletion.
+pub(crate) fn older_location(
+    slot: Slot,
+    key: &[u8],
+    replaced: Header,
+    bytes: usize,
+    put_at: Option<Timestamp>,
+) -> Vec<u8> {
+    let timestamp = replaced.author.timestamp;
+    if let Some(end) = put_at.filter(|_| !replaced.is_tombstone() && !replaced.is_chunked()) {
+        let ended = layout::ended(slot, key, timestamp, end);
+        if ended.len() + bytes <= STORED_BYTES_MAX {
+            return ended;
         }
-        layout::history(self.slot, self.key, timestamp)
     }
+    layout::history(slot, key, timestamp)
 }

@@ -9,20 +9,22 @@ use quorate_base::types::{KeyRange, Timestamp};
 use crate::engine::{EndedSpan, Engine};
 use crate::machine::MachineError;
 use crate::shard::row::Row;
-use crate::shard::slots::Slots;
+use crate::shard::slots::{Slots, UnfinishedSlots};
 
 /// The floors of all replicas on a node, those that are not open too.
 #[derive(Debug, Default)]
 pub struct NeededHistory {
     floors: BTreeMap<Slot, Vec<(KeyRange, Timestamp)>>,
-    /// The highest floor.
+    unfinished: UnfinishedSlots,
+    /// The highest floor; above all timestamps on a node without shards.
     pub highest: Timestamp,
 }
 
 impl NeededHistory {
     /// Reads the rows of the replicas. Slow readers hold their floors back.
     pub fn read(engine: &dyn Engine, slots: &Slots) -> Result<NeededHistory, MachineError> {
-        let mut needed = NeededHistory::default();
+        // Before the rows, since a snapshot may be installed in between.
+        let mut needed = NeededHistory { unfinished: slots.unfinished(), ..NeededHistory::default() };
         let (start, end) = layout::rows();
         for pair in engine.scan(&start, &end, false) {
             let row = Row::decode(&pair?.1)?;
@@ -32,6 +34,11 @@ impl NeededHistory {
                 let held = slots.held(&slot_range).map_or(floor, |held| held.history.min(floor));
                 needed.floors.entry(slot_range.slot).or_default().push((slot_range.range, held));
             }
+        }
+
+        // Otherwise an empty node would keep the versions of an aborted snapshot forever.
+        if needed.floors.is_empty() && needed.unfinished.in_use.is_empty() {
+            needed.highest = Timestamp::MAX;
         }
         Ok(needed)
     }
@@ -46,8 +53,10 @@ impl NeededHistory {
         let overlaps = |range: &KeyRange| {
             range.start <= last.key && range.end.as_ref().is_none_or(|end| *end > first.key)
         };
-        let mut ranges = self.floors.get(&slot).into_iter().flatten();
-        ranges.any(|(range, floor)| span.up_to > *floor && overlaps(range))
+        let Some(ranges) = self.floors.get(&slot) else {
+            return self.unfinished.contains(slot);
+        };
+        ranges.iter().any(|(range, floor)| span.up_to > *floor && overlaps(range))
     }
 }
 
@@ -62,7 +71,8 @@ mod tests {
             |start: u8, end: u8| KeyRange { start: Key::from(vec![start]), end: Some(Key::from(vec![end])) };
         let ranges =
             vec![(range(0, 3), Timestamp(20)), (range(3, 5), Timestamp(5)), (range(5, 9), Timestamp(20))];
-        let needed = NeededHistory { floors: [(Slot(1), ranges)].into(), highest: Timestamp(20) };
+        let unfinished = UnfinishedSlots { in_use: Vec::new(), next: Slot(3) };
+        let needed = NeededHistory { floors: [(Slot(1), ranges)].into(), unfinished, highest: Timestamp(20) };
         let has_any = |slot, keys: [u8; 2], up_to| {
             let [first, last] = keys.map(|key| layout::ended(Slot(slot), &[key], Timestamp(1), Timestamp(2)));
             needed.has_any(&EndedSpan { first, last, up_to: Timestamp(up_to) })

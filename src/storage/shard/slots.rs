@@ -94,6 +94,13 @@ impl Slots {
         Ok(Fresh { slot, _in_use: in_use })
     }
 
+    /// The slots that a snapshot is filling, or may fill later.
+    pub(super) fn unfinished(&self) -> UnfinishedSlots {
+        let state = self.lock();
+        let in_use = state.in_use.values().flatten().map(|slot_range| slot_range.slot);
+        UnfinishedSlots { in_use: in_use.collect(), next: Slot(state.next) }
+    }
+
     /// The memory that the replicas share for their lists of changes.
     pub(super) fn list_memory(&self) -> Arc<ListMemory> {
         Arc::clone(&self.list_memory)
@@ -236,6 +243,20 @@ pub(crate) fn put_on_clear_list(batch: &mut Batch, slot_range: &SlotRange) {
 /// Removes a slot range from the clear list.
 pub(crate) fn take_off_clear_list(batch: &mut Batch, slot_range: &SlotRange) {
     batch.delete(layout::clear(slot_range.slot, &slot_range.range));
+}
+
+/// Slots that may get a replica's row later.
+#[derive(Debug, Default)]
+pub(super) struct UnfinishedSlots {
+    pub(super) in_use: Vec<Slot>,
+    /// The first slot that was not allocated yet.
+    pub(super) next: Slot,
+}
+
+impl UnfinishedSlots {
+    pub(super) fn contains(&self, slot: Slot) -> bool {
+        slot >= self.next || self.in_use.contains(&slot)
+    }
 }
 
 /// A new slot that is being filled. When it is dropped, the slot is cleared unless a replica's row uses it by

@@ -19,6 +19,7 @@ use crate::machine::{
     Applied, MachineError, Received, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReceiver, SnapshotSink, SnapshotSource,
 };
 use crate::mvcc::version::Header;
+use crate::mvcc::write::older_location;
 use crate::shard::read::ShardReader;
 use crate::shard::row::Row;
 use crate::shard::slots::{Fresh, Slots};
@@ -143,6 +144,7 @@ impl SnapshotReceiver for Receiver {
             state: None,
             count: Count::default(),
             is_complete: false,
+            last_version: None,
         }))
     }
 }
@@ -156,6 +158,8 @@ struct Sink {
     state: Option<Bytes>,
     count: Count,
     is_complete: bool,
+    /// The key and the header of the last version received. The versions of a key arrive from the newest to the oldest.
+    last_version: Option<(Vec<u8>, Header)>,
 }
 
 impl Sink {
@@ -172,9 +176,34 @@ impl Sink {
                 batch.put(layout::expiring(self.slot.slot(), &key), Vec::new());
             }
             self.count.add(&pair);
-            batch.put(layout::in_other_slot(self.slot.slot(), &pair.0), pair.1);
+            batch.put(self.locate(family, key, &pair)?, pair.1);
         }
         Ok(self.engine.write(batch)?)
+    }
+
+    /// The engine key of the next record. A snapshot has all older versions in one family, but ended ones cost the engine
+    /// far less in their own.
+    fn locate(
+        &mut self,
+        family: Family,
+        key: Vec<u8>,
+        (sent_key, record): &Pair,
+    ) -> Result<Vec<u8>, MachineError> {
+        let slot = self.slot.slot();
+        if !matches!(family, Family::Newest | Family::History) {
+            return Ok(layout::in_other_slot(slot, sent_key));
+        }
+
+        let header = Header::of(record)?;
+        let location = match &self.last_version {
+            Some((last_key, newer)) if family == Family::History && *last_key == key => {
+                let put_at = Some(newer.author.timestamp).filter(|_| !newer.is_tombstone());
+                older_location(slot, &key, header, record.len(), put_at)
+            }
+            Some(_) | None => layout::in_other_slot(slot, sent_key),
+        };
+        self.last_version = Some((key, header));
+        Ok(location)
     }
 }
 

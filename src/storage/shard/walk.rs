@@ -30,7 +30,7 @@ use crate::shard::undecided;
 /// tests of this package have few keys, and need several groups too.
 const GROUP_KEYS_MAX: usize = if cfg!(test) { 256 } else { 4_096 };
 const GROUP_BYTES_MAX: u64 = 1024 * 1024;
-/// The groups of a snapshot are so many times larger. It has no pauses, so their searches limit its speed.
+/// The groups and batches of a snapshot are so many times larger. It has no pauses, so their searches limit its speed.
 const SNAPSHOT_GROUP_TIMES: usize = if cfg!(test) { 1 } else { 16 };
 
 /// Bytes after which a batch ends. One version with its chunks may exceed the limit.
@@ -49,7 +49,7 @@ pub(crate) struct Walk {
     outcomes: VecDeque<Outcomes>,
     /// The groups that come before `keys`. More than one only after [`Walk::shorten`].
     groups: VecDeque<Group>,
-    /// The size of the next groups, as a multiple of the usual limits.
+    /// The size of the next groups and of their batches, as a multiple of the usual limits.
     group_times: usize,
 }
 
@@ -242,20 +242,23 @@ impl Walk {
     }
 
     fn group_batch(&mut self, mut group: Group) -> Result<Vec<Pair>, MachineError> {
+        let records_max = BATCH_RECORDS_MAX * self.group_times;
+        let bytes_max = BATCH_BYTES * self.group_times;
+
         let mut out = Output::default();
         let floor = self.row.floors.history;
         let history =
             history::between(&*self.engine, (&group.history_from, &group.history_end), floor, false);
         for (records, pair) in history.enumerate() {
             let (engine_key, record) = pair?;
-            if records >= BATCH_RECORDS_MAX || out.bytes >= BATCH_BYTES {
+            if records >= records_max || out.bytes >= bytes_max {
                 group.history_from = engine_key;
                 self.groups.push_front(group);
                 return Ok(out.pairs);
             }
             let key = KeyParts::of(&engine_key)?.key;
             while group.front_is_before(Some(&key)) {
-                if out.bytes >= BATCH_BYTES {
+                if out.bytes >= bytes_max {
                     group.history_from = engine_key;
                     self.groups.push_front(group);
                     return Ok(out.pairs);
@@ -268,7 +271,7 @@ impl Walk {
             }
         }
         while group.front_is_before(None) {
-            if out.bytes >= BATCH_BYTES {
+            if out.bytes >= bytes_max {
                 group.history_from = group.history_end.clone();
                 self.groups.push_front(group);
                 return Ok(out.pairs);

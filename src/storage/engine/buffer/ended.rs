@@ -21,7 +21,7 @@ use crate::engine::buffer::file;
 use crate::engine::buffer::file::{Block, ReadError, Written};
 use crate::engine::buffer::filter::{Filter, KeyHash};
 use crate::engine::buffer::layer::Layer;
-use crate::engine::{Batch, EndedRange, EndedSpan, EngineError, IsNeeded, Pair};
+use crate::engine::{Batch, EndedRange, EndedSpan, EngineError, IsNeeded, Pair, long_reads};
 
 type Scan<'a> = Box<dyn Iterator<Item = Result<Pair, EngineError>> + Send + 'a>;
 
@@ -76,6 +76,7 @@ impl KeptFile {
         }
         let (mut blocks, mut keys) = (Vec::new(), Vec::new());
         let read = self.read(|block, pairs| {
+            long_reads::count_records(pairs.len());
             blocks.extend(pairs.first().map(|(first, _)| (first.clone(), block)));
             keys.extend(pairs.iter().map(|(key, _)| KeyHash::of(layout::ended_prefix(key))));
         });
@@ -143,6 +144,8 @@ impl FileScan {
         }
         let (batch, _) =
             file::read_block(&*kept.file, &kept.written, *block).map_err(|error| kept.failed(error))?;
+        long_reads::count_records(batch.changes.len());
+
         let range = &self.range;
         let is_wanted = |key: &Vec<u8>| *key >= range.start && *key < range.end;
         let pairs: Vec<Pair> = ended_of(batch).filter(|(key, _)| is_wanted(key)).collect();

@@ -1,6 +1,8 @@
 //! Snapshots under concurrent writes, damaged snapshots, and their installation.
 
 use super::*;
+use crate::engine::EndedSpan;
+use crate::shard::NeededHistory;
 
 #[test]
 fn a_snapshot_excludes_writes_made_after_it_began() {
@@ -17,6 +19,41 @@ fn a_snapshot_excludes_writes_made_after_it_began() {
             writer.run(100);
         });
     }
+}
+
+#[test]
+fn received_versions_are_stored_as_ended_and_kept_until_the_snapshot_is_installed() {
+    let mut machine = seeded(memory());
+    let mut leader = Leader::new();
+    for value in [Some("1"), Some("2"), Some("3"), None, Some("4"), Some("5")] {
+        let change =
+            value.map_or(Mutation::Delete { key: key(1) }, |value| Mutation::put(key(1), value.into(), None));
+        let write = leader.create_write(WriteKind::Keys { conditions: Vec::new(), operations: vec![change] });
+        machine.apply(&[leader.command(vec![write]).0]).unwrap();
+    }
+
+    let target = seeded(memory());
+    let needed = || NeededHistory::read(&**target.reader().engine(), target.reader().slots()).unwrap();
+    let before_the_snapshot = needed();
+    let mut source = machine.snapshot().unwrap();
+    let mut sink = target.receiver().begin().unwrap();
+    while let Some(chunk) = source.next().unwrap() {
+        sink.chunk(chunk).unwrap();
+    }
+
+    let [sent, received] = [&machine, &target].map(ended_versions);
+    let ends = |spans: &[EndedSpan]| spans.iter().map(|span| span.up_to).collect::<Vec<_>>();
+    assert_eq!((ends(&received), received.len()), (ends(&sent), 3));
+    assert!(received.iter().all(|span| needed().has_any(span) && before_the_snapshot.has_any(span)));
+    drop(sink);
+    assert!(!needed().has_any(&received[0]), "the snapshot was given up");
+}
+
+fn ended_versions(machine: &ShardMachine) -> Vec<EndedSpan> {
+    let reader = machine.reader();
+    let keys = reader.engine().scan(&[], &[u8::MAX], false).map(|pair| pair.unwrap().0);
+    keys.filter_map(|key| Some(EndedSpan { up_to: layout::end_of(&key)?, first: key.clone(), last: key }))
+        .collect()
 }
 
 #[test]
