@@ -22,6 +22,7 @@ mod formation;
 mod golden;
 mod library;
 mod plan;
+mod plan_load;
 mod proto;
 mod rights;
 mod s3;

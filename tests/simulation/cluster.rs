@@ -39,6 +39,7 @@ use super::fault::{Crash, Plan, Sizes};
 use super::invariants::records;
 use super::lists::Lists;
 use super::net::{Net, Reached};
+use super::processors;
 use super::steps::{SteppedEngine, SteppedFiles, Steps};
 use super::trace::Trace;
 use super::watch::Watch;
@@ -140,7 +141,7 @@ impl Cluster {
         Cluster {
             net,
             lists: Arc::default(),
-            adapt: |_| {},
+            adapt: if plan.has_busy_nodes() { processors::make_busy_at_times } else { |_| {} },
             machines: machines.collect(),
             sizes: plan.sizes,
             trace,

@@ -594,6 +594,11 @@ impl Plan {
         }
     }
 
+    /// Whether nodes report busy processors, so that these decide about moves, splits and merges.
+    pub fn has_busy_nodes(&self) -> bool {
+        self.settings.iter().any(|(name, _)| *name == "operation_bytes")
+    }
+
     /// The minimum number of voters of each group, if only placement removes voters. 0 if the run removes
     /// some itself.
     pub fn least_voters(&self) -> usize {
@@ -697,26 +702,33 @@ fn settings(randomness: &mut Seeded) -> Vec<(&'static str, String)> {
         return Vec::new();
     }
     let split_bytes = [1_500, 4_000, 20_000][randomness.below(3) as usize];
-    let split_operations = [20, 60, 2_000][randomness.below(3) as usize];
+    let split_operations = [Some(20), Some(60), None][randomness.below(3) as usize];
     let merge_bytes = [0, 700, 2_000, 20_000][randomness.below(4) as usize];
     let merge_operations = [10, 30, 1_000][randomness.below(3) as usize];
     let replace_ms = 2_000 + randomness.below(3_000);
-    vec![
+    let mut settings = vec![
         ("suspect_after", "2s".to_owned()),
         ("replace_after", format!("{replace_ms}ms")),
         ("slow_recovery", "2s".to_owned()),
         ("split_bytes", split_bytes.to_string()),
-        ("split_operations", split_operations.to_string()),
         ("split_sustained", "1s".to_owned()),
         ("merge_bytes", merge_bytes.to_string()),
-        ("merge_operations", merge_operations.to_string()),
         ("merge_sustained", "2s".to_owned()),
         ("replica_bytes", "500".to_owned()),
         ("replica_rest", "2s".to_owned()),
         ("leader_rest", "1s".to_owned()),
         ("operator_time", "5s".to_owned()),
         ("catch_up_time", "5s".to_owned()),
-    ]
+    ];
+
+    if let Some(split_operations) = split_operations {
+        settings.push(("split_operations", split_operations.to_string()));
+        settings.push(("merge_operations", merge_operations.to_string()));
+    } else {
+        // The few requests of a run then count as a high load.
+        settings.push(("operation_bytes", "2".to_owned()));
+    }
+    settings
 }
 
 fn victims(randomness: &mut Seeded, nodes: u64) -> Vec<u64> {

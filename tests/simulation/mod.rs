@@ -13,6 +13,7 @@ pub mod ledger;
 pub mod lists;
 pub mod locks;
 pub mod net;
+pub mod processors;
 pub mod reverts;
 pub mod run;
 pub mod seats;

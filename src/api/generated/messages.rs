@@ -6426,6 +6426,54 @@ pub struct ReportRequest {
     /// The shards with a keyspace of etcd clients that the sender leads and has measured.
     #[prost(message, repeated, tag = "5")]
     pub counted_bytes: ::prost::alloc::vec::Vec<CountedBytes>,
+    /// Missing before 0.7.0.
+    #[prost(message, optional, tag = "6")]
+    pub usage: ::core::option::Option<NodeUsage>,
+}
+/// What a node has measured for the balance of load.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeUsage {
+    /// Missing if the kernel does not report them.
+    #[prost(message, optional, tag = "1")]
+    pub processors: ::core::option::Option<ProcessorUse>,
+    /// The share of the last seconds that its busiest replica has spent applying entries.
+    #[prost(uint64, tag = "2")]
+    pub apply_percent: u64,
+    /// The shards of the report whose present range the sender has measured.
+    #[prost(message, repeated, tag = "3")]
+    pub work: ::prost::alloc::vec::Vec<ShardWork>,
+}
+/// The processors of a node, in thousandths of a core.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProcessorUse {
+    /// The limit of its control group, or else the cores on which it may run.
+    #[prost(uint64, tag = "1")]
+    pub allowed_millicores: u64,
+    /// The part of these that other programs have left in the last minute.
+    #[prost(uint64, tag = "2")]
+    pub available_millicores: u64,
+    /// What the node itself has used in the last seconds.
+    #[prost(uint64, tag = "3")]
+    pub own_millicores: u64,
+}
+/// The load of a shard in each second.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardWork {
+    /// The shard id.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// Reads of a key or a range.
+    #[prost(uint64, tag = "2")]
+    pub reads: u64,
+    /// Their bytes.
+    #[prost(uint64, tag = "3")]
+    pub read_bytes: u64,
+    /// Written keys.
+    #[prost(uint64, tag = "4")]
+    pub writes: u64,
+    /// Their bytes.
+    #[prost(uint64, tag = "5")]
+    pub written_bytes: u64,
 }
 /// The size of a shard without the history of etcd clients.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -45,8 +45,8 @@ pub struct ProcessorLimit {
     pub group: PathBuf,
     /// How many processors the group may keep busy.
     pub processors: f64,
-    /// The processor time of all its processes so far.
-    pub busy_us: u64,
+    /// The processor time of all its processes so far; `None` if the kernel does not count it.
+    pub busy_us: Option<u64>,
 }
 
 /// How often a limit on processors has made the processes of a group wait.
@@ -99,11 +99,11 @@ impl ControlGroups {
 
     fn processor_limit(&self, group: &Group, read: ReadFile<'_>) -> Option<ProcessorLimit> {
         // Without a limit, the quota is `-1` or `max`.
-        let (quota_us, period_us, busy_us): (u64, u64, u64) = match group.version {
+        let (quota_us, period_us, busy_us): (u64, u64, Option<u64>) = match group.version {
             Version::One => (
                 group.number("cpu.cfs_quota_us", read)?,
                 group.number("cpu.cfs_period_us", read)?,
-                self.cpuacct.iter().find(|it| it.name == group.name)?.number("cpuacct.usage", read)? / 1_000,
+                self.accounted_us(group, read),
             ),
             Version::Two => {
                 let limit = read(&group.directory.join("cpu.max"))?;
@@ -111,11 +111,15 @@ impl ControlGroups {
                 let (quota_us, period_us) = (quota_us.parse().ok()?, period_us.parse().ok()?);
                 let used = read(&group.directory.join("cpu.stat"))?;
                 let busy_us = used.lines().find_map(|line| line.strip_prefix("usage_usec "))?;
-                (quota_us, period_us, busy_us.parse().ok()?)
+                (quota_us, period_us, busy_us.parse().ok())
             }
         };
         let processors = quota_us as f64 / period_us as f64;
         Some(ProcessorLimit { group: group.name.clone(), processors, busy_us })
+    }
+
+    fn accounted_us(&self, group: &Group, read: ReadFile<'_>) -> Option<u64> {
+        Some(self.cpuacct.iter().find(|it| it.name == group.name)?.number("cpuacct.usage", read)? / 1_000)
     }
 }
 
@@ -177,7 +181,8 @@ mod tests {
         let read =
             |path: &Path| files.iter().find(|file| Path::new(file.0) == path).map(|file| file.1.to_owned());
         let groups = ControlGroups::find(&read);
-        let processors = groups.processor_limits(&read).into_iter().map(|it| (it.processors, it.busy_us));
+        let processors =
+            groups.processor_limits(&read).into_iter().map(|it| (it.processors, it.busy_us.unwrap()));
         (groups.memory_limit_bytes(&read), processors.collect())
     }
 

@@ -64,7 +64,7 @@ fn text((name, kind): (&str, &str), help: &str, value: Option<impl ToString>) ->
     })
 }
 
-fn cpu_seconds(stat: &str) -> Option<f64> {
+pub(super) fn cpu_seconds(stat: &str) -> Option<f64> {
     let ticks = field(stat, USER_TIME_FIELD)? + field(stat, SYSTEM_TIME_FIELD)?;
     Some(ticks as f64 / TICKS_PER_SECOND)
 }

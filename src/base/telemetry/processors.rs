@@ -1,10 +1,18 @@
-//! How busy the processors are that this program can use. Programs on the same machine share them, so their use counts
-//! too. In a control group with a limit, the share of that limit counts if it is higher.
+//! How many processors this program may use, and how busy they are.
+//!
+//! Programs on the same machine share them, so their use counts too. With the limit of a control group, it counts only as far
+//! as the machine lacks the idle time for that limit.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
-use crate::telemetry::control_groups::{ControlGroups, ProcessorLimit, read_file};
+use crate::telemetry::control_groups::{ControlGroups, ProcessorLimit, ReadFile, read_file};
+use crate::telemetry::process::cpu_seconds;
+use crate::types::report::ProcessorUse;
+
+/// What other programs leave is the mean of this many measurements.
+const MEASUREMENTS_KEPT: usize = 60;
 
 /// Measures the use of the processors.
 #[derive(Debug)]
@@ -12,74 +20,191 @@ pub struct Processors {
     measurements: usize,
     groups: ControlGroups,
     /// Oldest first.
-    measured: VecDeque<Used>,
+    measured: VecDeque<Counts>,
+}
+
+/// The use of the processors over the last measurements.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Measurement {
+    /// By all programs.
+    pub busy_percent: u64,
+    pub processors: ProcessorUse,
 }
 
 /// What the kernel has counted so far.
-#[derive(Debug, Clone, Default, PartialEq)]
-struct Used {
-    /// Ticks of all processors of the machine.
-    busy: u64,
-    all: u64,
+#[derive(Debug)]
+struct Counts {
+    /// The cores on which this program may run.
+    cores: usize,
+    idle_ticks: u64,
+    all_ticks: u64,
+    own_s: f64,
     uptime_s: f64,
     limits: Vec<ProcessorLimit>,
 }
 
+/// Mean numbers of cores between two moments.
+struct Cores {
+    allowed: f64,
+    own: f64,
+    /// What this program could have used in addition.
+    spare: f64,
+}
+
 impl Processors {
-    /// The percentage is the mean over the time since this many measurements ago, at least one.
+    /// The use is the mean over the time since this many measurements ago, at least one.
     pub fn over(measurements: usize) -> Processors {
         Processors { measurements, groups: ControlGroups::find(&read_file), measured: VecDeque::new() }
     }
 
-    /// Measures now, and returns the use over the last measurements in percent. `None` at the first call, and if the
-    /// kernel does not report it.
-    pub fn busy_percent(&mut self) -> Option<u64> {
-        let (stat, uptime) = (read_file(Path::new("/proc/stat"))?, read_file(Path::new("/proc/uptime"))?);
-        let used = Used { limits: self.groups.processor_limits(&read_file), ..machine(&stat, &uptime)? };
-        let percent = self.measured.front().and_then(|first| percent(first, &used));
-        if self.measured.len() >= self.measurements {
+    /// Measures now. `None` at the first call, and if the kernel does not report the use.
+    pub fn measure(&mut self) -> Option<Measurement> {
+        let now = Counts::read(&read_file, self.groups.processor_limits(&read_file))?;
+        let measurement = self.measurement(&now);
+
+        if self.measured.len() >= MEASUREMENTS_KEPT {
             self.measured.pop_front();
         }
-        self.measured.push_back(used);
-        percent
+        self.measured.push_back(now);
+        measurement
+    }
+
+    /// Like [`Processors::measure`].
+    pub fn busy_percent(&mut self) -> Option<u64> {
+        Some(self.measure()?.busy_percent)
+    }
+
+    fn measurement(&self, now: &Counts) -> Option<Measurement> {
+        let recent = now.since(self.measured.get(self.measured.len().saturating_sub(self.measurements))?)?;
+        let lasting = self.measured.iter().find_map(|earlier| now.since(earlier))?;
+
+        let millicores = |cores: f64| (cores.min(recent.allowed) * 1_000.0).round() as u64;
+        Some(Measurement {
+            busy_percent: (100.0 - 100.0 * recent.spare / recent.allowed).round() as u64,
+            processors: ProcessorUse {
+                allowed_millicores: millicores(recent.allowed),
+                available_millicores: millicores(lasting.own + lasting.spare),
+                own_millicores: millicores(recent.own),
+            },
+        })
     }
 }
 
-/// The first line of `/proc/stat` has the times of all processors: user, nice, system, idle, iowait, irq, softirq, steal.
-fn machine(stat: &str, uptime: &str) -> Option<Used> {
-    let line = stat.lines().next()?.strip_prefix("cpu ")?;
-    let times: Vec<u64> = line.split_whitespace().take(8).map_while(|time| time.parse().ok()).collect();
-    let all = times.iter().sum();
-    let idle = times.get(3)? + times.get(4)?;
-    let uptime_s = uptime.split_whitespace().next()?.parse().ok()?;
-    Some(Used { busy: all - idle, all, uptime_s, limits: Vec::new() })
+impl Counts {
+    fn read(read: ReadFile<'_>, limits: Vec<ProcessorLimit>) -> Option<Counts> {
+        let read = |path: &str| read(Path::new(path));
+        let mut cores: Vec<CoreTicks> = read("/proc/stat")?.lines().filter_map(CoreTicks::parse).collect();
+
+        // Some containers show their cores with other numbers.
+        let allowed = read("/proc/self/status").and_then(|status| allowed_cores(&status)).unwrap_or_default();
+        let is_allowed = |core: &CoreTicks| allowed.iter().any(|range| range.contains(&core.number));
+        if cores.iter().any(is_allowed) {
+            cores.retain(is_allowed);
+        }
+
+        Some(Counts {
+            cores: cores.len(),
+            idle_ticks: cores.iter().map(|core| core.idle).sum(),
+            all_ticks: cores.iter().map(|core| core.all).sum(),
+            own_s: cpu_seconds(&read("/proc/self/stat")?)?,
+            uptime_s: read("/proc/uptime")?.split_whitespace().next()?.parse().ok()?,
+            limits,
+        })
+    }
+
+    /// `None` if no time has passed, or the program has got other cores.
+    fn since(&self, before: &Counts) -> Option<Cores> {
+        let seconds = self.uptime_s - before.uptime_s;
+        if seconds <= 0.0 || self.all_ticks <= before.all_ticks || self.cores != before.cores {
+            return None;
+        }
+
+        let own = (self.own_s - before.own_s) / seconds;
+        let idle_ticks = self.idle_ticks.saturating_sub(before.idle_ticks);
+        let idle = self.cores as f64 * idle_ticks as f64 / (self.all_ticks - before.all_ticks) as f64;
+        let used_by_group = |limit: &ProcessorLimit| {
+            let earlier = before.limits.iter().find(|earlier| earlier.group == limit.group)?;
+            Some(limit.busy_us?.saturating_sub(earlier.busy_us?) as f64 / 1e6 / seconds)
+        };
+        let below_limits =
+            self.limits.iter().map(|limit| limit.processors - used_by_group(limit).unwrap_or(own));
+
+        Some(Cores {
+            allowed: self.limits.iter().map(|limit| limit.processors).fold(self.cores as f64, f64::min),
+            own,
+            spare: below_limits.fold(idle, f64::min).max(0.0),
+        })
+    }
 }
 
-fn percent(before: &Used, now: &Used) -> Option<u64> {
-    let share = |busy: u64, all: f64| (all > 0.0).then_some(busy as f64 / all);
-    let of_machine = share(now.busy.saturating_sub(before.busy), now.all.saturating_sub(before.all) as f64)?;
-    let passed_us = (now.uptime_s - before.uptime_s) * 1e6;
-    let of_groups = now.limits.iter().filter_map(|limit| {
-        let earlier = before.limits.iter().find(|earlier| earlier.group == limit.group)?;
-        share(limit.busy_us.saturating_sub(earlier.busy_us), limit.processors * passed_us)
-    });
-    Some((of_groups.fold(of_machine, f64::max).min(1.0) * 100.0).round() as u64)
+struct CoreTicks {
+    number: u32,
+    idle: u64,
+    all: u64,
+}
+
+impl CoreTicks {
+    /// A line of `/proc/stat` has the times of one core: user, nice, system, idle, iowait, irq, softirq, steal.
+    fn parse(line: &str) -> Option<CoreTicks> {
+        let (number, times) = line.strip_prefix("cpu")?.split_once(' ')?;
+        let times: Vec<u64> = times.split_whitespace().take(8).map_while(|time| time.parse().ok()).collect();
+        Some(CoreTicks {
+            number: number.parse().ok()?,
+            idle: times.get(3)? + times.get(4)?,
+            all: times.iter().sum(),
+        })
+    }
+}
+
+/// Reads a list such as `0-3,8`.
+fn allowed_cores(status: &str) -> Option<Vec<RangeInclusive<u32>>> {
+    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?;
+    let range = |part: &str| {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        Some(first.parse().ok()?..=last.parse().ok()?)
+    };
+    list.trim().split(',').map(range).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_use_of_the_machine_and_of_a_limited_container_is_measured() {
-        let at = |busy: u64, idle: u64, busy_us: u64, seconds: u64| {
-            let stat = format!("cpu  {busy} 0 0 {idle} 0 0 0 0 0 0\ncpu0 1 2\n");
-            let limit = |group: &str, processors| ProcessorLimit { group: group.into(), processors, busy_us };
-            let limits = vec![limit("/pod/node", 4.0), limit("/pod", 2.0)];
-            Used { limits, ..machine(&stat, &format!("{seconds}.00 7.00\n")).unwrap() }
+    /// The busy percent, and the allowed and available millicores. Core 0 is 90 % busy, cores 1 and 2 are 30 % busy, and this
+    /// program uses a fifth of a core. The limit has its cores, and the microseconds that its group uses in a second.
+    fn measured(cores: &str, limit: Option<(f64, Option<u64>)>) -> [u64; 3] {
+        let at = |second: u64| {
+            let core = |number, busy: u64| {
+                format!("cpu{number} {} 0 0 {} 0 0 0 0\n", busy * second, (100 - busy) * second)
+            };
+            let read = |path: &Path| match path.to_str()? {
+                "/proc/stat" => {
+                    Some(format!("cpu  1 2 3 4 5\n{}{}{}", core(0, 90), core(1, 30), core(2, 30)))
+                }
+                "/proc/self/status" => Some(format!("Cpus_allowed_list:\t{cores}\n")),
+                "/proc/self/stat" => Some(format!("7 (q) S 1 2 3 4 5 6 7 8 9 10 {} 0", 20 * second)),
+                _ => Some(format!("{second}.00 7.00\n")),
+            };
+            let limit = limit.map(|(processors, busy_us)| ProcessorLimit {
+                group: "/pod".into(),
+                processors,
+                busy_us: busy_us.map(|busy_us| busy_us * second),
+            });
+            Counts::read(&read, Vec::from_iter(limit)).unwrap()
         };
-        assert_eq!(percent(&at(10, 90, 0, 1), &at(40, 160, 0, 2)), Some(30));
-        assert_eq!(percent(&at(10, 90, 0, 1), &at(40, 160, 1_000_000, 2)), Some(50), "one of two processors");
-        assert_eq!(percent(&at(10, 90, 0, 1), &at(10, 90, 0, 1)), None, "no time has passed");
+
+        let processors = Processors { measured: [at(1)].into(), ..Processors::over(1) };
+        assert_eq!(processors.measurement(&at(1)), None, "no time has passed");
+        let Measurement { busy_percent, processors } = processors.measurement(&at(2)).unwrap();
+        [busy_percent, processors.allowed_millicores, processors.available_millicores]
+    }
+
+    #[test]
+    fn only_the_cores_and_the_share_that_the_program_may_use_count() {
+        assert_eq!(measured("0,1-2", None), [50, 3_000, 1_700]);
+        assert_eq!(measured("0", None), [90, 1_000, 300]);
+        assert_eq!(measured("0-2", Some((1.0, Some(300_000)))), [30, 1_000, 900]);
+        assert_eq!(measured("0", Some((0.5, Some(200_000)))), [80, 500, 300], "the core lacks the idle time");
+        assert_eq!(measured("0-2", Some((0.25, None))), [80, 250, 250], "only its own use is known");
     }
 }

@@ -7,6 +7,8 @@ use crate::types::rule::Labels;
 
 /// Synchronized clocks differ by less. Requests whose ids are further ahead of a leader's clock have to wait.
 pub const CLOCKS_APART_MS_MAX: u64 = 1_000;
+/// From this share on, the processors of a node or the applying of a replica limit the speed.
+pub const BUSY_PERCENT: u64 = 80;
 /// The label with the region of a node.
 const REGION: &str = "region";
 

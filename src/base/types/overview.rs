@@ -176,6 +176,8 @@ pub struct Finding {
 pub const HOT_KEY: &str = "one hot key";
 /// Words in the text of a [`Finding`]: a shard is not split because of its keyspace.
 pub const STAYS_WHOLE: &str = "stays in one shard";
+/// Words in the text of a [`Finding`]: a shard is not split, because one half would soon get all requests.
+pub const SEQUENTIAL_KEYS: &str = "the keys are sequential";
 
 impl Finding {
     /// Removes a sampled key from the text. The leader of placement may run an earlier release, so the key is no field.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use crate::types::report::Load;
+use crate::types::report::{Load, Work};
 use crate::types::rule::Rule;
 
 const MIB: u64 = 1024 * 1024;
@@ -56,8 +56,11 @@ pub struct Policy {
     pub split_bytes: u64,
     /// Number of keys at which a shard is split. Default 4 million, so that a shard with short records is copied in minutes too.
     pub split_keys: u64,
-    /// Operations per second at which a shard is split. Default 2,000: a fifth of what one leader can handle.
+    /// Operations per second at which a shard is split. Default 2,000: a fifth of what one leader can handle. The default
+    /// applies only to leaders that do not measure their processors.
     pub split_operations: u64,
+    /// Whether an administrator has set `split_operations`. No setting: see [`Policy::for_data`].
+    pub has_fixed_split_load: bool,
     /// The load must have been this high for this long without interruption. Default 10 s.
     pub split_sustained: Duration,
     /// Minimum number of sampled keys for a split by load. Default 20.
@@ -79,6 +82,9 @@ pub struct Policy {
     /// Both together may have at most this many operations per second. Effectively at most half of
     /// `split_operations`. Default 200.
     pub merge_operations: u64,
+    /// The size up to which neighbours on the same nodes are merged with more load than that. `None` if an administrator has
+    /// set `merge_operations`. No setting: see [`Policy::for_data`].
+    pub merge_under_load_bytes: Option<u64>,
     /// Each shard must have been below both limits for this long without interruption and with the same
     /// range, so that a split is not undone at once. Default 5 min.
     pub merge_sustained: Duration,
@@ -87,7 +93,7 @@ pub struct Policy {
 
     /// This many bytes of a request count as one additional operation. Default 4 KiB.
     pub operation_bytes: u64,
-    /// Minimum load of leading a shard, in operations per second, so that leaders are balanced in an idle
+    /// Load that leading a shard adds, in operations per second, so that leaders are balanced in an idle
     /// cluster. Default 10.
     pub leader_operations: u64,
     /// Bytes added to the size of each replica, so that empty replicas are balanced too. Default 1 MiB.
@@ -136,6 +142,7 @@ impl Default for Policy {
             split_bytes: 512 * MIB,
             split_keys: 4_000_000,
             split_operations: 2_000,
+            has_fixed_split_load: false,
             split_sustained: Duration::from_secs(10),
             split_samples_min: 20,
             split_share_min_percent: 20,
@@ -144,6 +151,7 @@ impl Default for Policy {
             merge_bytes: Some(16 * MIB),
             merge_in_place_bytes: 0,
             merge_operations: 200,
+            merge_under_load_bytes: None,
             merge_sustained: Duration::from_secs(300),
             merges_at_once: 4,
             operation_bytes: 4 * 1024,
@@ -211,18 +219,18 @@ settings!(
     slow_recovery: "a slow node gets leaders again after being healthy for this time",
     split_bytes: "size in bytes at which a shard is split; unless set, it grows with the data",
     split_keys: "number of keys at which a shard is split",
-    split_operations: "operations per second at which a shard is split",
+    split_operations: "operations per second at which a shard is split; unless set, busy nodes decide",
     split_sustained: "how long that load must last before a split",
     split_samples_min: "minimum number of sampled keys for a split by load",
     split_share_min_percent: "minimum share of the load for the lighter half, in percent",
     split_processor_percent: "a split by load needs a node with less busy processors, in percent; 0: always",
     splits_at_once: "limit of concurrent splits in the cluster",
     merge_bytes: "neighbours with at most this many bytes together are merged; 0: never",
-    merge_operations: "and with at most this many operations per second together",
+    merge_operations: "and with at most this many operations per second together; unless set, it grows with the load",
     merge_sustained: "how long neighbours must be below both limits before a merge",
     merges_at_once: "limit of concurrent merges in the cluster",
     operation_bytes: "this many bytes of a request count as one more operation",
-    leader_operations: "minimum load of leading a shard, in operations per second",
+    leader_operations: "load that leading a shard adds, in operations per second",
     replica_bytes: "bytes added to the size of each replica for balancing",
     balance_percent: "smaller differences count as balanced, in percent of the mean",
     replica_rest: "time before a new replica may be moved for balancing",
@@ -274,15 +282,20 @@ impl Policy {
         let is_set = |name: &str| settings.contains_key(name);
         let wanted = bytes.map_or(u64::MAX, |bytes| bytes / (2 * nodes.max(1) as u64));
         let (usual, grown) = (policy.split_bytes, wanted.min(GROWN_SPLIT_BYTES_MAX) / MIB * MIB);
-        if is_set("split_bytes") || grown <= usual {
-            return policy;
+        if !is_set("split_bytes") && grown > usual {
+            policy.split_bytes = grown;
+            if !is_set("split_keys") {
+                policy.split_keys = policy.split_keys * (grown / MIB) / (usual / MIB);
+            }
+            if !is_set("merge_bytes") && bytes.is_some() {
+                policy.merge_in_place_bytes = grown / 4;
+            }
         }
-        policy.split_bytes = grown;
-        if !is_set("split_keys") {
-            policy.split_keys = policy.split_keys * (grown / MIB) / (usual / MIB);
-        }
-        if !is_set("merge_bytes") && bytes.is_some() {
-            policy.merge_in_place_bytes = grown / 4;
+
+        policy.has_fixed_split_load = is_set("split_operations");
+        if !is_set("merge_operations") && bytes.is_some() {
+            policy.merge_under_load_bytes =
+                if is_set("merge_bytes") { policy.merge_bytes_max() } else { Some(policy.split_bytes / 4) };
         }
         policy
     }
@@ -315,6 +328,11 @@ impl Policy {
     pub fn merge_bytes_max(&self) -> Option<u64> {
         let bytes = self.merge_bytes?;
         Some(bytes.min(self.split_bytes / 2))
+    }
+
+    /// A shard with fewer operations per second is not split for a busy node, since its halves could be merged with others.
+    pub fn split_operations_min(&self) -> u64 {
+        2 * self.merge_operations_max()
     }
 
     /// Limit of operations per second for two shards to be merged.
@@ -409,6 +427,13 @@ impl Load {
     /// The load on the shard's leader, in operations per second.
     pub fn cost(&self, policy: &Policy) -> u64 {
         self.operations + self.bytes / policy.operation_bytes.max(1)
+    }
+}
+
+impl Work {
+    /// The load on the shard's leader, in operations per second.
+    pub fn cost(&self, policy: &Policy) -> u64 {
+        self.reads.cost(policy) + self.writes.cost(policy)
     }
 }
 

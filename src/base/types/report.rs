@@ -93,8 +93,39 @@ pub struct Report {
     /// For shards with a keyspace of etcd clients: the bytes that count for its limit. A new leader leaves a shard out until
     /// it has measured it.
     pub counted_bytes: BTreeMap<ShardId, u64>,
+    /// `None` from nodes before 0.7.0.
+    pub usage: Option<Usage>,
     /// Number of the last change of placement's state that the node has received; 0 for none.
     pub since: u64,
+}
+
+/// What a node has measured for the balance of load.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Usage {
+    /// `None` if the kernel does not report them.
+    pub processors: Option<ProcessorUse>,
+    /// The share of the last seconds that its busiest replica has spent applying entries.
+    pub apply_percent: u64,
+    /// For the shards of the report. A shard is left out until the node has measured its present range.
+    pub work: BTreeMap<ShardId, Work>,
+}
+
+/// The processors of a node, in thousandths of a core.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ProcessorUse {
+    /// The limit of its control group, or else the cores on which it may run.
+    pub allowed_millicores: u64,
+    /// The part of these that other programs have left in the last minute.
+    pub available_millicores: u64,
+    /// What the node itself has used in the last seconds.
+    pub own_millicores: u64,
+}
+
+/// The load of a shard, with one operation for each key of a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Work {
+    pub reads: Load,
+    pub writes: Load,
 }
 
 /// A step for the leader of a shard.

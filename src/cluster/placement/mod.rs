@@ -9,6 +9,7 @@
 
 pub mod state;
 pub mod machine;
+pub mod average;
 pub mod node;
 pub mod shard;
 pub mod operator;

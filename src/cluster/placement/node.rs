@@ -8,13 +8,16 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_base::types::node::{Duty, Role};
-use quorate_base::types::outliers::{CLOCKS_APART_MS_MAX, are_near, is_slow};
+use quorate_base::types::outliers::{BUSY_PERCENT, CLOCKS_APART_MS_MAX, are_near, is_slow};
 use quorate_base::types::policy::Policy;
+use quorate_base::types::report::ProcessorUse;
 use quorate_base::types::rule::Labels;
 use quorate_base::types::{NodeId, ShardId};
 
 /// How much longer a node that is starting keeps its replicas. Limited, since a node can fail at each start.
 const START_TIME_MAX: Duration = Duration::from_secs(3_600);
+/// A node that uses all its processors delays its own round trips and those of its peers by up to this time.
+const SATURATED_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
@@ -68,6 +71,24 @@ impl fmt::Display for Unfit {
     }
 }
 
+/// What limits the speed of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bottleneck {
+    Processors { percent: u64 },
+    Syncs(Duration),
+    Applying { percent: u64 },
+}
+
+impl fmt::Display for Bottleneck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Bottleneck::Processors { percent } => write!(f, "is {percent} % busy"),
+            Bottleneck::Syncs(time) => write!(f, "needs {} ms for a sync", time.as_millis()),
+            Bottleneck::Applying { percent } => write!(f, "applies entries {percent} % of the time"),
+        }
+    }
+}
+
 /// The state of one node at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NodeView {
@@ -100,6 +121,14 @@ pub struct NodeView {
     pub clock_ahead_ms: Option<i64>,
     /// How busy its processors were during the last seconds, in percent; `None` if unknown.
     pub processor_percent: Option<u64>,
+    /// `None` if it does not measure them.
+    pub processors: Option<ProcessorUse>,
+    /// The share of the time that its busiest replica spends applying.
+    pub apply_percent: u64,
+    /// How long it has had a [`Bottleneck`] without interruption.
+    pub busy_for: Duration,
+    /// Whether it has reported for less than `split_sustained`, so that its use is not known yet.
+    pub is_new: bool,
 }
 
 impl NodeView {
@@ -153,6 +182,40 @@ impl NodeView {
         self.is_for(shard) && self.duty != Duty::Leave && self.health(policy) != Health::Dead
     }
 
+    /// What limits its speed at this moment. The caller remembers since when.
+    pub fn bottleneck(&self, policy: &Policy) -> Option<Bottleneck> {
+        let percent = self.processor_percent?;
+        if percent >= BUSY_PERCENT {
+            Some(Bottleneck::Processors { percent })
+        } else if self.sync >= policy.slow_min {
+            Some(Bottleneck::Syncs(self.sync))
+        } else if self.apply_percent >= BUSY_PERCENT {
+            Some(Bottleneck::Applying { percent: self.apply_percent })
+        } else {
+            None
+        }
+    }
+
+    /// Whether it has had a bottleneck for `split_sustained`.
+    pub fn is_busy(&self, policy: &Policy) -> bool {
+        self.bottleneck(policy).is_some() && self.busy_for >= policy.split_sustained
+    }
+
+    /// Whether it could do clearly more work.
+    pub fn is_free(&self, policy: &Policy) -> bool {
+        !self.is_new && !self.is_busy(policy) && self.has_free_processors(policy)
+    }
+
+    /// True if their use is unknown.
+    pub fn has_free_processors(&self, policy: &Policy) -> bool {
+        self.processor_percent.zip(policy.split_processor_percent).is_none_or(|(percent, max)| percent < max)
+    }
+
+    /// The share of its processors that the node itself uses; 0 if unknown.
+    pub fn own_percent(&self) -> u64 {
+        self.processors.map_or(0, |it| it.own_millicores.saturating_mul(100) / it.allowed_millicores.max(1))
+    }
+
     /// Whether it has reported the size of its disk. It does so shortly after its start.
     pub fn has_reported_disk(&self) -> bool {
         self.capacity_bytes > 0
@@ -173,11 +236,14 @@ impl NodeView {
 /// among them.
 pub fn slow_nodes(nodes: &BTreeMap<NodeId, NodeView>, policy: &Policy) -> BTreeSet<NodeId> {
     let reporting = || nodes.values().filter(|node| node.silent_for < policy.suspect_after);
+    let is_any_saturated = reporting().any(|node| node.own_percent() >= BUSY_PERCENT);
+
     let slow = reporting().filter(|node| {
+        let is_explained = is_any_saturated && node.round_trip < SATURATED_ROUND_TRIP_MAX;
         let peers = || reporting().filter(|peer| peer.id != node.id);
         let near = peers().filter(|peer| are_near(&node.labels, &peer.labels));
         is_slow(node.sync, peers().map(|peer| peer.sync), policy)
-            || is_slow(node.round_trip, near.map(|peer| peer.round_trip), policy)
+            || (!is_explained && is_slow(node.round_trip, near.map(|peer| peer.round_trip), policy))
     });
     slow.map(|node| node.id).collect()
 }
@@ -296,6 +362,22 @@ mod tests {
         assert_eq!(slow(&[900]), [0; 0], "there is no other node to compare with");
         assert_eq!(slow(&[0, 0, 0, 60, 60, 60]), [0; 0], "three are idle");
         assert_eq!(slow(&[0, 0, 10, 60]), [4]);
+    }
+
+    #[test]
+    fn saturated_processors_alone_make_no_node_slow() {
+        let is_slow = |own_millicores, round_trip_ms, sync_ms| {
+            let ms = Duration::from_millis;
+            let node =
+                |id| NodeView { id: NodeId(id), round_trip: ms(1), sync: ms(1), ..NodeView::default() };
+            let processors =
+                Some(ProcessorUse { allowed_millicores: 100, available_millicores: 100, own_millicores });
+            let last = NodeView { processors, round_trip: ms(round_trip_ms), sync: ms(sync_ms), ..node(3) };
+            !slow_nodes(&[node(1), node(2), last].map(|node| (node.id, node)).into(), &Policy::default())
+                .is_empty()
+        };
+        assert!(!is_slow(99, 90, 1));
+        assert!(is_slow(50, 90, 1) && is_slow(99, 900, 1) && is_slow(99, 1, 90));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::time::Duration;
 use quorate_base::types::node::{Duty, Role};
 use quorate_base::types::policy::Policy;
 use quorate_base::types::read_replicas::ReadReplicas;
-use quorate_base::types::report::{NodeReport, Report, ShardReport};
+use quorate_base::types::report::{NodeReport, Report, ShardReport, Work};
 use quorate_base::types::rule::{Rule, rule_of};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{Key, KeyRange, NodeId, ShardId, Timestamp};
@@ -22,7 +22,7 @@ use crate::placement::new_members::NewMembers;
 use crate::placement::node::{Health, NodeView, slow_nodes, wrong_clocks};
 use crate::placement::operator::pending_target;
 use crate::placement::read_only;
-use crate::placement::report_history::{LEADER_REPORT_AGE_MAX, MovingAverage, NodeHistory, ShardHistory};
+use crate::placement::report_history::{LEADER_REPORT_AGE_MAX, NodeHistory, ShardHistory};
 use crate::placement::shard::ShardView;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
@@ -74,10 +74,7 @@ impl ObservedState {
     }
 
     pub fn record_report(&mut self, report: &Report, now: Duration) {
-        let node = report.node.clone();
-        let before = self.nodes.remove(&node.node);
-        let history = NodeHistory::new(node, now, before);
-        self.nodes.insert(history.report.node, history);
+        self.nodes.entry(report.node.node).or_insert_with(|| NodeHistory::new(now)).record(report, now);
         for led in &report.led {
             let history = self.shards.entry(led.shard).or_default();
             // A replaced leader may not know yet that it was replaced.
@@ -90,10 +87,7 @@ impl ObservedState {
                 history.report = Some((led.clone(), now));
                 history.counted_bytes =
                     report.counted_bytes.get(&led.shard).copied().or(history.counted_bytes);
-                history.average_load = Some(match history.average_load {
-                    Some(average_load) => average_load.with(led.load, now),
-                    None => MovingAverage::of(led.load, now),
-                });
+                history.record_work(led, report.usage.as_ref(), now);
             }
         }
     }
@@ -159,6 +153,7 @@ impl ObservedState {
         let nodes = members.map(|member| (member.id, self.node_view(state, policy, member.id, (now, wall))));
         let mut nodes: BTreeMap<NodeId, NodeView> = nodes.collect();
         self.remember_outliers(&mut nodes, &read_only::nodes(state), policy, now);
+        self.remember_busy_nodes(&mut nodes, policy, now);
         let shards = state.shards();
         let operators = state.operators();
         let read_replicas = state.read_replicas();
@@ -187,6 +182,7 @@ impl ObservedState {
             let history = self.shards.entry(shard.id).or_default();
             history.record_members(shard, now);
             history.record_load(shard.epoch.bounds, policy, now);
+            history.record_sample(policy, now);
         }
         for shard in state.shards().chain(self.placement.as_ref()) {
             let operator = state.operator(shard.id).filter(|_| !state.is_paused());
@@ -229,6 +225,19 @@ impl ObservedState {
         }
     }
 
+    fn remember_busy_nodes(
+        &mut self,
+        nodes: &mut BTreeMap<NodeId, NodeView>,
+        policy: &Policy,
+        now: Duration,
+    ) {
+        for (id, history) in &mut self.nodes {
+            let Some(node) = nodes.get_mut(id) else { continue };
+            history.busy_since = node.bottleneck(policy).map(|_| history.busy_since.unwrap_or(now));
+            node.busy_for = history.busy_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
+        }
+    }
+
     /// The state of one shard at this moment.
     pub fn shard_view(&self, descriptor: &ShardDescriptor, now: Duration) -> ShardView {
         let mut shard = ShardView::new(descriptor.clone());
@@ -248,7 +257,11 @@ impl ObservedState {
             shard.bytes = report.size.bytes;
             shard.keys = report.size.keys;
             shard.load = report.load;
-            shard.average_load = history.average_load.map_or(report.load, MovingAverage::load);
+            shard.work =
+                history.work.map_or(Work { reads: report.load, ..Work::default() }, |average| average.work());
+            let current = history.work.filter(|average| average.bounds == report.epoch.bounds);
+            shard.measured_for = current.map(|average| ago(average.began));
+            shard.earlier_sample = history.earlier_sample.clone();
             shard.sample = report.sample.clone();
         }
         if let Some(report) = self.shard(descriptor.id, now) {
@@ -289,6 +302,10 @@ impl ObservedState {
             clock_ms: history.and_then(NodeHistory::clock_ms),
             clock_ahead_ms: None,
             processor_percent: report.and_then(|report| report.processor_percent),
+            processors: history.and_then(|history| history.processors),
+            apply_percent: history.map_or(0, |history| history.apply_percent),
+            busy_for: Duration::ZERO,
+            is_new: history.is_none_or(|history| now < history.began + policy.split_sustained),
         }
     }
 

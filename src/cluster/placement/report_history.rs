@@ -4,12 +4,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quorate_base::types::policy::Policy;
-use quorate_base::types::report::{Load, NodeReport, ShardReport};
+use quorate_base::types::report::{Load, NodeReport, ProcessorUse, Report, ShardReport, Usage, Work};
 use quorate_base::types::shard::ShardDescriptor;
-use quorate_base::types::{NodeId, ReplicaId};
+use quorate_base::types::{Key, NodeId, ReplicaId};
+
+use crate::placement::average::MovingAverage;
 
 /// Time constant of the average load: it covers two thirds of a lasting change in this time.
 const AVERAGING_TIME: Duration = Duration::from_secs(30);
+/// The weight of the first report in that average.
+const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that has not accepted a replica is only used as the last resort for this time.
 const REJECTION_TIME: Duration = Duration::from_secs(300);
 /// A shard without a report of its leader for this time counts as having no leader.
@@ -21,10 +25,15 @@ const CLOCKS_KEPT: usize = 7;
 const CLOCKS_MIN: usize = 3;
 
 /// The reports of one node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct NodeHistory {
     pub(super) report: NodeReport,
     pub(super) received_at: Duration,
+    pub(super) processors: Option<ProcessorUse>,
+    pub(super) apply_percent: u64,
+    /// When its first report arrived.
+    pub(super) began: Duration,
+    pub(super) busy_since: Option<Duration>,
     /// When it was last slow.
     pub(super) slow: Option<Duration>,
     /// The differences between its clock and the local one in its latest reports.
@@ -34,18 +43,23 @@ pub(super) struct NodeHistory {
 }
 
 impl NodeHistory {
-    pub(super) fn new(report: NodeReport, received_at: Duration, before: Option<NodeHistory>) -> NodeHistory {
-        let (slow, mut clocks_ms, wrong_clock) = match before {
-            Some(before) => (before.slow, before.clocks_ms, before.wrong_clock),
-            None => (None, VecDeque::new(), None),
-        };
-        if report.clock_ms > 0 {
+    pub(super) fn new(began: Duration) -> NodeHistory {
+        NodeHistory { began, ..NodeHistory::default() }
+    }
+
+    pub(super) fn record(&mut self, report: &Report, received_at: Duration) {
+        self.report = report.node.clone();
+        self.received_at = received_at;
+        // A node that has just started has no measurement yet, but probably the same size.
+        self.processors = report.usage.as_ref().and_then(|usage| usage.processors.or(self.processors));
+        self.apply_percent = report.usage.as_ref().map_or(0, |usage| usage.apply_percent);
+
+        if report.node.clock_ms > 0 {
             let here_ms = i64::try_from(received_at.as_millis()).unwrap_or(i64::MAX);
-            let clock_ms = i64::try_from(report.clock_ms).unwrap_or(i64::MAX);
-            clocks_ms.truncate(CLOCKS_KEPT - 1);
-            clocks_ms.push_front(clock_ms.saturating_sub(here_ms));
+            let clock_ms = i64::try_from(report.node.clock_ms).unwrap_or(i64::MAX);
+            self.clocks_ms.truncate(CLOCKS_KEPT - 1);
+            self.clocks_ms.push_front(clock_ms.saturating_sub(here_ms));
         }
-        NodeHistory { report, received_at, slow, clocks_ms, wrong_clock }
     }
 
     /// The largest difference, which belongs to the report with the shortest delay.
@@ -62,8 +76,11 @@ pub(super) struct ShardHistory {
     pub(super) has_changed_leader: bool,
     /// The bytes that count for the limit of a keyspace of etcd clients.
     pub(super) counted_bytes: Option<u64>,
-    /// The average load since the key range last changed.
-    pub(super) average_load: Option<MovingAverage>,
+    /// After a split or a merge, that of the earlier range until the leader has measured the new one.
+    pub(super) work: Option<AverageWork>,
+    pub(super) earlier_sample: Vec<Key>,
+    /// The sample that replaces that one, and when it was reported.
+    next_sample: Option<(Vec<Key>, Duration)>,
     pub(super) busy_since: Option<Duration>,
     pub(super) quiet_since: Option<Duration>,
     /// The epoch of the range for which the load is recorded.
@@ -113,39 +130,59 @@ impl ShardHistory {
         // merged shard.
         if self.bounds != bounds {
             (self.busy_since, self.quiet_since) = (None, None);
-            self.average_load = None;
+            self.next_sample = None;
+            self.earlier_sample.clear();
             self.bounds = bounds;
         }
         self.busy_since = is_busy.then(|| self.busy_since.unwrap_or(now));
         self.quiet_since = is_quiet.then(|| self.quiet_since.unwrap_or(now));
     }
-}
 
-/// An average of reported loads with exponentially decreasing weights.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct MovingAverage {
-    operations: f64,
-    bytes: f64,
-    at: Duration,
-}
+    /// Keeps the present sample until it is old enough for a comparison.
+    pub(super) fn record_sample(&mut self, policy: &Policy, now: Duration) {
+        let sample = self.report.as_ref().map(|(report, _)| &report.sample);
+        let Some(sample) = sample.filter(|sample| sample.len() >= policy.split_samples_min) else {
+            return;
+        };
 
-impl MovingAverage {
-    pub(super) fn of(load: Load, at: Duration) -> MovingAverage {
-        MovingAverage { operations: load.operations as f64, bytes: load.bytes as f64, at }
-    }
-
-    pub(super) fn with(self, load: Load, at: Duration) -> MovingAverage {
-        let seconds = at.saturating_sub(self.at).as_secs_f64();
-        let old = (-seconds / AVERAGING_TIME.as_secs_f64()).exp();
-        let new = MovingAverage::of(load, at);
-        MovingAverage {
-            operations: self.operations * old + new.operations * (1.0 - old),
-            bytes: self.bytes * old + new.bytes * (1.0 - old),
-            at,
+        if let Some((aged, _)) = self.next_sample.take_if(|(_, at)| now >= *at + policy.split_sustained) {
+            self.earlier_sample = aged;
         }
+        self.next_sample.get_or_insert_with(|| (sample.clone(), now));
     }
 
-    pub(super) fn load(self) -> Load {
-        Load { operations: self.operations.round() as u64, bytes: self.bytes.round() as u64 }
+    /// Nodes before 0.7.0 report no usage. Half of their operations count as writes.
+    pub(super) fn record_work(&mut self, led: &ShardReport, usage: Option<&Usage>, now: Duration) {
+        let half = Load { operations: led.load.operations / 2, bytes: led.load.bytes / 2 };
+        let estimate = Work { reads: half, writes: half };
+        let Some(work) = usage.map_or(Some(&estimate), |usage| usage.work.get(&led.shard)) else {
+            return;
+        };
+
+        self.work.take_if(|work| work.bounds != led.epoch.bounds);
+        let empty = MovingAverage::over(AVERAGING_TIME);
+        let interval = self.work.map_or(FIRST_INTERVAL, |average| now.saturating_sub(average.updated));
+        let first =
+            AverageWork { reads: empty, writes: empty, bounds: led.epoch.bounds, began: now, updated: now };
+        let average = self.work.get_or_insert(first);
+        average.reads.add_rate(work.reads, interval);
+        average.writes.add_rate(work.writes, interval);
+        average.updated = now;
+    }
+}
+
+/// The average work of a shard in one epoch of its range.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AverageWork {
+    reads: MovingAverage,
+    writes: MovingAverage,
+    pub(super) bounds: u64,
+    pub(super) began: Duration,
+    updated: Duration,
+}
+
+impl AverageWork {
+    pub(super) fn work(self) -> Work {
+        Work { reads: self.reads.load(), writes: self.writes.load() }
     }
 }

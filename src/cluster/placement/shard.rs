@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_base::types::policy::Policy;
-use quorate_base::types::report::Load;
+use quorate_base::types::report::{Load, Work};
 use quorate_base::types::shard::{Replica, ShardDescriptor};
 use quorate_base::types::{Key, NodeId, ReplicaId, ShardId};
 
 const FIRST_LEADER_REST: Duration = Duration::from_secs(10);
+/// A shard usually keeps replaced versions for this many seconds.
+const HISTORY_S: u64 = 600;
 
 /// One shard at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +37,9 @@ pub struct ShardView {
     /// Its load as an average over some seconds.
     pub load: Load,
     /// Its load as an average over half a minute. Used for balancing, so that short peaks move nothing.
-    pub average_load: Load,
+    pub work: Work,
+    /// How long `work` has been measured with the same range; `None` while it is an estimate.
+    pub measured_for: Option<Duration>,
     /// How long its load has been above the split threshold without interruption.
     pub busy_for: Duration,
     /// How long its size and load have been below the merge thresholds, without interruption and with the
@@ -47,6 +51,8 @@ pub struct ShardView {
     pub rejected_by: BTreeSet<NodeId>,
     /// A random sample of the keys of its operations, in any order.
     pub sample: Vec<Key>,
+    /// The sample of at least `split_sustained` ago. Empty if there was none.
+    pub earlier_sample: Vec<Key>,
 }
 
 impl ShardView {
@@ -63,12 +69,14 @@ impl ShardView {
             bytes: 0,
             keys: 0,
             load: Load::default(),
-            average_load: Load::default(),
+            work: Work::default(),
+            measured_for: None,
             busy_for: Duration::ZERO,
             quiet_for: Duration::ZERO,
             target_waited: Duration::ZERO,
             rejected_by: BTreeSet::new(),
             sample: Vec::new(),
+            earlier_sample: Vec::new(),
         }
     }
 
@@ -122,6 +130,11 @@ impl ShardView {
     pub fn has_recent_leader(&self, policy: &Policy) -> bool {
         let rest_max = if self.has_changed_leader { Duration::MAX } else { FIRST_LEADER_REST };
         self.led_for < policy.leader_rest.min(rest_max)
+    }
+
+    /// An estimate of the size of its snapshot, which has the replaced versions too.
+    pub fn snapshot_bytes(&self) -> u64 {
+        self.bytes.saturating_add(self.work.writes.bytes.saturating_mul(HISTORY_S))
     }
 
     /// Whether its load is above the split threshold now. The caller remembers since when.

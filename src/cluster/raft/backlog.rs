@@ -1,6 +1,8 @@
 //! The committed entries that a replica has not applied yet: how long they wait, and how many there may be.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
@@ -16,15 +18,24 @@ use crate::raft::apply_delay::{ApplyDelay, ApplyTimer};
 pub(super) struct Backlog {
     opened: Instant,
     timer: Mutex<ApplyTimer>,
+    worked_us: AtomicU64,
 }
 
 impl Backlog {
     pub(super) fn new(applied_index: u64) -> Backlog {
-        Backlog { opened: Instant::now(), timer: Mutex::new(ApplyTimer::new(applied_index)) }
+        Backlog {
+            opened: Instant::now(),
+            timer: Mutex::new(ApplyTimer::new(applied_index)),
+            worked_us: AtomicU64::new(0),
+        }
     }
 
     pub(super) fn record_commit(&self, index: u64) {
         self.timer.locked().record_commit(index, self.opened.elapsed());
+    }
+
+    pub(super) fn record_work(&self, time: Duration) {
+        self.worked_us.fetch_add(time.as_micros() as u64, Ordering::Relaxed);
     }
 
     fn is_waiting(&self) -> bool {
@@ -41,6 +52,11 @@ impl Group {
     pub fn apply_delay(&self) -> ApplyDelay {
         let backlog = &self.inner.hosted.backlog;
         backlog.timer.locked().delay(backlog.opened.elapsed())
+    }
+
+    /// The time that this replica has spent applying since the last call, including its reads from the disk.
+    pub fn take_apply_time(&self) -> Duration {
+        Duration::from_micros(self.inner.hosted.backlog.worked_us.swap(0, Ordering::Relaxed))
     }
 
     /// Holds back the requests of the leader while more entries wait than the log may keep. The leader then treats this

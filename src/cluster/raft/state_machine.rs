@@ -13,7 +13,7 @@ use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{OwnedMutexGuard, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use quorate_base::env::disk_reads::DiskReads;
 use quorate_base::env::sync::Locked;
@@ -167,10 +167,13 @@ impl HostedMachine {
     /// The callers are answered here and not by the task that waits for this thread: it runs on another one, so that its
     /// wake-up would delay each answer.
     fn apply(&self, machine: MachineGuard<'_>, mut batch: ApplyBatch) -> Result<Remaining, MachineError> {
+        let began = Instant::now();
         let (answers, prerequisite) = self.on_locked(machine, |machine| {
             let answers = machine.apply(&batch.entries)?;
             Ok((answers, machine.take_prerequisite()))
         })?;
+        self.backlog.record_work(began.elapsed());
+
         if answers.len() != batch.entries.len() && prerequisite.is_none() {
             return Err(MachineError("the state machine returned fewer results than entries".to_string()));
         }
@@ -300,7 +303,9 @@ impl Applier {
             return Ok(());
         };
         // The state machine would wait for each key in turn, and so would the groups that share its thread.
+        let began = Instant::now();
         self.hosted.threads.early_reads.run_all((self.hosted.early_reads)(&batch.entries)).await;
+        self.hosted.backlog.record_work(began.elapsed());
         self.log.synced(last.index).await?;
 
         let delay_ms = self.hosted.delay_ms.load(Ordering::Relaxed);

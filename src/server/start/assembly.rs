@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use quorate_base::env::tasks::TaskSet;
+use quorate_base::telemetry::processors::Measurement;
 use quorate_base::types::limits::Limits;
 use quorate_base::types::node::{Identity, Member, Role};
 use quorate_base::types::rule::Labels;
@@ -53,7 +54,7 @@ pub struct Assembly {
     /// Whether the node is ready.
     pub readiness: Readiness,
     /// Returns how busy the processors are, in percent.
-    pub processors: Box<dyn FnMut() -> Option<u64> + Send + Sync>,
+    pub processors: Box<dyn FnMut() -> Option<Measurement> + Send + Sync>,
 }
 
 impl Assembly {

@@ -235,7 +235,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
         role: options.role,
         audited_prefixes: options.audit_writes.clone(),
         readiness: readiness.clone(),
-        processors: Box::new(move || processors.busy_percent()),
+        processors: Box::new(move || processors.measure()),
     };
     let stores = assembly.open(&node, &mut tasks).await?;
     if options.tls_dir.is_some() {

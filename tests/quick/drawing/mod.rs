@@ -15,6 +15,7 @@ use quorate::placement::operator::{Progress, progress};
 use quorate::placement::{ShardView, View, plan};
 use quorate::types::operator::{Operator, SplitPoint, Step};
 use quorate::types::policy::Policy;
+use quorate::types::report::{Load, Work};
 use quorate::types::shard::{Epoch, Replica};
 use quorate::types::{Key, KeyRange, NodeId, ReplicaId, ReplicaKind, ShardId, Timestamp};
 
@@ -42,7 +43,11 @@ impl Default for Drawing {
     fn default() -> Drawing {
         Drawing {
             view: View::default(),
-            policy: Policy { split_bytes: 64 << 20, ..Policy::default() },
+            policy: Policy {
+                split_bytes: 64 << 20,
+                merge_under_load_bytes: Some(16 << 20),
+                ..Policy::default()
+            },
             now: Timestamp::from_wall(1_000_000),
             used_otherwise: BTreeMap::new(),
             next_id: 1_000,
@@ -101,9 +106,11 @@ impl Drawing {
                 node.silent_for += time;
             }
             node.slow_ago = node.slow_ago.map(|ago| ago + time);
+            node.busy_for = node.bottleneck(&self.policy).map_or(Duration::ZERO, |_| node.busy_for + time);
         }
         for shard in self.view.shards.values_mut() {
             shard.led_for += time;
+            shard.measured_for = Some(shard.measured_for.unwrap_or_default() + time);
             for filled in shard.descriptor.read_replicas().filter(|it| shard.arrived.contains_key(&it.id)) {
                 shard.lags.entry(filled.id).or_insert(0);
             }
@@ -226,6 +233,7 @@ impl Drawing {
         let (left, right) = parent.descriptor.range.split_at(at).unwrap();
         parent.descriptor.epoch.bounds += 1;
         parent.quiet_for = Duration::ZERO;
+        parent.measured_for = Some(Duration::ZERO);
         let mut child = parent.clone();
         parent.descriptor.range = left.clone();
         child.descriptor.id = child_id;
@@ -258,7 +266,9 @@ impl Drawing {
         parent.load.bytes = share(parent.load.bytes);
         child.load.operations -= parent.load.operations;
         child.load.bytes -= parent.load.bytes;
-        (parent.average_load, child.average_load) = (parent.load, child.load);
+        let percent = write_percent(parent);
+        set_work(parent, percent);
+        set_work(&mut child, percent);
         self.view.shards.insert(child_id, child);
     }
 }
@@ -282,10 +292,26 @@ impl Drawing {
         left.keys += right.keys;
         left.load.operations += right.load.operations;
         left.load.bytes += right.load.bytes;
-        left.average_load = left.load;
+        set_work(left, write_percent(left));
         left.sample.extend(right.sample);
         left.quiet_for = Duration::ZERO;
+        left.measured_for = Some(Duration::ZERO);
     }
+}
+
+/// Sets the average of a shard to its present load, of which this share are writes.
+pub fn set_work(shard: &mut ShardView, write_percent: u64) {
+    let Load { operations, bytes } = shard.load;
+    let writes = Load { operations: operations * write_percent / 100, bytes: bytes * write_percent / 100 };
+    shard.work = Work {
+        reads: Load { operations: operations - writes.operations, bytes: bytes - writes.bytes },
+        writes,
+    };
+}
+
+fn write_percent(shard: &ShardView) -> u64 {
+    100 * shard.work.writes.operations
+        / shard.work.writes.operations.saturating_add(shard.work.reads.operations).max(1)
 }
 
 /// A key near the middle of a range.

@@ -8,11 +8,12 @@ use quorate::placement::plan::Finding;
 use quorate::placement::{NodeView, ShardView, explain};
 use quorate::types::keyspace::{Buckets, Keyspace, Layout};
 use quorate::types::node::{Duty, Role};
+use quorate::types::report::ProcessorUse;
 use quorate::types::rule::{Label, Rule};
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor};
 use quorate::types::{Key, KeyRange, NodeId, ReplicaId, ReplicaKind, ShardId};
 
-use super::{Drawing, OperatorResult};
+use super::{Drawing, OperatorResult, set_work};
 
 const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
@@ -102,6 +103,16 @@ impl Drawing {
                 }
                 "sync" => node.sync = time(value),
                 "processors" => node.processor_percent = Some(number(value)),
+                // After `processors`: the node has so many cores, and no other program uses them.
+                "cores" => {
+                    let millicores = 1_000 * number(value);
+                    let own_millicores = millicores * node.processor_percent.unwrap() / 100;
+                    node.processors = Some(ProcessorUse {
+                        allowed_millicores: millicores,
+                        available_millicores: millicores,
+                        own_millicores,
+                    });
+                }
                 "capacity" => node.capacity_bytes = bytes(value),
                 "used" => drop(self.used_otherwise.insert(id, bytes(value))),
                 "label" => {
@@ -298,6 +309,7 @@ fn draw_shard(words: &[&str]) -> ShardView {
     });
     (shard.bytes, shard.keys) = (10 * MIB, 100);
     shard.led_for = Duration::from_secs(3_600);
+    shard.measured_for = Some(Duration::ZERO);
     for word in &words[2..] {
         let on_node = |node: &str| ReplicaId(id * 10 + number(node));
         match word.split_once(':') {
@@ -309,7 +321,11 @@ fn draw_shard(words: &[&str]) -> ShardView {
             Some(("sample", value)) => {
                 let keys = value.split(',').flat_map(sampled);
                 shard.sample = keys.collect();
+                shard.earlier_sample = shard.sample.clone();
             }
+            Some(("earlier", value)) => shard.earlier_sample = value.split(',').flat_map(sampled).collect(),
+            Some(("writes", percent)) => set_work(&mut shard, number(percent)),
+            Some(("measured", "no")) => shard.measured_for = None,
             Some(("lag", value)) => {
                 let (node, lag) = value.split_once('=').unwrap();
                 shard.lags.insert(on_node(node), number(lag));
@@ -325,11 +341,11 @@ fn draw_shard(words: &[&str]) -> ShardView {
             None if *word == "on" => {}
             None if word.ends_with("ops") => {
                 shard.load.operations = number(word.trim_end_matches("ops"));
-                shard.average_load = shard.load;
+                set_work(&mut shard, 0);
             }
             None if word.ends_with("B/s") => {
                 shard.load.bytes = bytes(word.trim_end_matches("/s"));
-                shard.average_load = shard.load;
+                set_work(&mut shard, 0);
             }
             None if word.ends_with('B') => shard.bytes = bytes(word),
             None => draw_replica(&mut shard, word),

@@ -17,7 +17,7 @@ use quorate::types::overview::{
 };
 use quorate::types::password::{PasswordHash, StoredPassword};
 use quorate::types::placement::PlacementCommand;
-use quorate::types::report::{Load, NodeReport, Report, ShardReport, ShardStep};
+use quorate::types::report::{Load, NodeReport, ProcessorUse, Report, ShardReport, ShardStep, Usage, Work};
 use quorate::types::rule::{Label, Rule};
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor, Size};
 use quorate::types::{Incarnation, Key, KeyRange, NodeId, ReplicaId, ShardId, Timestamp};
@@ -81,6 +81,19 @@ pub fn report() -> Report {
         changed: vec![shard()],
         led: vec![shard_report()],
         counted_bytes: [(shard().id, 7)].into(),
+        usage: Some(Usage {
+            processors: Some(ProcessorUse {
+                allowed_millicores: 3,
+                available_millicores: 2,
+                own_millicores: 1,
+            }),
+            apply_percent: 4,
+            work: [(
+                shard().id,
+                Work { reads: shard_report().load, writes: Load { operations: 5, bytes: 6 } },
+            )]
+            .into(),
+        }),
         since: 5,
     }
 }

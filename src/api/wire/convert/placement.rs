@@ -8,7 +8,7 @@ use quorate_base::types::node::{JoiningNode, Member};
 use quorate_base::types::operator::{SplitPoint, Step};
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
-use quorate_base::types::report::{Report, ShardStep};
+use quorate_base::types::report::{Load, ProcessorUse, Report, ShardStep, Usage, Work};
 use quorate_base::types::shard::{Epoch, ShardDescriptor};
 use quorate_base::types::{ClusterId, Incarnation, Key, NodeId, ShardId};
 
@@ -149,6 +149,7 @@ pub fn report_out(report: Report) -> v1::ReportRequest {
         counted_bytes: counted.map(|(shard, bytes)| v1::CountedBytes { shard: shard.0, bytes }).collect(),
         changed: report.changed.into_iter().map(shard_out).collect(),
         since: report.since,
+        usage: report.usage.map(node_usage_out),
         node: Some(node_report_out(report.node)),
         led: report.led.into_iter().map(shard_report_out).collect(),
     }
@@ -161,8 +162,39 @@ pub fn report_of(request: v1::ReportRequest) -> Result<Report> {
         since: request.since,
         node: node_report_of(required("node", request.node)?)?,
         led: led.collect::<Result<_>>()?,
+        usage: request.usage.map(node_usage_of),
         counted_bytes: request.counted_bytes.iter().map(|it| (ShardId(it.shard), it.bytes)).collect(),
     })
+}
+
+fn node_usage_out(usage: Usage) -> v1::NodeUsage {
+    let processors = usage.processors.map(|it| v1::ProcessorUse {
+        allowed_millicores: it.allowed_millicores,
+        available_millicores: it.available_millicores,
+        own_millicores: it.own_millicores,
+    });
+    let work = usage.work.into_iter().map(|(shard, Work { reads, writes })| v1::ShardWork {
+        shard: shard.0,
+        reads: reads.operations,
+        read_bytes: reads.bytes,
+        writes: writes.operations,
+        written_bytes: writes.bytes,
+    });
+    v1::NodeUsage { processors, apply_percent: usage.apply_percent, work: work.collect() }
+}
+
+fn node_usage_of(usage: v1::NodeUsage) -> Usage {
+    let processors = usage.processors.map(|it| ProcessorUse {
+        allowed_millicores: it.allowed_millicores,
+        available_millicores: it.available_millicores,
+        own_millicores: it.own_millicores,
+    });
+    let work = usage.work.into_iter().map(|it| {
+        let reads = Load { operations: it.reads, bytes: it.read_bytes };
+        let writes = Load { operations: it.writes, bytes: it.written_bytes };
+        (ShardId(it.shard), Work { reads, writes })
+    });
+    Usage { processors, apply_percent: usage.apply_percent, work: work.collect() }
 }
 
 pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {

@@ -62,8 +62,9 @@ impl NodeHealth {
     }
 
     /// The median round-trip time to all peers, so that one slow peer does not count. Each call measures the
-    /// next peer, for up to a second. A peer that does not answer may be down and is ignored. Cancel-safe.
-    pub async fn round_trip(&mut self) -> Duration {
+    /// next peer, for up to a second. A peer that does not answer may be down and is ignored. While this node is busy, slow round trips cause no
+    /// warning about the network. Cancel-safe.
+    pub async fn round_trip(&mut self, is_busy: bool) -> Duration {
         let asked = self.asked;
         let behind = |peers: &BTreeMap<NodeId, Route>| {
             peers.iter().map(|(node, route)| (*node, *route)).find(|(node, _)| Some(*node) > asked)
@@ -81,7 +82,8 @@ impl NodeHealth {
         }
         let round_trip = median(self.round_trips.values().map(RecentTimes::median));
         let group = next.and_then(|(_, route)| self.registry.group(route.group).ok());
-        if let Some(heartbeat) = group.map(|group| group.heartbeat())
+        if !is_busy
+            && let Some(heartbeat) = group.map(|group| group.heartbeat())
             && let Some(advised) = self.slow_peers.update(round_trip, heartbeat)
         {
             warn!(

@@ -6,4 +6,5 @@ mod succession;
 pub mod fitness;
 pub mod succession_driver;
 pub mod stepper;
+mod loads;
 pub mod reporter;

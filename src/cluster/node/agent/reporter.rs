@@ -15,9 +15,10 @@ use quorate_base::env::clock::Clock;
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::env::throttle::SnapshotThrottle;
 use quorate_base::telemetry::metrics;
+use quorate_base::telemetry::processors::Measurement;
 use quorate_base::types::limits::Limits;
 use quorate_base::types::node::{Member, Role};
-use quorate_base::types::report::{FEATURE_LEVEL, NodeReport, Report, ShardReport};
+use quorate_base::types::report::{FEATURE_LEVEL, NodeReport, Report, Usage};
 use quorate_base::types::rule::Labels;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{NodeId, ShardId};
@@ -25,12 +26,12 @@ use quorate_storage::wal::SyncStats;
 
 use crate::node::agent::fitness::FitnessTable;
 use crate::node::agent::health::NodeHealth;
+use crate::node::agent::loads::{ApplyTimes, LedShards};
 use crate::node::agent::stepper::StepQueue;
 use crate::node::members::access::Access;
 use crate::node::members::member_list::Members;
 use crate::node::members::standby::StandbyMark;
 use crate::node::placement::client::PlacementClient;
-use crate::node::replicas::load_counter::Rates;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
 use crate::node::replicas::sweep::Sweep;
@@ -43,10 +44,6 @@ use crate::placement::state::removal_notice;
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Shards in one report. The rest follows at once in further reports.
 const REPORT_SHARDS_MAX: usize = 500;
-/// Bytes of key samples in the reports of one round. Further shards are reported without a sample.
-const SAMPLE_BYTES_MAX: usize = 1024 * 1024;
-/// Shards with fewer operations per second are reported without a key sample.
-const SAMPLED_FROM: u64 = 20;
 
 /// The disk with the data directory.
 pub struct DiskUse {
@@ -62,8 +59,8 @@ pub struct ReportSources {
     pub role: Role,
     /// Returns the size of the disk and the used bytes.
     pub disk: Box<dyn Fn() -> DiskUse + Send + Sync>,
-    /// Returns how busy the processors are, in percent.
-    pub processors: Box<dyn FnMut() -> Option<u64> + Send + Sync>,
+    /// Measures the use of the processors.
+    pub processors: Box<dyn FnMut() -> Option<Measurement> + Send + Sync>,
     /// The limit for sending snapshots, which placement sets.
     pub snapshot_throttle: Arc<SnapshotThrottle>,
     /// Receives the limits of keyspaces and users.
@@ -96,6 +93,7 @@ pub struct Reporter {
     steps: StepQueue,
     acknowledged: Acknowledged,
     led_shards: LedShards,
+    apply_times: ApplyTimes,
     /// The number of the last change that this node has received from placement.
     since: u64,
 }
@@ -122,6 +120,7 @@ impl Reporter {
             steps,
             acknowledged: Acknowledged::default(),
             led_shards: LedShards::default(),
+            apply_times: ApplyTimes::default(),
             since: 0,
         }
     }
@@ -166,7 +165,10 @@ impl Reporter {
             self.members.roster().learn(&placement.state()).await;
         }
         self.placement.remove_forgotten(self.members.list()).await?;
-        let node = self.node().await;
+
+        let measured = (self.reported.processors)();
+        let apply_percent = self.apply_times.update(&self.registry, Instant::now());
+        let node = self.node(measured).await;
         self.reported.latest.send_replace(Some(node.clone()));
         let led = self.led();
         let mut reports = self.led_shards.update(&led, Instant::now());
@@ -182,6 +184,11 @@ impl Reporter {
                     ..node.clone()
                 },
                 changed: due.clone(),
+                usage: Some(Usage {
+                    processors: measured.map(|it| it.processors),
+                    apply_percent,
+                    work: self.led_shards.work_of(&reports),
+                }),
                 led: std::mem::replace(&mut reports, rest),
                 counted_bytes: self.reported.counted_bytes.borrow().clone(),
                 since: self.since,
@@ -223,9 +230,11 @@ impl Reporter {
         }
     }
 
-    async fn node(&mut self) -> NodeReport {
+    async fn node(&mut self, measured: Option<Measurement>) -> NodeReport {
         let DiskUse { capacity_bytes, used_bytes } = (self.reported.disk)();
-        let to_peers = self.health.round_trip().await;
+        let is_busy =
+            measured.is_some_and(|it| 2 * it.processors.own_millicores > it.processors.allowed_millicores);
+        let to_peers = self.health.round_trip(is_busy).await;
         NodeReport {
             node: self.reported.own.id,
             labels: self.reported.labels.clone(),
@@ -236,7 +245,7 @@ impl Reporter {
             // Two nodes of a region can share their groups with different regions, and would then seem to differ.
             round_trip: self.reported.round_trips.as_ref().map_or(to_peers, |all| all.median()),
             feature_level: FEATURE_LEVEL,
-            processor_percent: (self.reported.processors)(),
+            processor_percent: measured.map(|it| it.busy_percent),
             // Set when the report is sent.
             clock_ms: 0,
             access_number: 0,
@@ -268,67 +277,6 @@ enum Standing {
 fn is_removed(own: NodeId, members: &[Member]) -> bool {
     let mut members = members.iter();
     members.any(|member| member.id == own && member.is_removed())
-}
-
-/// The shards that this node leads, since when, and their load.
-#[derive(Default)]
-struct LedShards(BTreeMap<ShardId, LedShard>);
-
-struct LedShard {
-    since: Instant,
-    /// The load of the range with this bounds epoch.
-    rates: Rates,
-    bounds: u64,
-}
-
-impl LedShards {
-    /// Reports the state of all led shards. Drops the others.
-    fn update(&mut self, led: &[Replica], now: Instant) -> Vec<ShardReport> {
-        let mut bytes_left = SAMPLE_BYTES_MAX;
-        let reports = led.iter().map(|replica| {
-            let mut report = self.report(replica, now);
-            let bytes: usize = report.sample.iter().map(|key| key.len() + 8).sum();
-            match bytes_left.checked_sub(bytes) {
-                Some(left) => bytes_left = left,
-                None => report.sample.clear(),
-            }
-            report
-        });
-        let reports: Vec<ShardReport> = reports.collect();
-        let ids: BTreeSet<ShardId> = reports.iter().map(|report| report.shard).collect();
-        self.0.retain(|id, _| ids.contains(id));
-        reports
-    }
-
-    fn report(&mut self, replica: &Replica, now: Instant) -> ShardReport {
-        let row = replica.reader().row();
-        let shard = row.descriptor.id;
-        // The leader of the parent also leads the new shard, whose load has been on this node for as long.
-        let parent = row.split_origin.and_then(|split_origin| self.0.get(&split_origin.parent));
-        let since = parent.map_or(now, |parent| parent.since);
-        let bounds = row.descriptor.epoch.bounds;
-        let lead = self.0.entry(shard).or_insert_with(|| LedShard { since, rates: Rates::default(), bounds });
-        if std::mem::replace(&mut lead.bounds, bounds) != bounds {
-            lead.rates = Rates::default();
-        }
-        let load = lead.rates.update(replica.load_counter().totals(), now);
-        let progress = replica.group().progress();
-        ShardReport {
-            shard,
-            epoch: row.descriptor.epoch,
-            leader: replica.group().replica(),
-            term: progress.term,
-            led_for: now.saturating_duration_since(lead.since),
-            learners: progress.learners,
-            lags: progress.lags,
-            size: row.size,
-            load,
-            sample: match load.operations >= SAMPLED_FROM {
-                true => replica.load_counter().sample(),
-                false => Vec::new(),
-            },
-        }
-    }
 }
 
 /// The shards as last acknowledged by placement.

@@ -1,9 +1,9 @@
 //! Counts a replica's operations and their bytes, and samples their keys.
 //!
-//! An operation costs two atomic additions. The sample is a reservoir (Li, "Reservoir-Sampling Algorithms of
+//! An operation costs a few atomic additions. The sample is a reservoir (Li, "Reservoir-Sampling Algorithms of
 //! Time Complexity O(n log(1 + N/n))", 1994, Algorithm L): it computes in advance which operation it takes
 //! next, so the other operations do not access it. A new sample begins every few seconds. The previous one is
-//! used until the new one is at least as large.
+//! used until the new one is large enough.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -15,22 +15,25 @@ use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
 use quorate_base::types::Key;
 use quorate_base::types::inspection::{KeySample, SampledKey};
-use quorate_base::types::report::Load;
+use quorate_base::types::report::{Load, Work};
 
 /// Keys in a sample: enough to estimate shares to within a few percent.
-const SAMPLE_KEYS: usize = 64;
+const SAMPLE_KEYS: usize = 256;
+/// The keys that leave the node. They are evenly spaced in the sorted sample, so they divide the load as exactly.
+const REPORTED_KEYS: usize = 64;
 /// How long one sample runs.
 const SAMPLE_TIME: Duration = Duration::from_secs(5);
 /// The shortest time from which the rates of a sample are computed.
 const RATE_TIME_MIN: Duration = Duration::from_secs(1);
-/// Time constant of the rates: after this time a rate has followed a change of load by two thirds.
-const RATE_TIME: Duration = Duration::from_secs(5);
 
 /// The load of one replica.
 #[derive(Debug)]
 pub struct LoadCounter {
     operations: AtomicU64,
-    bytes: AtomicU64,
+    reads: AtomicU64,
+    read_bytes: AtomicU64,
+    written_keys: AtomicU64,
+    written_bytes: AtomicU64,
     /// The operation that the sample takes next.
     next: AtomicU64,
     sample: Mutex<Sample>,
@@ -54,7 +57,10 @@ impl Default for LoadCounter {
     fn default() -> LoadCounter {
         LoadCounter {
             operations: AtomicU64::new(0),
-            bytes: AtomicU64::new(0),
+            reads: AtomicU64::new(0),
+            read_bytes: AtomicU64::new(0),
+            written_keys: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
             next: AtomicU64::new(0),
             sample: Mutex::new(Sample {
                 began: Instant::now(),
@@ -69,32 +75,44 @@ impl Default for LoadCounter {
 }
 
 impl LoadCounter {
-    /// Counts one operation on a key.
+    /// Counts an operation that changes nothing.
     pub fn count(&self, key: &Key, bytes: usize) {
-        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        let number = self.operations.fetch_add(1, Ordering::Relaxed);
-        if number >= self.next.load(Ordering::Relaxed) {
-            self.take(key, number);
-        }
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        self.read_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.count_operation(key);
+    }
+
+    /// Counts a write of this many keys. `key` stands for them in the sample.
+    pub fn count_write(&self, key: &Key, keys: usize, bytes: usize) {
+        self.written_keys.fetch_add(keys.max(1) as u64, Ordering::Relaxed);
+        self.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.count_operation(key);
     }
 
     /// Operations and bytes since the start.
     pub fn totals(&self) -> Load {
-        Load {
-            operations: self.operations.load(Ordering::Relaxed),
-            bytes: self.bytes.load(Ordering::Relaxed),
+        let Work { reads, writes } = self.work_totals();
+        Load { operations: self.operations.load(Ordering::Relaxed), bytes: reads.bytes + writes.bytes }
+    }
+
+    /// The same for reads and for written keys.
+    pub fn work_totals(&self) -> Work {
+        let total = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        Work {
+            reads: Load { operations: total(&self.reads), bytes: total(&self.read_bytes) },
+            writes: Load { operations: total(&self.written_keys), bytes: total(&self.written_bytes) },
         }
     }
 
     /// A sample of the keys used in the last seconds. Each operation is equally likely to be in it.
     pub fn sample(&self) -> Vec<Key> {
-        self.renewed().keys().clone()
+        self.renewed().keys()
     }
 
     /// Like [`LoadCounter::sample`], with the rates of the same time.
     pub fn recent(&self) -> KeySample {
         let sample = self.renewed();
-        let keys: Vec<_> = sample.keys().iter().map(|key| SampledKey::new(None, key.clone())).collect();
+        let keys: Vec<_> = sample.keys().into_iter().map(|key| SampledKey::new(None, key)).collect();
         KeySample::new(sample.load(self.totals()), keys.len() as u32, keys)
     }
 
@@ -118,20 +136,34 @@ impl LoadCounter {
         sample
     }
 
+    fn count_operation(&self, key: &Key) {
+        let number = self.operations.fetch_add(1, Ordering::Relaxed);
+        if number >= self.next.load(Ordering::Relaxed) {
+            self.take(key, number);
+        }
+    }
+
     fn take(&self, key: &Key, number: u64) {
         let mut sample = self.sample.locked();
         // Another thread may have taken this operation's place.
         if number < self.next.load(Ordering::Relaxed) {
             return;
         }
-        let next = number + 1 + sample.put(key.clone());
+        // A clone would keep the whole request in memory.
+        let next = number + 1 + sample.put(Key::copy_from_slice(key));
         self.next.store(next, Ordering::Relaxed);
     }
 }
 
 impl Sample {
-    fn keys(&self) -> &Vec<Key> {
-        if self.keys.len() >= self.earlier.len() { &self.keys } else { &self.earlier }
+    fn keys(&self) -> Vec<Key> {
+        let is_usable = self.keys.len() >= self.earlier.len().min(REPORTED_KEYS);
+        let keys = if is_usable { &self.keys } else { &self.earlier };
+        let mut sorted: Vec<&Key> = keys.iter().collect();
+        sorted.sort_unstable();
+
+        let count = sorted.len().min(REPORTED_KEYS);
+        (0..count).map(|part| sorted[(2 * part + 1) * sorted.len() / (2 * count)].clone()).collect()
     }
 
     /// The rates of the last seconds. Those of a sample that has just begun would be too inexact.
@@ -183,37 +215,6 @@ fn random_fraction() -> f64 {
     ((Randomness.number() >> 12) as f64 + 0.5) / (1u64 << 52) as f64
 }
 
-/// Smoothed rates, computed from totals that are read at intervals.
-#[derive(Debug, Default)]
-pub struct Rates {
-    last: Option<(Instant, Load)>,
-    operations: f64,
-    bytes: f64,
-}
-
-impl Rates {
-    /// Updates the rates with the present totals and returns them.
-    pub fn update(&mut self, totals: Load, now: Instant) -> Load {
-        if let Some((then, before)) = self.last {
-            let seconds = now.duration_since(then).as_secs_f64();
-            if seconds <= 0.0 {
-                return self.load();
-            }
-            let old = (-seconds / RATE_TIME.as_secs_f64()).exp();
-            let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
-            let mix = |known: f64, rate: f64| known * old + rate * (1.0 - old);
-            self.operations = mix(self.operations, rate(totals.operations, before.operations));
-            self.bytes = mix(self.bytes, rate(totals.bytes, before.bytes));
-        }
-        self.last = Some((now, totals));
-        self.load()
-    }
-
-    fn load(&self) -> Load {
-        Load { operations: self.operations.round() as u64, bytes: self.bytes.round() as u64 }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -235,14 +236,14 @@ mod tests {
             let load_counter = LoadCounter::default();
             (0..operations).for_each(|number| load_counter.count(&key(number), 10));
             let sample = load_counter.sample();
-            assert_eq!(sample.len(), SAMPLE_KEYS);
+            assert_eq!(sample.len(), REPORTED_KEYS);
             for key in sample {
                 let number = u64::from_be_bytes(key[..].try_into().unwrap());
                 *taken.entry(number / 100).or_default() += 1;
             }
         }
         // 2,560 are expected in each tenth. 243 is five standard deviations.
-        let expected = rounds * SAMPLE_KEYS / 10;
+        let expected = rounds * REPORTED_KEYS / 10;
         for (tenth, count) in taken {
             assert!(count.abs_diff(expected) < 243, "{tenth}: {count} of {expected}");
         }
@@ -254,30 +255,12 @@ mod tests {
         (0..100).for_each(|_| load_counter.count(&key(1), 0));
         assert!(load_counter.sample().iter().all(|it| *it == key(1)));
         tokio::time::advance(SAMPLE_TIME).await;
-        assert_eq!(load_counter.sample().len(), SAMPLE_KEYS, "no newer operations");
+        assert_eq!(load_counter.sample().len(), REPORTED_KEYS, "no newer operations");
         (0..100).for_each(|_| load_counter.count(&key(2), 0));
         assert!(load_counter.sample().iter().all(|it| *it == key(2)));
         tokio::time::advance(SAMPLE_TIME).await;
         load_counter.sample();
         tokio::time::advance(SAMPLE_TIME).await;
         assert_eq!(load_counter.sample(), Vec::<Key>::new(), "no operations any more");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_rate_follows_the_load_up_and_down() {
-        let mut rates = Rates::default();
-        let mut totals = Load::default();
-        rates.update(totals, Instant::now());
-        for _ in 0..30 {
-            tokio::time::advance(Duration::from_secs(1)).await;
-            totals.operations += 1_000;
-            totals.bytes += 4_000;
-            rates.update(totals, Instant::now());
-        }
-        let load = rates.update(totals, Instant::now());
-        assert!((990..=1_000).contains(&load.operations), "{load:?}");
-        assert!((3_960..=4_000).contains(&load.bytes), "{load:?}");
-        tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!(rates.update(totals, Instant::now()), Load::default());
     }
 }

@@ -196,7 +196,7 @@ impl Replica {
             return Err(Error::Internal("a write with ranges needs a coordinator".to_owned()));
         }
         let request = write.id;
-        self.load_counter().count(sampled_key(&write), write.bytes());
+        self.load_counter().count_write(sampled_key(&write), write.operations().len(), write.bytes());
         let _span = Span::child("replicate and apply", Kind::Internal);
         let (outcome, answer) = oneshot::channel();
         let too_late = until.and_then(|until| too_late(&write, until));
@@ -289,8 +289,10 @@ impl Replica {
     pub async fn step_until(&self, step: Step, until: Option<Instant>) -> Result<StepOutcome> {
         let unknown =
             |reason: &str| Error::Unknown { request: RequestId::default(), reason: reason.to_owned() };
-        if let Some(key) = step.part().and_then(|part| part.keys().next()) {
-            self.load_counter().count(key, step.bytes());
+        if let Some(part) = step.part()
+            && let Some(key) = part.keys().next()
+        {
+            self.load_counter().count_write(key, part.operations.len(), step.bytes());
         }
         let large = until.and_then(|until| LargeStep::of(&step, until));
         let answer = self.propose(Epoch::default(), Body::Steps(vec![step]), large)?;

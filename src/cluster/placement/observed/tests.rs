@@ -210,7 +210,7 @@ fn duration_of_high_load_and_age_of_replicas_count_from_the_first_view() {
 fn the_average_load_follows_lasting_changes_only() {
     let mut setup = Setup::new(0);
     let average_load =
-        |setup: &mut Setup, at_s| setup.current_view(at_s).shards[&ShardId(9)].average_load.operations;
+        |setup: &mut Setup, at_s| setup.current_view(at_s).shards[&ShardId(9)].work.cost(&setup.policy);
     setup.record_report(1, &report(1, 1, 200));
     assert_eq!(average_load(&mut setup, 1), 200, "the first report counts fully");
     for at_s in 2..60 {
@@ -224,8 +224,12 @@ fn the_average_load_follows_lasting_changes_only() {
     assert!((990..=1_000).contains(&average_load(&mut setup, 240)));
     let shard = ShardDescriptor { epoch: Epoch { conf: 0, bounds: 1 }, ..shard(&[1, 2, 3]) };
     setup.state.apply(PlacementCommand::RecordShard(shard));
-    setup.current_view(241);
-    setup.record_report(242, &report(1, 1, 400));
+
+    let mut after_split = report(1, 1, 400);
+    after_split.led[0].epoch.bounds = 1;
+    setup.record_report(241, &Report { usage: Some(Default::default()), ..after_split.clone() });
+    assert_eq!(setup.current_view(241).shards[&ShardId(9)].measured_for, None);
+    setup.record_report(242, &after_split);
     assert_eq!(average_load(&mut setup, 242), 400, "the average starts anew with another range");
 }
 

@@ -1,12 +1,11 @@
 //! Balances load and bytes between nodes when all shards meet the other goals. Pure.
 //!
-//! Load and bytes are balanced separately. Load is balanced by transferring leadership to an existing
-//! replica, bytes by moving followers. So neither disturbs the other. (The only replica of a shard moves
-//! together with its leadership, and only if that improves both.)
+//! Load is balanced by transferring leadership to an existing replica, and bytes by moving followers or the only replica of a
+//! shard. The leaders of idle shards are balanced by their number. Replicas move for load only from a busy node
+//! (`overload.rs`), and no move for bytes undoes that.
 //!
 //! **Balancing terminates and does not undo its own moves.** A move must bring two nodes closer together by
-//! more than what it moves plus a share of the mean. Each move therefore reduces the sum of squares over all
-//! nodes by a minimum, and no other move here increases it. The move with the greatest reduction comes first.
+//! more than what it moves plus a share of the mean. The move with the greatest improvement comes first.
 //! A replica could still be moved twice, since each move changes which one is best. So replicas and leaders
 //! stay where they are for some time after a move. Short peaks of load move nothing.
 
@@ -14,21 +13,51 @@ use std::collections::BTreeSet;
 
 use quorate_base::types::NodeId;
 use quorate_base::types::operator::{Action, Goal};
+use quorate_base::types::outliers::BUSY_PERCENT;
 use quorate_base::types::shard::Replica;
 
 use crate::placement::plan::draft::{Draft, Forecast, Proposal};
-use crate::placement::plan::hold::{Finding, Hold, Unit};
-use crate::placement::plan::leaders::{can_lead, leader};
+use crate::placement::plan::hold::{Busy, Finding, Hold, Unit};
+use crate::placement::plan::leaders::{can_lead, keeps_preference, leader};
 use crate::placement::plan::merge::shards_in_pairs;
-use crate::placement::plan::replicas::{check_no_learner, has_surplus, nodes, without};
-use crate::placement::plan::targets::{exclusion, replicas_in_zone};
+use crate::placement::plan::replicas::{check_no_learner, has_surplus};
+use crate::placement::plan::targets::{check_zones, exclusion};
 use crate::placement::shard::ShardView;
 
 /// What is moved between two nodes.
 #[derive(Clone, Copy)]
 enum Movable {
     Leadership,
+    IdleLeadership,
     Replica,
+}
+
+impl Movable {
+    fn unit(self) -> Unit {
+        match self {
+            Movable::Leadership => Unit::Operations,
+            Movable::IdleLeadership => Unit::Leaders,
+            Movable::Replica => Unit::Bytes,
+        }
+    }
+
+    /// How much a shard counts.
+    fn weight(self, draft: &Draft<'_>, shard: &ShardView) -> u64 {
+        match self {
+            Movable::Leadership => draft.load(shard).leadership(),
+            Movable::IdleLeadership => u64::from(draft.load(shard).is_idle()),
+            Movable::Replica => draft.weight(shard),
+        }
+    }
+
+    /// What should be equal on all nodes.
+    fn level(self, forecast: &Forecast<'_>) -> f64 {
+        match self {
+            Movable::Leadership => forecast.load(),
+            Movable::IdleLeadership => forecast.leaders as f64 / forecast.size,
+            Movable::Replica => forecast.share(forecast.bytes),
+        }
+    }
 }
 
 /// A possible move.
@@ -40,16 +69,10 @@ struct Candidate<'a> {
     improvement: f64,
 }
 
-/// The difference that two nodes must have in addition to what is moved.
-#[derive(Clone, Copy)]
-struct Margin {
-    leader_load: u64,
-    share: f64,
-}
-
 /// Balances the load of the leaders.
 pub(super) fn even_load(draft: &mut Draft<'_>) {
     even(draft, Goal::EvenLoad, Movable::Leadership);
+    even(draft, Goal::EvenLoad, Movable::IdleLeadership);
 }
 
 /// Balances the stored bytes.
@@ -58,14 +81,15 @@ pub(super) fn even_bytes(draft: &mut Draft<'_>) {
 }
 
 fn even(draft: &mut Draft<'_>, goal: Goal, kind: Movable) {
-    let margin = margin(draft);
+    let margin = margin(draft, kind);
     // Shards that will be merged move to their neighbour or wait for it.
     let staying = match kind {
-        Movable::Leadership => BTreeSet::new(),
+        Movable::Leadership | Movable::IdleLeadership => BTreeSet::new(),
         Movable::Replica => shards_in_pairs(draft),
     };
     let shards = draft.view.shards.values();
-    let shards = shards.filter(|shard| !staying.contains(&shard.descriptor.id));
+    let shards =
+        shards.filter(|shard| kind.weight(draft, shard) > 0 && !staying.contains(&shard.descriptor.id));
     let mut shards: Vec<&ShardView> = shards.filter(|shard| draft.is_led(shard)).collect();
     loop {
         shards.retain(|shard| !draft.is_occupied(shard));
@@ -86,17 +110,13 @@ fn best<'a>(
     draft: &Draft<'a>,
     goal: Goal,
     kind: Movable,
-    margin: Margin,
+    margin: f64,
     shards: &[&'a ShardView],
 ) -> Option<Candidate<'a>> {
-    let fit = || draft.forecasts.values().filter(|forecast| forecast.is_fit());
-    let least_load = fit().map(|forecast| forecast.leader_load).min()?;
-    let least_share = fit().map(|forecast| forecast.share(forecast.bytes)).reduce(f64::min)?;
+    let fit = draft.forecasts.values().filter(|forecast| forecast.is_fit());
+    let least = fit.map(|forecast| kind.level(forecast)).reduce(f64::min)?;
     // Excludes most shards at low cost: this runs every second for thousands of shards.
-    let is_high = |forecast: &Forecast<'_>| match kind {
-        Movable::Leadership => forecast.leader_load > least_load + margin.leader_load,
-        Movable::Replica => forecast.share(forecast.bytes) > least_share + margin.share,
-    };
+    let is_high = |forecast: &Forecast<'_>| kind.level(forecast) > least + margin;
     let sources = draft.forecasts.values().filter(|forecast| forecast.may_give());
     let high: BTreeSet<NodeId> =
         sources.filter(|forecast| is_high(forecast)).map(|forecast| forecast.node.id).collect();
@@ -117,7 +137,7 @@ fn best<'a>(
 }
 
 /// Why no move was planned for a shard: the finding for the move that came closest.
-fn finding(draft: &Draft<'_>, goal: Goal, kind: Movable, margin: Margin, shard: &ShardView) -> Finding {
+fn finding(draft: &Draft<'_>, goal: Goal, kind: Movable, margin: f64, shard: &ShardView) -> Finding {
     let mut closest: Option<(u64, Hold)> = None;
     each(draft, kind, margin, shard, &mut |candidate| {
         let admitted =
@@ -136,7 +156,7 @@ fn finding(draft: &Draft<'_>, goal: Goal, kind: Movable, margin: Margin, shard: 
 fn each<'a>(
     draft: &Draft<'a>,
     kind: Movable,
-    margin: Margin,
+    margin: f64,
     shard: &'a ShardView,
     check: &mut dyn FnMut(Result<Candidate<'a>, Hold>),
 ) {
@@ -144,10 +164,10 @@ fn each<'a>(
         return;
     };
     match kind {
-        Movable::Leadership => {
+        Movable::Leadership | Movable::IdleLeadership => {
             let others = shard.voters().filter(|voter| voter.id != leading.id);
             let able = others.filter(|voter| can_lead(draft, shard, *voter));
-            able.for_each(|voter| check(try_transfer(draft, margin, shard, leading, voter)));
+            able.for_each(|voter| check(try_transfer(draft, kind, margin, shard, leading, voter)));
         }
         Movable::Replica if has_surplus(draft, shard) => {}
         Movable::Replica => {
@@ -169,7 +189,8 @@ fn each<'a>(
 /// Evaluates a leadership transfer.
 fn try_transfer<'a>(
     draft: &Draft<'a>,
-    margin: Margin,
+    kind: Movable,
+    margin: f64,
     shard: &'a ShardView,
     from: Replica,
     to: Replica,
@@ -177,30 +198,35 @@ fn try_transfer<'a>(
     let (Some(here), Some(there)) = (draft.forecasts.get(&from.node), draft.forecasts.get(&to.node)) else {
         return Err(Hold::NoSuccessor);
     };
-    let leader_load = draft.leader_load(shard);
-    let needed = leader_load + margin.leader_load;
-    if here.leader_load <= there.leader_load + needed {
-        return Err(balanced_load(here, there, needed));
+
+    let weight = kind.weight(draft, shard) as f64;
+    let gain = kind.level(here) - kind.level(there) - weight / there.size;
+    if gain <= margin {
+        return Err(balanced(kind, here, there, weight / there.size + margin));
     }
+    // The leader of an idle shard would return as soon as the shard had some load.
+    let tolerated = here.load() * draft.policy.balance_percent as f64 / 100.0;
+    if there.load() > here.load() + tolerated {
+        return Err(balanced(Movable::Leadership, here, there, 0.0));
+    }
+    if shard.measured_for.is_none() || !here.is_measured || !there.is_measured {
+        return Err(Hold::UnknownLoad);
+    }
+    // Another leader would send the snapshot of a new replica again.
+    check_no_learner(shard)?;
     if shard.has_recent_leader(draft.policy) {
         return Err(Hold::RecentChange);
     }
-    let rule = draft.rule(shard);
-    if rule.prefers(&here.node.labels) && !rule.prefers(&there.node.labels) {
+    if !keeps_preference(draft, shard, here, there) {
         return Err(Hold::NoSuccessor);
     }
-    Ok(Candidate {
-        shard,
-        from,
-        to: to.node,
-        improvement: leader_load as f64 * (here.leader_load - there.leader_load - leader_load) as f64,
-    })
+    Ok(Candidate { shard, from, to: to.node, improvement: weight * gain })
 }
 
 /// Evaluates a move of a replica.
 fn try_move<'a>(
     draft: &Draft<'a>,
-    margin: Margin,
+    margin: f64,
     shard: &'a ShardView,
     from: Replica,
     here: &Forecast<'_>,
@@ -210,78 +236,107 @@ fn try_move<'a>(
     let needed = (here.share(weight) + there.share(weight)) / 2.0;
     let gap = here.share(here.bytes) - there.share(there.bytes);
     let to = there.node.id;
-    if gap <= needed + margin.share {
+    if gap <= needed + margin {
         return Err(Hold::Balanced {
             unit: Unit::Bytes,
             from: from.node,
             here: here.bytes,
             to,
             there: there.bytes,
-            needed: ((needed + margin.share) * there.node.capacity_bytes as f64) as u64,
+            needed: ((needed + margin) * there.node.capacity_bytes as f64) as u64,
         });
     }
     check_no_learner(shard)?;
     if shard.moved_recently(from.id, draft.policy) {
         return Err(Hold::RecentChange);
     }
-    let (rule, voters) = (draft.rule(shard), nodes(shard));
-    let kept = without(&voters, from.node);
-    let replicas_in_zone = |node: NodeId| replicas_in_zone(draft, rule, &kept, node);
-    if replicas_in_zone(to) > replicas_in_zone(from.node) {
-        return Err(Hold::NoZone { replicas: replicas_in_zone(to) });
-    }
-    // The leadership moves with the replica.
-    let leader_load = draft.leader_load(shard);
-    if shard.leader == Some(from.id) && here.leader_load < there.leader_load + leader_load {
-        return Err(balanced_load(here, there, leader_load));
-    }
+    check_zones(draft, shard, from.node, to)?;
+    check_load(draft, shard, from, here, there)?;
     Ok(Candidate { shard, from, to, improvement: weight as f64 * (gap - needed) })
 }
 
-fn balanced_load(here: &Forecast<'_>, there: &Forecast<'_>, needed: u64) -> Hold {
+/// Bytes yield to load, unless the disk of the source is low.
+fn check_load(
+    draft: &Draft<'_>,
+    shard: &ShardView,
+    from: Replica,
+    here: &Forecast<'_>,
+    there: &Forecast<'_>,
+) -> Result<(), Hold> {
+    let policy = draft.policy;
+    if !here.node.has_disk_space(0, policy) {
+        return Ok(());
+    }
+    if shard.measured_for.is_none() {
+        return Err(Hold::UnknownLoad);
+    }
+    if !draft.scale.has_load() {
+        return Ok(());
+    }
+    if let Some(busy) =
+        Busy::of(there.node, policy).filter(|_| there.load() > here.load() && !here.node.is_busy(policy))
+    {
+        return Err(Hold::BusyNode(busy));
+    }
+
+    // The copy would slow down a busy leader, and the shard may be split or moved for load soon.
+    let is_heavy = shard.work.cost(policy) > policy.merge_operations_max();
+    if is_heavy && there.node.is_new {
+        return Err(Hold::UnknownLoad);
+    }
+    let busy_leader = leader(draft, shard).and_then(|(_, forecast)| Busy::of(forecast.node, policy));
+    if let Some(busy) = busy_leader.filter(|_| is_heavy && !there.node.is_busy(policy)) {
+        return Err(Hold::BusyNode(busy));
+    }
+
+    let operations = draft.operations(shard, from);
+    let percent = there.node.own_percent() * (there.operations + operations) / there.operations.max(1);
+    let matters = operations > 0 && (is_heavy || percent >= BUSY_PERCENT);
+    if matters && there.load_with(operations) > here.load() {
+        return Err(balanced(Movable::Leadership, here, there, operations as f64 / there.size));
+    }
+    Ok(())
+}
+
+fn balanced(kind: Movable, here: &Forecast<'_>, there: &Forecast<'_>, needed: f64) -> Hold {
     Hold::Balanced {
-        unit: Unit::Operations,
+        unit: kind.unit(),
         from: here.node.id,
-        here: here.leader_load,
+        here: kind.level(here) as u64,
         to: there.node.id,
-        there: there.leader_load,
-        needed,
+        there: kind.level(there) as u64,
+        needed: needed as u64,
     }
 }
 
 fn action(kind: Movable, candidate: &Candidate<'_>) -> Action {
     let (from, to) = (candidate.from, candidate.to);
     match kind {
-        Movable::Leadership => Action::Transfer { from: from.node, to },
+        Movable::Leadership | Movable::IdleLeadership => Action::Transfer { from: from.node, to },
         Movable::Replica => Action::Move { from, to },
     }
 }
 
 fn proposal(draft: &Draft<'_>, kind: Movable, candidate: &Candidate<'_>) -> Proposal {
     let (from, to) = (candidate.from.node, candidate.to);
-    let count = |node: NodeId| match (kind, draft.forecasts.get(&node)) {
-        (Movable::Leadership, Some(forecast)) => forecast.leader_load,
-        (Movable::Replica, Some(forecast)) => forecast.bytes,
-        (Movable::Leadership | Movable::Replica, None) => 0,
+    let has = |node: NodeId| {
+        let forecast = &draft.forecasts[&node];
+        match kind {
+            Movable::Leadership | Movable::IdleLeadership => {
+                format!("{node} has {}", kind.unit().of(kind.level(forecast) as u64))
+            }
+            Movable::Replica => format!("{node} stores {}", Unit::Bytes.of(forecast.bytes)),
+        }
     };
-    let (does, unit, moved) = match kind {
-        Movable::Leadership => ("leads", Unit::Operations, draft.leader_load(candidate.shard)),
-        Movable::Replica => ("stores", Unit::Bytes, draft.weight(candidate.shard)),
-    };
-    let (here, there, moved) = (unit.of(count(from)), unit.of(count(to)), unit.of(moved));
-    let reason = format!("{from} {does} {here}, {to} {does} {there}; this shard counts as {moved}");
+
+    let moved = kind.unit().of(kind.weight(draft, candidate.shard));
+    let reason = format!("{}, {}; this shard counts as {moved}", has(from), has(to));
     Proposal { action: action(kind, candidate), reason }
 }
 
-/// The required margin: a share of the mean over all suitable nodes.
-fn margin(draft: &Draft<'_>) -> Margin {
-    let percent = draft.policy.balance_percent;
-    let fit: Vec<&Forecast<'_>> = draft.forecasts.values().filter(|forecast| forecast.is_fit()).collect();
-    let count = (fit.len() as u64).max(1);
-    let leader_load: u64 = fit.iter().map(|forecast| forecast.leader_load).sum();
-    let shares: f64 = fit.iter().map(|forecast| forecast.share(forecast.bytes)).sum();
-    Margin {
-        leader_load: leader_load * percent / 100 / count,
-        share: shares * percent as f64 / 100.0 / count as f64,
-    }
+/// The difference that two nodes must have in addition to what is moved: a share of the mean over all suitable nodes.
+fn margin(draft: &Draft<'_>, kind: Movable) -> f64 {
+    let fit = draft.forecasts.values().filter(|forecast| forecast.is_fit());
+    let sum: f64 = fit.clone().map(|forecast| kind.level(forecast)).sum();
+    sum * draft.policy.balance_percent as f64 / 100.0 / fit.count().max(1) as f64
 }

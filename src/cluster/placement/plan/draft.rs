@@ -14,6 +14,7 @@ use quorate_base::types::{NodeId, ReplicaKind, ShardId, Timestamp};
 
 use crate::placement::node::{Health, NodeView, Unfit};
 use crate::placement::plan::hold::{Explanation, Finding, Hold, Limit};
+use crate::placement::plan::load::{Scale, ShardLoad};
 use crate::placement::shard::ShardView;
 use crate::placement::view::View;
 
@@ -36,14 +37,26 @@ pub(super) struct Forecast<'a> {
     placement_fitness: Result<(), Unfit>,
     /// Weight of its replicas.
     pub(super) bytes: u64,
-    /// Load of the shards that it leads.
-    pub(super) leader_load: u64,
+    /// The operations per second that its replicas count as.
+    pub(super) operations: u64,
+    /// The same before the plan.
+    present_operations: u64,
+    /// Shards that it leads.
+    pub(super) leaders: u64,
+    /// See [`Scale::size`].
+    pub(super) size: f64,
+    /// Whether the load of all its replicas is known.
+    pub(super) is_measured: bool,
+    /// Whether it receives a replica, or has just done so. That alone can make it busy.
+    pub(super) is_receiving: bool,
+    /// The operations of its heaviest replica before the plan.
+    pub(super) heaviest: u64,
     /// Voters that are being added on it.
     arriving: usize,
     /// Read replicas that are being added on it, or have not received their data yet.
     filling: usize,
     /// The bytes of both.
-    arriving_bytes: u64,
+    pub(super) arriving_bytes: u64,
     /// Replicas that are being copied from its leaders.
     sending: usize,
     /// Leadership transfers from or to it.
@@ -51,6 +64,21 @@ pub(super) struct Forecast<'a> {
 }
 
 impl Forecast<'_> {
+    /// Its operations per second, divided by its size.
+    pub(super) fn load(&self) -> f64 {
+        self.load_with(0)
+    }
+
+    pub(super) fn load_with(&self, more_operations: u64) -> f64 {
+        (self.operations + more_operations) as f64 / self.size
+    }
+
+    /// An estimate of the cores that it uses for so many of its operations; `None` if it does not measure that.
+    pub(super) fn cores_for(&self, operations: u64) -> Option<f64> {
+        let cores = self.node.processors?.own_millicores as f64 / 1_000.0;
+        Some(cores * operations as f64 / self.present_operations.max(1) as f64)
+    }
+
     /// These bytes as a share of the node's disk; 0 while its size is unknown.
     pub(super) fn share(&self, bytes: u64) -> f64 {
         match self.node.capacity_bytes {
@@ -85,8 +113,7 @@ pub(super) struct Draft<'a> {
     pub(super) forecasts: BTreeMap<NodeId, Forecast<'a>>,
     now: Timestamp,
     rules: BTreeMap<ShardId, &'a Rule>,
-    /// Load of leading any shard, in addition to its operations.
-    leader_load_min: u64,
+    pub(super) scale: Scale,
     moves: usize,
     splits: usize,
     merges: usize,
@@ -107,20 +134,25 @@ impl<'a> Draft<'a> {
         now: Timestamp,
         explained: Option<ShardId>,
     ) -> Draft<'a> {
+        let scale = Scale::of(view, policy);
         let forecast = |node: &'a NodeView| Forecast {
             node,
             fitness: node.fitness(ANY_SHARD, policy),
             placement_fitness: node.fitness(ShardId::PLACEMENT, policy),
             bytes: 0,
-            leader_load: 0,
+            operations: 0,
+            present_operations: 0,
+            leaders: 0,
+            size: scale.size(node),
+            is_measured: true,
+            is_receiving: false,
+            heaviest: 0,
             arriving: 0,
             filling: 0,
             arriving_bytes: 0,
             sending: 0,
             transfers: 0,
         };
-        let costs = view.shards.values().map(|shard| shard.average_load.cost(policy));
-        let mean = costs.sum::<u64>() / (view.shards.len() as u64).max(1);
         let ruled = view.groups();
         let mut draft = Draft {
             view,
@@ -128,7 +160,7 @@ impl<'a> Draft<'a> {
             forecasts: view.nodes.iter().map(|(id, node)| (*id, forecast(node))).collect(),
             now,
             rules: ruled.map(|shard| (shard.descriptor.id, view.rule(shard, policy))).collect(),
-            leader_load_min: mean.max(policy.leader_operations),
+            scale,
             moves: 0,
             splits: 0,
             merges: 0,
@@ -193,11 +225,26 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Load of leading the shard. Placement's group is not balanced.
-    pub(super) fn leader_load(&self, shard: &ShardView) -> u64 {
-        match shard.is_placement() {
-            true => 0,
-            false => shard.average_load.cost(self.policy) + self.leader_load_min,
+    pub(super) fn load(&self, shard: &ShardView) -> ShardLoad {
+        self.scale.load(shard, self.policy)
+    }
+
+    /// The operations per second that one replica counts as.
+    pub(super) fn operations(&self, shard: &ShardView, replica: Replica) -> u64 {
+        let load = self.load(shard);
+        if shard.leader == Some(replica.id) { load.leader } else { load.follower }
+    }
+
+    /// The load that the nodes which may have voters of the shard would have in a perfect balance.
+    pub(super) fn mean_load(&self, shard: &ShardView) -> f64 {
+        let rule = self.rule(shard);
+        let nodes =
+            self.forecasts.values().filter(|it| it.may_give() && rule.refusal(&it.node.labels).is_none());
+        let operations: u64 = nodes.clone().map(|forecast| forecast.operations).sum();
+        if operations == 0 {
+            0.0
+        } else {
+            operations as f64 / nodes.map(|forecast| forecast.size).sum::<f64>()
         }
     }
 
@@ -252,7 +299,7 @@ impl<'a> Draft<'a> {
                 Finding::Planned(action, reason)
             }
             Err(hold) => {
-                if matches!(hold, Hold::Limit(..) | Hold::UnknownDisk(_)) {
+                if matches!(hold, Hold::Limit(..) | Hold::UnknownDisk(_) | Hold::Sampling) {
                     self.waiting.insert(shard.descriptor.id);
                 }
                 Finding::Held(hold)
@@ -292,6 +339,11 @@ impl<'a> Draft<'a> {
         }
     }
 
+    /// Whether the limit of the cluster allows another move.
+    pub(super) fn may_move(&self) -> bool {
+        self.moves < self.policy.moves_per_cluster
+    }
+
     /// Whether one more replica may be added on a node now.
     pub(super) fn check_arrivals(&self, node: NodeId, kind: ReplicaKind) -> Result<(), Hold> {
         let forecast = self.forecasts.get(&node);
@@ -313,7 +365,9 @@ impl<'a> Draft<'a> {
 
     fn plan(&mut self, shard: &ShardView, goal: Goal, action: Action, reason: String) {
         let (bytes, time) = match &action {
-            Action::Add { .. } | Action::Move { .. } => (shard.bytes, self.policy.copy_time(shard.bytes)),
+            Action::Add { .. } | Action::Move { .. } => {
+                (shard.bytes, self.policy.copy_time(shard.snapshot_bytes()))
+            }
             Action::Split { .. } => (0, self.policy.split_time(shard.bytes)),
             Action::AddReadReplica { .. } => (shard.bytes, self.policy.operator_time),
             Action::Remove { .. } | Action::Transfer { .. } | Action::Merge { .. } => {
@@ -337,10 +391,21 @@ impl<'a> Draft<'a> {
 
     /// Counts the current state of a shard.
     fn count(&mut self, shard: &ShardView) {
-        let (weight, leader_load) = (self.weight(shard), self.leader_load(shard));
+        let weight = self.weight(shard);
+        let has_requests = shard.work.cost(self.policy) > self.policy.leader_operations;
+        let is_measured = shard.measured_for.is_some() || !has_requests || !self.is_led(shard);
         for replica in &shard.descriptor.replicas {
+            let operations = self.operations(shard, *replica);
+            let has_arrived =
+                shard.arrived.get(&replica.id).is_some_and(|ago| *ago < self.policy.leader_rest);
             if let Some(forecast) = self.forecasts.get_mut(&replica.node) {
                 forecast.bytes += weight;
+                forecast.operations += operations;
+                forecast.present_operations += operations;
+                forecast.heaviest = forecast.heaviest.max(operations);
+                forecast.is_measured &= is_measured;
+                forecast.is_receiving |= has_arrived && !shard.is_placement();
+
                 if replica.id.is_read_replica() && shard.leader.is_some() && !shard.is_filled(replica.id) {
                     forecast.filling += 1;
                     forecast.arriving_bytes += shard.bytes;
@@ -348,7 +413,7 @@ impl<'a> Draft<'a> {
             }
         }
         if let Some(forecast) = self.leader_forecast(shard) {
-            forecast.leader_load += leader_load;
+            forecast.leaders += u64::from(!shard.is_placement());
         }
     }
 
@@ -394,12 +459,15 @@ impl<'a> Draft<'a> {
                 forecast.bytes -= self.policy.replica_bytes;
             }
         }
-        let (leader_load, cost) = (self.leader_load(right), right.average_load.cost(self.policy));
+
+        let leadership = self.load(right).leadership();
         if let Some(forecast) = self.leader_forecast(right) {
-            forecast.leader_load -= leader_load;
+            forecast.operations -= leadership;
+            forecast.leaders -= 1;
         }
+        let added = leadership.saturating_sub(self.policy.leader_operations);
         if let Some(forecast) = self.leader_forecast(shard) {
-            forecast.leader_load += cost;
+            forecast.operations += added;
         }
     }
 
@@ -408,12 +476,15 @@ impl<'a> Draft<'a> {
             return;
         }
         let weight = self.weight(shard);
+        let load = self.load(shard);
         self.moves += 1;
         if let Some(forecast) = self.forecasts.get_mut(&to) {
             forecast.arriving += 1;
+            forecast.is_receiving = true;
             forecast.arriving_bytes += shard.bytes;
             if shard.descriptor.replica_on(to).is_none() {
                 forecast.bytes += weight;
+                forecast.operations += load.follower;
             }
         }
         if let Some(forecast) = self.leader_forecast(shard) {
@@ -423,30 +494,37 @@ impl<'a> Draft<'a> {
 
     fn add_read_replica(&mut self, shard: &ShardView, to: NodeId) {
         let weight = self.weight(shard);
+        let load = self.load(shard);
         if let Some(forecast) =
             self.forecasts.get_mut(&to).filter(|_| shard.descriptor.replica_on(to).is_none())
         {
             forecast.filling += 1;
             forecast.arriving_bytes += shard.bytes;
             forecast.bytes += weight;
+            forecast.operations += load.follower;
         }
     }
 
     fn remove(&mut self, shard: &ShardView, from: NodeId) {
         let weight = self.weight(shard);
+        let load = self.load(shard);
         let holds = shard.descriptor.replica_on(from).is_some();
         if let Some(forecast) = self.forecasts.get_mut(&from).filter(|_| holds) {
             forecast.bytes -= weight;
+            forecast.operations -= load.follower;
         }
     }
 
     fn try_transfer(&mut self, shard: &ShardView, to: NodeId) {
-        let leader_load = self.leader_load(shard);
+        let leadership = self.load(shard).leadership();
+        let leaders = u64::from(!shard.is_placement());
         if let Some(forecast) = self.leader_forecast(shard) {
-            forecast.leader_load -= leader_load;
+            forecast.operations -= leadership;
+            forecast.leaders -= leaders;
         }
         if let Some(forecast) = self.forecasts.get_mut(&to) {
-            forecast.leader_load += leader_load;
+            forecast.operations += leadership;
+            forecast.leaders += leaders;
         }
     }
 

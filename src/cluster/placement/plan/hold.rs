@@ -5,13 +5,14 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_base::types::operator::{Action, Goal};
-use quorate_base::types::overview::{HOT_KEY, STAYS_WHOLE};
+use quorate_base::types::overview::{HOT_KEY, SEQUENTIAL_KEYS, STAYS_WHOLE};
+use quorate_base::types::policy::Policy;
 use quorate_base::types::read_replicas::ReadReplicas;
 use quorate_base::types::rule::{Label, Labels, Rule};
 use quorate_base::types::shard::Replica;
 use quorate_base::types::{Key, NodeId, ShardId};
 
-use crate::placement::node::Unfit;
+use crate::placement::node::{Bottleneck, NodeView, Unfit};
 use crate::placement::view::View;
 
 const KIB: u64 = 1024;
@@ -99,8 +100,10 @@ impl fmt::Display for Limit {
 pub enum Unit {
     /// Stored bytes.
     Bytes,
-    /// Load of the led shards, in operations per second.
+    /// Load in operations per second, for a node of the median size.
     Operations,
+    /// Led shards, for a node of the median size.
+    Leaders,
 }
 
 impl Unit {
@@ -108,6 +111,8 @@ impl Unit {
     pub(super) fn of(self, amount: u64) -> String {
         match self {
             Unit::Operations => format!("{amount} operations/s"),
+            Unit::Leaders if amount == 1 => "1 leader".to_owned(),
+            Unit::Leaders => format!("{amount} leaders"),
             Unit::Bytes if amount >= MIB => format!("{} MiB", amount / MIB),
             Unit::Bytes if amount >= KIB => format!("{} KiB", amount / KIB),
             Unit::Bytes => format!("{amount} B"),
@@ -119,6 +124,23 @@ impl Unit {
 pub(super) fn replicas_instead_of(replicas: usize, wanted: usize) -> String {
     let plural = if replicas == 1 { "" } else { "s" };
     format!("it has {replicas} replica{plural} instead of {wanted}")
+}
+
+/// A busy node, with the reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Busy(NodeId, Bottleneck);
+
+impl Busy {
+    pub(super) fn of(node: &NodeView, policy: &Policy) -> Option<Busy> {
+        let bottleneck = node.bottleneck(policy).filter(|_| node.is_busy(policy))?;
+        Some(Busy(node.id, bottleneck))
+    }
+}
+
+impl fmt::Display for Busy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.0, self.1)
+    }
 }
 
 /// Why an action that a goal needs is not planned now.
@@ -210,6 +232,20 @@ pub enum Hold {
         /// The limit.
         max: u64,
     },
+    /// No node could take half of the shard from its busy leader.
+    NoFreeNode {
+        busy: Busy,
+        /// The limit for the processors of a free node, in percent; `None` if no node is suitable at all.
+        max: Option<u64>,
+    },
+    /// A move for bytes would burden a busy node.
+    BusyNode(Busy),
+    /// A shard or a node is too new.
+    UnknownLoad,
+    /// A split waits for a second sample of the keys.
+    Sampling,
+    /// The requests move on to new keys, so that one half would soon get all of them.
+    SequentialKeys,
     /// One key causes so much of the load that a split would not help.
     HotKey {
         key: Key,
@@ -343,6 +379,14 @@ impl fmt::Display for Hold {
                 "a split would not help: the processors of all suitable nodes are at least {percent} % busy, the \
                  limit is {max} %"
             ),
+            Hold::NoFreeNode { busy, max: None } => write!(f, "{busy}, but no other node may lead the shard"),
+            Hold::NoFreeNode { busy, max: Some(max) } => {
+                write!(f, "{busy}, but no suitable node is below {max} %")
+            }
+            Hold::BusyNode(busy) => write!(f, "{busy}, and a copy would slow it down"),
+            Hold::UnknownLoad => write!(f, "the load of a new shard or node is being measured"),
+            Hold::Sampling => write!(f, "its keys are being sampled"),
+            Hold::SequentialKeys => write!(f, "{SEQUENTIAL_KEYS}; use a hash keyspace"),
             Hold::HotKey { key, percent } => {
                 write!(f, "{HOT_KEY}: {} has {percent} % of the load", key.escape_ascii())
             }

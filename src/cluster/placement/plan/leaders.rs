@@ -58,14 +58,36 @@ pub(super) fn can_lead(draft: &Draft<'_>, shard: &ShardView, voter: Replica) -> 
 }
 
 /// The replica that should lead next: preferably one that the rule prefers, then the one on the node with the
-/// least load.
+/// least load, or with the fewest leaders if the shard is idle.
 fn successor<'d, 'a>(draft: &'d Draft<'a>, shard: &ShardView, leading: Replica) -> Option<&'d Forecast<'a>> {
     let rule = draft.rule(shard);
     let others = shard.voters().filter(|voter| voter.id != leading.id);
     let able = others.filter(|voter| can_lead(draft, shard, *voter));
     let forecasts = able.filter_map(|voter| draft.forecasts.get(&voter.node));
-    forecasts
-        .min_by_key(|forecast| (!rule.prefers(&forecast.node.labels), forecast.leader_load, forecast.node.id))
+
+    let load = draft.load(shard);
+    let afterwards = |forecast: &Forecast<'_>| {
+        if load.is_idle() {
+            (forecast.leaders + 1) as f64 / forecast.size
+        } else {
+            forecast.load_with(load.leadership())
+        }
+    };
+    forecasts.min_by(|one, other| {
+        let preference = rule.prefers(&other.node.labels).cmp(&rule.prefers(&one.node.labels));
+        preference.then(afterwards(one).total_cmp(&afterwards(other))).then(one.node.id.cmp(&other.node.id))
+    })
+}
+
+/// Whether the rule lets the leadership pass between these nodes for balance.
+pub(super) fn keeps_preference(
+    draft: &Draft<'_>,
+    shard: &ShardView,
+    from: &Forecast<'_>,
+    to: &Forecast<'_>,
+) -> bool {
+    let rule = draft.rule(shard);
+    rule.prefers(&to.node.labels) || !rule.prefers(&from.node.labels)
 }
 
 fn describe(unfit: Unfit, node: &NodeView) -> String {

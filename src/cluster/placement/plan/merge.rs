@@ -6,6 +6,9 @@
 //! the same nodes, the left one absorbs the right one. Otherwise the replicas of the smaller one move to the
 //! nodes of the other first, one at a time: the voters, and then the read replicas.
 //!
+//! Neighbours on the same nodes also form a pair under load, if together they are a small part of a node's load. Their writes
+//! then share log entries. Others do not move until they are idle, so that a daily peak copies nothing.
+//!
 //! **Merging does not conflict with other goals.** Two neighbours only form a pair if all moves are possible:
 //! each node is suitable and has enough disk space, and no move increases the number of replicas in a zone.
 //! Operators in progress count as done, so they do not change the pairs. The shards of a pair are not moved
@@ -19,10 +22,15 @@ use quorate_base::types::{Key, NodeId, ReplicaKind, ShardId};
 
 use crate::placement::plan::draft::{Decision, Draft, Proposal};
 use crate::placement::plan::hold::{Excluded, Finding, Hold, Unit};
+use crate::placement::plan::leaders::leader;
 use crate::placement::plan::read_replicas::behind;
 use crate::placement::plan::replicas::without;
+use crate::placement::plan::split_load::SHARD_CORES_MAX;
 use crate::placement::plan::targets::{exclusion, read_exclusion, replicas_in_zone};
 use crate::placement::shard::ShardView;
+
+/// The share of a node's mean load up to which shards are merged. A split needs twice as much.
+const MEAN_LOAD_SHARE_MAX: f64 = 0.25;
 
 /// Two neighbours that can be merged.
 #[derive(Clone, Copy)]
@@ -85,8 +93,39 @@ impl<'a> Pair<'a> {
         }
     }
 
+    /// Whether both may be merged although they are not idle.
+    fn fits_under_load(self, draft: &Draft<'_>) -> bool {
+        let policy = draft.policy;
+        let is_small = policy.merge_under_load_bytes.is_some_and(|max| self.bytes() <= max);
+        let are_idle = draft.load(self.left).is_idle() && draft.load(self.right).is_idle();
+        if !is_small
+            || are_idle
+            || ![self.left, self.right].iter().all(|shard| is_steady_under_load(draft, shard))
+        {
+            return false;
+        }
+
+        // Any of the voters may lead the result.
+        let operations = self.cost(draft).max(self.left.work.cost(policy) + self.right.work.cost(policy));
+        let sizes = self.left.voters().filter_map(|voter| Some(draft.forecasts.get(&voter.node)?.size));
+        let max = MEAN_LOAD_SHARE_MAX * draft.mean_load(self.left) * sizes.fold(f64::MAX, f64::min);
+        let is_far_from_split = match leader(draft, self.left).and_then(|(_, it)| it.cores_for(operations)) {
+            Some(cores) if !policy.has_fixed_split_load => cores <= SHARD_CORES_MAX / 2.0,
+            Some(_) | None => operations <= policy.split_operations / 2,
+        };
+        operations as f64 <= max && is_far_from_split && are_on_same_nodes(draft, self.left, self.right)
+    }
+
     /// Size and load of both together, as text.
     fn describe_total(self, draft: &Draft<'_>) -> String {
+        if self.fits_under_load(draft) {
+            let bytes = Unit::Bytes.of(self.bytes());
+            return format!(
+                "together {bytes} and {} operations/s, at most a quarter of a node's mean load",
+                self.cost(draft)
+            );
+        }
+
         let max = Unit::Bytes.of(self.bytes_max(draft));
         format!(
             "together {} and {} operations/s, the limits are {max} and {} operations/s",
@@ -97,14 +136,24 @@ impl<'a> Pair<'a> {
     }
 }
 
+/// Whether the cluster has load, and the shard has kept its range for long enough.
+fn is_steady_under_load(draft: &Draft<'_>, shard: &ShardView) -> bool {
+    draft.scale.has_load() && shard.measured_for >= Some(draft.policy.merge_sustained)
+}
+
 /// All pairs in key order.
 fn pairs<'a>(draft: &Draft<'a>) -> Vec<Pair<'a>> {
+    if draft.policy.merge_bytes.is_none() {
+        return Vec::new();
+    }
+
     let starts = by_start(draft);
     let mut pairs: Vec<Pair<'a>> = Vec::new();
     let mut absorbed = BTreeSet::new();
     for left in starts.values().copied() {
         // Excludes most shards at low cost.
-        if !left.is_quiet(draft.policy) || absorbed.contains(&left.descriptor.id) {
+        let may_merge = left.is_quiet(draft.policy) || is_steady_under_load(draft, left);
+        if !may_merge || absorbed.contains(&left.descriptor.id) {
             continue;
         }
         let right = right_neighbour(&starts, left);
@@ -136,9 +185,17 @@ fn check(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Finding> {
         true => Finding::Held(hold),
         false => Finding::Neighbour(shard.descriptor.id, Box::new(Finding::Held(hold))),
     };
-    check_size(draft, pair).map_err(Finding::Held)?;
+    let must_be_idle = !pair.fits_under_load(draft);
+    if must_be_idle {
+        check_size(draft, pair).map_err(Finding::Held)?;
+    }
+    check_keys(draft, pair).map_err(Finding::Held)?;
     check_bounds(draft, pair).map_err(Finding::Held)?;
     for shard in [pair.left, pair.right] {
+        let needed = draft.policy.merge_sustained;
+        if must_be_idle && shard.quiet_for < needed {
+            return Err(finding_for(shard, Hold::QuietTooShort { quiet_for: shard.quiet_for, needed }));
+        }
         check_shard(draft, shard).map_err(|hold| finding_for(shard, hold))?;
     }
     let (mover, other) = pair.mover();
@@ -152,16 +209,21 @@ fn check_size(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Hold> {
     if bytes > max {
         return Err(Hold::TooBig { with, bytes, max });
     }
-    // Half, so that no merge leads to a split.
-    let (keys, max) = (pair.left.keys + pair.right.keys, draft.policy.split_keys / 2);
-    if keys > max {
-        return Err(Hold::TooManyKeys { with, keys, max });
-    }
     let (operations, max) = (pair.cost(draft), draft.policy.merge_operations_max());
     match operations > max {
         true => Err(Hold::TooBusy { with, operations, max }),
         false => Ok(()),
     }
+}
+
+fn check_keys(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Hold> {
+    let keys = pair.left.keys + pair.right.keys;
+    // Half, so that no merge leads to a split.
+    let max = draft.policy.split_keys / 2;
+    if keys > max {
+        return Err(Hold::TooManyKeys { with: pair.right.descriptor.id, keys, max });
+    }
+    Ok(())
 }
 
 fn check_bounds(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Hold> {
@@ -175,10 +237,6 @@ fn check_bounds(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Hold> {
 
 /// Whether a shard can be merged with any neighbour.
 fn check_shard(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
-    let (quiet_for, needed) = (shard.quiet_for, draft.policy.merge_sustained);
-    if quiet_for < needed {
-        return Err(Hold::QuietTooShort { quiet_for, needed });
-    }
     if !draft.is_led(shard) {
         return Err(Hold::NoLeader);
     }

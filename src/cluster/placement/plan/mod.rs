@@ -17,13 +17,17 @@ mod balance;
 mod draft;
 mod hold;
 mod leaders;
+mod load;
 mod merge;
+mod overload;
 mod read_replicas;
 mod replicas;
 mod split;
+mod split_key;
+mod split_load;
 mod targets;
 
-pub use hold::{Excluded, Explanation, Finding, Hold, Limit, Unit};
+pub use hold::{Busy, Excluded, Explanation, Finding, Hold, Limit, Unit};
 
 use quorate_base::types::operator::{Goal, Operator};
 use quorate_base::types::policy::Policy;
@@ -65,8 +69,11 @@ fn draft_plan<'a>(
             Goal::Spread => each(&mut draft, goal, replicas::spread),
             Goal::Prefer => each(&mut draft, goal, leaders::prefer),
             Goal::SplitSize => each(&mut draft, goal, split::by_size),
-            Goal::SplitLoad => each(&mut draft, goal, split::by_load),
-            Goal::EvenLoad => balance::even_load(&mut draft),
+            Goal::SplitLoad => each(&mut draft, goal, split_load::by_load),
+            Goal::EvenLoad => {
+                balance::even_load(&mut draft);
+                overload::move_replicas(&mut draft);
+            }
             Goal::EvenBytes => balance::even_bytes(&mut draft),
             Goal::ReadReplicas => each(&mut draft, goal, read_replicas::provide),
             Goal::Merge => merge::merge(&mut draft),

@@ -169,6 +169,21 @@ fn refusal(draft: &Draft<'_>, shard: &ShardView, forecast: &Forecast<'_>) -> Opt
     (!draft.has_disk_space(forecast, shard)).then_some(Excluded::DiskFull)
 }
 
+/// A move for balance must not put more voters into one zone.
+pub(super) fn check_zones(
+    draft: &Draft<'_>,
+    shard: &ShardView,
+    from: NodeId,
+    to: NodeId,
+) -> Result<(), Hold> {
+    let kept: Vec<NodeId> = shard.voters().map(|voter| voter.node).filter(|node| *node != from).collect();
+    let in_zone = |node: NodeId| replicas_in_zone(draft, draft.rule(shard), &kept, node);
+    if in_zone(to) > in_zone(from) {
+        return Err(Hold::NoZone { replicas: in_zone(to) });
+    }
+    Ok(())
+}
+
 /// The number of `nodes` in the same zone as `node`, without `node` itself.
 pub(super) fn replicas_in_zone(draft: &Draft<'_>, rule: &Rule, nodes: &[NodeId], node: NodeId) -> usize {
     let zone = |node: NodeId| {

@@ -265,8 +265,8 @@ fn view_object(view: &ShardView, nodes: &Nodes) -> Map<String, Json> {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Splitting moves no data. Splits that already exist are skipped, so the command can be repeated.
-Small shards with little load are merged again after some time. To turn merging off, use
-`quorate placement set merge_bytes 0`.
+Small shards with a small part of the load are merged again after some time. To turn merging off,
+use `quorate placement set merge_bytes 0`.
 
 With --prefix and --count, the command reads the keys with the prefix, and gives each part the same
 number of them. Without any key yet, it divides the range of bytes: --prefix p --count 4 splits at p
