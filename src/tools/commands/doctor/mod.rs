@@ -10,6 +10,7 @@ mod node_ports;
 mod disks;
 mod speed;
 mod traffic;
+mod processors;
 mod upkeep;
 mod report;
 mod probes;
@@ -69,6 +70,7 @@ fn findings(seen: &Observations) -> Vec<Finding> {
         disks::findings,
         speed::findings,
         traffic::findings,
+        processors::findings,
         upkeep::findings,
     ];
     let mut findings: Vec<Finding> = rules.iter().flat_map(|rules| rules(seen)).collect();

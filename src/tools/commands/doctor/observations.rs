@@ -8,7 +8,7 @@ use quorate_api::wire::request::ReadableShard;
 use quorate_base::types::inspection::{Inspection, KeySample};
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::limits::KeyspaceUsage;
-use quorate_base::types::overview::{Explained, NodeOverview, Overview};
+use quorate_base::types::overview::{Explained, NodeOverview, Overview, ShardOverview};
 use quorate_base::types::policy::Policy;
 use quorate_base::types::report::NodeReport;
 use quorate_base::types::{GroupId, NodeId, ShardId};
@@ -48,7 +48,7 @@ pub(super) struct Placement {
     pub(super) overview: Overview,
     pub(super) keyspaces: Vec<Definition>,
     pub(super) usage: Vec<KeyspaceUsage>,
-    /// The shards that have been busy for long enough to be split.
+    /// The shards with much load, or with a busy leader.
     pub(super) explained: Vec<Explained>,
     /// The storage engines of the nodes with much data.
     pub(super) engines: BTreeMap<NodeId, String>,
@@ -87,6 +87,11 @@ pub(super) fn policy_of(overview: &Overview) -> Policy {
     let mut policy = Policy::default();
     overview.settings.iter().for_each(|setting| drop(policy.set(&setting.name, &setting.value)));
     policy
+}
+
+pub(super) fn leading_node(shard: &ShardOverview) -> Option<NodeId> {
+    let leader = shard.report.as_ref()?.leader;
+    Some(shard.shard.replicas.iter().find(|replica| replica.id == leader)?.node)
 }
 
 impl Round {

@@ -1,13 +1,13 @@
-//! The rules for slow disks, links, replicas and processors. A slow node is one that placement would call slow. Pure.
+//! The rules for slow disks, links and replicas. A slow node is one that placement would call slow. Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_base::types::outliers::{are_near, is_slow, median};
+use quorate_base::types::outliers::{BUSY_PERCENT, are_near, is_slow, median};
 use quorate_base::types::{GroupId, NodeId};
 
 use crate::commands::common::render::counted;
-use crate::commands::doctor::finding::{Finding, Kind, millis, percent, rough};
+use crate::commands::doctor::finding::{Finding, Kind, millis, rough};
 use crate::commands::doctor::observations::{Observations, Round, Span};
 
 /// A read from the cache takes some microseconds, and one from a solid-state disk a tenth of this.
@@ -15,16 +15,13 @@ const READ_TIME_MAX: Duration = Duration::from_millis(1);
 /// A node leaves heartbeats unanswered after a second, and an election follows.
 const SYNC_TIME_MAX: Duration = Duration::from_secs(2);
 /// Fewer requests per second show nothing about the speed of a cluster.
-const REQUESTS_MIN: u64 = 10;
-const PROCESSOR_PERCENT_MAX: u64 = 90;
-const THROTTLED_PERCENT_MAX: u64 = 25;
+pub(super) const REQUESTS_MIN: u64 = 10;
 
 pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
     let mut findings = stalled_disks(seen).map_or_else(|| slow_disks(seen), |stalled| vec![stalled]);
     findings.extend(slow_links(seen));
     findings.extend(lagging_replicas(seen));
     findings.extend(seen.spans().iter().filter_map(|(node, span)| slow_reads(seen, *node, span)));
-    findings.extend(busy_processors(seen));
     findings
 }
 
@@ -96,7 +93,13 @@ fn most_disks_slow(seen: &Observations, syncs: &BTreeMap<NodeId, Duration>) -> O
 
 fn slow_links(seen: &Observations) -> Vec<Finding> {
     let (round_trips, reports) = (seen.typical(|report| report.round_trip), seen.reports());
-    let slow = round_trips.iter().filter_map(|(node, time)| {
+
+    // Saturated nodes delay messages too. Only placement knows whether they or other programs use the processors.
+    let is_any_busy = reports.values().any(|report| report.processor_percent >= Some(BUSY_PERCENT));
+    let is_explained =
+        |node: NodeId| is_any_busy && seen.last().reporting(node).is_some_and(|it| it.health == "up");
+
+    let slow = round_trips.iter().filter(|(node, _)| !is_explained(**node)).filter_map(|(node, time)| {
         let is_near = |other: &NodeId| other != node && are_near(&reports[node].labels, &reports[other].labels);
         let others = || round_trips.iter().filter(|(other, _)| is_near(other)).map(|(_, time)| *time);
         is_slow(*time, others(), &seen.policy).then(|| Finding {
@@ -182,37 +185,5 @@ fn slow_reads(seen: &Observations, node: NodeId, span: &Span<'_>) -> Option<Find
             millis(time)
         ),
         next_step: "Give the node more memory or a faster disk.".to_owned(),
-    })
-}
-
-/// Without requests, busy processors are the matter of other programs.
-fn busy_processors(seen: &Observations) -> Option<Finding> {
-    let shards = seen.placement().into_iter().flat_map(|placement| &placement.overview.shards);
-    let led: u64 = shards.filter_map(|shard| Some(shard.report.as_ref()?.load.operations)).sum();
-    let sampled =
-        seen.inspections().into_values().flat_map(|it| &it.shards).map(|(_, sample)| sample.load.operations);
-    let (used, spans) = (seen.typical(|report| report.processor_percent.unwrap_or(0)), seen.spans());
-    let limited = used.iter().filter_map(|(node, used)| {
-        let throttled = spans.get(node).map_or(0, |span| {
-            percent(span.rise(|it| it.totals.throttled_periods), span.rise(|it| it.totals.processor_periods))
-        });
-        let throttling =
-            (throttled >= THROTTLED_PERCENT_MAX).then(|| format!(", throttled {throttled} % of the time"));
-        let is_limited = *used >= PROCESSOR_PERCENT_MAX || throttling.is_some();
-        is_limited.then(|| {
-            (*node, format!("{}: {used} % busy{}", seen.name(*node), throttling.unwrap_or_default()))
-        })
-    });
-    let (nodes, uses): (Vec<NodeId>, Vec<String>) = limited.unzip();
-    let requests = led.max(sampled.sum());
-    (!nodes.is_empty() && requests >= REQUESTS_MIN).then(|| Finding {
-        kind: Kind::BusyProcessors,
-        summary: format!("The processors of {} are at their limit.", seen.names(&nodes)),
-        evidence: format!(
-            "{}. Other programs on the same machine count too. The cluster serves {requests} operations per second.",
-            uses.join("; ")
-        ),
-        next_step: "Add processors or nodes, or raise the limit of the container.".to_owned(),
-        nodes,
     })
 }

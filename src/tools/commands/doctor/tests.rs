@@ -7,7 +7,7 @@ use quorate_api::error::Error;
 use quorate_api::wire::request::{GroupStatus, NodeStatus};
 use quorate_base::types::inspection::{DiskParts, Inspection, SlowedCaller};
 use quorate_base::types::node::{Duty, Member};
-use quorate_base::types::overview::{NodeOverview, ShardOverview};
+use quorate_base::types::overview::{Explained, Finding, NodeOverview, ShardOverview};
 use quorate_base::types::report::{Load, NodeReport, ShardReport};
 use quorate_base::types::rule::Rule;
 use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
@@ -350,4 +350,43 @@ fn each_further_cause_has_its_summary() {
         "1. Another storage engine suits this much data better.",
     ];
     assert_eq!(found, expected);
+}
+
+#[test]
+fn more_nodes_are_advised_only_if_they_can_help() {
+    let advice = |busy: u64, held: &str, replicas: usize| {
+        let output = output(|round, _| {
+            round.measured(busy).processor_percent = Some(97);
+            round.measured(3).processor_percent = Some(5);
+            let shard = &mut round.placed().overview.shards[0];
+            shard.shard.replicas.truncate(replicas);
+            let finding = Finding {
+                aim: "split by load".to_owned(),
+                state: "held".to_owned(),
+                text: format!("held: {held}"),
+            };
+            round.placed().explained =
+                vec![Explained { shard: shard.clone(), rule: Rule::default(), findings: vec![finding] }];
+        });
+        output.split_whitespace().collect::<Vec<_>>().join(" ")
+    };
+
+    for (output, expected) in [
+        (advice(1, "", 3), "Add processors or nodes"),
+        (advice(2, "", 3), "No shard with requests is led by beta"),
+        (
+            advice(1, "the keys are sequential", 3),
+            "More nodes cannot help shard s1, because the keys are sequential. Spread",
+        ),
+        (
+            advice(1, "one hot key: secret has 90 %", 3),
+            "More nodes cannot help shard s1, because one key gets most",
+        ),
+        (advice(1, "its keys are being sampled", 2), "to the idle nodes n3: its keys are being sampled"),
+    ] {
+        assert!(
+            output.contains(expected) && output.contains("Free nodes: n3.") && !output.contains("secret"),
+            "{output}"
+        );
+    }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_base::types::inspection::{Inspection, SlowedCaller};
-use quorate_base::types::overview::{Explained, HOT_KEY, STAYS_WHOLE};
+use quorate_base::types::overview::{Explained, HOT_KEY, SEQUENTIAL_KEYS, STAYS_WHOLE};
 use quorate_base::types::{NodeId, ShardId};
 
 use crate::commands::admin::busiest::{Busiest, listed};
@@ -39,32 +39,63 @@ fn hot_key(seen: &Observations, shard: ShardId) -> Option<Finding> {
     let (load, limit) = (seen.recent().iter().map(cost).min()?, seen.policy.split_operations);
     let key =
         seen.busiest_in(shard).keys().into_iter().next().filter(|key| key.percent >= HOT_PERCENT_MIN)?;
-    (load >= limit).then(|| Finding {
+    let mut explained = seen.placement().into_iter().flat_map(|placement| &placement.explained);
+    let is_held = explained
+        .any(|it| it.shard.shard.id == shard && it.findings.iter().any(|found| found.text.contains(HOT_KEY)));
+    let measure = if load >= limit {
+        format!("a shard is busy from {limit} on")
+    } else {
+        "its leader is busy".to_owned()
+    };
+
+    (load >= limit || is_held).then(|| Finding {
         kind: Kind::HotKey,
         nodes: Vec::new(),
         summary: format!("The key {} gets {} % of the requests of shard {shard}.", key.name(), key.percent),
-        evidence: format!(
-            "Its replicas have a load of {load} operations per second; a shard is busy from {limit} on."
-        ),
+        evidence: format!("Its replicas have a load of {load} operations per second; {measure}."),
         next_step: SPREAD_KEY.to_owned(),
     })
+}
+
+/// Why a busy shard is not split.
+pub(super) struct Obstacle {
+    pub(super) reason: String,
+    pub(super) next_step: &'static str,
+}
+
+impl Obstacle {
+    /// An obstacle that only the clients can remove.
+    pub(super) fn of(explained: &Explained) -> Option<Obstacle> {
+        let because_of = |words: &str| explained.findings.iter().find(|found| found.text.contains(words));
+        if because_of(HOT_KEY).is_some() {
+            // Nodes of earlier releases name the key in their text, also to a caller that may not read it.
+            return Some(Obstacle {
+                reason: "one key gets most of its load".to_owned(),
+                next_step: SPREAD_KEY,
+            });
+        }
+        if because_of(SEQUENTIAL_KEYS).is_some() {
+            let next_step = "Spread them with a hash keyspace: `quorate keyspace create NAME --hash`.";
+            return Some(Obstacle { reason: SEQUENTIAL_KEYS.to_owned(), next_step });
+        }
+
+        let reason = text::shown(because_of(STAYS_WHOLE)?.text.trim_start_matches("held: ").as_bytes());
+        Some(Obstacle { reason, next_step: "Give the busiest clients or resources a keyspace of their own." })
+    }
 }
 
 /// Placement also waits for free processors and for other changes. That is normal.
 fn hot_shard(seen: &Observations, explained: &Explained) -> Option<Finding> {
     let (shard, load) = (explained.shard.shard.id, explained.shard.report.as_ref()?.load.cost(&seen.policy));
-    let because_of = |words: &str| explained.findings.iter().find(|found| found.text.contains(words));
-    let (reason, next_step) = if because_of(HOT_KEY).is_some() {
-        // Nodes of earlier releases name the key in their text, also to a caller that may not read it.
-        ("one key gets most of it", SPREAD_KEY)
-    } else if let Some(found) = because_of(STAYS_WHOLE) {
-        (found.text.as_str(), "Give the busiest clients or resources a keyspace of their own.")
-    } else if seen.placement()?.overview.paused {
-        ("placement is paused", "Continue with `quorate placement resume`.")
-    } else {
-        return None;
+    let Obstacle { reason, next_step } = match Obstacle::of(explained) {
+        Some(obstacle) => obstacle,
+        None if seen.placement()?.overview.paused => Obstacle {
+            reason: "placement is paused".to_owned(),
+            next_step: "Continue with `quorate placement resume`.",
+        },
+        None => return None,
     };
-    let reason = text::shown(reason.trim_start_matches("held: ").as_bytes());
+
     let mut evidence = format!("It has a load of {load} operations per second, but {reason}.");
     evidence.extend(
         listed(&seen.busiest_in(shard).prefixes())

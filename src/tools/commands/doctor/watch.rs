@@ -10,6 +10,9 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use quorate_api::error::Error;
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::engine_advice;
+use quorate_base::types::outliers::BUSY_PERCENT;
+use quorate_base::types::overview::{Overview, ShardOverview};
+use quorate_base::types::policy::Policy;
 use quorate_client::Admin;
 use quorate_client::admin::ClusterStatus;
 
@@ -17,7 +20,7 @@ use crate::commands::admin::cluster::{NODE_DEADLINE, answering_addresses, ask_no
 use crate::commands::admin::inspections::Inspector;
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
-use crate::commands::doctor::observations::{Observations, Placement, Round, policy_of};
+use crate::commands::doctor::observations::{Observations, Placement, Round, leading_node, policy_of};
 use crate::commands::doctor::probes;
 
 /// The time is divided into this many parts, with a round before and after each.
@@ -95,11 +98,8 @@ async fn round(admin: &Admin, began: Instant, context: &Context) -> Result<Round
 async fn ask_placement(admin: &Admin, each: Duration) -> Result<Placement, Error> {
     let overview = admin.overview(OverviewQuery { shards: true }, Some(each)).await?;
     let policy = policy_of(&overview);
-    let busy = overview
-        .shards
-        .iter()
-        .filter(|shard| !shard.busy_for.is_zero() && shard.busy_for >= policy.split_sustained);
-    let mut busy: Vec<_> = busy.collect();
+    let mut busy: Vec<_> =
+        overview.shards.iter().filter(|shard| is_busy(shard, &overview, &policy)).collect();
     busy.sort_by_key(|shard| Reverse(shard.report.as_ref().map(|report| report.load.cost(&policy))));
     let explained =
         join_all(busy.iter().take(EXPLAINED_MAX).map(|shard| admin.explain(shard.shard.id, Some(each))));
@@ -112,4 +112,16 @@ async fn ask_placement(admin: &Admin, each: Duration) -> Result<Placement, Error
     );
     let explained = explained.into_iter().flatten().collect();
     Ok(Placement { overview, keyspaces: keyspaces?, usage: usage?, explained, engines })
+}
+
+/// Whether placement may want to split the shard.
+fn is_busy(shard: &ShardOverview, overview: &Overview, policy: &Policy) -> bool {
+    if !shard.busy_for.is_zero() && shard.busy_for >= policy.split_sustained {
+        return true;
+    }
+
+    let leader = overview.nodes.iter().find(|node| Some(node.member.id) == leading_node(shard));
+    let percent = leader.and_then(|node| node.report.as_ref()?.processor_percent);
+    let load = shard.report.as_ref().map_or(0, |report| report.load.cost(policy));
+    percent >= Some(BUSY_PERCENT) && load >= policy.split_operations_min()
 }
