@@ -41,7 +41,7 @@ enum Part {
     Large(large::Args),
     /// Compare lists, updates and compactions of etcd clients with gigabytes of data
     FullEtcd(full_etcd::Args),
-    /// Compare three, six and nine nodes with etcd, each node with the same share of a processor; needs root
+    /// Add nodes to three overloaded ones, each node with the same share of a processor; needs root
     Nodes(nodes::Args),
     /// Compare a restore into three nodes with one into more nodes; needs root
     Restore(restore::Args),

@@ -28,6 +28,8 @@ pub(crate) struct Done {
     pub(crate) requests: u64,
     pub(crate) per_second: f64,
     pub(crate) latencies: Latencies,
+    /// The slowest of all requests.
+    pub(crate) longest: Duration,
     pub(crate) errors: Vec<Failed>,
 }
 
@@ -49,6 +51,7 @@ impl Done {
         self.requests += other.requests;
         self.per_second += other.per_second;
         self.latencies.0.extend(other.latencies.0);
+        self.longest = self.longest.max(other.longest);
         self.errors.extend(other.errors);
     }
 }
@@ -115,6 +118,7 @@ async fn drive<W: Worker>(mut worker: W, begin: Instant, is_stopped: Arc<AtomicB
         let sent = Instant::now();
         let result = worker.request().await;
         let now = Instant::now();
+        done.longest = done.longest.max(now - sent);
         match result {
             Ok(()) => done.requests += 1,
             Err(error) => done.errors.push(error),

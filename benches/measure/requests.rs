@@ -1,6 +1,7 @@
 //! The requests that all stores get, and the clients that send them.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,8 +19,10 @@ use crate::client::watch::PrefixWatch;
 use crate::client::{Client, Way, library};
 use crate::stores::Routes;
 
-/// Clients with calls that share a connection. With the other ways, all clients share one for each node.
+/// Clients with calls that share a connection. With the stream, all clients share one for each node.
 const CLIENTS_PER_CONNECTION: usize = 32;
+/// Clients that share an instance of the library, as in one application. An instance limits its requests in progress.
+const CLIENTS_PER_LIBRARY: usize = 512;
 /// Keys that one scan reads.
 const SCAN_KEYS: u64 = 100;
 /// Keys that one transaction reads.
@@ -34,6 +37,10 @@ const OWN: &str = "own/";
 pub(crate) enum Operation {
     /// Stores a value
     Put,
+    /// The same with a Zipfian distribution: the key with the number n gets a share in proportion to 1/n
+    ZipfianPut,
+    /// The same with new keys in ascending order
+    SequentialPut,
     /// Reads a key, linearizable
     Get,
     /// Reads a key from the answering node, possibly out of date
@@ -127,14 +134,15 @@ impl Load {
         load::run(&mut senders, warm_up, end).await?.with_events(watch, began).await
     }
 
-    async fn connect(self, routes: &Routes, turn: u64) -> Result<Vec<Sender>, Failed> {
+    pub(crate) async fn connect(self, routes: &Routes, turn: u64) -> Result<Vec<Sender>, Failed> {
         let used_nodes = match self.target {
             Target::Leader => routes.leaders.len().min(routes.addresses.len()),
             Target::Any => routes.addresses.len(),
         };
         let sets = match routes.way {
             Way::Calls => self.clients.div_ceil(CLIENTS_PER_CONNECTION * used_nodes),
-            Way::Stream | Way::Library => 1,
+            Way::Library => self.clients.div_ceil(CLIENTS_PER_LIBRARY),
+            Way::Stream => 1,
         };
         let shared = try_join_all((0..sets).map(|_| Connections::open(routes))).await?;
         let senders = (0..self.clients as u64).zip(shared.iter().cycle()).map(|(number, connections)| {
@@ -154,6 +162,8 @@ impl Load {
                 vec![Data::key(first), Data::key(first + half)]
             }
             Operation::Put
+            | Operation::ZipfianPut
+            | Operation::SequentialPut
             | Operation::Get
             | Operation::FollowerGet
             | Operation::Half
@@ -222,7 +232,7 @@ impl Connections {
 }
 
 /// One client of a [`Load`].
-struct Sender {
+pub(crate) struct Sender {
     load: Load,
     connections: Connections,
     random: Sequence,
@@ -257,6 +267,15 @@ impl Sender {
 
     /// The first key of the next request.
     fn key(&mut self) -> Key {
+        static SEQUENCE: AtomicU64 = AtomicU64::new(0);
+        if self.load.operation == Operation::SequentialPut {
+            return Data::key(self.load.data.keys + SEQUENCE.fetch_add(1, Ordering::Relaxed));
+        }
+        if self.load.operation == Operation::ZipfianPut {
+            let fraction = self.random.number() as f64 / u64::MAX as f64;
+            return Data::key((self.load.data.keys as f64).powf(fraction) as u64 - 1);
+        }
+
         let following = if self.load.operation == Operation::Scan { SCAN_KEYS } else { 0 };
         match self.own.first() {
             Some((key, _)) => key.clone(),
@@ -280,7 +299,7 @@ impl Worker for Sender {
             Operation::Get => self.connections.clients[node].get(key, false).await,
             Operation::FollowerGet => self.connections.clients[node].get(key, true).await,
             Operation::Scan => self.connections.clients[node].scan(key, SCAN_KEYS).await,
-            Operation::Put | Operation::Half => {
+            Operation::Put | Operation::ZipfianPut | Operation::SequentialPut | Operation::Half => {
                 let value = self.value();
                 self.connections.clients[node].put(key, value).await.map(drop)
             }

@@ -63,8 +63,8 @@ pub(crate) struct Setup {
     pub(crate) region: Option<&'static str>,
     /// The nodes reach each other through this process, which can delay their messages.
     pub(crate) has_relay: bool,
-    /// The share of a core for each node. It applies from the start, when a node looks for its limits.
-    pub(crate) processor_percent: Option<u64>,
+    /// The share of a core for each node, repeated for further nodes. It applies from the start, when a node looks for its limits.
+    pub(crate) processor_percents: Vec<u64>,
 }
 
 impl Default for Setup {
@@ -80,7 +80,7 @@ impl Default for Setup {
             scrub: Scrub::Hourly,
             region: None,
             has_relay: false,
-            processor_percent: None,
+            processor_percents: Vec::new(),
         }
     }
 }
@@ -97,7 +97,7 @@ pub(crate) struct Cluster {
     /// The arguments in which the nodes differ.
     own_arguments: Vec<Vec<String>>,
     scrub: Scrub,
-    processor_percent: Option<u64>,
+    processor_percents: Vec<u64>,
     // Declared after `processes`: the nodes must end before their control groups are removed.
     limits: Vec<Limit>,
 }
@@ -141,7 +141,7 @@ impl Cluster {
             program: setup.program.clone(),
             own_arguments,
             scrub: setup.scrub,
-            processor_percent: setup.processor_percent,
+            processor_percents: setup.processor_percents.clone(),
             limits: Vec::new(),
         };
         cluster.set_scrub(setup.scrub);
@@ -234,7 +234,8 @@ impl Cluster {
 
     fn start_node(&mut self, node: usize) -> Result<(), Failed> {
         self.processes.start(node)?;
-        if let (Some(percent), Some(pid)) = (self.processor_percent, self.processes.pid(node)) {
+        let percent = self.processor_percents.iter().copied().cycle().nth(node);
+        if let (Some(percent), Some(pid)) = (percent, self.processes.pid(node)) {
             self.limits.push(Limit::new(pid, percent)?);
         }
         Ok(())

@@ -3,7 +3,7 @@
 pub(crate) mod usage;
 pub(crate) mod limit;
 pub(crate) mod cluster;
-mod shards;
+pub(crate) mod shards;
 mod etcd;
 mod echo;
 

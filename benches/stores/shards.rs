@@ -136,7 +136,7 @@ impl Cluster {
     }
 }
 
-fn leading_node(shard: &ShardOverview) -> Option<NodeId> {
+pub(crate) fn leading_node(shard: &ShardOverview) -> Option<NodeId> {
     let leader = shard.report.as_ref()?.leader;
     Some(shard.shard.replicas.iter().find(|replica| replica.id == leader)?.node)
 }
