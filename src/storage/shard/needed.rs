@@ -16,8 +16,10 @@ use crate::shard::slots::{Slots, UnfinishedSlots};
 pub struct NeededHistory {
     floors: BTreeMap<Slot, Vec<(KeyRange, Timestamp)>>,
     unfinished: UnfinishedSlots,
-    /// The highest floor; above all timestamps on a node without shards.
-    pub highest: Timestamp,
+    /// The engine should give up its files with versions that ended up to this timestamp. It then moves the needed ones
+    /// elsewhere, which costs more than the writes did. So a slow reader, such as a snapshot, holds this limit back, until the
+    /// files have twice the usual history.
+    pub forget_up_to: Timestamp,
 }
 
 impl NeededHistory {
@@ -25,20 +27,27 @@ impl NeededHistory {
     pub fn read(engine: &dyn Engine, slots: &Slots) -> Result<NeededHistory, MachineError> {
         // Before the rows, since a snapshot may be installed in between.
         let mut needed = NeededHistory { unfinished: slots.unfinished(), ..NeededHistory::default() };
+        let mut lowest_pinned = Timestamp::MAX;
+        let mut overdue = Timestamp::ZERO;
         let (start, end) = layout::rows();
         for pair in engine.scan(&start, &end, false) {
             let row = Row::decode(&pair?.1)?;
             let floor = row.floors.history;
-            needed.highest = needed.highest.max(floor);
+            needed.forget_up_to = needed.forget_up_to.max(floor);
+            overdue =
+                overdue.max(Timestamp::from_wall(floor.wall_ms().saturating_sub(row.history_retention_ms)));
+
             for slot_range in row.slot_ranges {
-                let held = slots.held(&slot_range).map_or(floor, |held| held.history.min(floor));
-                needed.floors.entry(slot_range.slot).or_default().push((slot_range.range, held));
+                let pinned = slots.held(&slot_range).map_or(Timestamp::MAX, |held| held.history);
+                lowest_pinned = lowest_pinned.min(pinned);
+                needed.floors.entry(slot_range.slot).or_default().push((slot_range.range, pinned.min(floor)));
             }
         }
+        needed.forget_up_to = lowest_pinned.clamp(overdue, needed.forget_up_to);
 
         // Otherwise an empty node would keep the versions of an aborted snapshot forever.
         if needed.floors.is_empty() && needed.unfinished.in_use.is_empty() {
-            needed.highest = Timestamp::MAX;
+            needed.forget_up_to = Timestamp::MAX;
         }
         Ok(needed)
     }
@@ -72,7 +81,8 @@ mod tests {
         let ranges =
             vec![(range(0, 3), Timestamp(20)), (range(3, 5), Timestamp(5)), (range(5, 9), Timestamp(20))];
         let unfinished = UnfinishedSlots { in_use: Vec::new(), next: Slot(3) };
-        let needed = NeededHistory { floors: [(Slot(1), ranges)].into(), unfinished, highest: Timestamp(20) };
+        let needed =
+            NeededHistory { floors: [(Slot(1), ranges)].into(), unfinished, forget_up_to: Timestamp(20) };
         let has_any = |slot, keys: [u8; 2], up_to| {
             let [first, last] = keys.map(|key| layout::ended(Slot(slot), &[key], Timestamp(1), Timestamp(2)));
             needed.has_any(&EndedSpan { first, last, up_to: Timestamp(up_to) })

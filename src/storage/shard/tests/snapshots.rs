@@ -49,6 +49,26 @@ fn received_versions_are_stored_as_ended_and_kept_until_the_snapshot_is_installe
     assert!(!needed().has_any(&received[0]), "the snapshot was given up");
 }
 
+#[test]
+fn a_snapshot_keeps_the_files_of_its_versions_for_twice_the_history() {
+    let mut writer = Writer::new();
+    let reader = writer.machine.reader();
+    let floor_ms = || reader.row().floors.history.wall_ms();
+    let forgotten_ms =
+        || NeededHistory::read(&**reader.engine(), reader.slots()).unwrap().forget_up_to.wall_ms();
+    writer.run(100);
+
+    let source = writer.machine.snapshot().unwrap();
+    let pinned_ms = floor_ms();
+    writer.run(100);
+    assert_eq!((forgotten_ms(), floor_ms()), (pinned_ms, pinned_ms + 300));
+
+    writer.run(100);
+    assert_eq!(forgotten_ms(), floor_ms() - HISTORY_MS);
+    drop(source);
+    assert_eq!(forgotten_ms(), floor_ms());
+}
+
 fn ended_versions(machine: &ShardMachine) -> Vec<EndedSpan> {
     let reader = machine.reader();
     let keys = reader.engine().scan(&[], &[u8::MAX], false).map(|pair| pair.unwrap().0);
