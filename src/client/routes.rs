@@ -199,6 +199,18 @@ impl Routes {
         self.learn(route.shard);
     }
 
+    /// Whether the leader for this key is unknown, or the replica that has responded for it. After a move, the former node
+    /// still forwards the requests, but does not report the shard any more.
+    pub(super) fn lacks_route(&self, key: &[u8], answered: Option<&Answered>) -> bool {
+        let Some(shard) = self.shard_at(Anchor::At(key)) else {
+            return true;
+        };
+        let is_unknown =
+            |answered: &Answered| shard.replicas.iter().all(|replica| replica.id != answered.replica);
+        answered.is_some_and(is_unknown)
+            || self.leaders.get(&shard.id.group()).is_none_or(|known| known.leader.is_none())
+    }
+
     /// Whether the members of the cluster are known.
     pub fn knows_members(&self) -> bool {
         !self.learned.is_empty()
@@ -325,6 +337,14 @@ mod tests {
 
     fn routes() -> Routes {
         Routes::new(vec!["a:1".into(), "n2:7400".into()], 0)
+    }
+
+    #[test]
+    fn the_answer_of_an_unknown_replica_shows_that_the_shard_has_moved() {
+        let mut routes = routes();
+        routes.observe(&status(1, Some(1)));
+        assert!(!routes.lacks_route(b"a", Some(&answered(12, true))));
+        assert!(routes.lacks_route(b"a", Some(&answered(14, true))));
     }
 
     #[test]

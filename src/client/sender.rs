@@ -15,7 +15,6 @@ use quorate_api::wire::request::{
 };
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::spawn;
-use quorate_base::types::key::Anchor;
 use quorate_base::types::request::Answered;
 use quorate_base::types::{ClusterId, GroupId, Key, KeyRange, RequestId};
 
@@ -35,8 +34,10 @@ const LEARN_DEADLINE: Duration = Duration::from_millis(500);
 /// Attempts for which a rejected request id is replaced. A rejection contains the cluster's time, so the next
 /// id is usually right. But leaders whose clocks differ by hours could reject the ids alternately.
 const ATTEMPTS_FOR_TIME_MAX: u32 = 8;
-/// Minimum time between two requests for routes, in milliseconds.
+/// Minimum time between two requests for all routes of a node, in milliseconds.
 const LEARN_INTERVAL_MS: u64 = 1_000;
+/// The same for the route of one key. Until the client has it, a node forwards the requests of that shard.
+const LOCATE_INTERVAL_MS: u64 = 50;
 
 /// Options for all requests of a client.
 #[derive(Debug, Clone)]
@@ -71,10 +72,10 @@ pub struct Sender {
     ids: Arc<RequestIds>,
     started: Instant,
     routes: Arc<Mutex<Routes>>,
-    /// The node to ask for routes before the next request, and the key whose route was unknown. So the
-    /// completed request is not delayed, and a client with a single request never asks.
+    /// Asked before the next request. So the completed request is not delayed, and a client with a single request never asks.
     route_source: Arc<Mutex<Option<RouteSource>>>,
     last_learned_ms: Arc<Mutex<Option<u64>>>,
+    last_located_ms: Arc<Mutex<Option<u64>>>,
     probes: Arc<Probes>,
     permits: Arc<Permits>,
     /// Separate, so that watches never take the permits of other requests.
@@ -83,7 +84,13 @@ pub struct Sender {
     outlasts_overload: bool,
 }
 
-type RouteSource = (String, Option<Key>);
+/// A node whose response has shown that the routes are outdated.
+struct RouteSource {
+    address: String,
+    key: Option<Key>,
+    /// The replica that responded, if the request went to one shard.
+    answered: Option<Answered>,
+}
 
 /// An attempt that has ended.
 struct Attempted {
@@ -113,6 +120,7 @@ impl Sender {
             routes: Arc::new(Mutex::new(routes)),
             route_source: Arc::default(),
             last_learned_ms: Arc::default(),
+            last_located_ms: Arc::default(),
             probes: Arc::default(),
             permits: Arc::default(),
             watch_permits: Arc::default(),
@@ -482,29 +490,28 @@ impl Sender {
     /// Updates the routes if a response has shown that they are outdated and there is enough time until
     /// `end`. Cancel-safe.
     async fn refresh(&self, end: Instant) {
-        let Some((address, key)) = self.route_source.locked().take() else {
+        let Some(RouteSource { address, key, answered }) = self.route_source.locked().take() else {
             return;
         };
-        let is_time = || end.saturating_duration_since(Instant::now()) > LEARN_DEADLINE;
-        if !self.may_learn_now() || !is_time() {
-            return;
+        let has_time = || end.saturating_duration_since(Instant::now()) > LEARN_DEADLINE;
+        if has_time() && self.take_turn(&self.last_learned_ms, LEARN_INTERVAL_MS) {
+            self.learn(&address).await;
         }
-        self.learn(&address).await;
+
         // A node reports the shards of its own replicas. Request other shards separately.
-        let now_ms = self.now_ms();
-        let is_unknown = |key: &Key| {
-            let leader = self.with_routes(|routes| routes.leader_at(Anchor::At(key), now_ms));
-            leader.is_none()
-        };
-        if let Some(key) = key.filter(|key| is_time() && is_unknown(key)) {
+        if let Some(key) = key
+            && self.with_routes(|routes| routes.lacks_route(&key, answered.as_ref()))
+            && has_time()
+            && self.take_turn(&self.last_located_ms, LOCATE_INTERVAL_MS)
+        {
             self.locate(&address, key).await;
         }
     }
 
-    fn may_learn_now(&self) -> bool {
+    fn take_turn(&self, last_ms: &Mutex<Option<u64>>, interval_ms: u64) -> bool {
         let now_ms = self.now_ms();
-        let mut last = self.last_learned_ms.locked();
-        if last.is_some_and(|last| now_ms < last + LEARN_INTERVAL_MS) {
+        let mut last = last_ms.locked();
+        if last.is_some_and(|last| now_ms < last + interval_ms) {
             return false;
         }
         *last = Some(now_ms);
@@ -555,7 +562,9 @@ impl Sender {
         leaders.for_each(|answered| self.ids.observe(answered.timestamp));
         if !known {
             let key = request.anchor().map(|anchor| Key::from(anchor.key().into_owned()));
-            *self.route_source.locked() = Some((address.to_string(), key));
+            let answers = answered(response);
+            let answered = answers.first().copied().filter(|_| answers.len() == 1);
+            *self.route_source.locked() = Some(RouteSource { address: address.to_string(), key, answered });
         }
     }
 

@@ -21,8 +21,8 @@ use crate::stores::limit::Limit;
 use crate::stores::{Contestant, Store};
 
 const FIRST_NODES: usize = 3;
-/// The library learns about one route in each second.
-const WARM_UP_PER_SHARD: Duration = Duration::from_millis(1_500);
+/// The time for new clients to find the leaders.
+const WARM_UP: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -160,8 +160,7 @@ async fn take_turns(
     for contestant in contestants {
         let routes = contestant.routes().await?;
         let mut clients = load_for(routes.addresses.len()).connect(&routes, 0).await?;
-        load::run(&mut clients, Duration::ZERO, load::after(WARM_UP_PER_SHARD * routes.leaders.len() as u32))
-            .await?;
+        load::run(&mut clients, Duration::ZERO, load::after(WARM_UP)).await?;
         connected.push((*contestant, clients));
     }
 
