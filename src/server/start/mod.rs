@@ -3,6 +3,7 @@
 pub mod options;
 pub mod config;
 mod memory;
+mod timeouts;
 mod base;
 pub mod assembly;
 mod start_error;
@@ -217,9 +218,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     info!(engine = %kind, duration_ms = began.elapsed().as_millis() as u64, "engine opened");
     let mut boot =
         boot(&options, engine, me.node, layout, &directory, (channel, machine.clone()), &consensus);
-    if let Some(round_trips) = &round_trips {
-        boot.raft = suit_round_trip(boot.raft, round_trips.longest());
-    }
+    boot.raft = timeouts::adapt(boot.raft, round_trips.as_ref().map(|all| all.longest()));
     let leader_timeout = boot.raft.election_timeout_max;
     let mut processors = Processors::over(10);
     let assembly = Assembly {
@@ -439,20 +438,6 @@ async fn measure_round_trips(
     let round_trips = opened.map_err(|error| internal(format!("read the saved round trips: {error}")))?;
     round_trips.measure().await;
     Ok(Some(Arc::new(round_trips)))
-}
-
-/// Adapts the timeouts to the distance of other regions, unless the administrator has changed one of them.
-fn suit_round_trip(given: raft::Options, round_trip: Duration) -> raft::Options {
-    let times = |it: &raft::Options| (it.heartbeat, it.election_timeout_min, it.election_timeout_max);
-    if times(&given) != times(&raft::Options::default()) {
-        return given;
-    }
-    let suited =
-        raft::Options { entries_kept: given.entries_kept, ..raft::Options::for_round_trip(round_trip) };
-    let (round_trip_ms, timeout_ms) =
-        (round_trip.as_millis() as u64, suited.election_timeout_min.as_millis() as u64);
-    info!(round_trip_ms, election_timeout_min_ms = timeout_ms, "timeouts chosen for the farthest node");
-    suited
 }
 
 /// Determines the node's identity from the data directory, and uses it for all calls from now on.
