@@ -29,7 +29,6 @@ use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::metrics::SnapshotWay;
 use quorate_base::types::log::Vote;
 use quorate_base::types::{GroupId, NodeId, Position, ReplicaId, ReplicaKind, shard};
-use quorate_storage::engine::long_reads;
 use quorate_storage::machine::SnapshotSource;
 
 use crate::raft::commits::{FollowerReaders, join_commits};
@@ -365,7 +364,7 @@ async fn send_heartbeat(
 const STALL_MAX: Duration = Duration::from_secs(120);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// On a busy node, the way to a thread for blocking work and back takes far longer than reading one chunk.
-const CHUNKS_READ_AT_ONCE: usize = 16;
+const CHUNKS_READ_AT_ONCE: usize = 64;
 
 /// The receiver has stalled. The snapshot must not block others that wait to be sent.
 fn timed_out(after: Duration) -> Error {
@@ -412,7 +411,7 @@ fn chunks(
 fn read_chunks(source: Box<dyn SnapshotSource>) -> BoxStream<'static, Result<Bytes, Error>> {
     let read_some = |mut source: Box<dyn SnapshotSource>| {
         let chunks = std::iter::from_fn(|| source.next().transpose()).take(CHUNKS_READ_AT_ONCE);
-        let chunks = long_reads::run(|| chunks.collect::<Result<Vec<Bytes>, _>>());
+        let chunks = chunks.collect::<Result<Vec<Bytes>, _>>();
         let chunks = chunks.map_err(|error| Error::Internal(format!("read a snapshot: {error}")))?;
         if chunks.is_empty() {
             return Ok::<_, Error>(None);

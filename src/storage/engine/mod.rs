@@ -15,7 +15,6 @@ pub mod sled;
 pub mod fjall;
 pub mod rewrite;
 mod delayed;
-pub mod long_reads;
 pub mod buffer;
 
 pub use buffer::BufferedEngine;

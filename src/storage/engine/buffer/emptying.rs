@@ -9,7 +9,7 @@ use std::thread;
 use quorate_base::injected::is_injected;
 use quorate_base::types::Timestamp;
 
-use crate::engine::buffer::ended::{KeptFile, spans_of};
+use crate::engine::buffer::ended::KeptFile;
 use crate::engine::buffer::file::{ReadError, Written};
 use crate::engine::buffer::filter::KeyHash;
 use crate::engine::buffer::insertion::{Emptied, INSERTED_AT_ONCE, Insertion, excess, has_many_ended};
@@ -177,8 +177,8 @@ impl BufferedEngine {
         let with_ended = files.filter(|file| file.ended_bytes > 0);
         let frozen = self.layers().frozen.clone();
         let open = |file: Written| {
-            let spans = frozen.iter().find(|layer| layer.number == file.number).map(|layer| spans_of(layer));
-            KeptFile::open(&*self.files, &self.directory, file, spans).map(Arc::new)
+            let layer = frozen.iter().find(|layer| layer.number == file.number).map(Arc::as_ref);
+            KeptFile::open(&*self.files, &self.directory, file, layer).map(Arc::new)
         };
         with_ended.map(open).collect()
     }

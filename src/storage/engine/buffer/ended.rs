@@ -5,23 +5,24 @@
 //! any more. The versions that a reader can still request go into the engine below then. Usually
 //! there are none, and the file is removed without being read.
 //!
-//! The first read of a file reads all of it, and keeps the first key of each block and a filter of the keys.
+//! The first key of each block stays in memory, so that a snapshot reads only the blocks of its shard. The first search for one
+//! key reads a whole file, and keeps a filter of its keys. So does any first read of a file from before the start.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
+use std::iter;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
-use std::{iter, vec};
 
 use quorate_base::codec::layout;
 use quorate_base::env::files::{File, Files};
 use quorate_base::types::Timestamp;
 
 use crate::engine::buffer::file;
-use crate::engine::buffer::file::{Block, ReadError, Written};
+use crate::engine::buffer::file::{BlockChanges, EndedBlocks, ReadError, Written};
 use crate::engine::buffer::filter::{Filter, KeyHash};
 use crate::engine::buffer::layer::Layer;
-use crate::engine::{Batch, EndedRange, EndedSpan, EngineError, IsNeeded, Pair, long_reads};
+use crate::engine::{EndedRange, EndedSpan, EngineError, IsNeeded, Pair};
 
 type Scan<'a> = Box<dyn Iterator<Item = Result<Pair, EngineError>> + Send + 'a>;
 
@@ -31,14 +32,8 @@ pub(super) struct KeptFile {
     file: Arc<dyn File>,
     /// All ended versions are in these. `None`: the file is from before the start.
     spans: Option<Vec<EndedSpan>>,
-    index: OnceLock<Index>,
-}
-
-/// Where the ended versions are.
-struct Index {
-    /// The blocks that have some, each with the first one.
-    blocks: Vec<(Vec<u8>, Block)>,
-    keys: Filter,
+    blocks: OnceLock<EndedBlocks>,
+    keys: OnceLock<Filter>,
 }
 
 impl KeptFile {
@@ -46,42 +41,53 @@ impl KeptFile {
         files: &dyn Files,
         directory: &Path,
         written: Written,
-        spans: Option<Vec<EndedSpan>>,
+        layer: Option<&Layer>,
     ) -> Result<KeptFile, ReadError> {
         let file = file::open(files, directory, &written)?;
-        match file.len()? < written.bytes {
-            true => Err(ReadError::Damaged("the file is too short".to_owned())),
-            false => Ok(KeptFile { written, file, spans, index: OnceLock::new() }),
+        if file.len()? < written.bytes {
+            return Err(ReadError::Damaged("the file is too short".to_owned()));
         }
+
+        let blocks = layer.map(|layer| layer.ended_blocks.clone()).unwrap_or_default();
+        Ok(KeptFile { written, file, spans: layer.map(spans_of), blocks, keys: OnceLock::new() })
     }
 
     /// The versions that a reader may request.
     pub(super) fn needed(&self, is_needed: IsNeeded<'_>) -> Result<Vec<Pair>, ReadError> {
         let mut needed = Vec::new();
         if self.spans.as_ref().is_none_or(|spans| spans.iter().any(is_needed)) {
-            let is_wanted = |(key, _): &Pair| span_of(key).is_some_and(|span| is_needed(&span));
-            self.read(|_, pairs| needed.extend(pairs.into_iter().filter(is_wanted)))?;
+            file::read(&*self.file, &self.written, |_, mut changes| {
+                let is_wanted = |key: &[u8]| span_of(key).is_some_and(|span| is_needed(&span));
+                needed.extend(iter::from_fn(|| next_pair(&mut changes, is_wanted)));
+            })?;
         }
         Ok(needed)
     }
 
-    /// Reads all ended versions, and passes those of each block to `take`.
-    fn read(&self, mut take: impl FnMut(Block, Vec<Pair>)) -> Result<(), ReadError> {
-        file::read(&*self.file, &self.written, |block, batch| take(block, ended_of(batch).collect()))
+    fn blocks(&self) -> Result<&EndedBlocks, EngineError> {
+        self.blocks.get().map_or_else(|| Ok(self.read_index()?.0), Ok)
     }
 
-    fn index(&self) -> Result<&Index, EngineError> {
-        if let Some(index) = self.index.get() {
-            return Ok(index);
-        }
-        let (mut blocks, mut keys) = (Vec::new(), Vec::new());
-        let read = self.read(|block, pairs| {
-            long_reads::count_records(pairs.len());
-            blocks.extend(pairs.first().map(|(first, _)| (first.clone(), block)));
-            keys.extend(pairs.iter().map(|(key, _)| KeyHash::of(layout::ended_prefix(key))));
+    fn keys(&self) -> Result<&Filter, EngineError> {
+        self.keys.get().map_or_else(|| Ok(self.read_index()?.1), Ok)
+    }
+
+    fn read_index(&self) -> Result<(&EndedBlocks, &Filter), EngineError> {
+        let mut blocks = Vec::new();
+        let mut keys = Vec::new();
+        let read = file::read(&*self.file, &self.written, |block, mut changes| {
+            let mut unlisted = Some(block);
+            while let Some((key, value)) = changes.next_change() {
+                if value.is_some() && layout::end_of(key).is_some() {
+                    blocks.extend(unlisted.take().map(|block| (key.to_vec(), block)));
+                    keys.push(KeyHash::of(layout::ended_prefix(key)));
+                }
+            }
         });
         read.map_err(|error| self.failed(error))?;
-        Ok(self.index.get_or_init(|| Index { blocks, keys: Filter::of(keys.iter().copied(), keys.len()) }))
+
+        let filter = || Filter::of(keys.iter().copied(), keys.len());
+        Ok((self.blocks.get_or_init(|| blocks.into()), self.keys.get_or_init(filter)))
     }
 
     fn failed(&self, error: ReadError) -> EngineError {
@@ -90,17 +96,16 @@ impl KeptFile {
 
     /// The versions in a range.
     fn scan(self: Arc<Self>, range: Arc<EndedRange>) -> Result<Scan<'static>, EngineError> {
-        let index = self.index()?;
-        if range.is_one_key && !index.keys.has(KeyHash::of(layout::without_timestamp(&range.start))) {
+        if range.is_one_key && !self.keys()?.has(KeyHash::of(layout::without_timestamp(&range.start))) {
             return Ok(Box::new(iter::empty()));
         }
-        let next = index.blocks.partition_point(|(first, _)| *first <= range.start).saturating_sub(1);
-        Ok(Box::new(FileScan { kept: self, next, range, pairs: Vec::new().into_iter() }))
+        let next = self.blocks()?.partition_point(|(first, _)| *first <= range.start).saturating_sub(1);
+        Ok(Box::new(FileScan { kept: self, next, range, changes: BlockChanges::default() }))
     }
 }
 
 /// The ended versions of a layer, for each slot.
-pub(super) fn spans_of(layer: &Layer) -> Vec<EndedSpan> {
+fn spans_of(layer: &Layer) -> Vec<EndedSpan> {
     let map = layer.map();
     let ended: Vec<(&[u8], Timestamp)> =
         map.keys().filter_map(|key| Some((&**key, layout::end_of(key)?))).collect();
@@ -119,9 +124,14 @@ fn span_of(key: &[u8]) -> Option<EndedSpan> {
     Some(EndedSpan { first: key.to_vec(), last: key.to_vec(), up_to: layout::end_of(key)? })
 }
 
-fn ended_of(batch: Batch) -> impl Iterator<Item = Pair> {
-    let changes = batch.changes.into_iter().filter(|(key, _)| layout::end_of(key).is_some());
-    changes.filter_map(|(key, value)| Some((key, value?)))
+fn next_pair(changes: &mut BlockChanges, is_wanted: impl Fn(&[u8]) -> bool) -> Option<Pair> {
+    loop {
+        if let (key, Some(value)) = changes.next_change()?
+            && is_wanted(key)
+        {
+            return Some((key.to_vec(), value.to_vec()));
+        }
+    }
 }
 
 struct FileScan {
@@ -129,27 +139,21 @@ struct FileScan {
     /// The number of the next block in the index.
     next: usize,
     range: Arc<EndedRange>,
-    pairs: vec::IntoIter<Pair>,
+    changes: BlockChanges,
 }
 
 impl FileScan {
     /// Reads the next block. Returns false at the end of the range.
     fn read_block(&mut self) -> Result<bool, EngineError> {
         let kept = &self.kept;
-        let Some((first, block)) = kept.index()?.blocks.get(self.next) else {
+        let Some((first, block)) = kept.blocks()?.get(self.next) else {
             return Ok(false);
         };
         if *first >= self.range.end {
             return Ok(false);
         }
-        let (batch, _) =
+        (self.changes, _) =
             file::read_block(&*kept.file, &kept.written, *block).map_err(|error| kept.failed(error))?;
-        long_reads::count_records(batch.changes.len());
-
-        let range = &self.range;
-        let is_wanted = |key: &Vec<u8>| *key >= range.start && *key < range.end;
-        let pairs: Vec<Pair> = ended_of(batch).filter(|(key, _)| is_wanted(key)).collect();
-        self.pairs = pairs.into_iter();
         self.next += 1;
         Ok(true)
     }
@@ -160,7 +164,9 @@ impl Iterator for FileScan {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            if let Some(pair) = self.pairs.next() {
+            let range = &self.range.start[..]..&self.range.end[..];
+            let is_wanted = |key: &[u8]| range.contains(&key) && layout::end_of(key).is_some();
+            if let Some(pair) = next_pair(&mut self.changes, is_wanted) {
                 return Some(Ok(pair));
             }
             match self.read_block() {

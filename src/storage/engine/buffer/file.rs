@@ -55,23 +55,35 @@ fn header(number: u64) -> Vec<u8> {
 
 /// Writes and syncs the content of a file. The file may be longer: the rest is ignored. It is synced each time that
 /// `sync_bytes` were written, so that a sync of the log does not have to wait for the whole file.
-pub(super) fn write(file: &dyn File, number: u64, map: &Map, sync_bytes: usize) -> io::Result<Written> {
+pub(super) fn write(
+    file: &dyn File,
+    number: u64,
+    map: &Map,
+    sync_bytes: usize,
+) -> io::Result<(Written, EndedBlocks)> {
     let block_bytes = BLOCK_BYTES.min(sync_bytes);
     let mut out = header(number);
     let mut written = Written { number, checksum: crc32c::crc32c(&out), ..Written::default() };
     let mut begin = out.len();
     out.extend([0; BLOCK_HEADER_BYTES]);
+    let mut ended_blocks = Vec::new();
+    let mut first_ended = None;
+
     let mut changes = map.iter().peekable();
     while let Some((key, stored)) = changes.next() {
         put_change(&mut out, key, stored.value.as_deref());
         if let (Some(end), Some(value)) = (layout::end_of(key), &stored.value) {
             written.ended_bytes += (key.len() + value.len()) as u64;
             written.ended_up_to = written.ended_up_to.max(end);
+            first_ended.get_or_insert(key);
         }
         let is_last = changes.peek().is_none();
         if out.len() - begin < block_bytes && !is_last {
             continue;
         }
+
+        let block = Block { offset: written.bytes + begin as u64, before: written.checksum };
+        ended_blocks.extend(first_ended.take().map(|key| (key.to_vec(), block)));
         written.checksum = seal(&mut out[begin..], written.checksum);
         if out.len() >= sync_bytes || is_last {
             file.write_at(&out, written.bytes)?;
@@ -82,7 +94,7 @@ pub(super) fn write(file: &dyn File, number: u64, map: &Map, sync_bytes: usize) 
         begin = out.len();
         out.extend([0; BLOCK_HEADER_BYTES]);
     }
-    Ok(written)
+    Ok((written, ended_blocks.into()))
 }
 
 /// Fills in the header of a block and returns its checksum. `before` is the checksum of the previous block.
@@ -128,6 +140,46 @@ pub(super) struct Block {
     before: u32,
 }
 
+/// The blocks of a file that have ended versions, each with the key of the first one.
+pub(super) type EndedBlocks = Arc<[(Vec<u8>, Block)]>;
+
+/// The changes of a block. They are borrowed, because most readers skip most of them.
+#[derive(Default)]
+pub(super) struct BlockChanges {
+    bytes: Vec<u8>,
+    read_bytes: usize,
+}
+
+impl BlockChanges {
+    /// `None` if the last change is incomplete.
+    fn new(bytes: Vec<u8>) -> Option<BlockChanges> {
+        let mut changes = BlockChanges { bytes, read_bytes: 0 };
+        while changes.next_change().is_some() {}
+        let is_complete = changes.read_bytes == changes.bytes.len();
+        is_complete.then_some(BlockChanges { read_bytes: 0, ..changes })
+    }
+
+    /// The next key, with its value unless it was removed.
+    pub(super) fn next_change(&mut self) -> Option<(&[u8], Option<&[u8]>)> {
+        let (lengths, rest) = self.bytes[self.read_bytes..].split_at_checked(8)?;
+        let (key, rest) = rest.split_at_checked(number(&lengths[..4]) as usize)?;
+        let value = match number(&lengths[4..]) {
+            REMOVED => None,
+            bytes => Some(rest.get(..bytes as usize)?),
+        };
+        self.read_bytes += lengths.len() + key.len() + value.map_or(0, <[u8]>::len);
+        Some((key, value))
+    }
+
+    pub(super) fn into_batch(mut self) -> Batch {
+        let mut batch = Batch::default();
+        while let Some((key, value)) = self.next_change() {
+            batch.changes.push((key.to_vec(), value.map(<[u8]>::to_vec)));
+        }
+        batch
+    }
+}
+
 /// Opens a file.
 pub(super) fn open(
     files: &dyn Files,
@@ -146,7 +198,7 @@ pub(super) fn open(
 pub(super) fn read(
     file: &dyn File,
     written: &Written,
-    mut take: impl FnMut(Block, Batch),
+    mut take: impl FnMut(Block, BlockChanges),
 ) -> Result<(), ReadError> {
     let mut found = [0; HEADER_BYTES];
     read_at(file, written, &mut found, 0)?;
@@ -170,7 +222,7 @@ pub(super) fn read_block(
     file: &dyn File,
     written: &Written,
     Block { offset, before }: Block,
-) -> Result<(Batch, Block), ReadError> {
+) -> Result<(BlockChanges, Block), ReadError> {
     let mut header = [0; BLOCK_HEADER_BYTES];
     read_at(file, written, &mut header, offset)?;
     let (length, stored) = (number(&header[..4]), number(&header[4..]));
@@ -184,7 +236,7 @@ pub(super) fn read_block(
     if checksum != stored {
         return Err(damaged("a block", offset));
     }
-    let changes = decode_changes(&changes).ok_or_else(|| damaged("a change", offset))?;
+    let changes = BlockChanges::new(changes).ok_or_else(|| damaged("a change", offset))?;
     Ok((changes, Block { offset: offset + (BLOCK_HEADER_BYTES + length) as u64, before: checksum }))
 }
 
@@ -200,28 +252,6 @@ fn read_at(file: &dyn File, written: &Written, bytes: &mut [u8], offset: u64) ->
 
 fn number(bytes: &[u8]) -> u32 {
     bytes.iter().fold(0, |number, byte| number << 8 | u32::from(*byte))
-}
-
-/// Decodes the changes of a block; `None` if the last change is incomplete.
-fn decode_changes(mut bytes: &[u8]) -> Option<Batch> {
-    let mut batch = Batch::default();
-    while !bytes.is_empty() {
-        let (lengths, rest) = bytes.split_at_checked(8)?;
-        let (key_bytes, value_bytes) = (number(&lengths[..4]), number(&lengths[4..]));
-        let (key, rest) = rest.split_at_checked(usize::try_from(key_bytes).ok()?)?;
-        bytes = match value_bytes {
-            REMOVED => {
-                batch.delete(key.to_vec());
-                rest
-            }
-            _ => {
-                let (value, rest) = rest.split_at_checked(usize::try_from(value_bytes).ok()?)?;
-                batch.put(key.to_vec(), value.to_vec());
-                rest
-            }
-        };
-    }
-    Some(batch)
 }
 
 #[cfg(test)]
@@ -240,7 +270,7 @@ mod tests {
     fn read_all(directory: &Path, written: &Written) -> Result<Map, ReadError> {
         let mut changes = Vec::new();
         let file = open(&DiskFiles, directory, written)?;
-        read(&*file, written, |_, batch| changes.extend(batch.changes))?;
+        read(&*file, written, |_, block| changes.extend(block.into_batch().changes))?;
         Ok(map_of(changes, written.number))
     }
 
@@ -254,7 +284,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         let file = DiskFiles.create_zeroed(&directory.join(name(7)), 0).unwrap();
-        let written = write(&*file, 7, &map, 100).unwrap();
+        let (written, _) = write(&*file, 7, &map, 100).unwrap();
         assert_eq!(read_all(directory, &written).unwrap(), map);
         let path = directory.join(name(7));
         let whole = fs::read(&path).unwrap();
@@ -275,7 +305,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let map = map_of([(b"a".to_vec(), Some(b"1".to_vec())), (b"b".to_vec(), None)], 2);
         let file = DiskFiles.create_zeroed(&directory.path().join(name(2)), 0).unwrap();
-        let written = write(&*file, 2, &map, 1_000).unwrap();
+        let (written, _) = write(&*file, 2, &map, 1_000).unwrap();
         let content = fs::read(directory.path().join("0000000000000002.changes")).unwrap();
         let (head, changes) = content.split_at(HEADER_BYTES + BLOCK_HEADER_BYTES);
         assert_eq!(head[..20], *b"quorbuf\x01\0\0\0\0\0\0\0\x02\0\0\0\x13");

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::iter::Peekable;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering as Memory};
-use std::sync::{Arc, RwLock, RwLockReadGuard};
+use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard};
 use std::{iter, vec};
 
 use quorate_base::codec::layout;
 
+use crate::engine::buffer::file::EndedBlocks;
 use crate::engine::buffer::filter::{Filter, KeyHash};
 use crate::engine::buffer::key::LayerKey;
 use crate::engine::{Batch, Change};
@@ -49,6 +50,8 @@ pub(super) struct Layer {
     /// The keys of the map. A thread that needs both locks takes `map` first.
     filter: RwLock<Filter>,
     bytes: AtomicUsize,
+    /// Set when this process writes the file.
+    pub(super) ended_blocks: OnceLock<EndedBlocks>,
 }
 
 impl Layer {
@@ -59,6 +62,7 @@ impl Layer {
             map: RwLock::default(),
             filter: RwLock::new(Filter::of([], 0)),
             bytes: AtomicUsize::new(0),
+            ended_blocks: OnceLock::new(),
         }
     }
 

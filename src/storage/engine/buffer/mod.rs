@@ -87,7 +87,7 @@ use crate::engine::delayed::DelayedEngine;
 use crate::engine::disk::{EngineKind, OpenError, Options as DiskOptions, io_error, sibling};
 use crate::engine::hang::Calls;
 use crate::engine::overlay::Merged;
-use crate::engine::{Backlog, Batch, EndedRange, Engine, EngineError, IsNeeded, Pair, hang, long_reads};
+use crate::engine::{Backlog, Batch, EndedRange, Engine, EngineError, IsNeeded, Pair, hang};
 
 /// The buffer has memory for this many full layers. A full layer is frozen.
 const LAYERS_PER_BUFFER: usize = 4;
@@ -367,11 +367,10 @@ impl Engine for BufferedEngine {
         // Start with the layers, because a layer can be inserted and removed at any time.
         let changes = Changes::of(self.layers().newest_first(), Range::between(start, end, reverse));
         let below = self.below.scan(start, end, reverse);
-        long_reads::with_pauses(if changes.is_empty() {
-            below
-        } else {
-            Box::new(Merged::new(below, changes, reverse))
-        })
+        match changes.is_empty() {
+            true => below,
+            false => Box::new(Merged::new(below, changes, reverse)),
+        }
     }
 
     fn scan_ended<'a>(
@@ -390,7 +389,7 @@ impl Engine for BufferedEngine {
         drop(layers);
         // After the files: their versions go into the engine below before the files are removed.
         let below = self.below.scan(&range.start, &range.end, false);
-        long_reads::with_pauses(Box::new(Merged::new(EndedVersions::of(&kept, below, range), changes, false)))
+        Box::new(Merged::new(EndedVersions::of(&kept, below, range), changes, false))
     }
 
     fn forget_ended(&self, up_to: Timestamp, is_needed: IsNeeded<'_>) -> Result<(), EngineError> {

@@ -85,7 +85,7 @@ fn read_file(
     mut take: impl FnMut(Batch),
 ) -> Result<(), ReadError> {
     let file = file::open(files, directory, written)?;
-    file::read(&*file, written, |_, batch| take(batch))
+    file::read(&*file, written, |_, changes| take(changes.into_batch()))
 }
 
 /// Opens the files that were emptied and have ended versions. The engine below can have these too, which does no harm.

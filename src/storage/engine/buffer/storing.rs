@@ -85,7 +85,11 @@ impl BufferedEngine {
     }
 
     fn write_file(&self, file: &dyn File, layer: &Layer) -> io::Result<Written> {
-        file::write(file, layer.number, &layer.map(), self.layer_bytes() / BLOCKS_PER_FILE)
+        let (written, blocks) =
+            file::write(file, layer.number, &layer.map(), self.layer_bytes() / BLOCKS_PER_FILE)?;
+        // Each attempt writes the same blocks.
+        layer.ended_blocks.get_or_init(|| blocks);
+        Ok(written)
     }
 
     /// Fails with `StorageFull` if the reserve is used, missing or too small.
