@@ -49,10 +49,10 @@ pub enum Error {
     },
     /// The disk has too little free space for writes. Reads and deletes still work.
     #[error(
-        "the node has too little free disk space for writes ({free_bytes} bytes free); nothing was changed"
+        "the nodes that must store the write have too little free disk space; nothing was changed; `quorate doctor` says what helps"
     )]
     NoSpace {
-        /// Free disk space.
+        /// Free disk space of the node that has refused. It can have enough, if other voters have not.
         free_bytes: u64,
     },
     /// The keyspace has reached its limit. Reads and deletes still work.

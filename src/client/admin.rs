@@ -12,6 +12,7 @@ use quorate_api::wire::request::{
     RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName, SplitShard, StatusQuery, TransferLeader,
 };
 use quorate_base::types::access::AccessOverview;
+use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
 use quorate_base::types::inspection::{Inspection, InspectionQuery};
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::limits::KeyspaceUsage;
@@ -133,6 +134,19 @@ impl Admin {
         deadline: Duration,
     ) -> Result<Inspection> {
         Ok(*self.sender.ask(address, AdminRequest::inspect(query), deadline).await?)
+    }
+
+    /// Lets a node return unused disk space, and waits for the result, which can take many minutes. With `force`, the node
+    /// rewrites its engine even if that returns little. Needs the level `operate`. The node continues if this is dropped.
+    pub async fn defrag(&self, node: NodeId, force: bool) -> Result<DefragAnswer> {
+        let mut request = DefragRequest::new(node, force, 0);
+        loop {
+            let answer = self.sender.send(AdminRequest::defrag(request), None).await?;
+            match answer.ticket {
+                Some(ticket) => request.ticket = ticket,
+                None => return Ok(answer),
+            }
+        }
     }
 
     /// Lets the node at `address` plan a recovery after the loss of a majority, or carry out the plan that the request names.

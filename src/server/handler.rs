@@ -28,6 +28,7 @@ use quorate_base::telemetry::metrics::{Outcome, RequestKind};
 use quorate_base::telemetry::traffic::ClientRequest;
 use quorate_base::types::access::Level;
 use quorate_base::types::caller::{Caller, Credentials};
+use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
 use quorate_base::types::log::Vote;
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::shard::{self, ShardDescriptor};
@@ -212,6 +213,7 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
         AdminRequest::Inspect(query) => {
             Ok(AdminResponse::Inspect(Box::new(inspect(host, query, context).await?)))
         }
+        AdminRequest::Defrag(request) => defrag(host, request, context).await.map(AdminResponse::Defrag),
         AdminRequest::TransferLeader(transfer) => {
             transfer_leader(host, transfer, context).await?;
             Ok(AdminResponse::TransferLeader)
@@ -244,6 +246,18 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
         }
         for_placement => host.placement.serve(for_placement, context.until, context.is_forwarded).await,
     }
+}
+
+async fn defrag(host: &Host, request: DefragRequest, context: Context<'_>) -> Result<DefragAnswer> {
+    if request.node == host.identity.node || context.is_forwarded {
+        return Ok(host.defrags.serve(request, context.left()).await);
+    }
+
+    host.check_member(request.node)?;
+    let cluster = Some(host.identity.cluster);
+    let call =
+        Call { request: AdminRequest::defrag(request), deadline: context.left(), forwarded: true, cluster };
+    host.channel.node(request.node).ask(call).await
 }
 
 async fn serve_raft(
@@ -464,5 +478,9 @@ impl Service for HostCell {
 
     fn disk_space(&self) -> Option<DiskSpace> {
         self.get().ok().map(|host| host.space.disk_space())
+    }
+
+    fn full_nodes(&self) -> Vec<String> {
+        self.get().map(|host| host.full_nodes()).unwrap_or_default()
     }
 }

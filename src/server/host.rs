@@ -51,6 +51,7 @@ use crate::admission::fair_use::FairUse;
 use crate::admission::growth::Growth;
 use crate::conditions::Conditions;
 use crate::etcd_jobs::WriterQueue;
+use crate::health::defrags::Defrags;
 use crate::health::readiness_state::Readiness;
 use crate::health::space::{Space, majority_has};
 use crate::history::History;
@@ -100,6 +101,8 @@ pub struct Host {
     pub started: Instant,
     /// The node's disk space.
     pub space: Arc<Space>,
+    /// The requests to return unused disk space.
+    pub defrags: Defrags,
     /// When the disk will be full; `None` if its free space does not fall.
     pub disk_full_in: watch::Receiver<Option<Duration>>,
     pub engine: Arc<dyn Engine>,
@@ -166,7 +169,7 @@ impl Host {
         growing.collect()
     }
 
-    fn check_space_of(&self, replica: &Replica, needed: DiskSpace) -> Result<()> {
+    pub(crate) fn check_space_of(&self, replica: &Replica, needed: DiskSpace) -> Result<()> {
         // The leader itself must have enough space too, since it writes every entry first.
         let here = self.space.disk_space() >= needed;
         match here && (!self.space.others_low() || self.others_have(needed, replica)) {
@@ -181,6 +184,18 @@ impl Host {
             here if here == self.identity.node => Some(self.space.disk_space()),
             other => self.channel.disk_space(other),
         })
+    }
+
+    /// The names of the nodes that are known to have too little disk space for puts.
+    pub(crate) fn full_nodes(&self) -> Vec<String> {
+        let is_full = |member: &Member| {
+            if member.id == self.identity.node {
+                return self.space.is_low();
+            }
+            !member.is_removed()
+                && self.channel.disk_space(member.id).is_some_and(|space| space != DiskSpace::Enough)
+        };
+        self.members.list().into_iter().filter(is_full).map(|member| member.name).collect()
     }
 
     /// Rejects a node that is not in the local list of members. A new member appears there within a second.

@@ -52,6 +52,7 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
     inspection.report = host.report.borrow().clone();
     inspection.disk = host.space.parts();
     inspection.refuses_puts = host.space.disk_space() != DiskSpace::Enough;
+    inspection.space_returns_in = host.space.recovers_within();
     inspection.history_held = replicas.iter().filter_map(history_held).max();
     inspection.sync_under_way = host.wal.syncs().under_way;
     inspection.read_time = host.engine.slow_read_time();

@@ -23,6 +23,7 @@ pub mod etcd;
 pub mod ports;
 mod newest_voters;
 mod readiness_driver;
+mod rewrite_driver;
 mod startup_driver;
 pub mod start;
 

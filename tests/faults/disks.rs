@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
+use quorate::env::files::{DiskFiles, Files as _};
+
 use crate::support::disk::run;
 
 /// The disks of some nodes, mounted at `<directory>/n1` and so on, where `Rig` expects them. Dropping the
@@ -47,6 +49,23 @@ impl Disks {
             }
         };
         assert_eq!(full.kind(), io::ErrorKind::StorageFull, "{full}");
+    }
+
+    pub(crate) fn resize(&self, disk: usize, mib: u64) {
+        run(Command::new("mount").args(["-o", &format!("remount,size={mib}m")]).arg(self.path(disk)))
+            .unwrap();
+    }
+
+    /// Fills a disk until at most so much is free.
+    pub(crate) fn fill_up_to(&self, disk: usize, free_mib: u64) {
+        let more = DiskFiles.free_bytes(self.path(disk)).unwrap().saturating_sub(free_mib << 20);
+        if more == 0 {
+            return;
+        }
+
+        let length = fs::metadata(self.ballast(disk)).map_or(0, |ballast| ballast.len()) + more;
+        run(Command::new("fallocate").args(["--length", &length.to_string()]).arg(self.ballast(disk)))
+            .unwrap();
     }
 
     /// Frees the space again.

@@ -8,6 +8,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod recovery;
+
 use crate::support;
 
 use crate::disks;
@@ -24,7 +26,7 @@ use disks::Disks;
 use quorate::backup::store::Store;
 use quorate::error::Error;
 use quorate::testkit::mix;
-use quorate::testkit::processes::{Nodes, ready_status};
+use quorate::testkit::processes::{Nodes, Processes, ready_status};
 use quorate::types::RequestId;
 use quorate::types::request::{Mutation, ReadKind, Write, WriteAnswer, WriteKind};
 use quorate::wire::request::{Call, Get, KeyRequest, KeyResponse, NodeStatus, Request, Response, Service};
@@ -53,31 +55,32 @@ struct SmallDisks {
 }
 
 impl SmallDisks {
-    fn new(engine: &str) -> Option<SmallDisks> {
+    fn with_nodes(count: usize, engine: &str, sizes: &[&str]) -> Option<SmallDisks> {
         let directory = tempfile::tempdir().unwrap();
-        let disks = match Disks::new(directory.path(), ALL.len()) {
+        let disks = match Disks::new(directory.path(), count) {
             Ok(disks) => disks,
             Err(error) => {
                 support::skip(REQUIRED, "full_disk", &format!("no disks: {error}"));
                 return None;
             }
         };
-        let arguments = [support::SMALL_LOG, SMALL_DISK, &[engine]].concat();
+        let arguments = [support::SMALL_LOG, sizes, &[engine]].concat();
         let binary = PathBuf::from(env!("CARGO_BIN_EXE_quorate"));
-        let rig = Rig::new(&binary, directory.path(), &arguments);
+        let rig =
+            Rig::of(count, &binary, directory.path(), &arguments, |options| Processes::new(options).unwrap());
         Some(SmallDisks { rig, disks, _directory: directory })
     }
 
     async fn start(&mut self) {
         self.rig.processes.start_all().unwrap();
-        self.rig.ready(&ALL).await;
+        self.rig.ready(&ALL[..self.rig.nodes.len()]).await;
         self.wait_reserve_allocated().await;
     }
 
     /// Waits until each node has allocated its reserve. A node whose disk fills before that has none.
     async fn wait_reserve_allocated(&self) {
         let deadline = Instant::now() + READY;
-        for node in ALL {
+        for node in 0..self.rig.nodes.len() {
             let engine = self.rig.processes.data(node).join("engine");
             let engine = engine.join(if engine.join("db").is_dir() { "reserve" } else { "db" });
             while fs::metadata(&engine).unwrap().blocks() * BLOCK_BYTES < RESERVE_ALLOCATED_BYTES {
@@ -98,7 +101,7 @@ macro_rules! with_both_engines {
         mod $module {
             $(#[tokio::test(flavor = "multi_thread")]
             async fn $name() {
-                if let Some(small_disks) = super::SmallDisks::new(crate::support::$engine) {
+                if let Some(small_disks) = super::SmallDisks::with_nodes(3, crate::support::$engine, super::SMALL_DISK) {
                     super::$name(small_disks).await;
                 }
             })+
@@ -286,6 +289,8 @@ async fn three_disks_that_fill_at_once_lose_no_acknowledged_write(mut small_disk
     put(&nodes, "kept").await.unwrap();
     let writers = support::write(&nodes, "three/", 6);
     support::wait_acknowledged(&writers, 200, "before the disks are full").await;
+    small_disks.disks.fill_up_to(0, 80);
+    small_disks.rig.begin_rewrite(0).await;
     ALL.iter().for_each(|disk| small_disks.disks.fill(*disk));
     // Requests that have begun may still succeed, and the writers keep trying.
     wait_rejected(&nodes, &ALL).await;

@@ -12,6 +12,7 @@ use crate::support;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 use std::{fs, io};
 
 use support::disk::{Disk, power_tool, run};
@@ -143,12 +144,22 @@ impl NodesWithDisks {
             }
             busy(&writers, 50, "until the log is purged").await?;
         }
+        if round % 3 == 2 {
+            self.rewrite_engines(round).await;
+        }
         self.cut(round).unwrap();
         self.rig.processes.start_all().unwrap();
         self.ready().await?;
         busy(&writers, 50, "after the cut").await?;
         let answers = writers.stop().await;
         answers.check(&self.rig.nodes).await.map(|()| answers)
+    }
+
+    /// Returns when one node has just replaced its engine, and another one is doing so.
+    async fn rewrite_engines(&self, round: u64) {
+        support::run(&self.rig.endpoints(), "node defrag n1 --force").await;
+        self.rig.begin_rewrite(1).await;
+        tokio::time::sleep(Duration::from_millis(5 * round)).await;
     }
 
     /// Waits until all nodes are ready. Returns the index up to which every log is compacted.

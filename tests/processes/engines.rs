@@ -1,4 +1,4 @@
-//! Nodes change their storage engine by a restart.
+//! Nodes change their storage engine by a restart, and rewrite it while they serve.
 
 use crate::support;
 
@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate::engine::disk::EngineKind;
+use quorate::wire::request::{AdminRequest, StatusQuery};
 use support::{FJALL, READY, Rig, SLED};
 use tokio::time::{Instant, sleep};
 
@@ -60,6 +61,37 @@ async fn a_cluster_changes_to_fjall_and_back_under_writers_and_kills() {
         assert_eq!(engine_of(&rig, 0), kind);
     }
     support::stop_and_verify(writers, &rig.nodes).await;
+}
+
+/// The tests of `sled/rewritable.rs` stop at each step of a rewrite. Here the moments are left to chance.
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_are_killed_during_a_rewrite_keep_equal_replicas() {
+    let mut rig = Rig::start(support::SMALL_LOG).await;
+    let writers = support::write(&rig.nodes, "rewrites/", 22);
+    for node in 0..3 {
+        support::wait_acknowledged(&writers, 200, "before a rewrite").await;
+        let said = support::run(&rig.endpoints(), &format!("node defrag n{} --force", node + 1)).await;
+        assert!(said.contains("has returned"), "{said}");
+
+        rig.begin_rewrite(node).await;
+        sleep(Duration::from_millis(30) * node as u32).await;
+        rig.processes.kill(node).unwrap();
+        support::run(&rig.endpoints(), &format!("verify {}", rig.processes.data(node).display())).await;
+        rig.processes.start(node).unwrap();
+        rig.ready(&[0, 1, 2]).await;
+    }
+    support::stop_and_verify(writers, &rig.nodes).await;
+
+    support::until("the replicas are equal", async || {
+        let mut hashes = Vec::new();
+        for node in 0..3 {
+            let request = AdminRequest::status(StatusQuery { state_hash: true });
+            let status = rig.client(&[node]).ask(&rig.processes.client_address(node), request, READY).await;
+            hashes.extend(status.ok().and_then(|status| support::shard(&status).state_hash));
+        }
+        hashes.len() == 3 && hashes.iter().all(|hash| *hash == hashes[0])
+    })
+    .await;
 }
 
 /// The start hangs because a file of the engine is a pipe that no process writes to.

@@ -11,6 +11,7 @@ use quorate::node::members::access::Subject;
 use quorate::server::access::rights::{Need, check, check_keys, need, visible};
 use quorate::types::access::{AccessChange, AccessRole, KeyGrant, Level};
 use quorate::types::caller::Credentials;
+use quorate::types::defrag::DefragRequest;
 use quorate::types::key::Anchor;
 use quorate::types::node::Member;
 use quorate::types::overview::Arrangement;
@@ -89,6 +90,11 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
             arrange(Arrangement::ChangeAccess(AccessChange::DeleteUser(name()))),
         ),
         ("Administration/ListKeyspaces", KNOWN, admin(AdminRequest::ListKeyspaces)),
+        (
+            "Administration/Defrag",
+            OPERATE,
+            admin(AdminRequest::Defrag(DefragRequest::new(NodeId(1), false, 0))),
+        ),
         ("Administration/ListKeyspaceUsage", VIEW, admin(AdminRequest::ListKeyspaceUsage)),
         ("Administration/ListAccess", KNOWN, admin(AdminRequest::ListAccess)),
         ("Placement/Locate", KNOWN, Request::Routing(RoutingRequest::Locate("k".into()))),

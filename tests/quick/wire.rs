@@ -28,6 +28,7 @@ use quorate::error::{Effect, Error, Result};
 use quorate::server::ports::{GrpcServer, Stop};
 use quorate::types::access::AccessChange;
 use quorate::types::access::StoredAccess;
+use quorate::types::defrag::{DefragAnswer, DefragRequest};
 use quorate::types::limits::KeyspaceUsage;
 use quorate::types::log::{LogEntry, Payload, Vote};
 use quorate::types::node::{Identity, JoiningNode, Member};
@@ -232,6 +233,14 @@ impl RecordingNode {
             }
             Request::Admin(AdminRequest::Inspect(_)) => {
                 Response::Admin(AdminResponse::Inspect(Box::new(inspection::inspection())))
+            }
+            Request::Admin(AdminRequest::Defrag(_)) => {
+                let mut answer = DefragAnswer::default();
+                answer.ticket = Some(1);
+                answer.obstacle = Some("no space".to_owned());
+                answer.engine_bytes = 2;
+                answer.returned_bytes = Some(0);
+                Response::Admin(AdminResponse::Defrag(answer))
             }
             Request::Admin(AdminRequest::TransferLeader(_)) => Response::Admin(AdminResponse::TransferLeader),
             Request::Admin(AdminRequest::SplitShard(split)) => split_done(&split),
@@ -870,6 +879,7 @@ fn one_of_each_request() -> Vec<Request> {
         Request::Admin(AdminRequest::Status(StatusQuery { state_hash: true })),
         Request::Admin(AdminRequest::DescribeNode),
         Request::Admin(AdminRequest::Inspect(inspection::query())),
+        Request::Admin(AdminRequest::Defrag(DefragRequest::new(NodeId(2), true, 3))),
         Request::Admin(AdminRequest::TransferLeader(TransferLeader { group: shard, to: Some(NodeId(3)) })),
         Request::Admin(AdminRequest::SplitShard(SplitShard { shard: ShardId(5), at: key() })),
         Request::Keys(KeyRequest::RaiseTimestamp(RaiseTimestamp {

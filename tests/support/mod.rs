@@ -99,6 +99,21 @@ impl Rig {
         Rig::of(3, binary, dir, arguments, make)
     }
 
+    /// Lets a node rewrite its engine, and returns when that has begun.
+    pub async fn begin_rewrite(&self, node: usize) {
+        let begun = || self.processes.log(node).matches("rewriting the engine").count();
+        let before = begun();
+        let mut defrag =
+            command(&self.processes.client_address(node), &format!("node defrag n{} --force", node + 1));
+        let _defrag = defrag.stdout(std::process::Stdio::null()).spawn().unwrap();
+
+        let deadline = Instant::now() + READY;
+        while begun() == before {
+            assert!(Instant::now() < deadline, "no rewrite has begun");
+            sleep(Duration::from_millis(2)).await;
+        }
+    }
+
     /// Adds a node that will join the cluster with `token`. Returns its number. Starts nothing.
     pub fn add(&mut self, token: &str) -> usize {
         let added = self.processes.add(token).unwrap();
@@ -107,7 +122,8 @@ impl Rig {
         added
     }
 
-    fn of(
+    /// Prepares nodes in `dir` without starting them.
+    pub fn of(
         count: usize,
         binary: &Path,
         dir: &Path,

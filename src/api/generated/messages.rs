@@ -4073,6 +4073,41 @@ pub struct InspectResponse {
     /// How long the sync of its log that is in progress has taken so far.
     #[prost(uint64, optional, tag = "19")]
     pub sync_under_way_ms: ::core::option::Option<u64>,
+    /// The longest wait until it takes puts again, if it can return enough disk space by itself.
+    #[prost(uint64, optional, tag = "20")]
+    pub space_returns_in_ms: ::core::option::Option<u64>,
+}
+/// Begins a rewrite of a node's engine, or asks for its result.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DefragRequest {
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The id of the node. Required.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// Rewrite the engine even if that returns little.
+    #[prost(bool, tag = "3")]
+    pub force: bool,
+    /// 0 to begin, and afterwards the ticket of the last response.
+    #[prost(uint64, tag = "4")]
+    pub ticket: u64,
+}
+/// The response to DefragRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DefragResponse {
+    /// Set while the node is still working: ask again with this ticket. The other fields are empty then.
+    #[prost(uint64, optional, tag = "1")]
+    pub ticket: ::core::option::Option<u64>,
+    /// Why the node cannot return the space now.
+    #[prost(string, optional, tag = "2")]
+    pub obstacle: ::core::option::Option<::prost::alloc::string::String>,
+    /// The disk space of the engine now.
+    #[prost(uint64, tag = "3")]
+    pub engine_bytes: u64,
+    /// Not set if the engine was not rewritten.
+    #[prost(uint64, optional, tag = "4")]
+    pub returned_bytes: ::core::option::Option<u64>,
 }
 /// What a node stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -4450,6 +4485,29 @@ pub mod administration_client {
                 .insert(GrpcMethod::new("quorate.v1.Administration", "Inspect"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lets a node return the disk space of deleted and replaced values, while it serves. Answers within a second, and the work
+        /// continues without the caller. Safe to retry.
+        pub async fn defrag(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DefragRequest>,
+        ) -> std::result::Result<tonic::Response<super::DefragResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Administration/Defrag",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Administration", "Defrag"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4516,6 +4574,12 @@ pub mod administration_server {
             &self,
             request: tonic::Request<super::InspectRequest>,
         ) -> std::result::Result<tonic::Response<super::InspectResponse>, tonic::Status>;
+        /// Lets a node return the disk space of deleted and replaced values, while it serves. Answers within a second, and the work
+        /// continues without the caller. Safe to retry.
+        async fn defrag(
+            &self,
+            request: tonic::Request<super::DefragRequest>,
+        ) -> std::result::Result<tonic::Response<super::DefragResponse>, tonic::Status>;
     }
     /// For administrators and the web console.
     #[derive(Debug)]
@@ -4895,6 +4959,51 @@ pub mod administration_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = InspectSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Administration/Defrag" => {
+                    #[allow(non_camel_case_types)]
+                    struct DefragSvc<T: Administration>(pub Arc<T>);
+                    impl<
+                        T: Administration,
+                    > tonic::server::UnaryService<super::DefragRequest>
+                    for DefragSvc<T> {
+                        type Response = super::DefragResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DefragRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Administration>::defrag(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DefragSvc(inner);
                         let codec = crate::wire::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -6442,6 +6551,15 @@ pub struct NodeUsage {
     /// The shards of the report whose present range the sender has measured.
     #[prost(message, repeated, tag = "3")]
     pub work: ::prost::alloc::vec::Vec<ShardWork>,
+    /// The free disk space above the reserve, if it is known.
+    #[prost(uint64, optional, tag = "4")]
+    pub spare_disk_bytes: ::core::option::Option<u64>,
+    /// Whether its disk stays low unless replicas leave it.
+    #[prost(bool, tag = "5")]
+    pub needs_disk_relief: bool,
+    /// Whether it rewrites its engine.
+    #[prost(bool, tag = "6")]
+    pub is_rewriting: bool,
 }
 /// The processors of a node, in thousandths of a core.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -11,7 +11,7 @@ use quorate_base::types::{ClusterId, Key};
 use crate::error::{Error, Result};
 use crate::wire::connector::MESSAGE_BYTES_MAX;
 use crate::wire::convert::{
-    access, admin, cluster, etcd, history, inspection, kv, merges, placement, recovery, required,
+    access, admin, cluster, defrag, etcd, history, inspection, kv, merges, placement, recovery, required,
     transactions, transport as convert,
 };
 use crate::wire::identity::FORWARDED_HEADER;
@@ -184,6 +184,12 @@ impl Outgoing {
                 let request = self.wrap(inspection::query_out(query, self.cluster));
                 let response = self.administration().inspect(request).await?;
                 Ok(AdminResponse::Inspect(Box::new(inspection::inspection_of(response.into_inner())?)))
+            }
+            AdminRequest::Defrag(request) => {
+                let request = self.wrap(defrag::request_out(request, self.cluster));
+                let response = self.administration().defrag(request).await;
+                let response = response.map_err(|status| needs_release(status, "defrag", "0.7.0"))?;
+                Ok(AdminResponse::Defrag(defrag::answer_of(response.into_inner())))
             }
             AdminRequest::TransferLeader(transfer) => {
                 let request = cluster::transfer_out(transfer, self.cluster);

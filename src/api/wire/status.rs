@@ -48,6 +48,11 @@ const SHARDS_BYTES_MAX: usize = 9 * 1024;
 
 /// The status of an error. `request` is the id of the failed write, if it was one.
 pub fn to_status(error: &Error, request: Option<RequestId>) -> Status {
+    to_status_with_message(error, request, &error.to_string())
+}
+
+/// The same with a message that says more than the error's fields.
+pub fn to_status_with_message(error: &Error, request: Option<RequestId>, message: &str) -> Status {
     let request = own_request(error).or(request);
     let detail = to_detail(error, request);
     let mut details = vec![any(DETAIL_URL, &detail), any(INFO_URL, &info(error))];
@@ -63,7 +68,7 @@ pub fn to_status(error: &Error, request: Option<RequestId>) -> Status {
         let serving_data = String::new();
         details.push(any(REQUEST_URL, &pb::RequestInfo { request_id, serving_data }));
     }
-    let message = shortened(&error.to_string());
+    let message = shortened(message);
     let code = code(error);
     let status = pb::Status { code: code as i32, message: message.clone(), details };
     Status::with_details(code, message, Bytes::from(status.encode_to_vec()))

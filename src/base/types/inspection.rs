@@ -32,6 +32,8 @@ pub struct Inspection {
     pub disk: Option<DiskParts>,
     /// Whether it has too little disk space for puts.
     pub refuses_puts: bool,
+    /// The longest wait until it takes puts again, if it can return enough space by itself.
+    pub space_returns_in: Option<Duration>,
     /// The age of the oldest history that one of its shards keeps for a backup, an export or a standby.
     pub history_held: Option<Duration>,
     /// How long the sync of its log that is in progress has taken so far.

@@ -30,6 +30,7 @@ pub mod report;
 pub mod policy;
 pub mod outliers;
 pub mod inspection;
+pub mod defrag;
 pub mod placement;
 pub mod overview;
 pub mod engine_advice;

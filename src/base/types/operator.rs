@@ -21,7 +21,7 @@ pub enum Goal {
     Repair,
     /// Remove surplus replicas.
     Reduce,
-    /// Move replicas off leaving nodes.
+    /// Move replicas off leaving nodes and low disks.
     Vacate,
     /// Split a shard that contains keys of two rules.
     Part,

@@ -99,7 +99,7 @@ pub struct Report {
     pub since: u64,
 }
 
-/// What a node has measured for the balance of load.
+/// What a node has measured for the balance of load and disk space.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Usage {
     /// `None` if the kernel does not report them.
@@ -108,6 +108,18 @@ pub struct Usage {
     pub apply_percent: u64,
     /// For the shards of the report. A shard is left out until the node has measured its present range.
     pub work: BTreeMap<ShardId, Work>,
+    pub disk: DiskState,
+}
+
+/// What placement needs to know about a disk, beyond its size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct DiskState {
+    /// The free space above the reserve, if it is known.
+    pub spare_bytes: Option<u64>,
+    /// Whether it stays low unless replicas leave it.
+    pub needs_relief: bool,
+    /// Whether the node rewrites its engine. That alone can make it busy.
+    pub is_rewriting: bool,
 }
 
 /// The processors of a node, in thousandths of a core.

@@ -10,12 +10,14 @@ use std::time::Duration;
 use quorate_base::types::node::{Duty, Role};
 use quorate_base::types::outliers::{BUSY_PERCENT, CLOCKS_APART_MS_MAX, are_near, is_slow};
 use quorate_base::types::policy::Policy;
-use quorate_base::types::report::ProcessorUse;
+use quorate_base::types::report::{DiskState, ProcessorUse};
 use quorate_base::types::rule::Labels;
 use quorate_base::types::{NodeId, ShardId};
 
 /// How much longer a node that is starting keeps its replicas. Limited, since a node can fail at each start.
 const START_TIME_MAX: Duration = Duration::from_secs(3_600);
+/// The disk space that sled can need for each byte of keys and values.
+const ENGINE_FACTOR: u64 = 3;
 /// A node that uses all its processors delays its own round trips and those of its peers by up to this time.
 const SATURATED_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 
@@ -101,6 +103,7 @@ pub struct NodeView {
     pub capacity_bytes: u64,
     /// Used bytes of the disk, by Quorate and others.
     pub used_bytes: u64,
+    pub disk: DiskState,
     /// Time since its last report.
     pub silent_for: Duration,
     /// Whether it has just answered that it is starting.
@@ -184,7 +187,7 @@ impl NodeView {
 
     /// What limits its speed at this moment. The caller remembers since when.
     pub fn bottleneck(&self, policy: &Policy) -> Option<Bottleneck> {
-        let percent = self.processor_percent?;
+        let percent = self.processor_percent.filter(|_| !self.disk.is_rewriting)?;
         if percent >= BUSY_PERCENT {
             Some(Bottleneck::Processors { percent })
         } else if self.sync >= policy.slow_min {
@@ -228,7 +231,17 @@ impl NodeView {
             return true;
         }
         let usable = self.capacity_bytes / 100 * policy.full_percent;
-        self.used_bytes.saturating_add(more_bytes) <= usable
+        self.used_bytes.saturating_add(more_bytes) <= usable && !self.has_low_disk()
+    }
+
+    /// Whether it refuses puts.
+    pub fn has_low_disk(&self) -> bool {
+        self.disk.spare_bytes == Some(0)
+    }
+
+    /// Whether its disk does not become low with so many more bytes of keys and values. Moves that can wait need this.
+    pub fn has_spare_space(&self, more_bytes: u64) -> bool {
+        self.disk.spare_bytes.is_none_or(|spare| spare > more_bytes.saturating_mul(ENGINE_FACTOR))
     }
 }
 

@@ -304,6 +304,7 @@ impl ObservedState {
             processor_percent: report.and_then(|report| report.processor_percent),
             processors: history.and_then(|history| history.processors),
             apply_percent: history.map_or(0, |history| history.apply_percent),
+            disk: history.map(|history| history.disk).unwrap_or_default(),
             busy_for: Duration::ZERO,
             is_new: history.is_none_or(|history| now < history.began + policy.split_sustained),
         }

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quorate_base::types::policy::Policy;
-use quorate_base::types::report::{Load, NodeReport, ProcessorUse, Report, ShardReport, Usage, Work};
+use quorate_base::types::report::{
+    DiskState, Load, NodeReport, ProcessorUse, Report, ShardReport, Usage, Work,
+};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{Key, NodeId, ReplicaId};
 
@@ -31,6 +33,7 @@ pub(super) struct NodeHistory {
     pub(super) received_at: Duration,
     pub(super) processors: Option<ProcessorUse>,
     pub(super) apply_percent: u64,
+    pub(super) disk: DiskState,
     /// When its first report arrived.
     pub(super) began: Duration,
     pub(super) busy_since: Option<Duration>,
@@ -53,6 +56,7 @@ impl NodeHistory {
         // A node that has just started has no measurement yet, but probably the same size.
         self.processors = report.usage.as_ref().and_then(|usage| usage.processors.or(self.processors));
         self.apply_percent = report.usage.as_ref().map_or(0, |usage| usage.apply_percent);
+        self.disk = report.usage.as_ref().map(|usage| usage.disk).unwrap_or_default();
 
         if report.node.clock_ms > 0 {
             let here_ms = i64::try_from(received_at.as_millis()).unwrap_or(i64::MAX);

@@ -17,6 +17,7 @@ use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::metrics::RequestKind;
 use quorate_base::types::access::Level;
 use quorate_base::types::caller::{Caller, Credentials};
+use quorate_base::types::defrag::DefragRequest;
 use quorate_cluster::node::members::access::Subject;
 
 use crate::access::rights::{Need, need};
@@ -95,7 +96,10 @@ impl Change {
     pub fn begin(caller: &Caller, subject: &Subject, request: &Request) -> Option<Change> {
         let is_known = !matches!(caller.credentials, Credentials::Node | Credentials::Plaintext);
         let is_of_administrator = matches!(need(request), Need::Level(level) if level >= Level::Operate);
-        let is_read = matches!(request, Request::Admin(AdminRequest::Status(_)));
+        let is_read = matches!(
+            request,
+            Request::Admin(AdminRequest::Status(_) | AdminRequest::Defrag(DefragRequest { ticket: 1.., .. }))
+        );
         (is_known && is_of_administrator && !is_read)
             .then(|| Change::of(caller, subject, format!("{request:?}")))
     }

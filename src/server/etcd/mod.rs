@@ -31,6 +31,7 @@
 
 pub(crate) mod answer_budget;
 mod counting;
+mod defrag;
 mod keys;
 mod feed;
 mod key_counts;

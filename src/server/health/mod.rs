@@ -3,7 +3,9 @@
 pub mod space;
 pub(crate) mod space_driver;
 pub(crate) mod disk_parts;
-pub(crate) mod unused_space;
+pub(crate) mod rewrites;
+pub mod defrags;
+pub(crate) mod idle_shards;
 pub(crate) mod engine_choice;
 pub mod readiness;
 pub mod startup;

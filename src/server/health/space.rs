@@ -12,26 +12,35 @@
 //! So a follower with a full disk falls behind without blocking the others, and the log never contains a put
 //! that prevents later deletes from being replicated.
 //!
-//! **Deletes may never make puts possible again.** Deleted values stay in the history for ten minutes by
-//! default. Then the engine can reuse their space inside its files, but the files rarely shrink. sled does
-//! not report how much of its files is reusable, and rewriting a segment needs free space first. So this
-//! space is not counted: otherwise a put could cause an error that sled cannot handle. Puts succeed again
-//! when the disk is enlarged, other files are removed or replicas are moved to other nodes.
+//! Unused space inside the engine's files is not counted: sled needs free space before it can reuse any. A rewrite returns
+//! that space (`rewrites.rs`). If none can, the node asks placement to move replicas away.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use quorate_base::env::sync::Locked;
 use quorate_base::types::NodeId;
 use quorate_base::types::inspection::DiskParts;
 use quorate_base::types::node::DiskSpace;
+use quorate_base::types::report::DiskState;
 use quorate_cluster::node::agent::reporter::DiskUse;
 use quorate_storage::machine::membership::Membership;
 
 /// The reserved file has this fraction (1/n) of the reserve.
 const RESERVED_FILE_SHARE: u64 = 2;
+/// The same while a rewrite may use the rest.
+const LENDING_FILE_SHARE: u64 = 32;
 /// The disk is full below this fraction (1/n) of the reserve.
 const FULL_SHARE: u64 = 4;
+
+/// Whether a low disk gets space again without help.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outlook {
+    Unknown,
+    RecoversWithin(Duration),
+    StaysLow,
+}
 
 /// A node's disk space at the last check.
 #[derive(Debug)]
@@ -41,6 +50,9 @@ pub struct Space {
     reserve_bytes: u64,
     others_low: AtomicBool,
     parts: Mutex<Option<DiskParts>>,
+    outlook: Mutex<Outlook>,
+    is_rewriting: AtomicBool,
+    lends_reserve: AtomicBool,
 }
 
 impl Space {
@@ -52,12 +64,22 @@ impl Space {
             reserve_bytes,
             others_low: AtomicBool::new(false),
             parts: Mutex::default(),
+            // A simulated node makes no rewrites, and keeps this value.
+            outlook: Mutex::new(Outlook::StaysLow),
+            is_rewriting: AtomicBool::new(false),
+            lends_reserve: AtomicBool::new(false),
         }
     }
 
     /// The size of the file that reserves space.
     pub fn reserved_file_bytes(&self) -> u64 {
-        self.reserve_bytes / RESERVED_FILE_SHARE
+        let is_lent = self.lends_reserve.load(Ordering::Relaxed);
+        self.reserve_bytes / if is_lent { LENDING_FILE_SHARE } else { RESERVED_FILE_SHARE }
+    }
+
+    /// A node without shards needs little reserved space, and may have no other for a rewrite.
+    pub(crate) fn lend_reserve(&self, lends: bool) {
+        self.lends_reserve.store(lends, Ordering::Relaxed);
     }
 
     /// How much of the reserved file counts as free. The log cannot use that file. So in its last segment, the disk must
@@ -82,6 +104,35 @@ impl Space {
         *self.parts.locked()
     }
 
+    pub(crate) fn reserve_bytes(&self) -> u64 {
+        self.reserve_bytes
+    }
+
+    pub(crate) fn set_outlook(&self, outlook: Outlook) {
+        *self.outlook.locked() = outlook;
+    }
+
+    /// The longest wait, if the disk is low and gets space again without help.
+    pub(crate) fn recovers_within(&self) -> Option<Duration> {
+        match *self.outlook.locked() {
+            Outlook::RecoversWithin(wait) => Some(wait),
+            Outlook::Unknown | Outlook::StaysLow => None,
+        }
+    }
+
+    pub(crate) fn set_rewriting(&self, is_rewriting: bool) {
+        self.is_rewriting.store(is_rewriting, Ordering::Relaxed);
+    }
+
+    /// Whether the disk is low, or will be after a few more puts.
+    pub(crate) fn is_nearly_low(&self) -> bool {
+        self.spare_bytes() <= self.reserve_bytes / 4
+    }
+
+    pub(crate) fn is_low(&self) -> bool {
+        self.disk_space() != DiskSpace::Enough
+    }
+
     /// Records the size of the disk.
     pub fn set_capacity(&self, capacity_bytes: u64) {
         self.capacity_bytes.store(capacity_bytes, Ordering::Relaxed);
@@ -90,7 +141,12 @@ impl Space {
     /// The size and the used space of the disk; 0 before the first check.
     pub fn disk(&self) -> DiskUse {
         let capacity_bytes = self.capacity_bytes.load(Ordering::Relaxed);
-        DiskUse { capacity_bytes, used_bytes: capacity_bytes.saturating_sub(self.free_bytes()) }
+        let state = DiskState {
+            spare_bytes: (capacity_bytes > 0).then(|| self.spare_bytes()),
+            needs_relief: self.is_low() && *self.outlook.locked() == Outlook::StaysLow,
+            is_rewriting: self.is_rewriting.load(Ordering::Relaxed),
+        };
+        DiskUse { state, capacity_bytes, used_bytes: capacity_bytes.saturating_sub(self.free_bytes()) }
     }
 
     /// The free space, including the reserved file.

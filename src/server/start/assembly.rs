@@ -128,6 +128,7 @@ impl Assembly {
             fitness,
             conditions: Default::default(),
             deletions: Default::default(),
+            defrags: Default::default(),
             audited_prefixes: self.audited_prefixes,
             fair_use: FairUse::new(received_limits),
             history: Default::default(),

@@ -50,10 +50,11 @@ use crate::access::certificates;
 use crate::etcd::EtcdApis;
 use crate::health::readiness_state::Readiness;
 use crate::health::space::Space;
-use crate::health::{disk_parts, engine_choice, unused_space};
+use crate::health::{disk_parts, engine_choice};
 use crate::host_cell::HostCell;
 use crate::ports::GrpcServer;
 use crate::ports::monitoring::history_driver;
+use crate::rewrite_driver::{self, RewriteTarget};
 use crate::start::assembly::Assembly;
 use crate::start::consensus::{Consensus, consensus_runtime};
 use crate::start::listeners::{
@@ -146,7 +147,8 @@ pub fn start(options: Options, machine: Machine) -> LocalBoxFuture<'static, Resu
 
 async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, StartError> {
     options.validate()?;
-    let sizes = fit_into_memory(&mut options);
+    let memory_limit_bytes = ControlGroups::find(&read_file).memory_limit_bytes(&read_file);
+    let sizes = fit_into_memory(&mut options, memory_limit_bytes);
     open_files::raise_limit();
     metrics::install();
     let files = &machine.files;
@@ -217,7 +219,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     let ((engine, kind), round_trips) = (engine?, round_trips?);
     info!(engine = %kind, duration_ms = began.elapsed().as_millis() as u64, "engine opened");
     let mut boot =
-        boot(&options, engine, me.node, layout, &directory, (channel, machine.clone()), &consensus);
+        boot(&options, engine.clone(), me.node, layout, &directory, (channel, machine.clone()), &consensus);
     boot.raft = timeouts::adapt(boot.raft, round_trips.as_ref().map(|all| all.longest()));
     let leader_timeout = boot.raft.election_timeout_max;
     let mut processors = Processors::over(10);
@@ -242,9 +244,9 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     }
     watch_readiness(&node, leader_timeout, &mut tasks);
     push_metrics(&stores, &mut tasks);
-    tasks.spawn("unused space", |stop| {
-        unused_space::run(directory.engine(), Arc::clone(&stores.registry), stop)
-    });
+    let target =
+        RewriteTarget { buffer: engine, kind, directory: directory.path().to_owned(), memory_limit_bytes };
+    tasks.spawn("rewrites", |stop| rewrite_driver::run(node.clone(), target, stop));
     let space = Arc::clone(&node.get().map_err(internal)?.space);
     tasks.spawn("disk parts", |stop| disk_parts::run(directory.path().to_owned(), space, stop));
     tasks.spawn("engine choice", |stop| engine_choice::run(kind, Arc::clone(&stores.registry), stop));
@@ -309,8 +311,8 @@ impl Running {
 }
 
 /// Adapts the caches to the limit of the node's control group. Returns all chosen sizes.
-fn fit_into_memory(options: &mut Options) -> memory::MemoryPlan {
-    let Some(limit_bytes) = ControlGroups::find(&read_file).memory_limit_bytes(&read_file) else {
+fn fit_into_memory(options: &mut Options, limit_bytes: Option<u64>) -> memory::MemoryPlan {
+    let Some(limit_bytes) = limit_bytes else {
         return memory::plan(options, u64::MAX);
     };
 
@@ -467,7 +469,7 @@ async fn open_engine(
     options: &Options,
     directory: &DataDirectory,
     machine: &Machine,
-) -> Result<(Arc<dyn Engine>, EngineKind), StartError> {
+) -> Result<(Arc<BufferedEngine>, EngineKind), StartError> {
     let path = directory.engine();
     let reserved_bytes = Space::new(options.free_space_reserve_bytes.0).reserved_file_bytes();
     let buffer = buffer::Options::within(reserved_bytes, options.cache_bytes.0 / 4 * 3);

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::fjall::FjallEngine;
 use crate::engine::hang::Calls;
-use crate::engine::{Engine, SledEngine};
+use crate::engine::sled::RewritableSled;
+use crate::engine::{Engine, EngineError};
 
 /// The name of sled's log, which is a file, and of fjall's tree, which is a directory. With one name for both, a
 /// directory never has two engines, and a release without fjall refuses its tree.
@@ -38,11 +39,6 @@ impl EngineKind {
         }
     }
 
-    /// The disk space of the engine in a directory, if only a rewrite returns what it no longer needs.
-    pub fn unreturned_bytes(directory: &Path) -> Option<u64> {
-        fs::metadata(directory.join(DATABASE)).ok().filter(fs::Metadata::is_file).map(|file| file.len())
-    }
-
     pub fn name(self) -> &'static str {
         match self {
             EngineKind::Sled => "sled",
@@ -55,10 +51,10 @@ impl EngineKind {
         self,
         directory: &Path,
         options: &Options,
-    ) -> Result<(Arc<dyn Engine>, Arc<Calls>), OpenError> {
-        let (calls, engine): (_, Arc<dyn Engine>) = match self {
+    ) -> Result<(Arc<dyn DiskEngine>, Arc<Calls>), OpenError> {
+        let (calls, engine): (_, Arc<dyn DiskEngine>) = match self {
             EngineKind::Sled => {
-                let engine = SledEngine::open(directory, options)?;
+                let engine = RewritableSled::open(directory, options)?;
                 (engine.calls(), Arc::new(engine))
             }
             EngineKind::Fjall => {
@@ -74,6 +70,44 @@ impl fmt::Display for EngineKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
+}
+
+/// An engine that can return the disk space of removed pairs while it serves. Only one task may use these calls. They block.
+pub trait DiskEngine: Engine {
+    /// The disk space of its files, without reserved space.
+    fn file_bytes(&self) -> u64;
+
+    /// Counts some more of its keys and values. Returns their bytes when all are counted. It may stop above `bytes_max`.
+    fn count_some(&self, bytes_max: u64) -> Result<Option<u64>, EngineError>;
+
+    /// Begins or continues to replace its files by a copy without unused space. Returns true at the end. The copy should
+    /// leave `free_bytes_min` of the disk. After an error, the copy is removed.
+    fn rewrite_some(&self, free_bytes_min: u64) -> Result<bool, RewriteError>;
+
+    /// Removes an unfinished copy.
+    fn cancel_rewrite(&self) {}
+
+    /// Whether a rewrite has an unfinished copy.
+    fn has_copy(&self) -> bool {
+        false
+    }
+
+    /// Tries to free the space of [`Engine::set_aside`], if a lower request does not do that. Reads may wait meanwhile.
+    fn release_reserve(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
+}
+
+/// Why a rewrite has ended early. No data was lost.
+#[derive(Debug, thiserror::Error)]
+pub enum RewriteError {
+    #[error("the disk has no space for a copy of the engine")]
+    NoSpace,
+    #[error("write a copy of the engine: {0}")]
+    Copy(String),
+    /// The engine itself has failed, so the node must end.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
 }
 
 /// Limits of the engine.

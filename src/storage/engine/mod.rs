@@ -8,6 +8,7 @@ pub mod memory;
 pub mod overlay;
 pub mod in_memory;
 pub mod format;
+mod cursor;
 mod hang;
 pub mod inspect;
 pub mod disk;

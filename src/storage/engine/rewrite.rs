@@ -1,4 +1,4 @@
-//! Replaces the engine of a node by a copy: to change its kind, or to return the disk space of deleted keys.
+//! Replaces the engine by a copy at the start of a node: to change its kind, or to return the disk space of deleted keys.
 //!
 //! The copy is written next to the engine and flushed. Then one atomic call exchanges the two directories. So after a
 //! crash the engine is either the old or the new one, and whatever has the name of the copy can be removed. The buffer
@@ -12,15 +12,14 @@ use tracing::info;
 
 use quorate_base::env::files::{DiskFiles, Files as _};
 
+use crate::engine::cursor::KEYS_END;
 use crate::engine::disk::{EngineKind, OpenError, Options, io_error, sibling};
 use crate::engine::fjall::FjallEngine;
 use crate::engine::{Batch, Engine, EngineError, Pair, SledEngine};
 
-const COPY_SUFFIX: &str = ".copy";
+pub(super) const COPY_SUFFIX: &str = ".copy";
 /// The name of the copy in earlier releases.
 const FORMER_COPY_SUFFIX: &str = ".longer-segments";
-/// The end of all keys (`codec/layout.rs`).
-const KEYS_END: &[u8] = &[0xff];
 const BATCH_BYTES: usize = 256 * 1024;
 /// A copy is given up when less disk space is free. An engine writes less than this at once.
 const FREE_BYTES_MIN: u64 = 64 * 1024 * 1024;
@@ -84,15 +83,20 @@ impl EngineCopy {
 
     /// The original must be closed.
     pub(super) fn replace_original(self) -> Result<(), OpenError> {
-        let copy = sibling(&self.original, COPY_SUFFIX);
-        let exchange = || {
-            renameat_with(CWD, &self.original, CWD, &copy, RenameFlags::EXCHANGE)?;
-            fs::File::open(self.original.join(".."))?.sync_all()
-        };
-        exchange().map_err(|error| io_error(&self.original, error))?;
+        let exchanged = exchange(&self.original).and_then(|()| sync_parent(&self.original));
+        exchanged.map_err(|error| io_error(&self.original, error))?;
         info!(directory = %self.original.display(), "engine replaced by its copy");
         remove_copies(&self.original)
     }
+}
+
+/// Exchanges the names of an engine's directory and of its copy, atomically.
+pub(super) fn exchange(directory: &Path) -> io::Result<()> {
+    Ok(renameat_with(CWD, directory, CWD, sibling(directory, COPY_SUFFIX), RenameFlags::EXCHANGE)?)
+}
+
+pub(super) fn sync_parent(directory: &Path) -> io::Result<()> {
+    fs::File::open(directory.join(".."))?.sync_all()
 }
 
 fn fill(
@@ -128,7 +132,7 @@ fn next_batch(pairs: &mut impl Iterator<Item = Result<Pair, EngineError>>) -> Re
 }
 
 /// Removes an incomplete copy, or the old engine after the copy has replaced it.
-fn remove_copies(directory: &Path) -> Result<(), OpenError> {
+pub(super) fn remove_copies(directory: &Path) -> Result<(), OpenError> {
     for suffix in [COPY_SUFFIX, FORMER_COPY_SUFFIX] {
         match fs::remove_dir_all(sibling(directory, suffix)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(directory, error)),

@@ -13,6 +13,7 @@
 //!   blob), and never syncs it. Segments are long enough that this does not happen. Engines of earlier
 //!   versions have shorter segments, where an index node full of the longest keys can become a blob. Such an
 //!   engine fails, and the next start copies it into longer segments (`open.rs`).
+//! - **Return of disk space.** sled's file hardly ever shrinks, so it is replaced by a copy (`rewritable.rs`).
 //! - **Detection of deadlocks.** A call that does not end is reported (`hang.rs`).
 //!
 //! sled's setting `mode` keeps its default value, because this version of sled stores the setting but does
@@ -20,7 +21,11 @@
 
 mod flush_count;
 mod open;
+mod rewritable;
 
+pub(super) use rewritable::RewritableSled;
+
+use std::ops::Deref;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -31,8 +36,9 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use quorate_base::codec::layout;
 
+use crate::engine::cursor::Tally;
 use crate::engine::disk::DATABASE;
-use crate::engine::disk::{OpenError, Options, REMEDY, damaged};
+use crate::engine::disk::{OpenError, Options, REMEDY, damaged, io_error};
 use crate::engine::hang::Calls;
 use crate::engine::sled::flush_count::FlushCount;
 use crate::engine::{Batch, Engine, EngineError, Pair};
@@ -86,7 +92,6 @@ const BLOCK_BYTES: u64 = 512;
 /// A sled database. Every call may block on the disk. After the first failure, all calls fail.
 pub struct SledEngine {
     database: sled::Db,
-    file: PathBuf,
     blobs: PathBuf,
     poisoned: AtomicBool,
     /// Locked during a flush.
@@ -96,17 +101,47 @@ pub struct SledEngine {
     unflushed_bytes: AtomicUsize,
     calls: Arc<Calls>,
     /// Declared after `database`, so that it is dropped later.
-    _closed: Closed,
+    file: DatabaseFile,
 }
 
+/// sled's file. It is kept open, because a rewrite changes its path.
+///
 /// When dropped, waits until sled's threads have unlocked the file, so that it can be opened again at once.
 /// No other process can hold this lock, because the node has locked its data directory.
-struct Closed(PathBuf);
+struct DatabaseFile(fs::File);
 
-impl Drop for Closed {
+impl DatabaseFile {
+    fn open(directory: &Path) -> Result<DatabaseFile, OpenError> {
+        let file = fs::File::options().read(true).write(true).open(directory.join(DATABASE));
+        file.map(DatabaseFile).map_err(|error| io_error(directory, error))
+    }
+
+    /// Its disk space, without the reserved bytes.
+    fn used_bytes(&self) -> u64 {
+        self.0.metadata().map_or(0, |file| file.len().min(file.blocks() * BLOCK_BYTES))
+    }
+
+    /// The number of bytes reserved behind its end.
+    fn reserved_bytes(&self) -> u64 {
+        self.0.metadata().map_or(0, |file| (file.blocks() * BLOCK_BYTES).saturating_sub(file.len()))
+    }
+
+    fn reserve(&self, bytes: u64) -> io::Result<u64> {
+        let reserved = self.reserved_bytes();
+        if reserved >= bytes {
+            return Ok(reserved);
+        }
+
+        // The length of the file must not change, because sled uses it. An error is ignored: the disk may
+        // have less free space, and some file systems do not support this.
+        let _ = fallocate(&self.0, FallocateFlags::KEEP_SIZE, self.0.metadata()?.len(), bytes);
+        Ok(self.reserved_bytes())
+    }
+}
+
+impl Drop for DatabaseFile {
     fn drop(&mut self) {
-        // If the file is missing, it is not locked.
-        let _ = fs::File::open(&self.0).and_then(|file| file.lock());
+        let _ = self.0.lock();
     }
 }
 
@@ -116,14 +151,13 @@ impl SledEngine {
         let (database, flush_count) = open::open(directory, options)?;
         let engine = SledEngine {
             database,
-            file: directory.join(DATABASE),
             blobs: directory.join(BLOBS),
             poisoned: AtomicBool::new(false),
             flush_count: Mutex::new(flush_count),
             dirty: AtomicBool::new(true),
             unflushed_bytes: AtomicUsize::new(0),
             calls: Arc::default(),
-            _closed: Closed(directory.join(DATABASE)),
+            file: DatabaseFile::open(directory)?,
         };
         match engine.has_barrier() {
             Ok(true) => Ok(engine),
@@ -180,24 +214,44 @@ impl SledEngine {
         }
     }
 
-    /// sled's file, its metadata, and the number of bytes reserved behind its end.
-    fn reserved(&self) -> io::Result<(fs::File, fs::Metadata, u64)> {
-        let file = fs::File::options().read(true).write(true).open(&self.file)?;
-        let metadata = file.metadata()?;
-        let allocated = metadata.blocks() * BLOCK_BYTES;
-        let reserved = allocated.saturating_sub(metadata.len());
-        Ok((file, metadata, reserved))
+    /// [`Engine::scan`] for a borrowed or a shared engine.
+    fn scan_of<'a>(
+        engine: impl Deref<Target = SledEngine> + Send + 'a,
+        start: &[u8],
+        end: &[u8],
+        reverse: bool,
+    ) -> Box<dyn Iterator<Item = Result<Pair, EngineError>> + Send + 'a> {
+        if start >= end {
+            return Box::new(std::iter::empty());
+        }
+        if let Err(error) = engine.check() {
+            return Box::new(std::iter::once(Err(error)));
+        }
+        let pairs = engine.database.range(start..end);
+        let owned = move |pair: sled::Result<(sled::IVec, sled::IVec)>| {
+            pair.map(|(key, value)| (key.to_vec(), value.to_vec()))
+                .map_err(|error| engine.failed("scan", error))
+        };
+        if reverse { Box::new(pairs.rev().map(owned)) } else { Box::new(pairs.map(owned)) }
     }
 
-    fn reserve(&self, bytes: u64) -> io::Result<u64> {
-        let (file, metadata, reserved) = self.reserved()?;
-        if reserved >= bytes {
-            return Ok(reserved);
+    /// [`Engine::write_each`], which also updates a tally.
+    fn write_counted(&self, batch: Batch, tally: &mut Tally) -> Result<(), EngineError> {
+        let _call = self.calls.begin("write");
+        self.check()?;
+
+        let mut bytes = 0;
+        for (key, value) in batch.changes {
+            let value_bytes = value.as_ref().map(Vec::len);
+            bytes += key.len() + value_bytes.unwrap_or(0);
+            let replaced = match value {
+                Some(value) => self.database.insert(&key, value),
+                None => self.database.remove(&key),
+            };
+            let replaced = replaced.map_err(|error| self.failed("write", error))?;
+            tally.record_change(&key, replaced.map(|value| value.len()), value_bytes);
         }
-        // The length of the file must not change, because sled uses it. An error is ignored: the disk may
-        // have less free space, and some file systems do not support this.
-        let _ = fallocate(&file, FallocateFlags::KEEP_SIZE, metadata.len(), bytes);
-        self.reserved().map(|(_, _, reserved)| reserved)
+        self.maybe_flush(bytes)
     }
 
     /// Fails if there are blobs, because later flushes would not sync them.
@@ -232,18 +286,7 @@ impl Engine for SledEngine {
         end: &[u8],
         reverse: bool,
     ) -> Box<dyn Iterator<Item = Result<Pair, EngineError>> + Send + 'a> {
-        if start >= end {
-            return Box::new(std::iter::empty());
-        }
-        if let Err(error) = self.check() {
-            return Box::new(std::iter::once(Err(error)));
-        }
-        let pairs = self.database.range(start..end);
-        let owned = |pair: sled::Result<(sled::IVec, sled::IVec)>| {
-            pair.map(|(key, value)| (key.to_vec(), value.to_vec()))
-                .map_err(|error| self.failed("scan", error))
-        };
-        if reverse { Box::new(pairs.rev().map(owned)) } else { Box::new(pairs.map(owned)) }
+        SledEngine::scan_of(self, start, end, reverse)
     }
 
     fn write(&self, batch: Batch) -> Result<(), EngineError> {
@@ -266,18 +309,7 @@ impl Engine for SledEngine {
     /// A sled batch blocks all readers, and writes two buffers to the disk even if it is short. A single
     /// change does neither.
     fn write_each(&self, batch: Batch) -> Result<(), EngineError> {
-        let _call = self.calls.begin("write");
-        self.check()?;
-        let mut bytes = 0;
-        for (key, value) in batch.changes {
-            bytes += key.len() + value.as_ref().map_or(0, Vec::len);
-            let written = match value {
-                Some(value) => self.database.insert(key, value),
-                None => self.database.remove(key),
-            };
-            written.map_err(|error| self.failed("write", error))?;
-        }
-        self.maybe_flush(bytes)
+        self.write_counted(batch, &mut Tally::default())
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -304,7 +336,7 @@ impl Engine for SledEngine {
     /// Reserves blocks behind the end of sled's file, where sled writes its next segments. A truncation by
     /// sled releases them, and the next call reserves them again.
     fn set_aside(&self, bytes: u64) -> u64 {
-        self.reserve(bytes).unwrap_or(0)
+        self.file.reserve(bytes).unwrap_or(0)
     }
 }
 

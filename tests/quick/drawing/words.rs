@@ -113,6 +113,8 @@ impl Drawing {
                         own_millicores,
                     });
                 }
+                "spare" => node.disk.spare_bytes = Some(bytes(value)),
+                "relief" => node.disk.needs_relief = value == "yes",
                 "capacity" => node.capacity_bytes = bytes(value),
                 "used" => drop(self.used_otherwise.insert(id, bytes(value))),
                 "label" => {

@@ -17,7 +17,9 @@ use quorate::types::overview::{
 };
 use quorate::types::password::{PasswordHash, StoredPassword};
 use quorate::types::placement::PlacementCommand;
-use quorate::types::report::{Load, NodeReport, ProcessorUse, Report, ShardReport, ShardStep, Usage, Work};
+use quorate::types::report::{
+    DiskState, Load, NodeReport, ProcessorUse, Report, ShardReport, ShardStep, Usage, Work,
+};
 use quorate::types::rule::{Label, Rule};
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor, Size};
 use quorate::types::{Incarnation, Key, KeyRange, NodeId, ReplicaId, ShardId, Timestamp};
@@ -88,6 +90,7 @@ pub fn report() -> Report {
                 own_millicores: 1,
             }),
             apply_percent: 4,
+            disk: DiskState { spare_bytes: Some(0), needs_relief: true, is_rewriting: false },
             work: [(
                 shard().id,
                 Work { reads: shard_report().load, writes: Load { operations: 5, bytes: 6 } },

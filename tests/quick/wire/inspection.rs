@@ -26,6 +26,7 @@ pub fn inspection() -> Inspection {
     (all.history_held, all.read_time, all.backup_age, all.standby_behind) =
         (time(11), time(12), time(13), time(14));
     all.sync_under_way = time(30);
+    all.space_returns_in = time(31);
     (all.clock_ahead_ms, all.certificate_left_s) = (Some(-15), Some(-16));
     (all.totals.conditional_writes, all.totals.failed_conditions, all.totals.disk_reads) = (17, 18, 19);
     (all.totals.processor_periods, all.totals.throttled_periods) = (20, 21);

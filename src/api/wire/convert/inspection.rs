@@ -37,6 +37,7 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         report: inspection.report.map(node_report_out),
         disk: inspection.disk.map(disk_out),
         refuses_puts: inspection.refuses_puts,
+        space_returns_in_ms: millis(inspection.space_returns_in),
         history_held_ms: millis(inspection.history_held),
         sync_under_way_ms: millis(inspection.sync_under_way),
         read_time_us: inspection.read_time.map(|time| time.as_micros() as u64),
@@ -64,6 +65,7 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     inspection.report = message.report.map(node_report_of).transpose()?;
     inspection.disk = message.disk.map(disk_of);
     inspection.refuses_puts = message.refuses_puts;
+    inspection.space_returns_in = message.space_returns_in_ms.map(Duration::from_millis);
     inspection.history_held = message.history_held_ms.map(Duration::from_millis);
     inspection.sync_under_way = message.sync_under_way_ms.map(Duration::from_millis);
     inspection.read_time = message.read_time_us.map(Duration::from_micros);

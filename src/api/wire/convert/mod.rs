@@ -9,6 +9,7 @@ pub mod access;
 pub mod admin;
 pub mod placement;
 pub mod inspection;
+pub mod defrag;
 pub mod transport;
 pub mod history;
 pub mod merges;

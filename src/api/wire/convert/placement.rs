@@ -8,7 +8,7 @@ use quorate_base::types::node::{JoiningNode, Member};
 use quorate_base::types::operator::{SplitPoint, Step};
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
-use quorate_base::types::report::{Load, ProcessorUse, Report, ShardStep, Usage, Work};
+use quorate_base::types::report::{DiskState, Load, ProcessorUse, Report, ShardStep, Usage, Work};
 use quorate_base::types::shard::{Epoch, ShardDescriptor};
 use quorate_base::types::{ClusterId, Incarnation, Key, NodeId, ShardId};
 
@@ -180,7 +180,14 @@ fn node_usage_out(usage: Usage) -> v1::NodeUsage {
         writes: writes.operations,
         written_bytes: writes.bytes,
     });
-    v1::NodeUsage { processors, apply_percent: usage.apply_percent, work: work.collect() }
+    v1::NodeUsage {
+        spare_disk_bytes: usage.disk.spare_bytes,
+        needs_disk_relief: usage.disk.needs_relief,
+        is_rewriting: usage.disk.is_rewriting,
+        processors,
+        apply_percent: usage.apply_percent,
+        work: work.collect(),
+    }
 }
 
 fn node_usage_of(usage: v1::NodeUsage) -> Usage {
@@ -194,7 +201,12 @@ fn node_usage_of(usage: v1::NodeUsage) -> Usage {
         let writes = Load { operations: it.writes, bytes: it.written_bytes };
         (ShardId(it.shard), Work { reads, writes })
     });
-    Usage { processors, apply_percent: usage.apply_percent, work: work.collect() }
+    let disk = DiskState {
+        spare_bytes: usage.spare_disk_bytes,
+        needs_relief: usage.needs_disk_relief,
+        is_rewriting: usage.is_rewriting,
+    };
+    Usage { disk, processors, apply_percent: usage.apply_percent, work: work.collect() }
 }
 
 pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {

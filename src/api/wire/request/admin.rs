@@ -1,6 +1,7 @@
 //! Requests of administrators, and their responses. Pure.
 
 use quorate_base::types::access::{AccessOverview, Level};
+use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
 use quorate_base::types::inspection::{Inspection, InspectionQuery};
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::limits::KeyspaceUsage;
@@ -23,6 +24,8 @@ requests! {
     describe_node: DescribeNode -> engine: Option<String>;
     /// Returns the measurements of a node.
     inspect: Inspect(query: InspectionQuery) -> inspection: Box<Inspection>;
+    /// Lets a node return unused disk space.
+    defrag: Defrag(request: DefragRequest) -> answer: DefragAnswer;
     /// Transfers the leadership of a group to another node.
     transfer_leader: TransferLeader(transfer: TransferLeader);
     /// Splits a shard in two. The left half keeps the shard's id.
@@ -54,6 +57,7 @@ impl AdminRequest {
             AdminRequest::Status(_)
             | AdminRequest::DescribeNode
             | AdminRequest::Inspect(_)
+            | AdminRequest::Defrag(_)
             | AdminRequest::Recover(_) => None,
             AdminRequest::TransferLeader(transfer) => Some(transfer.group),
             AdminRequest::SplitShard(split) => Some(GroupId::Shard(split.shard)),
@@ -81,6 +85,7 @@ impl AdminRequest {
             | AdminRequest::Inspect(_)
             | AdminRequest::ListKeyspaceUsage => Level::View,
             AdminRequest::TransferLeader(_)
+            | AdminRequest::Defrag(_)
             | AdminRequest::SplitShard(_)
             | AdminRequest::AddReplica(_)
             | AdminRequest::RemoveReplica(_) => Level::Operate,

@@ -68,6 +68,11 @@ pub trait Service: Send + Sync + 'static {
     fn disk_space(&self) -> Option<DiskSpace> {
         None
     }
+
+    /// The names of the nodes that have too little disk space for puts, as far as this node knows.
+    fn full_nodes(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 impl dyn Service {

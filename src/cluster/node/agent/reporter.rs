@@ -18,7 +18,7 @@ use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::processors::Measurement;
 use quorate_base::types::limits::Limits;
 use quorate_base::types::node::{Member, Role};
-use quorate_base::types::report::{FEATURE_LEVEL, NodeReport, Report, Usage};
+use quorate_base::types::report::{DiskState, FEATURE_LEVEL, NodeReport, Report, Usage};
 use quorate_base::types::rule::Labels;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{NodeId, ShardId};
@@ -49,6 +49,7 @@ const REPORT_SHARDS_MAX: usize = 500;
 pub struct DiskUse {
     pub capacity_bytes: u64,
     pub used_bytes: u64,
+    pub state: DiskState,
 }
 
 /// The sources of a node's report.
@@ -187,6 +188,7 @@ impl Reporter {
                 usage: Some(Usage {
                     processors: measured.map(|it| it.processors),
                     apply_percent,
+                    disk: (self.reported.disk)().state,
                     work: self.led_shards.work_of(&reports),
                 }),
                 led: std::mem::replace(&mut reports, rest),
@@ -231,7 +233,7 @@ impl Reporter {
     }
 
     async fn node(&mut self, measured: Option<Measurement>) -> NodeReport {
-        let DiskUse { capacity_bytes, used_bytes } = (self.reported.disk)();
+        let DiskUse { capacity_bytes, used_bytes, .. } = (self.reported.disk)();
         let is_busy =
             measured.is_some_and(|it| 2 * it.processors.own_millicores > it.processors.allowed_millicores);
         let to_peers = self.health.round_trip(is_busy).await;

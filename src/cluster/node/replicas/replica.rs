@@ -494,7 +494,7 @@ impl Replica {
     }
 
     /// Proposes an entry without writes.
-    pub(super) async fn raise_timestamp(&self) -> Result<()> {
+    pub async fn raise_timestamp(&self) -> Result<()> {
         let planned = self.reader().descriptor().epoch;
         self.change(planned, Body::Writes(Vec::new()), |_no_writes| Some(())).await
     }

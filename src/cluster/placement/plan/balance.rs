@@ -17,7 +17,7 @@ use quorate_base::types::outliers::BUSY_PERCENT;
 use quorate_base::types::shard::Replica;
 
 use crate::placement::plan::draft::{Draft, Forecast, Proposal};
-use crate::placement::plan::hold::{Busy, Finding, Hold, Unit};
+use crate::placement::plan::hold::{Busy, Excluded, Finding, Hold, Unit};
 use crate::placement::plan::leaders::{can_lead, keeps_preference, leader};
 use crate::placement::plan::merge::shards_in_pairs;
 use crate::placement::plan::replicas::{check_no_learner, has_surplus};
@@ -251,6 +251,9 @@ fn try_move<'a>(
         return Err(Hold::RecentChange);
     }
     check_zones(draft, shard, from.node, to)?;
+    if !there.has_spare_space(shard) {
+        return Err(Hold::NoNode(vec![(to, Excluded::DiskFull)]));
+    }
     check_load(draft, shard, from, here, there)?;
     Ok(Candidate { shard, from, to, improvement: weight as f64 * (gap - needed) })
 }

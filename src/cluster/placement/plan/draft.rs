@@ -47,7 +47,7 @@ pub(super) struct Forecast<'a> {
     pub(super) size: f64,
     /// Whether the load of all its replicas is known.
     pub(super) is_measured: bool,
-    /// Whether it receives a replica, or has just done so. That alone can make it busy.
+    /// Whether it receives a replica, has just done so, or rewrites its engine. That alone can make it busy.
     pub(super) is_receiving: bool,
     /// The operations of its heaviest replica before the plan.
     pub(super) heaviest: u64,
@@ -77,6 +77,11 @@ impl Forecast<'_> {
     pub(super) fn cores_for(&self, operations: u64) -> Option<f64> {
         let cores = self.node.processors?.own_millicores as f64 / 1_000.0;
         Some(cores * operations as f64 / self.present_operations.max(1) as f64)
+    }
+
+    /// Whether its disk does not become low with a replica of the shard.
+    pub(super) fn has_spare_space(&self, shard: &ShardView) -> bool {
+        self.node.has_spare_space(self.arriving_bytes + shard.snapshot_bytes())
     }
 
     /// These bytes as a share of the node's disk; 0 while its size is unknown.
@@ -145,7 +150,7 @@ impl<'a> Draft<'a> {
             leaders: 0,
             size: scale.size(node),
             is_measured: true,
-            is_receiving: false,
+            is_receiving: node.disk.is_rewriting,
             heaviest: 0,
             arriving: 0,
             filling: 0,

@@ -26,7 +26,7 @@ use crate::placement::plan::leaders::leader;
 use crate::placement::plan::read_replicas::behind;
 use crate::placement::plan::replicas::without;
 use crate::placement::plan::split_load::SHARD_CORES_MAX;
-use crate::placement::plan::targets::{exclusion, read_exclusion, replicas_in_zone};
+use crate::placement::plan::targets::{exclusion_with_spare_space, read_exclusion, replicas_in_zone};
 use crate::placement::shard::ShardView;
 
 /// The share of a node's mean load up to which shards are merged. A split needs twice as much.
@@ -331,7 +331,8 @@ fn voter_relocations(
     leaving.sort_by_key(|node| mover.leading().is_some_and(|leading| leading.node == *node));
     let mut coming: Vec<NodeId> = without_all(&there, &here);
     for node in &coming {
-        let why = draft.forecasts.get(node).and_then(|forecast| exclusion(draft, mover, forecast));
+        let why =
+            draft.forecasts.get(node).and_then(|forecast| exclusion_with_spare_space(draft, mover, forecast));
         if let Some(why) = why {
             return Err(Hold::NoNode(vec![(*node, why)]));
         }

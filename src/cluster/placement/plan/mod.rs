@@ -18,6 +18,7 @@ mod draft;
 mod hold;
 mod leaders;
 mod load;
+mod low_disks;
 mod merge;
 mod overload;
 mod read_replicas;
@@ -63,7 +64,10 @@ fn draft_plan<'a>(
             Goal::Relieve => each(&mut draft, goal, leaders::relieve),
             Goal::Repair => repair(&mut draft),
             Goal::Reduce => each(&mut draft, goal, replicas::reduce),
-            Goal::Vacate => each(&mut draft, goal, replicas::vacate),
+            Goal::Vacate => {
+                low_disks::move_replicas(&mut draft);
+                each(&mut draft, goal, replicas::vacate);
+            }
             Goal::Part => each(&mut draft, goal, split::part),
             Goal::Obey => each(&mut draft, goal, replicas::obey),
             Goal::Spread => each(&mut draft, goal, replicas::spread),

@@ -88,6 +88,7 @@ pub(super) fn outlets<'d, 'a>(draft: &'d Draft<'a>, shard: &ShardView, from: Rep
         }
         None if exclusion(draft, shard, there).is_none()
             && there.node.has_disk_space(there.arriving_bytes + shard.snapshot_bytes(), draft.policy)
+            && there.has_spare_space(shard)
             && check_zones(draft, shard, from.node, there.node.id).is_ok() =>
         {
             Some(Outlet { there, operations, needs_copy: true })

@@ -21,7 +21,7 @@ use crate::placement::node::{Health, NodeView, Unfit};
 use crate::placement::plan::draft::{Decision, Draft, Proposal};
 use crate::placement::plan::hold::{Excluded, Hold, replicas_instead_of};
 use crate::placement::plan::targets::{
-    replaceable_read_replica, replicas_in_zone, targets, targets_with_fallback,
+    replaceable_read_replica, replicas_in_zone, targets_with_fallback, targets_with_spare_space,
 };
 use crate::placement::shard::ShardView;
 
@@ -138,7 +138,7 @@ pub(super) fn spread(draft: &Draft<'_>, shard: &ShardView) -> Decision {
     let mut hold = Hold::NoZone { replicas: crowded.first().map_or(0, replicas_in_zone) + 1 };
     for voter in crowded {
         let kept = without(&voters, voter.node);
-        let targets = targets(draft, shard, &kept)?;
+        let targets = targets_with_spare_space(draft, shard, &kept)?;
         if targets.replicas_in_zone >= replicas_in_zone(&voter) {
             continue;
         }

@@ -25,14 +25,43 @@ pub(super) struct Targets<'d, 'a> {
 }
 
 /// The best nodes for a replica, given the nodes that keep theirs.
-pub(super) fn targets<'d, 'a>(
+fn targets<'d, 'a>(
     draft: &'d Draft<'a>,
     shard: &ShardView,
     kept: &[NodeId],
 ) -> Result<Targets<'d, 'a>, Hold> {
+    select(draft, shard, kept, |forecast| exclusion(draft, shard, forecast))
+}
+
+/// As [`targets`], without nodes whose disks could become low. The replica would have to leave them again.
+pub(super) fn targets_with_spare_space<'d, 'a>(
+    draft: &'d Draft<'a>,
+    shard: &ShardView,
+    kept: &[NodeId],
+) -> Result<Targets<'d, 'a>, Hold> {
+    select(draft, shard, kept, |forecast| exclusion_with_spare_space(draft, shard, forecast))
+}
+
+pub(super) fn exclusion_with_spare_space(
+    draft: &Draft<'_>,
+    shard: &ShardView,
+    forecast: &Forecast<'_>,
+) -> Option<Excluded> {
+    match exclusion(draft, shard, forecast) {
+        None if !forecast.has_spare_space(shard) => Some(Excluded::DiskFull),
+        other => other,
+    }
+}
+
+fn select<'d, 'a>(
+    draft: &'d Draft<'a>,
+    shard: &ShardView,
+    kept: &[NodeId],
+    exclusion: impl Fn(&Forecast<'_>) -> Option<Excluded>,
+) -> Result<Targets<'d, 'a>, Hold> {
     let (mut excluded, mut fit) = (Vec::new(), Vec::new());
     for forecast in draft.forecasts.values() {
-        match exclusion(draft, shard, forecast) {
+        match exclusion(forecast) {
             Some(why) => excluded.push((forecast.node.id, why)),
             None => fit.push(forecast),
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status, async_trait};
 
-use quorate_api::wire::convert::{access, admin, inspection};
+use quorate_api::wire::convert::{access, admin, defrag, inspection};
 use quorate_api::wire::proto::v1;
 use quorate_api::wire::proto::v1::administration_server::Administration;
 use quorate_api::wire::request::AdminRequest;
@@ -46,6 +46,13 @@ impl Administration for AdminService {
     ) -> Result<Response<v1::InspectResponse>, Status> {
         let write = |measured: Box<_>| inspection::inspection_out(*measured);
         self.endpoint.serve(request, inspection::query_of, AdminRequest::inspect, write).await
+    }
+
+    async fn defrag(
+        &self,
+        request: Request<v1::DefragRequest>,
+    ) -> Result<Response<v1::DefragResponse>, Status> {
+        self.endpoint.serve(request, defrag::request_of, AdminRequest::defrag, defrag::answer_out).await
     }
 
     async fn arrange(

@@ -12,7 +12,7 @@ use quorate_api::wire::convert::kv;
 use quorate_api::wire::convert::kv::ForCluster;
 use quorate_api::wire::proto::v1;
 use quorate_api::wire::request::{KeyRequest, KeyspacePosition};
-use quorate_api::wire::status::to_status;
+use quorate_api::wire::status::{to_status, to_status_with_message};
 use quorate_base::telemetry::traffic::OpenWatches;
 use quorate_base::types::request::{Answered, Write, WriteAnswer};
 use quorate_base::types::{ClusterId, Key, RequestId};
@@ -192,8 +192,21 @@ impl KeyCalls {
         };
         match outcome.await {
             Ok((written, answered)) => Ok((written, answered, id)),
-            Err(error) => Err(to_status(&error, Some(id))),
+            Err(error) => Err(self.write_status(&error, id)),
         }
+    }
+
+    /// A refusal for disk space names the full nodes.
+    fn write_status(&self, error: &Error, id: RequestId) -> Status {
+        let full = if matches!(error, Error::NoSpace { .. }) {
+            self.endpoint.service.full_nodes()
+        } else {
+            Vec::new()
+        };
+        if full.is_empty() {
+            return to_status(error, Some(id));
+        }
+        to_status_with_message(error, Some(id), &format!("{error}; full nodes: {}", full.join(", ")))
     }
 
     fn ask(

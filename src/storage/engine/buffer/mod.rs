@@ -84,7 +84,7 @@ use crate::engine::buffer::opening::{open_kept, open_manifest, read_layers};
 use crate::engine::buffer::read_times::ReadTimes;
 use crate::engine::buffer::reserve::Reserve;
 use crate::engine::delayed::DelayedEngine;
-use crate::engine::disk::{EngineKind, OpenError, Options as DiskOptions, io_error, sibling};
+use crate::engine::disk::{DiskEngine, EngineKind, OpenError, Options as DiskOptions, io_error, sibling};
 use crate::engine::hang::Calls;
 use crate::engine::overlay::Merged;
 use crate::engine::{Backlog, Batch, EndedRange, Engine, EngineError, IsNeeded, Pair, hang};
@@ -131,6 +131,8 @@ impl Default for Options {
 /// An engine with a buffer in front of it. After the first failure, all calls fail.
 pub struct BufferedEngine {
     below: Arc<dyn Engine>,
+    /// The same engine, if it is sled or fjall.
+    disk_engine: Option<Arc<dyn DiskEngine>>,
     read_times: ReadTimes,
     files: Arc<dyn Files>,
     directory: PathBuf,
@@ -208,6 +210,7 @@ impl BufferedEngine {
         };
         let buffer = BufferedEngine {
             below,
+            disk_engine: None,
             read_times: ReadTimes::new(),
             files,
             directory: directory.to_owned(),
@@ -243,8 +246,24 @@ impl BufferedEngine {
             );
         }
         let buffer = beside(directory);
-        let buffered = BufferedEngine::open(below, Arc::new(DiskFiles), &buffer, options)?;
-        Ok(BufferedEngine { calls, ..buffered })
+        let buffered = BufferedEngine::open(below.clone(), Arc::new(DiskFiles), &buffer, options)?;
+        Ok(BufferedEngine { calls, disk_engine: Some(below), ..buffered })
+    }
+
+    /// The engine below, if the buffer was opened with [`BufferedEngine::on_disk`].
+    pub fn disk_engine(&self) -> Option<Arc<dyn DiskEngine>> {
+        self.disk_engine.clone()
+    }
+
+    /// The number of the last complete file.
+    pub fn last_file(&self) -> u64 {
+        self.durable.load(Ordering::Acquire)
+    }
+
+    /// Gives the engine below some changes of the files up to `last`. Returns true when it has all. Without further writes,
+    /// removals would stay in the buffer, and their pairs below.
+    pub fn insert_some_up_to(&self, last: u64) -> Result<bool, EngineError> {
+        Ok(self.emptied().completely >= last || !self.insert_some(Extent::Everything)?)
     }
 
     /// Injects slow reads into the engine below.

@@ -66,16 +66,9 @@ impl Shared {
         let Some(compaction) = plan::next(self.shape(), *unfinished, free_bytes) else {
             return Ok(false);
         };
-        let (before, first_new) = (self.tables(), self.tree.next_table_id());
-        match self.compact(compaction) {
-            Ok(()) => {}
-            Err(error) if is_disk_full(&error) => {
-                warn!("no compaction of the engine; free disk space on this node");
-                self.remove_unlisted(first_new)
-                    .map_err(|error| self.poison("remove incomplete tables", error))?;
-                return Ok(false);
-            }
-            Err(error) => return Err(self.failed("compact", error)),
+        let before = self.tables();
+        if !self.try_compact(|| self.compact(compaction))? {
+            return Ok(false);
         }
         // Flushes only add tables, so they are not mistaken for progress.
         let has_changed = !before.is_subset(&self.tables());
@@ -85,6 +78,29 @@ impl Shared {
             Compaction::Drain => std::mem::replace(&mut unfinished.drain, has_changed),
         };
         Ok(has_changed || was_unfinished)
+    }
+
+    /// Merges all tables. Unlike the planned compactions, this needs space only for the pairs that still exist. Returns false
+    /// if the disk is full.
+    pub(super) fn compact_everything(&self) -> Result<bool, EngineError> {
+        let _compacting = self.compacting.locked();
+        self.check()?;
+        self.try_compact(|| self.tree.major_compact(TABLE_BYTES, NEWEST))
+    }
+
+    /// Returns false if the disk is full.
+    fn try_compact(&self, compact: impl FnOnce() -> lsm_tree::Result<()>) -> Result<bool, EngineError> {
+        let first_new = self.tree.next_table_id();
+        match compact() {
+            Ok(()) => Ok(true),
+            Err(error) if is_disk_full(&error) => {
+                warn!("no compaction of the engine; free disk space on this node");
+                self.remove_unlisted(first_new)
+                    .map_err(|error| self.poison("remove incomplete tables", error))?;
+                Ok(false)
+            }
+            Err(error) => Err(self.failed("compact", error)),
+        }
     }
 
     fn compact(&self, compaction: Compaction) -> lsm_tree::Result<()> {

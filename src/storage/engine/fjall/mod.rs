@@ -28,7 +28,8 @@ use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, IterGuardImpl, SeqNo, Seq
 
 use quorate_base::env::sync::Locked as _;
 
-use crate::engine::disk::{DATABASE, OpenError, Options, REMEDY, io_error};
+use crate::engine::cursor::Tally;
+use crate::engine::disk::{DATABASE, DiskEngine, OpenError, Options, REMEDY, RewriteError, io_error};
 use crate::engine::fjall::open::Compressed;
 use crate::engine::fjall::plan::Unfinished;
 use crate::engine::fjall::reserve::Reserve;
@@ -47,6 +48,8 @@ pub struct FjallEngine {
     shared: Arc<Shared>,
     /// `None` only while the engine is dropped.
     compactor: Option<JoinHandle<()>>,
+    /// The count in progress.
+    tally: Mutex<Tally>,
 }
 
 /// What the engine shares with the thread that compacts. A thread takes the locks in the order of the fields.
@@ -98,7 +101,7 @@ impl FjallEngine {
         let compactor = thread::Builder::new().name("compaction".to_owned());
         let compactor = compactor.spawn(move || compacting.compact_until_closed());
         let compactor = compactor.map_err(|error| io_error(directory, error))?;
-        Ok(FjallEngine { shared, compactor: Some(compactor) })
+        Ok(FjallEngine { shared, compactor: Some(compactor), tally: Mutex::default() })
     }
 
     /// The calls in progress, to detect one that does not end.
@@ -158,6 +161,28 @@ impl Shared {
 
 fn is_disk_full(error: &lsm_tree::Error) -> bool {
     matches!(error, lsm_tree::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull)
+}
+
+impl DiskEngine for FjallEngine {
+    fn file_bytes(&self) -> u64 {
+        self.shared.tree.disk_space()
+    }
+
+    /// Each count reads the engine again, since a write does not know the value that it replaces.
+    fn count_some(&self, bytes_max: u64) -> Result<Option<u64>, EngineError> {
+        let mut tally = self.tally.locked();
+        if tally.cursor.is_at_end() || tally.bytes > bytes_max {
+            return Ok(Some(std::mem::take(&mut *tally).bytes));
+        }
+        tally.add_slice(self)?;
+        Ok(None)
+    }
+
+    /// One compaction does it all, and cannot be stopped. So the caller must know that the copy is small and fits.
+    fn rewrite_some(&self, _free_bytes_min: u64) -> Result<bool, RewriteError> {
+        self.shared.write_tables()?;
+        if self.shared.compact_everything()? { Ok(true) } else { Err(RewriteError::NoSpace) }
+    }
 }
 
 impl Engine for FjallEngine {

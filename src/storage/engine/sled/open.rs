@@ -15,7 +15,7 @@ use quorate_base::codec::layout;
 use crate::engine::disk::{DATABASE, EngineKind, OpenError, Options, damaged, io_error};
 use crate::engine::rewrite::EngineCopy;
 use crate::engine::sled::flush_count::FlushCount;
-use crate::engine::sled::{BLOBS, Closed};
+use crate::engine::sled::{BLOBS, DatabaseFile};
 use crate::engine::{EngineError, inspect};
 
 /// Length of sled's segments and of its write buffers. An index node must fit into a quarter of a segment. It
@@ -164,13 +164,13 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
 /// Replaces an engine by a copy with longer segments. A [`SledEngine`](super::SledEngine) would not open the old one.
 fn copy_to_longer_segments(directory: &Path, options: &Options) -> Result<(), OpenError> {
     warn!(directory = %directory.display(), "the engine needs longer segments");
-    let closed = Closed(directory.join(DATABASE));
+    let file = DatabaseFile::open(directory)?;
     let (old, _) = open_database(directory, options)?;
     let pairs = old.iter().map(|pair| match pair {
         Ok((key, value)) => Ok((key.to_vec(), value.to_vec())),
         Err(error) => Err(EngineError::Failed(format!("copy: {error}"))),
     });
     let copy = EngineCopy::write(directory, (EngineKind::Sled, options), pairs)?;
-    drop((old, closed));
+    drop((old, file));
     copy.replace_original()
 }

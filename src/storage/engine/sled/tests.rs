@@ -363,7 +363,8 @@ fn the_longest_keys_do_not_cause_blobs() {
 
 /// Creates an engine like earlier versions did: with segments of half the length, and without a flush count.
 fn create_former(directory: &Path) {
-    let _closed = Closed(directory.join("db"));
+    fs::create_dir_all(directory).unwrap();
+    let _file = DatabaseFile(fs::File::create(directory.join("db")).unwrap());
     let config = sled::Config::new().path(directory).use_compression(false);
     let config = config.segment_size(FORMER_SEGMENT_BYTES);
     let database = config.flush_every_ms(None).open().unwrap();

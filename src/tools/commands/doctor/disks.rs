@@ -7,6 +7,7 @@ use quorate_base::types::limits::KeyspaceUsage;
 use quorate_base::types::{NodeId, ShardId};
 
 use crate::commands::admin::busiest::listed;
+use crate::commands::common::render::counted;
 use crate::commands::doctor::finding::{Finding, Kind, bytes, percent, rough};
 use crate::commands::doctor::observations::Observations;
 
@@ -18,6 +19,9 @@ const HISTORY: Duration = Duration::from_secs(600);
 const GROWTH_BYTES_MIN: u64 = 32 * 1024 * 1024;
 /// An engine needs less than this multiple of the keys and values that it stores.
 const ENGINE_FACTOR_MAX: u64 = 8;
+/// The disk space to plan, as in `docs/sizing.md`: a multiple of the keys and values, and a fixed part.
+const PLANNED_FACTOR: u64 = 4;
+const PLANNED_BYTES: u64 = 1 << 30;
 const KEYSPACE_PERCENT_MAX: u64 = 90;
 
 pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
@@ -58,8 +62,44 @@ fn disk(seen: &Observations, node: NodeId) -> Option<Finding> {
             evidence += &source_of_versions(seen, node, inspection);
             next_step = "Overwritten and deleted values are kept for 10 minutes. Write fewer bytes, or enlarge the disk.".to_owned();
         }
+        if inspection.refuses_puts {
+            let has_foreign_files = foreign_bytes(&parts, report.used_bytes) > report.used_bytes / 2;
+            next_step = match inspection.space_returns_in {
+                Some(wait) => advice_to_wait(wait),
+                None if has_no_shards(seen, node) => {
+                    "No shard needs the node at present. Remove other files, or enlarge the disk.".to_owned()
+                }
+                None => advice_to_add_space(seen, current.unwrap_or(parts.engine), has_foreign_files),
+            };
+        }
     }
     Some(Finding { kind, nodes: vec![node], summary, evidence, next_step })
+}
+
+fn has_no_shards(seen: &Observations, node: NodeId) -> bool {
+    seen.placement().is_some_and(|placement| {
+        placement.overview.shards.iter().all(|it| it.shard.replica_on(node).is_none())
+    })
+}
+
+fn advice_to_wait(wait: Duration) -> String {
+    format!(
+        "Overwritten and deleted values are kept for 10 minutes. The node returns their space by itself within {}. Write fewer \
+         bytes afterward, or enlarge the disk.",
+        rough(wait)
+    )
+}
+
+/// Each full node needs another one that can take all its replicas.
+fn advice_to_add_space(seen: &Observations, current_bytes: u64, has_foreign_files: bool) -> String {
+    let full = seen.inspections().into_values().filter(|it| it.refuses_puts && it.space_returns_in.is_none());
+    format!(
+        "{} the disk, or add {} with {} of free disk space. Placement moves replicas to nodes that have room. Deleting helps only \
+         if almost no keys stay, since the node must copy the rest.",
+        if has_foreign_files { "Remove files of other programs, enlarge" } else { "Enlarge" },
+        counted(full.count() as u64, "node"),
+        bytes(PLANNED_FACTOR * current_bytes + PLANNED_BYTES)
+    )
 }
 
 /// The time until the disk is full, if that is soon: by the node's growth now, or by its forecast.

@@ -3,6 +3,7 @@
 pub mod evacuation;
 mod lack;
 pub mod node_state;
+pub mod defrag;
 pub mod node;
 mod recover_endpoints;
 pub mod recover;

@@ -21,7 +21,7 @@ use crate::commands::admin::inspections::Inspector;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::{self, table};
-use crate::commands::members::node_state;
+use crate::commands::members::{defrag, node_state};
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
@@ -35,6 +35,8 @@ pub enum NodeCommand {
     Remove(node_state::RemoveArgs),
     /// Return a drained or decommissioned node to service
     Recommission(node_state::RecommissionArgs),
+    /// Return the disk space of deleted and overwritten values now
+    Defrag(defrag::DefragArgs),
 }
 
 #[derive(Debug, Args)]
@@ -73,6 +75,7 @@ pub async fn run(command: NodeCommand, context: &Context) -> Result<(), Failure>
         NodeCommand::Decommission(args) => node_state::decommission(args, context).await,
         NodeCommand::Remove(args) => node_state::remove(args, context).await,
         NodeCommand::Recommission(args) => node_state::recommission(args, context).await,
+        NodeCommand::Defrag(args) => defrag::run(args, context).await,
     }
 }
 

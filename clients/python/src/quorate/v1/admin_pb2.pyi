@@ -555,7 +555,7 @@ class SlowedCaller(_message.Message):
     def __init__(self, name: _Optional[str] = ..., limited: _Optional[int] = ..., refused: _Optional[int] = ...) -> None: ...
 
 class InspectResponse(_message.Message):
-    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms")
+    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms")
     REPORT_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     REFUSES_PUTS_FIELD_NUMBER: _ClassVar[int]
@@ -575,6 +575,7 @@ class InspectResponse(_message.Message):
     FAILED_CONDITION_KEYS_FIELD_NUMBER: _ClassVar[int]
     SLOWED_CALLERS_FIELD_NUMBER: _ClassVar[int]
     SYNC_UNDER_WAY_MS_FIELD_NUMBER: _ClassVar[int]
+    SPACE_RETURNS_IN_MS_FIELD_NUMBER: _ClassVar[int]
     report: NodeReport
     disk: DiskParts
     refuses_puts: bool
@@ -594,4 +595,29 @@ class InspectResponse(_message.Message):
     failed_condition_keys: KeySample
     slowed_callers: _containers.RepeatedCompositeFieldContainer[SlowedCaller]
     sync_under_way_ms: int
-    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ...) -> None: ...
+    space_returns_in_ms: int
+    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ...) -> None: ...
+
+class DefragRequest(_message.Message):
+    __slots__ = ("cluster_id", "node", "force", "ticket")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
+    TICKET_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: bytes
+    node: int
+    force: bool
+    ticket: int
+    def __init__(self, cluster_id: _Optional[bytes] = ..., node: _Optional[int] = ..., force: bool = ..., ticket: _Optional[int] = ...) -> None: ...
+
+class DefragResponse(_message.Message):
+    __slots__ = ("ticket", "obstacle", "engine_bytes", "returned_bytes")
+    TICKET_FIELD_NUMBER: _ClassVar[int]
+    OBSTACLE_FIELD_NUMBER: _ClassVar[int]
+    ENGINE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    RETURNED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ticket: int
+    obstacle: str
+    engine_bytes: int
+    returned_bytes: int
+    def __init__(self, ticket: _Optional[int] = ..., obstacle: _Optional[str] = ..., engine_bytes: _Optional[int] = ..., returned_bytes: _Optional[int] = ...) -> None: ...

@@ -50,6 +50,11 @@ class AdministrationStub(object):
                 request_serializer=quorate_dot_v1_dot_admin__pb2.InspectRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_admin__pb2.InspectResponse.FromString,
                 )
+        self.Defrag = channel.unary_unary(
+                '/quorate.v1.Administration/Defrag',
+                request_serializer=quorate_dot_v1_dot_admin__pb2.DefragRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_admin__pb2.DefragResponse.FromString,
+                )
 
 
 class AdministrationServicer(object):
@@ -108,6 +113,14 @@ class AdministrationServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Defrag(self, request, context):
+        """Lets a node return the disk space of deleted and replaced values, while it serves. Answers within a second, and the work
+        continues without the caller. Safe to retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdministrationServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -145,6 +158,11 @@ def add_AdministrationServicer_to_server(servicer, server):
                     servicer.Inspect,
                     request_deserializer=quorate_dot_v1_dot_admin__pb2.InspectRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_admin__pb2.InspectResponse.SerializeToString,
+            ),
+            'Defrag': grpc.unary_unary_rpc_method_handler(
+                    servicer.Defrag,
+                    request_deserializer=quorate_dot_v1_dot_admin__pb2.DefragRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_admin__pb2.DefragResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -273,5 +291,22 @@ class Administration(object):
         return grpc.experimental.unary_unary(request, target, '/quorate.v1.Administration/Inspect',
             quorate_dot_v1_dot_admin__pb2.InspectRequest.SerializeToString,
             quorate_dot_v1_dot_admin__pb2.InspectResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Defrag(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorate.v1.Administration/Defrag',
+            quorate_dot_v1_dot_admin__pb2.DefragRequest.SerializeToString,
+            quorate_dot_v1_dot_admin__pb2.DefragResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -11,7 +11,7 @@ use quorate_api::wire::proto::etcd::{
     EmptyResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, StatusRequest, StatusResponse,
 };
 
-use crate::ports::endpoint::deadline_of;
+use crate::ports::endpoint::{caller_of, deadline_of};
 use crate::ports::grpc::etcd::{EtcdService, not_offered};
 
 #[async_trait]
@@ -39,8 +39,9 @@ impl Maintenance for EtcdService {
 
     async fn defragment(
         &self,
-        _request: Request<DefragmentRequest>,
+        request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
+        self.api.defragment(&caller_of(&request)).await.map_err(Status::failed_precondition)?;
         // As in etcd, the response has no header.
         Ok(Response::new(DefragmentResponse { header: None }))
     }
