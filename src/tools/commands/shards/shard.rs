@@ -392,7 +392,7 @@ impl Splitter<'_> {
     ) -> Result<Option<(ShardDescriptor, ShardDescriptor)>, Failure> {
         let mut attempts = 0;
         loop {
-            let shard = self.holder(at)?;
+            let shard = self.holder(at).await?;
             if shard.range.start == at {
                 return Ok(None);
             }
@@ -411,7 +411,7 @@ impl Splitter<'_> {
             };
             attempts += 1;
             self.load_shards().await?;
-            let holder = self.holder(at)?;
+            let holder = self.holder(at).await?;
             if holder.range.start == at {
                 return Ok(None);
             }
@@ -424,9 +424,16 @@ impl Splitter<'_> {
         }
     }
 
-    fn holder(&self, at: &Key) -> Result<&ShardDescriptor, Failure> {
-        let shard = self.shards.at(Anchor::At(at));
-        shard.ok_or_else(|| Failure::unreachable("no reachable node has the shard of this key"))
+    /// During a split by placement, no node lists the right half for a moment.
+    async fn holder(&mut self, at: &Key) -> Result<ShardDescriptor, Failure> {
+        for _ in 0..SPLIT_ATTEMPTS_MAX {
+            if let Some(shard) = self.shards.at(Anchor::At(at)) {
+                return Ok(shard.clone());
+            }
+            tokio::time::sleep(SPLIT_RETRY_PAUSE).await;
+            self.load_shards().await?;
+        }
+        Err(Failure::unreachable("no reachable node has the shard of this key"))
     }
 }
 
