@@ -495,6 +495,13 @@ async fn a_busy_key_range_is_split_and_spread_but_a_single_hot_key_is_not() {
     let reads = load.end().await;
     let quiet = placement_test
         .until("the load is over", |overview| {
+            // The right half of a split can be reported later than the left one.
+            let ends = overview.shards.iter().map(|it| it.shard.range.end.as_ref());
+            let starts = overview.shards.iter().skip(1).map(|it| Some(&it.shard.range.start));
+            if !ends.eq(starts.chain([None])) {
+                return Err("a shard is missing".to_owned());
+            }
+
             let mut loads = overview.shards.iter().flat_map(|shard| &shard.report);
             match loads.all(|report| report.load.operations < 20) {
                 true => is_idle(overview),
