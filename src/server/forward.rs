@@ -14,6 +14,7 @@ use quorate_api::wire::request::{
     TypedRequest,
 };
 use quorate_base::injected::is_injected;
+use quorate_base::types::request::Answered;
 use quorate_base::types::{GroupId, Key, NodeId};
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::routing::routes::Target;
@@ -227,6 +228,8 @@ impl Host {
             _ => left / 2,
         };
         let is_write = matches!(request, Request::Keys(KeyRequest::Write(_)));
+        let is_linearizable =
+            !is_weak_read && matches!(&request, Request::Keys(read) if read.read_kind().is_some());
         let is_watch = matches!(request, Request::Keys(KeyRequest::WatchShard(_)));
         let replaced = async {
             match round_trips.filter(|_| is_watch && nearest.is_some()) {
@@ -237,11 +240,22 @@ impl Host {
         };
         let answer = self.send_to_leader(target, request, deadline, replaced).await;
         match &answer {
+            Ok(Response::Keys(response)) if is_linearizable => {
+                self.learn_from_read(target, response.answered())
+            }
             // Only a leader answers a forwarded write.
             Ok(_) => self.router.reached(target, is_write),
             Err(error) => self.router.refused(target, error),
         }
         answer_of(answer?)
+    }
+
+    /// Followers answer reads too, so a shard without writes would never redirect this node to its leader.
+    fn learn_from_read(&self, target: Target, answers: &[Answered]) {
+        match answers.iter().find(|answer| answer.shard == target.shard) {
+            Some(answer) if !answer.leader => self.router.reached_follower(target),
+            answer => self.router.reached(target, answer.is_some()),
+        }
     }
 
     /// Returns when [`ANSWER_WAIT_MIN`] is over and the routes point to another node.

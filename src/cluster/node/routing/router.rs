@@ -118,6 +118,11 @@ impl Router {
         self.with_routes(|routes| routes.reached(target, leads));
     }
 
+    /// See [`Routes::reached_follower`].
+    pub fn reached_follower(&self, target: Target) {
+        self.with_routes(|routes| routes.reached_follower(target));
+    }
+
     /// The target has failed with this error.
     pub fn refused(&self, target: Target, error: &Error) {
         self.with_routes(|routes| routes.refused(target, error));

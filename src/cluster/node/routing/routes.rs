@@ -6,7 +6,7 @@
 //! with the higher `bounds` is newer, since a change of bounds raises it in every resulting shard. The older
 //! shard keeps the rest of its range. Keys without a route are looked up again, so gaps are harmless.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use quorate_api::error::Error;
@@ -45,6 +45,9 @@ struct KnownShard {
     leader: Option<NodeId>,
     /// Failed requests since the last answer.
     failures: usize,
+    /// While reads search for the leader: the nodes that have answered as followers, or failed. Each is tried once, since the leader
+    /// may be out of reach.
+    ruled_out: BTreeSet<NodeId>,
     /// Whether a replica has named the leader since the last answer. The nearest one does that for reads while it lags.
     is_redirected: bool,
     /// The number of the shard's last change.
@@ -83,7 +86,9 @@ impl Routes {
         let others: Vec<NodeId> = replicas.filter(|node| *node != me).collect();
         let leader = known.leader.filter(|leader| *leader != me);
         let next_other = || others.get(known.failures % others.len().max(1)).copied();
-        let node = leader.or_else(next_other)?;
+        let is_searching = !known.ruled_out.is_empty();
+        let untried = || others.iter().copied().find(|node| is_searching && !known.ruled_out.contains(node));
+        let node = leader.or_else(untried).or_else(next_other)?;
         Some(Target { shard, node })
     }
 
@@ -99,6 +104,17 @@ impl Routes {
             (known.failures, known.is_redirected) = (0, false);
         }
         self.set_leader(target.shard, leads.then_some(target.node));
+    }
+
+    /// The target has answered a linearizable read as a follower, for which it had to ask the leader. Changes to another replica.
+    pub fn reached_follower(&mut self, target: Target) {
+        self.reached(target, false);
+        if let Some(known) = self.shards.get_mut(&target.shard) {
+            known.leader.take_if(|leader| *leader == target.node);
+            if known.leader.is_none() {
+                known.ruled_out.insert(target.node);
+            }
+        }
     }
 
     /// The target has failed. Changes to the leader that it reports, or to another replica. Drops a shard
@@ -134,6 +150,9 @@ impl Routes {
             | Error::Unknown { .. } => {
                 known.leader = known.leader.filter(|leader| *leader != target.node);
                 known.failures += 1;
+                if !known.ruled_out.is_empty() {
+                    known.ruled_out.insert(target.node);
+                }
                 if known.failures > known.shard.replicas.len() {
                     self.unanswered.insert(target.shard, known.shard.clone());
                     self.drop_shard(target.shard);
@@ -200,6 +219,7 @@ impl Routes {
         if leader.is_some() && known.leader != leader {
             self.changes += 1;
             known.leader = leader;
+            known.ruled_out.clear();
             known.change = self.changes;
         }
     }
@@ -234,6 +254,7 @@ impl Routes {
             leader: before.filter(|leader| shard.replica_on(*leader).is_some()),
             shard,
             failures: 0,
+            ruled_out: BTreeSet::new(),
             is_redirected: false,
             change: self.changes,
         };
@@ -432,5 +453,24 @@ mod tests {
         routes.learn(&shard("1@2[,m)"), Some(NodeId(2)));
         routes.learn(&shard("1@2[,m)"), Some(NodeId(2)));
         assert_eq!((routes.changes(), changed_since(&routes, since)), (since + 1, vec![1]));
+    }
+
+    #[test]
+    fn reads_search_once_for_the_new_leader() {
+        let mut routes = Routes::default();
+        routes.learn(&shard("1@1[,)"), Some(NodeId(2)));
+        let target = |routes: &Routes| routes.target(b"k", ME).unwrap();
+        for node in [2, 1] {
+            assert_eq!(target(&routes).node, NodeId(node));
+            routes.reached_follower(target(&routes));
+        }
+        assert_eq!(routes.locate(b"k").unwrap().leader, None);
+        assert_eq!(target(&routes).node, NodeId(3));
+
+        routes.refused(target(&routes), &Error::unavailable("n3", "it is cut off"));
+        for _ in 0..3 {
+            assert_ne!(target(&routes).node, NodeId(3));
+            routes.reached_follower(target(&routes));
+        }
     }
 }
