@@ -112,7 +112,7 @@ pub(crate) async fn run(node: HostCell, target: RewriteTarget, stop: Cancellatio
         }
 
         let mut answer = DefragAnswer::default();
-        match rewriter.check(request.map_or(Occasion::Periodic, |(_, occasion)| occasion)).await {
+        match rewriter.check(request.map_or(Occasion::Periodic, |request| request.occasion)).await {
             Ok(returned_bytes) => answer.returned_bytes = returned_bytes,
             Err(Interruption::Obstacle(obstacle)) => answer.obstacle = Some(obstacle.to_string()),
             Err(Interruption::Stop) => break,
@@ -120,9 +120,9 @@ pub(crate) async fn run(node: HostCell, target: RewriteTarget, stop: Cancellatio
         }
         checked_at = Instant::now();
 
-        if let Some((ticket, _)) = request {
+        if let Some(request) = request {
             answer.engine_bytes = rewriter.footprint().await.engine_bytes;
-            host.defrags.answer(ticket, answer);
+            host.defrags.answer(request.last_ticket, answer);
         }
     }
     Ok(())
@@ -209,7 +209,7 @@ impl<'a> Rewriter<'a> {
             footprint.can_recover(current_bytes, space.parts().map_or(0, |parts| parts.versions));
         // A full node takes no entries, so its versions never become old.
         let recovers = can_recover
-            && self.failed_at.is_none()
+            && !self.has_failed_recently()
             && !wait.is_zero()
             && space.disk_space() != DiskSpace::Full;
         space.set_outlook(if recovers { Outlook::RecoversWithin(wait) } else { Outlook::StaysLow });
@@ -291,8 +291,11 @@ impl<'a> Rewriter<'a> {
     fn is_due(&mut self, stored_bytes: u64) -> bool {
         let delay = CHECK_INTERVAL * (1 + self.host.identity.node.0 % DELAYS) as u32;
         let has_waited = Plateau::update(&mut self.wanted, stored_bytes) >= delay;
-        (self.host.space.is_nearly_low() || has_waited)
-            && self.failed_at.is_none_or(|at| at.elapsed() >= FAILURE_PAUSE)
+        (self.host.space.is_nearly_low() || has_waited) && !self.has_failed_recently()
+    }
+
+    fn has_failed_recently(&self) -> bool {
+        self.failed_at.is_some_and(|at| at.elapsed() < FAILURE_PAUSE)
     }
 
     async fn rewrite(&mut self, before: &Footprint, stored_bytes: u64) -> Result<u64, Interruption> {

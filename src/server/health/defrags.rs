@@ -23,6 +23,14 @@ struct Tickets {
     answer: DefragAnswer,
 }
 
+/// The requests that have no answer yet.
+#[derive(Clone, Copy)]
+pub(crate) struct WaitingDefrags {
+    pub(crate) last_ticket: u64,
+    /// That of the strongest request.
+    pub(crate) occasion: Occasion,
+}
+
 impl Defrags {
     /// Answers a call well within its time. Cancel-safe.
     pub(crate) async fn serve(&self, request: DefragRequest, time: Duration) -> DefragAnswer {
@@ -58,12 +66,15 @@ impl Defrags {
         answered.expect("the sender is borrowed").answer.clone()
     }
 
-    /// The last ticket that waits for an answer, and the strongest of the waiting requests.
-    pub(crate) fn waiting(&self) -> Option<(u64, Occasion)> {
+    pub(crate) fn waiting(&self) -> Option<WaitingDefrags> {
         let tickets = self.0.borrow();
+        if tickets.last == tickets.answered {
+            return None;
+        }
+
         let occasion =
             if tickets.last_forced > tickets.answered { Occasion::Forced } else { Occasion::Requested };
-        (tickets.last > tickets.answered).then_some((tickets.last, occasion))
+        Some(WaitingDefrags { last_ticket: tickets.last, occasion })
     }
 
     /// Answers all requests up to this ticket.
