@@ -61,7 +61,7 @@
 //! | `quorate-client` | [`client`] | api |
 //! | `quorate-cluster` | [`placement`], [`raft`], [`node`] | storage, api |
 //! | `quorate-server` | [`server`] | cluster, client |
-//! | `quorate-tools` | [`backup`], [`revert`], [`standby`], [`etcd_copy`], [`commands`] | client |
+//! | `quorate-tools` | [`user_copy`], [`backup`], [`revert`], [`standby`], [`etcd_copy`], [`commands`] | client |
 //! | `quorate-testkit` | [`testkit`] | client |
 //! | `quorate` | [`cli`] | all |
 //!
@@ -78,6 +78,6 @@ pub use quorate_server as server;
 pub use quorate_server::start::config;
 pub use quorate_storage::{engine, machine, mvcc, shard, wal};
 pub use quorate_testkit as testkit;
-pub use quorate_tools::{backup, commands, etcd_copy, revert, standby};
+pub use quorate_tools::{backup, commands, etcd_copy, revert, standby, user_copy};
 
 pub mod cli;

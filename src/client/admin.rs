@@ -11,7 +11,7 @@ use quorate_api::wire::request::{
     AddReplica, AdminRequest, ChangesPage, GroupStatus, HoldHistory, KeyRequest, NodeStatus, OverviewQuery,
     RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName, SplitShard, StatusQuery, TransferLeader,
 };
-use quorate_base::types::access::AccessOverview;
+use quorate_base::types::access::{AccessCopy, AccessOverview};
 use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
 use quorate_base::types::inspection::{Inspection, InspectionQuery};
 use quorate_base::types::keyspace::Definition;
@@ -320,6 +320,11 @@ impl Admin {
     /// The users and roles. Callers without the level `admin` receive their own record and roles. Cancel-safe.
     pub async fn access(&self, deadline: Option<Duration>) -> Result<AccessOverview> {
         Ok(*self.sender.send(AdminRequest::list_access(), deadline).await?)
+    }
+
+    /// All users and roles. Needs the level `operate` and the right to read all keys. Cancel-safe.
+    pub async fn copy_access(&self, deadline: Option<Duration>) -> Result<AccessCopy> {
+        Ok(*self.sender.send(AdminRequest::copy_access(), deadline).await?)
     }
 
     /// The timestamps of the shard with a key, after its last timestamp was raised to `at_least`. It can be

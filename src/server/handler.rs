@@ -26,7 +26,7 @@ use quorate_base::env::sync::Locked;
 use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::metrics::{Outcome, RequestKind};
 use quorate_base::telemetry::traffic::ClientRequest;
-use quorate_base::types::access::Level;
+use quorate_base::types::access::{AccessCopy, Level};
 use quorate_base::types::caller::{Caller, Credentials};
 use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
 use quorate_base::types::log::Vote;
@@ -214,6 +214,7 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
             Ok(AdminResponse::Inspect(Box::new(inspect(host, query, context).await?)))
         }
         AdminRequest::Defrag(request) => defrag(host, request, context).await.map(AdminResponse::Defrag),
+        AdminRequest::CopyAccess => copy_access(host, context).await.map(AdminResponse::CopyAccess),
         AdminRequest::TransferLeader(transfer) => {
             transfer_leader(host, transfer, context).await?;
             Ok(AdminResponse::TransferLeader)
@@ -246,6 +247,12 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
         }
         for_placement => host.placement.serve(for_placement, context.until, context.is_forwarded).await,
     }
+}
+
+async fn copy_access(host: &Host, context: Context<'_>) -> Result<Box<AccessCopy>> {
+    let table = host.placement.access(context.until).await?.table;
+    let Subject { user, rights, .. } = context.subject;
+    Ok(Box::new(AccessCopy::new(table, user.clone(), rights.level() == Level::Admin)))
 }
 
 async fn defrag(host: &Host, request: DefragRequest, context: Context<'_>) -> Result<DefragAnswer> {

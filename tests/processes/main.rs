@@ -49,6 +49,7 @@ mod tls;
 mod traces;
 mod transactions;
 mod tutorial;
+mod user_copy;
 mod users;
 mod verify;
 mod watch;

@@ -29,6 +29,7 @@ mod s3;
 mod sources;
 mod tidy;
 mod tls;
+mod user_copy;
 mod version;
 mod wal;
 mod wire;

@@ -96,6 +96,7 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
             admin(AdminRequest::Defrag(DefragRequest::new(NodeId(1), false, 0))),
         ),
         ("Administration/ListKeyspaceUsage", VIEW, admin(AdminRequest::ListKeyspaceUsage)),
+        ("Administration/CopyAccess", Need::Level(Level::Operate), admin(AdminRequest::CopyAccess)),
         ("Administration/ListAccess", KNOWN, admin(AdminRequest::ListAccess)),
         ("Placement/Locate", KNOWN, Request::Routing(RoutingRequest::Locate("k".into()))),
         ("Placement/WatchRoutes", KNOWN, Request::Routing(RoutingRequest::Routes(0))),

@@ -316,6 +316,11 @@ impl RecordingNode {
                 let usage = |limit| KeyspaceUsage::new("orders".to_owned(), 7, limit);
                 Response::Admin(AdminResponse::ListKeyspaceUsage(vec![usage(None), usage(Some(9))]))
             }
+            Request::Admin(AdminRequest::CopyAccess) => {
+                let copy =
+                    quorate::types::access::AccessCopy::new(admin::access().table, "ann".parse().ok(), true);
+                Response::Admin(AdminResponse::CopyAccess(Box::new(copy)))
+            }
             Request::Admin(AdminRequest::ListAccess) => {
                 Response::Admin(AdminResponse::ListAccess(Box::new(admin::access())))
             }

@@ -13,6 +13,7 @@ pub mod machine;
 pub mod manual;
 pub mod requests;
 pub mod s3;
+pub mod site;
 pub mod tls;
 pub mod workload;
 

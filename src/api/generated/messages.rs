@@ -3929,6 +3929,26 @@ pub struct ListAccessResponse {
     #[prost(uint64, repeated, tag = "3")]
     pub pending_nodes: ::prost::alloc::vec::Vec<u64>,
 }
+/// Requests all users and roles.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyAccessRequest {
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+}
+/// The response to CopyAccessRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CopyAccessResponse {
+    /// The users and roles.
+    #[prost(message, optional, tag = "1")]
+    pub table: ::core::option::Option<AccessTable>,
+    /// The user of the caller. Empty for a node certificate, and for a certificate without a user.
+    #[prost(string, tag = "2")]
+    pub caller: ::prost::alloc::string::String,
+    /// Whether the caller has the level ADMIN. Otherwise the salt and the hash of each password are zeros.
+    #[prost(bool, tag = "3")]
+    pub is_admin: bool,
+}
 /// Removes a dead node from the cluster permanently.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNode {
@@ -4459,6 +4479,32 @@ pub mod administration_client {
                 .insert(GrpcMethod::new("quorate.v1.Administration", "ListAccess"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns all users and roles, for a backup or a standby. Needs the level OPERATE and the right to read all keys.
+        /// INVALID_ARGUMENT if the node has no TLS.
+        pub async fn copy_access(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CopyAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CopyAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Administration/CopyAccess",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Administration", "CopyAccess"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns what a node has measured: its busiest keys, the parts of its disk, and the other evidence of `quorate doctor`.
         /// Works without a majority.
         pub async fn inspect(
@@ -4566,6 +4612,15 @@ pub mod administration_server {
             request: tonic::Request<super::ListAccessRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListAccessResponse>,
+            tonic::Status,
+        >;
+        /// Returns all users and roles, for a backup or a standby. Needs the level OPERATE and the right to read all keys.
+        /// INVALID_ARGUMENT if the node has no TLS.
+        async fn copy_access(
+            &self,
+            request: tonic::Request<super::CopyAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CopyAccessResponse>,
             tonic::Status,
         >;
         /// Returns what a node has measured: its busiest keys, the parts of its disk, and the other evidence of `quorate doctor`.
@@ -4914,6 +4969,51 @@ pub mod administration_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListAccessSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Administration/CopyAccess" => {
+                    #[allow(non_camel_case_types)]
+                    struct CopyAccessSvc<T: Administration>(pub Arc<T>);
+                    impl<
+                        T: Administration,
+                    > tonic::server::UnaryService<super::CopyAccessRequest>
+                    for CopyAccessSvc<T> {
+                        type Response = super::CopyAccessResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CopyAccessRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Administration>::copy_access(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CopyAccessSvc(inner);
                         let codec = crate::wire::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -247,6 +247,12 @@ impl Outgoing {
                 let response = self.cluster().recover(request).await?;
                 Ok(AdminResponse::Recover(Box::new(recovery::report_of(response.into_inner())?)))
             }
+            AdminRequest::CopyAccess => {
+                let request = self.wrap(access::copy_request_out(self.cluster));
+                let response = self.administration().copy_access(request).await;
+                let response = response.map_err(|status| needs_release(status, "CopyAccess", "0.7.0"))?;
+                Ok(AdminResponse::CopyAccess(Box::new(access::copy_of(response.into_inner())?)))
+            }
             AdminRequest::ListAccess => {
                 let request = self.wrap(access::list_access_out(self.cluster));
                 let response = self.administration().list_access(request).await?;

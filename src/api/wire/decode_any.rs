@@ -80,6 +80,8 @@ const ADMIN: &[Reader] = &[
     |bytes| read(bytes, inspection::inspection_of),
     |bytes| read(bytes, access::list_access_of),
     |bytes| read(bytes, access::access_of),
+    |bytes| read(bytes, access::copy_request_of),
+    |bytes| read(bytes, access::copy_of),
 ];
 
 const PLACEMENT: &[Reader] = &[

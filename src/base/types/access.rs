@@ -20,6 +20,10 @@ const NAME_BYTES_MAX: usize = 64;
 const RESERVED_NAMES: [&str; 3] = ["root", "certified", "anonymous"];
 /// The beginning of every token, so that a leaked one is recognized.
 const TOKEN_PREFIX: &str = "qt_";
+/// Users and roles, each. Enough for a user of each tenant. Full: no more are created.
+pub const RECORDS_MAX: usize = 1_000;
+/// Among the refused names, says that others were removed from them. No user can have a certificate with this name.
+pub const FORGOTTEN: &str = "";
 
 /// The name of a user or role: 1 to 64 letters, digits, dots, dashes, underscores and at signs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -265,6 +269,27 @@ pub struct AccessOverview {
     pub table: AccessTable,
     /// Nodes that have not confirmed the last change.
     pub pending: Vec<NodeId>,
+}
+
+/// The whole table, for a backup or a standby.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct AccessCopy {
+    pub table: AccessTable,
+    /// The user that has read it; `None` for `root` and `certified`.
+    pub caller: Option<AccessName>,
+    /// Whether the caller has the level `admin`. Otherwise all passwords are [`StoredPassword::HIDDEN`].
+    pub is_admin: bool,
+}
+
+impl AccessCopy {
+    /// What a caller may see of a table. Hashes of tokens reveal nothing, but a short password can be guessed from its hash.
+    pub fn new(mut table: AccessTable, caller: Option<AccessName>, is_admin: bool) -> AccessCopy {
+        for password in table.users.iter_mut().filter_map(|user| user.password.as_mut()) {
+            *password = if is_admin { password.without_secret() } else { StoredPassword::HIDDEN };
+        }
+        AccessCopy { table, caller, is_admin }
+    }
 }
 
 #[cfg(test)]

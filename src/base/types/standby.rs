@@ -1,6 +1,6 @@
 //! Where a standby keeps its own state. Pure.
 //!
-//! Until the promotion, it has two keys. Placement has two settings, each of which is set once.
+//! Until the promotion, it has up to three keys. Placement has two settings, each of which is set once.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,8 @@ use crate::types::recovery::RECOVERY_SETTING;
 pub const PROGRESS_KEY: Key = Key::from_static(b"\0standby/progress");
 /// Has the id of the process that may write. Its version is a condition of every write.
 pub const OWNER_KEY: Key = Key::from_static(b"\0standby/owner");
+/// Has the names of the users and roles that were copied, as JSON.
+pub const USERS_KEY: Key = Key::from_static(b"\0standby/users");
 /// Has the id of the source. It is set after the keys exist.
 pub const SOURCE_SETTING: &str = "standby.source";
 /// Has the last progress. It is set before the keys are deleted.

@@ -6,22 +6,20 @@
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::access::{decode_table, encode_table};
 use quorate_base::types::NodeId;
-use quorate_base::types::access::{AccessChange, AccessName, AccessRole, AccessTable, AccessUser};
+use quorate_base::types::access::{
+    AccessChange, AccessName, AccessRole, AccessTable, AccessUser, FORGOTTEN, RECORDS_MAX,
+};
 use quorate_base::types::password::StoredPassword;
 use quorate_base::types::placement::PlacementCommand;
 
 use crate::placement::observed::ObservedState;
 use crate::placement::state::PlacementState;
 
-/// Users and roles, each. Enough for a user of each tenant. Full: no more are created.
-const RECORDS_MAX: usize = 1_000;
 /// Tokens of one user: two for a replacement without interruption, and two more for other clients.
 const TOKENS_MAX: usize = 4;
 /// Names of certificates that are refused. Full: users with certificates can be deleted only if all certificates without a
 /// user are refused, and that cannot be undone.
 const REFUSED_MAX: usize = 1_000;
-/// Among the refused names, says that others were removed from them. No user can have a certificate with this name.
-const FORGOTTEN: &str = "";
 
 /// The table after a change with this number. The same table if it contains the change already.
 pub fn changed(mut table: AccessTable, change: AccessChange, number: u64) -> Result<AccessTable> {

@@ -98,7 +98,11 @@ impl Change {
         let is_of_administrator = matches!(need(request), Need::Level(level) if level >= Level::Operate);
         let is_read = matches!(
             request,
-            Request::Admin(AdminRequest::Status(_) | AdminRequest::Defrag(DefragRequest { ticket: 1.., .. }))
+            Request::Admin(
+                AdminRequest::Status(_)
+                    | AdminRequest::CopyAccess
+                    | AdminRequest::Defrag(DefragRequest { ticket: 1.., .. })
+            )
         );
         (is_known && is_of_administrator && !is_read)
             .then(|| Change::of(caller, subject, format!("{request:?}")))

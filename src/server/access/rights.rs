@@ -48,10 +48,17 @@ pub fn need(request: &Request) -> Need {
 pub fn check(subject: &Subject, credentials: &Credentials, request: &Request) -> Result<()> {
     let is_about_users = matches!(
         request,
-        Request::Admin(AdminRequest::ListAccess | AdminRequest::Arrange(Arrangement::ChangeAccess(_)))
+        Request::Admin(
+            AdminRequest::ListAccess
+                | AdminRequest::CopyAccess
+                | AdminRequest::Arrange(Arrangement::ChangeAccess(_))
+        )
     );
     if is_about_users && *credentials == Credentials::Plaintext {
         return Err(users_need_tls());
+    }
+    if matches!(request, Request::Admin(AdminRequest::CopyAccess)) {
+        check_range(subject, KeyAccess::Read, &KeyRange::ALL)?;
     }
     if let Request::Routing(RoutingRequest::Locate(key)) = request
         && subject.rights.level() < Level::View

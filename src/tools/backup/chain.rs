@@ -94,7 +94,7 @@ impl Chain {
 
     /// Puts an earlier backup first if the chain can continue it. They must be added from the newest to the oldest, until the
     /// chain is complete. Returns false if no earlier one can complete it.
-    pub fn add(&mut self, earlier: Backup) -> bool {
+    pub fn add(&mut self, mut earlier: Backup) -> bool {
         let (manifest, last) = (&earlier.manifest, &self.last().manifest);
         let at = manifest.timestamp;
         let is_of_same_data = manifest.range() == last.range() && !last.is_recovered_since(manifest);
@@ -107,6 +107,8 @@ impl Chain {
         }
         let is_continued = self.changes_since() <= Some(at);
         if is_continued {
+            // A chain can have hundreds of these tables, and only the newest one is used.
+            earlier.manifest.users = None;
             self.backups.insert(0, earlier);
         }
         is_continued
@@ -218,6 +220,7 @@ mod tests {
             definitions: Vec::new(),
             etcd_keyspaces: Vec::new(),
             definitions_complete: true,
+            users: None,
         };
         let folder = Folder {
             cluster: String::new(),

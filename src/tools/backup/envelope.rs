@@ -1,6 +1,6 @@
 //! The manifest of an encrypted backup.
 //!
-//! A manifest contains keys of users: the bounds of its files, and the prefixes in its definitions. So it is encrypted, and
+//! A manifest contains users, and keys: the bounds of its files, and the prefixes in its definitions. So it is encrypted, and
 //! stored as the field `sealed` of a *clear part*, which is the same manifest without these. That is enough to list, select,
 //! check and delete backups without a key. With the key, any change of the clear part is detected.
 
@@ -63,6 +63,7 @@ fn clear_part(manifest: &Manifest) -> Manifest {
         definitions: _,
         etcd_keyspaces: _,
         definitions_complete,
+        users,
     } = manifest.clone();
     let files = files.into_iter().map(|FileEntry { name, from, to, records, bytes, sha256, .. }| FileEntry {
         name,
@@ -101,6 +102,7 @@ fn clear_part(manifest: &Manifest) -> Manifest {
         definitions: Vec::new(),
         etcd_keyspaces: Vec::new(),
         definitions_complete,
+        users: users.map(|_| String::new()),
     }
 }
 

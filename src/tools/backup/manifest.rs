@@ -80,6 +80,9 @@ pub struct Manifest {
     pub etcd_keyspaces: Vec<String>,
     /// Whether `definitions` is complete. It is not if placement was unavailable.
     pub definitions_complete: bool,
+    /// The users and roles, see [`crate::backup::users`]. Empty in the clear part of an encrypted backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub users: Option<String>,
 }
 
 /// A data file.
@@ -360,6 +363,7 @@ mod tests {
             definitions: vec!["AAI=".to_owned()],
             etcd_keyspaces: Vec::new(),
             definitions_complete: true,
+            users: None,
         }
     }
 

@@ -25,6 +25,7 @@ pub mod s3;
 pub mod store;
 pub mod running;
 pub mod definitions;
+pub mod users;
 pub mod hold;
 pub mod copier;
 pub mod chain;

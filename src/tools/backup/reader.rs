@@ -628,6 +628,7 @@ mod tests {
             key: None,
             cluster,
             definitions_complete: recovery.is_some(),
+            users: None,
             recovery,
             timestamp: at,
             time: String::new(),

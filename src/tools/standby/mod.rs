@@ -10,11 +10,13 @@
 //! | [`source`] | reads the changes of a round |
 //! | [`target`] | writes to the standby, as long as no other process has taken over |
 //! | [`run`] | repeats rounds |
+//! | [`users`] | copies users and roles, beside the rounds |
 //! | [`promote`] | ends the copying |
 //! | [`reading`] | selects the timestamp for backups and exports of the standby |
 
 pub mod source;
 pub mod target;
 pub mod run;
+pub mod users;
 pub mod promote;
 pub mod reading;

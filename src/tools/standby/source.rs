@@ -12,6 +12,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{OverviewQuery, ReadChanges};
+use quorate_base::types::access::AccessTable;
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::recovery::RECOVERY_SETTING;
 use quorate_base::types::request::KeyVersion;
@@ -56,6 +57,15 @@ impl Source {
     pub fn new(sender: Arc<Sender>) -> Source {
         let (kv, admin) = (Kv::new(Arc::clone(&sender)), Admin::new(Arc::clone(&sender)));
         Source { sender, kv, admin, pages: Semaphore::new(SHARDS_AT_ONCE), slowness: 0, known: Vec::new() }
+    }
+
+    /// A second client, for work beside the rounds.
+    pub(super) fn sibling(&self) -> Source {
+        Source::new(Arc::clone(&self.sender))
+    }
+
+    pub(super) async fn users(&self) -> Result<AccessTable> {
+        Ok(self.admin.copy_access(None).await?.table)
     }
 
     /// Selects the pace for reading the changes after a timestamp. All pages of a first copy are full.

@@ -26,7 +26,7 @@ use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::request::{Condition, KeyVersion, Operation};
-use quorate_base::types::standby::{PROMOTION_SETTING, SOURCE_SETTING};
+use quorate_base::types::standby::{PROMOTION_SETTING, SOURCE_SETTING, USERS_KEY};
 use quorate_base::types::{Key, KeyRange, Timestamp, Value};
 use quorate_client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
 use quorate_client::{Admin, Kv, Sender};
@@ -61,6 +61,7 @@ pub struct Stored {
 pub struct Target {
     pub kv: Kv,
     pub admin: Admin,
+    sender: Arc<Sender>,
     /// The id of this process.
     pub id: Value,
     /// As saved with the next call of [`Target::save`].
@@ -80,7 +81,8 @@ impl Target {
         Target {
             id: sender.ids().next().to_string().into(),
             kv: Kv::new(Arc::clone(&sender)),
-            admin: Admin::new(sender),
+            admin: Admin::new(Arc::clone(&sender)),
+            sender,
             progress: Progress::default(),
             claimed: Timestamp::MAX,
             marks: BTreeMap::new(),
@@ -88,6 +90,11 @@ impl Target {
             window: Arc::default(),
             parts: JoinSet::new(),
         }
+    }
+
+    /// A second view of the same process, for work beside the rounds.
+    pub(super) fn sibling(&self) -> Target {
+        Target { id: self.id.clone(), ..Target::new(Arc::clone(&self.sender)) }
     }
 
     pub async fn stored(&self) -> Result<Stored> {
@@ -123,7 +130,7 @@ impl Target {
         // The keyspaces of etcd clients are open by now, or marked as unfinished copies.
         let last = Progress { etcd: BTreeMap::new(), ..progress.clone() }.encode();
         if self.set(PROMOTION_SETTING, String::from_utf8_lossy(&last).into_owned()).await? {
-            let deletions = [PROGRESS_KEY, OWNER_KEY].map(|key| Operation::Delete { key });
+            let deletions = [PROGRESS_KEY, OWNER_KEY, USERS_KEY].map(|key| Operation::Delete { key });
             self.kv.write(Vec::new(), deletions.into(), WriteOptions::default()).await?;
         }
         Ok(())
@@ -388,7 +395,7 @@ async fn write_all(kv: Kv, window: Arc<Window>, batches: Vec<Batch>) -> Result<T
     Ok(versions.into_iter().fold(Timestamp::ZERO, Timestamp::max))
 }
 
-async fn write(kv: &Kv, ((key, version), operations): Batch) -> Result<Timestamp> {
+pub(super) async fn write(kv: &Kv, ((key, version), operations): Batch) -> Result<Timestamp> {
     let written = kv.write(vec![Condition::Version { key, version }], operations, WriteOptions::default());
     match written.await?.outcome {
         Outcome::Done { version, .. } => Ok(version),

@@ -293,6 +293,7 @@ pub fn requests() -> Vec<Request> {
         Request::Admin(AdminRequest::ListKeyspaces),
         Request::Admin(AdminRequest::ListKeyspaceUsage),
         Request::Admin(AdminRequest::ListAccess),
+        Request::Admin(AdminRequest::CopyAccess),
     ];
     requests.extend(arrangements.chain(commands));
     requests

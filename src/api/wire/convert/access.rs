@@ -5,8 +5,8 @@
 use prost::Message;
 
 use quorate_base::types::access::{
-    AccessChange, AccessName, AccessOverview, AccessRole, AccessTable, AccessToken, AccessUser, KeyGrant,
-    Level, StoredAccess, TokenHash,
+    AccessChange, AccessCopy, AccessName, AccessOverview, AccessRole, AccessTable, AccessToken, AccessUser,
+    KeyGrant, Level, StoredAccess, TokenHash,
 };
 use quorate_base::types::password::{PasswordHash, StoredPassword};
 use quorate_base::types::{ClusterId, Key, NodeId};
@@ -77,6 +77,24 @@ pub fn access_of(response: v1::ListAccessResponse) -> Result<AccessOverview> {
         table: table_of(required("table", response.table)?)?,
         pending: response.pending_nodes.into_iter().map(NodeId).collect(),
     })
+}
+
+pub fn copy_request_of(request: v1::CopyAccessRequest) -> Result<ForCluster<()>> {
+    Ok(((), cluster_of(&request.cluster_id)?))
+}
+
+pub fn copy_request_out(cluster: Option<ClusterId>) -> v1::CopyAccessRequest {
+    v1::CopyAccessRequest { cluster_id: cluster_bytes(cluster) }
+}
+
+pub fn copy_out(copy: AccessCopy) -> v1::CopyAccessResponse {
+    let caller = copy.caller.map(|name| name.to_string()).unwrap_or_default();
+    v1::CopyAccessResponse { table: Some(table_out(copy.table)), caller, is_admin: copy.is_admin }
+}
+
+pub fn copy_of(response: v1::CopyAccessResponse) -> Result<AccessCopy> {
+    let caller = if response.caller.is_empty() { None } else { Some(name_of("caller", &response.caller)?) };
+    Ok(AccessCopy::new(table_of(required("table", response.table)?)?, caller, response.is_admin))
 }
 
 fn table_out(table: AccessTable) -> v1::AccessTable {

@@ -1,6 +1,6 @@
 //! Requests of administrators, and their responses. Pure.
 
-use quorate_base::types::access::{AccessOverview, Level};
+use quorate_base::types::access::{AccessCopy, AccessOverview, Level};
 use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
 use quorate_base::types::inspection::{Inspection, InspectionQuery};
 use quorate_base::types::keyspace::Definition;
@@ -46,6 +46,8 @@ requests! {
     list_keyspace_usage: ListKeyspaceUsage -> usage: Vec<KeyspaceUsage>;
     /// Returns the users and roles.
     list_access: ListAccess -> overview: Box<AccessOverview>;
+    /// Returns all of them, for a backup or a standby.
+    copy_access: CopyAccess -> copy: Box<AccessCopy>;
     /// Returns the plan for continuing after the loss of a majority, or carries it out.
     recover: Recover(request: RecoveryRequest) -> report: Box<RecoveryReport>;
 }
@@ -58,6 +60,7 @@ impl AdminRequest {
             | AdminRequest::DescribeNode
             | AdminRequest::Inspect(_)
             | AdminRequest::Defrag(_)
+            | AdminRequest::CopyAccess
             | AdminRequest::Recover(_) => None,
             AdminRequest::TransferLeader(transfer) => Some(transfer.group),
             AdminRequest::SplitShard(split) => Some(GroupId::Shard(split.shard)),
@@ -86,6 +89,7 @@ impl AdminRequest {
             | AdminRequest::ListKeyspaceUsage => Level::View,
             AdminRequest::TransferLeader(_)
             | AdminRequest::Defrag(_)
+            | AdminRequest::CopyAccess
             | AdminRequest::SplitShard(_)
             | AdminRequest::AddReplica(_)
             | AdminRequest::RemoveReplica(_) => Level::Operate,

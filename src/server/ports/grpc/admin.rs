@@ -80,6 +80,14 @@ impl Administration for AdminService {
         self.endpoint.serve(request, admin::list_usage_of, ask, write).await
     }
 
+    async fn copy_access(
+        &self,
+        request: Request<v1::CopyAccessRequest>,
+    ) -> Result<Response<v1::CopyAccessResponse>, Status> {
+        let write = |copy: Box<_>| access::copy_out(*copy);
+        self.endpoint.serve(request, access::copy_request_of, |()| AdminRequest::copy_access(), write).await
+    }
+
     async fn list_access(
         &self,
         request: Request<v1::ListAccessRequest>,

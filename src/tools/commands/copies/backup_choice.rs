@@ -94,6 +94,32 @@ impl BackupArgs {
         Ok((store, chain))
     }
 
+    /// The backup whose users belong to a chain: the named one, or else the newest one of all keys. With an earlier one, deleted
+    /// users would return.
+    pub(super) async fn for_users(&self, store: &Store, chain: &Chain) -> Result<Backup, Failure> {
+        if self.backup.is_some() {
+            return Ok(chain.last().clone());
+        }
+
+        let folders =
+            store.folders(&Scope::of_cluster(&chain.last().folder.cluster)).await.map_err(ReadError::from)?;
+        let mut backups =
+            reader::backups(store, folders.iter().rev().filter(|folder| folder.is_finished).collect());
+        while let Some((_, backup)) = backups.next().await {
+            let backup = match backup {
+                Err(error) if error.is_of_bad_backup() => {
+                    return Err(Failure::bad_input(format!("{error}{CHOOSE_ANOTHER}")));
+                }
+                backup => backup?,
+            };
+            if backup.manifest.range() == KeyRange::ALL {
+                check_encryption(&backup, self.unencrypted || self.key_file.is_none())?;
+                return Ok(backup);
+            }
+        }
+        Ok(chain.last().clone())
+    }
+
     /// What can be done if no backup has a moment, one line for each way. An older backup comes last, since it lacks
     /// writes that the cluster may still have.
     fn ways_to(&self, at: Timestamp, newest: &Chain, place: &str, context: &Context) -> String {

@@ -16,6 +16,7 @@ use quorate_base::env::clock::Clock;
 use quorate_base::env::files::keep_new_files_private;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::types::access::AccessTable;
 use quorate_base::types::history::LAST_BACKUP_SETTING;
 use quorate_base::types::keyspace::{Definition, ETCD_KEYSPACE};
 use quorate_base::types::overview::Arrangement;
@@ -34,7 +35,7 @@ use crate::backup::manifest::{
 use crate::backup::reader::{NotContinued, ReadError};
 use crate::backup::recovery::Recovery;
 use crate::backup::store::Store;
-use crate::backup::{catalog, definitions, envelope, reader, running};
+use crate::backup::{catalog, definitions, envelope, reader, running, users};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_PARTIAL, Failure};
 use crate::commands::common::progress::Progress;
@@ -55,7 +56,8 @@ pub(super) const NOT_CONTINUED: &str = "NOT_CONTINUED";
 #[command(after_help = "\
 The backup contains every write that was acknowledged before the command was started. It is in a new
 folder below PLACE/CLUSTER-ID. In a directory, only the owner can read it. A standby is read at the
-end of its last round.
+end of its last round. With TLS, a backup of all keys also has the users and roles; it has their
+passwords only if the caller has the level admin.
 
 For s3://BUCKET/PATH, the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN and
 AWS_REGION have their usual meaning, and so do those for roles on EKS and ECS. AWS_ENDPOINT_URL is
@@ -132,6 +134,8 @@ pub(super) struct Created {
     pub(super) name: String,
     pub(super) manifest: Manifest,
     pub(super) took: Duration,
+    /// Says why it lacks the users and roles.
+    pub(super) users_warning: Option<String>,
 }
 
 /// What is known about a backup before its keys are copied.
@@ -164,6 +168,9 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     };
     let created = create(&store, &order, context).await?;
     let Created { manifest, took, .. } = &created;
+    if let Some(warning) = &created.users_warning {
+        context.environment.notify(warning);
+    }
     // It concerns the place, not this backup.
     if let Some(warning) = store.warning().filter(|_| !args.quiet) {
         context.environment.notify(warning);
@@ -189,10 +196,14 @@ pub(super) async fn create(store: &Store, order: &Order, context: &Context) -> R
     let (plan, survey) = plan(order, store, cluster.to_string(), &nodes[0], context).await?;
     let (name, mark, path) = (plan.name.clone(), plan.path(running::MARK), plan.path(MANIFEST));
     let (full_copy_of, clock) = (plan.previous.is_none().then(|| plan.range.clone()), Clock::system());
+    let mut users_warning = None;
     let backup = Box::pin(async {
         let copied = copy(order, store, &plan, nodes, survey, context).await?;
         notify_of_full_copies(&copied, context);
-        let manifest = finish(store, plan, copied, &admin).await?;
+        let mut manifest = finish(store, plan, copied, &admin).await?;
+        if order.range == KeyRange::ALL && context.global.tls_dir.is_some() {
+            users_warning = add_users(&mut manifest, &admin).await.err();
+        }
         if order.must_be_complete && !manifest.is_complete() {
             return Err(would_be_incomplete(format!("\n{}", problems(&manifest).join("\n"))));
         }
@@ -216,7 +227,18 @@ pub(super) async fn create(store: &Store, order: &Order, context: &Context) -> R
     if manifest.is_complete() && manifest.range() == KeyRange::ALL {
         record_in_cluster(&admin, manifest.timestamp).await;
     }
-    Ok(Created { name, manifest, took: started.elapsed() })
+    Ok(Created { name, manifest, took: started.elapsed(), users_warning })
+}
+
+/// The error is a warning, since the keys can be restored without the users.
+async fn add_users(manifest: &mut Manifest, admin: &Admin) -> Result<(), String> {
+    let warning = |error| format!("warning: the backup lacks the users and roles: {error}");
+    let table = admin.copy_access(None).await.map_err(warning)?.table;
+    // A restore with `--users` must not succeed and leave all keys open.
+    if table != AccessTable::default() {
+        manifest.users = Some(users::encode(table).map_err(warning)?);
+    }
+    Ok(())
 }
 
 /// Otherwise a full place would stay full. What remains is left to `prune`.
@@ -502,6 +524,7 @@ fn manifest(plan: Plan, copied: Copied, key: Option<String>) -> Manifest {
         etcd_keyspaces: etcd_keyspaces.into_iter().collect(),
         definitions_complete: defined.is_some(),
         definitions: defined.map(|defined| defined.calls).unwrap_or_default(),
+        users: None,
     }
 }
 
@@ -574,7 +597,7 @@ impl Created {
     }
 
     pub(super) fn print(&self, context: &Context) -> Result<(), Failure> {
-        let Created { name, manifest, took } = self;
+        let Created { name, manifest, took, .. } = self;
         let (records, size) = (manifest.records(), manifest.bytes());
         let timestamp = text::timestamp(manifest.timestamp);
         let is_complete = manifest.is_complete();

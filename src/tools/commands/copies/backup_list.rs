@@ -31,8 +31,18 @@ pub async fn run(place: &str, context: &Context) -> Result<(), Failure> {
     if folders.is_empty() {
         context.environment.notify(format!("{place}: there is no backup"));
     }
-    let mut table =
-        table(&["BACKUP", "STATE", "RECORDS", "SIZE", "KIND", "KEYS", "CLUSTER", "ENCRYPTION", "PROVED"]);
+    let mut table = table(&[
+        "BACKUP",
+        "STATE",
+        "RECORDS",
+        "SIZE",
+        "KIND",
+        "KEYS",
+        "CLUSTER",
+        "ENCRYPTION",
+        "PROVED",
+        "USERS",
+    ]);
     let (mut objects, mut moments, mut needed_keys) = (Vec::new(), HashMap::new(), BTreeSet::new());
     let mut last_problem = None;
     let mut backups = reader::backups(&store, folders.iter().collect());
@@ -76,7 +86,7 @@ async fn state_of(backup: &Backup, store: &Store, moments: &mut Moments) -> Resu
     Ok(if backup.manifest.is_complete() { "complete" } else { "partial" })
 }
 
-fn row(folder: &Folder, state: &str, manifest: Option<&Manifest>, is_proved: bool) -> [String; 9] {
+fn row(folder: &Folder, state: &str, manifest: Option<&Manifest>, is_proved: bool) -> [String; 10] {
     let shown = |text: fn(&Manifest) -> String| manifest.map(text).unwrap_or_default();
     [
         folder.name.clone(),
@@ -88,6 +98,7 @@ fn row(folder: &Folder, state: &str, manifest: Option<&Manifest>, is_proved: boo
         folder.cluster.clone(),
         shown(|manifest| manifest.key.as_ref().map_or_else(|| "none".to_owned(), |id| format!("key {id}"))),
         if is_proved { "yes" } else { "-" }.to_owned(),
+        shown(|manifest| if manifest.users.is_some() { "yes" } else { "-" }.to_owned()),
     ]
 }
 
@@ -103,6 +114,7 @@ fn object(folder: &Folder, state: &str, manifest: Option<&Manifest>, is_proved: 
         "timestamp": manifest.map(|manifest| text::timestamp(manifest.timestamp)),
         "previous": manifest.and_then(|manifest| manifest.previous.as_ref()),
         "key": manifest.and_then(|manifest| manifest.key.as_ref()), "proved": is_proved,
+        "users": manifest.map(|manifest| manifest.users.is_some()),
     });
     if let (Some(Manifest { start, end, .. }), Some(object)) = (manifest, object.as_object_mut()) {
         text::insert_bytes(object, "start", start);

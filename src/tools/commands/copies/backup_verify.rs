@@ -8,8 +8,8 @@ use sha2::{Digest, Sha256};
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::manifest::MANIFEST;
 use crate::backup::reader::WantedKeys;
-use crate::backup::state;
 use crate::backup::store::Store;
+use crate::backup::{state, users};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
@@ -84,6 +84,7 @@ async fn check_without_key(
 /// Reads all files. Returns the SHA-256 of the lines that an export prints for the same records, and their number.
 async fn hash_of(store: &Store, chain: &Chain, context: &Context) -> Result<(String, u64), Failure> {
     chain.definitions().map_err(|reason| Failure::error(format!("{MANIFEST} is damaged: {reason}")))?;
+    users::decode(&chain.last().manifest).map_err(Failure::error)?;
     let (mut hash, range) = (Sha256::new(), chain.last().manifest.range());
     let mut progress =
         Progress::start(&context.environment, "checked", Some(chain.files(&range).full_bytes()));

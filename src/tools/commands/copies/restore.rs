@@ -1,6 +1,6 @@
 //! `quorate restore`: stores the records of a backup that a cluster lacks.
 //!
-//! Keyspaces are created first, because a hash keyspace cannot be created over existing keys. Placement rules
+//! Users come first, so that the keys are never open. Keyspaces follow, because a hash keyspace cannot be created over existing keys. Placement rules
 //! come before the records too, so that these are stored where the rules want them. Limits come after the records,
 //! since a keyspace can be above its limit. The keys of etcd clients get their keyspace at the end, see
 //! [`crate::backup::etcd`].
@@ -28,7 +28,7 @@ use crate::backup::restorer::{Stored, absent, store_absent};
 use crate::backup::state::Batch;
 use crate::backup::store::Store;
 use crate::backup::window::Window;
-use crate::backup::{catalog, definitions, etcd, state};
+use crate::backup::{catalog, definitions, etcd, state, users};
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::rule;
 use crate::commands::admin::rule_file::GivenRule;
@@ -42,6 +42,7 @@ use crate::commands::copies::backup_common::{check_files, problems, warn_of_hash
 use crate::commands::copies::restore_as::Renaming;
 use crate::commands::copies::restore_parts;
 use crate::commands::copies::restore_selection::Selection;
+use crate::commands::copies::restore_users::{BackupUsers, UsersReport, warn_of_open_keys};
 
 /// Batches of about 1 MiB that each part stores at the same time. They are neighbors, because engines store ascending keys faster.
 const BATCHES_AT_ONCE: usize = 8;
@@ -52,7 +53,7 @@ const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(10);
 #[command(after_help = "\
 Restores keyspaces, placement rules, settings and records. Keys, keyspaces, rules and settings that
 the cluster has are not changed, so an interrupted restore is continued by the same command.
-Limits of keyspaces and users are set after the records.
+Limits are set after the records.
 
 Let clients in after the end: a repeated restore would bring back keys that they have deleted. The
 cluster must be at least 5 minutes old then, or a write that a client has sent to the lost cluster
@@ -66,11 +67,16 @@ instead, which also replaces wrong values. With --as, a keyspace is restored
 into a new one, which gets its layout and its placement rules, but not its limits or roles. A
 keyspace that was deleted in this cluster can be restored only with --as.
 
+With --users, the users and roles of the newest backup, or of --backup, are restored before the keys.
+This needs the level admin. Those that the cluster has are kept. A user that conflicts with them is
+skipped, and the command exits with 1 after it has restored the rest.
+
 All needed files are checked before anything is changed.
 
 Example:
   quorate restore /backups
   quorate restore s3://backups/quorate
+  quorate restore /backups --users --tls-dir certs/n1
   quorate restore /backups --dry-run
   quorate restore /backups --to 2026-12-20T01:59:30Z
   quorate restore /backups --prefix user/ --to 15m
@@ -100,6 +106,12 @@ pub struct RestoreArgs {
     /// Leave out the keys of etcd clients
     #[arg(long)]
     without_etcd: bool,
+    /// Also restore the users and roles, with their tokens, passwords and names of certificates
+    #[arg(long)]
+    users: bool,
+    /// Restore the users and roles, but no keys
+    #[arg(long, conflicts_with_all = ["prefix", "keyspace", "without_keyspace", "without_etcd"])]
+    only_users: bool,
     /// Restore a backup that is not complete
     #[arg(long)]
     accept_incomplete: bool,
@@ -109,6 +121,17 @@ pub struct RestoreArgs {
 }
 
 impl RestoreArgs {
+    fn check(&self) -> Result<(), Failure> {
+        let reason = if self.resume && !self.backup.is_fixed() {
+            "--resume needs the --to or --backup that the interrupted restore has printed"
+        } else if self.users && self.new_name.is_some() {
+            "--users cannot be used with --as, since the roles name the original keys"
+        } else {
+            return Ok(());
+        };
+        Err(Failure::bad_input(format!("{reason}; nothing was changed")))
+    }
+
     fn wanted_keys(&self) -> WantedKeys {
         match (&self.keyspace, &self.prefix) {
             (Some(name), _) => WantedKeys::Keyspace(name.clone()),
@@ -174,12 +197,23 @@ impl RestoreArgs {
 }
 
 pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
-    if args.resume && !args.backup.is_fixed() {
-        let reason = "--resume needs the --to or --backup that the interrupted restore has printed; nothing was changed";
-        return Err(Failure::bad_input(reason));
-    }
+    args.check()?;
     let (store, chain) = args.backup.open(&args.place, args.wanted_keys(), context).await?;
     chain.backups.iter().try_for_each(Backup::check_key)?;
+
+    let mut users = None;
+    if args.users || args.only_users {
+        users = Some(BackupUsers::of(&args.backup.for_users(&store, &chain).await?)?);
+    }
+    if let Some(users) = users.as_ref().filter(|_| args.only_users) {
+        let report = if args.dry_run {
+            users.list(context)?
+        } else {
+            users.restore(&context.admin()?, context).await?
+        };
+        return report.print_alone(context);
+    }
+
     let problems = problems(&chain.last().manifest);
     if !problems.is_empty() && !args.accept_incomplete && !args.dry_run {
         return Err(Failure::bad_input(format!(
@@ -191,34 +225,21 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     let restore = Restore::of_args(&args, &store, &chain, context)?;
     warn_of_hash_keyspace(&restore.selection.range, &definitions::keyspaces(&restore.definitions), context);
     if args.dry_run {
-        return restore.print_plan(&args, &problems).await;
+        let report = users.map(|users| users.list(context)).transpose()?.unwrap_or_default();
+        return restore.print_plan(&args, &problems, &report).await;
     }
-    let (kv, admin, started) = (context.kv()?.outlasting_overload(), context.admin()?, Instant::now());
-    restore.check_cluster(&args, &kv, &admin).await?;
-    restore.check_files().await?;
-    if let Some(renaming) = restore.renaming.as_ref().filter(|_| args.resume) {
-        renaming.check_is_begun(&store, &chain, &kv).await?;
-    }
-    let next_step = args.next_step(&chain, context);
-    if restore.renaming.is_some() || args.backup.is_relative() {
-        // A killed command cannot say it.
-        context.environment.notify(format!("if this restore is interrupted, {next_step}"));
-    }
-    let age = restore.prepare(&kv, &admin).await?;
-    let stored = until_interrupted(restore.store_all(age, &kv, &admin)).await;
-    let stored = stored.map_err(|failure| failure.unfinished("restore", &next_step))?;
-    print_result(&chain, stored, started.elapsed(), context)?;
-    explain_if_nothing(stored, context);
-    Ok(())
+    restore.run(&args, users.as_ref()).await
 }
 
 /// Restores a whole backup, whose files were checked, into an empty cluster.
 pub(super) async fn all(store: &Store, chain: &Chain, context: &Context) -> Result<(), Failure> {
+    users::decode(&chain.last().manifest).map_err(Failure::error)?;
     let definitions = definitions_of(chain)?;
     let selection = Selection::new(KeyRange::ALL, false, Vec::new(), chain, &definitions)?;
     let restore = Restore { store, chain, definitions, selection, renaming: None, context };
     let (kv, admin) = (context.kv()?.outlasting_overload(), context.admin()?);
-    let age = restore.prepare(&kv, &admin).await?;
+    let age = restore.wait_for_clock(&admin).await?;
+    restore.prepare(&kv, &admin).await?;
     restore.store_all(age, &kv, &admin).await.map(drop)
 }
 
@@ -272,6 +293,42 @@ impl<'a> Restore<'a> {
         Ok(Restore { store, chain, definitions, selection, renaming: renaming.transpose()?, context })
     }
 
+    async fn run(&self, args: &RestoreArgs, users: Option<&BackupUsers>) -> Result<(), Failure> {
+        let Restore { store, chain, context, .. } = *self;
+        let kv = context.kv()?.outlasting_overload();
+        let admin = context.admin()?;
+        let started = Instant::now();
+
+        match users {
+            Some(users) => drop(users.plan(&admin).await?),
+            None => warn_of_open_keys(chain.last(), &admin, context).await,
+        }
+        self.check_cluster(args, &kv, &admin).await?;
+        self.check_files().await?;
+        if let Some(renaming) = self.renaming.as_ref().filter(|_| args.resume) {
+            renaming.check_is_begun(store, chain, &kv).await?;
+        }
+
+        let next_step = args.next_step(chain, context);
+        if self.renaming.is_some() || args.backup.is_relative() {
+            // A killed command cannot say it.
+            context.environment.notify(format!("if this restore is interrupted, {next_step}"));
+        }
+
+        let age = self.wait_for_clock(&admin).await?;
+        let report = match users {
+            Some(users) => users.restore(&admin, context).await?,
+            None => UsersReport::default(),
+        };
+        self.prepare(&kv, &admin).await?;
+        let stored = until_interrupted(self.store_all(age, &kv, &admin)).await;
+        let stored = stored.map_err(|failure| failure.unfinished("restore", &next_step))?;
+
+        print_result(chain, stored, started.elapsed(), &report, context)?;
+        explain_if_nothing(stored, context);
+        report.check_none_skipped()
+    }
+
     /// Checks that the cluster can take the keys. Changes nothing.
     async fn check_cluster(&self, args: &RestoreArgs, kv: &Kv, admin: &Admin) -> Result<(), Failure> {
         if let Some(renaming) = &self.renaming {
@@ -320,16 +377,23 @@ impl<'a> Restore<'a> {
         Ok(())
     }
 
-    /// Creates what must exist before the records. Returns the age of the restored state.
-    async fn prepare(&self, kv: &Kv, admin: &Admin) -> Result<Duration, Failure> {
+    /// Returns the age of the restored state.
+    async fn wait_for_clock(&self, admin: &Admin) -> Result<Duration, Failure> {
+        let first_key = self
+            .renaming
+            .as_ref()
+            .map_or(&self.chain.last().manifest.start, |renaming| &renaming.copy.prefix);
+        wait_for_clock(admin, first_key.clone(), self.chain.at).await
+    }
+
+    /// Creates what must exist before the records.
+    async fn prepare(&self, kv: &Kv, admin: &Admin) -> Result<(), Failure> {
         if let Some(renaming) = &self.renaming {
-            let age = wait_for_clock(admin, renaming.copy.prefix.clone(), self.chain.at).await?;
             let defined = renaming.define(&self.definitions, admin, self.context).await;
             return defined
-                .map(|()| age)
                 .map_err(|failure| failure.with_context(format!("create keyspace {}", renaming.copy.name)));
         }
-        let age = wait_for_clock(admin, self.chain.last().manifest.start.clone(), self.chain.at).await?;
+
         self.define(|definition| !definitions::is_limit(definition), admin).await?;
         for keyspace in self.selection.etcd_keyspaces() {
             let begun = etcd::begin(kv, &keyspace).await;
@@ -337,7 +401,7 @@ impl<'a> Restore<'a> {
                 return Err(etcd_is_in_use(&keyspace, "no key was restored"));
             }
         }
-        Ok(age)
+        Ok(())
     }
 
     /// Stores the records, and what must come after them.
@@ -475,7 +539,12 @@ impl<'a> Restore<'a> {
     }
 
     /// Reads the selected keys, and prints what would be restored.
-    async fn print_plan(&self, args: &RestoreArgs, problems: &[String]) -> Result<(), Failure> {
+    async fn print_plan(
+        &self,
+        args: &RestoreArgs,
+        problems: &[String],
+        users: &UsersReport,
+    ) -> Result<(), Failure> {
         let (compared, progress) = match self.compare(args).await {
             Ok((compared, progress)) => (Some(compared), progress),
             Err(failure) => {
@@ -498,7 +567,7 @@ impl<'a> Restore<'a> {
             manifest.cluster,
             counted(records, "record")
         );
-        self.context.print_result(object, &[&[line][..], problems].concat().join("\n"))?;
+        self.context.print_result(users.add_to(object), &[&[line][..], problems].concat().join("\n"))?;
         if let Some(compared) = compared {
             explain_if_nothing(compared, self.context);
         }
@@ -598,6 +667,7 @@ fn print_result(
     chain: &Chain,
     Stored { stored, skipped }: Stored,
     took: Duration,
+    users: &UsersReport,
     context: &Context,
 ) -> Result<(), Failure> {
     let (name, seconds) = (&chain.last().folder.name, took.as_secs_f64());
@@ -610,7 +680,7 @@ fn print_result(
         "backup": name, "time": time, "timestamp": timestamp, "restored": stored, "skipped": skipped,
         "seconds": seconds,
     });
-    context.print_result(object, &line)
+    context.print_result(users.add_to(object), &line)
 }
 
 fn etcd_is_in_use(keyspace: &Keyspace, effect: &str) -> Failure {

@@ -23,11 +23,12 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_time;
 use crate::commands::common::token::Token;
 use crate::commands::common::{text, token};
-use crate::commands::copies::gauges;
+use crate::commands::copies::{gauges, standby_users};
 use crate::standby::promote;
 use crate::standby::run::{Ended, Run};
 use crate::standby::source::Source;
 use crate::standby::target::Target;
+use crate::standby::users::{UserCopier, UsersRecord};
 
 /// `quorate standby`. `--endpoints` names the standby.
 #[derive(Debug, Subcommand)]
@@ -62,6 +63,10 @@ pub struct RunArgs {
     /// Like --access-token-file, for the source
     #[arg(long, value_name = "FILE", value_parser = token::read, requires = "source_tls_dir")]
     source_access_token_file: Option<Token>,
+    /// Also copy users and roles, every 10 seconds. They replace those of the same name. Needs the level admin in the
+    /// standby, and for passwords in the source too
+    #[arg(long)]
+    users: bool,
     /// After each round, write the time up to which the standby is complete to this file, for Prometheus
     #[arg(long, value_name = "FILE")]
     metrics_file: Option<PathBuf>,
@@ -134,11 +139,35 @@ async fn copy(
             "--source and --endpoints name the same cluster; nothing was changed",
         ));
     }
+
+    let users = if args.users { Some(UserCopier::new(&source.0, &target)) } else { None };
+    let is_first_copy =
+        target.stored().await?.progress.is_none_or(|progress| progress.complete == Timestamp::ZERO);
+    if let Some(users) = users.as_ref().filter(|_| is_first_copy) {
+        users.check().await.map_err(|error| Failure::from(error).with_context("--users"))?;
+    }
+
     context.environment.notify(format!("copying cluster {} into cluster {standby}", source.1));
     let mut run = Run::start(source, target).await?;
     if args.accept_recovery {
         run.accept_recovery().await?;
     }
+
+    let Some(users) = users else {
+        return repeat_rounds(run, args, context).await;
+    };
+    if is_first_copy {
+        let copied = standby_users::copy_first(&users).await;
+        copied.map_err(|error| Failure::from(error).unfinished("copy of the users", "repeat the command"))?;
+    }
+    tokio::select! {
+        biased;
+        ended = repeat_rounds(run, args, context) => ended,
+        never = standby_users::follow(&users, context) => match never {},
+    }
+}
+
+async fn repeat_rounds(mut run: Run, args: &RunArgs, context: &Context) -> Result<(), Failure> {
     // Each state is reported once.
     let mut reported = None;
     loop {
@@ -190,12 +219,21 @@ async fn status(target: &Target, context: &Context) -> Result<(), Failure> {
         object["behind_seconds"] = age.as_secs_f64().into();
         format!("{}, {:.1} s behind", complete(&progress), age.as_secs_f64())
     };
-    context.print_result(object, &line)
+    if progress.is_promoted {
+        return context.print_result(object, &line);
+    }
+
+    let users = UsersRecord::read(target).await;
+    object["users_compared"] = standby_users::compared_at(&users).into();
+    context.print_result(object, &(line + &standby_users::remark(&users, context)))
 }
 
 async fn promote(args: &PromoteArgs, mut target: Target, context: &Context) -> Result<(), Failure> {
     let has_caught_up = promote::catch_up(&target, args.wait).await?;
-    if args.planned && !promote::status(&target).await?.0.is_promoted {
+    let users =
+        if has_caught_up { UsersRecord::read_next(&target).await } else { UsersRecord::read(&target).await };
+    let was_promoted = promote::status(&target).await?.0.is_promoted;
+    if args.planned && !was_promoted {
         check_planned(args, &target, has_caught_up).await?;
     }
     let (progress, closed) =
@@ -210,7 +248,9 @@ async fn promote(args: &PromoteArgs, mut target: Target, context: &Context) -> R
     };
     let mut object = object(&progress);
     object["caught_up"] = has_caught_up.into();
-    context.print_result(object, &format!("promoted: {}; {loss}", complete(&progress)))
+    object["users_compared"] = standby_users::compared_at(&users).into();
+    let users = if was_promoted { String::new() } else { standby_users::remark(&users, context) };
+    context.print_result(object, &format!("promoted: {}; {loss}{users}", complete(&progress)))
 }
 
 /// Refuses a promotion that could lose writes.

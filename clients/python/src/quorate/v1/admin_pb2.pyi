@@ -488,6 +488,22 @@ class ListAccessResponse(_message.Message):
     pending_nodes: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, number: _Optional[int] = ..., table: _Optional[_Union[AccessTable, _Mapping]] = ..., pending_nodes: _Optional[_Iterable[int]] = ...) -> None: ...
 
+class CopyAccessRequest(_message.Message):
+    __slots__ = ("cluster_id",)
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: bytes
+    def __init__(self, cluster_id: _Optional[bytes] = ...) -> None: ...
+
+class CopyAccessResponse(_message.Message):
+    __slots__ = ("table", "caller", "is_admin")
+    TABLE_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    IS_ADMIN_FIELD_NUMBER: _ClassVar[int]
+    table: AccessTable
+    caller: str
+    is_admin: bool
+    def __init__(self, table: _Optional[_Union[AccessTable, _Mapping]] = ..., caller: _Optional[str] = ..., is_admin: bool = ...) -> None: ...
+
 class RemoveNode(_message.Message):
     __slots__ = ("node",)
     NODE_FIELD_NUMBER: _ClassVar[int]

@@ -45,6 +45,11 @@ class AdministrationStub(object):
                 request_serializer=quorate_dot_v1_dot_admin__pb2.ListAccessRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_admin__pb2.ListAccessResponse.FromString,
                 )
+        self.CopyAccess = channel.unary_unary(
+                '/quorate.v1.Administration/CopyAccess',
+                request_serializer=quorate_dot_v1_dot_admin__pb2.CopyAccessRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_admin__pb2.CopyAccessResponse.FromString,
+                )
         self.Inspect = channel.unary_unary(
                 '/quorate.v1.Administration/Inspect',
                 request_serializer=quorate_dot_v1_dot_admin__pb2.InspectRequest.SerializeToString,
@@ -105,6 +110,14 @@ class AdministrationServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CopyAccess(self, request, context):
+        """Returns all users and roles, for a backup or a standby. Needs the level OPERATE and the right to read all keys.
+        INVALID_ARGUMENT if the node has no TLS.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Inspect(self, request, context):
         """Returns what a node has measured: its busiest keys, the parts of its disk, and the other evidence of `quorate doctor`.
         Works without a majority.
@@ -153,6 +166,11 @@ def add_AdministrationServicer_to_server(servicer, server):
                     servicer.ListAccess,
                     request_deserializer=quorate_dot_v1_dot_admin__pb2.ListAccessRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_admin__pb2.ListAccessResponse.SerializeToString,
+            ),
+            'CopyAccess': grpc.unary_unary_rpc_method_handler(
+                    servicer.CopyAccess,
+                    request_deserializer=quorate_dot_v1_dot_admin__pb2.CopyAccessRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_admin__pb2.CopyAccessResponse.SerializeToString,
             ),
             'Inspect': grpc.unary_unary_rpc_method_handler(
                     servicer.Inspect,
@@ -274,6 +292,23 @@ class Administration(object):
         return grpc.experimental.unary_unary(request, target, '/quorate.v1.Administration/ListAccess',
             quorate_dot_v1_dot_admin__pb2.ListAccessRequest.SerializeToString,
             quorate_dot_v1_dot_admin__pb2.ListAccessResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def CopyAccess(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorate.v1.Administration/CopyAccess',
+            quorate_dot_v1_dot_admin__pb2.CopyAccessRequest.SerializeToString,
+            quorate_dot_v1_dot_admin__pb2.CopyAccessResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

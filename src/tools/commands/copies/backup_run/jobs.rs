@@ -56,6 +56,8 @@ pub(super) struct Jobs<'a> {
     proof: RefCell<Option<Proof>>,
     /// The last warning about backups that cannot be used. It is not repeated.
     warning: RefCell<Option<String>>,
+    /// Whether the last backup has lacked the users. The warning is not repeated.
+    lacked_users: Cell<bool>,
     /// When the storage has last refused a deletion.
     refused_at: Cell<Option<Instant>>,
     /// One permit: for the job that may copy all keys.
@@ -80,6 +82,7 @@ struct Seen {
 impl<'a> Jobs<'a> {
     pub(super) fn new(args: &'a RunArgs, metrics: &'a Metrics, context: &'a Context) -> Jobs<'a> {
         Jobs {
+            lacked_users: Cell::new(false),
             args,
             context,
             metrics,
@@ -186,8 +189,13 @@ impl<'a> Jobs<'a> {
         };
         let created = backup_create::create(store, &order, self.context).await?;
         self.print(|| created.print(self.context));
+        let has_warned = self.lacked_users.replace(created.users_warning.is_some());
+        if let Some(warning) = created.users_warning.as_ref().filter(|_| !has_warned) {
+            self.context.environment.notify(warning);
+        }
+
         created.check_complete()?;
-        let Created { name, manifest, took } = created;
+        let Created { name, manifest, took, .. } = created;
         let (backup_ms, bytes) = (manifest.timestamp.wall_ms(), manifest.bytes());
         self.publish(|values| {
             // Incremental backups go on during a full one, and are newer.

@@ -1,0 +1,33 @@
+//! Users and roles in a backup: the message `AccessTable` in base64. Pure.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+
+use quorate_api::error::Result;
+use quorate_api::wire::convert::access::{decode_table, encode_table};
+use quorate_base::types::access::{AccessTable, StoredAccess};
+
+use crate::backup::manifest::Manifest;
+
+pub fn encode(table: AccessTable) -> Result<String> {
+    Ok(BASE64.encode(encode_table(table)?))
+}
+
+/// `None` if the backup has no table. The error is a message for the user.
+pub fn decode(manifest: &Manifest) -> Result<Option<AccessTable>, String> {
+    let table = manifest.users.as_deref().map(table_in).transpose();
+    table.map_err(|reason| format!("the users and roles of the backup are damaged: {reason}"))
+}
+
+fn table_in(text: &str) -> Result<AccessTable, String> {
+    let bytes = BASE64.decode(text).map_err(|error| error.to_string())?;
+    let table =
+        decode_table(&StoredAccess { number: 0, table: bytes.into() }).map_err(|error| error.to_string())?;
+
+    // The user would get the rights of the target's role with that name.
+    let mut roles = table.users.iter().flat_map(|user| &user.roles);
+    if let Some(name) = roles.find(|name| table.roles.iter().all(|role| role.name != **name)) {
+        return Err(format!("role {name} is missing"));
+    }
+    Ok(table)
+}
