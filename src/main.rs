@@ -11,7 +11,6 @@ use quorate::commands::common::environment::Environment;
 use quorate::commands::common::failure::EXIT_ERROR;
 use quorate::telemetry::log;
 use quorate::wire::channel::GrpcChannel;
-use quorate::wire::tls::directory::ClientTls;
 use tikv_jemallocator::Jemalloc;
 
 /// The engine constantly allocates and frees pages of many sizes, on all threads. In a growing cluster, the
@@ -42,8 +41,8 @@ fn main() -> ExitCode {
             return ExitCode::from(EXIT_ERROR);
         }
     };
-    let tls = cli.global.tls_dir.as_deref().map(ClientTls::new);
-    // Commands that connect to nodes report a damaged token.
+    // Commands that connect to nodes report a wrong name or a damaged token.
+    let tls = cli.global.tls().unwrap_or_default();
     let token = cli.global.access_token().unwrap_or_default();
     let environment = Environment::of_process(move || {
         Arc::new(match (&tls, &token) {

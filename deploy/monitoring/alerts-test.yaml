@@ -142,6 +142,10 @@ tests:
         values: 2505600x70
       - series: quorate_certificate_expires_seconds{instance="overdue"}
         values: 1728000x70
+      - series: quorate_certificate_expires_seconds{instance="daily"}
+        values: 80000x70
+      - series: quorate_certificate_renewal_due{instance="daily"}
+        values: 0x70
     alert_rule_test:
       - eval_time: 50m
         alertname: QuorateCertificateExpires

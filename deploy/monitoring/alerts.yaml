@@ -195,9 +195,9 @@ groups:
           summary: "{{ $labels.instance }} refuses connections or requests"
           description: A limit of the node is reached. The errors of the clients and the log name it.
 
-      # By default, cert-manager renews a certificate when 30 days are left.
+      # Some certificates last only a day. By default, cert-manager renews one when a third of its lifetime is left.
       - alert: QuorateCertificateExpires
-        expr: quorate_certificate_expires_seconds < 21 * 86400
+        expr: quorate_certificate_expires_seconds < 21 * 86400 unless quorate_certificate_renewal_due == 0
         for: 1h
         labels: { severity: warning }
         annotations:

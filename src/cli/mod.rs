@@ -120,7 +120,9 @@ pub fn parse(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     let matches = matches.map_err(|error| usage::clarify(error, &root, &arguments))?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
     let is_typed = |name| matches.value_source(name) == Some(ValueSource::CommandLine);
-    (cli.global.has_endpoints, cli.global.has_tls_dir) = (is_typed("endpoints"), is_typed("tls_dir"));
+    cli.global.has_endpoints = is_typed("endpoints");
+    cli.global.has_tls_dir = is_typed("tls_dir");
+    cli.global.has_tls_name = is_typed("tls_name");
     Ok(cli)
 }
 

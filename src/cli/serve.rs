@@ -65,7 +65,7 @@ pub struct Args {
     #[command(flatten)]
     flags: ServeFlags,
 
-    /// Only check the options and the files of --tls-dir. Opens no port and does not touch the data directory
+    /// Only check the options and the files of certificates. Opens no port and does not touch the data directory
     #[arg(long)]
     check: bool,
 

@@ -23,6 +23,7 @@ use crate::sender::Sender;
 #[derive(Clone, Default)]
 pub struct Options {
     tls_dir: Option<PathBuf>,
+    tls_name: Option<String>,
     token: Option<String>,
     has_only_calls: bool,
     sender: sender::Options,
@@ -32,6 +33,11 @@ impl Options {
     /// Connects with TLS. The directory has `ca.crt`, and `tls.crt` and `tls.key` if a certificate identifies the client.
     pub fn tls_dir(self, directory: impl Into<PathBuf>) -> Options {
         Options { tls_dir: Some(directory.into()), ..self }
+    }
+
+    /// The DNS name that the certificates of all nodes must have, instead of `node.quorate`. Needs [`Options::tls_dir`].
+    pub fn tls_name(self, name: impl Into<String>) -> Options {
+        Options { tls_name: Some(name.into()), ..self }
     }
 
     /// Identifies the client by the token of a user. Needs [`Options::tls_dir`].
@@ -59,7 +65,8 @@ impl Options {
 
     fn channel(&self) -> Result<GrpcChannel> {
         let is_valid = |token: &str| is_token(token) && token.bytes().all(|byte| byte.is_ascii_graphic());
-        match (self.tls_dir.as_deref().map(ClientTls::new), &self.token) {
+        let tls = ClientTls::of_options(self.tls_dir.as_deref(), self.tls_name.as_deref());
+        match (tls.map_err(|reason| Error::invalid("tls_name", reason))?, &self.token) {
             (None, None) => Ok(GrpcChannel::of_client()),
             (None, Some(_)) => Err(Error::invalid("token", "is sent only with TLS; also set `tls_dir`")),
             (Some(tls), None) => Ok(GrpcChannel::of_client_with_tls(tls)),

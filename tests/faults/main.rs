@@ -22,3 +22,4 @@ mod placement;
 mod power_cut;
 mod regions;
 mod upgrade;
+mod tls_upgrade;

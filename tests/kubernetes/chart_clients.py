@@ -67,14 +67,16 @@ def blocks(text: str, language: str) -> list[str]:
 
 
 class Application:
-    """Puts new keys as the user `orders`, through the ready pods of the Service. The value is the key."""
+    """Puts new keys through the ready pods of the Service. The value is the key.
 
-    def __init__(self, api: Api, work: Path) -> None:
+    Each connection has the chart's certificate for `orders`, or one of a company's CA.
+    """
+
+    def __init__(self, api: Api, work: Path, of_company: Path) -> None:
         self.api = api
         for name, content in api.call("GET", "secrets/db-user-orders")["data"].items():
             (work / name).write_bytes(base64.b64decode(content))
-        self.tls = ssl.create_default_context(cafile=work / "ca.crt")
-        self.tls.load_cert_chain(work / "tls.crt", work / "tls.key")
+        self.identities = {"orders": tls_of(work), "shop": tls_of(of_company)}
         self.acknowledged: list[str] = []
         self.acknowledged_at = time.monotonic()
         self.longest_pause_s = 0.0
@@ -95,7 +97,7 @@ class Application:
                 time.sleep(0.2)
 
     def write_some(self) -> None:
-        connection = self.connect()
+        connection = self.connect(identity=random.choice(list(self.identities)))
         try:
             for _ in range(20):
                 number = len(self.acknowledged)
@@ -110,15 +112,22 @@ class Application:
         finally:
             connection.close()
 
-    def connect(self, name: str = "db") -> http.client.HTTPConnection:
+    def connect(self, name: str = "db", identity: str = "shop") -> http.client.HTTPConnection:
         service = f"{name}.{DOMAIN}"
         addresses = addresses_of(service, self.api.items(SLICES))
         if not addresses:
             raise ConnectionError("no pod is ready")
         connection = http.client.HTTPConnection(service)
         plain = socket.create_connection((random.choice(addresses), 7404), timeout=3)
-        connection.sock = self.tls.wrap_socket(plain, server_hostname=service)
+        host = "node.quorate" if identity == "orders" else service
+        connection.sock = self.identities[identity].wrap_socket(plain, server_hostname=host)
         return connection
+
+
+def tls_of(directory: Path) -> ssl.SSLContext:
+    tls = ssl.create_default_context(cafile=directory / "ca.crt")
+    tls.load_cert_chain(directory / "tls.crt", directory / "tls.key")
+    return tls
 
 
 def put(connection: http.client.HTTPConnection, key: str) -> tuple[int, str]:

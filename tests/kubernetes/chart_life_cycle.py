@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import threading
 import time
 import traceback
@@ -10,14 +11,16 @@ from pathlib import Path
 
 from chart_clients import Administrator, Application, blocks, gauges, put
 from chart_control_plane import ApiError, ControlPlane, Json, until
+from chart_rendering import ROOT
 from kubelet import Kubelet
 from kubelet_network import DNS_CACHE_S, DOMAIN, SLICES, Dns, Network, addresses_of
 from kubelet_pod import Machine
 
-# Added to the values of the manual: the API for the application, a shorter upgrade, smaller files, and
-# timeouts for a busy machine.
+# Added to the values of the manual: the API and a company's CA for the application, a shorter upgrade,
+# smaller files, and timeouts for a busy machine.
 TEST_VALUES = """
 api: {enabled: true}
+tls: {external: {secret: company}}
 minReadySeconds: 2
 config:
   shutdown_delay: 2s
@@ -64,7 +67,7 @@ class LifeCycle:
         self.admin = Administrator(binary, tools, work, control_plane.kubeconfig)
         self.report("the control plane runs")
         self.install()
-        self.application = Application(self.api, work)
+        self.application = Application(self.api, work, self.admin.home / "shop")
 
     def run(self) -> None:
         self.step(self.check_installation)
@@ -101,7 +104,12 @@ class LifeCycle:
 
     def install(self) -> None:
         [values] = blocks(self.admin.manual, "yaml")
-        (self.admin.home / "values.yaml").write_text(values + TEST_VALUES)
+        shop = '  shop: {prefix: orders/, write: true, certificate: "external:shop"}\n'
+        (self.admin.home / "values.yaml").write_text(values + shop + TEST_VALUES)
+        issue = shlex.quote(str(ROOT / "tests/support/company-cert"))
+        self.admin.run(f"{issue} kv ec /CN=kv serverAuth 'DNS:*.{DOMAIN}'")
+        self.admin.run(f"{issue} shop ec /CN=shop clientAuth")
+        self.admin.run("kubectl create secret generic company --from-file kv")
         self.admin.follow("Install")
         self.admin.quorate("shard split --at orders/b --at orders/c")
 
@@ -109,8 +117,10 @@ class LifeCycle:
         until("the nodes report their zones", lambda: all(node["labels"] for node in self.nodes().values()))
         assert sorted(node["labels"]["zone"] for node in self.nodes().values()) == ["a", "b", "c"]
         assert not json.loads(self.admin.quorate("user list -o json"))["certified"]
-        status, answer = put(self.application.connect(), "greeting")
-        assert status == 403, answer
+        for identity in self.application.identities:
+            for key, expected in [("greeting", 403), ("orders/first", 200)]:
+                status, answer = put(self.application.connect(identity=identity), key)
+                assert status == expected, answer
 
     def render_the_change_to_cert_manager(self) -> None:
         """cert-manager does not run, but Helm needs its kinds."""

@@ -29,6 +29,10 @@ INVALID = {
     "readReplicas.nodes=1,replicas=1": "set replicas to 3 or more",
     "readReplicas.nodes=1,config.labels=use=reads": "the chart uses the label `use`",
     "readReplicas.resources.limits.memory=2G": "memory",
+    "tls.name=node.example.com": "tls.name needs",
+    "tls.mode=certManager,tls.issuerRef.name=vault": "tls.issuerRef needs tls.name",
+    "tls.mode=none,tls.external.secret=kv": "tls.external.secret needs",
+    "users.shop.certificate=shop": "begins with external:",
     "config.data_dir=/other": "config.data_dir: the chart sets this option",
 }
 
@@ -44,6 +48,7 @@ def check(helm: Path) -> None:
     check_monitoring(helm)
     check_alerts_for_backups(helm)
     check_read_replicas(helm)
+    check_company_ca(helm)
     check_reused_values(helm)
     print("the renderings are as expected", flush=True)
 
@@ -113,6 +118,23 @@ def check_read_replicas(helm: Path) -> None:
     ]
 
 
+def check_company_ca(helm: Path) -> None:
+    def render(settings: str) -> str:
+        common = "users.shop.certificate=external:shop,monitoring.serviceMonitor=true"
+        rendered = succeed(run(helm, "template", "db", CHART, "--set", f"{common},{settings}"))
+        assert '"--certificate=external:shop"' in rendered and "db-user-shop" not in rendered
+        return rendered
+
+    second = render("tls.external.secret=kv")
+    assert "--external-tls-dir=/external-tls" in second and 'secretName: "kv"' in second
+
+    only = render("tls.mode=certManager,tls.name=node.example.com,tls.issuerRef.name=vault")
+    assert "node.quorate" not in only and "isCA" not in only
+    assert re.findall(r"issuerRef: (.*)", only) == ['{"name":"vault"}'] * 2
+    assert only.count('QUORATE_TLS_NAME, value: "node.example.com"') == only.count("QUORATE_TLS_DIR")
+    assert "[prometheus.node.example.com]" in only and "=external:prometheus.node.example.com" in only
+
+
 def check_reused_values(helm: Path) -> None:
     """With `--reuse-values`, Helm takes the defaults of the earlier chart, which lacks the newer values."""
     with tempfile.TemporaryDirectory() as folder:
@@ -123,6 +145,8 @@ def check_reused_values(helm: Path) -> None:
         assert count == 2
         values, count = re.subn(r"(?m)^readReplicas:\n(  .*\n)*", "", values)
         assert count == 1
+        values, count = re.subn(r"(?m)^  (external|name|issuerRef):.*\n(    .*\n)*", "", values)
+        assert count == 3
         (chart / "values.yaml").write_text(values)
         full = succeed(run(helm, "template", "db", chart, "--values", GOLDEN / "full.values.yaml"))
         assert without_variable_parts(full) == (GOLDEN / "full.yaml").read_text()

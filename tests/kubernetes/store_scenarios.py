@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from pathlib import Path
 from store_gigabytes import gigabytes
 from store_programs import (
     ADDRESSES,
+    MANUAL,
     MAPS,
     NODES,
     ControlPlane,
@@ -116,11 +118,19 @@ def restore(programs: Programs) -> None:
 
 
 def move(programs: Programs) -> None:
-    old = "http://10.0.0.9:2379"
-    programs.start("etcd", ["etcd", f"--listen-client-urls={old}", f"--advertise-client-urls={old}"])
-    programs.start_nodes()
+    """The API server keeps the certificate that it has used with etcd."""
+    issue = shlex.quote(str(MANUAL.parents[1] / "tests/support/company-cert"))
+    shell(f"{issue} etcd rsa /CN=etcd serverAuth,clientAuth {','.join(f'IP:{it}' for it in ADDRESSES)}")
+    shell(f"{issue} client rsa /CN=kube-apiserver-etcd-client clientAuth")
+    files = ["--etcd-cafile=etcd/ca.crt", "--etcd-certfile=client/tls.crt", "--etcd-keyfile=client/tls.key"]
+    old = "https://10.0.0.9:2379"
+    tls = "--client-cert-auth --trusted-ca-file=etcd/ca.crt --cert-file=etcd/tls.crt --key-file=etcd/tls.key"
+    programs.start("etcd", f"etcd --listen-client-urls={old} --advertise-client-urls={old} {tls}".split())
+    shell("cat etcd/ca.crt >> certs/ca.crt")
+    programs.start_nodes("--external-tls-dir=etcd")
+    shell(block("export QUORATE_ENDPOINTS"))
     plane = ControlPlane(programs)
-    plane.start_api_server([f"--etcd-servers={old}", "--event-ttl=60s"])
+    plane.start_api_server([f"--etcd-servers={old}", *files, "--event-ttl=60s"])
     plane.start_controllers()
     deploy(plane, "before")
     copy = subprocess.Popen(
@@ -138,7 +148,7 @@ def move(programs: Programs) -> None:
     assert copy.returncode == 0, said
     programs.kill("etcd")
     assert "expiring" in shell(f"{etcdctl('n1')} get --prefix /registry/events/ --keys-only")
-    plane.start_api_server()
+    plane.start_api_server([manual_store_flags()[0], *files])
     assert (plane.get(PODS)["items"], plane.names(MAPS)) == (before, ["during"])
     deploy(plane, "after")
     until("the event has expired with its lease", lambda: "expiring" not in plane.names(EVENTS))

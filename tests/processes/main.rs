@@ -11,6 +11,7 @@ mod backup;
 mod backup_run;
 mod chaos;
 mod cluster;
+mod company;
 mod console;
 mod decoders;
 mod docs;

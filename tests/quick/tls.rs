@@ -26,7 +26,7 @@ use quorate::wire::request::{
     SnapshotHeader,
 };
 use quorate::wire::tls::certificate::{Certificate, read_pem};
-use quorate::wire::tls::directory::{ClientTls, NodeTls};
+use quorate::wire::tls::directory::{ClientTls, Directory, NodeTls};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -168,13 +168,13 @@ fn the_end_of_a_ca_counts_if_its_certificates_outlive_it() {
     let store = certificates.store();
     store.create_authority("", now_s() - 3_000 * DAY_S).unwrap();
     let (_, own) = certificates.issue(Holder::Node, "n1", now_s());
-    let first = certificates.node_tls().first_to_expire();
+    let first = certificates.node_tls().first_to_expire(Directory::Cluster).unwrap();
     assert!(first.is_authority && first.expires_s < own.expires_s, "{first:?}");
 
     // The old CA is still trusted, but the new certificate does not need it.
     store.create_authority(&store.trusted().unwrap(), now_s()).unwrap();
     let (_, own) = certificates.issue(Holder::Node, "n1", now_s());
-    assert_eq!(certificates.node_tls().first_to_expire(), own);
+    assert_eq!(certificates.node_tls().first_to_expire(Directory::Cluster).unwrap(), own);
 }
 
 #[test]

@@ -64,10 +64,19 @@ tls:
   # Further DNS names of the nodes, such as that of a load balancer, or *.DOMAIN for tenants of the etcd API. With
   # generated, delete the Secrets RELEASE-node and RELEASE-reads-node before an upgrade that changes them.
   extraNames: []
+  # A Secret with a second certificate, for clients: tls.crt, tls.key, and optionally the ca.crt of their certificates.
+  external:
+    secret: ""
+  # The DNS name of node certificates, if all certificates come from a company's CA. Every holder of this name may do
+  # everything. Needs the mode existing, or certManager with issuerRef, such as {kind: ClusterIssuer, name: vault}.
+  name: ""
+  issuerRef: {}
 
 # Each user gets a role with its name, and a client certificate in the Secret RELEASE-user-NAME. The fields are the options
 # of `quorate role set`: one of prefix, keyspace and allKeys; read; write; level.
 #   orders: {prefix: orders/, read: true, write: true}
+# With the field certificate, the user lists that name and gets no Secret.
+#   shop: {prefix: shop/, read: true, certificate: "external:spiffe://example.com/shop"}
 users: {}
 
 # All nodes, also those with read replicas, log the writes that they receive for keys with these prefixes. A prefix cannot

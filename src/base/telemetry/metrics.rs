@@ -308,10 +308,11 @@ pub fn log_line_dropped() {
     handles.log_lines_dropped.increment(1);
 }
 
-/// Sets the time until the node's certificate expires; negative afterwards.
-pub fn certificate_expires(seconds: i64, is_soon: bool) {
-    metrics::gauge!(CERTIFICATE_EXPIRES).set(seconds as f64);
-    latest::CERTIFICATE_LEFT_S.store(if is_soon { seconds } else { latest::NOT_SOON }, Ordering::Relaxed);
+/// Sets the time until the first certificate of the node expires; negative afterwards. `due_s` is the same for those that need renewal.
+pub fn certificate_expires(left_s: i64, due_s: Option<i64>) {
+    metrics::gauge!(CERTIFICATE_EXPIRES).set(left_s as f64);
+    metrics::gauge!(CERTIFICATE_DUE).set(u8::from(due_s.is_some()));
+    latest::CERTIFICATE_LEFT_S.store(due_s.unwrap_or(latest::NOT_SOON), Ordering::Relaxed);
 }
 
 /// Sets the free disk space.
@@ -380,6 +381,7 @@ mod tests {
         let units = ["total", "seconds", "records", "bytes", "requests", "entries", "items", "info"];
         // These metrics count what their names say.
         let counts = [
+            CERTIFICATE_DUE,
             CONNECTIONS,
             GROUPS.0,
             LEADERS.0,

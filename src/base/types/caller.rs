@@ -5,6 +5,9 @@ use std::net::SocketAddr;
 
 use crate::types::access::TokenHash;
 
+/// Keeps the names of external certificates apart from those that the cluster's CA has issued.
+pub const EXTERNAL_PREFIX: &str = "external:";
+
 /// What a call proves about its caller. The users and roles say what the caller may do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Credentials {
@@ -22,6 +25,13 @@ pub enum Credentials {
     /// Any other certificate of the cluster's CA.
     Certificate {
         /// All names of the certificate; the first one is its name in the log.
+        names: Vec<String>,
+        /// The serial number, for the log.
+        serial: String,
+    },
+    /// A certificate of a CA that also serves other programs. It has only the rights of the user that lists it.
+    ExternalCertificate {
+        /// As for other certificates. Users list them after [`EXTERNAL_PREFIX`].
         names: Vec<String>,
         /// The serial number, for the log.
         serial: String,
@@ -57,6 +67,9 @@ impl fmt::Display for Credentials {
             }
             Credentials::Certificate { names, serial } => {
                 write!(f, "certificate {} with serial number {serial}", first(names))
+            }
+            Credentials::ExternalCertificate { names, serial } => {
+                write!(f, "external certificate {} with serial number {serial}", first(names))
             }
             Credentials::Token(hash) => write!(f, "token {hash}"),
             Credentials::Missing => f.write_str("none"),

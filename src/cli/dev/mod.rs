@@ -17,7 +17,7 @@ use quorate_server::start::options::DECLARATIONS;
 use quorate_tools::commands::common::failure::Failure;
 
 /// The options of `quorate serve` whose variables have an effect here, or are also meant for other commands.
-const EXPECTED_VARIABLES: [&str; 4] = ["log", "engine", "tls_dir", "traces"];
+const EXPECTED_VARIABLES: [&str; 5] = ["log", "engine", "tls_dir", "tls_name", "traces"];
 
 const ENGINES: [&str; 2] = ["sled", "fjall"];
 

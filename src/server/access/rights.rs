@@ -71,9 +71,10 @@ pub fn check(subject: &Subject, credentials: &Credentials, request: &Request) ->
         Need::Level(level) => check_level(subject, level),
         Need::Node => match credentials {
             Credentials::Plaintext | Credentials::Node | Credentials::NodeCertificate { .. } => Ok(()),
-            Credentials::Certificate { .. } | Credentials::Token(_) | Credentials::Missing => {
-                Err(denied(subject, "only nodes send this request".to_owned()))
-            }
+            Credentials::Certificate { .. }
+            | Credentials::ExternalCertificate { .. }
+            | Credentials::Token(_)
+            | Credentials::Missing => Err(denied(subject, "only nodes send this request".to_owned())),
         },
     }
 }

@@ -128,7 +128,7 @@ impl Default for Machine {
 /// Checks the options as a first start does, without the data directory and the ports.
 pub async fn check(options: &Options) -> Result<(), StartError> {
     options.validate()?;
-    certificates::open(options.tls_dir.clone(), Clock::system()).await?;
+    certificates::open(options.tls()?, Clock::system()).await?;
     let setup = formation_setup(options);
     let may_form = if setup.auto_join { setup.is_listed() } else { setup.join.is_empty() };
     if may_form {
@@ -152,7 +152,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     open_files::raise_limit();
     metrics::install();
     let files = &machine.files;
-    let tls = certificates::open(options.tls_dir.clone(), machine.clock.clone()).await?;
+    let tls = certificates::open(options.tls()?, machine.clock.clone()).await?;
     let identity = IdentityCell::new();
     let consensus = consensus_runtime()?;
     let channel: Arc<dyn Channel> = Arc::new(consensus.enter(|| match &tls {

@@ -65,6 +65,7 @@ class Transport:
     def __init__(self, settings: Settings) -> None:
         self.metadata = () if settings.token is None else (("authorization", f"Bearer {settings.token}"),)
         self.has_streams = settings.has_streams
+        self._tls_name = settings.tls_name
         # The program may change its working directory later.
         self._tls_dir = None if settings.tls_dir is None else settings.tls_dir.absolute()
         self._certificates = None if self._tls_dir is None else _read_certificates(self._tls_dir)
@@ -87,7 +88,7 @@ class Transport:
         options = [*_OPTIONS, ("grpc.keepalive_timeout_ms", ping_ms), ("grpc.http2.ping_timeout_ms", ping_ms)]
         if certificates is None:
             return api.insecure_channel(target, options)
-        name = ("grpc.ssl_target_name_override", "node.quorate")
+        name = ("grpc.ssl_target_name_override", self._tls_name)
         return api.secure_channel(target, grpc.ssl_channel_credentials(*certificates), [*options, name])
 
     def start(self, stub: Any, request: Any, timeout: float | None) -> Any:

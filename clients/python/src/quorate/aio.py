@@ -100,11 +100,12 @@ def connect(
     timeout: Time | None = 10,
     cluster: UUID | str | None = None,
     tls_dir: str | os.PathLike[str] | None = None,
+    tls_name: str | None = None,
     token: str | None = None,
     stream: bool = True,
 ) -> Client:
     """Creates a client. It connects at its first request. The arguments are those of `quorate.connect`."""
-    settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token, stream)
+    settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token, stream, tls_name)
     sender = sender_of(settings)
     driver = Driver(Transport(settings), sender)
     return Client(driver, Keys(sender, driver.run, settings.timeout))

@@ -37,6 +37,7 @@ def connect(
     timeout: Time | None = 10,
     cluster: UUID | str | None = None,
     tls_dir: str | os.PathLike[str] | None = None,
+    tls_name: str | None = None,
     token: str | None = None,
     stream: bool = True,
 ) -> Client:
@@ -47,10 +48,11 @@ def connect(
         timeout: The time limit of each request with all its retries. `None`: no limit.
         cluster: The id that `quorate status` prints. Nodes of other clusters refuse the requests.
         tls_dir: A directory with `ca.crt`, and maybe `tls.crt` and `tls.key`. Default: `QUORATE_TLS_DIR`.
+        tls_name: The DNS name of the nodes' certificates. Default: `QUORATE_TLS_NAME`, or `node.quorate`.
         token: The token of a user. Default: `QUORATE_ACCESS_TOKEN`.
         stream: Whether concurrent requests share the messages of a stream. `False`: each is a gRPC call.
     """
-    settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token, stream)
+    settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token, stream, tls_name)
     sender = sender_of(settings)
     driver = Driver(Transport(settings), sender)
     return Client(driver, Keys(sender, driver.run, settings.timeout))

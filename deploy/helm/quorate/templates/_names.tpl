@@ -119,6 +119,17 @@ etcd: 2379
 {{- toJson $users }}
 {{- end }}
 
+{{/* The names of the users that get a certificate in a Secret. */}}
+{{- define "quorate.usersWithSecrets" -}}
+{{- $names := list }}
+{{- range $name, $user := include "quorate.users" . | fromJson }}
+{{- if not $user.certificate }}
+{{- $names = append $names $name }}
+{{- end }}
+{{- end }}
+{{- toJson $names }}
+{{- end }}
+
 {{- define "quorate.generatedCaName" -}}
 Quorate CA {{ .Release.Namespace }}.{{ .Release.Name }}
 {{- end }}
@@ -130,5 +141,9 @@ Quorate CA {{ .Release.Namespace }}.{{ .Release.Name }}
 {{- $service := printf "%s.%s" $set.name $root.Release.Namespace }}
 {{- $names := list "node.quorate" "localhost" $set.name $service (print $service ".svc")
     (print $service ".svc." $root.Values.clusterDomain) $set.domain (print "*." $set.domain) }}
+{{- /* A company's CA rarely issues the names inside of Kubernetes. */}}
+{{- with $root.Values.tls.name }}
+{{- $names = list . }}
+{{- end }}
 {{- concat $names ($root.Values.tls.extraNames | default list) | toJson }}
 {{- end }}

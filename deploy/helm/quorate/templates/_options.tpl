@@ -30,6 +30,9 @@ the set have the same options.
 {{- if eq .Values.tls.mode "none" }}
 {{- $_ := set $options "insecure" true }}
 {{- end }}
+{{- if (.Values.tls.external).secret }}
+{{- $_ := set $options "external_tls_dir" "/external-tls" }}
+{{- end }}
 {{- with .Values.engine }}
 {{- $_ := set $options "engine" . }}
 {{- end }}
@@ -38,7 +41,7 @@ the set have the same options.
 {{- $_ := set $options "audit_writes" (join "," . | replace "$" "$$") }}
 {{- end }}
 {{- range $key, $_ := .Values.config }}
-{{- if or (hasKey $options $key) (has $key (list "tls_dir" "insecure" "engine" "listen_api" "listen_etcd")) }}
+{{- if or (hasKey $options $key) (has $key (list "tls_dir" "tls_name" "external_tls_dir" "insecure" "engine" "listen_api" "listen_etcd")) }}
 {{- fail (printf "config.%s: the chart sets this option from other values; remove it" $key) }}
 {{- end }}
 {{- end }}

@@ -131,6 +131,9 @@ volumes:
     {{- if $hasTls }}
     - {name: QUORATE_TLS_DIR, value: /tls}
     {{- end }}
+    {{- with $root.Values.tls.name }}
+    - {name: QUORATE_TLS_NAME, value: {{ quote . }}}
+    {{- end }}
     {{- /* EKS adds its own region unless `env` has one. It does not look at `envFrom`. */}}
     {{- with and $pod.hasBackups $root.Values.backup.region }}
     - {name: AWS_REGION, value: {{ quote . }}}

@@ -14,7 +14,7 @@ spec:
       {{- $secret := print .Release.Name "-user-prometheus" }}
       scheme: https
       tlsConfig:
-        serverName: node.quorate
+        serverName: {{ .Values.tls.name | default "node.quorate" }}
         ca:
           secret: {name: {{ $secret }}, key: ca.crt}
         cert:

@@ -76,6 +76,9 @@ spec:
             {{- /* As a variable, it also applies to commands in `kubectl exec`. */}}
             - {name: QUORATE_TLS_DIR, value: /tls}
             {{- end }}
+            {{- with .Values.tls.name }}
+            - {name: QUORATE_TLS_NAME, value: {{ quote . }}}
+            {{- end }}
           ports:
             - {name: node, containerPort: 7401}
             - {name: http, containerPort: 7402}
@@ -98,11 +101,18 @@ spec:
             {{- if $hasTls }}
             - {name: tls, mountPath: /tls, readOnly: true}
             {{- end }}
+            {{- if (.Values.tls.external).secret }}
+            - {name: external-tls, mountPath: /external-tls, readOnly: true}
+            {{- end }}
       {{- if $hasTls }}
       volumes:
         - name: tls
           {{- /* 288 is the mode 0440. */}}
           secret: {secretName: {{ $set.name }}-node, defaultMode: 288}
+        {{- with (.Values.tls.external).secret }}
+        - name: external-tls
+          secret: {secretName: {{ quote . }}, defaultMode: 288}
+        {{- end }}
       {{- end }}
   volumeClaimTemplates:
     - metadata:

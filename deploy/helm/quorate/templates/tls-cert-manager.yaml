@@ -1,4 +1,9 @@
 {{- if eq .Values.tls.mode "certManager" -}}
+{{- $tlsName := .Values.tls.name }}
+{{- $issuer := printf "{name: %s-ca}" .Release.Name }}
+{{- if $tlsName }}
+{{- $issuer = toJson .Values.tls.issuerRef }}
+{{- else }}
 {{- /* The release has a CA of its own, because a certificate of that CA can give access to all keys. */ -}}
 {{- $name := print "Quorate CA " .Release.Name }}
 {{- $algorithm := "ECDSA" }}
@@ -32,6 +37,7 @@ kind: Issuer
 {{ include "quorate.metadata" (list . "ca") }}
 spec:
   ca: {secretName: {{ .Release.Name }}-ca}
+{{- end }}
 {{- range include "quorate.nodeSets" . | fromJsonArray }}
 ---
 apiVersion: cert-manager.io/v1
@@ -39,22 +45,31 @@ kind: Certificate
 {{ include "quorate.metadata" (list $ .suffix "node") }}
 spec:
   secretName: {{ .name }}-node
-  commonName: node.quorate
+  commonName: {{ $tlsName | default "node.quorate" }}
   dnsNames: {{- include "quorate.nodeNames" (list $ .) | fromJsonArray | toYaml | nindent 4 }}
   usages: [digital signature, server auth, client auth]
   privateKey: {algorithm: ECDSA}
-  issuerRef: {name: {{ $.Release.Name }}-ca}
+  issuerRef: {{ $issuer }}
 {{- end }}
-{{- range $user, $_ := include "quorate.users" . | fromJson }}
+{{- range $user := include "quorate.usersWithSecrets" . | fromJsonArray }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
 {{ include "quorate.metadata" (list $ (print "user-" $user)) }}
 spec:
   secretName: {{ $.Release.Name }}-user-{{ $user }}
+  {{- if $tlsName }}
+  {{- /* The CA may issue a plain name such as `backup` to other programs too. */}}
+  {{- $host := print $user "." $tlsName }}
+  {{- if le (len $host) 64 }}
+  commonName: {{ $host }}
+  {{- end }}
+  dnsNames: [{{ $host }}]
+  {{- else }}
   commonName: {{ quote $user }}
+  {{- end }}
   usages: [digital signature, client auth]
   privateKey: {algorithm: ECDSA}
-  issuerRef: {name: {{ $.Release.Name }}-ca}
+  issuerRef: {{ $issuer }}
 {{- end }}
 {{- end }}

@@ -22,7 +22,7 @@ data:
 {{- $names := include "quorate.nodeNames" (list $ .) | fromJsonArray }}
 {{- $_ := set $holders (list .suffix "node" | compact | join "-") (list "node.quorate" $names) }}
 {{- end }}
-{{- range $user, $_ := include "quorate.users" . | fromJson }}
+{{- range $user := include "quorate.usersWithSecrets" . | fromJsonArray }}
 {{- $_ := set $holders (print "user-" $user) (list $user list) }}
 {{- end }}
 {{- range $secret, $names := $holders }}

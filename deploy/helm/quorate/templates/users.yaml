@@ -17,7 +17,9 @@
 {{- $role = append $role (print "--" (kebabcase $field)) }}
 {{- end }}
 {{- end }}
-{{- $set := list "user" "set" $name "--create" (print "--role=" $name) (print "--certificate=" $name) }}
+{{- $issued := ternary $name (print "external:" $name "." $.Values.tls.name) (empty $.Values.tls.name) }}
+{{- $certificate := $user.certificate | default $issued | replace "$" "$$" }}
+{{- $set := list "user" "set" $name "--create" (print "--role=" $name) (print "--certificate=" $certificate) }}
 {{- $commands = concat $commands (list (list (print "role-" $name) $role) (list (print "user-" $name) $set)) }}
 {{- end }}
 {{- $commands = append $commands (list "refuse-others" (list "user" "delete" "certified")) -}}

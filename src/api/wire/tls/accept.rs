@@ -6,13 +6,12 @@ use std::time::Duration;
 use rustls::server::{Accepted, Acceptor};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::server::{StartHandshake, TlsStream};
+use tokio_rustls::server::StartHandshake;
 
 use quorate_base::telemetry::metrics::Port;
 use quorate_base::types::caller::Credentials;
 
 use crate::wire::status::REQUIRES_TLS;
-use crate::wire::tls::certificate::Certificate;
 use crate::wire::tls::directory::NodeTls;
 use crate::wire::tls::stream::Stream;
 
@@ -42,12 +41,18 @@ where
     let Some(tls) = tls else {
         return Ok((Stream::Plain(socket), Credentials::Plaintext));
     };
+
+    let configs = tls.configs();
     let handshake = async {
         let accepted = greeting(&mut socket, port).await?;
-        StartHandshake::from_parts(accepted, socket).into_stream(tls.incoming(port)).await
+        let config = configs.incoming(port, accepted.client_hello().server_name());
+        StartHandshake::from_parts(accepted, socket).into_stream(config).await
     };
     let stream = timeout(HANDSHAKE_MAX, handshake).await??;
-    let credentials = credentials_of(&stream)?;
+
+    let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, format!("the certificate {reason}"));
+    let credentials =
+        configs.credentials(stream.get_ref().1.peer_certificates().unwrap_or_default()).map_err(invalid)?;
     Ok((Stream::Tls(Box::new(stream.into())), credentials))
 }
 
@@ -108,20 +113,4 @@ fn http2_refusal() -> Vec<u8> {
     let payload = [&last_call[..], &INADEQUATE_SECURITY.to_be_bytes(), REQUIRES_TLS.as_bytes()].concat();
     let length = u32::try_from(payload.len()).expect("the text is short").to_be_bytes();
     [&length[1..], &[GOAWAY, 0, 0, 0, 0, 0], &payload[..]].concat()
-}
-
-/// The handshake has verified the certificate.
-fn credentials_of<T>(stream: &TlsStream<T>) -> io::Result<Credentials> {
-    let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let Some(first) = certificates.first() else {
-        return Ok(Credentials::Missing);
-    };
-    let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, format!("the certificate {reason}"));
-    let certificate = Certificate::parse(first).map_err(invalid)?;
-    let is_node = certificate.is_node();
-    let Certificate { names, serial, .. } = certificate;
-    Ok(match is_node {
-        true => Credentials::NodeCertificate { names, serial },
-        false => Credentials::Certificate { names, serial },
-    })
 }

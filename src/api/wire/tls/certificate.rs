@@ -7,7 +7,7 @@ use rustls::pki_types::pem::PemObject;
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// The DNS name of node certificates. Clients and nodes ask for it, whatever address they connect to.
+/// The default DNS name of node certificates. Clients and nodes ask for it, whatever address they connect to.
 pub const NODE_NAME: &str = "node.quorate";
 
 /// What a certificate says.
@@ -48,9 +48,14 @@ impl Certificate {
         })
     }
 
-    /// Whether the holder may act as a node.
+    /// Whether the holder may act as a node of a cluster with its own CA.
     pub fn is_node(&self) -> bool {
-        self.hosts.iter().any(|host| host.eq_ignore_ascii_case(NODE_NAME))
+        self.has_host(NODE_NAME)
+    }
+
+    /// Whether it has exactly this name. A wildcard does not count.
+    pub fn has_host(&self, name: &str) -> bool {
+        self.hosts.iter().any(|host| host.eq_ignore_ascii_case(name))
     }
 
     /// The last day of the validity, such as `2029-03-25`.

@@ -1,23 +1,14 @@
-//! Checks the files of a `--tls-dir` and creates the settings of connections from them.
+//! Decodes the files of a `--tls-dir`, and creates the settings of outgoing connections from them.
 
 use std::sync::Arc;
 
-use rustls::client::danger::ServerCertVerifier as _;
-use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::version::TLS13;
-use rustls::{
-    ALL_VERSIONS, CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error,
-    InconsistentKeys, RootCertStore, ServerConfig, SignatureScheme, SupportedProtocolVersion,
-};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ALL_VERSIONS, ClientConfig, Error, InconsistentKeys, RootCertStore, SupportedProtocolVersion};
 
-use quorate_base::telemetry::metrics::Port;
-
-use crate::wire::tls::certificate::{Certificate, NODE_NAME, first_to_expire, read_pem};
+use crate::wire::tls::certificate::read_pem;
 use crate::wire::tls::failure::fault;
 use crate::wire::tls::files::{AUTHORITIES_FILE, CERTIFICATE_FILE, KEY_FILE, OwnFiles, TlsFiles};
 
@@ -28,9 +19,9 @@ const AUTHORITY_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
 const ENCRYPTED: &[u8] = b"ENCRYPTED";
 
 /// The certificate and key of this process.
-struct Own {
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
+pub(super) struct Own {
+    pub(super) chain: Vec<CertificateDer<'static>>,
+    pub(super) key: PrivateKeyDer<'static>,
 }
 
 /// The settings for outgoing connections.
@@ -64,68 +55,17 @@ fn public_authorities(found: Vec<CertificateDer<'static>>, are_named: bool) -> R
     Ok(trusted)
 }
 
-/// The settings of a node.
-pub(super) struct NodeConfigs {
-    pub(super) certificate: Certificate,
-    /// The same certificate, or a CA that it needs.
-    pub(super) first_to_expire: Certificate,
-    /// To other nodes.
-    pub(super) outgoing: Arc<ClientConfig>,
-    clients: Arc<ServerConfig>,
-    nodes: Arc<ServerConfig>,
-    http: Arc<ServerConfig>,
-    /// For HTTP/1.1 and HTTP/2.
-    both_versions: Arc<ServerConfig>,
-}
-
-impl NodeConfigs {
-    /// Checks the files and creates the settings. The error is a reason for messages.
-    pub(super) fn new(files: &TlsFiles, now: UnixTime) -> Result<NodeConfigs, String> {
-        let own_files = files.own.as_ref();
-        let own = own(own_files.ok_or_else(|| format!("{CERTIFICATE_FILE} and {KEY_FILE} are missing"))?)?;
-        let trusted = trusted(files)?;
-        let refused = |reason| format!("{CERTIFICATE_FILE} {reason}");
-        let certificate = Certificate::parse(&own.chain[0]).map_err(refused)?;
-        check_own(&own, &certificate, &trusted, now)?;
-        let roots = read_pem(&files.authorities)?;
-        let authorities: Vec<&[u8]> = own.chain[1..].iter().chain(&roots).map(|one| &**one).collect();
-        let any_client = verifier(&trusted)?;
-        let optional = WebPkiClientVerifier::builder_with_provider(trusted.clone(), provider());
-        let optional = optional.allow_unauthenticated().build().map_err(|error| error.to_string())?;
-        let only_nodes = Arc::new(OnlyNodes(any_client));
-        Ok(NodeConfigs {
-            certificate,
-            first_to_expire: first_to_expire(&own.chain[0], &authorities)?,
-            outgoing: client(&trusted, Some(&own), &[&TLS13])?,
-            clients: server(&own, optional.clone(), ALL_VERSIONS, &["h2"])?,
-            nodes: server(&own, only_nodes, &[&TLS13], &["h2"])?,
-            http: server(&own, optional.clone(), ALL_VERSIONS, &["http/1.1"])?,
-            both_versions: server(&own, optional, ALL_VERSIONS, &["h2", "http/1.1"])?,
-        })
-    }
-
-    /// For incoming connections at this port.
-    pub(super) fn incoming(&self, port: Port) -> &Arc<ServerConfig> {
-        match port {
-            Port::Clients => &self.clients,
-            Port::Nodes => &self.nodes,
-            Port::Http => &self.http,
-            Port::Etcd | Port::Api => &self.both_versions,
-        }
-    }
-}
-
 /// The implementation of all cryptographic functions. Always passed explicitly, because rustls panics if it
 /// has to choose between several.
 #[expect(
     deprecated,
     reason = "it lacks post-quantum algorithms, but the alternative takes minutes to compile"
 )]
-fn provider() -> Arc<CryptoProvider> {
+pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-fn own(files: &OwnFiles) -> Result<Own, String> {
+pub(super) fn own(files: &OwnFiles) -> Result<Own, String> {
     let chain = read_pem(&files.certificate).map_err(|reason| format!("{CERTIFICATE_FILE} {reason}"))?;
     if files.key.windows(ENCRYPTED.len()).any(|part| part == ENCRYPTED) {
         return Err(format!(
@@ -137,7 +77,7 @@ fn own(files: &OwnFiles) -> Result<Own, String> {
     Ok(Own { chain, key })
 }
 
-fn trusted(files: &TlsFiles) -> Result<Arc<RootCertStore>, String> {
+pub(super) fn trusted(files: &TlsFiles) -> Result<Arc<RootCertStore>, String> {
     let mut trusted = RootCertStore::empty();
     let refused = |reason: String| format!("{AUTHORITIES_FILE} {reason}");
     for certificate in read_pem(&files.authorities).map_err(refused)? {
@@ -147,47 +87,7 @@ fn trusted(files: &TlsFiles) -> Result<Arc<RootCertStore>, String> {
     Ok(Arc::new(trusted))
 }
 
-/// Checks that other nodes will accept the certificate.
-fn check_own(
-    own: &Own,
-    certificate: &Certificate,
-    trusted: &Arc<RootCertStore>,
-    now: UnixTime,
-) -> Result<(), String> {
-    if !certificate.is_node() {
-        return Err(format!(
-            "{CERTIFICATE_FILE} is not a node certificate, since it lacks the DNS name {NODE_NAME}; create one with `quorate cert node`"
-        ));
-    }
-    let (first, others) = (&own.chain[0], &own.chain[1..]);
-    let as_server = WebPkiServerVerifier::builder_with_provider(trusted.clone(), provider()).build();
-    let as_server = as_server.map_err(|error| error.to_string())?;
-    let as_client = verifier(trusted)?;
-    let verified = as_server.verify_server_cert(first, others, &node_name(), &[], now).map(drop);
-    let verified = verified.and_then(|()| as_client.verify_client_cert(first, others, now));
-    let Err(error) = verified else {
-        return Ok(());
-    };
-    Err(match error {
-        Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {
-            let last_day = certificate.last_day();
-            format!("{CERTIFICATE_FILE} expired on {last_day}; renew it with `quorate cert node`")
-        }
-        error => unsuitable(error),
-    })
-}
-
-fn verifier(trusted: &Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(trusted.clone(), provider()).build();
-    verifier.map_err(|error| error.to_string())
-}
-
-/// The name for which clients and nodes verify the certificate of a node.
-pub(super) fn node_name() -> ServerName<'static> {
-    ServerName::try_from(NODE_NAME).expect("it is a valid DNS name")
-}
-
-fn client(
+pub(super) fn client(
     trusted: &Arc<RootCertStore>,
     own: Option<&Own>,
     versions: &[&'static SupportedProtocolVersion],
@@ -205,23 +105,7 @@ fn client(
     Ok(Arc::new(config))
 }
 
-fn server(
-    own: &Own,
-    clients: Arc<dyn ClientCertVerifier>,
-    versions: &[&'static SupportedProtocolVersion],
-    protocols: &[&str],
-) -> Result<Arc<ServerConfig>, String> {
-    let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions);
-    let builder = builder.map_err(|error| error.to_string())?.with_client_cert_verifier(clients);
-    let config = builder.with_single_cert(own.chain.clone(), own.key.clone_key());
-    let mut config = config.map_err(unsuitable)?;
-    config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    config.send_tls13_tickets = 0;
-    Ok(Arc::new(config))
-}
-
-fn unsuitable(error: Error) -> String {
+pub(super) fn unsuitable(error: Error) -> String {
     match error {
         Error::InvalidCertificate(error) => format!("{CERTIFICATE_FILE} {}", fault(&error)),
         Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
@@ -232,52 +116,6 @@ fn unsuitable(error: Error) -> String {
             "{KEY_FILE} has an unsupported type; use an RSA key of 2048 to 4096 bits, an ECDSA key on the curve P-256 or P-384, or an Ed25519 key"
         ),
         error => format!("{CERTIFICATE_FILE} and {KEY_FILE} cannot be used: {error}"),
-    }
-}
-
-/// Accepts only node certificates.
-#[derive(Debug)]
-struct OnlyNodes(Arc<dyn ClientCertVerifier>);
-
-impl ClientCertVerifier for OnlyNodes {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.0.root_hint_subjects()
-    }
-
-    fn verify_client_cert(
-        &self,
-        first: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
-        let verified = self.0.verify_client_cert(first, others, now)?;
-        match Certificate::parse(first) {
-            Ok(certificate) if certificate.is_node() => Ok(verified),
-            Ok(_) => Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)),
-            Err(_) => Err(Error::InvalidCertificate(CertificateError::BadEncoding)),
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
     }
 }
 

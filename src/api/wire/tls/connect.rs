@@ -19,7 +19,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
 use crate::wire::sockets::Sockets;
-use crate::wire::tls::configs::node_name;
+use crate::wire::tls::certificate::Certificate;
 use crate::wire::tls::directory::{ClientTls, OutgoingTls};
 use crate::wire::tls::failure::explain;
 
@@ -63,11 +63,12 @@ impl Service<Uri> for TlsTransport {
 
 /// Opens a connection for HTTP/1.1.
 pub async fn open_http(tls: &ClientTls, address: SocketAddr) -> io::Result<TlsStream<TcpStream>> {
-    let config = OutgoingTls::Client(tls.clone()).config().await.map_err(io::Error::other)?;
+    let tls = OutgoingTls::Client(tls.clone());
+    let config = tls.config().await.map_err(io::Error::other)?;
     let mut config = ClientConfig::clone(&config);
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     let socket = TcpStream::connect(address).await?;
-    let connected = TlsConnector::from(Arc::new(config)).connect(node_name(), socket).await;
+    let connected = TlsConnector::from(Arc::new(config)).connect(tls.name().server_name(), socket).await;
     connected.map_err(|error| io::Error::new(error.kind(), explain(&error)))
 }
 
@@ -75,12 +76,30 @@ pub async fn open_http(tls: &ClientTls, address: SocketAddr) -> io::Result<TlsSt
 pub async fn handshake(tls: &OutgoingTls, socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     let config = tls.config().await.map_err(io::Error::other)?;
     let explained = |error: io::Error| io::Error::new(error.kind(), explain(&error));
-    let connected = TlsConnector::from(config).connect(node_name(), socket).await;
+    let connected = TlsConnector::from(config).connect(tls.name().server_name(), socket).await;
     let mut stream = connected.map_err(explained)?;
+    if matches!(tls, OutgoingTls::Node(_)) {
+        check_exact_name(&stream, tls.name().as_str())?;
+    }
+
     // With TLS 1.3, the handshake ends here before the node has checked this side's certificate. A node sends
     // first, so its first bytes show that it has accepted the certificate.
     match stream.fill_buf().await.map_err(explained)? {
         [] => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the node closed the connection")),
         _ => Ok(stream),
     }
+}
+
+/// The handshake also accepts a wildcard, whose holder must not receive the data of nodes.
+fn check_exact_name(stream: &TlsStream<TcpStream>, name: &str) -> io::Result<()> {
+    let first = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    if first
+        .is_some_and(|first| Certificate::parse(first).is_ok_and(|certificate| certificate.has_host(name)))
+    {
+        return Ok(());
+    }
+    let reason = format!(
+        "the certificate at this address is not a node certificate, since it lacks the exact name {name}"
+    );
+    Err(io::Error::new(io::ErrorKind::InvalidData, reason))
 }

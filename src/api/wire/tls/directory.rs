@@ -1,4 +1,4 @@
-//! A `--tls-dir` whose files may be replaced while the process runs.
+//! Directories of certificates, whose files may be replaced while the process runs.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use rustls::ClientConfig;
 use rustls::pki_types::UnixTime;
-use rustls::{ClientConfig, ServerConfig};
 use tokio::time::Instant;
 
 use quorate_base::env::clock::Clock;
@@ -17,17 +17,36 @@ use quorate_base::telemetry::metrics::Port;
 use crate::error::Error;
 use crate::wire::tls::certificate::Certificate;
 use crate::wire::tls::configs;
-use crate::wire::tls::configs::NodeConfigs;
 use crate::wire::tls::files::TlsFiles;
+use crate::wire::tls::name::TlsName;
+use crate::wire::tls::node_configs::{CheckedFiles, NodeConfigs};
 use crate::wire::tls::refusals::Refusals;
 
 /// How often the files are read.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
+/// One of the directories of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Directory {
+    Cluster,
+    External,
+}
+
+impl Directory {
+    /// The option that names it.
+    pub fn option(self) -> &'static str {
+        match self {
+            Directory::Cluster => "--tls-dir",
+            Directory::External => "--external-tls-dir",
+        }
+    }
+}
+
 /// Why a directory cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("--tls-dir {}: {reason}", dir.display())]
+#[error("{} {}: {reason}", directory.option(), dir.display())]
 pub struct TlsError {
+    directory: Directory,
     dir: PathBuf,
     reason: String,
 }
@@ -39,50 +58,66 @@ impl TlsError {
     }
 }
 
-/// The directory of a node. Clones share the current certificates.
-#[derive(Clone)]
-pub struct NodeTls(Arc<NodeDirectory>);
+/// The options of a node.
+#[derive(Debug, Clone)]
+pub struct NodeTlsOptions {
+    pub dir: PathBuf,
+    pub external_dir: Option<PathBuf>,
+    /// The name of node certificates, if the CA in `dir` also serves other programs.
+    pub name: Option<TlsName>,
+}
 
-struct NodeDirectory {
-    dir: PathBuf,
+/// The directories of a node. Clones share the current certificates.
+#[derive(Clone)]
+pub struct NodeTls(Arc<NodeDirectories>);
+
+struct NodeDirectories {
+    options: NodeTlsOptions,
     clock: Clock,
-    current: RwLock<(TlsFiles, Arc<NodeConfigs>)>,
+    current: RwLock<Arc<NodeConfigs>>,
     refusals: Refusals,
 }
 
 impl NodeTls {
-    /// Reads and checks the directory. Blocks.
+    /// Like [`NodeTls::open_with`], for a node that knows only the CA of its cluster.
     pub fn open(dir: &Path, clock: Clock) -> Result<NodeTls, TlsError> {
-        let current = RwLock::new(check(dir, read(dir)?, &clock)?);
-        Ok(NodeTls(Arc::new(NodeDirectory {
-            dir: dir.to_owned(),
-            clock,
-            current,
-            refusals: Refusals::default(),
-        })))
+        NodeTls::open_with(NodeTlsOptions { dir: dir.to_owned(), external_dir: None, name: None }, clock)
     }
 
-    /// Reads the directory again. Returns whether the files have changed. New connections use the new
-    /// certificates. After an error, they use the former ones. Blocks.
-    pub fn reload(&self) -> Result<bool, TlsError> {
-        let NodeDirectory { dir, clock, current, .. } = &*self.0;
-        let files = read(dir)?;
-        if files == current.read().unwrap_or_else(PoisonError::into_inner).0 {
-            return Ok(false);
-        }
-        let checked = check(dir, files, clock)?;
-        *current.write().unwrap_or_else(PoisonError::into_inner) = checked;
-        Ok(true)
+    /// Reads and checks the directories. Blocks.
+    pub fn open_with(options: NodeTlsOptions, clock: Clock) -> Result<NodeTls, TlsError> {
+        let name = options.name.as_ref();
+        let configs = TlsFiles::read(&options.dir)
+            .and_then(|files| CheckedFiles::of_cluster(files, name, time_of(&clock)))
+            .and_then(|checked| NodeConfigs::new(Arc::new(checked), None, name))
+            .map_err(|reason| TlsError { directory: Directory::Cluster, dir: options.dir.clone(), reason })?;
+
+        let current = RwLock::new(Arc::new(configs));
+        let tls =
+            NodeTls(Arc::new(NodeDirectories { options, clock, current, refusals: Refusals::default() }));
+        tls.reload(Directory::External)?;
+        Ok(tls)
     }
 
-    /// The node's current certificate.
-    pub fn certificate(&self) -> Certificate {
-        self.configs().certificate.clone()
+    pub fn options(&self) -> &NodeTlsOptions {
+        &self.0.options
     }
 
-    /// The node's certificate, or a CA that it needs and that expires earlier.
-    pub fn first_to_expire(&self) -> Certificate {
-        self.configs().first_to_expire.clone()
+    /// Reads a directory again. Returns its certificate if the files have changed. New connections use the new files, or after an
+    /// error the former ones. The other directory is not checked, so that its faults prevent no renewal. Blocks, and only one call
+    /// may run at a time.
+    pub fn reload(&self, directory: Directory) -> Result<Option<Certificate>, TlsError> {
+        let dir = match (directory, &self.options().external_dir) {
+            (Directory::Cluster, _) => &self.options().dir,
+            (Directory::External, Some(dir)) => dir,
+            (Directory::External, None) => return Ok(None),
+        };
+        self.replace(directory, dir).map_err(|reason| TlsError { directory, dir: dir.clone(), reason })
+    }
+
+    /// The certificate of a directory, or a CA that it needs and that expires earlier. `None` without that directory.
+    pub fn first_to_expire(&self, directory: Directory) -> Option<Certificate> {
+        self.checked(directory).map(|checked| checked.first_to_expire.clone())
     }
 
     /// Logs why the handshake with a client failed, unless the client has only closed the connection.
@@ -90,25 +125,43 @@ impl NodeTls {
         self.0.refusals.log(port, address, error);
     }
 
-    pub(super) fn incoming(&self, port: Port) -> Arc<ServerConfig> {
-        self.configs().incoming(port).clone()
+    pub(super) fn configs(&self) -> Arc<NodeConfigs> {
+        self.0.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn configs(&self) -> Arc<NodeConfigs> {
-        self.0.current.read().unwrap_or_else(PoisonError::into_inner).1.clone()
+    fn checked(&self, directory: Directory) -> Option<Arc<CheckedFiles>> {
+        match directory {
+            Directory::Cluster => Some(self.configs().cluster.clone()),
+            Directory::External => self.configs().external.clone(),
+        }
+    }
+
+    fn replace(&self, directory: Directory, dir: &Path) -> Result<Option<Certificate>, String> {
+        let files = match directory {
+            Directory::Cluster => TlsFiles::read(dir)?,
+            Directory::External => TlsFiles::read_external(dir)?,
+        };
+        if self.checked(directory).is_some_and(|former| former.files == files) {
+            return Ok(None);
+        }
+
+        let name = self.options().name.as_ref();
+        let now = time_of(&self.0.clock);
+        let mut cluster = self.configs().cluster.clone();
+        let mut external = self.configs().external.clone();
+        match directory {
+            Directory::Cluster => cluster = Arc::new(CheckedFiles::of_cluster(files, name, now)?),
+            Directory::External => external = Some(Arc::new(CheckedFiles::of_external(files, now)?)),
+        }
+
+        let configs = Arc::new(NodeConfigs::new(cluster, external, name)?);
+        *self.0.current.write().unwrap_or_else(PoisonError::into_inner) = configs;
+        Ok(self.checked(directory).map(|checked| checked.certificate.clone()))
     }
 }
 
-fn read(dir: &Path) -> Result<TlsFiles, TlsError> {
-    TlsFiles::read(dir).map_err(|reason| TlsError { dir: dir.to_owned(), reason })
-}
-
-fn check(dir: &Path, files: TlsFiles, clock: &Clock) -> Result<(TlsFiles, Arc<NodeConfigs>), TlsError> {
-    let now = UnixTime::since_unix_epoch(Duration::from_millis(clock.wall_ms()));
-    match NodeConfigs::new(&files, now) {
-        Ok(configs) => Ok((files, Arc::new(configs))),
-        Err(reason) => Err(TlsError { dir: dir.to_owned(), reason }),
-    }
+fn time_of(clock: &Clock) -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_millis(clock.wall_ms()))
 }
 
 /// The directory of a client, which is read when it connects. Clones share the current certificates. A client
@@ -117,6 +170,7 @@ fn check(dir: &Path, files: TlsFiles, clock: &Clock) -> Result<(TlsFiles, Arc<No
 pub struct ClientTls(Arc<ClientDirectory>);
 
 struct ClientDirectory {
+    name: TlsName,
     dir: PathBuf,
     current: RwLock<Option<ClientFiles>>,
 }
@@ -129,7 +183,21 @@ struct ClientFiles {
 impl ClientTls {
     /// Uses a directory. Errors are returned by the calls that need a connection.
     pub fn new(dir: &Path) -> ClientTls {
-        ClientTls(Arc::new(ClientDirectory { dir: dir.to_owned(), current: RwLock::default() }))
+        ClientTls::with_name(dir, TlsName::default())
+    }
+
+    /// The same for nodes whose certificates have another name.
+    pub fn with_name(dir: &Path, name: TlsName) -> ClientTls {
+        ClientTls(Arc::new(ClientDirectory { name, dir: dir.to_owned(), current: RwLock::default() }))
+    }
+
+    /// `None` without a directory. The error says what is wrong with the name.
+    pub fn of_options(dir: Option<&Path>, name: Option<&str>) -> Result<Option<ClientTls>, String> {
+        match (dir, name) {
+            (Some(dir), Some(name)) => Ok(Some(ClientTls::with_name(dir, name.parse()?))),
+            (None, Some(_)) => Err("needs TLS; name a directory with ca.crt (--tls-dir)".to_owned()),
+            (dir, None) => Ok(dir.map(ClientTls::new)),
+        }
     }
 
     async fn config(&self) -> Result<Arc<ClientConfig>, TlsError> {
@@ -148,7 +216,9 @@ impl ClientTls {
             }
             // The files are being replaced.
             (Err(_), Some(former)) => Ok(former.config.clone()),
-            (Err(reason), None) => Err(TlsError { dir: self.0.dir.clone(), reason }),
+            (Err(reason), None) => {
+                Err(TlsError { directory: Directory::Cluster, dir: self.0.dir.clone(), reason })
+            }
         }
     }
 }
@@ -162,6 +232,14 @@ pub enum OutgoingTls {
 }
 
 impl OutgoingTls {
+    /// The name for which the certificate of a node is verified.
+    pub(super) fn name(&self) -> TlsName {
+        match self {
+            OutgoingTls::Node(node) => node.configs().name.clone(),
+            OutgoingTls::Client(client) => client.0.name.clone(),
+        }
+    }
+
     /// The current settings. The error does not go away by a retry.
     pub(crate) async fn config(&self) -> Result<Arc<ClientConfig>, TlsError> {
         match self {

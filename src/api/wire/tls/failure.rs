@@ -36,16 +36,28 @@ fn of_tls(error: &Error) -> String {
 /// This side has rejected the certificate of the node.
 fn of_certificate(error: &CertificateError) -> String {
     let reason = match error {
-        CertificateError::UnknownIssuer => "the node has a certificate of another CA",
+        CertificateError::UnknownIssuer => {
+            "the node has a certificate of another CA; check --tls-dir, and --tls-name for an external CA"
+        }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            "the node's certificate has expired; renew it with `quorate cert node`"
+            "the node's certificate has expired; renew it with `quorate cert node` or at its CA"
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             "the node's certificate is not valid yet; check the clocks"
         }
-        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            "the certificate at this address is not a node certificate"
+        CertificateError::NotValidForNameContext { expected, presented } => {
+            // rustls gives them as `DnsName("kv.example.com")`.
+            let names: Vec<&str> = presented
+                .iter()
+                .filter_map(|name| name.strip_prefix("DnsName(\"")?.strip_suffix("\")"))
+                .collect();
+            return format!(
+                "the certificate at this address lacks the name {}; its DNS names are [{}]; check --tls-name",
+                expected.to_str(),
+                names.join(", ")
+            );
         }
+        CertificateError::NotValidForName => "the certificate at this address is not a node certificate",
         error => return format!("the node's certificate {}", fault(error)),
     };
     reason.to_owned()

@@ -31,6 +31,15 @@ pub(super) struct OwnFiles {
 impl TlsFiles {
     /// Reads the files. The error is a reason for messages.
     pub(super) fn read(dir: &Path) -> Result<TlsFiles, String> {
+        TlsFiles::read_with(dir, None)
+    }
+
+    /// The same for an `--external-tls-dir`, in which the CAs are optional.
+    pub(super) fn read_external(dir: &Path) -> Result<TlsFiles, String> {
+        TlsFiles::read_with(dir, Some(Vec::new()))
+    }
+
+    fn read_with(dir: &Path, default_authorities: Option<Vec<u8>>) -> Result<TlsFiles, String> {
         let [certificate, key, authorities] =
             [CERTIFICATE_FILE, KEY_FILE, AUTHORITIES_FILE].map(|name| read(dir, name));
         let own = match (certificate?, key?) {
@@ -39,7 +48,8 @@ impl TlsFiles {
             (Some(_), None) => return Err(format!("{KEY_FILE} is missing")),
             (None, Some(_)) => return Err(format!("{CERTIFICATE_FILE} is missing")),
         };
-        let authorities = authorities?.ok_or_else(|| format!("{AUTHORITIES_FILE} is missing"))?;
+        let authorities =
+            authorities?.or(default_authorities).ok_or_else(|| format!("{AUTHORITIES_FILE} is missing"))?;
         Ok(TlsFiles { own, authorities })
     }
 }

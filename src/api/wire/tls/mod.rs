@@ -6,13 +6,19 @@
 //! connect to the port for nodes. On the other ports, certificates of clients are optional, and each call is
 //! checked.
 //!
+//! A certificate is *external* if its CA also serves other programs. It has only the rights of the user that lists it. A node
+//! can have a second directory for these, and shows its certificate to clients that do not ask for the name of nodes. Or it is given
+//! another name for nodes: then all certificates without that name are external.
+//!
 //! Sessions are never resumed, because rustls would accept the earlier certificate without checking it again.
 
 pub mod certificate;
+pub mod name;
 pub mod files;
 mod failure;
 mod refusals;
 pub(super) mod configs;
+mod node_configs;
 pub mod directory;
 pub mod stream;
 pub mod accept;

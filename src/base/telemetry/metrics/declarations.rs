@@ -45,6 +45,7 @@ pub(super) const STREAM_REQUESTS: &str = "quorate_stream_requests_total";
 pub(super) const SLOW_DISK_READS: &str = "quorate_slow_disk_reads_total";
 pub(super) const ETCD_KEYS_COUNTED: &str = "quorate_etcd_keys_counted_total";
 pub(super) const CERTIFICATE_EXPIRES: &str = "quorate_certificate_expires_seconds";
+pub(super) const CERTIFICATE_DUE: &str = "quorate_certificate_renewal_due";
 pub(super) const LOG_LINES_DROPPED: &str = "quorate_log_lines_dropped_total";
 pub(super) const BUILD_INFO: &str = "quorate_build_info";
 
@@ -305,7 +306,13 @@ pub(super) const DECLARED: &[Declared] = &[
         CERTIFICATE_EXPIRES,
         Kind::Gauge,
         Unit::Seconds,
-        "Time until the node's certificate or its CA expires, whichever is first, with --tls-dir. Alert below 21 days.",
+        "Time until a certificate of the node or its CA expires, whichever is first, with --tls-dir.",
+    ),
+    Declared(
+        CERTIFICATE_DUE,
+        Kind::Gauge,
+        Unit::Count,
+        "1 if a certificate of the node or its CA has at most a fifth of its lifetime left, and at most 180 days.",
     ),
     Declared(
         LOG_LINES_DROPPED,

@@ -16,8 +16,10 @@ use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::access::decode_table;
 use quorate_base::env::clock::Clock;
 use quorate_base::env::files::Files;
+use quorate_base::injected::is_injected;
 use quorate_base::types::access::{AccessName, AccessTable, AccessToken, Level, StoredAccess, TokenHash};
-use quorate_base::types::caller::Credentials;
+use quorate_base::types::caller::{Credentials, EXTERNAL_PREFIX};
+use quorate_base::types::command::shell_word;
 use quorate_base::types::password::StoredPassword;
 use quorate_base::types::rights::Rights;
 
@@ -178,6 +180,7 @@ impl Access {
                 Ok(self.root.clone())
             }
             Credentials::Certificate { names, .. } => known()?.of_certificate(names),
+            Credentials::ExternalCertificate { names, .. } => known()?.of_external(names),
             Credentials::Token(hash) => known()?.of_token(hash, self.clock.wall_ms()),
             Credentials::Missing => Err(
                 "the call has neither a token nor a certificate; for commands, use --access-token-file or \
@@ -243,6 +246,9 @@ impl Known {
     fn of_certificate(&self, names: &[String]) -> Result<Arc<Subject>, String> {
         let found = names.iter().find_map(|name| Some((name, self.certificates.get(name)?)));
         match (found, &self.certified) {
+            (Some((name, _)), _) if name.starts_with(EXTERNAL_PREFIX) => {
+                Err(format!("certificate {name} has the name of an external one, but is of the cluster's CA"))
+            }
             (Some((_, Some(user))), _) => Ok(self.users[*user].clone()),
             (Some((name, None)), _) => {
                 Err(format!("certificate {name} was removed from its user, or the user was deleted"))
@@ -254,6 +260,38 @@ impl Known {
                     "certificate {name} belongs to no user; create one with `quorate user create NAME --certificate {name}`"
                 ))
             }
+        }
+    }
+
+    /// The first name that is known decides here too. Without one, the certificate is refused.
+    fn of_external(&self, names: &[String]) -> Result<Arc<Subject>, String> {
+        let found = names
+            .iter()
+            .find_map(|name| Some((name, self.certificates.get(&format!("{EXTERNAL_PREFIX}{name}"))?)));
+        match found {
+            Some((_, Some(user))) => Ok(self.users[*user].clone()),
+            Some((name, None)) => {
+                Err(format!("external certificate {name} was removed from its user, or the user was deleted"))
+            }
+            None if is_injected("external-is-certified") => self.of_certificate(&[]),
+            None => Err(self.advice_for_external(names)),
+        }
+    }
+
+    fn advice_for_external(&self, names: &[String]) -> String {
+        let entry = |name: &str| shell_word(&format!("{EXTERNAL_PREFIX}{name}"));
+        let namesake =
+            names.iter().find_map(|name| Some((name, &self.users[(*self.certificates.get(name)?)?].name)));
+        match (namesake, names.first()) {
+            (Some((name, user)), _) => format!(
+                "external certificate {name} belongs to no user; user {user} lists that name for the cluster's CA, and would need --certificate {}",
+                entry(name)
+            ),
+            (None, Some(name)) => format!(
+                "external certificate {name} belongs to no user; create one with `quorate user create NAME --certificate {}`",
+                entry(name)
+            ),
+            (None, None) => "the external certificate has no name, so it belongs to no user".to_owned(),
         }
     }
 }

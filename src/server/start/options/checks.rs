@@ -4,6 +4,7 @@ use core::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::time::Duration;
 
+use quorate_api::wire::tls::directory::NodeTlsOptions;
 use quorate_base::types::size::Bytes;
 
 use crate::start::options::Options;
@@ -29,6 +30,7 @@ impl Options {
     /// Checks all options.
     pub fn validate(&self) -> Result<(), OptionError> {
         check_name("name", &self.name)?;
+        self.tls()?;
         for listed in &self.initial_cluster.0 {
             check_name("initial_cluster", &listed.name)?;
         }
@@ -47,6 +49,23 @@ impl Options {
             return rejected("auto_join", true, "needs --initial-cluster, the nodes that form the cluster");
         }
         Ok(())
+    }
+
+    /// `None`: the node has no TLS.
+    pub(crate) fn tls(&self) -> Result<Option<NodeTlsOptions>, OptionError> {
+        let needs_dir = "needs --tls-dir, which has the certificate of the node";
+        let dir = match (&self.tls_dir, &self.tls_name, &self.external_tls_dir) {
+            (Some(dir), ..) => dir.clone(),
+            (None, Some(name), _) => return rejected("tls_name", name, needs_dir),
+            (None, _, Some(dir)) => return rejected("external_tls_dir", dir.display(), needs_dir),
+            (None, None, None) => return Ok(None),
+        };
+
+        let name = self
+            .tls_name
+            .as_ref()
+            .map(|name| name.parse().or_else(|reason: String| rejected("tls_name", name, reason)));
+        Ok(Some(NodeTlsOptions { dir, external_dir: self.external_tls_dir.clone(), name: name.transpose()? }))
     }
 
     fn check_addresses(&self) -> Result<(), OptionError> {

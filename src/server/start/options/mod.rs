@@ -183,6 +183,14 @@ options! {
         /// read again when they change
         tls_dir: Option<PathBuf> = None, "DIR";
 
+        /// DNS name of node certificates, if the CA of --tls-dir also serves other programs. Every certificate with this name
+        /// may do everything; all others are external, and need a user
+        tls_name: Option<String> = None, "NAME";
+
+        /// Show tls.crt of this directory to clients that do not ask for the name of nodes. With ca.crt, also accept its
+        /// client certificates, as external ones, which need a user
+        external_tls_dir: Option<PathBuf> = None, "DIR";
+
         /// Allow listen addresses other than loopback without TLS, although everyone can then read and write
         insecure: bool = false, "BOOL";
     }

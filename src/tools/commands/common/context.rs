@@ -41,7 +41,7 @@ impl Context {
     }
 
     /// Formats a command that a message suggests. It works when pasted into a shell: values are quoted, and
-    /// `--endpoints`, `--tls-dir` and `--access-token-file` are repeated if they were given.
+    /// the options of the connection are repeated if they were given.
     pub fn command(&self, words: &str, flags: &[(&str, String)]) -> String {
         let mut command = "quorate".to_owned();
         if self.global.has_endpoints {
@@ -49,6 +49,9 @@ impl Context {
         }
         if let Some(dir) = self.global.tls_dir.as_ref().filter(|_| self.global.has_tls_dir) {
             command = command_with(&command, &[("tls-dir", dir.display().to_string())]);
+        }
+        if let Some(name) = self.global.tls_name.clone().filter(|_| self.global.has_tls_name) {
+            command = command_with(&command, &[("tls-name", name)]);
         }
         if let Some(path) = self.global.access_token_file.as_ref().and_then(|token| token.path.clone()) {
             command = command_with(&command, &[("access-token-file", path)]);
@@ -80,6 +83,7 @@ impl Context {
 
     /// The sender of such clients.
     pub fn sender_of(&self, cluster: ClusterId, nodes: Vec<String>) -> Result<Arc<Sender>, Failure> {
+        self.global.tls().map_err(Failure::bad_input)?;
         let options = Options { deadline: self.timeout(), cluster: Some(cluster), ..Options::default() };
         let ids = Arc::new(self.environment.ids());
         Ok(Arc::new(Sender::new(self.environment.channel(), nodes, ids, options)?))
@@ -143,6 +147,7 @@ impl Context {
             let reason = "a token is sent only with TLS; add --tls-dir with a directory that has the ca.crt of the cluster";
             return Err(Failure::bad_input(reason));
         }
+        self.global.tls().map_err(Failure::bad_input)?;
         self.global.access_token().map_err(Failure::bad_input)?;
         let options = Options { deadline, cluster: self.global.cluster, first, ..Options::default() };
         let endpoints = self.endpoints();

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_api::wire::tls::directory::ClientTls;
 use quorate_base::types::ClusterId;
 use quorate_client::endpoints::Endpoints;
 
@@ -34,6 +35,12 @@ pub struct Global {
     /// Whether `--tls-dir` was typed.
     #[arg(skip)]
     pub has_tls_dir: bool,
+    /// DNS name that the certificates of the nodes must have [default: node.quorate]. Needs --tls-dir
+    #[arg(long, env = "QUORATE_TLS_NAME", value_name = "NAME", global = true)]
+    pub tls_name: Option<String>,
+    /// Whether `--tls-name` was typed.
+    #[arg(skip)]
+    pub has_tls_name: bool,
     /// File with the token of a user. Or set the variable QUORATE_ACCESS_TOKEN to the token itself. Needs --tls-dir
     #[arg(long, value_name = "FILE", value_parser = token::read, global = true)]
     pub access_token_file: Option<Token>,
@@ -60,6 +67,13 @@ pub struct Global {
 }
 
 impl Global {
+    /// `None`: the command uses no TLS. The error is a reason for messages.
+    pub fn tls(&self) -> Result<Option<ClientTls>, String> {
+        let name = self.tls_name.as_deref().filter(|name| !name.is_empty());
+        ClientTls::of_options(self.tls_dir.as_deref(), name)
+            .map_err(|reason| format!("--tls-name or QUORATE_TLS_NAME {reason}"))
+    }
+
     /// The token of the user, from the file or the environment. The error is a reason for messages.
     pub fn access_token(&self) -> Result<Option<Token>, String> {
         match &self.access_token_file {

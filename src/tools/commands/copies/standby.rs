@@ -12,6 +12,7 @@ use quorate_api::standby_record::Progress;
 use quorate_api::wire::channel::GrpcChannel;
 use quorate_api::wire::request::Channel;
 use quorate_api::wire::tls::directory::ClientTls;
+use quorate_api::wire::tls::name::TlsName;
 use quorate_base::types::{ClusterId, Timestamp};
 use quorate_client::endpoints::Endpoints;
 use quorate_client::{Admin, Sender, sender};
@@ -60,6 +61,9 @@ pub struct RunArgs {
     /// Like --tls-dir, for the source
     #[arg(long, value_name = "DIR")]
     source_tls_dir: Option<PathBuf>,
+    /// Like --tls-name, for the source
+    #[arg(long, value_name = "NAME", requires = "source_tls_dir")]
+    source_tls_name: Option<TlsName>,
     /// Like --access-token-file, for the source
     #[arg(long, value_name = "FILE", value_parser = token::read, requires = "source_tls_dir")]
     source_access_token_file: Option<Token>,
@@ -109,7 +113,10 @@ pub async fn run(command: StandbyCommand, context: &Context) -> Result<(), Failu
 impl RunArgs {
     /// A client that refuses other clusters, since the source could be created anew at the same address.
     async fn source(&self, context: &Context) -> Result<(Source, ClusterId), Error> {
-        let tls = self.source_tls_dir.as_deref().map(ClientTls::new);
+        let tls = self
+            .source_tls_dir
+            .as_deref()
+            .map(|dir| ClientTls::with_name(dir, self.source_tls_name.clone().unwrap_or_default()));
         let channel: Arc<dyn Channel> = Arc::new(match (tls, &self.source_access_token_file) {
             (None, _) => GrpcChannel::of_client(),
             (Some(tls), None) => GrpcChannel::of_client_with_tls(tls),

@@ -84,7 +84,8 @@ pub struct CreateArgs {
     /// Time until the token expires, such as 90d [default: never]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, requires = "token")]
     expires: Option<Duration>,
-    /// Any name of the certificate that stands for this user, such as its common name; can be repeated
+    /// Any name of the certificate that stands for this user, such as its common name; can be repeated. For one of a
+    /// company's CA, write external:NAME
     #[arg(long, value_name = "NAME")]
     certificate: Vec<String>,
     /// Read a password for clients of etcd from standard input

@@ -19,6 +19,7 @@ class Settings:
     timeout: float
     cluster_id: bytes
     tls_dir: Path | None
+    tls_name: str
     token: str | None = field(repr=False)
     has_streams: bool
 
@@ -31,11 +32,16 @@ def settings_of(
     tls_dir: str | os.PathLike[str] | None,
     token: str | None,
     stream: bool = True,
+    tls_name: str | None = None,
 ) -> Settings:
     if endpoints is None:
         endpoints = variables.get("QUORATE_ENDPOINTS", "127.0.0.1:7400")
     if tls_dir is None:
         tls_dir = variables.get("QUORATE_TLS_DIR") or None
+    if tls_name is None:
+        tls_name = variables.get("QUORATE_TLS_NAME") or None
+    if tls_name is not None and tls_dir is None:
+        raise arguments.invalid("tls_name", "needs TLS; set tls_dir or QUORATE_TLS_DIR")
     if token is None:
         token = variables.get("QUORATE_ACCESS_TOKEN") or None
     if token is not None and tls_dir is None:
@@ -45,6 +51,7 @@ def settings_of(
         timeout=arguments.timeout(timeout),
         cluster_id=b"" if cluster is None else arguments.uuid("cluster", cluster).bytes,
         tls_dir=None if tls_dir is None else Path(tls_dir),
+        tls_name="node.quorate" if tls_name is None else _tls_name(tls_name),
         token=None if token is None else _token(token.strip()),
         has_streams=stream,
     )
@@ -70,3 +77,11 @@ def _token(text: str) -> str:
     if not re.fullmatch(r"qt_[!-~]*", text):
         raise arguments.invalid("token", "must begin with qt_; create one with `quorate user token`")
     return text
+
+
+def _tls_name(text: str) -> str:
+    name = text.rstrip(".").lower()
+    if not re.fullmatch(r"([a-z0-9_-]+\.)*(?![0-9]+$)[a-z0-9_-]+", name):
+        reason = "must be a DNS name, without a wildcard or a port, and not an IP address"
+        raise arguments.invalid("tls_name", reason)
+    return name

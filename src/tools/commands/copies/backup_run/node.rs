@@ -128,6 +128,7 @@ impl TemporaryNode {
         let global = Global {
             endpoints: vec![Endpoints(vec![self.address.clone()])],
             tls_dir: Some(tls_dir),
+            tls_name: None,
             access_token_file: None,
             timeout: Some(WAIT),
             cluster: None,

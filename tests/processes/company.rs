@@ -1,0 +1,197 @@
+//! Certificates of a company's CA work with all clients, and give only the rights of their users.
+
+use quorate::client::{Kv, Options};
+use quorate::env::clock::Clock;
+use quorate::wire::tls::connect::handshake;
+use quorate::wire::tls::directory::{ClientTls, NodeTls, NodeTlsOptions, OutgoingTls};
+use tokio::net::TcpStream;
+
+use crate::support;
+use crate::support::site::Site;
+
+const CERTIFICATES: &str = "
+quorate cert node n1
+company-cert kv ec /CN=kv serverAuth DNS:kv.example.com,IP:127.0.0.1
+company-cert node rsa /CN=node serverAuth,clientAuth DNS:node.kv.example.com,IP:127.0.0.1
+company-cert shop rsa /CN=shop clientAuth URI:spiffe://example.com/shop
+company-cert unlisted ec /CN=unlisted clientAuth
+company-cert nameless ec /O=Example clientAuth
+company-cert default-name ec /CN=node.quorate serverAuth,clientAuth DNS:node.quorate
+company-cert wildcard ec /CN=node.kv.example.com serverAuth,clientAuth 'DNS:*.kv.example.com'
+company-cert namesake ec /CN=backup clientAuth";
+
+/// Certificates that no user lists, each with the advice of its refusal.
+const STRANGERS: [(&str, &str); 5] = [
+    ("unlisted", "quorate user create NAME --certificate external:unlisted"),
+    ("nameless", "has no name"),
+    ("default-name", "belongs to no user"),
+    ("wildcard", "belongs to no user"),
+    ("namesake", "user backup lists that name"),
+];
+
+const AS_NODE: &str = "--tls-dir node --tls-name node.kv.example.com";
+
+/// Starts a node with the users `shop` and `backup`. `as_root` has the options of a command with its certificate.
+async fn start(options: &str, as_root: &str) -> Site {
+    let mut site = Site::create();
+    site.run(CERTIFICATES).await;
+    site.start("n1", options).await;
+    for command in [
+        "put greeting hello",
+        "role set all --all-keys --read --write --level operate",
+        "user create shop --role all --certificate external:spiffe://example.com/shop",
+        "user create backup --role all --certificate backup --token > backup.token",
+    ] {
+        site.run(&format!("quorate {command} {as_root}")).await;
+    }
+    site
+}
+
+fn files(holder: &str) -> String {
+    format!("--cacert company/ca.crt --cert {holder}/tls.crt --key {holder}/tls.key")
+}
+
+async fn check_clients(site: &Site, name: &str) {
+    site.expect(&format!("QUORATE_TLS_NAME={name} quorate get greeting --tls-dir shop"), 0, "hello").await;
+    site.expect(&format!("curl -sS {} https://n1:7404/v1/keys/greeting", files("shop")), 0, "hello").await;
+    let (_, refusal) =
+        site.try_run("quorate get greeting --tls-dir shop --tls-name other.example.com --timeout 3s").await;
+    assert!(refusal.contains(&format!("[{name}]; check --tls-name")), "{refusal}");
+
+    let options = Options::default().tls_dir(site.directory.path().join("shop")).tls_name(name);
+    let kv = Kv::connect_with(&site.with_real_addresses("n1:7400"), options).unwrap();
+    assert_eq!(kv.get("greeting".into(), Default::default()).await.unwrap().found.unwrap().value, "hello");
+
+    let program = format!(
+        "import quorate; print(quorate.connect(tls_dir='shop', tls_name='{name}').get('greeting').text)"
+    );
+    match std::env::var("QUORATE_PYTHON") {
+        Ok(python) => drop(site.expect(&format!("{python} -c \"{program}\""), 0, "hello").await),
+        Err(_) => support::skip(
+            "QUORATE_REQUIRE_PYTHON",
+            "Python with a company's CA",
+            "QUORATE_PYTHON names no Python",
+        ),
+    }
+    match std::env::var("QUORATE_ETCD") {
+        Ok(etcd) => drop(site.run(&format!("$(realpath {etcd})ctl --endpoints https://n1:2379 --dial-timeout 60s --command-timeout 60s {} put a 1", files("shop"))).await),
+        Err(_) => support::skip("QUORATE_REQUIRE_ETCD", "etcdctl with a company's CA", "QUORATE_ETCD names no program"),
+    }
+}
+
+/// `names` are those of the node's certificates, first that for nodes.
+async fn check_strangers(site: &Site, names: &[&str]) {
+    for (holder, advice) in STRANGERS {
+        site.run(&format!("cat certs/ca.crt >> {holder}/ca.crt")).await;
+        for name in names {
+            let (_, output) =
+                site.try_run(&format!("quorate get greeting --tls-dir {holder} --tls-name {name}")).await;
+            assert!(output.contains(advice), "a stranger is not refused: {holder}: {output}");
+        }
+        for request in
+            ["n1:7404/v1/keys/greeting", "n1:7402/metrics", r#"n1:2379/v3/kv/range -d '{"key": "YQ=="}'"#]
+        {
+            site.expect(&format!("curl -sS --fail {} https://{request}", files(holder)), 22, "error: 401")
+                .await;
+        }
+
+        let tls = ClientTls::with_name(&site.directory.path().join(holder), names[0].parse().unwrap());
+        let refusal = refusal(site, "n1:7401", OutgoingTls::Client(tls)).await;
+        assert!(refusal.contains("the node rejected the certificate"), "{holder}: {refusal}");
+    }
+}
+
+async fn refusal(site: &Site, address: &str, tls: OutgoingTls) -> String {
+    let socket = TcpStream::connect(site.with_real_addresses(address)).await.unwrap();
+    handshake(&tls, socket).await.unwrap_err().to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_certificate_serves_the_clients_of_a_company() {
+    let site = start("--tls-dir ./certs/n1 --external-tls-dir ./kv", "--tls-dir certs/n1").await;
+    check_strangers(&site, &["node.quorate", "kv.example.com"]).await;
+    check_clients(&site, "kv.example.com").await;
+    site.expect(
+        &format!("curl -sS {} https://n1:7402/metrics", files("shop")),
+        0,
+        "quorate_certificate_renewal_due 0",
+    )
+    .await;
+
+    // The renewed files are like those of a public CA.
+    site.run("company-cert kv ec /CN=kv serverAuth 'DNS:*.kv.example.com' && rm kv/ca.crt").await;
+    site.until("quorate get greeting --tls-dir company --tls-name a.kv.example.com --access-token-file backup.token --timeout 2s").await;
+
+    let options = NodeTlsOptions {
+        dir: site.directory.path().join("node"),
+        external_dir: None,
+        name: "node.kv.example.com".parse().ok(),
+    };
+    let other_node = OutgoingTls::Node(NodeTls::open_with(options, Clock::system()).unwrap());
+    assert!(
+        refusal(&site, "n1:7400", other_node).await.contains("lacks the exact name"),
+        "a node trusts a wildcard"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_need_no_private_ca() {
+    let mut site = start("--tls-dir ./node --tls-name node.kv.example.com", AS_NODE).await;
+    check_strangers(&site, &["node.kv.example.com"]).await;
+    check_clients(&site, "node.kv.example.com").await;
+
+    let mut backups =
+        site.spawn(&format!("quorate backup run backups --prove-dir . {AS_NODE} > backup.log 2>&1"));
+    site.until("grep ^proved backup.log").await;
+    backups.kill().await.unwrap();
+
+    site.run("company-cert us ec /CN=node serverAuth,clientAuth DNS:node.us.example.com").await;
+    site.start("us1", "--tls-dir ./us --tls-name node.us.example.com").await;
+    let source = AS_NODE.replace("--", "--source-");
+    let _run = site.spawn(&format!(
+        "quorate standby run --users --source n1:7400 {source} --tls-dir us --tls-name node.us.example.com"
+    ));
+    site.until("quorate get greeting --tls-dir shop --tls-name node.us.example.com").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_ca_of_the_cluster_below_that_of_the_company_is_not_external() {
+    let mut site = Site::create();
+    site.run(CERTIFICATES).await;
+    site.run(
+        "cp company/issuer.crt default-name/ca.crt && company-cert impostor ec /CN=external:shop clientAuth",
+    )
+    .await;
+    site.start("n1", "--tls-dir ./default-name --external-tls-dir ./kv").await;
+    site.run("quorate put a 1 --tls-dir unlisted && quorate user create shop --certificate external:shop --tls-dir default-name").await;
+    site.run("quorate status --tls-dir impostor 2>&1 | grep 'has the name of an external one'").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unsuitable_options_are_refused_with_the_remedy() {
+    let site = Site::create();
+    site.run(CERTIFICATES).await;
+    site.run("cp -r certs/n1 both && cat company/ca.crt >> both/ca.crt && cp kv/tls.key unlisted").await;
+    for (command, reason) in [
+        ("serve --check --external-tls-dir kv", "needs --tls-dir"),
+        ("serve --check --tls-name kv.example.com", "needs --tls-dir"),
+        (
+            "serve --check --tls-dir certs/n1 --external-tls-dir company",
+            "--external-tls-dir company: tls.crt and tls.key are missing",
+        ),
+        (
+            "serve --check --tls-dir certs/n1 --external-tls-dir unlisted",
+            "unlisted: tls.key is not the key of tls.crt",
+        ),
+        (
+            "serve --check --tls-dir both --external-tls-dir kv",
+            "its certificates would not count as external",
+        ),
+        ("serve --check --tls-dir wildcard --tls-name node.kv.example.com", "a wildcard does not count"),
+        ("serve --check --tls-dir kv --tls-name kv.example.com", "must allow the authentication of clients"),
+        ("get a --tls-dir shop --tls-name 10.0.0.1", "must be a DNS name"),
+        ("get a --tls-name kv.example.com", "needs TLS"),
+    ] {
+        site.expect(&format!("quorate {command}"), 3, reason).await;
+    }
+}
