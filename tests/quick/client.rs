@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
 mod lines;
+mod outcomes;
 mod put_many;
 mod released;
 mod released_types;
@@ -153,16 +154,6 @@ async fn a_write_without_an_answer_is_unknown_at_its_deadline() {
     cluster.state().down.extend([1, 2, 3]);
     let again = kv.put("a".into(), "value".into(), options).await;
     assert!(matches!(again, Err(Error::Unknown { .. })), "{again:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_rejection_after_an_uncertain_attempt_is_unknown() {
-    let cluster = Cluster::new();
-    cluster.fault(1, Fault::LoseAnswer);
-    cluster.fault(2, Fault::Refuse(no_space()));
-    let error = put(&all(&cluster), "a").await.unwrap_err();
-    assert!(matches!(error, Error::Unknown { .. }), "{error}");
-    assert!(error.to_string().contains("too little free disk space"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -333,20 +324,6 @@ async fn a_write_rejected_for_the_time_of_its_id_is_retried_with_the_clusters_ti
         assert_eq!(cluster.take_calls(), "n1 write n1 write n1 status n1 write");
         let written = [("a".into(), first), ("b".into(), second)];
         assert_eq!(cluster.state().versions, written);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_id_is_never_replaced_after_an_uncertain_attempt() {
-    for refusal in [clock_ahead(HOUR_MS), clock_behind(HOUR_MS)] {
-        let cluster = Cluster::new();
-        cluster.fault(1, Fault::LoseAnswer);
-        cluster.fault(2, Fault::Refuse(refusal));
-        let error = put(&all(&cluster), "a").await.unwrap_err();
-        let (Error::Unknown { request, .. } | Error::TooLateToKnow { request, .. }) = error else {
-            panic!("{error}");
-        };
-        assert_eq!(cluster.state().versions, [("a".into(), request)]);
     }
 }
 

@@ -19,7 +19,7 @@ fn lines(name: &str) -> Vec<String> {
 
 fn is_declaration(line: &str) -> bool {
     let begins = |word: &str| line.starts_with(word);
-    let field = line.ends_with(';') && line.contains(" = ") && !begins("syntax");
+    let field = line.ends_with(';') && line.contains(" = ") && !begins("syntax") && !begins("option ");
     let block = ["message ", "enum ", "service ", "rpc ", "oneof "].into_iter().any(begins);
     (field || block) && !begins("//")
 }

@@ -115,6 +115,8 @@ pub(crate) struct State {
     pub(crate) addresses: Vec<String>,
     /// Node and kind of each request received.
     pub(crate) calls: Vec<String>,
+    /// The id of each attempt of a write.
+    pub(crate) write_ids: Vec<RequestId>,
     /// The highest number of requests handled at the same time.
     pub(crate) busiest: usize,
     under_way: usize,
@@ -153,6 +155,7 @@ impl Cluster {
             pages_left: None,
             scans_hang: false,
             calls: Vec::new(),
+            write_ids: Vec::new(),
             busiest: 0,
             under_way: 0,
             pages: 0,
@@ -297,6 +300,7 @@ impl State {
             _ => "other",
         };
         self.calls.push(format!("n{node} {kind}"));
+        self.write_ids.extend(call.request.write_id());
         if !self.nodes().contains(&node) || self.down.contains(&node) {
             return Some(Err(Error::unavailable(format!("n{node}:7400"), "connection refused")));
         }

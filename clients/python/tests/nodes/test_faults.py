@@ -1,5 +1,6 @@
 """The guarantees of both clients while nodes, connections and clocks fail. Requests go through streams."""
 
+import os
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +16,7 @@ from quorate import _transport, ops
 from .clients import KINDS, open_stream, resolve_patiently
 from .cluster import PATIENCE, Node, wait_until
 from .relay import Relay
-from .workload import BALANCE, Workload
+from .workload import BALANCE, GoWorkload, Workload
 
 pytestmark = pytest.mark.usefixtures("streaming")
 
@@ -35,18 +36,18 @@ def test_transfers_watches_and_locks_outlast_each_fault_of_each_node(cluster, co
     # With one address, the clients must learn the others.
     clients = [open_stream(cluster, connect(kind, cluster.nodes[0].address)) for kind in KINDS]
     workloads = [Workload(db, f"{name}/{index}", f"lock/{name}") for index, db in enumerate(clients)]
+    if go := os.environ.get("QUORATE_GO_WORKLOAD"):
+        workloads.append(GoWorkload(clients[0], f"{name}/go", f"lock/{name}", go, cluster.nodes[0].address))
     with ThreadPoolExecutor(4 * len(workloads)) as pool, ExitStack() as stack:
         writers, watchers = [], []
         for workload in workloads:
-            watch = stack.enter_context(workload.db.watch())
-            stack.callback(setattr, workload, "is_stopping", True)
-            watchers.append(pool.submit(workload.follow, watch))
-            writers += [pool.submit(workload.transfer_until_stopped) for _ in range(2)]
-            writers.append(pool.submit(workload.lock_until_stopped))
+            watcher, *own_writers = workload.start(pool, stack)
+            watchers.append(watcher)
+            writers += own_writers
         for fault in faults(cluster):
             wait_for_progress(cluster, workloads, writers + watchers, fault)
         finish(workloads, writers)
-    assert [watcher.result() for watcher in watchers] == [None, None]
+    assert [watcher.result() for watcher in watchers] == [None] * len(workloads)
     for workload in workloads:
         check_transfers_and_watch(workload)
     holdings = sorted((each for load in workloads for each in load.holdings), key=lambda each: each.fence)

@@ -2,7 +2,9 @@
 
 import os
 import pickle
+import re
 from copy import deepcopy
+from pathlib import Path
 from uuid import UUID
 
 import pytest
@@ -47,17 +49,33 @@ def test_ids_follow_the_clock_of_leaders_only(role, offset_ms):
     assert wall_ms_of(ids(script)[1]) == WALL_MS + offset_ms
 
 
-@pytest.mark.parametrize("first", [BROKEN, SILENCE, UNKNOWN, refusal("timeout", 50)])
-def test_refusal_after_an_uncertain_attempt_is_an_unknown_outcome(first):
-    script = Script(first, FULL)
-    with pytest.raises(quorate.UnknownOutcome) as raised:
-        put(script)
-    assert [raised.value.request_id] * 2 == ids(script)
+ANSWERS = {
+    "done": done(),
+    "broken": BROKEN,
+    "silence": SILENCE,
+    "unknown": UNKNOWN,
+    "clock_ahead": AHEAD,
+    "clock_behind": BEHIND,
+    "reused_id": refusal("invalid", field="request_id"),
+    **{kind: refusal(kind, 0) for kind in ("unavailable", "not_leader", "overloaded", "timeout")},
+    **{kind: refusal(kind, None, EFFECT_UNKNOWN) for kind in ("internal", "too_late_to_know")},
+}
 
 
-def test_refusal_after_attempts_without_effect_is_the_result():
-    with pytest.raises(quorate.Full):
-        put(Script(NO_LEADER, FULL))
+def test_writes_have_the_outcomes_of_all_libraries():
+    cases = re.findall(r"(?m)^(\w.*?) +-> (.*)", (Path(__file__).parents[3] / "outcomes.txt").read_text())
+    assert cases
+    for attempts, expected in cases:
+        script = Script(*(ANSWERS.get(name) or refusal(name) for name in attempts.split(", ")))
+        try:
+            result = put(script) and "done"
+        except quorate.UnknownOutcome as error:
+            assert error.request_id == ids(script)[-1]
+            result = "unknown"
+        except quorate.QuorateError as error:
+            result = error.reason.lower()
+        count = {1: "one id", 2: "two ids"}[len(set(ids(script)))]
+        assert (f"{result}, {count}", len(script.answers)) == (expected, 0), attempts
 
 
 def test_node_that_was_never_reached_does_not_make_a_write_uncertain():
@@ -65,14 +83,6 @@ def test_node_that_was_never_reached_does_not_make_a_write_uncertain():
     with pytest.raises(quorate.Unavailable):
         put(script)
     assert script.calls == []
-
-
-@pytest.mark.parametrize(
-    "last", [refusal("no_sum"), refusal("spanning"), refusal("invalid", field="request_id")]
-)
-def test_refusal_that_covers_earlier_attempts_is_the_result(last):
-    with pytest.raises(quorate.Invalid):
-        put(Script(BROKEN, last))
 
 
 def test_write_with_the_id_of_the_caller_is_uncertain_and_keeps_its_id():
@@ -90,14 +100,6 @@ def test_id_with_a_wrong_time_is_replaced_without_a_wait(failure, offset_ms):
         put(script)
     put(script)
     assert [wall_ms_of(sent) - WALL_MS for sent in ids(script)] == [0, offset_ms, offset_ms]
-
-
-@pytest.mark.parametrize("failure", [AHEAD, BEHIND])
-def test_id_of_an_uncertain_write_is_not_replaced(failure):
-    script = Script(BROKEN, failure)
-    with pytest.raises(quorate.UnknownOutcome):
-        put(script)
-    assert len(set(ids(script))) == 1
 
 
 def test_id_is_replaced_in_eight_attempts_at_most():

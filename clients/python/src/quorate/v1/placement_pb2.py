@@ -19,13 +19,14 @@ except AttributeError:
   quorate_dot_v1_dot_kv__pb2 = quorate_dot_v1_dot_cluster__pb2.quorate.v1.kv_pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aquorate/v1/placement.proto\x12\nquorate.v1\x1a\x18quorate/v1/cluster.proto\"X\n\nShardRoute\x12*\n\x05shard\x18\x01 \x01(\x0b\x32\x1b.quorate.v1.ShardDescriptor\x12\x13\n\x06leader\x18\x02 \x01(\x04H\x00\x88\x01\x01\x42\t\n\x07_leader\"0\n\rLocateRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x12\n\ncluster_id\x18\x02 \x01(\x0c\"7\n\x0eLocateResponse\x12%\n\x05route\x18\x01 \x01(\x0b\x32\x16.quorate.v1.ShardRoute\"(\n\x12WatchRoutesRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\x0c\"=\n\x13WatchRoutesResponse\x12&\n\x06routes\x18\x01 \x03(\x0b\x32\x16.quorate.v1.ShardRoute2\x9e\x01\n\tPlacement\x12?\n\x06Locate\x12\x19.quorate.v1.LocateRequest\x1a\x1a.quorate.v1.LocateResponse\x12P\n\x0bWatchRoutes\x12\x1e.quorate.v1.WatchRoutesRequest\x1a\x1f.quorate.v1.WatchRoutesResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aquorate/v1/placement.proto\x12\nquorate.v1\x1a\x18quorate/v1/cluster.proto\"X\n\nShardRoute\x12*\n\x05shard\x18\x01 \x01(\x0b\x32\x1b.quorate.v1.ShardDescriptor\x12\x13\n\x06leader\x18\x02 \x01(\x04H\x00\x88\x01\x01\x42\t\n\x07_leader\"0\n\rLocateRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x12\n\ncluster_id\x18\x02 \x01(\x0c\"7\n\x0eLocateResponse\x12%\n\x05route\x18\x01 \x01(\x0b\x32\x16.quorate.v1.ShardRoute\"(\n\x12WatchRoutesRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\x0c\"=\n\x13WatchRoutesResponse\x12&\n\x06routes\x18\x01 \x03(\x0b\x32\x16.quorate.v1.ShardRoute2\x9e\x01\n\tPlacement\x12?\n\x06Locate\x12\x19.quorate.v1.LocateRequest\x1a\x1a.quorate.v1.LocateResponse\x12P\n\x0bWatchRoutes\x12\x1e.quorate.v1.WatchRoutesRequest\x1a\x1f.quorate.v1.WatchRoutesResponse0\x01\x42,Z*quorate.example/proto/quorate/v1;quoratev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorate.v1.placement_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
-  DESCRIPTOR._options = None
+  _globals['DESCRIPTOR']._options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z*quorate.example/proto/quorate/v1;quoratev1'
   _globals['_SHARDROUTE']._serialized_start=68
   _globals['_SHARDROUTE']._serialized_end=156
   _globals['_LOCATEREQUEST']._serialized_start=158

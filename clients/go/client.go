@@ -1,0 +1,197 @@
+// Package quorate is the client of Quorate, a sharded and strongly consistent key-value store. It has keys,
+// scans, transactions, watches and locks over all shards, and no dependencies.
+//
+// Create one [Client] with [New], and share it among all goroutines. It repeats each request at other nodes
+// until the deadline of the context, or else for Config.Timeout. A write is applied at most once.
+//
+// Reads are linearizable, unless they get one of the read options: [MaxStaleness], [After], [At] or [Follower].
+// The conditions of a write are [IfVersion], [IfValue], [IfAbsent], [IfPresent], [If] and [Holding].
+//
+// Test errors with [errors.Is]. Only [ErrUnknownOutcome] means that a write may have been applied.
+package quorate
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"regexp"
+	"time"
+)
+
+// Client reads and writes keys. It is safe for concurrent use. It keeps no slice that it is given, and the
+// slices that it returns belong to the caller.
+type Client struct {
+	sender   *sender
+	keyspace string
+	err      error // for an invalid keyspace
+}
+
+// Entry is a key with its value.
+type Entry struct {
+	// Key has 1 to 2,048 bytes, which need not be text.
+	Key string
+	// Value has up to 1 MiB.
+	Value []byte
+	// Version is the timestamp of the write. It rises with each change of the key.
+	Version uint64
+	// TTL is the time to live with which the value was stored, or 0.
+	TTL time.Duration
+}
+
+func newEntry(key string, value []byte, version uint64, ttlS uint32) Entry {
+	// In most messages, an empty value is left out.
+	if value == nil {
+		value = []byte{}
+	}
+	return Entry{Key: key, Value: value, Version: version, TTL: time.Duration(ttlS) * time.Second}
+}
+
+// New checks the configuration and creates a client, which connects at its first request.
+func New(config Config) (*Client, error) {
+	config = config.withDefaults()
+	routes, routesErr := config.routes()
+	dialer, dialerErr := newDialer(config)
+	if err := cmp.Or(config.check(), routesErr, dialerErr); err != nil {
+		return nil, err
+	}
+	return &Client{sender: newSender(newPool(config, dialer, routes), routes, config.Timeout, config.Logger)}, nil
+}
+
+// Close ends all connections, requests and watches, also those of its keyspaces. Locks that are still held end
+// with their time to live. For a client from [Client.Keyspace], it does nothing. It always returns nil.
+func (c *Client) Close() error {
+	if c.keyspace == "" && c.err == nil {
+		c.sender.close()
+	}
+	return nil
+}
+
+var keyspacePattern = regexp.MustCompile(`^[a-z0-9._-]{1,64}$`)
+
+// Keyspace returns a client for the keys of a keyspace from `quorate keyspace create`. It shares the connections.
+func (c *Client) Keyspace(name string) *Client {
+	within := &Client{sender: c.sender, keyspace: name}
+	// In the protocol, an empty name would mean all keys of the cluster.
+	if !keyspacePattern.MatchString(name) {
+		within.err = invalid("keyspace", "its name must have 1 to 64 of a-z, 0-9, dot, underscore and dash")
+	}
+	return within
+}
+
+// Get reads a key, and returns [ErrNotFound] if it is absent. It takes a read option.
+func (c *Client) Get(ctx context.Context, key string, opts ...Option) (Entry, error) {
+	o, err := parseOptions("Get", "", optionsOfRead, opts)
+	if err = cmp.Or(c.err, checkKey(key), err); err != nil {
+		return Entry{}, err
+	}
+
+	message := &getRequest{Key: key, Read: o.read, Keyspace: c.keyspace, Freshness: o.freshness}
+	responses, err := read(ctx, c, methodGet, message, func(r *getResponse) bool { return r.Answered != nil })
+	if err != nil {
+		return Entry{}, err
+	}
+
+	response := responses[0]
+	if err := c.observe(response.Answered, response.Answered.AsOf, o.freshness); err != nil {
+		return Entry{}, err
+	}
+	if response.Found == nil {
+		return Entry{}, notFound(key)
+	}
+	return newEntry(key, response.Found.Value, response.Found.Version, response.Found.TTLS), nil
+}
+
+// GetMany reads up to 1,000 keys at one moment, and returns those that exist. It takes a read option; with
+// another one than [At], each shard is read at its own moment.
+func (c *Client) GetMany(ctx context.Context, keys []string, opts ...Option) (map[string]Entry, error) {
+	o, err := parseOptions("GetMany", "", optionsOfRead, opts)
+	if err = cmp.Or(c.err, err); err != nil {
+		return nil, err
+	}
+	found, _, err := c.snapshot(ctx, keys, o)
+	return found, err
+}
+
+// snapshot also returns the highest timestamp of the shards of the keys.
+func (c *Client) snapshot(ctx context.Context, keys []string, o *options) (map[string]Entry, uint64, error) {
+	found := map[string]Entry{}
+	if err := checkKeys(keys); err != nil || len(keys) == 0 {
+		return found, 0, err
+	}
+
+	message := &batchGetRequest{Keys: keys, Read: o.read, Keyspace: c.keyspace, Freshness: o.freshness}
+	isComplete := func(r *batchGetResponse) bool { return len(r.Items) == len(keys) }
+	responses, err := read(ctx, c, methodBatchGet, message, isComplete)
+	if err != nil {
+		return nil, 0, err
+	}
+
+	var asOf uint64
+	for _, answer := range responses[0].Answered {
+		if err := c.observe(&answer, answer.AsOf, o.freshness); err != nil {
+			return nil, 0, err
+		}
+		asOf = max(asOf, answer.AsOf)
+	}
+	for i, item := range responses[0].Items {
+		if item.Found != nil {
+			found[keys[i]] = newEntry(keys[i], item.Found.Value, item.Found.Version, item.Found.TTLS)
+		}
+	}
+	return found, asOf, nil
+}
+
+// History has the recent versions of a key.
+type History struct {
+	// Versions are of the kinds EventPut and EventDelete, the newest first.
+	Versions []Event
+	// Since is the timestamp from which Versions is complete.
+	Since uint64
+}
+
+// History reads the versions of a key that the cluster still has, usually those of ten minutes. It takes [Limit].
+func (c *Client) History(ctx context.Context, key string, opts ...Option) (History, error) {
+	o, err := parseOptions("History", "", optionLimit, opts)
+	if o.limit == 0 {
+		err = invalid("Limit", "must be greater than zero for History")
+	}
+	if err = cmp.Or(c.err, checkKey(key), err); err != nil {
+		return History{}, err
+	}
+
+	var history History
+	message := &keyHistoryRequest{Key: key, Keyspace: c.keyspace}
+	for {
+		message.Limit = uint32(min(o.limit-len(history.Versions), math.MaxInt32))
+		pages, err := read[keyHistoryResponse](ctx, c, methodKeyHistory, message, nil)
+		if err != nil {
+			return History{}, err
+		}
+
+		for _, version := range pages[0].Versions {
+			history.Versions = append(history.Versions, eventOf(version))
+		}
+		history.Since = pages[0].Since
+		message.Below = pages[0].ResumeBelow
+		if message.Below == 0 || len(history.Versions) >= o.limit {
+			return history, nil
+		}
+	}
+}
+
+func read[R any](ctx context.Context, c *Client, m *method, message any, isComplete func(*R) bool) ([]R, error) {
+	responses, f := send(ctx, c.sender, request{method: m, body: encode(message)}, isComplete)
+	if f != nil {
+		return nil, f.toError()
+	}
+	return responses, nil
+}
+
+// observe notes the time of an answer, and checks that it is of the requested moment.
+func (c *Client) observe(answer *answered, asOf uint64, wanted *freshness) error {
+	c.sender.clock.observe(answer)
+	if wanted != nil && wanted.At != nil && *wanted.At != asOf {
+		return invalid("At", "the node has ignored it, because it has an earlier release; upgrade it")
+	}
+	return nil
+}

@@ -1,0 +1,155 @@
+// Reads the failure of one attempt, and selects the error for the caller.
+//
+// Only the details of a status come from a node. Its code and text may come from a proxy, and do not say what
+// the node did.
+
+package quorate
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+)
+
+const retrySoon = 50 * time.Millisecond
+
+var classes = map[string]error{
+	"INVALID":           ErrInvalid,
+	"SPANNING":          ErrInvalid,
+	"NO_SUM":            ErrInvalid,
+	"NO_KEYSPACE":       ErrInvalid,
+	"WRONG_CLUSTER":     ErrInvalid,
+	"CLOSED":            ErrClosed,
+	"UNAUTHENTICATED":   ErrDenied,
+	"PERMISSION_DENIED": ErrDenied,
+	"NO_SPACE":          ErrFull,
+	"KEYSPACE_FULL":     ErrFull,
+}
+
+// failure says how an attempt has failed. Requests share failures, so one is never changed after its creation.
+type failure struct {
+	reason  string
+	message string
+	field   string // the invalid field of the request
+
+	canRetry        bool
+	retryAfter      time.Duration
+	mayBeApplied    bool
+	isFromNode      bool
+	isUnimplemented bool
+
+	// clockErrorMs must be added to the time in the request id. It is nil unless the node has refused that time.
+	clockErrorMs *int64
+
+	// If a context has ended the request: its error and its cause.
+	contextError, contextCause error
+}
+
+var failureClosed = &failure{reason: "CLOSED", message: "the client is closed"}
+
+// notSent is the failure of an attempt that no node can have received.
+func notSent(address string, cause any) *failure {
+	message := fmt.Sprintf("%s: %v", address, cause)
+	return &failure{reason: "UNAVAILABLE", message: message, canRetry: true, retryAfter: retrySoon}
+}
+
+func noAnswer(address string, cause any) *failure {
+	f := notSent(address, cause)
+	f.mayBeApplied = true
+	return f
+}
+
+// failureOfStatus takes the text of a gRPC status, and its encoded google.rpc.Status.
+func failureOfStatus(address, text string, encoded []byte) *failure {
+	var status googleStatus
+	var detail errorDetail
+	var info googleErrorInfo
+	if decode(encoded, &status) != nil ||
+		!status.find("/quorate.v1.ErrorDetail", &detail) ||
+		!status.find("/google.rpc.ErrorInfo", &info) {
+		return noAnswer(address, text)
+	}
+
+	f := &failure{reason: info.Reason, message: text, field: detail.Invalid.Field, isFromNode: true}
+	f.mayBeApplied = detail.Effect != effectNone || f.reason == "TIMEOUT"
+	if ms := detail.RetryAfterMs; ms != nil {
+		f.canRetry = true
+		f.retryAfter = time.Duration(min(*ms, 1<<32)) * time.Millisecond
+		if f.reason == "CLOCK_AHEAD" {
+			f.clockErrorMs = new(-int64(*ms))
+		}
+	}
+	if ms := detail.TooLateToKnow.BehindMs; ms != nil {
+		f.clockErrorMs = new(int64(*ms))
+		// The effect refers to earlier attempts.
+		f.mayBeApplied = false
+	}
+	return f
+}
+
+func (status googleStatus) find(name string, message any) bool {
+	for _, detail := range status.Details {
+		if strings.HasSuffix(detail.TypeURL, name) {
+			return decode(detail.Value, message) == nil
+		}
+	}
+	return false
+}
+
+// ended is the failure of a request whose context has ended. last is that of an attempt, if there was one.
+func ended(ctx context.Context, last *failure) *failure {
+	f := &failure{reason: "TIMEOUT", contextError: ctx.Err(), contextCause: context.Cause(ctx)}
+	f.message = strings.TrimPrefix(f.contextCause.Error(), "quorate: ")
+	if last != nil {
+		f.reason = last.reason
+		f.message = last.message + "; " + f.message
+	}
+
+	f.canRetry = errors.Is(f.contextError, context.DeadlineExceeded)
+	if !f.canRetry {
+		f.reason = "CANCELED"
+	}
+	return f
+}
+
+// moreUseful selects the failure to report. The explanation of a node says more than a later timeout.
+func moreUseful(earlier, later *failure) *failure {
+	if earlier != nil && earlier.isFromNode && (!later.isFromNode || later.reason == "TIMEOUT") {
+		return earlier
+	}
+	return later
+}
+
+// staysAtNode reports whether the queue or the clock of the leader is the cause, so that no other node helps.
+func (f *failure) staysAtNode() bool {
+	return f.reason == "OVERLOADED" || f.reason == "CLOCK_AHEAD"
+}
+
+func (f *failure) isHistoryLost() bool {
+	return f.reason == "INVALID" && (f.field == "after" || f.field == "as_of")
+}
+
+// coversEarlierAttempts reports whether the shard has looked up the id before it refused the write.
+func (f *failure) coversEarlierAttempts() bool {
+	return f.reason == "NO_SUM" || f.reason == "SPANNING" || f.reason == "INVALID" && f.field == "request_id"
+}
+
+// toError returns the error of a request that has had no effect.
+func (f *failure) toError() *Error {
+	if f.isHistoryLost() {
+		return newError(ErrHistoryLost, "HISTORY_LOST", "%s", f.message)
+	}
+
+	class := classes[f.reason]
+	if class == nil && f.canRetry {
+		class = ErrUnavailable
+	}
+	err := newError(class, f.reason, "%s", f.message).matching(f.contextError)
+	// Any other cause may be the error of another request, as in a group of goroutines.
+	if errors.Is(f.contextCause, ErrLockLost) {
+		err.matching(ErrLockLost)
+	}
+	return err
+}

@@ -1,0 +1,317 @@
+// The connections and streams of a client. They belong to no caller, so no caller's context ends them.
+
+package quorate
+
+import (
+	"bytes"
+	"context"
+	"slices"
+	"sync"
+	"time"
+)
+
+const (
+	// A full connection would block further calls silently. Proxies allow little more than this.
+	callsPerConnMax = 100
+	openingTimeMax  = 10 * time.Second
+	// A connection whose caller is refused is replaced at this age, since it may need renewed certificates.
+	refusedConnAge = 5 * time.Second
+)
+
+// use is what a connection carries. Watches would fill that of small requests, and large ones would delay it.
+type use int
+
+const (
+	useSmall use = iota
+	useLarge
+	useWatches
+	useLocks
+)
+
+type pool struct {
+	dialer     *dialer
+	routes     *routes
+	token      string
+	hasStreams bool
+
+	life  context.Context
+	stop  context.CancelFunc
+	tasks sync.WaitGroup
+
+	mu      sync.Mutex
+	slots   []*slot
+	streams map[string]*stream
+}
+
+// slot has a connection that is open or being opened.
+type slot struct {
+	address string
+	use     use
+	created time.Time
+
+	// The pool's mutex guards these. The opening counts as a call.
+	calls     int
+	isRetired bool
+
+	// Exactly one of conn and failure is set before ready is closed.
+	ready   chan struct{}
+	conn    *conn
+	failure *failure
+}
+
+func newPool(c Config, d *dialer, r *routes) *pool {
+	p := &pool{dialer: d, routes: r, token: c.token(), hasStreams: !c.DisableStream, streams: map[string]*stream{}}
+	p.life, p.stop = context.WithCancel(context.Background())
+	return p
+}
+
+func (p *pool) call(ctx context.Context, address string, m *method, request []byte) ([][]byte, *failure) {
+	messages, f := p.carry(ctx, address, m, request)
+	p.noteRefusal(address, f)
+	return messages, f
+}
+
+func (p *pool) noteRefusal(address string, f *failure) {
+	if f != nil && f.reason == "UNAUTHENTICATED" {
+		p.retire(func(s *slot) bool { return s.address == address && time.Since(s.created) > refusedConnAge })
+	}
+}
+
+func (p *pool) carry(ctx context.Context, address string, m *method, request []byte) ([][]byte, *failure) {
+	use := useSmall
+	if len(request) > smallBytesMax {
+		use = useLarge
+		if f := p.probe(ctx, address); f != nil {
+			return nil, f
+		}
+	} else if m == methodLockWrite {
+		use = useLocks
+	} else if m.fitsStream && p.hasStreams {
+		if result := p.stream(address).submit(ctx, m, request); !result.needsCall() {
+			return [][]byte{result.message}, result.failure
+		}
+	}
+
+	s, f := p.acquire(ctx, address, use)
+	if f != nil {
+		return nil, f
+	}
+	defer p.release(s)
+
+	messages, f := s.conn.call(ctx, m, request)
+	p.noteBreak(ctx, s, f)
+	return messages, f
+}
+
+// probe makes sure that a node answers. A paused one would take all the time of a large request.
+func (p *pool) probe(ctx context.Context, address string) *failure {
+	ctx, cancel := context.WithTimeout(ctx, max(attemptFirst, timeLeft(ctx)/4))
+	defer cancel()
+
+	if _, f := p.carry(ctx, address, methodHealth, nil); f != nil && ctx.Err() != nil {
+		return notSent(address, "no answer in time")
+	}
+	return nil
+}
+
+// noteBreak lets the next request check the node again. A proxy keeps its connection when its nodes have failed.
+func (p *pool) noteBreak(ctx context.Context, s *slot, f *failure) {
+	if f != nil && f.mayBeApplied && !f.isFromNode && !f.isUnimplemented && ctx.Err() == nil {
+		p.retire(func(other *slot) bool { return other == s })
+	}
+}
+
+func (p *pool) watch(ctx context.Context, address string, request []byte) (func() ([]byte, *failure), *failure) {
+	s, f := p.acquire(ctx, address, useWatches)
+	if f != nil {
+		return nil, f
+	}
+	response, f := s.conn.start(ctx, methodWatch, bytes.NewReader(framed(request)), 0)
+	if f != nil {
+		p.release(s)
+		return nil, f
+	}
+
+	context.AfterFunc(ctx, func() {
+		response.Body.Close()
+		p.release(s)
+	})
+	return func() ([]byte, *failure) {
+		message, f := response.next()
+		p.noteRefusal(address, f)
+		return message, f
+	}, nil
+}
+
+func (p *pool) close() {
+	// Under the mutex, so that no task starts afterward.
+	p.mu.Lock()
+	p.stop()
+	slots := slices.Clone(p.slots)
+	p.mu.Unlock()
+
+	for _, s := range slots {
+		<-s.ready
+		s.close()
+	}
+	p.tasks.Wait()
+}
+
+// stream returns the stream to a node, which may not be open.
+func (p *pool) stream(address string) *stream {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if known := p.streams[address]; known != nil && !known.needsReplacement() {
+		return known
+	}
+	ctx, cancel := context.WithCancel(p.life)
+	created := newStream(address, cancel)
+	p.streams[address] = created
+	if ctx.Err() == nil {
+		p.tasks.Go(func() { created.end(p.runStream(ctx, created)) })
+	}
+	return created
+}
+
+func (p *pool) runStream(ctx context.Context, stream *stream) *failure {
+	s, f := p.acquire(ctx, stream.address, useSmall)
+	if f != nil {
+		return f
+	}
+	defer p.release(s)
+	return stream.run(ctx, s.conn)
+}
+
+// acquire returns an open connection with room for one call, which the caller must make and release.
+func (p *pool) acquire(ctx context.Context, address string, use use) (*slot, *failure) {
+	// The connections that a node has ended are found only here.
+	for began := time.Now(); ; {
+		s := p.reserve(address, use)
+		if s == nil {
+			return nil, failureClosed
+		}
+		f := s.wait(ctx)
+		if f == nil && s.conn.http.Reserve() == nil {
+			return s, nil
+		}
+
+		p.release(s)
+		if f != nil {
+			return nil, f
+		}
+		p.retire(func(other *slot) bool { return other == s })
+		if !s.created.Before(began) {
+			return nil, notSent(address, "the server takes no further call on a new connection")
+		}
+	}
+}
+
+// reserve returns nil after close.
+func (p *pool) reserve(address string, use use) *slot {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if p.life.Err() != nil {
+		return nil
+	}
+	for _, s := range p.slots {
+		if s.address == address && s.use == use && !s.isRetired && s.calls < callsPerConnMax {
+			s.calls++
+			return s
+		}
+	}
+
+	s := &slot{address: address, use: use, created: time.Now(), calls: 2, ready: make(chan struct{})}
+	p.slots = append(p.slots, s)
+	p.tasks.Go(func() {
+		s.conn, s.failure = p.open(address, use)
+		// This also forgets the connections to nodes that have left.
+		p.retire(func(other *slot) bool {
+			return other == s && s.failure != nil || other.calls == 0 && other.conn.http.Err() != nil
+		})
+		close(s.ready)
+		p.release(s)
+	})
+	return s
+}
+
+// open returns when a node has answered on the connection. So a wrong port, or a proxy without a node, makes no
+// write uncertain.
+func (p *pool) open(address string, use use) (*conn, *failure) {
+	ctx, cancel := context.WithTimeout(p.life, openingTimeMax)
+	defer cancel()
+
+	socket, err := p.dialer.dial(ctx, address)
+	if err != nil {
+		return nil, notSent(address, err)
+	}
+	timeout := pingTimeout
+	if use == useLarge {
+		timeout = pingTimeoutLarge
+	}
+	c, err := newConn(ctx, socket, address, p.token, timeout)
+	if err != nil {
+		return nil, notSent(address, err)
+	}
+
+	messages, f := c.call(ctx, methodStatus, p.routes.withCluster(nil, methodStatus, address))
+	if f != nil && !f.isFromNode {
+		c.http.Close()
+		return nil, notSent("connect", f.message)
+	}
+	status := new(statusResponse)
+	if f != nil || decode(messages[0], status) != nil {
+		status = nil
+	}
+	p.routes.learn(status)
+	return c, nil
+}
+
+func (p *pool) release(s *slot) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	s.calls--
+	if s.isRetired {
+		p.removeRetired()
+	}
+}
+
+// retire lets the selected connections end with their last call.
+func (p *pool) retire(isSelected func(*slot) bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	for _, s := range p.slots {
+		s.isRetired = s.isRetired || isSelected(s)
+	}
+	p.removeRetired()
+}
+
+func (p *pool) removeRetired() {
+	p.slots = slices.DeleteFunc(p.slots, func(s *slot) bool {
+		isUnused := s.isRetired && s.calls == 0
+		if isUnused {
+			s.close()
+		}
+		return isUnused
+	})
+}
+
+func (s *slot) wait(ctx context.Context) *failure {
+	select {
+	case <-s.ready:
+	case <-ctx.Done():
+	}
+	if ctx.Err() != nil {
+		return notSent(s.address, "no connection in time")
+	}
+	return s.failure
+}
+
+func (s *slot) close() {
+	if s.conn != nil {
+		s.conn.http.Close()
+	}
+}

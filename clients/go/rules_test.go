@@ -1,0 +1,234 @@
+// Retries, outcomes, transactions, watches and locks, with scripted nodes.
+
+package quorate
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestWritesHaveTheOutcomesOfAllLibraries(t *testing.T) {
+	for line := range strings.Lines(string(must(os.ReadFile("../outcomes.txt")))) {
+		attempts, expected, isCase := strings.Cut(strings.TrimSpace(line), "-> ")
+		if !isCase || line[0] == '#' {
+			continue
+		}
+		var answers []any
+		for name := range strings.SplitSeq(attempts, ",") {
+			answers = append(answers, named(strings.TrimSpace(name)))
+		}
+
+		scripted(t, answers, func(t *testing.T, db *Client, s *script) {
+			result := "done"
+			if _, err := db.Put(t.Context(), "k", nil); errors.Is(err, ErrUnknownOutcome) {
+				result = "unknown"
+			} else if err != nil {
+				result = strings.ToLower(err.(*Error).Reason)
+			}
+			ids := map[string]bool{}
+			for i := range s.requests {
+				ids[sent[writeIDs](s, i).Request] = true
+			}
+			equal(t, attempts+result+map[int]string{1: ", one id", 2: ", two ids"}[len(ids)], attempts+expected)
+			equal(t, len(s.requests), len(answers))
+		})
+	}
+}
+
+func TestSilenceGivesAnUnknownOutcomeThatResolveSettles(t *testing.T) {
+	scripted(t, []any{nil, nil, nil, done}, func(t *testing.T, db *Client, s *script) {
+		began, value := time.Now(), []byte("first")
+		_, err := db.Put(t.Context(), "k", value)
+		equal(t, time.Since(began), 10*time.Second)
+		is(t, err, context.DeadlineExceeded)
+		equal(t, errors.Is(err, ErrUnavailable), false)
+
+		copy(value, "later")
+		equal(t, must(is(t, err, ErrUnknownOutcome).Resolve(t.Context())).Version, 7)
+		equal(t, s.addresses, "abca")
+		equal(t, s.requests[3], s.requests[0])
+	})
+}
+
+func TestDeadlineOfTheContextReplacesTheTimeout(t *testing.T) {
+	scripted(t, []any{named("unavailable")}, func(t *testing.T, db *Client, _ *script) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		says(t, is(t, errorOf(db.Get(ctx, "k")), ErrUnavailable), "the node says unavailable")
+		is(t, ctx.Err(), context.DeadlineExceeded)
+	})
+}
+
+func TestClientSkipsAnotherClusterAndReturnsToItsEndpoint(t *testing.T) {
+	answers := []any{broken, named("wrong_cluster"), named("overloaded"), done, done, done}
+	scripted(t, answers, func(t *testing.T, db *Client, s *script) {
+		s.ready = "a"
+		must(db.Put(t.Context(), "k", nil))
+		must(db.Put(t.Context(), "k", nil))
+		time.Sleep(3 * time.Second)
+		must(db.Put(t.Context(), "k", nil))
+		equal(t, s.addresses, "abccca")
+		equal(t, []string{sent[writeIDs](s, 0).Cluster, sent[writeIDs](s, 1).Cluster}, []string{"", "cluster"})
+	})
+}
+
+func TestDamagedAnswersAreErrors(t *testing.T) {
+	scripted(t, []any{done, refused, &keyRange{"\xff", "\xff"}}, func(t *testing.T, db *Client, _ *script) {
+		is(t, errorOf(db.Add(t.Context(), "k", 1)), ErrUnknownOutcome)
+	})
+}
+
+func TestBadInputSendsNothing(t *testing.T) {
+	scripted(t, nil, func(t *testing.T, db *Client, s *script) {
+		ctx := t.Context()
+		var ended *Tx
+		is(t, db.Transact(ctx, func(tx *Tx) error { ended = tx; return nil }), nil)
+		for _, err := range []error{
+			errorOf(db.Get(ctx, "")),
+			errorOf(db.Get(ctx, "k", TTL(time.Second))),
+			errorOf(db.Get(ctx, "k", Option{})),
+			errorOf(db.Get(ctx, "k", Follower(), At(1))),
+			errorOf(db.Keyspace("").Get(ctx, "k")),
+			errorOf(db.Put(ctx, "k", nil, TTL(0))),
+			errorOf(db.Put(ctx, "k", nil, Holding(nil))),
+			errorOf(db.Put(ctx, "k", nil, If(Condition{}))),
+			errorOf(db.Put(ctx, "k", make([]byte, valueBytesMax+1))),
+			errorOf(db.Write(ctx, []Op{{}})),
+			errorOf(db.Write(ctx, slices.Repeat([]Op{OpPut("k", make([]byte, valueBytesMax))}, 9))),
+			errorOf(db.DeleteRange(ctx, Prefix(""))),
+			errorOf(db.DeleteRange(ctx, Range{})),
+			errorOf(db.DeleteRange(ctx, Between("a", ""))),
+			errorOf(db.Watch(ctx, All(), After(0))),
+			errorOf(ended.Get("k")),
+			ended.Put("k", nil),
+			db.Transact(ctx, func(tx *Tx) error { tx.Put("k", nil); tx.Put("", nil); return nil }),
+			db.WithLock(ctx, "k", nil, TTL(time.Hour)),
+			errorOf(New(Config{Endpoints: []string{"n1"}})),
+			errorOf(New(Config{Token: "qt_0"})),
+			errorOf(New(Config{TLSName: "kv.example.com"})),
+			errorOf(New(Config{TLSDir: t.TempDir()})),
+		} {
+			is(t, err, ErrInvalid)
+		}
+		equal(t, s.addresses, "")
+	})
+}
+
+func TestPartlyDeletedRangeIsUnknownAndContinues(t *testing.T) {
+	first, last := &deleteRangeResponse{3, "m", &answered{}}, &deleteRangeResponse{2, "", &answered{}}
+	scripted(t, []any{first, named("permission_denied"), last}, func(t *testing.T, db *Client, s *script) {
+		err := is(t, errorOf(db.DeleteRange(t.Context(), All())), ErrUnknownOutcome)
+		for range 2 {
+			equal(t, must(err.Resolve(t.Context())).Deleted, 5)
+		}
+		equal(t, sent[deleteRangeRequest](s, 2).ResumeKey, "m")
+	})
+}
+
+func TestUncertainCommitIsNotRunAgain(t *testing.T) {
+	answers := []any{versions(1), refused, versions(2), broken, named("no_space"), refused}
+	scripted(t, answers, func(t *testing.T, db *Client, s *script) {
+		runs := 0
+		err := db.Transact(t.Context(), func(tx *Tx) error {
+			runs++
+			return tx.Put("k", must(tx.Get("k")).Value)
+		})
+		is(t, errorOf(is(t, err, ErrUnknownOutcome).Resolve(t.Context())), ErrConflict)
+		equal(t, runs, 2)
+		equal(t, *sent[writeRequest](s, 5).Conditions[0].Version, 2)
+	})
+}
+
+func TestErrorFromOutdatedReadsRunsTheFunctionAgain(t *testing.T) {
+	answers := []any{versions(1), versions(2), versions(2, 2), versions(2), versions(2), versions(2, 2)}
+	scripted(t, answers, func(t *testing.T, db *Client, _ *script) {
+		says(t, db.Transact(t.Context(), func(tx *Tx) error {
+			return fmt.Errorf("read %d and %d", must(tx.Get("a")).Version, must(tx.Get("b")).Version)
+		}), "read 2 and 2")
+	})
+}
+
+func TestPanicCommitsNothingAndReleasesTheLock(t *testing.T) {
+	scripted(t, []any{done, done}, func(t *testing.T, db *Client, s *script) {
+		defer func() {
+			equal(t, recover(), "expected")
+			equal(t, len(s.requests), 2)
+			equal(t, sent[writeRequest](s, 1).Operations[0].Delete.Key, "lock")
+		}()
+		db.WithLock(t.Context(), "lock", func(ctx context.Context, _ *Lock) error {
+			return db.Transact(ctx, func(tx *Tx) error { tx.Put("k", nil); panic("expected") })
+		})
+	})
+}
+
+func TestWatchDeliversEachVersionOnceAndStartsOverWithoutHistory(t *testing.T) {
+	put, deletion := keyVersion{Key: "a", Value: []byte{}, Version: 8}, keyVersion{Key: "b", Version: 7}
+	answers := []any{
+		&watchResponse{Resolved: 5}, &watchResponse{Changes: []keyVersion{put}}, broken,
+		&watchResponse{Changes: []keyVersion{put, deletion}}, named("history_lost"),
+		&watchResponse{Changes: []keyVersion{put}, Resolved: 9}, named("permission_denied"),
+	}
+	scripted(t, answers, func(t *testing.T, db *Client, s *script) {
+		var seen []string
+		for event, err := range must(db.Watch(t.Context(), All(), Current())).Events() {
+			if err != nil {
+				seen = append(seen, is(t, err, ErrDenied).Reason)
+			} else {
+				seen = append(seen, fmt.Sprint(event.Kind, " ", event.Key, event.Version))
+			}
+		}
+		equal(t, strings.Join(seen, ", "), "resolved 5, put a8, delete b7, reset 0, put a8, resolved 9, PERMISSION_DENIED")
+		equal(t, sent[watchRequest](s, 1).After, 5)
+	})
+}
+
+func TestLockEndsOneTimeToLiveAfterTheFirstAttemptOfItsLastRenewal(t *testing.T) {
+	scripted(t, []any{done, nil, done}, func(t *testing.T, db *Client, _ *script) {
+		began := time.Now()
+		is(t, db.WithLock(t.Context(), "lock", func(ctx context.Context, lock *Lock) error {
+			<-ctx.Done()
+			equal(t, time.Since(began), 12*time.Second)
+			equal(t, context.Cause(ctx), ErrLockLost)
+			is(t, errorOf(db.Put(t.Context(), "k", nil, Holding(lock))), ErrLockLost)
+			return ctx.Err()
+		}, TTL(9*time.Second)), ErrLockLost)
+	})
+}
+
+func TestWaitForALockOutlastsAnOutageAndEndsWithItsLimit(t *testing.T) {
+	scripted(t, []any{refused}, func(t *testing.T, db *Client, _ *script) {
+		began := time.Now()
+		is(t, db.WithLock(t.Context(), "lock", nil, Wait(time.Minute)), ErrLockTimeout)
+		equal(t, time.Since(began), time.Minute)
+	})
+}
+
+func TestEndOfAStreamIsUncertainOnlyForSentRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newStream("a", func() {})
+		submit := func() *streamResult {
+			result := &streamResult{message: []byte("it still waits")}
+			go func() { *result = s.submit(t.Context(), methodWrite, []byte{}) }()
+			synctest.Wait()
+			return result
+		}
+		early := submit()
+		s.receive(answerBatch{})
+		full, unanswered := submit(), submit()
+		s.takeBatch()
+		unsent := submit()
+
+		s.receive(answerBatch{Answers: []numberedAnswer{{Number: 1, Failure: &numberedAnswerFailure{StreamFull: true}}}})
+		s.end(named("unavailable").(*failure))
+		synctest.Wait()
+		equal(t, early.needsCall() && full.needsCall() && unsent.needsCall(), true)
+		equal(t, unanswered.failure.mayBeApplied, true)
+	})
+}

@@ -1,0 +1,95 @@
+// Reads a range in pages. Each page is a request of its own, so a slow reader keeps no call open.
+
+package quorate
+
+import (
+	"cmp"
+	"context"
+	"iter"
+)
+
+const pageBytes = 256 << 10
+
+// Scan reads the keys of a range in their order; in a hash keyspace, in no order. Each shard is read at one
+// moment. An error is the last element. It takes [Limit], [Reverse], [KeysOnly] and a read option.
+func (c *Client) Scan(ctx context.Context, keys Range, opts ...Option) iter.Seq2[Entry, error] {
+	o, err := parseOptions("Scan", "", optionsOfRead|optionLimit|optionReverse|optionKeysOnly, opts)
+	return func(yield func(Entry, error) bool) {
+		if err := cmp.Or(c.err, keys.check(), err); err != nil {
+			yield(Entry{}, err)
+			return
+		}
+
+		for s := c.newScan(keys.keys, o); !s.isComplete(); {
+			entries, err := s.nextPage(ctx)
+			if err != nil {
+				yield(Entry{}, err)
+				return
+			}
+			for _, entry := range entries {
+				if !yield(entry, nil) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// scan is the unread rest of a range.
+type scan struct {
+	client      *Client
+	rest        scanRequest
+	left        int
+	isUnordered bool
+	snapshots   snapshots
+}
+
+func (c *Client) newScan(keys keyRange, o *options) *scan {
+	return &scan{client: c, left: o.limit, rest: scanRequest{
+		Range:      &keys,
+		Keyspace:   c.keyspace,
+		Reverse:    o.has(optionReverse),
+		KeysOnly:   o.has(optionKeysOnly),
+		Read:       o.read,
+		Freshness:  o.freshness,
+		LimitBytes: pageBytes,
+		// A range of many empty shards then need not fit into the time of one attempt.
+		OneCut: true,
+	}}
+}
+
+func (s *scan) isComplete() bool {
+	return s.left <= 0 || s.rest.Range == nil || s.rest.Range.isEmpty()
+}
+
+// nextPage can return no keys although the scan is not complete.
+func (s *scan) nextPage(ctx context.Context) ([]Entry, error) {
+	s.rest.Limit = uint64(min(s.left, keysMax))
+	pages, err := read(ctx, s.client, methodScan, &s.rest, func(r *scanResponse) bool { return r.Answered != nil })
+	if err != nil {
+		return nil, err
+	}
+
+	var entries []Entry
+	for _, page := range pages {
+		if err := s.client.observe(page.Answered, page.AsOf, s.rest.Freshness); err != nil {
+			return nil, err
+		}
+		for _, item := range page.Items {
+			entries = append(entries, newEntry(item.Key, item.Value, item.Version, item.TTLS))
+		}
+		s.continueAfter(page)
+	}
+	return entries, nil
+}
+
+func (s *scan) continueAfter(page scanResponse) {
+	s.left -= len(page.Items)
+	s.isUnordered = s.isUnordered || page.Unordered
+	s.snapshots.add(snapshots{1, page.AsOf})
+
+	s.rest.Range = page.Resume
+	s.rest.AsOf = page.ResumeAsOf
+	s.rest.Border = page.ResumeBorder
+	s.rest.ResumeKey = page.ResumeKey
+}

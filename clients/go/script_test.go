@@ -1,0 +1,173 @@
+// Scripted nodes, for tests in simulated time.
+
+package quorate
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"reflect"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// script gives its answers in their order, and then stays silent. An answer is a message, a failure, or nil for
+// silence.
+type script struct {
+	mu        sync.Mutex
+	answers   []any
+	requests  [][]byte
+	addresses string
+	ready     string
+}
+
+// scripted runs a test with a client of the nodes a, b and c.
+func scripted(t *testing.T, answers []any, test func(*testing.T, *Client, *script)) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &script{answers: answers}
+		routes := newRoutes([]string{"a"}, nil)
+		routes.learn(&statusResponse{ClusterID: []byte("cluster"), Ready: true, Members: []member{{"b"}, {"c"}}})
+		db := &Client{sender: newSender(s, routes, 10*time.Second, slog.New(slog.DiscardHandler))}
+		defer db.Close()
+		test(t, db, s)
+	})
+}
+
+func (s *script) call(ctx context.Context, address string, m *method, request []byte) ([][]byte, *failure) {
+	if m == methodStatus {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		return [][]byte{encode(&statusResponse{Ready: address == s.ready})}, nil
+	}
+	next, _ := s.watch(ctx, address, request)
+	message, f := next()
+	return [][]byte{message}, f
+}
+
+func (s *script) watch(ctx context.Context, address string, request []byte) (func() ([]byte, *failure), *failure) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.requests = append(s.requests, request)
+	s.addresses += address
+
+	return func() ([]byte, *failure) {
+		switch answer := s.take().(type) {
+		case nil:
+			<-ctx.Done()
+			return nil, noAnswer(address, ctx.Err())
+		case *failure:
+			return nil, answer
+		default:
+			return encode(answer), nil
+		}
+	}, nil
+}
+
+func (s *script) take() (answer any) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.answers) > 0 {
+		answer, s.answers = s.answers[0], s.answers[1:]
+	}
+	return answer
+}
+
+func (s *script) close() {}
+
+// sent decodes a request.
+func sent[M any](s *script, index int) (message M) {
+	decode(s.requests[index], &message)
+	return message
+}
+
+// writeIDs has the fields that the sender appends to a write.
+type writeIDs struct {
+	Request string `pb:"3"`
+	Cluster string `pb:"4"`
+}
+
+// named returns the answer with a name of outcomes.txt.
+func named(name string) any {
+	const hourMs, effectUnknown = 3_600_000, 2
+	detail := errorDetail{Effect: effectNone}
+	switch name {
+	case "done":
+		return done
+	case "silence":
+		return nil
+	case "broken":
+		return broken
+	case "unavailable", "not_leader", "overloaded", "timeout":
+		detail.RetryAfterMs = new(uint64(0))
+	case "unknown":
+		detail = errorDetail{Effect: effectUnknown, RetryAfterMs: new(uint64(50))}
+	case "internal", "too_late_to_know":
+		detail.Effect = effectUnknown
+	case "clock_ahead":
+		detail.RetryAfterMs = new(uint64(hourMs))
+	case "clock_behind":
+		name, detail = "too_late_to_know", errorDetail{Effect: effectUnknown}
+		detail.TooLateToKnow.BehindMs = new(uint64(hourMs))
+	case "reused_id":
+		name, detail.Invalid.Field = "invalid", "request_id"
+	case "history_lost":
+		name, detail.Invalid.Field = "invalid", "after"
+	}
+
+	return failureOfStatus("a", "the node says "+name, encode(&googleStatus{[]googleAny{
+		{"type.googleapis.com/google.rpc.ErrorInfo", encode(&googleErrorInfo{strings.ToUpper(name)})},
+		{"type.googleapis.com/quorate.v1.ErrorDetail", encode(&detail)},
+	}}))
+}
+
+var (
+	broken  = failureOfStatus("a", "connection reset", nil)
+	done    = &writeResponse{Done: &writeResponseDone{Version: 7}}
+	refused = &writeResponse{ConditionFailed: &writeResponseConditionFailed{Actual: 9}}
+)
+
+// versions is the answer to a read of keys.
+func versions(numbers ...uint64) *batchGetResponse {
+	response := &batchGetResponse{}
+	for _, version := range numbers {
+		response.Items = append(response.Items, batchGetItem{&versioned{Version: version}})
+	}
+	return response
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+func errorOf[T any](_ T, err error) error {
+	return err
+}
+
+func equal[T any](t *testing.T, actual, expected T) {
+	t.Helper()
+	if !reflect.DeepEqual(actual, expected) {
+		t.Fatalf("got %v, expected %v", actual, expected)
+	}
+}
+
+func is(t *testing.T, err, expected error) *Error {
+	t.Helper()
+	if !errors.Is(err, expected) {
+		t.Fatalf("got the error %v, expected %v", err, expected)
+	}
+	typed, _ := errors.AsType[*Error](err)
+	return typed
+}
+
+func says(t *testing.T, err error, text string) {
+	t.Helper()
+	if err == nil || !strings.Contains(err.Error(), text) {
+		t.Fatalf("got the error %v, expected one with %q", err, text)
+	}
+}

@@ -1,0 +1,296 @@
+// Sends a request to one node after another, until it has a result or its context has ended.
+
+package quorate
+
+import (
+	"context"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+)
+
+const (
+	// A node that is paused or partitioned delays a small request by this time.
+	attemptFirst = 2 * time.Second
+	doublingsMax = 5
+	// With less time, a retry would probably only make the outcome of a write unknown.
+	attemptMin = 100 * time.Millisecond
+
+	smallBytesMax = 64 << 10
+	// The first attempt of a large request has time for a link of 2 Mbit/s.
+	timePerByte = 4 * time.Microsecond
+
+	backoffFirst = 10 * time.Millisecond
+	// A new leader is usually elected within a second. A longer wait would prolong the outage for the client.
+	backoffMax = 250 * time.Millisecond
+
+	// Attempts in progress. Further ones wait in the client, where their time does not run out.
+	smallAttemptsMax = 1024
+	largeAttemptsMax = 8
+	watchOpeningsMax = 64
+
+	routeCheckInterval = 2 * time.Second
+)
+
+// transport carries single attempts. Tests replace it with scripted nodes.
+type transport interface {
+	// call returns the messages of the response, at least one.
+	call(ctx context.Context, address string, m *method, request []byte) ([][]byte, *failure)
+	// watch returns a function that waits for the next message. The call lasts as long as the context.
+	watch(ctx context.Context, address string, request []byte) (func() ([]byte, *failure), *failure)
+	close()
+}
+
+// permits limits the attempts in progress. The nil value has no limit.
+type permits chan struct{}
+
+// sender is shared by all goroutines and keyspaces of a client.
+type sender struct {
+	transport transport
+	routes    *routes
+	timeout   time.Duration
+	log       *slog.Logger
+	clock     clusterClock
+
+	small, large, watches permits
+
+	life  context.Context // ends with close
+	stop  context.CancelFunc
+	tasks sync.WaitGroup
+}
+
+func newSender(t transport, r *routes, timeout time.Duration, log *slog.Logger) *sender {
+	s := &sender{transport: t, routes: r, timeout: timeout, log: log}
+	s.small = make(permits, smallAttemptsMax)
+	s.large = make(permits, largeAttemptsMax)
+	s.watches = make(permits, watchOpeningsMax)
+	s.life, s.stop = context.WithCancel(context.Background())
+	s.tasks.Go(s.maintainRoutes)
+	return s
+}
+
+func (s *sender) close() {
+	s.stop()
+	s.transport.close()
+	s.tasks.Wait()
+}
+
+// request is one read or write.
+type request struct {
+	method *method
+	body   []byte
+	write  *pendingWrite // nil for a read
+}
+
+// send returns the messages of the response, at least one. One that is not complete counts as a lost answer.
+func send[R any](ctx context.Context, s *sender, r request, isComplete func(*R) bool) ([]R, *failure) {
+	if _, hasDeadline := ctx.Deadline(); !hasDeadline {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, s.timeout)
+		defer cancel()
+	}
+
+	lane, limit := s.small, attemptFirst
+	if r.method == methodLockWrite {
+		lane = nil
+	} else if len(r.body) > smallBytesMax {
+		lane, limit = s.large, attemptFirst+time.Duration(len(r.body))*timePerByte
+	}
+
+	var responses []R
+	f := s.repeat(ctx, lane, limit, func(ctx context.Context, address string) (f *failure) {
+		for {
+			responses, f = sendOnce(ctx, s, address, r, isComplete)
+			if f == nil || r.write == nil || !r.write.record(f, &s.clock) {
+				return f
+			}
+		}
+	})
+	return responses, f
+}
+
+func sendOnce[R any](
+	ctx context.Context, s *sender, address string, r request, isComplete func(*R) bool,
+) ([]R, *failure) {
+	body := s.routes.withCluster(r.body, r.method, address)
+	if r.write != nil {
+		body = appendBytes(body, r.method.idField, r.write.id[:])
+	}
+	messages, f := s.transport.call(ctx, address, r.method, body)
+	if f != nil {
+		return nil, f
+	}
+
+	responses := make([]R, len(messages))
+	for i, message := range messages {
+		if decode(message, &responses[i]) != nil || isComplete != nil && !isComplete(&responses[i]) {
+			return nil, noAnswer(address, errDamaged)
+		}
+	}
+	return responses, nil
+}
+
+// attempt tries a request at one node.
+type attempt func(ctx context.Context, address string) *failure
+
+// repeat makes attempts until one succeeds, and otherwise returns the failure to report. The context has a
+// deadline, and limit is the time of the first attempt.
+func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, try attempt) *failure {
+	var reported *failure
+	var tried []string // since the last pause
+	timeouts := 0
+	total := timeLeft(ctx)
+	for attempts := 1; s.acquire(ctx, lane); attempts++ {
+		address := s.routes.next(tried)
+		f, hasTimedOut := tryWithin(ctx, limit<<min(timeouts, doublingsMax), address, try)
+		lane.release()
+		if f == nil {
+			return nil
+		}
+
+		if f = s.routes.interpret(address, f); !f.canRetry {
+			return f
+		}
+		s.log.Debug("attempt failed", "address", address, "reason", f.reason, "message", f.message)
+		reported = moreUseful(reported, f)
+		if ctx.Err() == context.Canceled {
+			break
+		}
+
+		// A slow link may be the cause.
+		if hasTimedOut {
+			timeouts++
+		}
+		if !f.staysAtNode() {
+			s.routes.leave(address)
+			tried = append(tried, address)
+		}
+		if f.staysAtNode() || slices.Contains(tried, s.routes.next(tried)) {
+			s.pause(ctx, f.retryAfter+doubled(backoffFirst, backoffMax, attempts, rand.Float64()))
+			tried = nil
+		} else if timeLeft(ctx) < min(attemptMin, total/2) {
+			s.waitForEnd(ctx)
+		}
+	}
+
+	if s.life.Err() != nil {
+		return failureClosed
+	}
+	return ended(ctx, reported)
+}
+
+func tryWithin(ctx context.Context, limit time.Duration, address string, try attempt) (f *failure, hasTimedOut bool) {
+	began := time.Now()
+	ctx, cancel := context.WithDeadline(ctx, began.Add(limit))
+	defer cancel()
+
+	f = try(ctx, address)
+	// A node or a proxy can report the end of the time slightly early.
+	return f, f != nil && time.Since(began) >= limit/10*9
+}
+
+// acquire returns false if the context or the client has ended.
+func (s *sender) acquire(ctx context.Context, lane permits) bool {
+	if ctx.Err() != nil || s.life.Err() != nil {
+		return false
+	}
+	if lane == nil {
+		return true
+	}
+	select {
+	case lane <- struct{}{}:
+		return true
+	default:
+	}
+
+	// A write that is sent just before its deadline would have an unknown outcome.
+	left := timeLeft(ctx)
+	select {
+	case lane <- struct{}{}:
+		return true
+	case <-time.After(left - min(attemptFirst, left/2)):
+		s.waitForEnd(ctx)
+	case <-ctx.Done():
+	case <-s.life.Done():
+	}
+	return false
+}
+
+func (lane permits) release() {
+	if lane != nil {
+		<-lane
+	}
+}
+
+// pause waits before a retry. Without time for one it waits for the deadline, or a program that floods a node
+// would send its next request at once.
+func (s *sender) pause(ctx context.Context, wait time.Duration) {
+	if wait+attemptMin > timeLeft(ctx) {
+		s.waitForEnd(ctx)
+	} else {
+		s.sleep(ctx, wait)
+	}
+}
+
+func (s *sender) waitForEnd(ctx context.Context) {
+	select {
+	case <-ctx.Done():
+	case <-s.life.Done():
+	}
+}
+
+// sleep returns false if the context or the client has ended.
+func (s *sender) sleep(ctx context.Context, wait time.Duration) bool {
+	select {
+	case <-time.After(wait):
+	case <-ctx.Done():
+	case <-s.life.Done():
+	}
+	return ctx.Err() == nil && s.life.Err() == nil
+}
+
+// maintainRoutes learns of new nodes. It also returns to the given ones, since a reported one may be far away.
+func (s *sender) maintainRoutes() {
+	for round := 0; s.sleep(s.life, routeCheckInterval); round++ {
+		current := s.routes.next(nil)
+		if s.routes.isOutdated() {
+			s.routes.learn(s.status(current))
+		}
+
+		if !s.routes.isGiven(current) {
+			given := s.routes.given[round%len(s.routes.given)]
+			if status := s.status(given); status != nil && status.Ready {
+				s.routes.returnTo(given)
+			}
+		}
+	}
+}
+
+// status returns nil after any failure.
+func (s *sender) status(address string) *statusResponse {
+	ctx, cancel := context.WithTimeout(s.life, attemptFirst)
+	defer cancel()
+
+	responses, f := sendOnce[statusResponse](ctx, s, address, request{method: methodStatus}, nil)
+	if f != nil {
+		return nil
+	}
+	return &responses[0]
+}
+
+// doubled returns the pause after so many failures. The jitter takes up to half of it, so that clients spread.
+func doubled(first, most time.Duration, count int, jitter float64) time.Duration {
+	return scaled(min(first<<min(count-1, 10), most), 1-jitter/2)
+}
+
+func scaled(duration time.Duration, factor float64) time.Duration {
+	return time.Duration(float64(duration) * factor)
+}
+
+// timeLeft takes a context with a deadline.
+func timeLeft(ctx context.Context) time.Duration {
+	deadline, _ := ctx.Deadline()
+	return time.Until(deadline)
+}

@@ -1,0 +1,277 @@
+// The reads and changes in one run of a transaction.
+
+package quorate
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"strconv"
+	"time"
+)
+
+// A request that begins just before Config.Timeout still gets this time, or its outcome would often be unknown.
+const requestTimeMin = time.Second
+
+// Tx reads and changes keys in one run of the function of [Client.Transact]. It belongs to one goroutine, and
+// ends with that function. Reads see its own changes, which have the Version 0.
+//
+// After any error of a method except [ErrNotFound], the transaction changes nothing, and Transact returns an
+// error. So the results of Put, Delete and Add need no check.
+type Tx struct {
+	ctx      context.Context
+	deadline time.Time
+	client   *Client
+	read     readSet
+	changes  map[string]change
+
+	isRunning     bool
+	err           error // the first one
+	hasFailedRead bool
+}
+
+type changeKind int
+
+const (
+	changeAdd changeKind = iota // the zero change adds nothing
+	changePut
+	changeDelete
+)
+
+type change struct {
+	kind   changeKind
+	amount int64
+	value  []byte
+	ttlS   uint32
+}
+
+func (c change) op(key string) Op {
+	switch c.kind {
+	case changeAdd:
+		return OpAdd(key, c.amount)
+	case changePut:
+		return Op{message: putMessage(key, c.value, c.ttlS)}
+	default:
+		return OpDelete(key)
+	}
+}
+
+// Get reads a key, and returns [ErrNotFound] if it is absent.
+func (tx *Tx) Get(key string) (Entry, error) {
+	found, err := tx.GetMany([]string{key})
+	if err == nil && len(found) == 0 {
+		err = notFound(key)
+	}
+	return found[key], err
+}
+
+// GetMany reads keys with one request, and returns those that exist.
+func (tx *Tx) GetMany(keys []string) (map[string]Entry, error) {
+	if err := tx.check(checkKeys(keys)); err != nil {
+		return nil, err
+	}
+
+	isKnown := func(key string) bool { return tx.read.has(key) || tx.changes[key].kind != changeAdd }
+	if unread := slices.DeleteFunc(slices.Clone(keys), isKnown); len(unread) > 0 {
+		if err := tx.readKeys(unread); err != nil {
+			tx.hasFailedRead = true
+			return nil, tx.check(err)
+		}
+	}
+
+	found := map[string]Entry{}
+	for _, key := range keys {
+		if entry, exists := tx.entry(key); exists {
+			found[key] = entry
+		}
+	}
+	return found, tx.err
+}
+
+// Scan reads the keys of a range. It takes [Limit] and [Reverse].
+//
+// If another write adds, changes or deletes a key in the range, the function runs again. A scan with a limit
+// depends on the range only up to its last key. A transaction can read up to 1,000 keys and 16 separate ranges,
+// and cannot scan a hash keyspace.
+func (tx *Tx) Scan(keys Range, opts ...Option) ([]Entry, error) {
+	o, err := parseOptions("Tx.Scan", "", optionLimit|optionReverse, opts)
+	if err = tx.check(cmp.Or(keys.check(), err)); err != nil {
+		return nil, err
+	}
+
+	for {
+		gap := tx.read.gap(keys.keys, o.has(optionReverse))
+		entries := tx.entriesBefore(gap, keys.keys, o)
+		if gap == nil || len(entries) == o.limit || tx.err != nil {
+			return entries, tx.err
+		}
+
+		next := &options{given: o.given, limit: min(o.limit-len(entries), tx.read.roomIn(*gap))}
+		if err := tx.readRange(*gap, next); err != nil {
+			tx.hasFailedRead = true
+			return nil, tx.check(err)
+		}
+	}
+}
+
+// Put stores a value. It takes [TTL], and otherwise removes the time to live of the key.
+func (tx *Tx) Put(key string, value []byte, opts ...Option) error {
+	o, err := parseOptions("Tx.Put", "", optionTTL, opts)
+	return tx.set(key, change{kind: changePut, value: bytes.Clone(value), ttlS: o.ttlS}, cmp.Or(checkValue(value), err))
+}
+
+// Delete deletes a key, which may be absent.
+func (tx *Tx) Delete(key string) error {
+	return tx.set(key, change{kind: changeDelete}, nil)
+}
+
+// Add adds to a number, as [Client.Add] does. It does not read the key, and so causes no conflict.
+// It takes no option yet.
+func (tx *Tx) Add(key string, amount int64, opts ...Option) error {
+	if _, err := parseOptions("Tx.Add", "", 0, opts); err != nil {
+		return tx.check(err)
+	}
+
+	next := tx.changes[key]
+	var err error
+	if next.kind == changeAdd {
+		next.amount, err = checkedSum(key, next.amount, amount)
+	} else {
+		next.value, err = sum(key, next.value, next.kind == changePut, amount)
+		next.kind = changePut
+	}
+	return tx.set(key, next, err)
+}
+
+func (tx *Tx) set(key string, next change, err error) error {
+	if err = tx.check(cmp.Or(checkKey(key), err)); err == nil {
+		tx.changes[key] = next
+	}
+	return err
+}
+
+// check records an error, and returns the first one.
+func (tx *Tx) check(err error) error {
+	if !tx.isRunning {
+		return invalid("transaction", "its function has already returned")
+	}
+	tx.err = cmp.Or(tx.err, err)
+	return tx.err
+}
+
+func (tx *Tx) requestContext() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(tx.ctx, max(time.Until(tx.deadline), requestTimeMin))
+}
+
+func (tx *Tx) readKeys(keys []string) error {
+	ctx, cancel := tx.requestContext()
+	defer cancel()
+
+	found, asOf, err := tx.client.snapshot(ctx, keys, &options{})
+	if err != nil {
+		return err
+	}
+	tx.read.snapshots.add(snapshots{1, asOf})
+	for _, key := range keys {
+		tx.read.entries[key] = found[key]
+	}
+	return nil
+}
+
+func (tx *Tx) readRange(keys keyRange, o *options) error {
+	ctx, cancel := tx.requestContext()
+	defer cancel()
+
+	s := tx.client.newScan(keys, o)
+	entries, err := readOrdered(ctx, s)
+	if err != nil {
+		return err
+	}
+	tx.read.snapshots.add(s.snapshots)
+
+	// At its limit, the scan has covered the range only up to its last key.
+	if len(entries) >= o.limit {
+		if last := entries[len(entries)-1].Key; o.has(optionReverse) {
+			keys.Start = last
+		} else {
+			keys.End = after(last)
+		}
+	}
+	return tx.read.addRange(keys, entries)
+}
+
+func readOrdered(ctx context.Context, s *scan) ([]Entry, error) {
+	var entries []Entry
+	for !s.isComplete() {
+		page, err := s.nextPage(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if s.isUnordered {
+			return nil, invalid("range", "a transaction cannot scan a hash keyspace; read single keys")
+		}
+		entries = append(entries, page...)
+	}
+	return entries, nil
+}
+
+// entriesBefore returns the first keys that a scan passes before it reaches a gap, which may be nil.
+func (tx *Tx) entriesBefore(gap *keyRange, within keyRange, o *options) []Entry {
+	keys := slices.AppendSeq(tx.read.namedKeys(), maps.Keys(tx.changes))
+	slices.Sort(keys)
+	isReached := func(key string) bool { return gap == nil || key < gap.Start }
+	if o.has(optionReverse) {
+		slices.Reverse(keys)
+		isReached = func(key string) bool { return gap == nil || gap.End != "" && key >= gap.End }
+	}
+
+	var entries []Entry
+	for _, key := range slices.Compact(keys) {
+		if len(entries) == o.limit || !within.contains(key) || !isReached(key) {
+			continue
+		}
+		if entry, exists := tx.entry(key); exists {
+			entries = append(entries, entry)
+		}
+	}
+	return entries
+}
+
+// entry returns a key that needs no further read, as the function sees it.
+func (tx *Tx) entry(key string) (entry Entry, exists bool) {
+	stored := tx.read.entries[key]
+	change, isChanged := tx.changes[key]
+	switch {
+	case !isChanged:
+		stored.Value = bytes.Clone(stored.Value)
+		return stored, stored.Version != 0
+	case change.kind == changeAdd:
+		value, err := sum(key, stored.Value, stored.Version != 0, change.amount)
+		return Entry{Key: key, Value: value, TTL: stored.TTL}, tx.check(err) == nil
+	default:
+		return newEntry(key, bytes.Clone(change.value), 0, change.ttlS), change.kind == changePut
+	}
+}
+
+// sum adds as a node does.
+func sum(key string, value []byte, exists bool, amount int64) ([]byte, error) {
+	number, err := strconv.ParseInt(string(value), 10, 64)
+	if err != nil && exists {
+		return nil, noSum(key, "its value is not a whole number of 64 bits")
+	}
+	number, err = checkedSum(key, number, amount)
+	return strconv.AppendInt(nil, number, 10), err
+}
+
+func checkedSum(key string, number, amount int64) (int64, error) {
+	if (number+amount > number) != (amount > 0) {
+		return 0, noSum(key, "the sum would not fit into 64 bits")
+	}
+	return number + amount, nil
+}
+
+func noSum(key, reason string) error {
+	return newError(ErrInvalid, "NO_SUM", "nothing can be added to key %q: %s; nothing was changed", key, reason)
+}

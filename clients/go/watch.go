@@ -1,0 +1,223 @@
+// Follows the changes of keys across calls and nodes. The reader of a watch does its work.
+
+package quorate
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"iter"
+	"math/rand/v2"
+)
+
+const watchProgressMs = 5000
+
+// Watch delivers each version of its keys once, and those of one key in their order. It outlasts failures of
+// nodes. One goroutine at a time may read it.
+type Watch struct {
+	client   *Client
+	keys     keyRange
+	ctx      context.Context
+	cancel   context.CancelCauseFunc
+	position position
+	cluster  []byte     // to which the position belongs
+	call     *watchCall // nil between calls
+	err      error      // what has ended the watch
+}
+
+// watchCall is a call to one node.
+type watchCall struct {
+	address string
+	receive func() ([]byte, *failure)
+	cancel  context.CancelFunc
+}
+
+var errWatchClosed = errors.New("the watch is closed")
+
+// Watch follows the changes of keys until the context ends or the watch is closed. It returns when no later
+// change can be missed, or with an error after Config.Timeout. It takes [Current] and [After].
+func (c *Client) Watch(ctx context.Context, keys Range, opts ...Option) (*Watch, error) {
+	o, err := parseOptions("Watch", "", optionCurrent|optionAfter, opts)
+	if err = cmp.Or(c.err, keys.check(), err); err != nil {
+		return nil, err
+	}
+	// A node ends such a call at once, which would look like a failure of the node.
+	if keys.keys.isEmpty() {
+		return nil, invalid("range", "its end must be after its start")
+	}
+
+	start := position{wantsCurrent: o.has(optionCurrent), newest: map[string]uint64{}, hasReceived: o.has(optionAfter)}
+	if o.has(optionAfter) {
+		// In the protocol, 0 means "from now on".
+		if start.resolved = *o.freshness.After; start.resolved == 0 {
+			return nil, invalid("After", "must be greater than zero; for all keys, use Current")
+		}
+	}
+
+	w := &Watch{client: c, keys: keys.keys, position: start}
+	w.ctx, w.cancel = context.WithCancelCause(ctx)
+	if f := w.connect(); f != nil {
+		w.Close()
+		return nil, f.toError()
+	}
+	return w, nil
+}
+
+// Events returns the events. After a break, a later loop continues with the next one.
+//
+// After Close, the loop just ends. Otherwise its last element is an error, such as that of the context. It is
+// [ErrHistoryLost] if a watch without [Current] has fallen more than ten minutes behind, or if another cluster
+// has taken over the endpoints.
+func (w *Watch) Events() iter.Seq2[Event, error] {
+	return func(yield func(Event, error) bool) {
+		for {
+			event, err := w.next()
+			if err == errWatchClosed || !yield(event, err) || err != nil {
+				return
+			}
+		}
+	}
+}
+
+// Close ends the watch. Any goroutine may call it. It always returns nil.
+func (w *Watch) Close() error {
+	w.cancel(errWatchClosed)
+	return nil
+}
+
+func (w *Watch) next() (Event, error) {
+	for w.err == nil {
+		switch {
+		case w.ctx.Err() != nil:
+			w.err = w.endOfContext()
+		case len(w.position.events) > 0:
+			event := w.position.events[0]
+			w.position.events = w.position.events[1:]
+			return event, nil
+		case w.call == nil:
+			w.recoverFrom(w.connect())
+		default:
+			w.recoverFrom(w.receive())
+		}
+	}
+
+	w.Close()
+	return Event{}, w.err
+}
+
+func (w *Watch) endOfContext() error {
+	if context.Cause(w.ctx) == errWatchClosed {
+		return errWatchClosed
+	}
+	end := ended(w.ctx, nil)
+	// Its deadline is no sign of an outage.
+	end.canRetry = false
+	return end.toError()
+}
+
+func (w *Watch) receive() *failure {
+	response, f := w.call.next()
+	if f == nil {
+		w.position.accept(response)
+		return nil
+	}
+
+	routes := w.client.sender.routes
+	if f = routes.interpret(w.call.address, f); f.canRetry && !f.staysAtNode() && w.ctx.Err() == nil {
+		routes.leave(w.call.address)
+	}
+	w.call.cancel()
+	w.call = nil
+	return f
+}
+
+func (w *Watch) recoverFrom(f *failure) {
+	if f == nil || w.ctx.Err() != nil {
+		return
+	}
+	if !f.canRetry && !w.position.maybeStartOver(f) {
+		w.err = f.toError()
+		return
+	}
+
+	// The watches of a failed node must not all return at the same moment.
+	if w.client.sender.sleep(w.ctx, rand.N(backoffMax)) {
+		w.client.sender.log.Warn("watch interrupted; reconnecting", "reason", f.reason, "message", f.message)
+	}
+}
+
+func (w *Watch) connect() *failure {
+	s := w.client.sender
+	ctx, cancel := context.WithTimeout(w.ctx, s.timeout)
+	defer cancel()
+
+	return s.repeat(ctx, s.watches, attemptFirst, func(attempt context.Context, address string) *failure {
+		f := w.noticeNewCluster(address, w.open(attempt, address))
+		if f != nil && w.position.maybeStartOver(f) {
+			f = w.open(attempt, address)
+		}
+		return f
+	})
+}
+
+// noticeNewCluster turns the refusal of a restored or promoted cluster into a loss of history. That cluster
+// would never report the deletion of the keys that it lacks.
+func (w *Watch) noticeNewCluster(address string, f *failure) *failure {
+	routes := w.client.sender.routes
+	if f == nil || f.reason != "WRONG_CLUSTER" || !routes.isGiven(address) || len(routes.requiredCluster) > 0 {
+		return f
+	}
+	w.cluster = nil
+	return &failure{reason: "INVALID", field: "after", message: address + " belongs to another cluster now, as after a restore"}
+}
+
+// open begins a call, which outlives the attempt if it succeeds.
+func (w *Watch) open(attempt context.Context, address string) *failure {
+	ctx, cancel := context.WithCancel(w.ctx)
+	defer context.AfterFunc(attempt, cancel)()
+
+	s := w.client.sender
+	// Of two values of a field, the last one counts.
+	request := appendBytes(s.routes.withCluster(w.request(), methodWatch, address), methodWatch.clusterField, w.cluster)
+	receive, f := s.transport.watch(ctx, address, request)
+	call := &watchCall{address, receive, cancel}
+	var first []watchResponse
+	for f == nil && (len(first) == 0 || !w.position.isOpenedBy(first[len(first)-1])) {
+		var response watchResponse
+		response, f = call.next()
+		first = append(first, response)
+	}
+	if f != nil {
+		cancel()
+		if attempt.Err() != nil && !f.isFromNode {
+			return noAnswer(address, "the watch did not begin in time")
+		}
+		return f
+	}
+
+	w.call = call
+	w.cluster = s.routes.cluster()
+	w.position.beginCall()
+	for _, response := range first {
+		w.position.accept(response)
+	}
+	return nil
+}
+
+func (w *Watch) request() []byte {
+	return encode(&watchRequest{
+		Ranges:     []keyRange{w.keys},
+		Keyspace:   w.client.keyspace,
+		Current:    w.position.wantsCurrent && w.position.resolved == 0,
+		After:      w.position.resolved,
+		ProgressMs: watchProgressMs,
+	})
+}
+
+func (c *watchCall) next() (response watchResponse, f *failure) {
+	message, f := c.receive()
+	if f == nil && decode(message, &response) != nil {
+		f = noAnswer(c.address, errDamaged)
+	}
+	return response, f
+}
