@@ -18,6 +18,7 @@ use tracing::warn;
 use quorate_base::codec::layout;
 use quorate_base::env::files::{DiskFiles, Files as _};
 use quorate_base::env::sync::Locked as _;
+use quorate_base::injected::is_injected;
 
 use crate::engine::cursor::{Cursor, Tally};
 use crate::engine::disk::{DiskEngine, OpenError, Options, RewriteError, sibling};
@@ -163,7 +164,7 @@ impl GrowingCopy {
     }
 
     fn follow(&mut self, batch: &Batch) {
-        if self.failure.is_none() {
+        if self.failure.is_none() && !is_injected("rewrite-misses-writes") {
             let passed = batch.changes.iter().filter(|(key, _)| self.cursor.has_passed(key));
             self.failure = self.write(passed.cloned().collect()).err();
         }
@@ -358,7 +359,7 @@ mod tests {
         let mut is_done = false;
         while !is_done {
             is_done = checked.engine.rewrite_some(0).unwrap();
-            assert!(checked.survives_a_crash(), "step {}", checked.rounds);
+            assert!(checked.survives_a_crash(), "a crash after step {} loses data", checked.rounds);
             checked.change();
             assert!(checked.is_in(&checked.engine), "step {}", checked.rounds);
         }
