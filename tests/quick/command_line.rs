@@ -1103,7 +1103,7 @@ async fn scan_and_delete_cover_all_shards() {
     assert_eq!(result.out(), "deleted 1500\n");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_import_writes_shard_by_shard_and_continues_after_a_split() {
     let cluster = Cluster::new();
     cluster.split("k0500");
