@@ -25,6 +25,8 @@ const LAYERS_GATHERED: usize = 4;
 const ENDED_AT_ONCE: usize = 256;
 /// Changes that a long batch inserts for each of its own, while the buffer is half full.
 const PACE: usize = 2;
+/// The same for short batches, in the last quarter of the buffer. It must last for the insertion of the other three.
+const SHORT_BATCH_PACE: usize = 4;
 /// A batch with few changes is long too if its values have this size, as in a chunk of a snapshot.
 const LONG_BATCH_BYTES: usize = 48 * 1024;
 /// The keys that one thread reads before their insertion.
@@ -284,12 +286,28 @@ impl BufferedEngine {
     pub(super) fn keep_pace(&self, batch: &Batch) -> Result<(), EngineError> {
         let bytes: usize = batch.changes.iter().filter_map(|(_, value)| value.as_ref()).map(Vec::len).sum();
         let portions = batch.changes.len() * PACE / INSERTED_AT_ONCE;
-        for _ in 0..portions.max(usize::from(bytes >= LONG_BATCH_BYTES)) {
+        let portions = match portions.max(usize::from(bytes >= LONG_BATCH_BYTES)) {
+            0 => self.portions_of_short_batch(batch),
+            portions => portions,
+        };
+
+        for _ in 0..portions {
             if self.layers().bytes() < self.options.bytes / 2 || !self.insert_some(self.extent())? {
                 break;
             }
         }
         Ok(())
+    }
+
+    /// Short batches share a portion. They begin later than long ones, because clients wait for them.
+    fn portions_of_short_batch(&self, batch: &Batch) -> usize {
+        if self.layers().bytes() < self.options.bytes - self.layer_bytes() {
+            return 0;
+        }
+
+        let owed = batch.changes.len() * SHORT_BATCH_PACE;
+        let earlier = self.paced_changes.fetch_add(owed, Ordering::Relaxed) % INSERTED_AT_ONCE;
+        (earlier + owed) / INSERTED_AT_ONCE
     }
 
     /// Inserts layers until the buffer is below its limit.

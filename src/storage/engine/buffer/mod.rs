@@ -62,7 +62,7 @@ use std::collections::VecDeque;
 use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
@@ -143,6 +143,8 @@ pub struct BufferedEngine {
     /// The number of the last layer with a complete file.
     durable: AtomicU64,
     insertion: Mutex<Option<Insertion>>,
+    /// Counts the changes that short batches have to insert.
+    paced_changes: AtomicUsize,
     reserve: Reserve,
     /// The last result of [`Engine::set_aside`].
     set_aside: AtomicU64,
@@ -219,6 +221,7 @@ impl BufferedEngine {
             manifest: Mutex::new(manifest),
             durable: AtomicU64::new(durable),
             insertion: Mutex::default(),
+            paced_changes: AtomicUsize::new(0),
             reserve,
             set_aside: AtomicU64::new(u64::MAX),
             lacks_space: AtomicBool::new(false),

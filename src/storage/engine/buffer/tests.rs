@@ -57,3 +57,21 @@ fn a_flush_is_not_monitored_while_it_inserts_layers() {
     assert_eq!(buffer.frozen_count(), 1, "the others are inserted");
     assert_eq!(*below.monitored.lock().unwrap(), [""; 0]);
 }
+
+/// A write to a full buffer waits for a whole insertion, which takes many seconds on a busy node.
+#[test]
+fn short_batches_do_not_fill_the_buffer() {
+    let directory = tempfile::tempdir().unwrap();
+    let options = Options { bytes: 1024 * 1024, ..Options::default() };
+    let below = Arc::new(MemoryEngine::new());
+    let buffer = BufferedEngine::open(below, Arc::new(DiskFiles), directory.path(), &options).unwrap();
+
+    for number in 0..30_000_u32 {
+        let mut batch = Batch::default();
+        batch.put([&[0x20], &number.to_be_bytes()[..]].concat(), vec![0; 100]);
+        buffer.write(batch).unwrap();
+        buffer.store_up_to(buffer.last_frozen()).unwrap();
+
+        assert!(buffer.layers().bytes() < options.bytes, "full after {number} batches");
+    }
+}
