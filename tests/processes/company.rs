@@ -171,7 +171,7 @@ async fn a_ca_of_the_cluster_below_that_of_the_company_is_not_external() {
 async fn unsuitable_options_are_refused_with_the_remedy() {
     let site = Site::create();
     site.run(CERTIFICATES).await;
-    site.run("cp -r certs/n1 both && cat company/ca.crt >> both/ca.crt && cp kv/tls.key unlisted").await;
+    site.run("cp -r certs/n1 both && cat company/ca.crt >> both/ca.crt && cp kv/tls.key default-name").await;
     for (command, reason) in [
         ("serve --check --external-tls-dir kv", "needs --tls-dir"),
         ("serve --check --tls-name kv.example.com", "needs --tls-dir"),
@@ -180,8 +180,8 @@ async fn unsuitable_options_are_refused_with_the_remedy() {
             "--external-tls-dir company: tls.crt and tls.key are missing",
         ),
         (
-            "serve --check --tls-dir certs/n1 --external-tls-dir unlisted",
-            "unlisted: tls.key is not the key of tls.crt",
+            "serve --check --tls-dir certs/n1 --external-tls-dir default-name",
+            "default-name: tls.key is not the key of tls.crt",
         ),
         (
             "serve --check --tls-dir both --external-tls-dir kv",
@@ -189,6 +189,10 @@ async fn unsuitable_options_are_refused_with_the_remedy() {
         ),
         ("serve --check --tls-dir wildcard --tls-name node.kv.example.com", "a wildcard does not count"),
         ("serve --check --tls-dir kv --tls-name kv.example.com", "must allow the authentication of clients"),
+        (
+            "serve --check --tls-dir certs/n1 --external-tls-dir shop",
+            "must allow the authentication of servers",
+        ),
         ("get a --tls-dir shop --tls-name 10.0.0.1", "must be a DNS name"),
         ("get a --tls-name kv.example.com", "needs TLS"),
     ] {

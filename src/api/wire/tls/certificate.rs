@@ -75,6 +75,13 @@ pub fn read_pem(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     }
 }
 
+/// Whether a certificate in DER format may authenticate a server. One that names no purposes may.
+pub(super) fn is_for_servers(der: &[u8]) -> Result<bool, String> {
+    let certificate = parse(der)?;
+    let purposes = certificate.extended_key_usage().map_err(|error| error.to_string())?;
+    Ok(purposes.is_none_or(|purposes| purposes.value.server_auth))
+}
+
 /// Whether the key of `authority` has signed the certificate. Both are in DER format.
 pub fn is_signed_by(der: &[u8], authority: &[u8]) -> Result<bool, String> {
     let (certificate, authority) = (parse(der)?, parse(authority)?);

@@ -115,6 +115,9 @@ fn of_alert(alert: AlertDescription) -> String {
         AlertDescription::AccessDenied => {
             "the node rejected the certificate in --tls-dir: this port accepts only node certificates"
         }
+        AlertDescription::UnsupportedCertificate => {
+            "the node rejected the certificate in --tls-dir: it must allow the authentication of clients"
+        }
         AlertDescription::CertificateRequired => "the node requires a certificate",
         AlertDescription::NoApplicationProtocol => "another protocol is used at this address",
         alert => return format!("the node ended the TLS handshake: {alert:?}"),

@@ -16,7 +16,9 @@ use rustls::{
 use quorate_base::telemetry::metrics::Port;
 use quorate_base::types::caller::Credentials;
 
-use crate::wire::tls::certificate::{Certificate, NODE_NAME, first_to_expire, is_signed_by, read_pem};
+use crate::wire::tls::certificate::{
+    Certificate, NODE_NAME, first_to_expire, is_for_servers, is_signed_by, read_pem,
+};
 use crate::wire::tls::configs::{Own, client, own, provider, trusted, unsuitable};
 use crate::wire::tls::files::{AUTHORITIES_FILE, CERTIFICATE_FILE, KEY_FILE, TlsFiles};
 use crate::wire::tls::name::TlsName;
@@ -73,6 +75,9 @@ impl CheckedFiles {
             if files.authorities.is_empty() { Arc::new(RootCertStore::empty()) } else { trusted(&files)? };
         let checked = CheckedFiles::decode(trusted, files)?;
         checked.check_dates(now, "renew it")?;
+        if !is_for_servers(&checked.own.chain[0])? {
+            return Err(format!("{CERTIFICATE_FILE} must allow the authentication of servers"));
+        }
         Ok(checked)
     }
 

@@ -15,6 +15,7 @@ use quorate_base::env::rng::Randomness;
 use quorate_base::types::access::{
     AccessChange, AccessName, AccessTable, AccessToken, AccessUser, Level, TokenHash, is_token, new_token,
 };
+use quorate_base::types::caller::EXTERNAL_PREFIX;
 use quorate_base::types::password::StoredPassword;
 use quorate_client::Admin;
 
@@ -145,8 +146,10 @@ async fn put(
     context.print_result(object, &created.text)
 }
 
-/// A misspelt name is not an error, but then the certificate has more rights than the user.
+/// A misspelt name is not an error, but then the certificate has more rights than the user. An external one has none.
 async fn warn_of_certified(certificates: &[String], admin: &Admin, context: &Context) {
+    let certificates: Vec<&str> =
+        certificates.iter().map(String::as_str).filter(|name| !name.starts_with(EXTERNAL_PREFIX)).collect();
     if !certificates.is_empty() && admin.access(None).await.is_ok_and(|found| found.table.accepts_certified) {
         context.environment.notify(format!(
             "a certificate that belongs to no user may read and change all keys, so check the name {}; when every \
