@@ -97,6 +97,9 @@ async fn callers_keep_their_rights_after_a_restore() {
     assert_eq!(answers(&site, "us1").await, before);
     site.expect(&restore, 0, "restored 0 users and 0 roles; kept 5").await;
     site.expect(&restore.replace("--users", "--only-users -o json"), 0, r#""kept":5"#).await;
+
+    let older = "--only-users --backup $(find . -type d -name '20*Z-*' -printf '%f\\n' | sort | head -1)";
+    site.expect(&restore.replace("--users", older), 0, "deleted after this backup return").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -136,4 +139,13 @@ async fn callers_keep_their_rights_after_a_promotion() {
     assert_eq!(answers(&site, "us1").await, before);
     site.expect("quorate user list --tls-dir us/n1", 0, "local").await;
     site.expect("quorate scan --tls-dir us/n1 | grep standby/", 1, "").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_without_users_warns_of_open_keys() {
+    let mut site = source().await;
+    site.start("us1", "--tls-dir ./us/n1").await;
+
+    let _run = site.spawn(&documented("docs/standby.md").replace("--users", "2> run.log"));
+    site.until("grep 'add --users' run.log").await;
 }

@@ -64,7 +64,7 @@ impl Source {
         Source::new(Arc::clone(&self.sender))
     }
 
-    pub(super) async fn users(&self) -> Result<AccessTable> {
+    pub(crate) async fn users(&self) -> Result<AccessTable> {
         Ok(self.admin.copy_access(None).await?.table)
     }
 

@@ -96,8 +96,14 @@ impl BackupArgs {
 
     /// The backup whose users belong to a chain: the named one, or else the newest one of all keys. With an earlier one, deleted
     /// users would return.
-    pub(super) async fn for_users(&self, store: &Store, chain: &Chain) -> Result<Backup, Failure> {
+    pub(super) async fn for_users(
+        &self,
+        store: &Store,
+        chain: &Chain,
+        context: &Context,
+    ) -> Result<Backup, Failure> {
         if self.backup.is_some() {
+            context.note("warning: users and tokens that were deleted after this backup return; --dry-run lists its users");
             return Ok(chain.last().clone());
         }
 

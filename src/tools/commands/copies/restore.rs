@@ -203,7 +203,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
 
     let mut users = None;
     if args.users || args.only_users {
-        users = Some(BackupUsers::of(&args.backup.for_users(&store, &chain).await?)?);
+        users = Some(BackupUsers::of(&args.backup.for_users(&store, &chain, context).await?)?);
     }
     if let Some(users) = users.as_ref().filter(|_| args.only_users) {
         let report = if args.dry_run {

@@ -7,13 +7,24 @@ use tokio::time::{Instant, sleep, sleep_until};
 use quorate_api::error::Result;
 
 use crate::backup::catalog::time_of;
+use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
+use crate::standby::source::Source;
+use crate::standby::target::Target;
 use crate::standby::users::{COMPARISON_INTERVAL, UserCopier, UsersRecord};
 
 /// Copies the users before the first key, which must never be open to all certificates.
 pub(super) async fn copy_first(copier: &UserCopier) -> Result<()> {
     copier.compare().await?;
     copier.wait_until_in_force().await
+}
+
+/// For a run without users. Warns if it makes restricted keys open.
+pub(super) async fn warn_of_open_keys(source: &Source, target: &Target, context: &Context) {
+    let is_open = target.admin.access(Some(NODE_DEADLINE)).await.is_ok_and(|access| access.number == 0);
+    if is_open && source.users().await.is_ok_and(|table| !table.users.is_empty()) {
+        context.environment.notify("warning: the source has users, but the standby has none, so all certificates of its CA can use all keys; to copy the users, add --users");
+    }
 }
 
 /// Compares the users regularly. Reports each problem once.
