@@ -20,7 +20,8 @@
 //! | [`client::Sender`] | selects a node and retries with the same id |
 //! | [`wire::channel`] | sends the request with gRPC |
 //! | [`server::ports`] | checks limits and converts the request |
-//! | [`server::handler`] | finds the shard; forwards the request to its leader, at most once |
+//! | [`server::handler`] | checks the caller, and sets the time limit |
+//! | `server/keys/key_requests.rs` | checks the rights on the key, finds the shard, and forwards the request to its leader, at most once |
 //! | [`node::replicas::proposer`] | assigns timestamps; combines waiting writes into one log entry |
 //! | [`raft`] | replicates the entry to the followers |
 //! | [`wal`] | syncs the entry, together with those of other groups; a majority commits it |

@@ -14,8 +14,8 @@ use quorate::wire::channel::GrpcChannel;
 use tikv_jemallocator::Jemalloc;
 
 /// The engine constantly allocates and frees pages of many sizes, on all threads. In a growing cluster, the
-/// allocator of the C library takes 17 % of a node's processor time (measured with `perf` and the benchmark
-/// `growth`). This allocator is faster, and it returns memory to the system after a burst of requests.
+/// allocator of the C library takes 17 % of a node's processor time, as measured with `perf`.
+/// This allocator is faster, and it returns memory to the system after a burst of requests.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 

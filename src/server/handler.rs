@@ -42,16 +42,16 @@ use crate::access::audit::Change;
 use crate::access::deletions::Deletion;
 use crate::access::{audit, rights};
 use crate::admission::fair_use::Admitted;
-use crate::context::Context;
-use crate::forward::Local;
+use crate::diagnostics::request_kind::{outcome_of, request_kind};
 use crate::health::space_driver::{check_disk_space, while_disk_is_not_full};
 use crate::host::Host;
 use crate::host_cell::HostCell;
-use crate::inspection::inspect;
 use crate::keys::key_requests::{has_changed, serve_keys};
 use crate::keys::{key_history, keyspace_driver, standby, transactions};
-use crate::repeat::{Repeatable, repeat};
-use crate::request_kind::{outcome_of, request_kind};
+use crate::request::context::Context;
+use crate::request::forward::Local;
+use crate::request::inspection::inspect;
+use crate::request::repeat::{Repeatable, repeat};
 
 /// How long a vote request waits for its replica. After a split, the new shard's first leader sends vote
 /// requests before all nodes have applied the split.

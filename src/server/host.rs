@@ -49,12 +49,12 @@ use crate::access::deletions::Deletions;
 use crate::access::writes::AuditedPrefixes;
 use crate::admission::fair_use::FairUse;
 use crate::admission::growth::Growth;
-use crate::conditions::Conditions;
+use crate::diagnostics::conditions::Conditions;
+use crate::diagnostics::samples::History;
 use crate::etcd_jobs::WriterQueue;
 use crate::health::defrags::Defrags;
 use crate::health::readiness_state::Readiness;
 use crate::health::space::{Space, majority_has};
-use crate::history::History;
 use crate::transaction_jobs::Transactions;
 
 /// The parts of an open node that answer requests.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use quorate_api::error::Result;
 use quorate_cluster::node::members::formation_driver::{FormationHandle, starting};
 
+use crate::diagnostics::slow_requests::SlowRequests;
 use crate::host::Host;
-use crate::slow_requests::SlowRequests;
 
 /// The open node, or the reason why it is not open yet. Clones share the state.
 #[derive(Clone, Default)]

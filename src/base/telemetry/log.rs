@@ -21,13 +21,16 @@ const FLUSH_MAX: Duration = Duration::from_secs(1);
 const PACKAGES: [&str; 8] = ["base", "storage", "api", "client", "cluster", "server", "tools", "testkit"];
 
 /// Modules that have moved, with their former and present paths. Filters may still have the former ones.
-const MOVED: [(&str, &str); 17] = [
+const MOVED: [(&str, &str); 20] = [
     ("quorate_server::grpc", "quorate_server::ports"),
     ("quorate_server::grpc", "quorate_server::ports::grpc"),
     ("quorate_server::grpc::etcd::pages", "quorate_server::ports::etcd_json"),
     ("quorate_server::grpc::etcd::json", "quorate_server::ports::etcd_json::translation"),
-    ("quorate_server::start::readiness_driver", "quorate_server::readiness_driver"),
-    ("quorate_server::start::startup_driver", "quorate_server::startup_driver"),
+    ("quorate_server::start::readiness_driver", "quorate_server::readiness::driver"),
+    ("quorate_server::start::startup_driver", "quorate_server::readiness::startup_driver"),
+    ("quorate_server::readiness_driver", "quorate_server::readiness::driver"),
+    ("quorate_server::startup_driver", "quorate_server::readiness::startup_driver"),
+    ("quorate_server::slow_requests", "quorate_server::diagnostics::slow_requests"),
     ("quorate_server::start::history_driver", "quorate_server::ports::monitoring::history_driver"),
     ("quorate_server::history_driver", "quorate_server::ports::monitoring::history_driver"),
     ("quorate_server::http", "quorate_server::ports::monitoring"),
@@ -238,7 +241,7 @@ mod tests {
                 [
                     tracing::enabled!(target: "quorate_server::ports::grpc::kv", tracing::Level::DEBUG),
                     tracing::enabled!(target: "quorate_server::ports::http_api", tracing::Level::DEBUG),
-                    tracing::enabled!(target: "quorate_server::readiness_driver", tracing::Level::DEBUG),
+                    tracing::enabled!(target: "quorate_server::readiness::driver", tracing::Level::DEBUG),
                 ]
             })
         };

@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::telemetry::metrics::{Outcome, RequestKind};
-use crate::types::history::{Answers, Traffic};
 use crate::types::latencies::{BUCKETS, Latencies};
+use crate::types::samples::{Answers, Traffic};
 
 static READS: Counters = Counters::new();
 static WRITES: Counters = Counters::new();

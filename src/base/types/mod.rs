@@ -35,7 +35,7 @@ pub mod placement;
 pub mod overview;
 pub mod engine_advice;
 pub mod latencies;
-pub mod history;
+pub mod samples;
 pub mod command;
 pub mod caller;
 
@@ -44,3 +44,7 @@ pub use key::{Key, KeyRange, Value};
 pub use log::Position;
 pub use timestamp::Timestamp;
 pub use ttl::Ttl;
+
+// The path of earlier releases.
+#[doc(hidden)]
+pub use samples as history;

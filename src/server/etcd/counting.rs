@@ -7,7 +7,7 @@ use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal};
 use quorate_base::telemetry::metrics::{Outcome, RequestKind};
 use quorate_base::telemetry::{metrics, traffic};
 
-use crate::request_kind::outcome_of;
+use crate::diagnostics::request_kind::outcome_of;
 
 /// A request in progress. It is counted when it is dropped, because a client ends its call at the deadline.
 pub(super) struct CountedRequest {

@@ -18,12 +18,12 @@ use quorate_base::types::{Key, KeyRange, RequestId, Timestamp};
 use quorate_client::retry;
 use quorate_cluster::node::replicas::replica::Replica;
 
-use crate::context::Context;
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::key_requests::ask_keys;
 use crate::keys::keyspace::KeyMapper;
 use crate::keys::keyspace_driver::has_keys;
+use crate::request::context::Context;
 
 /// How long one step of a deletion is tried.
 const DELETION_MAX: Duration = Duration::from_secs(60);

@@ -76,7 +76,6 @@ use crate::access::deletions::Deletion;
 use crate::access::passwords::{Passwords, refused};
 use crate::access::writes::AuditedEtcdWrite;
 use crate::admission::fair_use::{Admitted, Applicant, origin_of, origin_of_tenant};
-use crate::context::Context;
 use crate::etcd::counting::CountedRequest;
 use crate::etcd::feed::Feed;
 use crate::etcd::key_counts_driver::SharedCounts;
@@ -85,7 +84,8 @@ use crate::etcd::leader_checks::LeaderChecks;
 use crate::etcd::range::Head;
 use crate::host::Host;
 use crate::keys::keyspace_driver;
-use crate::repeat::{Repeatable, repeat};
+use crate::request::context::Context;
+use crate::request::repeat::{Repeatable, repeat};
 
 pub use apis::EtcdApis;
 pub(crate) use users::{Users, UsersChange, UsersError};

@@ -1,4 +1,4 @@
-//! Whether the node is ready, for everything that asks. `readiness_driver.rs` and `startup_driver.rs` update it.
+//! Whether the node is ready, for everything that asks. `readiness/driver.rs` and `readiness/startup_driver.rs` update it.
 
 use std::sync::{Arc, RwLock};
 use std::time::Duration;

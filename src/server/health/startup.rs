@@ -1,4 +1,4 @@
-//! Decides what a node that has started must wait for before it is first ready. Pure: `startup_driver.rs` asks the other
+//! Decides what a node that has started must wait for before it is first ready. Pure: `readiness/startup_driver.rs` asks the other
 //! nodes.
 //!
 //! Rolling restarts stop the next node as soon as this one is ready. So this node must first count for every majority that

@@ -12,9 +12,9 @@ use quorate_base::types::request::{KeyVersion, ReadKind};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::access::rights;
-use crate::context::Context;
 use crate::host::Host;
 use crate::keys::key_requests::ask_keys;
+use crate::request::context::Context;
 
 /// The oldest readable timestamp rises with each write. A page ends this far above it.
 const FLOOR_MARGIN_MS: u64 = 10_000;

@@ -34,12 +34,12 @@ use quorate_storage::shard::repetition;
 
 use crate::access::rights;
 use crate::admission::growth::Growth;
-use crate::context::Context;
-use crate::forward::Local;
 use crate::host::Host;
 use crate::keys::transactions::Extent;
 use crate::keys::{scan_part, transactions, watch_shard};
-use crate::repeat::{Repeatable, repeat};
+use crate::request::context::Context;
+use crate::request::forward::Local;
+use crate::request::repeat::{Repeatable, repeat};
 
 /// Attempts of a batch read before it delays writes of its keys.
 const ATTEMPTS_WITHOUT_HOLD: usize = 2;

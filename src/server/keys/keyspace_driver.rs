@@ -17,12 +17,12 @@ use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_cluster::node::members::access::Subject;
 
 use crate::access::rights::check_range;
-use crate::context::Context;
 use crate::host::Host;
 use crate::keys::key_history;
 use crate::keys::key_requests::{ask_keys, serve_keys};
 use crate::keys::keyspace::{BucketPage, KeyMapper, resume_of};
 use crate::keys::standby::is_copied_keyspace;
+use crate::request::context::Context;
 
 /// Buckets that one scan reads concurrently.
 const BUCKETS_AT_ONCE: usize = 16;

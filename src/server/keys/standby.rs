@@ -11,9 +11,9 @@ use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::request::{ReadKind, WriteKind};
 use quorate_base::types::standby::PROGRESS_KEY;
 
-use crate::context::Context;
 use crate::host::Host;
 use crate::keys::key_requests::ask_keys;
+use crate::request::context::Context;
 
 /// Whether the request is a write that a standby could refuse. Fast, since every request is asked.
 pub(crate) fn may_refuse(host: &Host, request: &Request) -> bool {

@@ -14,9 +14,9 @@ use quorate_base::types::read::{WatchShard, WatchedShard};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 
-use crate::context::Context;
 use crate::host::Host;
 use crate::keys::scan_part;
+use crate::request::context::Context;
 
 /// Reads the versions from the replica here, which may follow another leader. The short steps are boxed, so that a waiting
 /// watch does not keep their memory.

@@ -29,8 +29,8 @@ use quorate_base::telemetry::{metrics, traffic};
 use quorate_base::types::caller::{Caller, Credentials};
 use quorate_base::types::{ClusterId, RequestId};
 
+use crate::diagnostics::request_kind::request_kind;
 use crate::ports::REQUESTS_IN_WORK_MAX;
-use crate::request_kind::request_kind;
 
 /// For calls without a deadline.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);

@@ -17,7 +17,7 @@ use quorate_base::env::tasks::TaskSet;
 use crate::etcd::EtcdApis;
 use crate::host_cell::HostCell;
 use crate::ports::{GrpcServer, Stop, monitoring};
-use crate::readiness_driver;
+use crate::readiness;
 use crate::start::options::Options;
 use crate::start::start_error::StartError;
 
@@ -99,7 +99,7 @@ pub(crate) fn serve_http(
     listeners: &mut TaskSet,
 ) {
     let checked = node.clone();
-    let checks = Arc::new(move || readiness_driver::checks(&checked));
+    let checks = Arc::new(move || readiness::driver::checks(&checked));
     let node = node.clone();
     listeners.spawn("http", |stop| async move {
         monitoring::serve(listener, tls, allowed_hosts, checks, node, stop.cancelled_owned()).await?;

@@ -54,6 +54,7 @@ use crate::health::{disk_parts, engine_choice};
 use crate::host_cell::HostCell;
 use crate::ports::GrpcServer;
 use crate::ports::monitoring::history_driver;
+use crate::readiness;
 use crate::rewrite_driver::{self, RewriteTarget};
 use crate::start::assembly::Assembly;
 use crate::start::consensus::{Consensus, consensus_runtime};
@@ -64,7 +65,6 @@ use crate::start::options::Options;
 pub use crate::start::start_error::StartError;
 use crate::start::start_error::{internal, members_failed};
 use crate::start::state_metrics::push_metrics;
-use crate::{readiness_driver, startup_driver};
 use quorate_api::wire::channel::GrpcChannel;
 use quorate_api::wire::identity::IdentityCell;
 use quorate_api::wire::request::Channel;
@@ -356,11 +356,10 @@ fn selfcheck_options(options: &Options) -> selfcheck::Options {
 
 fn watch_readiness(node: &HostCell, leader_timeout: Duration, tasks: &mut TaskSet) {
     let (node, starting) = (node.clone(), node.clone());
-    tasks.spawn("startup", |stop| startup_driver::run(starting, stop));
-    tasks.spawn(
-        "readiness",
-        move |stop| async move { readiness_driver::watch(node, leader_timeout, stop).await },
-    );
+    tasks.spawn("startup", |stop| readiness::startup_driver::run(starting, stop));
+    tasks.spawn("readiness", move |stop| async move {
+        readiness::driver::watch(node, leader_timeout, stop).await
+    });
 }
 
 async fn open_directory(options: &Options, files: &Arc<dyn Files>) -> Result<DataDirectory, StartError> {

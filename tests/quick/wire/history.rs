@@ -1,8 +1,8 @@
 //! The request between nodes for the history of the console.
 
-use quorate::types::history::{Answers, HistoryPart, HistoryQuery, NodeFacts, Sample, Traffic};
 use quorate::types::latencies::Latencies;
 use quorate::types::report::Load;
+use quorate::types::samples::{Answers, HistoryPart, HistoryQuery, NodeFacts, Sample, Traffic};
 use quorate::types::{NodeId, ShardId};
 use quorate::wire::request::{InternalRequest, InternalResponse, Request};
 

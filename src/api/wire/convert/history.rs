@@ -1,8 +1,8 @@
 //! Converts the history that nodes exchange for the console. Pure.
 
-use quorate_base::types::history::{Answers, HistoryPart, HistoryQuery, NodeFacts, Sample, Traffic};
 use quorate_base::types::latencies::Latencies;
 use quorate_base::types::report::Load;
+use quorate_base::types::samples::{Answers, HistoryPart, HistoryQuery, NodeFacts, Sample, Traffic};
 use quorate_base::types::{Key, NodeId, ShardId};
 
 use crate::error::{Error, Result};

@@ -1,9 +1,9 @@
 //! Requests between nodes, except Raft messages, and their responses. Pure.
 
 use quorate_base::types::access::AccessChange;
-use quorate_base::types::history::{HistoryPart, HistoryQuery};
 use quorate_base::types::placement::{PlacementAnswer, PlacementCommand, ReportReply};
 use quorate_base::types::report::Report;
+use quorate_base::types::samples::{HistoryPart, HistoryQuery};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::transaction::{AttemptState, StepOutcome};
 use quorate_base::types::{GroupId, Key, NodeId, Position, Timestamp};

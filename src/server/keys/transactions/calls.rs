@@ -12,9 +12,9 @@ use quorate_base::types::transaction::{AttemptState, Step, StepOutcome};
 use quorate_base::types::{Key, RequestId};
 use quorate_cluster::node::replicas::replica::{Replica, merge_in_progress};
 
-use crate::context::Context;
 use crate::host::Host;
-use crate::repeat::{Repeatable, repeat};
+use crate::request::context::Context;
+use crate::request::repeat::{Repeatable, repeat};
 
 /// How long a shard may refuse to store intents, or leave a question unanswered. Meanwhile, intents block keys in the other
 /// shards.

@@ -18,9 +18,9 @@ use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_storage::shard::transaction::Divided;
 
-use crate::context::Context;
 use crate::host::Host;
 use crate::keys::transactions::ranges::{self, Seen};
+use crate::request::context::Context;
 
 /// Refuses a write if one of its shards is known to have no majority.
 pub(crate) fn check_majorities(host: &Host, write: &Write) -> Result<()> {

@@ -20,11 +20,11 @@ use quorate_base::types::transaction::{Protect, Step, StepOutcome};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 
-use crate::context::Context;
 use crate::host::Host;
 use crate::keys::scan_part;
 use crate::keys::transactions::calls::send_intents;
-use crate::repeat::{Repeatable, repeat};
+use crate::request::context::Context;
+use crate::request::repeat::{Repeatable, repeat};
 
 /// Most parts of the ranges of one write, each in one shard. Each costs two log entries.
 const PARTS_MAX: usize = 64;

@@ -22,11 +22,11 @@ use quorate_base::types::transaction::{Attempt, AttemptState, Finish, Step};
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::replicas::sweep::Sweep;
 
-use crate::context::Context;
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::transactions::calls::attempt_state;
 use crate::keys::transactions::coordinator::finish;
+use crate::request::context::Context;
 
 /// Time between two searches while there are undecided writes. An intent is asked about when two searches have met it.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);

@@ -11,12 +11,12 @@ use quorate_api::wire::request::{AdminRequest, Audience, Call, InternalRequest, 
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::telemetry::{process, traffic};
-use quorate_base::types::history::{HistoryPart, LAST_BACKUP_SETTING, NodeFacts, Sample};
 use quorate_base::types::report::Load;
+use quorate_base::types::samples::{HistoryPart, LAST_BACKUP_SETTING, NodeFacts, Sample};
 use quorate_base::types::{NodeId, ShardId};
 use quorate_cluster::node::replicas::replica::Replica;
 
-use crate::history::{SAMPLE_MS, busiest};
+use crate::diagnostics::samples::{SAMPLE_MS, busiest};
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::standby;

@@ -3,10 +3,10 @@
 use serde_json::{Value as Json, json};
 
 use quorate_api::standby_record::Progress;
-use quorate_base::types::history::Answers;
+use quorate_base::types::samples::Answers;
 use quorate_base::types::{Key, NodeId, ShardId, Timestamp};
 
-use crate::history::{ClusterSample, History, SAMPLE_MS};
+use crate::diagnostics::samples::{ClusterSample, History, SAMPLE_MS};
 
 /// The sums that end after `after_ms`, and the current facts. `locate` returns the shard that has a key now.
 pub(super) fn history_json(

@@ -1,12 +1,12 @@
 //! Checks the changes of administrators on placement's leader, and turns them into commands.
 
 use quorate_api::error::{Error, Result};
-use quorate_base::types::history::LAST_BACKUP_SETTING;
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::limits::Limited;
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::policy::Policy;
 use quorate_base::types::report::READ_REPLICA_FEATURE_LEVEL;
+use quorate_base::types::samples::LAST_BACKUP_SETTING;
 use quorate_base::types::{read_replicas, standby};
 
 use crate::node::placement::client::PlacementClient;

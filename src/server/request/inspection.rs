@@ -20,8 +20,8 @@ use quorate_base::types::rights::{KeyAccess, Rights};
 use quorate_base::types::{Key, ShardId, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 
-use crate::context::Context;
 use crate::host::Host;
+use crate::request::context::Context;
 
 /// The number of shards whose samples an inspection contains.
 const SHARDS_MAX: usize = 16;

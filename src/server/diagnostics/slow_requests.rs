@@ -17,7 +17,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Logs the requests that take at least a given time.
 #[derive(Debug, Default)]
-pub(super) struct SlowRequests {
+pub(crate) struct SlowRequests {
     /// Zero: no request is logged.
     at_least: Duration,
     recent: Mutex<Recent>,
@@ -31,11 +31,11 @@ struct Recent {
 }
 
 impl SlowRequests {
-    pub(super) fn new(at_least: Duration) -> SlowRequests {
+    pub(crate) fn new(at_least: Duration) -> SlowRequests {
         SlowRequests { at_least, ..SlowRequests::default() }
     }
 
-    pub(super) fn done(&self, caller: &Caller, (kind, outcome): (RequestKind, Outcome), took: Duration) {
+    pub(crate) fn done(&self, caller: &Caller, (kind, outcome): (RequestKind, Outcome), took: Duration) {
         let is_for_keys = !matches!(kind, RequestKind::Control | RequestKind::Raft);
         if self.at_least.is_zero() || took < self.at_least || !is_for_keys {
             return;

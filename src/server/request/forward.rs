@@ -20,9 +20,9 @@ use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::routing::routes::Target;
 use quorate_cluster::raft::{Group, Leadership};
 
-use crate::context::Context;
 use crate::health::readiness::has_majority;
 use crate::host::Host;
+use crate::request::context::Context;
 
 /// Minimum time to wait for another node's answer, even if a newer route points elsewhere: the route may be
 /// outdated, and a healthy node usually answers in this time.

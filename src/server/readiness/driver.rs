@@ -22,8 +22,8 @@ use crate::health::readiness::{
 use crate::health::readiness_state::Phase;
 use crate::host::Host;
 use crate::host_cell::HostCell;
-use crate::newest_voters::NewestVoters;
 use crate::ports::monitoring::Check;
+use crate::readiness::newest_voters::NewestVoters;
 
 /// How often the replicas are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

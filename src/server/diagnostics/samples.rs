@@ -7,8 +7,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::standby_record::Progress;
-use quorate_base::types::history::{HistoryPart, HistoryQuery, NodeFacts, SAMPLE_TIME, Sample, Traffic};
 use quorate_base::types::report::Load;
+use quorate_base::types::samples::{HistoryPart, HistoryQuery, NodeFacts, SAMPLE_TIME, Sample, Traffic};
 use quorate_base::types::{Key, NodeId, ShardId, Timestamp};
 
 pub const SAMPLE_MS: u64 = SAMPLE_TIME.as_millis() as u64;

@@ -5,7 +5,7 @@ use quorate_api::wire::request::{InternalRequest, KeyRequest, KeyspaceRequest, R
 use quorate_base::telemetry::metrics::{Outcome, RequestKind};
 use quorate_base::types::request::{Write, WriteKind};
 
-pub(super) fn request_kind(request: &Request) -> RequestKind {
+pub(crate) fn request_kind(request: &Request) -> RequestKind {
     match request {
         Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. }) => kind_of_keys(request),
         Request::Raft(..)

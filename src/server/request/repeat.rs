@@ -9,7 +9,7 @@ use quorate_api::error::{Advice, Effect, Error, Result};
 use quorate_base::types::RequestId;
 use quorate_client::retry;
 
-use crate::context::Context;
+use crate::request::context::Context;
 
 /// Pause between two attempts if the error contains no retry time.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -18,7 +18,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// What another attempt would mean.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Repeatable {
+pub(crate) enum Repeatable {
     /// An attempt changes nothing.
     Read,
     /// An attempt that may have had an effect is repeated: the id ensures that the write is applied at most once, and
@@ -30,7 +30,7 @@ pub(super) enum Repeatable {
 
 /// Repeats attempts until one succeeds, the deadline has passed, or `lost` returns the error for a shard without a
 /// majority. A forwarded request has one attempt.
-pub(super) async fn repeat<T, Attempt>(
+pub(crate) async fn repeat<T, Attempt>(
     request: Repeatable,
     context: Context<'_>,
     lost: impl Future<Output = Error>,

@@ -20,7 +20,7 @@ use crate::health::readiness::Fault;
 use crate::health::startup::{KnownGroup, Startup, Wait};
 use crate::host::Host;
 use crate::host_cell::HostCell;
-use crate::readiness_driver::answering;
+use crate::readiness::driver::answering;
 
 /// The pause while the node cannot serve reads. Looking that up costs nothing.
 const UNSERVED_PAUSE: Duration = Duration::from_millis(20);

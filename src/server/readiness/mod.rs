@@ -1,0 +1,5 @@
+//! The tasks that find out whether the node is ready. `health` has their rules and their result.
+
+mod newest_voters;
+pub(crate) mod driver;
+pub(crate) mod startup_driver;
