@@ -30,7 +30,7 @@ use quorate::env::rng::Seeded;
 use quorate::error::{Error, Result};
 use quorate::raft::{Leadership, LogShare, Options};
 use quorate::testkit::disk::CrashDisk;
-use quorate::types::log::Vote;
+use quorate::types::log::{RaftRole, Vote};
 use quorate::types::node::Identity;
 use quorate::types::request::{ReadKind, Write};
 use quorate::types::{KeyRange, NodeId, ReplicaId, Timestamp};
@@ -423,7 +423,7 @@ fn an_answer_sent_before_a_read_does_not_confirm_it() {
         let mut reads = Vec::new();
         while cut.elapsed() < 3 * ELECTION_MAX {
             let former = test_group.test_replica(1).reach();
-            assert!(former.group.view().role == "leader" || cut.elapsed() > 2 * ELECTION_MAX);
+            assert!(former.group.view().role == RaftRole::Leader || cut.elapsed() > 2 * ELECTION_MAX);
             reads.push(tokio::spawn(async move { former.read("key").await }));
             sleep(Duration::from_millis(5)).await;
         }
@@ -540,7 +540,7 @@ fn a_removed_leader_changes_no_members() {
         let seen = leader.observed_membership().unwrap();
         let others = BTreeSet::from([2, 3].map(ReplicaId));
         leader.set_voters(&seen, others).await.unwrap();
-        assert_eq!(leader.view().role, "leader", "the removed leader no longer leads");
+        assert_eq!(leader.view().role, RaftRole::Leader, "the removed leader no longer leads");
         assert!(matches!(leader.observed_membership(), Err(Error::NotLeader { .. })));
         let late = leader.add_learner(&seen, of_node(4)).await;
         assert!(late.is_err(), "a removed leader accepted a membership change");
@@ -853,7 +853,7 @@ async fn fail_under_load(test_group: &TestGroup, write_load: &mut WriteLoad) {
         write_load.repeats
     );
     assert_eq!(reopened, 3);
-    assert_eq!(test_group.test_replica(1).group.view().role, "failed");
+    assert_eq!(test_group.test_replica(1).group.view().role, RaftRole::Failed);
 }
 
 async fn purge(replica: test_group::ReplicaHandle) {

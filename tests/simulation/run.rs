@@ -30,6 +30,7 @@ use quorate::testkit::mix::lost::lost;
 use quorate::testkit::observed::{Answer, Observed};
 use quorate::testkit::{linear, mix};
 use quorate::types::keyspace::in_etcd_keyspace;
+use quorate::types::log::RaftRole;
 use quorate::types::node::Duty;
 use quorate::types::overview::Arrangement;
 use quorate::types::policy::Policy;
@@ -648,7 +649,7 @@ impl Run {
                 known.insert(group.id());
                 let view = group.view();
                 let leads = view.leader.is_some_and(|leader| leader.id == group.replica());
-                if view.role == "leader" && leads {
+                if view.role == RaftRole::Leader && leads {
                     let newer = led.get(&group.id()).is_none_or(
                         |(_, other): &(ReplicaId, quorate::raft::GroupView)| other.term < view.term,
                     );

@@ -21,6 +21,7 @@ use quorate::testkit::mix::copies;
 use quorate::testkit::mix::copies::KeysAt;
 use quorate::testkit::mix::layout::Layout;
 use quorate::testkit::observed::Observed;
+use quorate::types::log::RaftRole;
 use quorate::types::shard::ShardDescriptor;
 use quorate::types::{GroupId, NodeId, ReplicaId, ShardId};
 use quorate::wire::request::{
@@ -196,7 +197,7 @@ impl Watch {
             self.check(|state| state.replicas.observe(replica, id, node));
             self.state().read_replicas.extend(Some(replica).filter(|id| id.is_read_replica()));
             self.check(|state| state.votes.reached(id, replica, view.term));
-            if view.role == "leader" {
+            if view.role == RaftRole::Leader {
                 self.check(|state| state.leaders.observe(id, view.term, replica));
                 let membership = group.membership();
                 self.check(|state| state.voters.observe(id, &membership));

@@ -9,6 +9,38 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::id::ReplicaId;
 
+/// The role of a replica in its group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RaftRole {
+    Leader,
+    Follower,
+    Candidate,
+    /// Receives the log, but does not vote. This includes read replicas.
+    Learner,
+    /// The replica has stopped.
+    Failed,
+}
+
+impl RaftRole {
+    /// The name in messages and in the output of commands.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            RaftRole::Leader => "leader",
+            RaftRole::Follower => "follower",
+            RaftRole::Candidate => "candidate",
+            RaftRole::Learner => "learner",
+            RaftRole::Failed => "failed",
+        }
+    }
+}
+
+impl fmt::Display for RaftRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
 /// A position in a group's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
 pub struct Position {

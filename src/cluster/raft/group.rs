@@ -25,6 +25,7 @@ use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks;
 use quorate_base::env::throttle::SnapshotThrottle;
 use quorate_base::injected::is_injected;
+use quorate_base::types::log::RaftRole;
 use quorate_base::types::shard::Replica;
 use quorate_base::types::{GroupId, NodeId, Position, ReplicaId, RequestId};
 use quorate_storage::machine::{Applied, MachineError, StateMachine};
@@ -105,8 +106,7 @@ impl fmt::Display for Leadership {
 /// The state of a group for status output.
 #[derive(Debug, Clone)]
 pub struct GroupView {
-    /// `leader`, `follower`, `candidate`, `learner`, `failed`.
-    pub role: &'static str,
+    pub role: RaftRole,
     /// The leader, if known.
     pub leader: Option<Replica>,
     pub term: u64,
@@ -437,7 +437,7 @@ impl Group {
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         GroupView {
-            role: if failed { "failed" } else { role(metrics.state) },
+            role: if failed { RaftRole::Failed } else { role(metrics.state) },
             leader: metrics.current_leader.and_then(|id| locate_in(&metrics, id)),
             term: metrics.current_term,
             last_index: metrics.last_log_index.unwrap_or(0),
@@ -474,7 +474,7 @@ impl Group {
     /// meanwhile.
     pub fn is_new(&self) -> bool {
         let view = self.view();
-        view.role == "learner" && view.applied_index == 0
+        view.role == RaftRole::Learner && view.applied_index == 0
     }
 
     /// Makes openraft's core panic.
@@ -528,13 +528,13 @@ pub(super) async fn start(
     opened.map_err(|fatal| Error::Internal(format!("open {} as {replica}: {fatal}", network.group)))
 }
 
-fn role(state: openraft::ServerState) -> &'static str {
+fn role(state: openraft::ServerState) -> RaftRole {
     match state {
-        openraft::ServerState::Leader => "leader",
-        openraft::ServerState::Follower => "follower",
-        openraft::ServerState::Candidate => "candidate",
-        openraft::ServerState::Learner => "learner",
-        openraft::ServerState::Shutdown => "failed",
+        openraft::ServerState::Leader => RaftRole::Leader,
+        openraft::ServerState::Follower => RaftRole::Follower,
+        openraft::ServerState::Candidate => RaftRole::Candidate,
+        openraft::ServerState::Learner => RaftRole::Learner,
+        openraft::ServerState::Shutdown => RaftRole::Failed,
     }
 }
 

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use quorate_base::env::tasks::{TaskResult, TaskSet};
 use quorate_base::telemetry::metrics;
+use quorate_base::types::log::RaftRole;
 use quorate_cluster::node::replicas::boot::Stores;
 use quorate_cluster::node::replicas::registry::Registry;
 use quorate_cluster::raft;
@@ -36,8 +37,8 @@ fn push_group_metrics(registry: &Registry) {
     let lags = lags.filter(|(replica, _)| !replica.is_read_replica());
     metrics::replication_lag(lags.map(|(_, entries)| entries).max().unwrap_or(0));
     let views: Vec<_> = awake.into_iter().map(raft::Group::view).collect();
-    let count = |role: &str| views.iter().filter(|view| view.role == role).count();
-    metrics::groups(groups.len(), asleep.len() + count("leader"), count("failed"));
+    let count = |role: RaftRole| views.iter().filter(|view| view.role == role).count();
+    metrics::groups(groups.len(), asleep.len() + count(RaftRole::Leader), count(RaftRole::Failed));
     let lag = views.iter().map(|view| view.last_index.saturating_sub(view.applied_index)).max();
     metrics::apply_lag(lag.unwrap_or(0));
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use quorate_api::wire::request::{GroupStatus, NodeStatus};
+use quorate_base::types::log::RaftRole;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{GroupId, NodeId};
 
@@ -82,7 +83,7 @@ fn node_ready(name: &str, status: Option<&NodeStatus>) -> Result<(), String> {
         return Err(format!("{name} does not respond"));
     };
     for group in &status.groups {
-        if group.role == "failed" {
+        if group.has_role(RaftRole::Failed) {
             return Err(format!("{} failed on {name}", group.group));
         }
         if group.leader.is_none() {

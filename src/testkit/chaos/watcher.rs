@@ -8,6 +8,7 @@ use futures::future::join_all;
 
 use quorate_api::wire::request::{AdminRequest, Call, NodeStatus, StatusQuery};
 use quorate_base::env::sync::Locked;
+use quorate_base::types::log::RaftRole;
 use quorate_base::types::{GroupId, ShardId};
 
 use crate::chaos::evaluation::LeaderChange;
@@ -73,7 +74,7 @@ impl ObservedLeaders {
                     continue;
                 };
                 // Only the node's own role counts, because other nodes may have outdated information.
-                let leader = (group.role == "leader").then_some(node);
+                let leader = group.has_role(RaftRole::Leader).then_some(node);
                 let known = reported.entry(shard).or_insert((group.term, leader));
                 if group.term > known.0 {
                     *known = (group.term, leader);

@@ -5,6 +5,7 @@ use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
 use quorate_base::types::inspection::{Inspection, InspectionQuery};
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::limits::KeyspaceUsage;
+use quorate_base::types::log::RaftRole;
 use quorate_base::types::node::Member;
 use quorate_base::types::overview::{Arrangement, Explained, Overview};
 use quorate_base::types::recovery::{RecoveryReport, RecoveryRequest};
@@ -161,6 +162,13 @@ pub struct GroupStatus {
     pub shard: Option<ShardDescriptor>,
     /// A hash of the replica's state at `applied_index`, if [`StatusQuery::state_hash`] was set.
     pub state_hash: Option<u64>,
+}
+
+impl GroupStatus {
+    /// Whether the replica has this role.
+    pub fn has_role(&self, role: RaftRole) -> bool {
+        self.role == role.as_str()
+    }
 }
 
 /// Transfers the leadership of a group to another node.

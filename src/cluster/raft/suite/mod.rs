@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{AppendRequest, BecomeLeader, Channel, Service};
 use quorate_base::env::files::DiskFiles;
-use quorate_base::types::log::{LogEntry, Payload, Vote};
+use quorate_base::types::log::{LogEntry, Payload, RaftRole, Vote};
 use quorate_base::types::request::{Mutation, Write, WriteKind};
 use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
 use quorate_base::types::{
@@ -360,7 +360,7 @@ async fn a_group_is_reopened_without_data_loss_after_a_core_panic() {
     let mut leadership = group.leadership();
     let failed = leadership.wait_for(|now| *now == Leadership::Failed);
     tokio::time::timeout(Duration::from_secs(10), failed).await.unwrap().unwrap();
-    assert_eq!(group.view().role, "failed");
+    assert_eq!(group.view().role, RaftRole::Failed);
 }
 
 /// The state after a leader has failed between the two entries of a membership change.

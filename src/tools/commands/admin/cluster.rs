@@ -24,7 +24,6 @@ use crate::commands::common::render::{self, counted, table};
 use crate::standby::reading;
 
 pub(crate) use engines::engines_of;
-pub(crate) use groups::LEADER;
 pub(crate) use survey::{answering_addresses, ask_nodes, survey};
 
 /// Time limit for the request to each node, so that a stopped node does not delay the command for long.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde_json::{Map, Value as Json, json};
 
+use quorate_base::types::log::RaftRole;
 use quorate_base::types::read_replicas::ReadReplicas;
 use quorate_base::types::rule::{Label, Labels, Rule};
 use quorate_base::types::shard::ShardDescriptor;
@@ -91,7 +92,7 @@ pub(crate) const READ_REPLICA: &str = "read replica";
 
 /// The role of a replica whose node has reported this one. Raft calls a read replica a learner.
 pub(crate) fn role(replica: ReplicaId, reported: &str) -> &str {
-    if replica.is_read_replica() && reported == "learner" { READ_REPLICA } else { reported }
+    if replica.is_read_replica() && reported == RaftRole::Learner.as_str() { READ_REPLICA } else { reported }
 }
 
 /// The prefix of a rule; `-` applies to every key.

@@ -1,6 +1,7 @@
 //! The rules for lost majorities, leaders, nodes and replicas. They use the same reasoning as `quorate status`. Pure.
 
 use quorate_base::types::NodeId;
+use quorate_base::types::log::RaftRole;
 use quorate_base::types::node::Duty;
 
 use crate::commands::admin::cluster::groups::{named, two_voters, without_majority};
@@ -125,7 +126,7 @@ fn too_few_replicas(seen: &Observations) -> Option<Finding> {
 fn failed_replicas(seen: &Observations, node: NodeId) -> Option<Finding> {
     let groups = lasting(seen, |round| {
         let groups = round.cluster.nodes.get(&node).into_iter().flat_map(|status| &status.groups);
-        groups.filter(|group| group.role == "failed").map(|group| group.group.to_string()).collect()
+        groups.filter(|group| group.has_role(RaftRole::Failed)).map(|group| group.group.to_string()).collect()
     });
     (!groups.is_empty()).then(|| Finding {
         kind: Kind::FailedReplica,

@@ -8,6 +8,7 @@ use quorate_api::wire::request::ReadableShard;
 use quorate_base::types::inspection::{Inspection, KeySample};
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::limits::KeyspaceUsage;
+use quorate_base::types::log::RaftRole;
 use quorate_base::types::overview::{Explained, NodeOverview, Overview, ShardOverview};
 use quorate_base::types::policy::Policy;
 use quorate_base::types::report::NodeReport;
@@ -15,7 +16,7 @@ use quorate_base::types::{GroupId, NodeId, ShardId};
 use quorate_client::admin::ClusterStatus;
 
 use crate::commands::admin::busiest::Busiest;
-use crate::commands::admin::cluster::groups::{Groups, LEADER};
+use crate::commands::admin::cluster::groups::Groups;
 use crate::commands::admin::nodes::Nodes;
 
 /// The answers of one moment.
@@ -214,7 +215,7 @@ impl Observations {
     /// The number of groups that a node leads.
     pub(super) fn led_by(&self, node: NodeId) -> usize {
         let replicas = self.last().groups.values().flat_map(|view| &view.replicas);
-        replicas.filter(|(on, it)| *on == node && it.role == LEADER).count()
+        replicas.filter(|(on, it)| *on == node && it.has_role(RaftRole::Leader)).count()
     }
 
     /// Such as `n2 leads 4 of 12 groups`.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_base::types::log::RaftRole;
 use quorate_base::types::outliers::{BUSY_PERCENT, are_near, is_slow, median};
 use quorate_base::types::{GroupId, NodeId};
 
@@ -136,8 +137,10 @@ fn lags(round: &Round, lag_max: u64) -> BTreeMap<(NodeId, GroupId), Lag> {
     for (group, view) in &round.groups {
         let leader = view.replicas.iter().find(|(node, _)| Some(*node) == view.leader());
         let kept = leader.map_or(0, |(_, leader)| leader.last_index.saturating_sub(leader.purged_index));
-        for (node, replica) in
-            view.replicas.iter().filter(|(_, it)| it.role != "learner" || it.replica.is_read_replica())
+        for (node, replica) in view
+            .replicas
+            .iter()
+            .filter(|(_, it)| !it.has_role(RaftRole::Learner) || it.replica.is_read_replica())
         {
             let unapplied = replica.last_index.saturating_sub(replica.applied_index);
             let entries = unapplied.max(unsent.get(&replica.replica).copied().unwrap_or(0));

@@ -11,12 +11,13 @@ use quorate_api::wire::connector::is_slow_lookup;
 use quorate_api::wire::request::{NodeStatus, OverviewQuery};
 use quorate_base::types::NodeId;
 use quorate_base::types::inspection::{DiskParts, Inspection};
+use quorate_base::types::log::RaftRole;
 use quorate_base::types::node::Member;
 use quorate_base::types::overview::{NodeOverview, Overview};
 use quorate_base::types::report::NodeReport;
 use quorate_client::admin::ClusterStatus;
 
-use crate::commands::admin::cluster::{LEADER, NODE_DEADLINE, ask_nodes, engines_of};
+use crate::commands::admin::cluster::{NODE_DEADLINE, ask_nodes, engines_of};
 use crate::commands::admin::inspections::Inspector;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
@@ -164,7 +165,7 @@ impl Row<'_> {
 
     fn leaders(&self) -> Option<usize> {
         let groups = self.status?.groups.iter();
-        Some(groups.filter(|group| group.role == LEADER).count())
+        Some(groups.filter(|group| group.has_role(RaftRole::Leader)).count())
     }
 
     fn uptime(&self) -> String {

@@ -8,6 +8,7 @@ use serde_json::{Map, Value as Json, json};
 
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::ShardId;
+use quorate_base::types::log::RaftRole;
 use quorate_base::types::operator::Goal;
 use quorate_base::types::overview::{Explained, Finding};
 use quorate_base::types::read_replicas::ReadReplicas;
@@ -163,12 +164,12 @@ fn role(replica: Replica, report: Option<&ShardReport>) -> (Option<&'static str>
     let mut lags = report.lags.iter();
     let lag = lags.find(|(id, _)| *id == replica.id).map(|(_, lag)| *lag);
     if replica.id == report.leader {
-        return (Some("leader"), lag.or(Some(0)));
+        return (Some(RaftRole::Leader.as_str()), lag.or(Some(0)));
     }
     let role = match report.learners.contains(&replica.id) {
         _ if replica.id.is_read_replica() => render::READ_REPLICA,
-        true => "learner",
-        false => "follower",
+        true => RaftRole::Learner.as_str(),
+        false => RaftRole::Follower.as_str(),
     };
     (Some(role), lag)
 }

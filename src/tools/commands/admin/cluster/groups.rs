@@ -6,14 +6,11 @@
 use std::collections::BTreeMap;
 
 use quorate_api::wire::request::GroupStatus;
+use quorate_base::types::log::RaftRole;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{GroupId, Key, NodeId};
 use quorate_client::admin::ClusterStatus;
 
-/// The role of a leading replica.
-pub(crate) const LEADER: &str = "leader";
-const FOLLOWER: &str = "follower";
-const LEARNER: &str = "learner";
 /// Further groups in a message are only counted.
 const GROUPS_NAMED_MAX: usize = 10;
 
@@ -89,13 +86,14 @@ impl GroupView {
     /// Only the newest term counts: a partitioned leader may not know that it was replaced.
     fn reported_leadership(&self, cluster: &ClusterStatus) -> Leadership {
         let newest = || self.replicas.iter().filter(|(_, seen)| seen.term == self.term);
-        let Some(&(leader, _)) = newest().find(|(_, seen)| seen.role == LEADER) else {
+        let Some(&(leader, _)) = newest().find(|(_, seen)| seen.has_role(RaftRole::Leader)) else {
             return match newest().find_map(|(_, seen)| seen.leader) {
                 Some(node) if !cluster.nodes.contains_key(&node) => Leadership::Reported(node),
                 Some(_) | None => Leadership::None,
             };
         };
-        let followers = newest().filter(|(_, seen)| seen.role == FOLLOWER && seen.leader == Some(leader));
+        let followers =
+            newest().filter(|(_, seen)| seen.has_role(RaftRole::Follower) && seen.leader == Some(leader));
         let voters = self.voters().count() + self.silent_replicas(cluster);
         // Nodes that answer the command may still be cut off from each other. Then none of them is ready.
         match (1 + followers.count()) * 2 > voters && !self.has_no_ready_node(cluster) {
@@ -105,7 +103,7 @@ impl GroupView {
     }
 
     fn voters(&self) -> impl Iterator<Item = &GroupStatus> {
-        self.replicas.iter().map(|(_, seen)| seen).filter(|seen| seen.role != LEARNER)
+        self.replicas.iter().map(|(_, seen)| seen).filter(|seen| !seen.has_role(RaftRole::Learner))
     }
 
     /// The voters on nodes that do not answer. Without a description, each of these nodes may have one.
