@@ -32,7 +32,7 @@ use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
 use quorate_base::types::log::Vote;
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::shard::{self, ShardDescriptor};
-use quorate_base::types::{ClusterId, GroupId, ShardId};
+use quorate_base::types::{ClusterId, GroupId, RequestId, ShardId};
 use quorate_cluster::node::changes::membership_step::MembershipChange;
 use quorate_cluster::node::members::access::Subject;
 use quorate_cluster::node::recovery::Coordinator;
@@ -40,13 +40,14 @@ use quorate_cluster::node::replicas::replica::Replica;
 
 use crate::access::audit::Change;
 use crate::access::deletions::Deletion;
+use crate::access::rights::AuthorizedRequest;
 use crate::access::{audit, rights};
 use crate::admission::fair_use::Admitted;
 use crate::diagnostics::request_kind::{outcome_of, request_kind};
 use crate::health::space_driver::{check_disk_space, while_disk_is_not_full};
 use crate::host::Host;
 use crate::host_cell::HostCell;
-use crate::keys::key_requests::{has_changed, serve_keys};
+use crate::keys::key_requests::{has_changed, serve_authorized, serve_keys};
 use crate::keys::{key_history, keyspace_driver, standby, transactions};
 use crate::request::context::Context;
 use crate::request::forward::Local;
@@ -60,7 +61,7 @@ const REPLICA_CREATION_WAIT: Duration = Duration::from_millis(200);
 /// The call is boxed, because each async function keeps two copies of its arguments.
 async fn answer(node: HostCell, caller: Caller, call: Box<Call>) -> Result<Response> {
     if let Request::Internal(InternalRequest::Form(request)) = &call.request {
-        let response = node.formation()?.answer(request).boxed().await;
+        let response = TimeLimit::of(&call).apply(node.formation()?.answer(request).map(Ok)).boxed().await?;
         return Ok(Response::Internal(InternalResponse::Form(response)));
     }
     let host = node.get()?;
@@ -97,7 +98,8 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) ->
     let may_wait_long =
         matches!(call.request, Request::Routing(RoutingRequest::Routes(_))) || !call.request.wait().is_zero();
     let origin = admitted.as_ref().map_or(Origin::NODE, Admitted::origin);
-    let answer = rights::visible(&subject, origin.around(answer_in_time(host, &subject, call)).await);
+    let answer = origin.around(TimeLimit::of(&call).apply(serve(host, &subject, call))).await;
+    let answer = rights::visible(&subject, answer);
     if let Some(change) = change {
         change.end(&answer);
     }
@@ -114,19 +116,33 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) ->
     answer
 }
 
-fn answer_in_time<'a>(
-    host: &'a Host,
-    subject: &'a Subject,
-    call: Box<Call>,
-) -> impl Future<Output = Result<Response>> {
-    let kind = request_kind(&call.request);
-    let write = call.request.write_id();
-    let deadline = call.deadline;
-    let late = move |_elapsed| match write {
-        Some(request) => Error::Unknown { request, reason: "no answer before the deadline".to_string() },
-        None => Error::Timeout { what: kind.as_str().to_string(), after: deadline },
-    };
-    timeout(deadline, serve(host, subject, call)).map(move |answer| answer.map_err(late)?)
+/// The only timer that ends a request on this node. The ports have none, so that metrics and the audit log see every timeout.
+struct TimeLimit {
+    deadline: Duration,
+    kind: RequestKind,
+    write: Option<RequestId>,
+}
+
+impl TimeLimit {
+    fn of(call: &Call) -> TimeLimit {
+        TimeLimit {
+            deadline: call.deadline,
+            kind: request_kind(&call.request),
+            write: call.request.write_id(),
+        }
+    }
+
+    fn apply<T>(self, answering: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
+        timeout(self.deadline, answering).map(move |answer| answer.map_err(|_elapsed| self.error())?)
+    }
+
+    /// A late write may still be applied.
+    fn error(&self) -> Error {
+        match self.write {
+            Some(request) => Error::Unknown { request, reason: "no answer before the deadline".to_string() },
+            None => Error::Timeout { what: self.kind.as_str().to_string(), after: self.deadline },
+        }
+    }
 }
 
 fn check_cluster(named: Option<ClusterId>, host: &Host) -> Result<()> {
@@ -187,15 +203,16 @@ async fn serve_routing(host: &Host, request: RoutingRequest, wait_until: Instant
 }
 
 /// Serves a client's write of stored keys. Only the node of the client checks whether a write concerns a keyspace.
-async fn serve_write(host: &Host, mut request: KeyRequest, context: Context<'_>) -> Result<KeyResponse> {
-    rights::check_keys(context.subject, &request)?;
-    if let KeyRequest::Write(write) = &request
+async fn serve_write(host: &Host, request: KeyRequest, context: Context<'_>) -> Result<KeyResponse> {
+    // First, so that the errors below reveal nothing to a caller without rights.
+    let mut request = AuthorizedRequest::check(context.subject, request)?;
+    if let KeyRequest::Write(write) = request.get()
         && !standby::is_copy(host, &write.kind)
     {
         keyspace_driver::check_buckets(host, write)?;
     }
-    let behind = keyspace_driver::keep_out(host, &mut request, context.until).await?;
-    match serve_keys(host, request, context).await? {
+    let behind = keyspace_driver::keep_out(host, request.for_narrowing(), context.until).await?;
+    match serve_authorized(host, request, context).await? {
         KeyResponse::Write(outcome, answered) => {
             Ok(KeyResponse::Write(native::continue_behind(outcome, behind), answered))
         }

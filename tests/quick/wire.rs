@@ -60,6 +60,7 @@ use quorate::wire::request::{
     TransferLeader, Unordered, VoteRequest, VoteResponse, WatchShard, WatchedShard,
 };
 use quorate::wire::status;
+use quorate::wire::status::SentCall;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -500,7 +501,10 @@ impl Service for RecordingService {
             *fake.last_origin.lock().unwrap() = Origin::current();
             if hangs(&call.request) {
                 fake.hanging.notify_one();
-                fake.released.cancelled().await;
+                let sent =
+                    SentCall { what: "the request", write: call.request.write_id(), deadline: call.deadline };
+                let released = tokio::time::timeout(call.deadline, fake.released.cancelled()).await;
+                released.map_err(|_elapsed| sent.timed_out())?;
             }
             fake.answer(call.request)
         }

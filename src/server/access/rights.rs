@@ -11,6 +11,7 @@ use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{
     AdminRequest, AdminResponse, KeyRequest, Request, Response, RoutingRequest, RoutingResponse, ShardRoute,
 };
+use quorate_base::injected::is_injected;
 use quorate_base::types::KeyRange;
 use quorate_base::types::access::Level;
 use quorate_base::types::caller::Credentials;
@@ -139,6 +140,31 @@ pub fn visible(subject: &Subject, answer: Result<Response>) -> Result<Response> 
             Err(Error::StaleEpoch { group, current: current.into_iter().filter_map(own).collect() })
         }
         answer => answer,
+    }
+}
+
+/// A request for stored keys whose caller has the rights on them. Only such a request reaches a shard.
+pub(crate) struct AuthorizedRequest(KeyRequest);
+
+impl AuthorizedRequest {
+    pub(crate) fn check(subject: &Subject, request: KeyRequest) -> Result<AuthorizedRequest> {
+        if !is_injected("rights-not-checked") {
+            check_keys(subject, &request)?;
+        }
+        Ok(AuthorizedRequest(request))
+    }
+
+    pub(crate) fn get(&self) -> &KeyRequest {
+        &self.0
+    }
+
+    /// The change must not add keys to the request.
+    pub(crate) fn for_narrowing(&mut self) -> &mut KeyRequest {
+        &mut self.0
+    }
+
+    pub(crate) fn into_inner(self) -> KeyRequest {
+        self.0
     }
 }
 

@@ -23,7 +23,6 @@ use quorate_api::wire::request::{
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{maybe_preempt, offload};
-use quorate_base::injected::is_injected;
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::request::{ReadKind, Write, WriteAnswer};
 use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, number};
@@ -32,7 +31,7 @@ use quorate_cluster::node::replicas::key_waits::HOLD_MAX;
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_storage::shard::repetition;
 
-use crate::access::rights;
+use crate::access::rights::AuthorizedRequest;
 use crate::admission::growth::Growth;
 use crate::host::Host;
 use crate::keys::transactions::Extent;
@@ -50,7 +49,19 @@ pub(crate) fn serve_keys<'a>(
     request: KeyRequest,
     context: Context<'a>,
 ) -> BoxFuture<'a, Result<KeyResponse>> {
-    if let Err(error) = check(host, &request, context) {
+    match AuthorizedRequest::check(context.subject, request) {
+        Ok(request) => serve_authorized(host, request, context),
+        Err(error) => ready(Err(error)).boxed(),
+    }
+}
+
+pub(crate) fn serve_authorized<'a>(
+    host: &'a Host,
+    request: AuthorizedRequest,
+    context: Context<'a>,
+) -> BoxFuture<'a, Result<KeyResponse>> {
+    let request = request.into_inner();
+    if let Err(error) = check_available(host, &request) {
         return ready(Err(error)).boxed();
     }
     let repeatable = match &request {
@@ -80,11 +91,8 @@ pub(crate) fn serve_keys<'a>(
     })
 }
 
-/// Refuses a request that its caller may not send, or that the cluster cannot answer now.
-fn check(host: &Host, request: &KeyRequest, context: Context<'_>) -> Result<()> {
-    if !is_injected("rights-not-checked") {
-        rights::check_keys(context.subject, request)?;
-    }
+/// Refuses a request that the cluster cannot answer now.
+fn check_available(host: &Host, request: &KeyRequest) -> Result<()> {
     if let KeyRequest::Write(write) = request {
         if write.has_ranges() {
             transactions::check_ranges(host, write)?;

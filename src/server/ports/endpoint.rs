@@ -8,7 +8,6 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -20,7 +19,6 @@ use quorate_api::wire::identity;
 use quorate_api::wire::identity::{FORWARDED_HEADER, IdentityCell};
 use quorate_api::wire::origin::Origin;
 use quorate_api::wire::request::{Audience, Call, InternalRequest, Request, Response, Service, TypedRequest};
-use quorate_api::wire::status::SentCall;
 use quorate_api::wire::trace::{Kind, Parent, Span};
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::spawn_on;
@@ -186,7 +184,7 @@ impl Endpoint {
         self.ask(caller, request, cluster).await
     }
 
-    /// Sends a request to the node, and returns before the caller's deadline. The future does not contain the request, because
+    /// Sends a request to the node, which answers before the caller's deadline. The future does not contain the request, because
     /// it is copied several times.
     pub fn ask<A, Q: Audience>(
         &self,
@@ -197,9 +195,7 @@ impl Endpoint {
         let (request, answer_of) = request.into_parts();
         let deadline = caller.deadline.unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX);
         let margin = (deadline / 8).min(MARGIN_MAX);
-        let write = request.write_id();
         let call = Call { request, deadline: deadline - margin, forwarded: caller.forwarded, cluster };
-        let asked = SentCall { what: "the request", write, deadline };
         let is_of_raft = matches!(
             call.request,
             Request::Raft(..)
@@ -224,8 +220,7 @@ impl Endpoint {
             Some(runtime) if !is_of_raft => answer_in(runtime, answering),
             Some(_) | None => answering,
         };
-        let response = timeout(deadline - margin / 2, answering);
-        response.map(move |response| answer_of(response.unwrap_or_else(|_elapsed| Err(asked.timed_out()))?))
+        answering.map(move |response| answer_of(response?))
     }
 }
 

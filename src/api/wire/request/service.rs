@@ -26,7 +26,7 @@ use crate::wire::request::{
 
 /// The requests that a node answers.
 pub trait Service: Send + Sync + 'static {
-    /// Answers one request. Cancel-safe, but a dropped call may have taken effect.
+    /// Answers one request, with an error at its deadline. Cancel-safe, but a dropped call may have taken effect.
     fn call(&self, call: Call) -> BoxFuture<'static, Result<Response>>;
 
     /// Checks whether a caller is known and has a level, before its request is read. By default, every caller is
