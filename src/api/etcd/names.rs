@@ -293,7 +293,7 @@ pub fn first_revision(epoch: Epoch) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::convert::kv::{WriteOut, write_of, write_out};
+    use crate::wire::convert::kv::{WriteOut, decode_write, encode_write};
     use quorate_base::types::RequestId;
     use quorate_base::types::request::{Mutation, Write, WriteKind};
 
@@ -324,8 +324,8 @@ mod tests {
             id: RequestId::new(1, [0; 10]),
             kind: WriteKind::Keys { conditions: Vec::new(), operations },
         };
-        let WriteOut::Keys(message) = write_out(write.clone(), None) else { panic!("it has no range") };
-        assert_eq!(write_of(message, write.id), Ok((write, None)), "another node accepts it");
+        let WriteOut::Keys(message) = encode_write(write.clone(), None) else { panic!("it has no range") };
+        assert_eq!(decode_write(message, write.id), Ok((write, None)), "another node accepts it");
     }
 
     #[test]

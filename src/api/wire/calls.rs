@@ -84,47 +84,48 @@ impl Outgoing {
     ) -> Result<KeyResponse, Failure> {
         match request {
             KeyRequest::Get(get) => {
-                let request = v1::GetRequest { keyspace, ..kv::get_out(get, self.cluster) };
+                let request = v1::GetRequest { keyspace, ..kv::encode_get(get, self.cluster) };
                 let response = self.kv().get(self.wrap(request)).await?.into_inner();
-                let (found, answered) = kv::got_of(response)?;
+                let (found, answered) = kv::decode_get_response(response)?;
                 Ok(KeyResponse::Get(found, answered))
             }
             KeyRequest::BatchGet(batch) => {
-                let request = v1::BatchGetRequest { keyspace, ..kv::batch_get_out(batch, self.cluster) };
+                let request = v1::BatchGetRequest { keyspace, ..kv::encode_batch_get(batch, self.cluster) };
                 let asked = request.keys.len();
                 let response = self.kv().batch_get(self.wrap(request)).await?.into_inner();
-                let (found, answered) = kv::batch_got_of(response, asked)?;
+                let (found, answered) = kv::decode_batch_get_response(response, asked)?;
                 Ok(KeyResponse::BatchGet(found, answered))
             }
             KeyRequest::Scan(scan) => {
-                let request = v1::ScanRequest { keyspace, resume_key, ..kv::scan_out(scan, self.cluster) };
+                let request = v1::ScanRequest { keyspace, resume_key, ..kv::encode_scan(scan, self.cluster) };
                 self.scan(request).await.map(KeyResponse::Scan)
             }
             KeyRequest::Write(write) => {
-                let (outcome, answered) = match kv::write_out(write, self.cluster) {
+                let (outcome, answered) = match kv::encode_write(write, self.cluster) {
                     kv::WriteOut::Keys(request) => {
                         let request = v1::WriteRequest { keyspace, ..request };
                         let response = self.kv().write(self.wrap(request)).await?;
-                        kv::written_of(response.into_inner())?
+                        kv::decode_write_response(response.into_inner())?
                     }
                     kv::WriteOut::Range(request) => {
                         let request = v1::DeleteRangeRequest { keyspace, resume_key, ..request };
                         let response = self.kv().delete_range(self.wrap(request)).await?;
-                        kv::range_done_of(response.into_inner())?
+                        kv::decode_delete_range_response(response.into_inner())?
                     }
                 };
                 Ok(KeyResponse::Write(outcome, answered))
             }
             KeyRequest::WatchShard(follow) => {
-                let request = v1::FollowRequest { keyspace, ..kv::follow_out(follow, self.cluster) };
+                let request = v1::FollowRequest { keyspace, ..kv::encode_watch_shard(follow, self.cluster) };
                 let response = self.kv().follow(self.wrap(request)).await?;
-                Ok(KeyResponse::WatchShard(kv::followed_of(response.into_inner())?))
+                Ok(KeyResponse::WatchShard(kv::decode_watch_shard_response(response.into_inner())?))
             }
             KeyRequest::KeyHistory(wanted) => {
-                let request = v1::KeyHistoryRequest { keyspace, ..kv::key_history_out(wanted, self.cluster) };
+                let request =
+                    v1::KeyHistoryRequest { keyspace, ..kv::encode_key_history(wanted, self.cluster) };
                 let response = self.kv().key_history(self.wrap(request)).await;
                 let response = response.map_err(|status| needs_release(status, "history", "0.6.0"))?;
-                Ok(KeyResponse::KeyHistory(kv::history_page_of(response.into_inner())))
+                Ok(KeyResponse::KeyHistory(kv::decode_history_page(response.into_inner())))
             }
             KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) | KeyRequest::ReadChanges(_)
                 if !keyspace.is_empty() =>
@@ -155,9 +156,9 @@ impl Outgoing {
         let mut pages = self.kv().scan(self.wrap(request)).await?.into_inner();
         let first = pages.message().await?;
         let first = first.ok_or_else(|| Error::invalid("scan", "ended without a response"))?;
-        let mut page = kv::page_of(first)?;
+        let mut page = kv::decode_scan_page(first)?;
         while let Some(next) = pages.message().await? {
-            let next = kv::page_of(next)?;
+            let next = kv::decode_scan_page(next)?;
             page.items.extend(next.items);
             page.ttls.extend(next.ttls);
             page.rest = next.rest;

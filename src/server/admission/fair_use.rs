@@ -27,7 +27,7 @@ use crate::admission::shares::{Permits, RateBudget};
 use crate::admission::slowed::SlowedCallers;
 
 /// Client requests in progress on a node. Full: further ones are rejected as `Overloaded`.
-pub const REQUESTS_IN_WORK_MAX: usize = 4_096;
+pub const REQUESTS_IN_FLIGHT_MAX: usize = 4_096;
 /// Longest wait for the rate budget.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// When a caller that has its share should return. Not while its requests are held back (`floods.rs`).
@@ -143,7 +143,7 @@ impl FairUse {
         let wait = floods.take(arrival, permits, || processors.busy_percent()).map_err(|after| {
             refused("the queue of callers with more than 1,000 requests at once".to_owned(), after)
         })?;
-        match permits.take(caller, REQUESTS_IN_WORK_MAX) {
+        match permits.take(caller, REQUESTS_IN_FLIGHT_MAX) {
             true => Ok(wait),
             false => {
                 Err(refused("the share of this caller in the requests in progress".to_owned(), SHARE_RETRY))

@@ -28,7 +28,7 @@ use quorate_base::types::caller::{Caller, Credentials};
 use quorate_base::types::{ClusterId, RequestId};
 
 use crate::diagnostics::request_kind::request_kind;
-use crate::ports::REQUESTS_IN_WORK_MAX;
+use crate::ports::REQUESTS_IN_FLIGHT_MAX;
 
 /// For calls without a deadline.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
@@ -54,7 +54,7 @@ pub enum Guard {
 pub struct Endpoint {
     pub service: Arc<dyn Service>,
     new_request_id: Arc<dyn Fn() -> RequestId + Send + Sync>,
-    in_work: Arc<Semaphore>,
+    in_flight: Arc<Semaphore>,
     guard: Guard,
     /// Where requests are answered, except for Raft requests. `None`: where they arrive.
     runtime: Option<Handle>,
@@ -81,10 +81,10 @@ impl Endpoint {
     pub fn new(
         service: Arc<dyn Service>,
         new_request_id: Arc<dyn Fn() -> RequestId + Send + Sync>,
-        in_work: Arc<Semaphore>,
+        in_flight: Arc<Semaphore>,
         guard: Guard,
     ) -> Endpoint {
-        Endpoint { service, new_request_id, in_work, guard, runtime: None, logged: Mutex::default() }
+        Endpoint { service, new_request_id, in_flight, guard, runtime: None, logged: Mutex::default() }
     }
 
     /// Answers requests in this runtime, except for Raft requests.
@@ -140,7 +140,7 @@ impl Endpoint {
 
     /// The id of a write: the client's id, or a new one.
     pub fn request_id(&self, bytes: &[u8]) -> Result<RequestId, Status> {
-        Ok(kv::id_of(bytes, &*self.new_request_id)?)
+        Ok(kv::decode_request_id(bytes, &*self.new_request_id)?)
     }
 
     /// Answers a call: reads its message, asks the node, and writes the answer.
@@ -159,9 +159,9 @@ impl Endpoint {
 
     /// Takes a permit for a client's request. Rejected if too many requests are in progress.
     pub fn begin(&self) -> Result<SemaphorePermit<'_>> {
-        let taken = REQUESTS_IN_WORK_MAX.saturating_sub(self.in_work.available_permits());
+        let taken = REQUESTS_IN_FLIGHT_MAX.saturating_sub(self.in_flight.available_permits());
         metrics::queue_depth(Queue::Requests, taken);
-        let permit = self.in_work.try_acquire();
+        let permit = self.in_flight.try_acquire();
         if permit.is_err() && self.is_for_clients() {
             traffic::request_rejected();
         }
@@ -180,7 +180,7 @@ impl Endpoint {
         request: TypedRequest<A, Q>,
         cluster: Option<ClusterId>,
     ) -> Result<A> {
-        let _in_work = self.begin()?;
+        let _in_flight = self.begin()?;
         self.ask(caller, request, cluster).await
     }
 
@@ -196,7 +196,7 @@ impl Endpoint {
         let deadline = caller.deadline.unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX);
         let margin = (deadline / 8).min(MARGIN_MAX);
         let call = Call { request, deadline: deadline - margin, forwarded: caller.forwarded, cluster };
-        let is_of_raft = matches!(
+        let is_raft_message = matches!(
             call.request,
             Request::Raft(..)
                 | Request::Internal(
@@ -217,7 +217,7 @@ impl Endpoint {
             answering = span.around(answering).boxed();
         }
         let answering = match &self.runtime {
-            Some(runtime) if !is_of_raft => answer_in(runtime, answering),
+            Some(runtime) if !is_raft_message => answer_in(runtime, answering),
             Some(_) | None => answering,
         };
         answering.map(move |response| answer_of(response?))

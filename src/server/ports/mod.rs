@@ -54,7 +54,7 @@ use crate::ports::grpc::forwards::ForwardEndpoint;
 use crate::ports::grpc::{admin, cluster, kv, placement, transport};
 use crate::ports::request_budget::RequestBudget;
 
-pub use crate::admission::fair_use::REQUESTS_IN_WORK_MAX;
+pub use crate::admission::fair_use::REQUESTS_IN_FLIGHT_MAX;
 
 /// Open scans per listener, so that clients with many open scans do not block other nodes. A client that
 /// stops reading occupies one page here and about as much in tonic. Full: rejected with `RESOURCE_EXHAUSTED`
@@ -98,7 +98,7 @@ const HEALTH_NAMES: [&str; 5] =
 pub struct GrpcServer {
     service: Arc<dyn Service>,
     new_request_id: Arc<dyn Fn() -> RequestId + Send + Sync>,
-    in_work: Arc<Semaphore>,
+    in_flight: Arc<Semaphore>,
     client_connections_max: usize,
     client_ports: usize,
     /// The budget of each port for clients.
@@ -129,10 +129,10 @@ impl GrpcServer {
         service: Arc<dyn Service>,
         new_request_id: impl Fn() -> RequestId + Send + Sync + 'static,
     ) -> GrpcServer {
-        GrpcServer::with_limit(service, new_request_id, REQUESTS_IN_WORK_MAX)
+        GrpcServer::with_limit(service, new_request_id, REQUESTS_IN_FLIGHT_MAX)
     }
 
-    /// As [`GrpcServer::new`], with another limit than [`REQUESTS_IN_WORK_MAX`].
+    /// As [`GrpcServer::new`], with another limit than [`REQUESTS_IN_FLIGHT_MAX`].
     pub fn with_limit(
         service: Arc<dyn Service>,
         new_request_id: impl Fn() -> RequestId + Send + Sync + 'static,
@@ -141,7 +141,7 @@ impl GrpcServer {
         GrpcServer {
             service,
             new_request_id: Arc::new(new_request_id),
-            in_work: Arc::new(Semaphore::new(requests_in_work_max)),
+            in_flight: Arc::new(Semaphore::new(requests_in_work_max)),
             client_connections_max: CLIENT_CONNECTIONS_MAX,
             client_ports: 1,
             request_bytes: request_budget::BYTES_MAX,
@@ -273,7 +273,7 @@ impl GrpcServer {
     }
 
     fn endpoint(&self, guard: Guard) -> Endpoint {
-        Endpoint::new(self.service.clone(), self.new_request_id.clone(), self.in_work.clone(), guard)
+        Endpoint::new(self.service.clone(), self.new_request_id.clone(), self.in_flight.clone(), guard)
     }
 }
 

@@ -153,17 +153,17 @@ fn small_request(call: &Call) -> Option<(&KeyRequest, &str)> {
 fn kind_of(request: &KeyRequest, keyspace: String, call: &Call) -> Option<Kind> {
     match request.clone() {
         KeyRequest::Get(get) => {
-            Some(Kind::Get(v1::GetRequest { keyspace, ..kv::get_out(get, call.cluster) }))
+            Some(Kind::Get(v1::GetRequest { keyspace, ..kv::encode_get(get, call.cluster) }))
         }
         KeyRequest::BatchGet(get) => {
-            Some(Kind::BatchGet(v1::BatchGetRequest { keyspace, ..kv::batch_get_out(get, call.cluster) }))
+            Some(Kind::BatchGet(v1::BatchGetRequest { keyspace, ..kv::encode_batch_get(get, call.cluster) }))
         }
-        KeyRequest::Write(write) => match kv::write_out(write, call.cluster) {
+        KeyRequest::Write(write) => match kv::encode_write(write, call.cluster) {
             kv::WriteOut::Keys(write) => Some(Kind::Write(v1::WriteRequest { keyspace, ..write })),
             kv::WriteOut::Range(_) => None,
         },
         KeyRequest::WatchShard(follow) => {
-            Some(Kind::Follow(v1::FollowRequest { keyspace, ..kv::follow_out(follow, call.cluster) }))
+            Some(Kind::Follow(v1::FollowRequest { keyspace, ..kv::encode_watch_shard(follow, call.cluster) }))
         }
         KeyRequest::Scan(_)
         | KeyRequest::ReadChanges(_)
@@ -182,15 +182,16 @@ fn is_large_read(request: &KeyRequest, answer: &Answer) -> bool {
 fn response_of(request: &KeyRequest, answer: Answer) -> Result<KeyResponse> {
     match (request, answer) {
         (KeyRequest::Get(_), Answer::Get(response)) => {
-            kv::got_of(response).map(|(found, answered)| KeyResponse::Get(found, answered))
+            kv::decode_get_response(response).map(|(found, answered)| KeyResponse::Get(found, answered))
         }
-        (KeyRequest::BatchGet(get), Answer::BatchGet(response)) => kv::batch_got_of(response, get.keys.len())
-            .map(|(found, answered)| KeyResponse::BatchGet(found, answered)),
-        (KeyRequest::Write(_), Answer::Write(response)) => {
-            kv::written_of(response).map(|(outcome, answered)| KeyResponse::Write(outcome, answered))
+        (KeyRequest::BatchGet(get), Answer::BatchGet(response)) => {
+            kv::decode_batch_get_response(response, get.keys.len())
+                .map(|(found, answered)| KeyResponse::BatchGet(found, answered))
         }
+        (KeyRequest::Write(_), Answer::Write(response)) => kv::decode_write_response(response)
+            .map(|(outcome, answered)| KeyResponse::Write(outcome, answered)),
         (KeyRequest::WatchShard(_), Answer::Follow(response)) => {
-            kv::followed_of(response).map(KeyResponse::WatchShard)
+            kv::decode_watch_shard_response(response).map(KeyResponse::WatchShard)
         }
         _ => Err(Error::invalid("answer", "belongs to another kind of request")),
     }

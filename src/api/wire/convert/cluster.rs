@@ -149,7 +149,7 @@ pub fn changes_request_out(wanted: ReadChanges, cluster: Option<ClusterId>) -> v
 
 pub fn changes_out(page: ChangesPage) -> v1::ReadChangesResponse {
     v1::ReadChangesResponse {
-        versions: page.versions.into_iter().map(kv::version_out).collect(),
+        versions: page.versions.into_iter().map(kv::encode_version).collect(),
         resume: page.rest.map(range_out),
         resume_below: page.rest_below.unwrap_or_default().0,
     }
@@ -157,7 +157,7 @@ pub fn changes_out(page: ChangesPage) -> v1::ReadChangesResponse {
 
 pub fn changes_of(response: v1::ReadChangesResponse) -> Result<ChangesPage> {
     Ok(ChangesPage {
-        versions: response.versions.into_iter().map(kv::version_of).collect(),
+        versions: response.versions.into_iter().map(kv::decode_version).collect(),
         rest: response.resume.map(|range| range_of("resume", range)).transpose()?,
         rest_below: below_of(response.resume_below),
     })

@@ -1,7 +1,7 @@
 //! Converts the types of `wire::request` to the messages of `proto/` and back. Pure.
 //!
-//! `x_out` creates a message. `x_of` reads a received message: it checks every field, never panics, and names
-//! the field of the message in its error.
+//! `encode_x` or `x_out` creates a message. `decode_x` or `x_of` reads a received message: it checks every field, never panics,
+//! and names the field of the message in its error.
 
 pub mod kv;
 pub mod cluster;

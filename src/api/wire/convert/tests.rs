@@ -216,9 +216,9 @@ proptest! {
     fn writes_survive_a_round_trip(write in write(), cluster in cluster_id()) {
         let expected = (write.clone(), cluster);
         let id = write.id;
-        let came = match kv::write_out(write, cluster) {
-            kv::WriteOut::Keys(request) => kv::write_of(sent(&request), id),
-            kv::WriteOut::Range(request) => kv::delete_range_of(sent(&request), id),
+        let came = match kv::encode_write(write, cluster) {
+            kv::WriteOut::Keys(request) => kv::decode_write(sent(&request), id),
+            kv::WriteOut::Range(request) => kv::decode_delete_range(sent(&request), id),
         };
         prop_assert_eq!(came, Ok(expected));
     }
@@ -228,9 +228,9 @@ proptest! {
         keys in vec(key(), 1..9), read in read(), scan in scan(), cluster in cluster_id(),
     ) {
         let get = Get { key: keys[0].clone(), read };
-        prop_assert_eq!(kv::get_of(sent(&kv::get_out(get.clone(), cluster))), Ok((get, cluster)));
+        prop_assert_eq!(kv::decode_get(sent(&kv::encode_get(get.clone(), cluster))), Ok((get, cluster)));
         let batch = BatchGet { keys, read };
-        let came = kv::batch_get_of(sent(&kv::batch_get_out(batch.clone(), cluster)));
+        let came = kv::decode_batch_get(sent(&kv::encode_batch_get(batch.clone(), cluster)));
         prop_assert_eq!(came, Ok((batch, cluster)));
         let whole = kv::WholeScan {
             keys_max: scan.keys_max.into(),
@@ -238,7 +238,7 @@ proptest! {
             one_snapshot: true,
             scan: scan.clone(),
         };
-        prop_assert_eq!(kv::scan_of(sent(&kv::scan_out(scan, cluster))), Ok((whole, cluster)));
+        prop_assert_eq!(kv::decode_scan(sent(&kv::encode_scan(scan, cluster))), Ok((whole, cluster)));
     }
 
     #[test]
@@ -269,21 +269,21 @@ proptest! {
         let with_ttl = |found| quorate_base::types::request::StoredValue::new(found, quorate_base::types::Ttl::from_seconds(number));
         let found: Vec<_> = found.into_iter().map(|found| found.map(with_ttl)).collect();
         let one = found[0].clone();
-        let came = kv::got_of(sent(&kv::got_out((one.clone(), answered))));
+        let came = kv::decode_get_response(sent(&kv::encode_get_response((one.clone(), answered))));
         prop_assert_eq!(came, Ok((one, answered)));
         let all = vec![answered, second];
-        let batch = kv::batch_got_out((found.clone(), all.clone())).unwrap();
-        prop_assert_eq!(kv::batch_got_of(sent(&batch), found.len()), Ok((found, all)));
+        let batch = kv::encode_batch_get_response((found.clone(), all.clone())).unwrap();
+        prop_assert_eq!(kv::decode_batch_get_response(sent(&batch), found.len()), Ok((found, all)));
         let items = items.into_iter().map(|(key, versioned)| KeyValue { key, versioned });
         let page = Page { ttls: Default::default(), items: items.collect(), rest, as_of, rest_snapshot, answered, unordered };
-        prop_assert_eq!(kv::page_of(sent(&kv::page_out(page.clone()))), Ok(page));
+        prop_assert_eq!(kv::decode_scan_page(sent(&kv::encode_scan_page(page.clone()))), Ok(page));
         let done = WriteAnswer::done(version, number, resume);
-        let range_done = kv::range_done_of(sent(&kv::range_done_out(done.clone(), answered, id).unwrap()));
+        let range_done = kv::decode_delete_range_response(sent(&kv::encode_delete_range_response(done.clone(), answered, id).unwrap()));
         prop_assert_eq!(range_done, Ok((done, answered)));
         let failed = WriteAnswer::ConditionFailed { condition: number, actual: version };
         let numbers = vec![i64::MIN, i64::from(number)];
         for outcome in [WriteAnswer::Done { version, deleted: number, resume: None, numbers }, failed] {
-            let came = kv::written_of(sent(&kv::written_out(outcome.clone(), answered, id)));
+            let came = kv::decode_write_response(sent(&kv::encode_write_response(outcome.clone(), answered, id)));
             prop_assert_eq!(came, Ok((outcome, answered)));
         }
     }
@@ -331,11 +331,11 @@ proptest! {
         write in write(), scan in scan(), append in append(), noise in vec(any::<u8>(), 0..80),
         indexes in vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
     ) {
-        let write = match kv::write_out(write, None) {
+        let write = match kv::encode_write(write, None) {
             kv::WriteOut::Keys(request) => request.encode_to_vec(),
             kv::WriteOut::Range(request) => request.encode_to_vec(),
         };
-        let scan = kv::scan_out(scan, None).encode_to_vec();
+        let scan = kv::encode_scan(scan, None).encode_to_vec();
         let append = transport::append_out(append).encode_to_vec();
         for mut bytes in [write, scan, append, noise] {
             for (index, byte) in &indexes {
@@ -356,12 +356,12 @@ fn ranges_have_their_own_limit_and_no_key() {
         let mut requirements = vec![Requirement::Key(Condition::Exists { key: "k".into() }); keys];
         requirements.extend(vec![Requirement::NoOtherKeys(KeyRange::of_prefix(b"k")); ranges]);
         let kind = WriteKind::of(requirements, vec![Mutation::Delete { key: "k".into() }]);
-        let kv::WriteOut::Keys(request) = kv::write_out(Write { id, kind }, None) else {
+        let kv::WriteOut::Keys(request) = kv::encode_write(Write { id, kind }, None) else {
             panic!("it deletes no range")
         };
         request
     };
-    let (most, _) = kv::write_of(message(KEYS_MAX, RANGES_MAX), id).unwrap();
+    let (most, _) = kv::decode_write(message(KEYS_MAX, RANGES_MAX), id).unwrap();
     assert_eq!((most.conditions().count(), most.ranges().count()), (KEYS_MAX, RANGES_MAX));
 
     let mut with_key = message(0, 1);
@@ -371,6 +371,6 @@ fn ranges_have_their_own_limit_and_no_key() {
         (message(KEYS_MAX + 1, 1), "conditions", "1001 conditions exceed the limit of 1000"),
         (with_key, "conditions.key", "must be empty with no_other_keys, which has its own range"),
     ] {
-        assert_eq!(kv::write_of(request, id), Err(Error::invalid(field, reason)));
+        assert_eq!(kv::decode_write(request, id), Err(Error::invalid(field, reason)));
     }
 }

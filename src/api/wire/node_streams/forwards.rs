@@ -132,8 +132,8 @@ impl Drop for ForwardStream {
 
 fn body_of(request: Request) -> Result<Body> {
     match request {
-        Request::Keys(KeyRequest::Get(get)) => Ok(Body::Get(kv::get_out(get, None))),
-        Request::Keys(KeyRequest::Write(write)) => match kv::write_out(write, None) {
+        Request::Keys(KeyRequest::Get(get)) => Ok(Body::Get(kv::encode_get(get, None))),
+        Request::Keys(KeyRequest::Write(write)) => match kv::encode_write(write, None) {
             kv::WriteOut::Keys(write) => Ok(Body::Write(write)),
             kv::WriteOut::Range(_) => Err(not_framed()),
         },
@@ -153,10 +153,9 @@ fn not_framed() -> Error {
 
 fn response_of(answer: Answer, sent: SentCall<'_>) -> Result<Response> {
     let response = match answer {
-        Answer::Get(response) => {
-            kv::got_of(response).map(|(found, answered)| Response::Keys(KeyResponse::Get(found, answered)))
-        }
-        Answer::Write(response) => kv::written_of(response)
+        Answer::Get(response) => kv::decode_get_response(response)
+            .map(|(found, answered)| Response::Keys(KeyResponse::Get(found, answered))),
+        Answer::Write(response) => kv::decode_write_response(response)
             .map(|(outcome, answered)| Response::Keys(KeyResponse::Write(outcome, answered))),
         Answer::ReadPosition(response) => required("position", response.position)
             .map(transport::position_of)

@@ -103,7 +103,7 @@ impl Cluster for ClusterService {
         request: Request<v1::ReadChangesRequest>,
     ) -> Result<Response<v1::ReadChangesResponse>, Status> {
         // It reads data like a scan, so the limit of requests applies.
-        let _in_work = self.endpoint.begin()?;
+        let _in_flight = self.endpoint.begin()?;
         let (read, write) = (cluster::changes_request_of, cluster::changes_out);
         self.endpoint.serve(request, read, KeyRequest::read_changes, write).await
     }

@@ -180,17 +180,17 @@ async fn answer(
         CallContext { caller: Caller::NODE, forwarded: true, origin, deadline: Some(timeout), trace: None };
     match body {
         Some(Body::Write(write)) => {
-            let id = kv::given_id_of(&write.request_id)?;
-            let (write, _) = kv::write_of(write, id)?;
+            let id = kv::decode_given_request_id(&write.request_id)?;
+            let (write, _) = kv::decode_write(write, id)?;
             let (outcome, answered) = endpoint.ask_as_client(caller, KeyRequest::write(write), None).await?;
-            Ok(Answer::Write(kv::written_out(outcome, answered, id)))
+            Ok(Answer::Write(kv::encode_write_response(outcome, answered, id)))
         }
         Some(Body::Get(get)) => {
-            let (get, _) = kv::get_of(get)?;
+            let (get, _) = kv::decode_get(get)?;
             let reading = async move { endpoint.ask_as_client(caller, KeyRequest::get(get), None).await };
             let read = AbortOnDropHandle::new(tokio::spawn(reading)).await;
             let read = read.map_err(|error| Error::Internal(format!("read a key: {error}")))?;
-            read.map(|found| Answer::Get(kv::got_out(found)))
+            read.map(|found| Answer::Get(kv::encode_get_response(found)))
         }
         Some(Body::ReadPosition(question)) => {
             let (group, confirmation) = convert::read_position_of(question);

@@ -49,10 +49,10 @@ impl KeyCalls {
         caller: CallContext,
         request: v1::GetRequest,
     ) -> Result<v1::GetResponse, Status> {
-        let _in_work = self.endpoint.begin()?;
+        let _in_flight = self.endpoint.begin()?;
         let keyspace_position = keyspace_position(&request.keyspace)?;
-        let (get, cluster) = kv::get_of(request)?;
-        Ok(kv::got_out(
+        let (get, cluster) = kv::decode_get(request)?;
+        Ok(kv::encode_get_response(
             self.endpoint.ask(caller, KeyRequest::get(get).within(keyspace_position), cluster).await?,
         ))
     }
@@ -62,12 +62,12 @@ impl KeyCalls {
         caller: CallContext,
         request: v1::BatchGetRequest,
     ) -> Result<v1::BatchGetResponse, Status> {
-        let _in_work = self.endpoint.begin()?;
+        let _in_flight = self.endpoint.begin()?;
         let keyspace_position = keyspace_position(&request.keyspace)?;
-        let (get, cluster) = kv::batch_get_of(request)?;
+        let (get, cluster) = kv::decode_batch_get(request)?;
         let found =
             self.endpoint.ask(caller, KeyRequest::batch_get(get).within(keyspace_position), cluster).await?;
-        Ok(kv::batch_got_out(found)?)
+        Ok(kv::encode_batch_get_response(found)?)
     }
 
     pub(super) async fn key_history(
@@ -75,11 +75,11 @@ impl KeyCalls {
         caller: CallContext,
         request: v1::KeyHistoryRequest,
     ) -> Result<v1::KeyHistoryResponse, Status> {
-        let _in_work = self.endpoint.begin()?;
+        let _in_flight = self.endpoint.begin()?;
         let keyspace_position = keyspace_position(&request.keyspace)?;
-        let (wanted, cluster) = kv::key_history_of(request)?;
+        let (wanted, cluster) = kv::decode_key_history(request)?;
         let request = KeyRequest::key_history(wanted).within(keyspace_position);
-        Ok(kv::history_page_out(self.endpoint.ask(caller, request, cluster).await?))
+        Ok(kv::encode_history_page(self.endpoint.ask(caller, request, cluster).await?))
     }
 
     pub(super) async fn put(
@@ -88,9 +88,9 @@ impl KeyCalls {
         request: v1::PutRequest,
     ) -> Result<v1::PutResponse, Status> {
         let id = self.write_id(&request.request_id)?;
-        let checked = (keyspace_position(&request.keyspace), kv::put_of(request, id.id));
+        let checked = (keyspace_position(&request.keyspace), kv::decode_put(request, id.id));
         let (outcome, answered, id) = self.change(caller, id, checked).await?;
-        with_id(kv::put_done_out(outcome, answered, id), id)
+        with_id(kv::encode_put_response(outcome, answered, id), id)
     }
 
     pub(super) async fn delete(
@@ -99,9 +99,9 @@ impl KeyCalls {
         request: v1::DeleteRequest,
     ) -> Result<v1::DeleteResponse, Status> {
         let id = self.write_id(&request.request_id)?;
-        let checked = (keyspace_position(&request.keyspace), kv::delete_of(request, id.id));
+        let checked = (keyspace_position(&request.keyspace), kv::decode_delete(request, id.id));
         let (outcome, answered, id) = self.change(caller, id, checked).await?;
-        with_id(kv::delete_done_out(outcome, answered, id), id)
+        with_id(kv::encode_delete_response(outcome, answered, id), id)
     }
 
     pub(super) async fn delete_range(
@@ -115,9 +115,9 @@ impl KeyCalls {
             true => Ok(KeyspacePosition::default()),
             false => keyspace_position_of(&request.keyspace, &request.resume_key),
         };
-        let checked = (keyspace_position, kv::delete_range_of(request, id.id));
+        let checked = (keyspace_position, kv::decode_delete_range(request, id.id));
         let (outcome, answered, id) = self.change(caller, id, checked).await?;
-        with_id(kv::range_done_out(outcome, answered, id), id)
+        with_id(kv::encode_delete_range_response(outcome, answered, id), id)
     }
 
     pub(super) async fn write(
@@ -126,9 +126,9 @@ impl KeyCalls {
         request: v1::WriteRequest,
     ) -> Result<v1::WriteResponse, Status> {
         let id = self.write_id(&request.request_id)?;
-        let checked = (keyspace_position(&request.keyspace), kv::write_of(request, id.id));
+        let checked = (keyspace_position(&request.keyspace), kv::decode_write(request, id.id));
         let (outcome, answered, id) = self.change(caller, id, checked).await?;
-        Ok(kv::written_out(outcome, answered, id))
+        Ok(kv::encode_write_response(outcome, answered, id))
     }
 
     /// Checks the request at once, so that the future, which usually waits, does not keep it.
@@ -140,7 +140,7 @@ impl KeyCalls {
         // It does not count among the requests in progress.
         let open = self.open_watch()?;
         let keyspace_position = keyspace_position(&request.keyspace)?;
-        let (follow, cluster) = kv::follow_of(request)?;
+        let (follow, cluster) = kv::decode_watch_shard(request)?;
         let followed =
             self.endpoint.ask(caller, KeyRequest::watch_shard(follow).within(keyspace_position), cluster);
         let closing = self.closing.clone();
@@ -150,7 +150,7 @@ impl KeyCalls {
             tokio::select! {
                 biased;
                 () = closing.cancelled() => Err(stopping()),
-                followed = followed => Ok(kv::followed_out(followed?)),
+                followed = followed => Ok(kv::encode_watch_shard_response(followed?)),
             }
         })
     }
@@ -176,7 +176,7 @@ impl KeyCalls {
         let outcome = async {
             let keyspace_position = keyspace_position?;
             let (write, cluster) = checked?;
-            let _in_work = self.endpoint.begin()?;
+            let _in_flight = self.endpoint.begin()?;
             if !is_ours {
                 return self.ask(caller, write, keyspace_position, cluster).await;
             }
@@ -228,7 +228,7 @@ pub(super) fn stopping() -> Status {
 /// The keyspace of a request, and the key at which it continues.
 pub(super) fn keyspace_position_of(keyspace: &str, resume: &Key) -> Result<KeyspacePosition> {
     let keyspace_position =
-        KeyspacePosition { keyspace: kv::keyspace_of(keyspace)?, resume: kv::resume_of(resume)? };
+        KeyspacePosition { keyspace: kv::decode_keyspace(keyspace)?, resume: kv::decode_resume(resume)? };
     match keyspace_position.keyspace.is_none() && keyspace_position.resume.is_some() {
         true => Err(Error::invalid("resume_key", "only allowed for hash keyspaces")),
         false => Ok(keyspace_position),

@@ -109,7 +109,7 @@ impl Kv for KvService {
         let keyspace_position =
             keyspace_position_of(&request.get_ref().keyspace, &request.get_ref().resume_key);
         let keyspace_position = keyspace_position?;
-        let (whole, cluster) = kv::scan_of(request.into_inner())?;
+        let (whole, cluster) = kv::decode_scan(request.into_inner())?;
         let Ok(open) = self.scans.clone().try_acquire_owned() else {
             return Err(overloaded("open scans", OVERLOADED_RETRY).into());
         };
@@ -134,8 +134,8 @@ impl Kv for KvService {
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let caller = self.admit(&request)?;
-        let keyspace = kv::keyspace_of(&request.get_ref().keyspace)?;
-        let (kv::Watch { ranges, start, progress }, cluster) = kv::watch_of(request.into_inner())?;
+        let keyspace = kv::decode_keyspace(&request.get_ref().keyspace)?;
+        let (kv::Watch { ranges, start, progress }, cluster) = kv::decode_watch(request.into_inner())?;
         let watcher = Watcher { endpoint: self.calls.endpoint.clone(), caller, cluster, keyspace };
         let messages = watches::messages(watcher, WatchOptions { ranges, start, progress });
         let (closing, open) = (self.calls.closing.clone(), self.calls.open_watch()?);
@@ -182,7 +182,7 @@ impl Pages {
             self.left = rest_of(whole, &page);
             self.keyspace_position.resume = page.unordered.as_ref().and_then(|it| it.resume.clone());
             if self.left.is_none() || !page.items.is_empty() {
-                return Some((Ok(kv::page_out(page)), self));
+                return Some((Ok(kv::encode_scan_page(page)), self));
             }
         }
     }

@@ -71,7 +71,7 @@ fn divided(WatchBatch { changes, resolved }: WatchBatch) -> Vec<WatchResponse> {
             bytes = 0;
         }
         bytes += change.bytes();
-        messages.last_mut().expect("it begins with one").changes.push(kv::version_out(change));
+        messages.last_mut().expect("it begins with one").changes.push(kv::encode_version(change));
     }
     messages.last_mut().expect("it begins with one").resolved = resolved.unwrap_or_default().0;
     messages

@@ -20,7 +20,10 @@ pub fn query(bytes: &[u8]) -> bool {
 /// Decodes the body of `/v1/write`. Returns whether it is valid.
 pub fn write(bytes: &[u8]) -> bool {
     write_body::parse(bytes).is_ok_and(|(conditions, operations)| {
-        kv::write_of(v1::WriteRequest { conditions, operations, ..Default::default() }, RequestId::default())
-            .is_ok()
+        kv::decode_write(
+            v1::WriteRequest { conditions, operations, ..Default::default() },
+            RequestId::default(),
+        )
+        .is_ok()
     })
 }

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::convert::kv::{history_page_of, version_of};
+use quorate_api::wire::convert::kv::{decode_history_page, decode_version};
 use quorate_api::wire::output::{change_object, insert_bytes};
 use quorate_api::wire::proto::v1;
 use quorate_api::wire::proto::v1::condition::Must;
@@ -187,7 +187,7 @@ impl<'a> Call<'a> {
         let limit = self.query.number("limit", 1..=u32::MAX.into())?.unwrap_or(0) as u32;
         let (keyspace, cluster_id) = (self.keyspace.clone(), self.cluster_id.clone());
         let request = self.request(v1::KeyHistoryRequest { key, below, limit, keyspace, cluster_id })?;
-        let page = history_page_of(self.kv.key_history(request).await?.into_inner());
+        let page = decode_history_page(self.kv.key_history(request).await?.into_inner());
         let versions: Vec<_> = page.versions.iter().map(change_object).collect();
         let next = page.resume_below.map(|below| below.0.to_string());
         Ok(json_response(json!({ "versions": versions, "since": page.since.0.to_string(), "next": next })))
@@ -252,8 +252,12 @@ impl<'a> Call<'a> {
             {
                 (limit, limit_bytes) =
                     (limit.saturating_sub(1), limit_bytes.saturating_sub((key.len() + value.len()) as u64));
-                let mut object =
-                    change_object(&version_of(v1::KeyVersion { key, value: Some(value), version, ttl_s }));
+                let mut object = change_object(&decode_version(v1::KeyVersion {
+                    key,
+                    value: Some(value),
+                    version,
+                    ttl_s,
+                }));
                 object.retain(|name, _| !(scan.keys_only && name == "value"));
                 items.push(object);
             }

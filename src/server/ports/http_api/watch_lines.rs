@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 use tokio::time::timeout;
 use tonic::Status;
 
-use quorate_api::wire::convert::kv::version_of;
+use quorate_api::wire::convert::kv::decode_version;
 use quorate_api::wire::output::change_object;
 use quorate_api::wire::proto::v1::WatchResponse;
 
@@ -37,7 +37,7 @@ pub(super) fn lines(
 fn lines_of(message: Result<WatchResponse, Status>) -> String {
     let objects = match message {
         Ok(WatchResponse { changes, resolved }) => {
-            let changes = changes.into_iter().map(|change| change_object(&version_of(change)).into());
+            let changes = changes.into_iter().map(|change| change_object(&decode_version(change)).into());
             changes.chain((resolved > 0).then(|| json!({ "resolved": resolved.to_string() }))).collect()
         }
         Err(status) => vec![Json::from(Refusal::from(status).object)],

@@ -7,17 +7,17 @@ use quorate_base::types::{ClusterId, Timestamp};
 
 use crate::error::Result;
 use crate::wire::convert::kv::requests::ForCluster;
-use crate::wire::convert::kv::watch::{version_of, version_out};
+use crate::wire::convert::kv::watch::{decode_version, encode_version};
 use crate::wire::convert::{Size, cluster_bytes, cluster_of};
 use crate::wire::proto::v1;
 
-pub fn key_history_of(request: v1::KeyHistoryRequest) -> Result<ForCluster<KeyHistory>> {
+pub fn decode_key_history(request: v1::KeyHistoryRequest) -> Result<ForCluster<KeyHistory>> {
     let key = Size::default().key("key", request.key)?;
     let wanted = KeyHistory { key, below: unless_zero(request.below), limit: NonZeroU32::new(request.limit) };
     Ok((wanted, cluster_of(&request.cluster_id)?))
 }
 
-pub fn key_history_out(wanted: KeyHistory, cluster: Option<ClusterId>) -> v1::KeyHistoryRequest {
+pub fn encode_key_history(wanted: KeyHistory, cluster: Option<ClusterId>) -> v1::KeyHistoryRequest {
     v1::KeyHistoryRequest {
         key: wanted.key,
         below: wanted.below.unwrap_or_default().0,
@@ -27,16 +27,16 @@ pub fn key_history_out(wanted: KeyHistory, cluster: Option<ClusterId>) -> v1::Ke
     }
 }
 
-pub fn history_page_out(page: HistoryPage) -> v1::KeyHistoryResponse {
+pub fn encode_history_page(page: HistoryPage) -> v1::KeyHistoryResponse {
     v1::KeyHistoryResponse {
-        versions: page.versions.into_iter().map(version_out).collect(),
+        versions: page.versions.into_iter().map(encode_version).collect(),
         since: page.since.0,
         resume_below: page.resume_below.unwrap_or_default().0,
     }
 }
 
-pub fn history_page_of(response: v1::KeyHistoryResponse) -> HistoryPage {
-    let versions = response.versions.into_iter().map(version_of).collect();
+pub fn decode_history_page(response: v1::KeyHistoryResponse) -> HistoryPage {
+    let versions = response.versions.into_iter().map(decode_version).collect();
     HistoryPage::new(versions, Timestamp(response.since), unless_zero(response.resume_below))
 }
 

@@ -23,7 +23,7 @@ use crate::wire::request::{BatchGet, ConsistentSnapshot, Get, Scan};
 /// A request, and the cluster id that it expects.
 pub type ForCluster<T> = (T, Option<ClusterId>);
 
-pub fn keyspace_of(name: &str) -> Result<Option<KeyspaceName>> {
+pub fn decode_keyspace(name: &str) -> Result<Option<KeyspaceName>> {
     if name.is_empty() {
         return Ok(None);
     }
@@ -31,19 +31,19 @@ pub fn keyspace_of(name: &str) -> Result<Option<KeyspaceName>> {
     name.map(Some).map_err(|reason| Error::invalid("keyspace", reason))
 }
 
-pub fn resume_of(resume: &Key) -> Result<Option<Key>> {
+pub fn decode_resume(resume: &Key) -> Result<Option<Key>> {
     at_most("resume_key", "bytes", resume.len(), KEY_BYTES_MAX + 1)?;
     Ok((!resume.is_empty()).then(|| resume.clone()))
 }
 
-pub fn get_of(request: v1::GetRequest) -> Result<ForCluster<Get>> {
+pub fn decode_get(request: v1::GetRequest) -> Result<ForCluster<Get>> {
     let cluster = cluster_of(&request.cluster_id)?;
     let key = Size::default().key("key", request.key)?;
-    let read = read_of(request.read, request.freshness)?;
+    let read = decode_read_kind(request.read, request.freshness)?;
     Ok((Get { key, read }, cluster))
 }
 
-pub fn batch_get_of(request: v1::BatchGetRequest) -> Result<ForCluster<BatchGet>> {
+pub fn decode_batch_get(request: v1::BatchGetRequest) -> Result<ForCluster<BatchGet>> {
     let cluster = cluster_of(&request.cluster_id)?;
     if request.keys.is_empty() {
         return Err(Error::invalid("keys", "at least one key is needed"));
@@ -52,11 +52,11 @@ pub fn batch_get_of(request: v1::BatchGetRequest) -> Result<ForCluster<BatchGet>
     let mut size = Size::default();
     let keys = request.keys.into_iter().map(|key| size.key("keys", key));
     let keys = keys.collect::<Result<Vec<_>>>()?;
-    let read = read_of(request.read, request.freshness)?;
+    let read = decode_read_kind(request.read, request.freshness)?;
     Ok((BatchGet { keys, read }, cluster))
 }
 
-pub fn put_of(request: v1::PutRequest, id: RequestId) -> Result<ForCluster<Write>> {
+pub fn decode_put(request: v1::PutRequest, id: RequestId) -> Result<ForCluster<Write>> {
     let cluster = cluster_of(&request.cluster_id)?;
     let mut size = Size::default();
     let key = size.key("key", request.key)?;
@@ -64,16 +64,16 @@ pub fn put_of(request: v1::PutRequest, id: RequestId) -> Result<ForCluster<Write
     Ok((one(id, Mutation::Put { key, value }), cluster))
 }
 
-pub fn delete_of(request: v1::DeleteRequest, id: RequestId) -> Result<ForCluster<Write>> {
+pub fn decode_delete(request: v1::DeleteRequest, id: RequestId) -> Result<ForCluster<Write>> {
     let cluster = cluster_of(&request.cluster_id)?;
     let key = Size::default().key("key", request.key)?;
     Ok((one(id, Mutation::Delete { key }), cluster))
 }
 
-pub fn delete_range_of(request: v1::DeleteRangeRequest, id: RequestId) -> Result<ForCluster<Write>> {
+pub fn decode_delete_range(request: v1::DeleteRangeRequest, id: RequestId) -> Result<ForCluster<Write>> {
     let cluster = cluster_of(&request.cluster_id)?;
     let mut range = range_of("range", required("range", request.range)?)?;
-    if let Some(resume) = resume_of(&request.resume_key)?.filter(|_| request.keyspace.is_empty()) {
+    if let Some(resume) = decode_resume(&request.resume_key)?.filter(|_| request.keyspace.is_empty()) {
         if !range.contains(&resume) {
             return Err(Error::invalid("resume_key", "is outside of the range"));
         }
@@ -88,7 +88,7 @@ pub fn delete_range_of(request: v1::DeleteRangeRequest, id: RequestId) -> Result
     Ok((Write { id, kind }, cluster))
 }
 
-pub fn write_of(request: v1::WriteRequest, id: RequestId) -> Result<ForCluster<Write>> {
+pub fn decode_write(request: v1::WriteRequest, id: RequestId) -> Result<ForCluster<Write>> {
     let cluster = cluster_of(&request.cluster_id)?;
     if request.operations.is_empty() {
         return Err(Error::invalid("operations", "at least one operation is needed"));
@@ -100,10 +100,10 @@ pub fn write_of(request: v1::WriteRequest, id: RequestId) -> Result<ForCluster<W
     at_most("conditions", "ranges", ranges, RANGES_MAX)?;
     let mut size = Size::default();
     let conditions = request.conditions.into_iter();
-    let conditions = conditions.map(|condition| condition_of(condition, &mut size));
+    let conditions = conditions.map(|condition| decode_condition(condition, &mut size));
     let conditions = conditions.collect::<Result<Vec<_>>>()?;
     let operations = request.operations.into_iter();
-    let operations = operations.map(|operation| operation_of(operation, &mut size));
+    let operations = operations.map(|operation| decode_operation(operation, &mut size));
     let operations = operations.collect::<Result<Vec<_>>>()?;
     check_each_key_once(&operations)?;
     Ok((Write { id, kind: WriteKind::of(conditions, operations) }, cluster))
@@ -123,7 +123,7 @@ pub struct WholeScan {
 }
 
 /// A limit of 0 means no limit.
-pub fn scan_of(request: v1::ScanRequest) -> Result<ForCluster<WholeScan>> {
+pub fn decode_scan(request: v1::ScanRequest) -> Result<ForCluster<WholeScan>> {
     let cluster = cluster_of(&request.cluster_id)?;
     check_bound("prefix", &request.prefix)?;
     let range = match request.range {
@@ -142,17 +142,17 @@ pub fn scan_of(request: v1::ScanRequest) -> Result<ForCluster<WholeScan>> {
         bytes_max: narrow(bytes_max),
         reverse: request.reverse,
         keys_only: request.keys_only,
-        read: read_of(request.read, request.freshness)?,
-        snapshot: snapshot_of(("as_of", request.as_of), ("border", request.border))?,
+        read: decode_read_kind(request.read, request.freshness)?,
+        snapshot: decode_snapshot(("as_of", request.as_of), ("border", request.border))?,
     };
     Ok((WholeScan { scan, keys_max, bytes_max, one_snapshot: request.one_cut }, cluster))
 }
 
-pub fn id_of(bytes: &[u8], make: &dyn Fn() -> RequestId) -> Result<RequestId> {
-    if bytes.is_empty() { Ok(make()) } else { given_id_of(bytes) }
+pub fn decode_request_id(bytes: &[u8], make: &dyn Fn() -> RequestId) -> Result<RequestId> {
+    if bytes.is_empty() { Ok(make()) } else { decode_given_request_id(bytes) }
 }
 
-pub fn given_id_of(bytes: &[u8]) -> Result<RequestId> {
+pub fn decode_given_request_id(bytes: &[u8]) -> Result<RequestId> {
     let id = RequestId(sixteen("request_id", bytes)?);
     if !id.is_valid() {
         return Err(Error::invalid("request_id", "is not a UUID of version 7"));
@@ -160,7 +160,7 @@ pub fn given_id_of(bytes: &[u8]) -> Result<RequestId> {
     Ok(id)
 }
 
-fn read_of(number: i32, freshness: Option<v1::Freshness>) -> Result<ReadKind> {
+fn decode_read_kind(number: i32, freshness: Option<v1::Freshness>) -> Result<ReadKind> {
     use v1::freshness::Bound;
     let read = v1::ReadKind::try_from(number);
     let read = read.map_err(|_| Error::invalid("read", format!("{number} is not a valid ReadKind")))?;
@@ -176,7 +176,7 @@ fn read_of(number: i32, freshness: Option<v1::Freshness>) -> Result<ReadKind> {
     }
 }
 
-fn condition_of(v1::Condition { key, must }: v1::Condition, size: &mut Size) -> Result<Requirement> {
+fn decode_condition(v1::Condition { key, must }: v1::Condition, size: &mut Size) -> Result<Requirement> {
     use v1::condition::Must;
     let key = match must {
         Some(Must::NoOtherKeys(_)) => key,
@@ -204,7 +204,7 @@ fn condition_of(v1::Condition { key, must }: v1::Condition, size: &mut Size) -> 
     Ok(Requirement::Key(condition))
 }
 
-fn operation_of(operation: v1::Operation, size: &mut Size) -> Result<Mutation> {
+fn decode_operation(operation: v1::Operation, size: &mut Size) -> Result<Mutation> {
     use v1::operation::Kind;
     match required("operations.kind", operation.kind)? {
         Kind::Put(put) => {
@@ -254,36 +254,36 @@ fn one(id: RequestId, operation: Mutation) -> Write {
     Write { id, kind }
 }
 
-pub fn get_out(get: Get, cluster: Option<ClusterId>) -> v1::GetRequest {
+pub fn encode_get(get: Get, cluster: Option<ClusterId>) -> v1::GetRequest {
     v1::GetRequest {
         key: get.key,
-        read: read_out(get.read),
-        freshness: freshness_out(get.read),
+        read: encode_read_kind(get.read),
+        freshness: encode_freshness(get.read),
         cluster_id: cluster_bytes(cluster),
         keyspace: String::new(),
     }
 }
 
-pub fn batch_get_out(batch: BatchGet, cluster: Option<ClusterId>) -> v1::BatchGetRequest {
+pub fn encode_batch_get(batch: BatchGet, cluster: Option<ClusterId>) -> v1::BatchGetRequest {
     v1::BatchGetRequest {
         keys: batch.keys,
-        read: read_out(batch.read),
-        freshness: freshness_out(batch.read),
+        read: encode_read_kind(batch.read),
+        freshness: encode_freshness(batch.read),
         cluster_id: cluster_bytes(cluster),
         keyspace: String::new(),
     }
 }
 
-pub fn scan_out(scan: Scan, cluster: Option<ClusterId>) -> v1::ScanRequest {
-    let (as_of, border) = snapshot_out(scan.snapshot);
+pub fn encode_scan(scan: Scan, cluster: Option<ClusterId>) -> v1::ScanRequest {
+    let (as_of, border) = encode_snapshot(scan.snapshot);
     v1::ScanRequest {
         range: Some(range_out(scan.range)),
         prefix: Bytes::new(),
         limit: scan.keys_max.into(),
         reverse: scan.reverse,
         keys_only: scan.keys_only,
-        read: read_out(scan.read),
-        freshness: freshness_out(scan.read),
+        read: encode_read_kind(scan.read),
+        freshness: encode_freshness(scan.read),
         as_of,
         border,
         cluster_id: cluster_bytes(cluster),
@@ -302,15 +302,15 @@ pub enum WriteOut {
     Range(v1::DeleteRangeRequest),
 }
 
-pub fn write_out(write: Write, cluster: Option<ClusterId>) -> WriteOut {
+pub fn encode_write(write: Write, cluster: Option<ClusterId>) -> WriteOut {
     let request_id = sixteen_bytes(write.id.0);
     let cluster_id = cluster_bytes(cluster);
     let (conditions, operations) = match write.kind {
         WriteKind::Keys { conditions, operations } => {
-            (conditions.into_iter().map(condition_out).collect(), operations)
+            (conditions.into_iter().map(encode_condition).collect(), operations)
         }
         WriteKind::WithRanges { requirements, operations } => {
-            (requirements.into_iter().map(requirement_out).collect(), operations)
+            (requirements.into_iter().map(encode_requirement).collect(), operations)
         }
         WriteKind::Range { range, limit } => {
             return WriteOut::Range(v1::DeleteRangeRequest {
@@ -323,7 +323,7 @@ pub fn write_out(write: Write, cluster: Option<ClusterId>) -> WriteOut {
             });
         }
     };
-    let operations = operations.into_iter().map(operation_out).collect();
+    let operations = operations.into_iter().map(encode_operation).collect();
     WriteOut::Keys(v1::WriteRequest {
         conditions,
         operations,
@@ -334,11 +334,11 @@ pub fn write_out(write: Write, cluster: Option<ClusterId>) -> WriteOut {
 }
 
 /// A node of an earlier release ignores the freshness, and then answers with the stronger guarantee.
-fn read_out(read: ReadKind) -> i32 {
+fn encode_read_kind(read: ReadKind) -> i32 {
     if read == ReadKind::Follower { v1::ReadKind::Follower } else { v1::ReadKind::Linearizable }.into()
 }
 
-fn freshness_out(read: ReadKind) -> Option<v1::Freshness> {
+fn encode_freshness(read: ReadKind) -> Option<v1::Freshness> {
     use v1::freshness::Bound;
     let bound = match read {
         ReadKind::Linearizable | ReadKind::Follower => return None,
@@ -351,16 +351,16 @@ fn freshness_out(read: ReadKind) -> Option<v1::Freshness> {
     Some(v1::Freshness { bound: Some(bound) })
 }
 
-fn requirement_out(requirement: Requirement) -> v1::Condition {
+fn encode_requirement(requirement: Requirement) -> v1::Condition {
     match requirement {
-        Requirement::Key(condition) => condition_out(condition),
+        Requirement::Key(condition) => encode_condition(condition),
         Requirement::NoOtherKeys(range) => {
             v1::Condition { key: Key::new(), must: Some(v1::condition::Must::NoOtherKeys(range_out(range))) }
         }
     }
 }
 
-fn condition_out(condition: Condition) -> v1::Condition {
+fn encode_condition(condition: Condition) -> v1::Condition {
     use v1::condition::Must;
     let (key, must) = match condition {
         Condition::Version { key, version } => (key, Must::Version(version.0)),
@@ -370,7 +370,7 @@ fn condition_out(condition: Condition) -> v1::Condition {
     v1::Condition { key, must: Some(must) }
 }
 
-fn operation_out(operation: Mutation) -> v1::Operation {
+fn encode_operation(operation: Mutation) -> v1::Operation {
     use v1::operation;
     let kind = match operation {
         Mutation::Put { key, value } => operation::Kind::Put(operation::Put { key, value }),
@@ -386,7 +386,7 @@ fn operation_out(operation: Mutation) -> v1::Operation {
     v1::Operation { kind: Some(kind) }
 }
 
-pub(super) fn snapshot_out(snapshot: Option<ConsistentSnapshot>) -> (u64, Bytes) {
+pub(super) fn encode_snapshot(snapshot: Option<ConsistentSnapshot>) -> (u64, Bytes) {
     match snapshot {
         Some(snapshot) => (snapshot.as_of.0, snapshot.border.unwrap_or_default()),
         None => (0, Bytes::new()),
@@ -394,7 +394,10 @@ pub(super) fn snapshot_out(snapshot: Option<ConsistentSnapshot>) -> (u64, Bytes)
 }
 
 /// The snapshot to continue. A border requires a timestamp.
-pub(super) fn snapshot_of(as_of: (&str, u64), border: (&str, Bytes)) -> Result<Option<ConsistentSnapshot>> {
+pub(super) fn decode_snapshot(
+    as_of: (&str, u64),
+    border: (&str, Bytes),
+) -> Result<Option<ConsistentSnapshot>> {
     let ((timestamp, as_of), (field, border)) = (as_of, border);
     at_most(field, "bytes", border.len(), KEY_BYTES_MAX + 1)?;
     let border = Some(border).filter(|border| !border.is_empty());

@@ -6,7 +6,7 @@ use quorate_base::types::request::{Answered, KeyValue, StoredValue, Versioned, W
 use quorate_base::types::{ReplicaId, RequestId, ShardId, Timestamp, Ttl};
 
 use crate::error::{Error, Result};
-use crate::wire::convert::kv::requests::{resume_of, snapshot_of, snapshot_out};
+use crate::wire::convert::kv::requests::{decode_resume, decode_snapshot, encode_snapshot};
 use crate::wire::convert::{range_of, range_out, required, sixteen_bytes};
 use crate::wire::proto::v1;
 use crate::wire::request::{Page, Unordered};
@@ -15,13 +15,13 @@ use crate::wire::request::{Page, Unordered};
 /// of gRPC clients.
 pub const BATCH_ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024 - 64 * 1024;
 
-pub fn got_out((found, answered): (Option<StoredValue>, Answered)) -> v1::GetResponse {
-    let found = found.map(|found| versioned_out(found, answered.timestamp));
-    v1::GetResponse { found, answered: Some(answered_out(answered, None)) }
+pub fn encode_get_response((found, answered): (Option<StoredValue>, Answered)) -> v1::GetResponse {
+    let found = found.map(|found| encode_versioned(found, answered.timestamp));
+    v1::GetResponse { found, answered: Some(encode_answered(answered, None)) }
 }
 
 /// Fails if the values are too large for one response.
-pub fn batch_got_out(
+pub fn encode_batch_get_response(
     (found, answered): (Vec<Option<StoredValue>>, Vec<Answered>),
 ) -> Result<v1::BatchGetResponse> {
     let bytes: usize = found.iter().flatten().map(|versioned| versioned.value.len()).sum();
@@ -33,16 +33,16 @@ pub fn batch_got_out(
     }
     let now = answered.iter().map(|answered| answered.timestamp).max().unwrap_or_default();
     let items =
-        found.into_iter().map(|found| v1::BatchGetItem { found: found.map(|it| versioned_out(it, now)) });
+        found.into_iter().map(|found| v1::BatchGetItem { found: found.map(|it| encode_versioned(it, now)) });
     let answered = answered.into_iter();
     Ok(v1::BatchGetResponse {
         items: items.collect(),
-        answered: answered.map(|one| answered_out(one, None)).collect(),
+        answered: answered.map(|one| encode_answered(one, None)).collect(),
     })
 }
 
-pub fn page_out(page: Page) -> v1::ScanResponse {
-    let (resume_as_of, resume_border) = snapshot_out(page.rest_snapshot);
+pub fn encode_scan_page(page: Page) -> v1::ScanResponse {
+    let (resume_as_of, resume_border) = encode_snapshot(page.rest_snapshot);
     let items = page.items.into_iter().map(|item| v1::KeyValue {
         ttl_s: page.ttls.get(&item.key).map_or(0, |ttl| ttl.seconds()),
         key: item.key,
@@ -57,19 +57,23 @@ pub fn page_out(page: Page) -> v1::ScanResponse {
         as_of: page.as_of.0,
         resume_as_of,
         resume_border,
-        answered: Some(answered_out(page.answered, None)),
+        answered: Some(encode_answered(page.answered, None)),
     }
 }
 
 /// The response to a Put. Like the next two functions, it fails if a condition failed: these calls have none.
-pub fn put_done_out(outcome: WriteAnswer, answered: Answered, id: RequestId) -> Result<v1::PutResponse> {
+pub fn encode_put_response(
+    outcome: WriteAnswer,
+    answered: Answered,
+    id: RequestId,
+) -> Result<v1::PutResponse> {
     let WriteAnswer::Done { version, .. } = outcome else {
         return Err(without_conditions());
     };
-    Ok(v1::PutResponse { version: version.0, answered: Some(answered_out(answered, Some(id))) })
+    Ok(v1::PutResponse { version: version.0, answered: Some(encode_answered(answered, Some(id))) })
 }
 
-pub fn delete_done_out(
+pub fn encode_delete_response(
     outcome: WriteAnswer,
     answered: Answered,
     id: RequestId,
@@ -80,11 +84,11 @@ pub fn delete_done_out(
     Ok(v1::DeleteResponse {
         version: version.0,
         deleted: deleted > 0,
-        answered: Some(answered_out(answered, Some(id))),
+        answered: Some(encode_answered(answered, Some(id))),
     })
 }
 
-pub fn range_done_out(
+pub fn encode_delete_range_response(
     outcome: WriteAnswer,
     answered: Answered,
     id: RequestId,
@@ -96,11 +100,11 @@ pub fn range_done_out(
         version: version.0,
         deleted,
         resume_key: resume.unwrap_or_default(),
-        answered: Some(answered_out(answered, Some(id))),
+        answered: Some(encode_answered(answered, Some(id))),
     })
 }
 
-pub fn written_out(outcome: WriteAnswer, answered: Answered, id: RequestId) -> v1::WriteResponse {
+pub fn encode_write_response(outcome: WriteAnswer, answered: Answered, id: RequestId) -> v1::WriteResponse {
     use v1::write_response::{ConditionFailed, Done, Outcome};
     let outcome = match outcome {
         WriteAnswer::Done { version, deleted, numbers, .. } => {
@@ -110,14 +114,14 @@ pub fn written_out(outcome: WriteAnswer, answered: Answered, id: RequestId) -> v
             Outcome::ConditionFailed(ConditionFailed { condition, actual: actual.0 })
         }
     };
-    v1::WriteResponse { outcome: Some(outcome), answered: Some(answered_out(answered, Some(id))) }
+    v1::WriteResponse { outcome: Some(outcome), answered: Some(encode_answered(answered, Some(id))) }
 }
 
 fn without_conditions() -> Error {
     Error::Internal("a condition of a write without conditions has failed".to_owned())
 }
 
-fn versioned_out(stored: StoredValue, now: Timestamp) -> v1::Versioned {
+fn encode_versioned(stored: StoredValue, now: Timestamp) -> v1::Versioned {
     v1::Versioned {
         ttl_s: stored.ttl.map_or(0, Ttl::seconds),
         ttl_left_ms: stored.time_left(now).map_or(0, |left| left.as_millis() as u64),
@@ -126,7 +130,7 @@ fn versioned_out(stored: StoredValue, now: Timestamp) -> v1::Versioned {
     }
 }
 
-fn answered_out(answered: Answered, id: Option<RequestId>) -> v1::Answered {
+fn encode_answered(answered: Answered, id: Option<RequestId>) -> v1::Answered {
     let role = if answered.leader { v1::Role::Leader } else { v1::Role::Follower };
     v1::Answered {
         shard: answered.shard.0,
@@ -138,12 +142,12 @@ fn answered_out(answered: Answered, id: Option<RequestId>) -> v1::Answered {
     }
 }
 
-pub fn got_of(response: v1::GetResponse) -> Result<(Option<StoredValue>, Answered)> {
-    let answered = answered_of(response.answered)?;
-    Ok((response.found.map(versioned_of), answered))
+pub fn decode_get_response(response: v1::GetResponse) -> Result<(Option<StoredValue>, Answered)> {
+    let answered = decode_answered(response.answered)?;
+    Ok((response.found.map(decode_versioned), answered))
 }
 
-pub fn batch_got_of(
+pub fn decode_batch_get_response(
     response: v1::BatchGetResponse,
     requested: usize,
 ) -> Result<(Vec<Option<StoredValue>>, Vec<Answered>)> {
@@ -152,13 +156,13 @@ pub fn batch_got_of(
         return Err(Error::invalid("items", reason));
     }
     let answered = response.answered.into_iter();
-    let answered = answered.map(|one| answered_of(Some(one)));
+    let answered = answered.map(|one| decode_answered(Some(one)));
     let items = response.items.into_iter();
-    let found = items.map(|item| item.found.map(versioned_of));
+    let found = items.map(|item| item.found.map(decode_versioned));
     Ok((found.collect(), answered.collect::<Result<_>>()?))
 }
 
-pub fn page_of(response: v1::ScanResponse) -> Result<Page> {
+pub fn decode_scan_page(response: v1::ScanResponse) -> Result<Page> {
     let ttl_of = |item: &v1::KeyValue| Ttl::from_seconds(item.ttl_s).map(|ttl| (item.key.clone(), ttl));
     let ttls = response.items.iter().filter_map(ttl_of).collect();
     let items = response.items.into_iter().map(|item| KeyValue {
@@ -166,9 +170,9 @@ pub fn page_of(response: v1::ScanResponse) -> Result<Page> {
         versioned: Versioned { value: item.value, version: Timestamp(item.version) },
     });
     let rest = response.resume.map(|range| range_of("resume", range));
-    let resume = resume_of(&response.resume_key)?;
+    let resume = decode_resume(&response.resume_key)?;
     let snapshot =
-        snapshot_of(("resume_as_of", response.resume_as_of), ("resume_border", response.resume_border))?;
+        decode_snapshot(("resume_as_of", response.resume_as_of), ("resume_border", response.resume_border))?;
     Ok(Page {
         unordered: response.unordered.then_some(Unordered { resume }),
         items: items.collect(),
@@ -176,17 +180,17 @@ pub fn page_of(response: v1::ScanResponse) -> Result<Page> {
         rest: rest.transpose()?,
         as_of: Timestamp(response.as_of),
         rest_snapshot: snapshot,
-        answered: answered_of(response.answered)?,
+        answered: decode_answered(response.answered)?,
     })
 }
 
-pub fn range_done_of(response: v1::DeleteRangeResponse) -> Result<(WriteAnswer, Answered)> {
+pub fn decode_delete_range_response(response: v1::DeleteRangeResponse) -> Result<(WriteAnswer, Answered)> {
     let resume = (!response.resume_key.is_empty()).then_some(response.resume_key);
     let outcome = WriteAnswer::done(Timestamp(response.version), response.deleted, resume);
-    Ok((outcome, answered_of(response.answered)?))
+    Ok((outcome, decode_answered(response.answered)?))
 }
 
-pub fn written_of(response: v1::WriteResponse) -> Result<(WriteAnswer, Answered)> {
+pub fn decode_write_response(response: v1::WriteResponse) -> Result<(WriteAnswer, Answered)> {
     use v1::write_response::{Done, Outcome};
     let outcome = match required("outcome", response.outcome)? {
         Outcome::Done(Done { version, deleted, numbers }) => {
@@ -196,15 +200,15 @@ pub fn written_of(response: v1::WriteResponse) -> Result<(WriteAnswer, Answered)
             WriteAnswer::ConditionFailed { condition: failed.condition, actual: Timestamp(failed.actual) }
         }
     };
-    Ok((outcome, answered_of(response.answered)?))
+    Ok((outcome, decode_answered(response.answered)?))
 }
 
-fn versioned_of(versioned: v1::Versioned) -> StoredValue {
+fn decode_versioned(versioned: v1::Versioned) -> StoredValue {
     let v1::Versioned { value, version, ttl_s, ttl_left_ms: _ } = versioned;
     StoredValue::new(Versioned { value, version: Timestamp(version) }, Ttl::from_seconds(ttl_s))
 }
 
-fn answered_of(answered: Option<v1::Answered>) -> Result<Answered> {
+fn decode_answered(answered: Option<v1::Answered>) -> Result<Answered> {
     let answered = required("answered", answered)?;
     Ok(Answered {
         shard: ShardId(answered.shard),

@@ -25,11 +25,11 @@ pub struct Watch {
     pub progress: Duration,
 }
 
-pub fn version_out(KeyVersion { key, value, version, ttl }: KeyVersion) -> v1::KeyVersion {
+pub fn encode_version(KeyVersion { key, value, version, ttl }: KeyVersion) -> v1::KeyVersion {
     v1::KeyVersion { key, value, version: version.0, ttl_s: ttl.map_or(0, Ttl::seconds) }
 }
 
-pub fn version_of(message: v1::KeyVersion) -> KeyVersion {
+pub fn decode_version(message: v1::KeyVersion) -> KeyVersion {
     KeyVersion {
         key: message.key,
         value: message.value,
@@ -38,7 +38,7 @@ pub fn version_of(message: v1::KeyVersion) -> KeyVersion {
     }
 }
 
-pub fn follow_of(request: v1::FollowRequest) -> Result<ForCluster<WatchShard>> {
+pub fn decode_watch_shard(request: v1::FollowRequest) -> Result<ForCluster<WatchShard>> {
     let wait = Duration::from_millis(request.wait_ms.into());
     if wait > WAIT_MAX {
         return Err(Error::invalid("wait_ms", format!("must be at most {}", WAIT_MAX.as_millis())));
@@ -48,12 +48,12 @@ pub fn follow_of(request: v1::FollowRequest) -> Result<ForCluster<WatchShard>> {
         part: range_of("part", request.part.unwrap_or_default())?,
         after: request.after.map(Timestamp),
         wait,
-        age_max: age_of("age_max_ms", request.age_max_ms)?,
+        age_max: decode_age("age_max_ms", request.age_max_ms)?,
     };
     Ok((follow, cluster_of(&request.cluster_id)?))
 }
 
-fn age_of(field: &str, milliseconds: u32) -> Result<Duration> {
+fn decode_age(field: &str, milliseconds: u32) -> Result<Duration> {
     match Duration::from_millis(milliseconds.into()) {
         Duration::ZERO => Ok(AGE_DEFAULT),
         age if age < AGE_MIN => {
@@ -63,7 +63,7 @@ fn age_of(field: &str, milliseconds: u32) -> Result<Duration> {
     }
 }
 
-pub fn follow_out(follow: WatchShard, cluster: Option<ClusterId>) -> v1::FollowRequest {
+pub fn encode_watch_shard(follow: WatchShard, cluster: Option<ClusterId>) -> v1::FollowRequest {
     let milliseconds = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
     v1::FollowRequest {
         range: Some(range_out(follow.range)),
@@ -76,24 +76,26 @@ pub fn follow_out(follow: WatchShard, cluster: Option<ClusterId>) -> v1::FollowR
     }
 }
 
-pub fn followed_out(WatchedShard { versions, up_to, end }: WatchedShard) -> v1::FollowResponse {
+pub fn encode_watch_shard_response(
+    WatchedShard { versions, up_to, end }: WatchedShard,
+) -> v1::FollowResponse {
     v1::FollowResponse {
-        versions: versions.into_iter().map(version_out).collect(),
+        versions: versions.into_iter().map(encode_version).collect(),
         up_to: up_to.0,
         end: end.unwrap_or_default(),
     }
 }
 
-pub fn followed_of(response: v1::FollowResponse) -> Result<WatchedShard> {
+pub fn decode_watch_shard_response(response: v1::FollowResponse) -> Result<WatchedShard> {
     at_most("end", "bytes", response.end.len(), KEY_BYTES_MAX + 1)?;
     Ok(WatchedShard {
-        versions: response.versions.into_iter().map(version_of).collect(),
+        versions: response.versions.into_iter().map(decode_version).collect(),
         up_to: Timestamp(response.up_to),
         end: Some(response.end).filter(|end| !end.is_empty()),
     })
 }
 
-pub fn watch_of(request: v1::WatchRequest) -> Result<ForCluster<Watch>> {
+pub fn decode_watch(request: v1::WatchRequest) -> Result<ForCluster<Watch>> {
     at_most("ranges", "ranges and prefixes", request.ranges.len() + request.prefixes.len(), KEYS_MAX)?;
     let ranges = request.ranges.into_iter().map(|range| range_of("ranges", range));
     let mut ranges = ranges.collect::<Result<Vec<_>>>()?;
@@ -113,6 +115,6 @@ pub fn watch_of(request: v1::WatchRequest) -> Result<ForCluster<Watch>> {
         (false, after) => WatchStart::After(Timestamp(after)),
         (true, _) => return Err(Error::invalid("after", "cannot be combined with current")),
     };
-    let watch = Watch { ranges, start, progress: age_of("progress_ms", request.progress_ms)? };
+    let watch = Watch { ranges, start, progress: decode_age("progress_ms", request.progress_ms)? };
     Ok((watch, cluster_of(&request.cluster_id)?))
 }
