@@ -12,8 +12,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use parts::{
-    backup, contention, encryption, full_etcd, history, idle, large, neighbors, nodes, read_replicas,
-    requests, restore, sustained, watches,
+    backup, contention, full_etcd, idle, large, neighbors, nodes, read_replicas, requests, restore,
+    sustained, watches,
 };
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -51,10 +51,6 @@ enum Part {
     Idle(idle::Args),
     /// Compare the speed of a backup and its effect on clients with etcd
     Backup(backup::Args),
-    /// Compare backups and restores with and without encryption
-    Encryption(encryption::Args),
-    /// Measure the history of a key in many backups, and compare a revert with an import
-    History(history::Args),
     /// Compare the speed of one user alone and beside a user that floods the cluster
     Neighbors(neighbors::Args),
     /// Measure clients that compete for the first job of a queue, and large writes to two shards
@@ -88,8 +84,6 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::ReadReplicas(args) => read_replicas::run(&args, directory).await?,
         Part::Idle(args) => idle::run(&args, directory).await?,
         Part::Backup(args) => backup::run(&args, directory).await?,
-        Part::Encryption(args) => encryption::run(&args, directory).await?,
-        Part::History(args) => history::run(&args, directory).await?,
         Part::Neighbors(args) => neighbors::run(&args, directory).await?,
         Part::Contention(args) => contention::run(&args, directory).await?,
     }

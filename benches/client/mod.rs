@@ -22,15 +22,11 @@ use self::connection::Connection;
 use self::stream::RequestStream;
 use crate::Failed;
 
-/// The only call of the echo.
-const ECHO: &str = "/quorate.bench.Echo/Echo";
-
 /// The API of a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Api {
     Quorate,
     Etcd,
-    Echo,
 }
 
 /// How requests reach Quorate's own API.
@@ -118,11 +114,6 @@ impl Client {
                 let answer: etcd::PutResponse = connection.call(etcd::PUT, &request).await?;
                 Ok(answer.header.unwrap_or_default().revision)
             }
-            (Api::Echo, _) => {
-                let answer: Bytes = connection.call(ECHO, &value).await?;
-                assert_eq!(answer, value, "the echo returns the value");
-                Ok(0)
-            }
         }
     }
 
@@ -147,7 +138,6 @@ impl Client {
                 let answer: etcd::RangeResponse = connection.call(etcd::RANGE, &request).await?;
                 answer.pairs.len() == 1
             }
-            (Api::Echo, _) => return Err("the echo stores nothing".into()),
         };
         // A follower may not have the key yet.
         if is_found || from_follower { Ok(()) } else { Err("a stored key was not found".into()) }
@@ -194,7 +184,6 @@ impl Client {
                     false => Err("compare-and-set: the version was another one".into()),
                 }
             }
-            (Api::Echo, _) => Err("the echo stores nothing".into()),
         }
     }
 
@@ -223,7 +212,6 @@ impl Client {
                 let _: etcd::TxnResponse =
                     self.connection.call(etcd::TXN, &etcd::TxnRequest::puts(pairs)).await?;
             }
-            Api::Echo => return Err("the echo stores nothing".into()),
         }
         Ok(())
     }
@@ -258,7 +246,6 @@ impl Client {
                 let answer: etcd::RangeResponse = connection.call(etcd::RANGE, &request).await?;
                 answer.pairs.len()
             }
-            (Api::Echo, _) => return Err("the echo stores nothing".into()),
         };
         if found as u64 == limit {
             Ok(())

@@ -10,7 +10,5 @@ pub(crate) mod restore;
 pub(crate) mod read_replicas;
 pub(crate) mod idle;
 pub(crate) mod backup;
-pub(crate) mod encryption;
-pub(crate) mod history;
 pub(crate) mod neighbors;
 pub(crate) mod contention;

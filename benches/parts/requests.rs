@@ -1,4 +1,4 @@
-//! Requests per second of Quorate, etcd and a bare gRPC echo, with the same client code.
+//! Requests per second of Quorate and etcd, with the same client code.
 //!
 //! Quorate has one cluster for each build and number of shards. All ways of sending requests take their turns on the same
 //! cluster. Short turns leave out most of the work that a store puts off; `sustained` includes it.
@@ -136,15 +136,14 @@ impl Args {
 
 pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
     args.check()?;
-    let (stores, echo) = (start(args, directory).await?, Store::start_echo().await?);
+    let stores = start(args, directory).await?;
     Comparison::print_header(&["request", "sent to", "clients"]);
     let mut series: Vec<(Way, Series)> = Vec::new();
     for load in args.loads() {
-        let is_plain = (load.operation, load.target) == (Operation::Put, Target::Leader);
         let ways = args.ways_of(load);
         // Stores without the stream do not get the library either.
         let able = stores.iter().filter(|store| store.has_stream() || !load.operation.is_transaction());
-        let contestants = contestants_of(able.chain(is_plain.then_some(&echo)), &ways);
+        let contestants = contestants_of(able, &ways);
         let comparison = Comparison::of_load(&contestants, load, args.turns, args.turn).await?;
         let operation =
             clap::ValueEnum::to_possible_value(&load.operation).ok_or("the operation has no name")?;

@@ -1,11 +1,10 @@
-//! The stores that are measured: Quorate, etcd and a bare gRPC echo.
+//! The stores that are measured: Quorate and etcd.
 
 pub(crate) mod usage;
 pub(crate) mod limit;
 pub(crate) mod cluster;
 pub(crate) mod shards;
 mod etcd;
-mod echo;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -43,8 +42,6 @@ pub(crate) struct Store {
 enum Nodes {
     Quorate(Box<Cluster>),
     Etcd(Etcd),
-    /// The address of threads in this process.
-    Echo(String),
 }
 
 impl Store {
@@ -67,16 +64,10 @@ impl Store {
         Ok(Some(Store { name: "etcd".to_owned(), directory, nodes }))
     }
 
-    pub(crate) async fn start_echo() -> Result<Store, Failed> {
-        let nodes = Nodes::Echo(echo::serve().await?);
-        Ok(Store { name: "gRPC echo".to_owned(), directory: PathBuf::new(), nodes })
-    }
-
     pub(crate) fn api(&self) -> Api {
         match &self.nodes {
             Nodes::Quorate(cluster) if !cluster.has_etcd_api => Api::Quorate,
             Nodes::Quorate(_) | Nodes::Etcd(_) => Api::Etcd,
-            Nodes::Echo(_) => Api::Echo,
         }
     }
 
@@ -93,14 +84,14 @@ impl Store {
     pub(crate) fn cluster(&self) -> Result<&Cluster, Failed> {
         match &self.nodes {
             Nodes::Quorate(cluster) => Ok(cluster),
-            Nodes::Etcd(_) | Nodes::Echo(_) => Err(format!("{} is not Quorate", self.name).into()),
+            Nodes::Etcd(_) => Err(format!("{} is not Quorate", self.name).into()),
         }
     }
 
     pub(crate) fn cluster_mut(&mut self) -> Result<&mut Cluster, Failed> {
         match &mut self.nodes {
             Nodes::Quorate(cluster) => Ok(cluster),
-            Nodes::Etcd(_) | Nodes::Echo(_) => Err(format!("{} is not Quorate", self.name).into()),
+            Nodes::Etcd(_) => Err(format!("{} is not Quorate", self.name).into()),
         }
     }
 
@@ -108,16 +99,14 @@ impl Store {
         match &self.nodes {
             Nodes::Quorate(cluster) => cluster.routes().await,
             Nodes::Etcd(etcd) => Routes::of_etcd_api(etcd.addresses()).await,
-            Nodes::Echo(address) => Ok(Routes::with_one_leader(Api::Echo, vec![address.clone()], 0)),
         }
     }
 
-    /// The processes of the nodes, in the order of their addresses. The echo has none.
+    /// The processes of the nodes, in the order of their addresses.
     pub(crate) fn pids(&self) -> Vec<u32> {
         match &self.nodes {
             Nodes::Quorate(cluster) => cluster.pids(),
             Nodes::Etcd(etcd) => etcd.pids(),
-            Nodes::Echo(_) => Vec::new(),
         }
     }
 
@@ -167,7 +156,6 @@ impl Store {
         let etcd = match &mut self.nodes {
             Nodes::Quorate(cluster) => return cluster.restart().await,
             Nodes::Etcd(etcd) => etcd,
-            Nodes::Echo(_) => return Err("the echo cannot be restarted".into()),
         };
         etcd.kill_and_start()?;
         let began = Instant::now();
@@ -207,7 +195,7 @@ impl<'a> Contestant<'a> {
     pub(crate) fn name(self) -> String {
         match self.store.api() {
             Api::Quorate => format!("{}, {}", self.store.name, self.way),
-            Api::Etcd | Api::Echo => self.store.name.clone(),
+            Api::Etcd => self.store.name.clone(),
         }
     }
 
