@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use proc_macro2::{Delimiter, Spacing, Span, TokenStream, TokenTree};
+
 /// One source file: its path below the repository's root, and its text.
 pub(crate) struct Source {
     pub(crate) path: String,
@@ -23,24 +25,41 @@ pub(crate) struct Word {
 /// Splits a source into words and symbols, without comments, strings and characters.
 pub(crate) fn split_words(text: &str) -> Vec<Word> {
     let mut words = Vec::new();
-    let mut line = 1;
-    let mut rest = text;
-    while let Some(first) = rest.chars().next() {
-        let length = skipped(rest).unwrap_or_else(|| {
-            let length = if first.is_alphanumeric() || first == '_' {
-                rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len())
-            } else if rest.starts_with("::") {
-                2
-            } else {
-                first.len_utf8()
-            };
-            words.push(Word { text: rest[..length].to_owned(), line, inside: 0, test: false });
-            length
-        });
-        line += rest[..length].matches('\n').count();
-        rest = &rest[length..];
-    }
+    push_words(text.parse().expect("the source is Rust"), &mut words);
     words
+}
+
+/// A doc comment arrives as the attribute `#[doc = ..]`, whose text is left out like all literals.
+fn push_words(tokens: TokenStream, words: &mut Vec<Word>) {
+    let word = |text: &str, span: Span| Word {
+        text: text.to_owned(),
+        line: span.start().line,
+        inside: 0,
+        test: false,
+    };
+    let is_colon = |token: &TokenTree| matches!(token, TokenTree::Punct(symbol) if symbol.as_char() == ':');
+
+    let mut tokens = tokens.into_iter().peekable();
+    while let Some(token) = tokens.next() {
+        match &token {
+            TokenTree::Group(group) => {
+                let [open, close] = match group.delimiter() {
+                    Delimiter::Brace => ["{", "}"],
+                    Delimiter::Bracket => ["[", "]"],
+                    Delimiter::Parenthesis | Delimiter::None => ["(", ")"],
+                };
+                words.push(word(open, group.span_open()));
+                push_words(group.stream(), words);
+                words.push(word(close, group.span_close()));
+            }
+            TokenTree::Punct(symbol) if is_colon(&token) && symbol.spacing() == Spacing::Joint => {
+                let text = if tokens.next_if(is_colon).is_some() { "::" } else { ":" };
+                words.push(word(text, token.span()));
+            }
+            TokenTree::Punct(_) | TokenTree::Ident(_) => words.push(word(&token.to_string(), token.span())),
+            TokenTree::Literal(_) => {}
+        }
+    }
 }
 
 /// Writes `use a::{b, c};` as `use a::b; use a::c;`, so that each item can be checked by itself.
@@ -85,80 +104,6 @@ fn expand_import(first: &Word, tree: &[Word], expanded: &mut Vec<Word>) {
             open.pop();
         }
         path.truncate(open.last().copied().unwrap_or(0));
-    }
-}
-
-/// Length of the white space, comment or literal at the start of `rest`, if there is one.
-fn skipped(rest: &str) -> Option<usize> {
-    let first = rest.chars().next()?;
-    if first.is_whitespace() {
-        return Some(rest.len() - rest.trim_start().len());
-    }
-    if rest.starts_with("//") {
-        return Some(rest.find('\n').unwrap_or(rest.len()));
-    }
-    if rest.starts_with("/*") {
-        return Some(block_comment(rest));
-    }
-    let unprefixed = rest.trim_start_matches(['b', 'c', 'r']);
-    let prefix = rest.len() - unprefixed.len();
-    if prefix <= 2 && rest[..prefix].contains('r') {
-        let hashes = unprefixed.len() - unprefixed.trim_start_matches('#').len();
-        if unprefixed[hashes..].starts_with('"') {
-            let end = format!("\"{}", "#".repeat(hashes));
-            let body = &unprefixed[hashes + 1..];
-            let close = body.find(&end).map_or(body.len(), |at| at + end.len());
-            return Some(prefix + hashes + 1 + close);
-        }
-    }
-    if prefix <= 1 && unprefixed.starts_with('"') {
-        return Some(prefix + quoted(unprefixed, '"'));
-    }
-    if prefix <= 1 && unprefixed.starts_with('\'') && is_character(unprefixed) {
-        return Some(prefix + quoted(unprefixed, '\''));
-    }
-    None
-}
-
-fn block_comment(rest: &str) -> usize {
-    let mut open = 0;
-    let mut at = 0;
-    while at < rest.len() {
-        if rest[at..].starts_with("/*") {
-            open += 1;
-            at += 2;
-        } else if rest[at..].starts_with("*/") {
-            open -= 1;
-            at += 2;
-            if open == 0 {
-                return at;
-            }
-        } else {
-            at += rest[at..].chars().next().map_or(1, char::len_utf8);
-        }
-    }
-    rest.len()
-}
-
-/// Length of a literal with its quotes.
-fn quoted(rest: &str, quote: char) -> usize {
-    let mut escaped = false;
-    for (at, c) in rest.char_indices().skip(1) {
-        if !escaped && c == quote {
-            return at + 1;
-        }
-        escaped = !escaped && c == '\\';
-    }
-    rest.len()
-}
-
-/// Tells `'a'` and `'\n'` from the lifetime `'a`.
-fn is_character(rest: &str) -> bool {
-    let mut inside = rest.chars().skip(1);
-    match inside.next() {
-        Some('\\') => true,
-        Some(_) => inside.next() == Some('\''),
-        None => false,
     }
 }
 
