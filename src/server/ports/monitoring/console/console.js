@@ -449,7 +449,7 @@ function totalsOf(snapshot) {
   const { operations, loadBytes, keys, bytes } = page.sums;
   const up = [...nodes.values()].filter((node) => node.health === 'up').length;
   return [
-    { name: 'Load', value: `${whole(operations)}\u00a0ops/s`, more: `${byteText(loadBytes)}/s` },
+    { name: 'Leader load', value: `${whole(operations)}\u00a0ops/s`, more: `${byteText(loadBytes)}/s, without reads at followers` },
     { name: 'Keys', value: whole(keys),
       more: `in ${counted(shards.length, 'shard', 'shards')}` },
     { name: 'Data', value: byteText(bytes), more: 'one copy of each shard' },

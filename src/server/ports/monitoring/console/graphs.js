@@ -31,7 +31,7 @@ const PLOT_HEIGHT = HEIGHT - MARGIN.top - MARGIN.bottom;
 
 /** @type {Graph[]} */
 const GRAPHS = [
-  { title: 'Requests per second', scaleOf: linearScale, text: rateText, series: [
+  { title: 'Requests per second, at all nodes', scaleOf: linearScale, text: rateText, series: [
     { name: 'reads', look: 'reads', valueOf: (sample, seconds) => sample.reads.count / seconds },
     { name: 'writes', look: 'writes', valueOf: (sample, seconds) => sample.writes.count / seconds },
     { name: 'failed conditions', look: 'rejected dotted', valueOf: (sample, seconds) => sample.failed_conditions / seconds },
