@@ -48,7 +48,7 @@ pub fn text(location: &str) -> String {
     format!(
         "sled holds more than {LARGE_GIB} GiB of keys and values on {location}. fjall needs about half the disk space, \
          returns space after deletions, and starts in seconds instead of a minute after a crash. To convert, restart \
-         one node after the other with --engine fjall; see \"Storage engines\" in docs/operations.md"
+         one node after the other with --engine fjall; see \"Storage engines\" in docs/sizing.md"
     )
 }
 
@@ -141,7 +141,7 @@ mod tests {
             "sled holds more than 2 GiB of keys and values on n1, n2, n3 and 27 more. fjall needs about half the disk \
              space, returns space after deletions, and starts in seconds instead of a minute after a crash. To \
              convert, restart one node after the other with --engine fjall; see \"Storage engines\" in \
-             docs/operations.md"
+             docs/sizing.md"
         );
     }
 }
