@@ -77,7 +77,6 @@ pub struct Opening {
     pub apply_threads: Arc<ApplyThreads>,
     /// Sends the questions of readers together with those of the node's other groups.
     pub questions: ReadQuestions,
-    /// Settings.
     pub options: Options,
 }
 
@@ -181,12 +180,12 @@ impl Group {
     /// Opens the group on its store and supervises it until [`Group::stop`]. It runs on the current runtime.
     pub async fn open(opening: Opening) -> Result<Group> {
         let config = opening.options.build(opening.group.to_string()).map_err(Error::Internal)?;
-        let (machine, local_replicas) = (opening.machine, opening.local_replicas);
+
         let hosted = HostedMachine::new(
-            machine,
+            opening.machine,
             opening.flush,
             opening.fail,
-            local_replicas,
+            opening.local_replicas,
             opening.apply_threads,
             Arc::clone(&opening.options.apply_delay_ms),
         );
@@ -203,8 +202,10 @@ impl Group {
         };
         let store = LogStore::new(opening.log, opening.committed, Arc::clone(&hosted.backlog))
             .reading_at_most(portion_bytes(opening.options.bytes_kept));
-        let elects = !opening.refuses_leadership;
-        let raft = start(opening.replica, &config, elects, &network, &store, &hosted).await?;
+
+        let enable_elect = !opening.refuses_leadership;
+        let raft = start(opening.replica, &config, enable_elect, &network, &store, &hosted).await?;
+
         let inner = Arc::new(Inner {
             group: opening.group,
             replica: opening.replica,
@@ -233,6 +234,7 @@ impl Group {
             ended: CancellationToken::new(),
             supervisor: tokio::sync::Mutex::default(),
         });
+
         let supervisor = tasks::spawn(Arc::clone(&inner).supervise());
         *inner.supervisor.lock().await = Some(supervisor);
         Ok(Group { inner })
@@ -316,17 +318,20 @@ impl Group {
     /// `NotLeader` when the command was certainly not appended. `Unknown` otherwise, with a zero request id
     /// that the caller replaces.
     pub async fn propose(&self, term: u64, command: Bytes) -> Result<BoxFuture<'static, Result<Bytes>>> {
+        // openraft does not see quiet heartbeats, so its lease may have expired in an idle group.
         self.renew_lease().await;
-        let proposed = self.inner.opened.elapsed();
+
+        let proposed_at = self.inner.opened.elapsed();
         let (responder, answer) = ProgressResponder::complete_only();
         let raft = self.inner.raft();
         let sent = raft.write(Command(command)).with_leader(term).responder(responder).await;
         sent.map_err(|fatal| self.inner.stopped(&fatal))?;
+
         let inner = Arc::clone(&self.inner);
         Ok(async move {
             match answer.await {
                 Ok(Ok(response)) => {
-                    inner.distance.locked().record(proposed, inner.opened.elapsed());
+                    inner.distance.locked().record(proposed_at, inner.opened.elapsed());
                     Ok(response.data)
                 }
                 Ok(Err(error)) => Err(inner.write_error(error)),
@@ -336,7 +341,7 @@ impl Group {
         .boxed())
     }
 
-    /// Whether the replica was opened, has applied an entry or has seen another leader since then.
+    /// Whether the replica was opened, has applied an entry or has seen another leader after `since`.
     pub fn has_changed_since(&self, since: Instant) -> bool {
         self.inner.hosted.last_change.is_since(since)
     }
@@ -351,11 +356,12 @@ impl Group {
     /// error when the replica ends before that. Cancel-safe.
     pub async fn wait_applied(&self, position: Position) -> Result<()> {
         let mut applied = self.applied();
-        let is_there = |at: Position| at.index >= position.index || at.term > position.term;
-        let reaches = applied.wait_for(|applied| applied.is_some_and(is_there));
+        let is_reached = |at: Position| at.index >= position.index || at.term > position.term;
+        let catch_up = applied.wait_for(|applied| applied.is_some_and(is_reached));
+
         tokio::select! {
             biased;
-            reached = reaches => {
+            reached = catch_up => {
                 reached.expect("the sender lives in the group");
                 Ok(())
             }
@@ -364,10 +370,10 @@ impl Group {
     }
 
     pub(super) fn check_not_ended(&self) -> Result<()> {
-        match self.inner.ended.is_cancelled() {
-            false => Ok(()),
-            true => Err(Error::NotFound { what: format!("{} of {}", self.replica(), self.id()) }),
+        if self.inner.ended.is_cancelled() {
+            return Err(Error::NotFound { what: format!("{} of {}", self.replica(), self.id()) });
         }
+        Ok(())
     }
 
     /// The interval at which a leader sends heartbeats.
@@ -391,10 +397,12 @@ impl Group {
     /// Removes one batch of data that no reader may request any more; true when there may be more. Blocks.
     pub fn collect(&self) -> Result<bool, MachineError> {
         let hosted = &self.inner.hosted;
-        hosted.on_machine(|machine| match self.inner.ended.is_cancelled() {
+        hosted.on_machine(|machine| {
             // After the replica has ended, its keys may belong to another replica.
-            true => Ok(false),
-            false => machine.collect(),
+            if self.inner.ended.is_cancelled() {
+                return Ok(false);
+            }
+            machine.collect()
         })
     }
 
@@ -403,8 +411,8 @@ impl Group {
     /// since its group may need it for a majority. If it leads now or is about to win an election, the caller
     /// must transfer the leadership as well.
     pub fn refuse_leadership(&self) {
-        self.inner.refuses_leadership.store(true, Ordering::SeqCst);
         // Set the flag first, so that a core that is being reopened at this moment sees it.
+        self.inner.refuses_leadership.store(true, Ordering::SeqCst);
         self.inner.stop_elections();
     }
 
@@ -414,17 +422,18 @@ impl Group {
         if self.inner.refuses_leadership() {
             return Ok(());
         }
+
         let raft = self.inner.raft();
-        let asked = raft.trigger().elect(false).await;
-        asked.map_err(|fatal| self.inner.stopped(&fatal))
+        let triggered = raft.trigger().elect(false).await;
+        triggered.map_err(|fatal| self.inner.stopped(&fatal))
     }
 
     /// On the leader: sends the committed position to all followers now instead of with the next entry or
     /// heartbeat.
     pub async fn announce(&self) -> Result<()> {
         let raft = self.inner.raft();
-        let asked = raft.trigger().heartbeat().await;
-        asked.map_err(|fatal| self.inner.stopped(&fatal))
+        let triggered = raft.trigger().heartbeat().await;
+        triggered.map_err(|fatal| self.inner.stopped(&fatal))
     }
 
     /// The state of the group for status output.
@@ -433,6 +442,7 @@ impl Group {
         let failed = *self.inner.leadership.borrow() == Leadership::Failed;
         let applied_index = self.inner.hosted.applied().borrow().map_or(0, |position| position.index);
         let purged_index = self.inner.store.log().state().purged.map_or(0, |position| position.index);
+
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -454,6 +464,7 @@ impl Group {
         if self.is_asleep() {
             return true;
         }
+
         let leadership = *self.inner.leadership.borrow();
         match leadership {
             Leadership::Leading { .. } => self.reaches_majority(message_age_max),
@@ -466,6 +477,7 @@ impl Group {
         let raft = self.inner.raft();
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
+
         let is_alone = metrics.membership_config.membership().voter_ids().count() == 1;
         is_alone || self.majority_age(&metrics).is_some_and(|age| age < message_age_max)
     }
@@ -486,15 +498,16 @@ impl Group {
     /// Stops the replica; its store stays. Queued log writes have ended when this returns.
     pub async fn stop(&self) {
         let mut supervisor = self.inner.supervisor.lock().await;
-        if let Some(running) = supervisor.as_mut() {
-            running.abort();
+        if let Some(task) = supervisor.as_mut() {
+            task.abort();
             // The supervisor may be reopening the group at this moment. Wait for it, so that the new instance
             // is shut down too.
-            let _ = running.await;
+            let _ = task.await;
         }
         *supervisor = None;
         self.inner.leave_lists();
         drop(supervisor);
+
         let raft = self.inner.raft();
         if let Err(error) = raft.shutdown().await {
             warn!(group = %self.inner.group, %error, "openraft shutdown failed");
@@ -508,21 +521,23 @@ impl Group {
         self.stop().await;
         self.inner.ended.cancel();
         self.inner.hosted.idle().await;
+
         // A batch of collection may still be running; no new one can begin. Wait for its lock.
         let hosted = Arc::clone(&self.inner.hosted);
         tasks::offload(move || drop(hosted.machine())).await;
     }
 }
 
+/// Starts an instance of openraft on the store, when the group is opened or reopened.
 pub(super) async fn start(
     replica: ReplicaId,
     config: &Arc<openraft::Config>,
-    elects: bool,
+    enable_elect: bool,
     network: &Network,
     store: &LogStore,
     hosted: &Arc<HostedMachine>,
 ) -> Result<Raft> {
-    let config = openraft::Config { enable_elect: elects, ..openraft::Config::clone(config) };
+    let config = openraft::Config { enable_elect, ..openraft::Config::clone(config) };
     let applier = Arc::clone(hosted).applier(store.log().clone()).await;
     let opened = Raft::new(replica, Arc::new(config), network.clone(), store.clone(), applier).await;
     opened.map_err(|fatal| Error::Internal(format!("open {} as {replica}: {fatal}", network.group)))
@@ -608,6 +623,7 @@ impl Inner {
         self.last_round.locked()
     }
 
+    /// Locks the heartbeats, and first records the followers' answers to lists (`lists.rs`).
     pub(super) fn heartbeats(&self) -> MutexGuard<'_, Heartbeats> {
         let mut heartbeats = self.heartbeats.locked();
         for (follower, sent) in self.listed().answers() {
@@ -621,8 +637,9 @@ impl Inner {
     }
 }
 
-pub(super) fn locate_in(now: &Metrics, id: ReplicaId) -> Option<Replica> {
-    let membership = now.membership_config.membership();
+/// The replica with its node, if it is a member of the group.
+pub(super) fn locate_in(metrics: &Metrics, id: ReplicaId) -> Option<Replica> {
+    let membership = metrics.membership_config.membership();
     let node = membership.get_node(&id).copied()?;
     Some(Replica { id, node })
 }

@@ -3,7 +3,8 @@
 //! The log after a snapshot is kept while the snapshot is sent, and a little longer. Otherwise, under continuous writes, the
 //! receiver would need another snapshot as soon as it has this one. openraft also keeps the entries that a stream of appends
 //! has not delivered yet. A slow replica must not fill the leader's disk in either way. So its transfer is ended, and its next
-//! snapshot begins after a pause. `slow_voter.rs` decides that for a voter. A voter that its group waits for is always spared.
+//! snapshot begins after a pause. `slow_voter.rs` decides that for a voter. No voter counts as slow while its group
+//! waits for a majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -31,39 +32,40 @@ const READ_REPLICA_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// Shorter, because the group has one copy less meanwhile.
 const VOTER_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How long after its pause a replica counts as slow.
-const REMEMBERED: Duration = Duration::from_secs(600);
+const SLOW_REPLICA_EXPIRY: Duration = Duration::from_secs(600);
 
 /// The transfers of one leader that need its log.
 #[derive(Default)]
 pub(super) struct HeldLog {
-    snapshots: Mutex<Vec<Held>>,
+    pins: Mutex<Vec<LogPin>>,
     slow_replicas: Mutex<BTreeMap<ReplicaId, SlowReplica>>,
     /// Changes with each log compaction.
     compactions: watch::Sender<Compaction>,
     /// The last entry of the compaction that openraft was last asked for.
-    requested: Mutex<u64>,
+    requested_upto: Mutex<u64>,
 }
 
-struct Held {
+/// Keeps the entries after `index` for the receiver of a snapshot.
+struct LogPin {
     index: u64,
     to: ReplicaId,
     began: Instant,
-    taken: watch::Receiver<Taken>,
+    progress: watch::Receiver<SnapshotProgress>,
     /// `None` while the snapshot is being sent.
-    until: Option<Instant>,
+    expires_at: Option<Instant>,
     cancel: CancellationToken,
 }
 
 /// How much of a snapshot the receiver has taken, and how long the sender has waited for that.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Taken {
+pub(super) struct SnapshotProgress {
     pub(super) bytes: u64,
     waited: Duration,
     /// `None` while the sender is not ready to send more.
     waiting_since: Option<Instant>,
 }
 
-impl Taken {
+impl SnapshotProgress {
     /// The sender has offered these further bytes, and waits for the receiver.
     pub(super) fn offer(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
@@ -72,19 +74,21 @@ impl Taken {
 
     /// The receiver has asked for more.
     pub(super) fn end_wait(&mut self) {
-        self.waited += self.waiting();
+        self.waited += self.current_wait();
         self.waiting_since = None;
     }
 
     /// The length of the present wait.
-    pub(super) fn waiting(&self) -> Duration {
+    pub(super) fn current_wait(&self) -> Duration {
         self.waiting_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
+/// A replica whose transfer was ended because it was too slow.
 struct SlowReplica {
-    noticed: Instant,
+    detected_at: Instant,
     pause: Duration,
+    /// Whether the pause has yet to begin.
     is_pause_due: bool,
 }
 
@@ -105,7 +109,7 @@ pub(super) struct Compaction {
 pub(super) struct SnapshotLimits {
     /// For any receiver; `None` without a limit.
     pub(super) disk_bytes: Option<u64>,
-    /// For a read replica, and at least for a slow voter.
+    /// The limit for a read replica, and the lowest limit for a slow voter.
     pub(super) usual_bytes: u64,
     /// As in [`Compaction`].
     pub(super) is_stalled: bool,
@@ -113,93 +117,116 @@ pub(super) struct SnapshotLimits {
 
 impl HeldLog {
     /// Keeps the log after the position of a snapshot until the guard is dropped, and for [`LINGER`] longer.
-    pub(super) fn hold(
+    pub(super) fn pin(
         self: &Arc<Self>,
         position: Option<Position>,
         to: ReplicaId,
-        taken: watch::Receiver<Taken>,
-    ) -> SnapshotHold {
+        progress: watch::Receiver<SnapshotProgress>,
+    ) -> LogPinGuard {
         let index = position.map_or(0, |position| position.index);
         let cancelled = CancellationToken::new();
-        let held = Held { index, to, began: Instant::now(), taken, until: None, cancel: cancelled.clone() };
-        self.snapshots.locked().push(held);
-        SnapshotHold { log: Arc::clone(self), index, to, cancelled }
+        let pin = LogPin {
+            index,
+            to,
+            began: Instant::now(),
+            progress,
+            expires_at: None,
+            cancel: cancelled.clone(),
+        };
+
+        self.pins.locked().push(pin);
+        LogPinGuard { log: Arc::clone(self), index, to, cancelled }
     }
 
     /// Cancels the snapshots whose log is too long, and releases that log at once. `first_kept` returns the entry after which
     /// the log has a given size.
     pub(super) fn cancel_beyond(&self, limits: &SnapshotLimits, first_kept: impl Fn(u64) -> u64) {
-        self.snapshots.locked().retain(|held| {
-            let exceeds = |bytes: Option<u64>| bytes.is_some_and(|bytes| held.index < first_kept(bytes));
-            let is_slow = exceeds(self.slow_beyond_bytes(held, limits));
-            if is_slow && held.until.is_none() {
-                self.record_slow(held.to);
+        self.pins.locked().retain(|pin| {
+            let exceeds = |bytes: Option<u64>| bytes.is_some_and(|bytes| pin.index < first_kept(bytes));
+            let is_slow = exceeds(self.slow_threshold_bytes(pin, limits));
+            if is_slow && pin.expires_at.is_none() {
+                self.record_slow(pin.to);
             }
+
             let is_kept = !is_slow && !exceeds(limits.disk_bytes);
             if !is_kept {
-                held.cancel.cancel();
+                pin.cancel.cancel();
             }
             is_kept
         });
     }
 
-    /// The size of the log that shows the receiver of a snapshot to be too slow.
-    fn slow_beyond_bytes(&self, held: &Held, limits: &SnapshotLimits) -> Option<u64> {
-        if held.to.is_read_replica() {
+    /// The receiver of a snapshot is too slow if more log than this is kept for it; `None` without a limit.
+    fn slow_threshold_bytes(&self, pin: &LogPin, limits: &SnapshotLimits) -> Option<u64> {
+        if pin.to.is_read_replica() {
             return Some(limits.usual_bytes);
         }
-        let taken = *held.taken.borrow();
+
+        let progress = *pin.progress.borrow();
         let transfer = Transfer {
-            age: held.began.elapsed(),
-            waited: taken.waited + taken.waiting(),
-            taken_bytes: taken.bytes,
-            idle: taken.waiting(),
-            has_ended: held.until.is_some(),
-            was_slow: self.last_pause(held.to).is_some(),
+            age: pin.began.elapsed(),
+            waited: progress.waited + progress.current_wait(),
+            taken_bytes: progress.bytes,
+            idle: progress.current_wait(),
+            has_ended: pin.expires_at.is_some(),
+            was_slow: self.last_pause(pin.to).is_some(),
         };
+
+        // A group that waits for a majority may need this voter, however slow it is.
         transfer.log_bytes_max(limits.usual_bytes).filter(|_| !limits.is_stalled)
     }
 
     /// The last entry that may be purged; `None` when there is no limit.
     pub(super) fn purgeable(&self) -> Option<u64> {
-        let mut snapshots = self.snapshots.locked();
-        snapshots.retain(|held| held.until.is_none_or(|until| Instant::now() < until));
-        snapshots.iter().map(|held| held.index).min()
+        let mut pins = self.pins.locked();
+        pins.retain(|pin| pin.expires_at.is_none_or(|expires_at| Instant::now() < expires_at));
+        pins.iter().map(|pin| pin.index).min()
     }
 
     /// The pause before the next snapshot, if the replica was too slow for its last transfer.
     pub(super) fn take_pause(&self, to: ReplicaId) -> Option<Duration> {
         let mut slow_replicas = self.slow_replicas.locked();
         let slow = slow_replicas.get_mut(&to)?;
-        std::mem::take(&mut slow.is_pause_due).then_some(slow.pause)
+        if !slow.is_pause_due {
+            return None;
+        }
+
+        slow.is_pause_due = false;
+        Some(slow.pause)
     }
 
     fn record_slow(&self, to: ReplicaId) {
-        let longest = if to.is_read_replica() { READ_REPLICA_PAUSE_MAX } else { VOTER_PAUSE_MAX };
-        let pause = self.last_pause(to).map_or(PAUSE_MIN, |pause| longest.min(2 * pause));
-        let slow = SlowReplica { noticed: Instant::now(), pause, is_pause_due: true };
+        let pause_max = if to.is_read_replica() { READ_REPLICA_PAUSE_MAX } else { VOTER_PAUSE_MAX };
+        let pause = self.last_pause(to).map_or(PAUSE_MIN, |pause| pause_max.min(2 * pause));
+
+        let slow = SlowReplica { detected_at: Instant::now(), pause, is_pause_due: true };
         self.slow_replicas.locked().insert(to, slow);
     }
 
     fn last_pause(&self, to: ReplicaId) -> Option<Duration> {
         let mut slow_replicas = self.slow_replicas.locked();
-        slow_replicas.retain(|_, slow| slow.noticed.elapsed() < slow.pause + REMEMBERED);
+        slow_replicas.retain(|_, slow| slow.detected_at.elapsed() < slow.pause + SLOW_REPLICA_EXPIRY);
         slow_replicas.get(&to).map(|slow| slow.pause)
     }
 
-    /// The compactions to request, in this order, for one up to `upto`. openraft removes nothing until a replica that receives
-    /// entries has all those of the highest request. So the entries that each lagging replica has go first, and a request that
-    /// waits for such a replica is not raised, or it might never be reached. `matched` has the last entry of each replica.
+    /// Splits a compaction up to `upto` into the requests to make, in order. `matched` has the last entry of
+    /// each replica.
+    ///
+    /// openraft purges nothing until a replica that receives entries has all entries of the highest request.
+    /// So the first steps purge what the lagging replicas already have. A request that still waits for such a
+    /// replica is not raised, or the replica might never reach it.
     pub(super) fn compaction_steps(&self, purged: u64, matched: &BTreeSet<u64>, upto: u64) -> Vec<u64> {
-        let mut requested = self.requested.locked();
+        let mut requested_upto = self.requested_upto.locked();
+
         // A replica that lacks purged entries needs a snapshot anyway.
         let lagging = || matched.range(purged..upto).copied();
-        let steps = if lagging().any(|matched| matched < *requested) {
-            vec![upto.min(*requested)]
+        let steps = if lagging().any(|matched| matched < *requested_upto) {
+            vec![upto.min(*requested_upto)]
         } else {
             lagging().chain([upto]).collect()
         };
-        *requested = steps[steps.len() - 1];
+
+        *requested_upto = steps[steps.len() - 1];
         steps
     }
 
@@ -217,8 +244,10 @@ impl HeldLog {
     ) -> BoxStream<'static, Result<AppendResponse>> {
         let compactions = self.compactions.subscribe();
         let follower = Follower { log: self, to, matched, opened: Instant::now(), lag: Lag::default() };
+
         let answers = stream::unfold(Some((answers, compactions, follower)), async |state| {
             let (mut answers, mut compactions, mut follower) = state?;
+
             // Both branches are cancel-safe.
             let answer = loop {
                 tokio::select! {
@@ -230,6 +259,7 @@ impl HeldLog {
                     answer = answers.next() => break answer?,
                 }
             };
+
             if let Ok(AppendResponse::Matched(Some(position))) = &answer {
                 follower.matched = position.index;
             }
@@ -256,9 +286,13 @@ impl Follower {
         if is_injected("log-kept-for-slow-voter") {
             return false;
         }
-        let lacks =
-            (self.matched < compaction.due_at_voters).then(|| compaction.last.saturating_sub(self.matched));
-        let is_slow = self.lag.record(lacks, self.opened.elapsed()) && !compaction.is_stalled;
+
+        let missing_entries = if self.matched < compaction.due_at_voters {
+            Some(compaction.last.saturating_sub(self.matched))
+        } else {
+            None
+        };
+        let is_slow = self.lag.record(missing_entries, self.opened.elapsed()) && !compaction.is_stalled;
         if is_slow {
             self.log.record_slow(self.to);
         }
@@ -266,20 +300,21 @@ impl Follower {
     }
 }
 
-pub(super) struct SnapshotHold {
+/// Lives while a snapshot is sent. Its pin expires [`LINGER`] after the drop.
+pub(super) struct LogPinGuard {
     log: Arc<HeldLog>,
     index: u64,
     to: ReplicaId,
-    /// The log is no longer kept.
+    /// Cancelled when the log has become too long and is no longer kept.
     pub(super) cancelled: CancellationToken,
 }
 
-impl Drop for SnapshotHold {
+impl Drop for LogPinGuard {
     fn drop(&mut self) {
-        let mut snapshots = self.log.snapshots.locked();
-        let is_own = |held: &&mut Held| (held.index, held.to, held.until) == (self.index, self.to, None);
-        if let Some(held) = snapshots.iter_mut().find(is_own) {
-            held.until = Some(Instant::now() + LINGER);
+        let mut pins = self.log.pins.locked();
+        let is_own = |pin: &&mut LogPin| (pin.index, pin.to, pin.expires_at) == (self.index, self.to, None);
+        if let Some(pin) = pins.iter_mut().find(is_own) {
+            pin.expires_at = Some(Instant::now() + LINGER);
         }
     }
 }

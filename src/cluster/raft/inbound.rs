@@ -21,7 +21,7 @@ use crate::raft::config::Snapshot;
 use crate::raft::state_machine::SnapshotData;
 use crate::raft::{Group, convert};
 
-/// Chunks of a snapshot that share the way to a thread for blocking work, if they have arrived already.
+/// The most chunks of a snapshot that one blocking task stores. It takes only those that have already arrived.
 const CHUNKS_AT_ONCE: usize = 8;
 /// Heartbeats wait for a sync that has taken this long. If they waited for each one, slow disks would cause elections.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
@@ -29,12 +29,14 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 impl Group {
     /// Handles a vote request.
     pub async fn vote(&self, request: VoteRequest) -> Result<VoteResponse> {
+        // A successor that the leader has chosen need not wait for that leader's lease.
         let transferring = transferring_leader(&request, self.inner.store.log().state().vote);
         if transferring.is_none()
             && let Some(rejection) = self.reject_vote()
         {
             return Ok(rejection);
         }
+
         let raft = self.inner.raft();
         let rpc = openraft::raft::VoteRequest {
             vote: convert::to_raft_vote(request.vote),
@@ -48,6 +50,8 @@ impl Group {
             last: answer.last_log_id.as_ref().map(convert::to_position),
             granted: answer.vote_granted,
         };
+
+        // The candidate's log is behind this one, so the next successor should stand instead.
         if request.pre_vote && lacks_entries(&request, &answer) {
             self.stand_after(request.vote.replica, answer.vote.replica);
         }
@@ -56,17 +60,21 @@ impl Group {
 
     /// Handles a single append request, which is a heartbeat.
     ///
-    /// openraft answers however long earlier entries wait for their sync. Then a replica whose disk has stalled would look healthy
-    /// on both nodes: it would be ready and a successor, and keys would expire while no renewal can be committed.
+    /// openraft answers even while earlier entries wait for their sync, so this waits for a stalled sync.
+    /// Otherwise a replica with a stalled disk would look healthy on both nodes: it would count as ready and
+    /// as a successor, and keys would expire while no renewal can be committed.
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
         let rpc = convert::to_raft_append(self.limit_commit(request))
             .map_err(|error| Error::Internal(error.to_string()))?;
         let answer = self.inner.raft().append_entries(rpc).await;
         let answer = convert::to_append_response(answer.map_err(|error| self.inner.raft_error(&error))?);
+
         if matches!(answer, AppendResponse::Matched(_)) && !is_injected("heartbeat-before-sync") {
             let synced = self.inner.store.log().older_appends_synced(STALLED_AFTER).await;
             synced.map_err(|error| Error::unavailable(self.id(), error.to_string()))?;
         }
+
+        // A sender with an outdated vote is no longer the leader.
         if !matches!(answer, AppendResponse::HigherVote(_)) {
             self.inner.record_leader_message();
         }
@@ -86,6 +94,7 @@ impl Group {
         let requests =
             requests.map(convert::to_raft_append).take_while(|rpc| futures::future::ready(rpc.is_ok()));
         let requests = requests.filter_map(|rpc| futures::future::ready(rpc.ok()));
+
         let inner = Arc::clone(&self.inner);
         let answers = self.inner.raft().stream_append(requests);
         answers
@@ -109,18 +118,21 @@ impl Group {
         let hosted = Arc::clone(&self.inner.hosted);
         let mut sink: Box<dyn SnapshotSink> =
             offload(move || hosted.receiver().begin()).await.map_err(machine_error)?;
+
         let mut chunks = chunks.ready_chunks(CHUNKS_AT_ONCE);
-        while let Some(arrived) = chunks.next().await {
-            let arrived = arrived.into_iter().collect::<Result<Vec<Bytes>>>()?;
-            let store = move || (arrived.into_iter().try_for_each(|chunk| sink.chunk(chunk)), sink);
-            let (taken, back) = offload(store).await;
+        while let Some(batch) = chunks.next().await {
+            let batch = batch.into_iter().collect::<Result<Vec<Bytes>>>()?;
+            let store = move || (batch.into_iter().try_for_each(|chunk| sink.chunk(chunk)), sink);
+            let (stored, returned_sink) = offload(store).await;
+
             // The leader sends no entries until the snapshot is installed, so each chunk counts as a message
             // of the leader.
             self.inner.record_leader_message();
-            taken.map_err(machine_error)?;
-            sink = back;
+            stored.map_err(machine_error)?;
+            sink = returned_sink;
         }
         let received = offload(move || sink.finish()).await.map_err(machine_error)?;
+
         let applied = Applied {
             position: header.position,
             membership_position: header.membership_position,
@@ -128,6 +140,7 @@ impl Group {
         };
         let meta = convert::to_meta(&applied).map_err(machine_error)?;
         let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(received) };
+
         let vote = convert::to_raft_vote(header.vote);
         let answer = self.inner.raft().install_full_snapshot(vote, snapshot).await;
         answer.map(|answer| convert::to_vote(&answer.vote)).map_err(|fatal| self.inner.stopped(&fatal))
@@ -142,10 +155,11 @@ impl Group {
         if offer.dry_run {
             return Ok(true);
         }
+
         let vote = convert::to_raft_vote(offer.vote);
         let request = TransferLeaderRequest::new(vote, offer.to, offer.last.map(convert::to_log_id));
         let answer = self.inner.raft().handle_transfer_leader(request).await;
-        answer.map(|taken| taken.is_ok()).map_err(|fatal| self.inner.stopped(&fatal))
+        answer.map(|transfer| transfer.is_ok()).map_err(|fatal| self.inner.stopped(&fatal))
     }
 
     /// While syncs stall, tells openraft only of committed entries that are synced here. openraft would queue the others for
@@ -162,17 +176,17 @@ impl Group {
 
 /// The leader that has asked the candidate to succeed it, if that is the leader of this replica. The request does not name it,
 /// but a term has only one leader, and its successor stands in the next term.
-fn transferring_leader(request: &VoteRequest, own: Option<Vote>) -> Option<Vote> {
-    let is_before_candidate =
-        |own: &Vote| own.committed && request.vote.term.checked_sub(1) == Some(own.term);
-    own.filter(|own| request.leadership_transfer && is_before_candidate(own))
+fn transferring_leader(request: &VoteRequest, own_vote: Option<Vote>) -> Option<Vote> {
+    let is_previous_leader =
+        |own_vote: &Vote| own_vote.committed && request.vote.term.checked_sub(1) == Some(own_vote.term);
+    own_vote.filter(|own_vote| request.leadership_transfer && is_previous_leader(own_vote))
 }
 
 /// Whether a candidate was rejected because it lacks entries, and no other election is under way. Standing
 /// for election during another one would split the votes.
-fn lacks_entries(asked: &VoteRequest, answer: &VoteResponse) -> bool {
-    let knows_no_other = answer.vote.committed && answer.vote.term < asked.vote.term;
-    !answer.granted && answer.last > asked.last && knows_no_other
+fn lacks_entries(request: &VoteRequest, answer: &VoteResponse) -> bool {
+    let knows_no_other_election = answer.vote.committed && answer.vote.term < request.vote.term;
+    !answer.granted && answer.last > request.last && knows_no_other_election
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ use quorate_storage::machine::SnapshotSource;
 use crate::raft::commits::{FollowerReaders, join_commits};
 use crate::raft::config::{RaftVote, Snapshot, TypeConfig};
 use crate::raft::convert;
-use crate::raft::held_log::{HeldLog, Taken};
+use crate::raft::held_log::{HeldLog, SnapshotProgress};
 use crate::raft::replica_creation::{ReplicaCreations, ReplicaCreator};
 use crate::raft::state_machine::SnapshotData;
 
@@ -115,6 +115,7 @@ impl Sender {
     ) -> Result<A, RPCError<TypeConfig>> {
         let request = self.route.message(message);
         let call = Call { request, deadline: option.soft_ttl(), forwarded: false, cluster: None };
+
         match self.service.ask(call).await {
             Ok(answer) => Ok(answer),
             Err(error) => {
@@ -132,17 +133,20 @@ impl Sender {
     ) -> Result<Vote, Error> {
         let Route { group, to, .. } = self.route;
         if let Some(pause) = self.held_log.take_pause(to) {
-            // It would be outdated after the pause. openraft asks for another one.
+            // The snapshot would be outdated after the pause. openraft asks for another one.
             drop(source);
             return Err(self.pause(pause).await);
         }
-        let (taken, progress) = watch::channel(Taken::default());
-        let held = self.held_log.hold(header.position, to, progress);
+
+        let (progress, progress_receiver) = watch::channel(SnapshotProgress::default());
+        let pin = self.held_log.pin(header.position, to, progress_receiver);
         if let Some(answer) =
-            held.cancelled.run_until_cancelled(self.send_snapshot(header, source, taken)).await
+            pin.cancelled.run_until_cancelled(self.send_snapshot(header, source, progress)).await
         {
             return answer;
         }
+
+        // The pin was cancelled: either the receiver is too slow, or the log would fill the disk.
         if let Some(pause) = self.held_log.take_pause(to) {
             return Err(self.pause(pause).await);
         }
@@ -158,25 +162,30 @@ impl Sender {
         &self,
         header: request::SnapshotHeader,
         source: Box<dyn SnapshotSource>,
-        taken: watch::Sender<Taken>,
+        progress: watch::Sender<SnapshotProgress>,
     ) -> Result<Vote, Error> {
         let _permit = match self.route.to.kind() {
             ReplicaKind::Voter => self.snapshot_throttle.acquire().await,
             ReplicaKind::ReadReplica => self.snapshot_throttle.acquire_for_read_replica().await,
         };
-        taken.send_modify(|taken| taken.offer(0));
-        let progress = taken.subscribe();
-        // There is no time limit, because a shard can have any size.
+
+        // The wait for the receiver begins only now, so the wait for the permit does not count against it.
+        progress.send_modify(|progress| progress.offer(0));
+        let progress_receiver = progress.subscribe();
+
+        // Only a stall times out, not the whole transfer, because a shard can have any size.
         tokio::select! {
-            sent = self.service.snapshot(header, chunks(source, &self.snapshot_throttle, taken)) => sent,
-            () = stalled(self.route, progress) => Err(timed_out(STALL_MAX)),
+            sent = self.service.snapshot(header, chunks(source, &self.snapshot_throttle, progress)) => sent,
+            () = wait_for_stall(self.route, progress_receiver) => Err(timed_out(STALL_MAX)),
         }
     }
 
     /// Waits before the next snapshot for a replica that was too slow. Ends early if the group applies nothing: then it either
     /// needs the replica, or its log no longer grows.
     async fn pause(&self, pause: Duration) -> Error {
-        let (Route { group, to, .. }, node, pause_s) = (self.route, self.creator.to.node, pause.as_secs());
+        let Route { group, to, .. } = self.route;
+        let node = self.creator.to.node;
+        let pause_s = pause.as_secs();
         match to.kind() {
             ReplicaKind::Voter => warn!(
                 %group, %to, %node, pause_s,
@@ -188,12 +197,16 @@ impl Sender {
                 "snapshot cancelled, because the read replica receives less than the shard writes; retrying after a pause"
             ),
         }
-        let (until, mut applied) = (Instant::now() + pause, self.applied.clone());
+
+        let until = Instant::now() + pause;
+        let mut applied = self.applied.clone();
+        // Sleep at least once before the group counts as stalled.
         applied.mark_changed();
         while Instant::now() < until && applied.has_changed().unwrap_or(false) {
             applied.mark_unchanged();
             sleep(STALLED_AFTER).await;
         }
+
         Error::unavailable(to, "it receives less than the shard writes")
     }
 
@@ -209,6 +222,7 @@ impl Sender {
             leadership_transfer: rpc.leadership_transfer_from.is_some(),
             pre_vote,
         };
+
         let answer = self.ask(RaftRequest::vote(request), &option).await?;
         Ok(VoteResponse {
             vote: convert::to_raft_vote(answer.vote),
@@ -254,9 +268,12 @@ impl RaftNetworkV2<TypeConfig> for Sender {
             let answers = input.then(move |rpc| send_heartbeat(sender, rpc, option.clone()));
             return async move { Ok(answers.boxed()) }.boxed();
         }
-        let (service, route) = (Arc::clone(&self.service), self.route);
+
+        let service = Arc::clone(&self.service);
+        let route = self.route;
         let requests = input.map(convert::to_append);
         let mut requests = join_commits(requests, Arc::clone(&self.follower_readers)).boxed();
+
         // After an error openraft waits before it creates a request, but not before it opens a stream. So
         // open the stream to the node only with the first request: a node without the replica would otherwise
         // reject thousands of streams per second.
@@ -270,6 +287,7 @@ impl RaftNetworkV2<TypeConfig> for Sender {
             held_log.until_compacted(answers, route.to, matched)
         };
         let answers = answers.flatten_stream();
+
         let creator: &'s ReplicaCreator = &self.creator;
         let answers = answers.then(async move |answer| match answer {
             Ok(answer) => Ok(convert::to_append_result(answer)),
@@ -307,6 +325,7 @@ impl RaftNetworkV2<TypeConfig> for Sender {
         let SnapshotData::Source(source) = snapshot.snapshot else {
             return Err(ReplicationClosed::new("a checkpoint has no data to send").into());
         };
+
         let applied = convert::to_applied(&snapshot.meta);
         let header = request::SnapshotHeader {
             route: self.route,
@@ -315,11 +334,13 @@ impl RaftNetworkV2<TypeConfig> for Sender {
             membership_position: applied.membership_position,
             membership: applied.membership,
         };
+
         let answer = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),
             answer = self.send_with_log(header, source) => answer,
         };
+
         match answer {
             Ok(vote) => {
                 metrics::snapshot_done(SnapshotWay::Sent);
@@ -334,19 +355,21 @@ impl RaftNetworkV2<TypeConfig> for Sender {
 
     async fn transfer_leader(
         &mut self,
-        req: TransferLeaderRequest<TypeConfig>,
+        rpc: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let offer = request::BecomeLeader {
-            vote: convert::to_vote(req.from_leader()),
-            to: *req.to_node_id(),
-            last: req.last_log_id().map(convert::to_position),
+            vote: convert::to_vote(rpc.from_leader()),
+            to: *rpc.to_node_id(),
+            last: rpc.last_log_id().map(convert::to_position),
             dry_run: false,
         };
-        match self.ask(RaftRequest::become_leader(offer), &option).await? {
-            true => Ok(Ok(())),
+
+        if self.ask(RaftRequest::become_leader(offer), &option).await? {
+            Ok(Ok(()))
+        } else {
             // openraft repeats the request only if the call itself failed.
-            false => Err(RPCError::Network(NetworkError::from_string("the replica refused the leadership"))),
+            Err(RPCError::Network(NetworkError::from_string("the replica refused the leadership")))
         }
     }
 }
@@ -360,10 +383,10 @@ async fn send_heartbeat(
     Ok(convert::to_append_result(sender.ask(append, &option).await?))
 }
 
-/// How long a receiver may take no further chunk, or install the snapshot.
+/// The longest wait for a receiver to accept the next chunk, or to install the snapshot.
 const STALL_MAX: Duration = Duration::from_secs(120);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// On a busy node, the way to a thread for blocking work and back takes far longer than reading one chunk.
+/// On a busy node, switching to a blocking thread and back takes far longer than reading one chunk.
 const CHUNKS_READ_AT_ONCE: usize = 64;
 
 /// The receiver has stalled. The snapshot must not block others that wait to be sent.
@@ -375,41 +398,41 @@ fn timed_out(after: Duration) -> Error {
 }
 
 /// Logs the progress of a snapshot. Returns when the receiver has taken no chunk for [`STALL_MAX`].
-async fn stalled(route: Route, last: watch::Receiver<Taken>) {
+async fn wait_for_stall(route: Route, progress_receiver: watch::Receiver<SnapshotProgress>) {
     loop {
         sleep(PROGRESS_INTERVAL).await;
-        let taken = *last.borrow();
-        if taken.waiting() >= STALL_MAX {
+        let progress = *progress_receiver.borrow();
+        if progress.current_wait() >= STALL_MAX {
             return;
         }
-        info!(group = %route.group, to = %route.to, sent_bytes = taken.bytes, "still sending a snapshot");
+        info!(group = %route.group, to = %route.to, sent_bytes = progress.bytes, "still sending a snapshot");
     }
 }
 
-/// The chunks of a snapshot. The receiver and the node's rate limit determine the speed. Records the progress in `taken`.
+/// The chunks of a snapshot. The receiver and the node's rate limit determine the speed. Updates `progress`.
 fn chunks(
     source: Box<dyn SnapshotSource>,
     snapshot_throttle: &Arc<SnapshotThrottle>,
-    taken: watch::Sender<Taken>,
+    progress: watch::Sender<SnapshotProgress>,
 ) -> BoxStream<'static, Result<Bytes, Error>> {
-    let sending = (read_chunks(source), Arc::clone(snapshot_throttle), taken);
-    stream::unfold(sending, |(mut chunks, snapshot_throttle, taken)| async move {
-        taken.send_modify(Taken::end_wait);
+    let state = (read_chunks(source), Arc::clone(snapshot_throttle), progress);
+    stream::unfold(state, |(mut chunks, snapshot_throttle, progress)| async move {
+        progress.send_modify(SnapshotProgress::end_wait);
         let next = chunks.next().await;
 
         let bytes = next.iter().flatten().map(Bytes::len).sum::<usize>();
         if bytes > 0 {
             snapshot_throttle.wait_for(bytes).await;
         }
-        taken.send_modify(|taken| taken.offer(bytes));
-        Some((next?, (chunks, snapshot_throttle, taken)))
+        progress.send_modify(|progress| progress.offer(bytes));
+        Some((next?, (chunks, snapshot_throttle, progress)))
     })
     .boxed()
 }
 
 /// Reads the chunks on threads that may block. Ends after an error.
 fn read_chunks(source: Box<dyn SnapshotSource>) -> BoxStream<'static, Result<Bytes, Error>> {
-    let read_some = |mut source: Box<dyn SnapshotSource>| {
+    let read_batch = |mut source: Box<dyn SnapshotSource>| {
         let chunks = std::iter::from_fn(|| source.next().transpose()).take(CHUNKS_READ_AT_ONCE);
         let chunks = chunks.collect::<Result<Vec<Bytes>, _>>();
         let chunks = chunks.map_err(|error| Error::Internal(format!("read a snapshot: {error}")))?;
@@ -418,5 +441,6 @@ fn read_chunks(source: Box<dyn SnapshotSource>) -> BoxStream<'static, Result<Byt
         }
         Ok(Some((stream::iter(chunks).map(Ok), source)))
     };
-    stream::try_unfold(source, move |source| offload(move || read_some(source))).try_flatten().boxed()
+
+    stream::try_unfold(source, move |source| offload(move || read_batch(source))).try_flatten().boxed()
 }

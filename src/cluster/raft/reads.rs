@@ -26,7 +26,7 @@
 //! While an entry is on its way, it also costs a message to the local openraft core. A voter only reads its vote. The voters
 //! that answered the last round are asked first, and the others only if these are slow.
 //!
-//! With many shards, nearly every reader would need a round of its own. So if nothing is unusual, it takes a short way that
+//! With many shards, nearly every reader would need a round of its own. So if nothing is unusual, it takes a quick path that
 //! follows the same rules: one question to one near node, and nothing else ([`Group::quick_read_position`]).
 
 use std::collections::BTreeSet;
@@ -50,22 +50,22 @@ use crate::raft::questions::CONFIRM_MAX;
 use crate::raft::{Group, convert};
 
 /// When a round has not ended after this time, it asks the other voters too.
-const ASK_OTHERS: Duration = Duration::from_millis(5);
+const ASK_OTHERS_AFTER: Duration = Duration::from_millis(5);
 /// Wait before a failed request to a voter is repeated.
-const ASK_AGAIN: Duration = Duration::from_millis(20);
+const RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// A reader that has no answer on the short way after this time joins a round.
+/// A reader that has no answer on the quick path after this time joins a round.
 const QUICK_MAX: Duration = Duration::from_millis(25);
 
-/// What a round leaves to the next one.
+/// The state that the next round reuses.
 #[derive(Default)]
 pub(super) struct LastRound {
     /// The voters that confirmed it.
     confirmers: BTreeSet<ReplicaId>,
-    /// Whether it was quick, and no reader has failed on the short way since.
+    /// Whether it was quick, and no reader has failed on the quick path since.
     is_quick: bool,
-    /// Ends after [`ASK_OTHERS`]. A new timer would end before all others, so that each round would wake the thread that
-    /// waits for timers. Moving this one costs nothing. `None` while a round uses it.
+    /// Fires after [`ASK_OTHERS_AFTER`]. A new timer would be the earliest of all, so each round would wake the
+    /// thread that waits for timers. Resetting this one does not. `None` while a round uses it.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -101,13 +101,15 @@ impl Group {
         if !self.inner.last_round().is_quick {
             return None;
         }
+
         let questions = &self.inner.questions;
         let position = match self.leading() {
             Ok(_) => {
                 let claim = self.claim_at_rest()?;
                 let (to, node) = self.sufficient_voter(&claim)?;
-                let asked = questions.terms.ask(node, Route { group: self.id(), from: self.replica(), to });
-                let term = timeout(QUICK_MAX, asked).await.ok().flatten();
+                let question =
+                    questions.terms.ask(node, Route { group: self.id(), from: self.replica(), to });
+                let term = timeout(QUICK_MAX, question).await.ok().flatten();
                 term.filter(|term| *term <= claim.term).map(|_| claim.position)
             }
             Err(Error::NotLeader { leader: Some(leader), .. }) if self.seems_at_rest() => {
@@ -119,23 +121,27 @@ impl Group {
             }
             Err(_) => return None,
         };
-        position.or_else(|| {
+
+        // Later readers use rounds until one of those is quick again.
+        if position.is_none() {
             self.inner.last_round().is_quick = false;
-            None
-        })
+        }
+        position
     }
 
-    /// Records how long a round has taken. After a quick one, readers try the short way.
-    pub fn record_round(&self, took: Duration) {
-        self.inner.last_round().is_quick = took < QUICK_MAX / 2;
+    /// Records how long a round has taken. After a quick one, readers try the quick path.
+    pub fn record_round(&self, duration: Duration) {
+        self.inner.last_round().is_quick = duration < QUICK_MAX / 2;
     }
 
     /// As [`Group::read_position_for`], if that needs no message.
     pub fn read_position_at_once(&self, follower: Confirmation) -> Option<Position> {
         self.expect_follower_readers(follower.replica.kind());
         let claim = self.claim_at_rest().filter(|claim| follower.term <= claim.term)?;
+
         let confirmed = BTreeSet::from([self.replica(), follower.replica]);
-        is_majority(claim.membership.membership().get_joint_config(), &confirmed).then_some(claim.position)
+        let voter_sets = claim.membership.membership().get_joint_config();
+        if is_majority(voter_sets, &confirmed) { Some(claim.position) } else { None }
     }
 
     /// A voter that has confirmed the last round, and is a majority together with this replica.
@@ -143,9 +149,11 @@ impl Group {
         let membership = claim.membership.membership();
         let last = self.inner.last_round();
         let voter = *last.confirmers.iter().find(|voter| **voter != self.replica())?;
+
         let is_pair =
             last.confirmers.len() == 2 && is_majority(membership.get_joint_config(), &last.confirmers);
-        is_pair.then_some((voter, *membership.get_node(&voter)?))
+        let node = *membership.get_node(&voter)?;
+        if is_pair { Some((voter, node)) } else { None }
     }
 
     /// For a follower: whether its leader can probably answer at once.
@@ -153,7 +161,10 @@ impl Group {
         let last = self.inner.store.log().state().last;
         let metrics = self.inner.instance().raft.metrics();
         let metrics = metrics.borrow_watched();
-        let is_small = matches!(&metrics.membership_config.membership().get_joint_config()[..], [voters] if voters.len() <= 3);
+
+        // With at most three voters, the leader and one other voter are a majority.
+        let voter_sets = metrics.membership_config.membership().get_joint_config();
+        let is_small = matches!(&voter_sets[..], [voters] if voters.len() <= 3);
         is_small && metrics.local_committed.as_ref().map(convert::to_position) == last
     }
 
@@ -165,6 +176,7 @@ impl Group {
             }
             Ok(claim.position)
         };
+
         let position = timeout(CONFIRM_MAX, round).await;
         position.unwrap_or_else(|_| {
             Err(Error::unavailable(self.id(), "its leader cannot reach a majority of the voters; retry"))
@@ -187,7 +199,7 @@ impl Group {
     async fn claim(&self) -> Result<Claim> {
         match self.claim_at_rest() {
             Some(claim) => Ok(claim),
-            None => self.claim_of_core().await,
+            None => self.claim_from_core().await,
         }
     }
 
@@ -195,8 +207,10 @@ impl Group {
     /// it has sent a commit. But no entry is committed before it is in the log.
     fn claim_at_rest(&self) -> Option<Claim> {
         let log = self.inner.store.log().state();
-        // After a panic of the core, its last metrics stay.
-        let (vote, last) = (log.vote.filter(|vote| self.leading() == Ok(vote.term))?, log.last?);
+        // Check the leadership too: after a panic of openraft's core, its last metrics stay.
+        let vote = log.vote.filter(|vote| self.leading() == Ok(vote.term))?;
+        let last = log.last?;
+
         let metrics = self.inner.instance().raft.metrics();
         let metrics = metrics.borrow_watched();
         let leads = metrics.state == ServerState::Leader && convert::to_vote(&metrics.vote) == vote;
@@ -204,77 +218,96 @@ impl Group {
         let position = metrics.local_committed.as_ref().map(convert::to_position)?;
         let is_at_rest =
             position == last || (is_injected("position-from-old-metrics") && position.term == last.term);
+
         let membership = Arc::clone(&metrics.membership_config);
-        (leads && is_own && is_at_rest).then_some(Claim { term: vote.term, position, membership })
+        if leads && is_own && is_at_rest {
+            Some(Claim { term: vote.term, position, membership })
+        } else {
+            None
+        }
     }
 
-    async fn claim_of_core(&self) -> Result<Claim> {
+    async fn claim_from_core(&self) -> Result<Claim> {
         let replica = self.replica();
         let raft = self.inner.raft();
         let claim = raft.with_raft_state(move |state| {
             let vote = convert::to_vote(state.vote_ref());
             let leads =
                 state.server_state == ServerState::Leader && vote.committed && vote.replica == replica;
+            if !leads {
+                return None;
+            }
+
+            // Until an entry of this term is committed, the commit may lag behind acknowledged writes.
             let committed = state.local_committed().map(convert::to_position);
             let position = committed
                 .filter(|committed| committed.term == vote.term)
                 .or(state.log_ids.last().map(convert::to_position));
-            leads.then(|| Claim {
+            Some(Claim {
                 term: vote.term,
                 position: position.unwrap_or_default(),
                 membership: Arc::clone(state.membership_state.effective()),
             })
         });
+
         let claim = claim.await.map_err(|fatal| self.inner.stopped(&fatal))?;
         claim.ok_or_else(|| self.not_leading())
     }
 
     /// Returns when a majority has confirmed that it has not voted in a later term.
     async fn confirm(&self, claim: &Claim, follower: Option<Confirmation>) -> Result<()> {
-        let is_replaced = || Error::NotLeader { group: self.id(), leader: None };
+        let not_leader = || Error::NotLeader { group: self.id(), leader: None };
         let replica = self.replica();
         let membership = claim.membership.membership();
-        let sets = membership.get_joint_config();
+        let voter_sets = membership.get_joint_config();
+
         // The local term was read in this round.
         let mut confirmed = BTreeSet::from([replica]);
         if let Some(follower) = follower {
             if follower.term > claim.term {
-                return Err(is_replaced());
+                return Err(not_leader());
             }
             confirmed.insert(follower.replica);
         }
-        if is_majority(sets, &confirmed) {
+        if is_majority(voter_sets, &confirmed) {
             return Ok(());
         }
+
+        // Ask only as many voters as the majority needs, and prefer those that confirmed the last round.
         let others = membership.voter_ids().filter(|voter| !confirmed.contains(voter));
         let others = others.filter_map(|voter| Some((voter, *membership.get_node(&voter)?)));
-        let mut first: Vec<(ReplicaId, NodeId)> = others.collect();
-        let mut slow = {
+        let mut preferred: Vec<(ReplicaId, NodeId)> = others.collect();
+        let mut timer = {
             let mut last = self.inner.last_round();
-            first.sort_by_key(|(voter, _)| !last.confirmers.contains(voter));
-            last.timer.take().unwrap_or_else(|| Box::pin(sleep(ASK_OTHERS)))
+            preferred.sort_by_key(|(voter, _)| !last.confirmers.contains(voter));
+            last.timer.take().unwrap_or_else(|| Box::pin(sleep(ASK_OTHERS_AFTER)))
         };
-        slow.as_mut().reset(Instant::now() + ASK_OTHERS);
-        let mut later = first.split_off(needed(sets, &confirmed).min(first.len()));
+        timer.as_mut().reset(Instant::now() + ASK_OTHERS_AFTER);
+        let mut fallback = preferred.split_off(needed(voter_sets, &confirmed).min(preferred.len()));
+
         let ask = |(voter, node)| async move { (voter, self.ask_term(voter, node).await) };
-        let mut answers: FuturesUnordered<_> = first.into_iter().map(ask).collect();
-        while !is_majority(sets, &confirmed) {
+        let mut answers: FuturesUnordered<_> = preferred.into_iter().map(ask).collect();
+        while !is_majority(voter_sets, &confirmed) {
             // All branches are cancel-safe.
             tokio::select! {
                 biased;
-                Some((voter, term)) = answers.next() => match term > claim.term {
-                    true => return Err(is_replaced()),
-                    false => _ = confirmed.insert(voter),
-                },
-                () = &mut slow, if !later.is_empty() => answers.extend(later.drain(..).map(ask)),
+                Some((voter, term)) = answers.next() => {
+                    if term > claim.term {
+                        return Err(not_leader());
+                    }
+                    confirmed.insert(voter);
+                }
+                () = &mut timer, if !fallback.is_empty() => answers.extend(fallback.drain(..).map(ask)),
                 else => {
                     let reason = "its membership names no node for some of its voters";
                     return Err(Error::unavailable(self.id(), reason));
                 }
             }
         }
+
         let mut last = self.inner.last_round();
-        (last.confirmers, last.timer) = (confirmed, Some(slow));
+        last.confirmers = confirmed;
+        last.timer = Some(timer);
         Ok(())
     }
 
@@ -285,7 +318,7 @@ impl Group {
             if let Some(term) = self.inner.questions.terms.ask(node, route).await {
                 return term;
             }
-            sleep(ASK_AGAIN).await;
+            sleep(RETRY_AFTER).await;
         }
     }
 }
@@ -300,8 +333,8 @@ fn needed(voters: &[BTreeSet<ReplicaId>], confirmed: &BTreeSet<ReplicaId>) -> us
 
 /// Whether `confirmed` contains a majority of each voter set. There are two sets during a membership change.
 fn is_majority(voters: &[BTreeSet<ReplicaId>], confirmed: &BTreeSet<ReplicaId>) -> bool {
-    let has_most = |of: &BTreeSet<ReplicaId>| of.intersection(confirmed).count() * 2 > of.len();
-    voters.iter().all(has_most)
+    let has_majority = |set: &BTreeSet<ReplicaId>| set.intersection(confirmed).count() * 2 > set.len();
+    voters.iter().all(has_majority)
 }
 
 #[cfg(test)]

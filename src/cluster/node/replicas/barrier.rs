@@ -24,8 +24,8 @@ use crate::raft::Group;
 const READERS_WAITING_MAX: usize = 16_384;
 /// Passes of the scheduler for which a round waits, so that readers which are ready to run share it.
 const GATHERING_PASSES: usize = 2;
-/// With this many readers at once, a shared round costs less than the short way of each one.
-const CROWD: usize = 6;
+/// With this many concurrent readers, one shared round costs less than a quick path for each.
+const SHARED_ROUND_READERS: usize = 6;
 /// How long one round may take before its readers are told to retry.
 const ROUND_MAX: Duration = Duration::from_secs(1);
 
@@ -34,9 +34,9 @@ type Waiter = oneshot::Sender<Result<Position>>;
 /// Provides read positions.
 pub struct Barrier {
     readers: mpsc::Sender<Waiter>,
-    /// Each reader that waits has a clone.
-    presence: Arc<()>,
-    /// Whether several readers have shared the last round. The short way would then only add messages.
+    /// Counts the readers in [`Barrier::quickest_position`]: each holds a clone.
+    reader_count: Arc<()>,
+    /// Whether several readers have shared the last round. The quick path would then only add messages.
     is_shared: Arc<AtomicBool>,
 }
 
@@ -54,28 +54,31 @@ impl Barrier {
         let (readers, waiting) = mpsc::channel(READERS_WAITING_MAX);
         let is_shared = Arc::<AtomicBool>::default();
         let serving = serve(round, waiting, Arc::clone(&is_shared));
-        (Barrier { readers, presence: Arc::new(()), is_shared }, serving)
+        (Barrier { readers, reader_count: Arc::new(()), is_shared }, serving)
     }
 
-    /// Like [`Barrier::position`], but one of few readers first tries the short way of its group. Cancel-safe.
+    /// Like [`Barrier::position`], but first tries [`Group::quick_read_position`] if there are few readers.
+    /// Cancel-safe.
     pub async fn quickest_position(&self, group: &Group) -> Result<Position> {
-        let presence = Arc::clone(&self.presence);
-        if Arc::strong_count(&presence) <= CROWD
+        let reader_count = Arc::clone(&self.reader_count);
+        if Arc::strong_count(&reader_count) <= SHARED_ROUND_READERS
             && !self.is_shared.load(Ordering::Relaxed)
             && let Some(position) = group.quick_read_position().await
         {
             return Ok(position);
         }
+
         self.position().await
     }
 
-    /// A position. Once it is applied, reads include every write acknowledged before this call. Cancel-safe.
+    /// Returns a position that, once applied, includes every write acknowledged before this call. Cancel-safe.
     pub async fn position(&self) -> Result<Position> {
         let (reader, position) = oneshot::channel();
         self.readers.try_send(reader).map_err(|_| Error::Overloaded {
             queue: "readers waiting for the leader".to_string(),
             retry_after: Duration::from_millis(100),
         })?;
+
         position.await.unwrap_or_else(|_| Err(Error::unavailable("the node", "it is stopping")))
     }
 }
@@ -99,11 +102,13 @@ async fn serve<Round>(
             yield_now().await;
             readers.extend(std::iter::from_fn(|| waiting.try_recv().ok()));
         }
-        is_shared.store(readers.len() > CROWD / 2, Ordering::Relaxed);
+        is_shared.store(readers.len() > SHARED_ROUND_READERS / 2, Ordering::Relaxed);
+
         let position = round().await;
         if is_injected("reader-joins-running-round") {
             readers.extend(std::iter::from_fn(|| waiting.try_recv().ok()));
         }
+
         for reader in readers.drain(..) {
             // The reader may have given up.
             let _ = reader.send(position.clone());
@@ -115,6 +120,7 @@ async fn serve<Round>(
 async fn bounded_round(group: Group, channel: Arc<dyn Channel>) -> Result<Position> {
     let mut leadership = group.leadership();
     leadership.mark_unchanged();
+
     let began = Instant::now();
     let position = tokio::select! {
         biased;
@@ -126,6 +132,8 @@ async fn bounded_round(group: Group, channel: Arc<dyn Channel>) -> Result<Positi
             leader: None,
         }),
     };
+
+    // A failed round counts as slow, which turns the quick path off.
     group.record_round(if position.is_ok() { began.elapsed() } else { ROUND_MAX });
     position
 }
@@ -139,7 +147,7 @@ async fn round(group: &Group, channel: &Arc<dyn Channel>) -> Result<Position> {
 }
 
 async fn ask_leader(group: &Group, channel: &Arc<dyn Channel>, leader: NodeId) -> Result<Position> {
-    // All readers of this round are waiting already.
+    // The leader counts this term as a confirmation, so it must be read after the round's readers arrived.
     let confirmation = Confirmation { replica: group.replica(), term: group.term()? };
     let request = InternalRequest::read_position(group.id(), Some(confirmation));
     channel.node(leader).ask(Call { request, deadline: ROUND_MAX, forwarded: true, cluster: None }).await
