@@ -60,17 +60,24 @@ const REPLICA_CREATION_WAIT: Duration = Duration::from_millis(200);
 
 /// The call is boxed, because each async function keeps two copies of its arguments.
 async fn answer(node: HostCell, caller: Caller, call: Box<Call>) -> Result<Response> {
+    // Formation requests are answered before the node has a `Host`.
     if let Request::Internal(InternalRequest::Form(request)) = &call.request {
         let response = TimeLimit::of(&call).apply(node.formation()?.answer(request).map(Ok)).boxed().await?;
         return Ok(Response::Internal(InternalResponse::Form(response)));
     }
+
     let host = node.get()?;
     check_cluster(call.cluster, host)?;
-    let (kind, began) = (request_kind(&call.request), Instant::now());
-    let of_client = (!call.forwarded).then(|| ClientRequest::begin(kind, began, call.deadline));
+
+    let kind = request_kind(&call.request);
+    let began = Instant::now();
+    let client_request =
+        if call.forwarded { None } else { Some(ClientRequest::begin(kind, began, call.deadline)) };
     let answer = answer_if_allowed(host, &caller, call).await;
-    let (outcome, took) = (outcome_of(&answer), began.elapsed());
-    if let Some(request) = of_client {
+
+    let outcome = outcome_of(&answer);
+    let took = began.elapsed();
+    if let Some(request) = client_request {
         request.end(outcome, took);
     }
     match outcome {
@@ -88,6 +95,8 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) ->
     let subject = host.access.subject(&caller.credentials)?;
     rights::check(&subject, &caller.credentials, &call.request)?;
     let admitted = host.fair_use.admit(caller, &subject, &mut call).await?;
+
+    // Begin the audit records now, because `serve` consumes the call.
     let change = Change::begin(caller, &subject, &call.request);
     let deletion = if call.forwarded {
         None
@@ -95,11 +104,13 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) ->
         Deletion::of_request(caller, &subject, &call.request).map(Box::new)
     };
     let audited = host.audited_prefixes.begin(caller, &subject, &call, &host.keyspaces);
+
     let may_wait_long =
         matches!(call.request, Request::Routing(RoutingRequest::Routes(_))) || !call.request.wait().is_zero();
     let origin = admitted.as_ref().map_or(Origin::NODE, Admitted::origin);
     let answer = origin.around(TimeLimit::of(&call).apply(serve(host, &subject, call))).await;
     let answer = rights::visible(&subject, answer);
+
     if let Some(change) = change {
         change.end(&answer);
     }
@@ -109,6 +120,7 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) ->
     if let Some(deletion) = deletion {
         host.deletions.record(*deletion, &answer);
     }
+
     // The user may have been deleted meanwhile, or have lost a role. The next attempt is checked with its new rights.
     if may_wait_long && host.access.subject(&caller.credentials)?.rights != subject.rights {
         return Err(Error::unavailable("the answer", "the rights of the user have changed meanwhile; retry"));
@@ -159,6 +171,7 @@ fn serve<'a>(host: &'a Host, subject: &'a Subject, call: Box<Call>) -> BoxFuture
     if call.forwarded || !standby::may_refuse(host, &call.request) {
         return serve_by_kind(host, *call, context);
     }
+
     Box::pin(async move {
         standby::refuse_writes(host, context.until).await?;
         serve_by_kind(host, *call, context).await
@@ -168,7 +181,9 @@ fn serve<'a>(host: &'a Host, subject: &'a Subject, call: Box<Call>) -> BoxFuture
 /// An async function has the size of its longest branch, which each request would allocate and copy, and each waiting watch
 /// would keep. So each kind has its own box, here and in `key_requests.rs`.
 fn serve_by_kind<'a>(host: &'a Host, call: Call, context: Context<'a>) -> BoxFuture<'a, Result<Response>> {
-    let (deadline, until) = (call.deadline, context.until);
+    let deadline = call.deadline;
+    let until = context.until;
+
     match call.request {
         Request::Keys(request @ KeyRequest::Write(_)) if !context.is_forwarded => {
             serve_write(host, request, context).map_ok(Response::Keys).boxed()
@@ -211,6 +226,7 @@ async fn serve_write(host: &Host, request: KeyRequest, context: Context<'_>) -> 
     {
         keyspace_driver::check_buckets(host, write)?;
     }
+
     let behind = keyspace_driver::keep_out(host, request.for_narrowing(), context.until).await?;
     match serve_authorized(host, request, context).await? {
         KeyResponse::Write(outcome, answered) => {
@@ -307,7 +323,7 @@ async fn serve_raft(
 }
 
 async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -> Result<InternalResponse> {
-    // Another node has chosen this one.
+    // The sender has already chosen this node, so the request is not forwarded again.
     let forwarded = Context { is_forwarded: true, ..Context::of_node(&host.access, until) };
     Ok(match request {
         InternalRequest::Form(_) => {
@@ -419,17 +435,20 @@ async fn change_replicas(
     request: TypedRequest<ShardDescriptor, AdminRequest>,
     context: Context<'_>,
 ) -> Result<ShardDescriptor> {
-    // The shard as the local replica knows it, if it has the replica that is to be added.
+    // The local replica's descriptor of the shard, if it already lists the replica to add.
     let with_added = || {
         let is_added = |replica: &shard::Replica| change == MembershipChange::Add { node: replica.node };
         host.registry.descriptor(shard.group()).ok().filter(|known| known.replicas.iter().any(is_added))
     };
-    let (was_missing, attempts) = (with_added().is_none(), AtomicUsize::new(0));
+    let was_missing = with_added().is_none();
+
+    let attempts = AtomicUsize::new(0);
     let attempt = async || {
         attempts.fetch_add(1, Ordering::Relaxed);
         let outcome = host.changes.change(shard.group(), change).await;
         host.or_forward(outcome, shard.group(), request.clone(), context).await
     };
+
     match repeat(Repeatable::Change, context, pending(), attempt).await {
         // The next leader refuses to add the replica that an earlier attempt has added.
         Err(error @ Error::Invalid { .. }) if was_missing && attempts.into_inner() > 1 => {
@@ -450,6 +469,7 @@ impl Service for HostCell {
         if caller.credentials == Credentials::Plaintext {
             return Ok(());
         }
+
         let host = self.get()?;
         let subject = host.access.subject(&caller.credentials);
         let admitted = subject.and_then(|subject| rights::check_level(&subject, level));
@@ -470,6 +490,7 @@ impl Service for HostCell {
             let group = host.registry.receiver(route)?;
             Ok((group, Arc::clone(&host.space)))
         });
+
         match found {
             Ok((group, space)) => {
                 while_disk_is_not_full(space, route, requests, |requests| group.append_stream(requests))
@@ -489,6 +510,7 @@ impl Service for HostCell {
             check_disk_space(&space, DiskSpace::Enough)?;
             Ok((group, space))
         });
+
         async move {
             let (group, space) = found?;
             let chunks = chunks.map(move |chunk| {

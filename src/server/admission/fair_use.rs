@@ -30,7 +30,7 @@ use crate::admission::slowed::SlowedCallers;
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 4_096;
 /// Longest wait for the rate budget.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// When a caller that has its share should return. Not while its requests are held back (`floods.rs`).
+/// When to retry after a caller has used up its share of the permits. `floods.rs` has its own retry times.
 const SHARE_RETRY: Duration = Duration::from_millis(500);
 
 /// The callers of a node.
@@ -57,17 +57,20 @@ struct Callers {
 }
 
 /// The permit of a request, until it is dropped.
-pub(crate) struct Admitted<'a>(&'a FairUse, Origin);
+pub(crate) struct Admitted<'a> {
+    fair_use: &'a FairUse,
+    origin: Origin,
+}
 
 impl Admitted<'_> {
     pub(crate) fn origin(&self) -> Origin {
-        self.1
+        self.origin
     }
 }
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
-        self.0.callers.locked().permits.release(self.1);
+        self.fair_use.callers.locked().permits.release(self.origin);
     }
 }
 
@@ -99,11 +102,13 @@ impl FairUse {
         else {
             return Ok(None);
         };
-        let id = if call.forwarded { Origin::current() } else { origin_of(caller, subject) };
-        if id == Origin::NODE || !request.wait().is_zero() {
+        let origin = if call.forwarded { Origin::current() } else { origin_of(caller, subject) };
+        if origin == Origin::NODE || !request.wait().is_zero() {
             return Ok(None);
         }
-        let applicant = Applicant { origin: id, client: Some((caller, subject)).filter(|_| !call.forwarded) };
+
+        let applicant =
+            Applicant { origin, client: if call.forwarded { None } else { Some((caller, subject)) } };
         let (admitted, waited) =
             self.wait_for_admission(applicant, operations(request), call.deadline).await?;
         call.deadline -= waited;
@@ -121,15 +126,18 @@ impl FairUse {
         let wait_max = WAIT_MAX.min(deadline / 2);
         let permitted = self.take_permit(applicant.origin, operations, wait_max);
         let mut wait = permitted.inspect_err(|_| self.record_slowed(applicant, |it| it.refused += 1))?;
-        let admitted = Admitted(self, applicant.origin);
+        // Created now, so that an error or a cancellation below releases the permit.
+        let admitted = Admitted { fair_use: self, origin: applicant.origin };
+
         if let Some(user) = applicant.client.and_then(|(_, subject)| subject.user.as_ref()) {
             metrics::user_request(user.as_str());
-            let for_budget = self.take_budget(user.as_str(), operations, wait_max);
-            if for_budget != Ok(Duration::ZERO) {
+            let budget_wait = self.take_budget(user.as_str(), operations, wait_max);
+            if budget_wait != Ok(Duration::ZERO) {
                 self.record_slowed(applicant, |it| it.limited += 1);
             }
-            wait = wait.max(for_budget?);
+            wait = wait.max(budget_wait?);
         }
+
         if !wait.is_zero() {
             sleep(wait).await;
         }
@@ -143,11 +151,11 @@ impl FairUse {
         let wait = floods.take(arrival, permits, || processors.busy_percent()).map_err(|after| {
             refused("the queue of callers with more than 1,000 requests at once".to_owned(), after)
         })?;
-        match permits.take(caller, REQUESTS_IN_FLIGHT_MAX) {
-            true => Ok(wait),
-            false => {
-                Err(refused("the share of this caller in the requests in progress".to_owned(), SHARE_RETRY))
-            }
+
+        if permits.take(caller, REQUESTS_IN_FLIGHT_MAX) {
+            Ok(wait)
+        } else {
+            Err(refused("the share of this caller in the requests in progress".to_owned(), SHARE_RETRY))
         }
     }
 
@@ -155,6 +163,7 @@ impl FairUse {
         let Some(rate) = self.limits.borrow().rates.get(user).copied() else {
             return Ok(Duration::ZERO);
         };
+
         let cost = Duration::from_secs_f64(operations as f64 / rate.max(1) as f64);
         let wait = self.budgets.locked().entry(user.to_owned()).or_default().take(
             self.started.elapsed(),
@@ -171,7 +180,10 @@ impl FairUse {
         let Some(slowed) = callers.entry(applicant.origin, self.started.elapsed()) else {
             return;
         };
-        if let Some((caller, subject)) = applicant.client.filter(|_| slowed.name.is_empty()) {
+
+        if let Some((caller, subject)) = applicant.client
+            && slowed.name.is_empty()
+        {
             slowed.name = name_of(caller, subject);
         }
         count(slowed);
@@ -195,7 +207,7 @@ impl FairUse {
     }
 }
 
-/// A caller is a user, or otherwise an address.
+/// Identifies a caller by its user, or by its address if it has no user.
 pub(crate) fn origin_of(caller: &Caller, subject: &Subject) -> Origin {
     let number = match (&subject.user, caller.address.map(|address| address.ip().to_canonical())) {
         (Some(user), _) => hash(user.as_str().as_bytes()),
@@ -214,7 +226,7 @@ fn name_of(caller: &Caller, subject: &Subject) -> String {
     }
 }
 
-/// The caller for all clients of a tenant. The prefix of its keyspace is no name of a user.
+/// The origin that all clients of a tenant share. A keyspace prefix never equals a user name.
 pub(crate) fn origin_of_tenant(prefix: &[u8]) -> Origin {
     Origin(hash(prefix).max(1))
 }

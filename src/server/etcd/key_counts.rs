@@ -53,7 +53,7 @@ pub(super) struct CountChange {
 
 /// What is known about the beginning of a range.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct CachedPrefix {
     /// The number of keys before `unknown`.
     pub(super) keys: i64,
     /// The next part, which must be read. `None`: the whole range is known.
@@ -104,7 +104,7 @@ impl KeyspaceCounts {
     }
 
     /// The keys of the segments with which a range begins, and the part behind them. `None`: it has no whole segment.
-    pub(super) fn beginning(&self, range: &KeyRange, revision: i64) -> Option<Known> {
+    pub(super) fn beginning(&self, range: &KeyRange, revision: i64) -> Option<CachedPrefix> {
         Some(self.helping_with(range, revision)?.beginning(range, revision))
     }
 
@@ -231,7 +231,7 @@ impl KeyCounts {
         later.iter().for_each(|change| self.apply(change));
     }
 
-    fn beginning(&self, range: &KeyRange, revision: i64) -> Known {
+    fn beginning(&self, range: &KeyRange, revision: i64) -> CachedPrefix {
         let (mut keys, mut next) = (0, Some(&range.start));
         for (start, segment) in self.segments.range(range.start.clone()..) {
             if Some(start) != next || !range.covers(&segment.range) {
@@ -245,7 +245,7 @@ impl KeyCounts {
             keys -= self.changes_after(revision, &counted).map(|change| change.keys).sum::<i64>();
         }
         let unknown = next.map(|start| KeyRange { start: start.clone(), end: self.border_after(start) });
-        Known { keys, unknown: unknown.map(|it| it.intersect(range)).filter(|it| !it.is_empty()) }
+        CachedPrefix { keys, unknown: unknown.map(|it| it.intersect(range)).filter(|it| !it.is_empty()) }
     }
 
     fn knows(&self, revision: i64) -> bool {
@@ -383,8 +383,8 @@ mod tests {
         fn count(&self, counts: &mut KeyspaceCounts, mut range: KeyRange, revision: i64) -> (i64, i64) {
             let (mut known, mut read) = (0, 0);
             loop {
-                let nothing = Known { keys: 0, unknown: Some(range.clone()) };
-                let Known { keys, unknown } = counts.beginning(&range, revision).unwrap_or(nothing);
+                let nothing = CachedPrefix { keys: 0, unknown: Some(range.clone()) };
+                let CachedPrefix { keys, unknown } = counts.beginning(&range, revision).unwrap_or(nothing);
                 known += keys;
                 let Some(unknown) = unknown else { break };
                 let keys = self.keys(&unknown, revision);

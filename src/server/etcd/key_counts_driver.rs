@@ -21,7 +21,7 @@ use quorate_base::telemetry::metrics;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::etcd::feed::Revision;
-use crate::etcd::key_counts::{CountChange, KeyspaceCounts, Known, Revisions};
+use crate::etcd::key_counts::{CachedPrefix, CountChange, KeyspaceCounts, Revisions};
 use crate::etcd::keys::scan;
 use crate::etcd::range::{COUNTED_PER_PAGE, Head, PAGE_BYTES_MAX, PAGE_MAX};
 use crate::etcd::{EtcdApi, Inner};
@@ -41,14 +41,14 @@ const RECORDS_AT_ONCE: usize = 16;
 pub(super) struct SharedCounts {
     segment_keys: usize,
     /// `None` while no client counts long ranges. Otherwise a task follows the revisions.
-    kept: Mutex<Option<Kept>>,
+    cache: Mutex<Option<CacheEntry>>,
     /// Wakes that task.
     changes_wanted: Arc<Notify>,
     /// Wakes the requests that wait for it.
     changes_added: Notify,
 }
 
-struct Kept {
+struct CacheEntry {
     counts: KeyspaceCounts,
     used: Instant,
 }
@@ -57,23 +57,23 @@ impl SharedCounts {
     pub(super) fn new(segment_keys: usize) -> SharedCounts {
         SharedCounts {
             segment_keys,
-            kept: Mutex::default(),
+            cache: Mutex::default(),
             changes_wanted: Arc::default(),
             changes_added: Notify::new(),
         }
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut KeyspaceCounts) -> T) -> Option<T> {
-        self.kept.locked().as_mut().map(|kept| work(&mut kept.counts))
+        self.cache.locked().as_mut().map(|entry| work(&mut entry.counts))
     }
 
     /// Records a use. Returns whether it is the first one.
     fn keep(&self, revision: i64) -> bool {
-        let (mut kept, used) = (self.kept.locked(), Instant::now());
-        let is_first = kept.is_none();
+        let (mut cache, used) = (self.cache.locked(), Instant::now());
+        let is_first = cache.is_none();
         let counts =
-            kept.take().map_or_else(|| KeyspaceCounts::new(revision, self.segment_keys), |it| it.counts);
-        *kept = Some(Kept { counts, used });
+            cache.take().map_or_else(|| KeyspaceCounts::new(revision, self.segment_keys), |it| it.counts);
+        *cache = Some(CacheEntry { counts, used });
         is_first
     }
 
@@ -91,7 +91,7 @@ impl SharedCounts {
 
     /// Returns whether they were forgotten.
     fn forget_if_unused(&self) -> bool {
-        self.kept.locked().take_if(|kept| kept.used.elapsed() > UNUSED_MAX).is_some()
+        self.cache.locked().take_if(|entry| entry.used.elapsed() > UNUSED_MAX).is_some()
     }
 }
 
@@ -121,9 +121,9 @@ impl EtcdApi {
         Ok(count)
     }
 
-    fn known_beginning(&self, range: &KeyRange, revision: i64) -> Known {
+    fn known_beginning(&self, range: &KeyRange, revision: i64) -> CachedPrefix {
         let Some(known) = self.0.counts.with(|counts| counts.beginning(range, revision)).flatten() else {
-            return Known { keys: 0, unknown: Some(range.clone()) };
+            return CachedPrefix { keys: 0, unknown: Some(range.clone()) };
         };
 
         self.use_counts(revision);

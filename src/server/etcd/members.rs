@@ -77,7 +77,7 @@ impl EtcdApi {
     pub(crate) fn header(&self, header: Option<ResponseHeader>) -> Option<ResponseHeader> {
         let host = self.host().ok()?;
         let revision = header.unwrap_or_default().revision;
-        self.told(revision);
+        self.record_served_revision(revision);
         let [first @ .., _, _, _, _, _, _, _, _] = host.identity.cluster.0;
         Some(ResponseHeader {
             cluster_id: u64::from_be_bytes(first),

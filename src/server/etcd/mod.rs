@@ -105,7 +105,7 @@ struct Inner {
     url: String,
     version: String,
     /// The newest revision in any answer of this node. An answer that may be outdated is not older.
-    told: AtomicI64,
+    max_served_revision: AtomicI64,
     feed: Arc<Feed>,
     leader: LeaderChecks,
     counts: SharedCounts,
@@ -123,12 +123,14 @@ impl EtcdApi {
         passwords: Arc<Passwords>,
         counts: SharedCounts,
     ) -> EtcdApi {
-        let (told, feed, leader) = (AtomicI64::new(0), Arc::default(), LeaderChecks::default());
+        let max_served_revision = AtomicI64::new(0);
+        let feed = Arc::default();
+        let leader = LeaderChecks::default();
         EtcdApi(Arc::new(Inner {
             keys,
             url,
             version,
-            told,
+            max_served_revision,
             feed,
             leader,
             counts,
@@ -244,13 +246,13 @@ impl EtcdApi {
     }
 
     /// Records that a client knows this revision.
-    pub(super) fn told(&self, revision: i64) {
-        self.0.told.fetch_max(revision, Ordering::Relaxed);
+    pub(super) fn record_served_revision(&self, revision: i64) {
+        self.0.max_served_revision.fetch_max(revision, Ordering::Relaxed);
     }
 
     /// The newest revision that this node has told a client.
     fn newest_told(&self) -> i64 {
-        self.0.told.load(Ordering::Relaxed)
+        self.0.max_served_revision.load(Ordering::Relaxed)
     }
 
     /// A new lease id: positive, as clients expect.

@@ -134,7 +134,7 @@ impl EtcdApi {
             }
         }
         let head = self.read_head(ReadKind::Linearizable, super::REQUEST_MAX).await?;
-        self.told(head.revision);
+        self.record_served_revision(head.revision);
         Ok(head)
     }
 

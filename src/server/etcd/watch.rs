@@ -417,7 +417,7 @@ mod tests {
         let (responses, _client) = mpsc::channel(1);
         let mut stream = WatchStream::new(api.clone(), responses, false);
         assert!(stream.newest().now_or_never().is_none());
-        api.told(7);
+        api.record_served_revision(7);
         assert!(stream.newest().now_or_never().is_none(), "it may be old");
         stream.feed.publish(5, Vec::new());
         assert_eq!(stream.newest().await.unwrap().revision, 7);

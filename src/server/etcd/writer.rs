@@ -30,10 +30,10 @@ use crate::etcd::state::AppliedState;
 use crate::etcd_jobs::Job;
 use crate::keys::standby;
 
-/// How long a writer without a session waits for a request before it checks whether there are leases, which end
-/// without one.
+/// How long a writer without a session waits for a request before it looks for leases, which must expire even if no
+/// request arrives.
 const IDLE_MAX: Duration = Duration::from_millis(500);
-/// Pause between two sessions. The reason of the last end is often over by then.
+/// Pause between two sessions. The fault that ended the last session is often over by then.
 const SESSION_PAUSE: Duration = Duration::from_millis(5);
 /// Leases that are read at once.
 const LEASES_PER_READ: usize = 10_000;
@@ -71,7 +71,8 @@ impl Writer {
                     },
                 }
             }
-            match self.begin().await {
+
+            match self.begin_session().await {
                 Ok(session) => {
                     waiting = session.run(&mut self.jobs, waiting).await;
                     sleep(SESSION_PAUSE).await;
@@ -82,6 +83,7 @@ impl Writer {
                 }
             }
         }
+
         // Requests that come from now on start another writer.
         self.jobs.close();
         while let Some(job) = self.jobs.recv().await {
@@ -89,12 +91,13 @@ impl Writer {
         }
     }
 
-    /// Whether there are leases, or may be some without a further request.
+    /// Whether leases exist, or may appear without a further request.
     async fn may_have_leases(&self) -> Result<bool> {
         if self.has_leases().await? {
             return Ok(true);
         }
-        // An earlier session may still be writing a lease. It cannot any more once the token was taken.
+
+        // An earlier session may still be writing a lease. Taking the token fences it off, so look again after that.
         let is_used = self.keys.get(&names::token(), Instant::now() + SEARCH_MAX).await?.is_some();
         if !is_used {
             return Ok(false);
@@ -109,20 +112,24 @@ impl Writer {
         if self.keys.has_any(names::leases(), until).await? {
             return Ok(true);
         }
+
         // The mark of a restore, see `backup::etcd`.
         let compacted = self.keys.get(&names::compacted(), until).await?;
         Ok(compacted.is_some_and(|found| found.value == names::encode(&0_i64)))
     }
 
     /// Takes the token and reads the state.
-    async fn begin(&self) -> Result<Session> {
+    async fn begin_session(&self) -> Result<Session> {
         self.keys.check_not_deleted()?;
         standby::refuse_writes(self.keys.host()?, Instant::now() + SEARCH_MAX).await?;
+
         let replica = self.keys.leader()?;
         let leadership = replica.group().leadership();
         let Leadership::Leading { term } = *leadership.borrow() else {
             return Err(self.keys.unavailable("its leader has just changed"));
         };
+
+        // Take the token first, so that no earlier session changes the state after it was read.
         let token = self.take_token(&replica).await?;
         let state = AppliedState::new(self.keys.keyspace(), replica.reader().clone());
         let (state, loaded) = offload(move || {
@@ -130,12 +137,14 @@ impl Writer {
             (state, loaded)
         })
         .await;
+
         let (revision, leases) = loaded?;
         let revision = match revision {
             Some(revision) => revision,
             None if !has_no_records(&state)? => return Err(self.keys.being_restored()),
             None => self.write_first_revision(&replica, token).await?,
         };
+
         info!(keyspace = %self.keys.keyspace().name, revision, "leading a keyspace for clients of etcd");
         Ok(Session::new(self.keys.clone(), (leadership, term), state, (token, revision), leases))
     }
@@ -148,10 +157,11 @@ impl Writer {
         if revision > 1 {
             operations.push(Mutation::Put { key: names::compacted(), value: names::encode(&revision) });
         }
-        let held = Condition::Version { key: names::token(), version: token };
+
+        let holds_token = Condition::Version { key: names::token(), version: token };
         // A backup that is being restored writes this key first.
         let unused = Condition::Version { key: names::compacted(), version: Timestamp::ZERO };
-        self.write(replica, vec![held, unused], operations).await?;
+        self.write(replica, vec![holds_token, unused], operations).await?;
         Ok(revision)
     }
 
@@ -162,7 +172,7 @@ impl Writer {
         self.write(replica, Vec::new(), vec![take]).await
     }
 
-    /// Writes at this replica, and not at any other.
+    /// Writes through this replica. The write is never forwarded.
     async fn write(
         &self,
         replica: &Replica,
@@ -181,8 +191,9 @@ impl Writer {
 
 /// The newest revision, `None` in an unused keyspace, and the leases.
 fn load(state: &AppliedState) -> Result<(Option<i64>, LeaseTimes)> {
-    // Before the leases: a copy of an etcd writes them just before its revision.
+    // Read the revision first: a copy from etcd writes the leases just before the revision.
     let revision = state.revision()?;
+
     let mut leases = LeaseTimes::default();
     let mut range = names::leases();
     loop {
@@ -192,9 +203,10 @@ fn load(state: &AppliedState) -> Result<(Option<i64>, LeaseTimes)> {
             let id = names::lease_of(stored).unwrap_or_default();
             leases.begin(id, if lease.is_ending { 0 } else { lease.ttl_s });
         }
-        match found.items.last().filter(|_| !found.is_complete) {
-            Some((last, _)) => range.start = [last, &[0][..]].concat().into(),
-            None => return Ok((revision, leases)),
+
+        match found.items.last() {
+            Some((last, _)) if !found.is_complete => range.start = [last, &[0][..]].concat().into(),
+            Some(_) | None => return Ok((revision, leases)),
         }
     }
 }

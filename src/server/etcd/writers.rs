@@ -23,7 +23,7 @@ use crate::etcd::writer::Writer;
 use crate::etcd_jobs::{Job, WriterJobs, jobs_of_writer};
 use crate::host_cell::HostCell;
 
-/// How often the node looks for keyspaces that it leads since then.
+/// How often the node looks for keyspaces whose leader it has become.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the writers may take to stop.
 const STOP_MAX: Duration = Duration::from_secs(1);
@@ -37,14 +37,26 @@ pub struct Writers {
     clock: Clock,
     jobs: WriterJobs,
     tasks: TaskSet,
-    /// How this node has led each keyspace when it last started a task for it, and whether that was deleted.
-    started: BTreeMap<KeyspaceName, (Led, bool)>,
+    /// The last task that this node has started for each keyspace.
+    started: BTreeMap<KeyspaceName, TaskStart>,
     /// For keyspaces without a writer: the last change of the shard at the last search for leases.
     searched: BTreeMap<KeyspaceName, Timestamp>,
 }
 
-/// The leadership of a shard: its group, and the term.
-type Led = (GroupId, u64);
+/// A term in which this node leads a shard.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct LeaderTerm {
+    group: GroupId,
+    term: u64,
+}
+
+/// The state of a keyspace when a task was started for it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct TaskStart {
+    leader_term: LeaderTerm,
+    /// Whether the keyspace was deleted.
+    retired: bool,
+}
 
 impl Writers {
     /// Creates the writers of a node, which run in `tasks`.
@@ -90,6 +102,7 @@ impl Writers {
                 self.start(keys)
             }
         };
+
         if let Err(refused) = queue.try_send(job) {
             let reason = "its writer has ended or has too many requests";
             refused.into_inner().fail(Error::unavailable("the keyspace", reason));
@@ -98,9 +111,10 @@ impl Writers {
 
     fn start(&mut self, keys: StoredKeys) -> mpsc::Sender<Job> {
         let name = keys.keyspace().name.clone();
-        if let Some(led) = led(&keys) {
-            self.started.insert(name.clone(), (led, false));
+        if let Some(leader_term) = leader_term(&keys) {
+            self.started.insert(name.clone(), TaskStart { leader_term, retired: false });
         }
+
         let (queue, jobs) = jobs_of_writer();
         let writer = Writer::new(keys, jobs);
         self.tasks.spawn(format!("writer of keyspace {name}"), |stop| writer.run(stop));
@@ -111,27 +125,32 @@ impl Writers {
     /// Starts and ends tasks after changes of keyspaces, leaders and shards. A writer ends when its queue has no sender.
     fn check(&mut self) {
         let Ok(host) = self.host.get() else { return };
-        let known = host.keyspaces.for_etcd();
+        let definitions = host.keyspaces.for_etcd();
         self.jobs.running.lock().retain(|name, queue| !queue.is_closed() && !host.keyspaces.is_deleted(name));
-        for Definition { keyspace, retired } in known {
+
+        for Definition { keyspace, retired } in definitions {
             let keys = self.keys(keyspace);
-            let Some(led) = led(&keys) else { continue };
+            let Some(leader_term) = leader_term(&keys) else { continue };
             let name = &keys.keyspace().name;
             let started = self.started.get(name).copied();
+
             let mut running = self.jobs.running.lock();
             if running.contains_key(name) {
                 // After a split or merge, the writer would not notice another leader.
-                if started.is_none_or(|((group, _), _)| group != led.0) {
+                if started.is_none_or(|start| start.leader_term.group != leader_term.group) {
                     running.remove(name);
                 }
                 continue;
             }
             drop(running);
-            if started == Some((led, retired)) && (retired || !self.has_new_leases(&keys)) {
+
+            // One task per term is enough, unless the keyspace has been deleted or has got leases since.
+            if started == Some(TaskStart { leader_term, retired }) && (retired || !self.has_new_leases(&keys))
+            {
                 continue;
             }
             if retired {
-                self.started.insert(name.clone(), (led, true));
+                self.started.insert(name.clone(), TaskStart { leader_term, retired: true });
                 self.tasks.spawn("remains of a keyspace", |stop| remove_remains(keys, stop));
             } else {
                 self.start(keys);
@@ -146,21 +165,22 @@ impl Writers {
         if self.searched.insert(keys.keyspace().name.clone(), changed) == Some(changed) {
             return false;
         }
+
         let state = AppliedState::new(keys.keyspace(), replica.reader().clone());
         state.scan(&names::leases(), 1).is_ok_and(|found| !found.items.is_empty())
     }
 }
 
-/// How this node leads the shard of a keyspace; `None` if it does not.
-fn led(keys: &StoredKeys) -> Option<Led> {
+/// The term in which this node leads the shard of a keyspace; `None` if it does not lead.
+fn leader_term(keys: &StoredKeys) -> Option<LeaderTerm> {
     let replica = keys.replica().ok()?;
-    Some((replica.group().id(), replica.group().leading().ok()?))
+    Some(LeaderTerm { group: replica.group().id(), term: replica.group().leading().ok()? })
 }
 
 /// Deletes the revisions and the other stored keys of a deleted keyspace.
 async fn remove_remains(keys: StoredKeys, stop: CancellationToken) -> TaskResult {
     let removal = async {
-        while led(&keys).is_some() {
+        while leader_term(&keys).is_some() {
             let removed = match keys.has_any(KeyRange::ALL, Instant::now() + SEARCH_MAX).await {
                 Ok(false) => return,
                 Ok(true) => keys.delete(KeyRange::ALL).await,

@@ -64,6 +64,7 @@ pub(crate) fn serve_authorized<'a>(
     if let Err(error) = check_available(host, &request) {
         return ready(Err(error)).boxed();
     }
+
     let repeatable = match &request {
         KeyRequest::BatchGet(get) => return serve_batch(host, get.clone(), context).boxed(),
         // The caller repeats it, maybe at another node.
@@ -76,9 +77,11 @@ pub(crate) fn serve_authorized<'a>(
         | KeyRequest::RaiseTimestamp(_)
         | KeyRequest::HoldHistory(_) => Repeatable::Read,
     };
+
     Box::pin(async move {
         let lost = host.readiness.majority_lost(|| check_majority(host, &request));
         let response = repeat(repeatable, context, lost, || attempt(host, &request, context)).await?;
+
         if let (KeyRequest::Write(write), KeyResponse::Write(answer, _)) = (&request, &response)
             && !context.is_forwarded
         {
@@ -99,6 +102,7 @@ fn check_available(host: &Host, request: &KeyRequest) -> Result<()> {
         }
         transactions::check_majorities(host, write)?;
     }
+
     if is_for_any_replica(request) { Ok(()) } else { check_majority(host, request) }
 }
 
@@ -106,9 +110,12 @@ async fn serve_batch(host: &Host, get: BatchGet, context: Context<'_>) -> Result
     if get.keys.is_empty() {
         return Err(Error::invalid("keys", "must not be empty"));
     }
-    let (batch, request) = (Mutex::new(BatchRead::new(get.clone())), KeyRequest::BatchGet(get));
+
+    let batch = Mutex::new(BatchRead::new(get.clone()));
+    let request = KeyRequest::BatchGet(get);
     let lost = host.readiness.majority_lost(|| check_majority(host, &request));
     repeat(Repeatable::Read, context, lost, || read_together(host, &batch, context).boxed()).await?;
+
     let (found, answered) = batch.into_inner().expect("nothing panics under this lock").into_results();
     Ok(KeyResponse::BatchGet(found, answered))
 }
@@ -135,9 +142,11 @@ async fn with_numbers(
     if context.is_forwarded || keys.peek().is_none() {
         return Ok(written);
     }
+
     match written {
         KeyResponse::Write(WriteAnswer::Done { version, deleted, resume, .. }, answered) => {
             let numbers = try_join_all(keys.map(|key| number_at(host, key, version, context))).await;
+            // The write has been applied, so the error must not say that it had no effect.
             let numbers = numbers.map_err(|error| Error::Unknown {
                 request: write.id,
                 reason: format!("the new number could not be read: {error}"),
@@ -161,6 +170,7 @@ async fn number_at(host: &Host, key: &Key, version: Timestamp, context: Context<
     let (request, answer_of) = KeyRequest::scan(scan).split();
     let page = repeat(Repeatable::Read, context, pending(), || attempt(host, &request, context)).await;
     let items = answer_of(page?)?.items;
+
     // An older value is not the result of this write.
     let written = items.first().filter(|item| item.versioned.version == version);
     let number = written.and_then(|item| number::parse(&item.versioned.value));
@@ -195,6 +205,7 @@ async fn attempt(host: &Host, request: &KeyRequest, context: Context<'_>) -> Res
             }
             Ok(_) | Err(_) => {}
         }
+
         let answer = answer_here(host, &replica, request, context.until).await;
         if request.read_kind().is_some() {
             Local::of_read(&replica, answer)
@@ -202,6 +213,7 @@ async fn attempt(host: &Host, request: &KeyRequest, context: Context<'_>) -> Res
             Local::OrAtLeader(answer)
         }
     };
+
     host.answer(&anchor.key(), forwarded, context, here).await
 }
 
@@ -232,6 +244,7 @@ async fn answer_here(
     if let Some(at) = request.read_kind().and_then(ReadKind::at) {
         watch_shard::reach(host, replica, at, until).boxed().await?;
     }
+
     match request {
         KeyRequest::Get(get) => {
             let (found, answered) = replica.get(get.clone()).await?;
@@ -255,6 +268,7 @@ async fn answer_here(
                     check_growth(host, growth, until).boxed().await?;
                 }
             }
+
             let applied = replica.reader().last_timestamp();
             let (answer, answered) = match transactions::extent(replica, write) {
                 Extent::OneShard(bounds) => replica.write(write, bounds, Some(until)).await?,
@@ -262,7 +276,8 @@ async fn answer_here(
                 // The shard with the first key may know the result of an earlier attempt.
                 Extent::Refused => replica.write(write, None, Some(until)).await?,
             };
-            if is_of_other_write(replica, write, &answer, applied).await {
+
+            if is_request_id_reused(replica, write, &answer, applied).await {
                 return Err(Error::reused_request_id());
             }
             Ok(KeyResponse::Write(answer, answered))
@@ -294,7 +309,7 @@ async fn answer_here(
 
 /// Whether the answer belongs to another write with the same id. `applied` is the shard's last timestamp before this
 /// attempt. The versions of a new write are above it, so only repetitions cost a read.
-async fn is_of_other_write(
+async fn is_request_id_reused(
     replica: &Replica,
     write: &Write,
     answer: &WriteAnswer,
@@ -303,15 +318,16 @@ async fn is_of_other_write(
     match *answer {
         _ if repetition::is_impossible(write, answer) => true,
         WriteAnswer::Done { version, .. } if version != Timestamp::ZERO && version <= applied => {
-            let (reader, write) = (replica.reader().clone(), write.clone());
+            let reader = replica.reader().clone();
+            let write = write.clone();
             offload(move || reader.contradicts(&write, version)).boxed().await
         }
         WriteAnswer::Done { .. } | WriteAnswer::ConditionFailed { .. } => false,
     }
 }
 
-/// Reads all keys. If a linearizable read has keys in several shards, it asks all of them again whether a key has changed since
-/// it was read. If none has, all values were there between the last answer to the read and the first question.
+/// Reads all keys. A linearizable read of several shards then checks with each shard that no key has changed since it was
+/// read. If none has, all values existed together between the end of the last read and the start of the first check.
 ///
 /// Keys that change all the time would never pass. So after a few attempts their leaders delay writes until the read ends.
 /// A read at one timestamp needs no delay, but is not linearizable: with clocks that differ, it can include a write and
@@ -324,6 +340,8 @@ async fn read_together(host: &Host, batch: &Mutex<BatchRead>, context: Context<'
             return Ok(());
         }
     }
+
+    // The keys keep changing: delay their writes until an attempt passes.
     let read = RequestId::new(host.clock.wall_ms(), Randomness.bytes());
     while let Some(parts) = changed {
         hold_all(host, (read, &parts), false, context).await;
@@ -343,16 +361,20 @@ async fn read_once(
     context: Context<'_>,
 ) -> Result<Option<Vec<Vec<Key>>>> {
     read_missing(host, batch, context).await?;
-    // The node that has forwarded the request asks the questions. A question about keys of several shards fails, and
-    // corrects its routes.
+
+    // The forwarding node does the check itself. If its routes are stale, a check of keys in several shards fails and
+    // corrects them.
     if context.is_forwarded || !batch.locked().needs_check() {
         return Ok(None);
     }
+
     let parts = batch.locked().parts();
     let changed = parts.iter().map(|(keys, since)| has_changed(host, keys.clone(), *since, context));
+    // A failed check counts as a change.
     if !join_all(changed).await.into_iter().any(|changed| changed.unwrap_or(true)) {
         return Ok(None);
     }
+
     batch.locked().forget();
     Ok(Some(parts.into_iter().map(|(keys, _)| keys).collect()))
 }
@@ -392,10 +414,13 @@ async fn read_missing(host: &Host, batch: &Mutex<BatchRead>, context: Context<'_
         let shard = host.locate_shard(key);
         Some(shard.map_or_else(|| KeyRange::of_key(key), |shard| shard.range))
     });
+
     let answers = groups.iter().map(|group| async {
         let (request, answer_of) = KeyRequest::batch_get(group.get.clone()).split();
         answer_of(attempt(host, &request, context).await?)
     });
+
+    // Keep the results that follow the first error too, so that a retry reads only the missing keys.
     let mut outcome = Ok(());
     for (group, answer) in groups.iter().zip(join_all(answers).await) {
         match answer {
@@ -410,6 +435,7 @@ async fn read_missing(host: &Host, batch: &Mutex<BatchRead>, context: Context<'_
 async fn check_growth(host: &Host, mut growth: Growth<'_>, until: Instant) -> Result<()> {
     /// Values can be large, and the first ones are often enough.
     const READ_AT_ONCE: usize = 16;
+
     for operations in growth.take_unread().chunks(READ_AT_ONCE) {
         let mut reads = Vec::new();
         for operation in operations {
@@ -417,6 +443,7 @@ async fn check_growth(host: &Host, mut growth: Growth<'_>, until: Instant) -> Re
             reads.push(ask_keys(host, get, Context::of_node(&host.access, until)));
         }
         let present = try_join_all(reads).await?;
+
         for (operation, (found, _)) in operations.iter().zip(present) {
             growth.subtract(operation, found.map(|found| found.value));
         }
@@ -424,5 +451,6 @@ async fn check_growth(host: &Host, mut growth: Growth<'_>, until: Instant) -> Re
             return Ok(());
         }
     }
+
     Err(growth.into_refusal())
 }

@@ -58,7 +58,7 @@ pub struct Endpoint {
     guard: Guard,
     /// Where requests are answered, except for Raft requests. `None`: where they arrive.
     runtime: Option<Handle>,
-    logged: Mutex<HashSet<String>>,
+    logged_refusals: Mutex<HashSet<String>>,
 }
 
 /// Properties of an accepted call.
@@ -68,7 +68,7 @@ pub struct CallContext {
     pub caller: Caller,
     /// Whether another node has forwarded the call.
     pub forwarded: bool,
-    /// The client for which it has done that.
+    /// The client on whose behalf the call was forwarded.
     pub origin: Origin,
     /// The caller's time limit. `None` if the call has no deadline.
     pub deadline: Option<Duration>,
@@ -84,7 +84,14 @@ impl Endpoint {
         in_flight: Arc<Semaphore>,
         guard: Guard,
     ) -> Endpoint {
-        Endpoint { service, new_request_id, in_flight, guard, runtime: None, logged: Mutex::default() }
+        Endpoint {
+            service,
+            new_request_id,
+            in_flight,
+            guard,
+            runtime: None,
+            logged_refusals: Mutex::default(),
+        }
     }
 
     /// Answers requests in this runtime, except for Raft requests.
@@ -95,15 +102,18 @@ impl Endpoint {
     /// Checks the caller of a request.
     pub fn admit<T>(&self, request: &tonic::Request<T>) -> Result<CallContext, Status> {
         let headers = request.metadata();
-        let (caller, forwarded) = match &self.guard {
-            Guard::Clients => (caller_of(request), false),
+        let caller = match &self.guard {
+            Guard::Clients => caller_of(request),
             Guard::Nodes(identity) => {
-                self.check(headers, identity)?;
+                self.check_identity(headers, identity)?;
                 // The node that forwards a call has checked its caller.
-                (Caller::NODE, headers.contains_key(FORWARDED_HEADER))
+                Caller::NODE
             }
         };
-        let trace = Parent::of_call(headers, matches!(self.guard, Guard::Clients));
+
+        // Only nodes forward calls, so the header means nothing if a client sends it.
+        let forwarded = !self.is_for_clients() && headers.contains_key(FORWARDED_HEADER);
+        let trace = Parent::of_call(headers, self.is_for_clients());
         let origin = if forwarded { Origin::of_call(headers) } else { Origin::NODE };
         Ok(CallContext { caller, forwarded, origin, deadline: deadline_of(headers), trace })
     }
@@ -119,12 +129,12 @@ impl Endpoint {
         }
     }
 
-    fn check(&self, headers: &MetadataMap, identity: &IdentityCell) -> Result<()> {
+    fn check_identity(&self, headers: &MetadataMap, identity: &IdentityCell) -> Result<()> {
         let Some(me) = identity.get() else {
             return Err(Error::unavailable("the node", "its cluster is still being formed"));
         };
-        let checked = identity::check(headers, &me);
-        checked
+
+        identity::check(headers, &me)
             .and_then(|sender| identity.check_start(headers, sender))
             .inspect_err(|error| self.log_once(headers, error))
     }
@@ -132,7 +142,8 @@ impl Endpoint {
     fn log_once(&self, headers: &MetadataMap, error: &Error) {
         // A call without a sender comes from a client at the wrong port, or asks for the release of this node.
         let Ok(sender) = identity::sender(headers) else { return };
-        let mut logged = self.logged.locked();
+
+        let mut logged = self.logged_refusals.locked();
         if logged.len() < REFUSALS_LOGGED_MAX && logged.insert(format!("{sender} {error}")) {
             tracing::warn!(%sender, %error, "rejected a call for another node or cluster");
         }
@@ -161,6 +172,7 @@ impl Endpoint {
     pub fn begin(&self) -> Result<SemaphorePermit<'_>> {
         let taken = REQUESTS_IN_FLIGHT_MAX.saturating_sub(self.in_flight.available_permits());
         metrics::queue_depth(Queue::Requests, taken);
+
         let permit = self.in_flight.try_acquire();
         if permit.is_err() && self.is_for_clients() {
             traffic::request_rejected();
@@ -184,8 +196,8 @@ impl Endpoint {
         self.ask(caller, request, cluster).await
     }
 
-    /// Sends a request to the node, which answers before the caller's deadline. The future does not contain the request, because
-    /// it is copied several times.
+    /// Sends a request to the node, which answers before the caller's deadline. Not an `async fn`, whose future would
+    /// contain the request and be copied several times.
     pub fn ask<A, Q: Audience>(
         &self,
         caller: CallContext,
@@ -196,6 +208,7 @@ impl Endpoint {
         let deadline = caller.deadline.unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX);
         let margin = (deadline / 8).min(MARGIN_MAX);
         let call = Call { request, deadline: deadline - margin, forwarded: caller.forwarded, cluster };
+
         let is_raft_message = matches!(
             call.request,
             Request::Raft(..)
@@ -206,6 +219,7 @@ impl Endpoint {
                         | InternalRequest::ReadPositions(_)
                 )
         );
+
         let span = caller
             .trace
             .map(|parent| Span::begin(request_kind(&call.request).as_str(), Kind::Server, parent));
@@ -216,6 +230,7 @@ impl Endpoint {
         if let Some(span) = span {
             answering = span.around(answering).boxed();
         }
+
         let answering = match &self.runtime {
             Some(runtime) if !is_raft_message => answer_in(runtime, answering),
             Some(_) | None => answering,
@@ -245,11 +260,12 @@ pub(super) fn overloaded(limit: &str, retry_after: Duration) -> Error {
     Error::Overloaded { queue: limit.to_owned(), retry_after }
 }
 
-/// The header of gRPC: up to eight digits and a unit. Invalid values are ignored.
+/// Parses the `grpc-timeout` header: up to eight digits and a unit. Invalid values are ignored.
 pub(super) fn deadline_of(headers: &MetadataMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let count: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
+
     match unit {
         "H" => Some(Duration::from_secs(count * 3_600)),
         "M" => Some(Duration::from_secs(count * 60)),

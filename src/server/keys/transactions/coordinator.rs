@@ -40,10 +40,11 @@ use crate::keys::transactions::precheck;
 use crate::keys::transactions::ranges::{self, Seen};
 use crate::transaction_jobs::{PendingWrite, RunningAttempt};
 
-/// How long a step may take at least in a shard that is slow but answers. The time of a caller is that of one of its attempts.
-/// Its next attempt then finds the write in progress, instead of beginning again.
+/// The minimum timeout of a step in a shard that is slow but answers. It can outlast the caller's deadline, which covers only
+/// one call. The caller's retry then finds the write in progress, instead of beginning again.
 const SLOW_STEP_TIME: Duration = Duration::from_secs(8);
-/// With less time, a caller could not learn that a shard is silent. It gets a refusal in time instead.
+/// `SLOW_STEP_TIME` applies only if the caller has this much time left. With less, the caller could not learn that a shard is
+/// silent, so it gets a refusal before its deadline instead.
 const PATIENT_FROM: Duration = Duration::from_millis(1_600);
 /// How long the coordinator tries to finish a committed write. Then `recovery.rs` continues.
 const FINISH_MAX: Duration = Duration::from_secs(2);
@@ -62,8 +63,10 @@ pub(super) async fn coordinate(node: HostCell, pending: Arc<PendingWrite>) {
     let Ok(host) = node.get() else {
         return;
     };
+
     let coordinator = Coordinator { host, write, until: *until };
     let (result, unfinished) = coordinator.run(|| answer.is_closed()).await;
+
     // A caller that has given up repeats the write with the same id.
     answer.send_replace(Some(result));
     if let Some(unfinished) = unfinished {
@@ -80,9 +83,9 @@ struct Coordinator<'a> {
 }
 
 /// How an attempt has ended.
-enum Ended {
+enum AttemptOutcome {
     /// With a result, maybe of an earlier attempt.
-    Decided(WriteResult, Unfinished),
+    Decided(WriteResult, UnfinishedAttempt),
     /// Another write was in the way. Nothing was changed.
     Blocked,
     /// The shard with this key did not store its intents. Nothing was changed.
@@ -91,34 +94,34 @@ enum Ended {
     Refused(Error),
 }
 
-/// An attempt that has begun.
-struct Begun {
+/// The shards, keys and ranges of an attempt, as looked up when it began.
+struct AttemptPlan {
     attempt: Attempt,
     /// The first shard at that time.
     first: ShardDescriptor,
     divided: Divided,
     /// The parts of its ranges.
     ranges: Vec<KeyRange>,
-    /// Whether its steps may outlast the time of the caller.
+    /// Whether its steps may outlast the caller's deadline.
     is_patient: bool,
 }
 
-impl From<(Error, Key)> for Ended {
+impl From<(Error, Key)> for AttemptOutcome {
     /// For an error before the commit, with a key of its shard.
-    fn from((error, key): (Error, Key)) -> Ended {
+    fn from((error, key): (Error, Key)) -> AttemptOutcome {
         match error {
-            Error::Invalid { .. } | Error::Overloaded { .. } => Ended::Refused(error),
+            Error::Invalid { .. } | Error::Overloaded { .. } => AttemptOutcome::Refused(error),
             // Whatever has become of the step, this attempt never commits.
             Error::Unknown { reason, .. } => {
-                Ended::Failed(Error::unavailable("a shard of the write", reason), key)
+                AttemptOutcome::Failed(Error::unavailable("a shard of the write", reason), key)
             }
-            error => Ended::Failed(error, key),
+            error => AttemptOutcome::Failed(error, key),
         }
     }
 }
 
 impl Coordinator<'_> {
-    async fn run(&self, is_abandoned: impl Fn() -> bool) -> (WriteResult, Option<Unfinished>) {
+    async fn run(&self, is_abandoned: impl Fn() -> bool) -> (WriteResult, Option<UnfinishedAttempt>) {
         let mut pause_max = PAUSE_FIRST;
         // A shard that has failed is asked before the others, or each attempt would block keys in healthy shards.
         let mut suspect = None;
@@ -126,39 +129,44 @@ impl Coordinator<'_> {
         loop {
             let began = Instant::now();
             let error = match self.attempt(suspect.take(), &mut reserved).await {
-                Ended::Decided(result, unfinished) => return (result, Some(unfinished)),
-                Ended::Refused(error) => return (Err(error), None),
-                Ended::Blocked => {
+                AttemptOutcome::Decided(result, unfinished) => return (result, Some(unfinished)),
+                AttemptOutcome::Refused(error) => return (Err(error), None),
+                AttemptOutcome::Blocked => {
                     Error::unavailable("a key of the write", "other writes use it all the time")
                 }
-                Ended::Failed(error, key) => {
-                    (suspect, reserved) = (Some(key), None);
+                AttemptOutcome::Failed(error, key) => {
+                    suspect = Some(key);
+                    reserved = None;
                     error
                 }
             };
+
             let pause = pause_max.mul_f64(Randomness.below(1_000) as f64 / 1_000.0);
             pause_max = (pause_max * 2).min(PAUSE_MAX);
             if is_abandoned() || Instant::now() + pause + PAUSE_MAX >= self.until {
                 return (Err(error), None);
             }
-            // Younger writes wait for this one, so the time that it has waited counts.
+
+            // Younger writes wait for this one, so the duration of the attempt counts toward the pause.
             sleep_until(began + pause).await;
         }
     }
 
-    async fn attempt(&self, suspect: Option<Key>, reserved: &mut Option<Reserved>) -> Ended {
+    async fn attempt(&self, suspect: Option<Key>, reserved: &mut Option<Reserved>) -> AttemptOutcome {
         let replica = match self.first_shard().await {
             Ok(replica) => replica,
-            Err(error) => return Ended::Refused(error),
+            Err(error) => return AttemptOutcome::Refused(error),
         };
+
         let claim = Claim::of_write(self.write);
         // A write that waits for a failed shard must not block keys here.
         *reserved = if suspect.is_none() { replica.maybe_reserve(&claim) } else { None };
+
         let must_wait = !replica.may_begin(&claim);
         match replica.wait_for_keys(&claim, self.until).await {
             Ok(()) => self.attempt_in(replica, suspect, must_wait, reserved).await,
-            Err(_) if reserved.is_some() => Ended::Blocked,
-            Err(error) => Ended::Refused(error),
+            Err(_) if reserved.is_some() => AttemptOutcome::Blocked,
+            Err(error) => AttemptOutcome::Refused(error),
         }
     }
 
@@ -168,15 +176,17 @@ impl Coordinator<'_> {
         suspect: Option<Key>,
         has_waited: bool,
         reserved: &mut Option<Reserved>,
-    ) -> Ended {
-        let (running, begun) = match self.begin(&replica) {
-            Ok(begun) => begun,
-            Err(error) => return Ended::Refused(error),
+    ) -> AttemptOutcome {
+        let (running, plan) = match self.begin(&replica) {
+            Ok(started) => started,
+            Err(error) => return AttemptOutcome::Refused(error),
         };
-        let unfinished = |running, committed, ranges| Unfinished::of(running, committed, self.write, ranges);
-        let mut used = Vec::new();
-        let elsewhere = match self.precheck(&begun, has_waited).await {
-            Ok(None) => self.store_intents(&replica, &begun, suspect, &mut used).await,
+        let unfinished =
+            |running, committed, ranges| UnfinishedAttempt::of(running, committed, self.write, ranges);
+
+        let mut intent_ranges = Vec::new();
+        let elsewhere = match self.precheck(&plan, has_waited).await {
+            Ok(None) => self.store_intents(&replica, &plan, suspect, &mut intent_ranges).await,
             Ok(Some(failed)) => Ok(Elsewhere::Refused(failed)),
             Err(failure) => Err(failure.into()),
         };
@@ -187,14 +197,16 @@ impl Coordinator<'_> {
                 refused
             }
             Ok(prepared) => prepared,
-            Err(ended) => {
-                unfinished(running, None, used).finish(self.host).await;
-                return ended;
+            Err(outcome) => {
+                unfinished(running, None, intent_ranges).finish(self.host).await;
+                return outcome;
             }
         };
-        let until = self.steps_until(&begun);
-        let Begun { attempt, first, divided, .. } = begun;
-        let (request, bounds) = (self.write.id, first.epoch.bounds);
+
+        let until = self.steps_until(&plan);
+        let AttemptPlan { attempt, first, divided, .. } = plan;
+        let request = self.write.id;
+        let bounds = first.epoch.bounds;
         let commit = Commit { attempt, bounds, request, part: divided.first, elsewhere };
         match replica.step_until(Step::Commit(commit), Some(until)).await {
             Ok(StepOutcome::Decided { outcome, committed }) => {
@@ -205,77 +217,90 @@ impl Coordinator<'_> {
                     _ => None,
                 };
                 // The commit has removed the range intents in its own shard.
-                used.retain(|range| !first.range.covers(range));
-                Ended::Decided(replica.answer_to(request, outcome), unfinished(running, version, used))
+                intent_ranges.retain(|range| !first.range.covers(range));
+                AttemptOutcome::Decided(
+                    replica.answer_to(request, outcome),
+                    unfinished(running, version, intent_ranges),
+                )
             }
             Ok(_) => {
-                unfinished(running, None, used).finish(self.host).await;
-                Ended::Blocked
+                unfinished(running, None, intent_ranges).finish(self.host).await;
+                AttemptOutcome::Blocked
             }
             Err(error) if error.effect() == Effect::None => {
-                unfinished(running, None, used).finish(self.host).await;
-                Ended::Refused(error)
+                unfinished(running, None, intent_ranges).finish(self.host).await;
+                AttemptOutcome::Refused(error)
             }
             Err(error) => {
+                // The commit may still be applied, so the intents must stay.
                 running.keep();
-                Ended::Refused(Error::Unknown { request, reason: error.to_string() })
+                AttemptOutcome::Refused(Error::Unknown { request, reason: error.to_string() })
             }
         }
     }
 
-    /// The result of the write if reads show that it fails. A write without ranges that has met no other one saves them.
-    async fn precheck(&self, begun: &Begun, has_waited: bool) -> Result<Option<WriteOutcome>, (Error, Key)> {
+    /// The result of the write if reads show that it fails. Skips the reads for a write without ranges that has not waited.
+    async fn precheck(
+        &self,
+        plan: &AttemptPlan,
+        has_waited: bool,
+    ) -> Result<Option<WriteOutcome>, (Error, Key)> {
         if !has_waited && !self.write.has_ranges() {
             return Ok(None);
         }
-        Box::pin(precheck::failure(self.host, self.write, &begun.divided, &begun.ranges, self.until)).await
+        Box::pin(precheck::failure(self.host, self.write, &plan.divided, &plan.ranges, self.until)).await
     }
 
-    /// Does all steps before the commit. Adds the ranges in which the attempt may have intents to `used`.
+    /// Does all steps before the commit. Adds the ranges in which the attempt may have intents to `intent_ranges`.
     async fn store_intents(
         &self,
         replica: &Replica,
-        begun: &Begun,
+        plan: &AttemptPlan,
         suspect: Option<Key>,
-        used: &mut Vec<KeyRange>,
-    ) -> Result<Elsewhere, Ended> {
+        intent_ranges: &mut Vec<KeyRange>,
+    ) -> Result<Elsewhere, AttemptOutcome> {
         let began = Instant::now();
         let mut timestamps = Vec::new();
         if self.write.has_ranges() {
             if !is_injected("range-not-protected") {
-                timestamps = Box::pin(self.protect(begun, suspect.as_ref(), used)).await?;
+                timestamps = Box::pin(self.protect(plan, suspect.as_ref(), intent_ranges)).await?;
             }
-            let until = self.steps_until(begun);
-            match Box::pin(ranges::look(self.host, self.write, &begun.ranges, until)).await? {
+            let until = self.steps_until(plan);
+            match Box::pin(ranges::look(self.host, self.write, &plan.ranges, until)).await? {
                 Seen::Named(_) => {}
                 Seen::Other(failed) => return Ok(Elsewhere::Refused(failed)),
             }
         }
-        let (parts, protected) =
-            (&begun.divided.others, timestamps.iter().copied().max().unwrap_or_default());
-        let answers = self.prepare(begun.attempt, parts, suspect, self.steps_until(begun)).await;
+
+        let parts = &plan.divided.others;
+        let protected = timestamps.iter().copied().max().unwrap_or_default();
+        let answers = self.prepare(plan.attempt, parts, suspect, self.steps_until(plan)).await;
+
+        // Record the ranges before returning an error: a failed prepare may have stored its intents.
         let is_blocked =
             |number: usize| answers.as_ref().is_ok_and(|all| all[number] == StepOutcome::Blocked);
-        used.extend(
+        intent_ranges.extend(
             (0..parts.len()).filter(|number| !is_blocked(*number)).map(|number| range_of(&parts[number])),
         );
+
         let answers = answers?;
-        let elsewhere = begun.divided.elsewhere(&answers, protected).ok_or(Ended::Blocked)?;
+        let elsewhere = plan.divided.elsewhere(&answers, protected).ok_or(AttemptOutcome::Blocked)?;
+
         timestamps.extend(answers.iter().filter_map(|answer| match answer {
             StepOutcome::Prepared { timestamp, .. } => Some(*timestamp),
             _ => None,
         }));
-        check_clocks(replica, &timestamps, began.elapsed()).map_err(Ended::Refused)?;
+        check_clocks(replica, &timestamps, began.elapsed()).map_err(AttemptOutcome::Refused)?;
         Ok(elsewhere)
     }
 
     /// Stores the range intents in parallel. Returns their timestamps.
     async fn protect(
         &self,
-        begun: &Begun,
+        plan: &AttemptPlan,
         suspect: Option<&Key>,
-        used: &mut Vec<KeyRange>,
-    ) -> Result<Vec<Timestamp>, Ended> {
+        intent_ranges: &mut Vec<KeyRange>,
+    ) -> Result<Vec<Timestamp>, AttemptOutcome> {
         if let Some(key) = suspect {
             // The start of a range can be longer than a key.
             let range = KeyRange::of_key(&key[..key.len().min(KEY_BYTES_MAX)]);
@@ -283,35 +308,40 @@ impl Coordinator<'_> {
             let asked = ranges::first_keys(self.host, range, 1, until).await;
             asked.map_err(|error| (error, key.clone()))?;
         }
-        let until = self.steps_until(begun);
-        used.extend(begun.ranges.iter().cloned());
-        let protected = begun.ranges.iter().map(|range| async move {
-            let (first_key, request) = (self.write.first_key().clone(), self.write.id);
-            let protect = Protect { attempt: begun.attempt, first_key, request, range: range.clone() };
-            let protected = ranges::protect(self.host, protect, begun.ranges.len() == 1, until).await;
+
+        let until = self.steps_until(plan);
+        intent_ranges.extend(plan.ranges.iter().cloned());
+        let protected = plan.ranges.iter().map(|range| async move {
+            let first_key = self.write.first_key().clone();
+            let request = self.write.id;
+            let protect = Protect { attempt: plan.attempt, first_key, request, range: range.clone() };
+            let protected = ranges::protect(self.host, protect, plan.ranges.len() == 1, until).await;
             protected.map_err(|error| (error, range.start.clone()))
         });
+
         let timestamps = join_all(protected).await.into_iter().collect::<Result<Vec<_>, _>>()?;
-        timestamps.into_iter().collect::<Option<_>>().ok_or(Ended::Blocked)
+        timestamps.into_iter().collect::<Option<_>>().ok_or(AttemptOutcome::Blocked)
     }
 
-    /// The end of the time for the next steps. A third of the caller's time remains for those after them.
-    fn steps_until(&self, begun: &Begun) -> Instant {
+    /// The deadline of the next steps. It leaves a third of the caller's time for later steps.
+    fn steps_until(&self, plan: &AttemptPlan) -> Instant {
         let now = Instant::now();
         let share = self.until.saturating_duration_since(now) / 3 * 2;
-        now + if begun.is_patient { share.max(SLOW_STEP_TIME) } else { share }
+        now + if plan.is_patient { share.max(SLOW_STEP_TIME) } else { share }
     }
 
     /// Looks up the first shard, and waits until its clock has reached the time in the request id.
     async fn first_shard(&self) -> Result<Replica> {
         let replica = self.host.registry.shard_of(self.write.first_key())?;
         replica.group().leading()?;
+
         let now_ms = replica.answered(Timestamp::ZERO).timestamp.wall_ms();
         let ahead_ms = self.write.id.wall_ms().saturating_sub(now_ms);
         if ahead_ms > AHEAD_MS_MAX {
             return Err(Error::ClockAhead { wait: Duration::from_millis(ahead_ms) });
         }
-        // Even a sleep of no time lasts until the next millisecond of the timer.
+
+        // Even a zero sleep lasts until the timer's next millisecond.
         if ahead_ms > 0 {
             sleep(Duration::from_millis(ahead_ms)).await;
         }
@@ -319,10 +349,12 @@ impl Coordinator<'_> {
     }
 
     /// Looks up the shards of all keys.
-    fn begin(&self, replica: &Replica) -> Result<(RunningAttempt, Begun)> {
+    fn begin(&self, replica: &Replica) -> Result<(RunningAttempt, AttemptPlan)> {
         precheck::check_majorities(self.host, self.write)?;
+
         let first_key = self.write.first_key();
-        let (term, shard) = (replica.group().leading()?, replica.reader().descriptor());
+        let term = replica.group().leading()?;
+        let shard = replica.reader().descriptor();
         let range_of = |key: &Key| {
             let known = self.host.locate_shard(key).map(|shard| shard.range);
             known.unwrap_or_else(|| KeyRange::of_key(key))
@@ -331,11 +363,12 @@ impl Coordinator<'_> {
         if divided.others.is_empty() && !self.write.has_ranges() || !shard.range.contains(first_key) {
             return Err(Error::StaleEpoch { group: shard.id.group(), current: vec![shard] });
         }
+
         let ranges = ranges::parts_of(self.host, self.write)?;
         let running = self.host.transactions.begin(shard.id, term);
         let attempt = running.attempt;
         let is_patient = Instant::now() + PATIENT_FROM <= self.until;
-        Ok((running, Begun { attempt, first: shard, divided, ranges, is_patient }))
+        Ok((running, AttemptPlan { attempt, first: shard, divided, ranges, is_patient }))
     }
 
     /// Stores the intents in all other shards. Returns the first error and the key of its shard.
@@ -353,6 +386,7 @@ impl Coordinator<'_> {
         if let Some(index) = parts.iter().position(is_suspect) {
             first = Some((index, self.prepare_part(attempt, &parts[index], may_wait, until).await?));
         }
+
         let first = &first;
         let prepared = parts.iter().enumerate().map(|(index, part)| async move {
             match first {
@@ -370,7 +404,8 @@ impl Coordinator<'_> {
         may_wait: bool,
         until: Instant,
     ) -> Result<StepOutcome, (Error, Key)> {
-        let (first_key, request) = (self.write.first_key().clone(), self.write.id);
+        let first_key = self.write.first_key().clone();
+        let request = self.write.id;
         let prepare = Prepare { attempt, first_key, request, part: part.clone() };
         let step = Step::PrepareKeepingHistory(prepare);
         let sent = send_intents(self.host, StepRequest { step, may_wait }, until);
@@ -378,47 +413,51 @@ impl Coordinator<'_> {
     }
 }
 
-/// The versions get a timestamp above those of all intents, and later steps one above that. A wrong clock must not spread
-/// in this way. The intents have got their timestamps at any moment of the time that their steps `took`.
-fn check_clocks(replica: &Replica, of_intents: &[Timestamp], took: Duration) -> Result<()> {
+/// Rejects intents from a shard whose clock is too far from this one. The versions get a timestamp above those of all
+/// intents, and later steps one above that, so a wrong clock would spread. An intent may have got its timestamp at any
+/// moment within the last `took`.
+fn check_clocks(replica: &Replica, intent_timestamps: &[Timestamp], took: Duration) -> Result<()> {
     let now_ms = replica.answered(Timestamp::ZERO).timestamp.wall_ms();
     let began_ms = replica.time_ago(took).wall_ms();
     let outside = |ms: u64| ms.saturating_sub(now_ms).max(began_ms.saturating_sub(ms));
-    let apart_ms = of_intents.iter().map(|timestamp| outside(timestamp.wall_ms())).max().unwrap_or(0);
+    let apart_ms = intent_timestamps.iter().map(|timestamp| outside(timestamp.wall_ms())).max().unwrap_or(0);
     if apart_ms <= OBSERVE_AHEAD_MS_MAX {
         return Ok(());
     }
+
     let reason = format!("its clock and that of another shard of the write differ by {apart_ms} ms");
     Err(Error::unavailable(replica.group().id(), reason))
 }
 
 /// A decided attempt whose intents are still there.
-pub(super) struct Unfinished {
+pub(super) struct UnfinishedAttempt {
     running: RunningAttempt,
     committed: Option<Timestamp>,
     first_key: Key,
     ranges: Vec<KeyRange>,
 }
 
-impl Unfinished {
+impl UnfinishedAttempt {
     fn of(
         running: RunningAttempt,
         committed: Option<Timestamp>,
         write: &Write,
         ranges: Vec<KeyRange>,
-    ) -> Unfinished {
-        Unfinished { running, committed, first_key: write.first_key().clone(), ranges }
+    ) -> UnfinishedAttempt {
+        UnfinishedAttempt { running, committed, first_key: write.first_key().clone(), ranges }
     }
 
     /// Turns the intents into versions, or removes them.
     async fn finish(self, host: &Host) {
-        let Unfinished { running, committed, first_key, ranges } = self;
+        let UnfinishedAttempt { running, committed, first_key, ranges } = self;
         if ranges.is_empty() {
             return;
         }
+
         let attempt = running.attempt;
         // Without a commit, other nodes may remove the intents too.
         let _finishing = committed.map(|_| running);
+
         let until = Instant::now() + if committed.is_some() { FINISH_MAX } else { CLEAN_UP_MAX };
         let finished = finish(host, (attempt, first_key), ranges, committed, until).await;
         if let Err(error) = finished {
@@ -437,6 +476,7 @@ pub(super) async fn finish(
 ) -> Result<()> {
     let finished = ranges.into_iter().map(|range| finish_range(host, attempt, range, committed, until));
     join_all(finished).await.into_iter().collect::<Result<()>>()?;
+
     if committed.is_some() {
         let step = Step::Forget(Forget { attempt, first_key });
         send_step(host, StepRequest { step, may_wait: false }, until).await?;

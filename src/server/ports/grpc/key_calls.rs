@@ -36,7 +36,7 @@ pub(super) struct KeyCalls {
 struct WriteId {
     id: RequestId,
     /// Whether this node created the id because the client sent none.
-    is_ours: bool,
+    is_generated: bool,
 }
 
 impl KeyCalls {
@@ -52,6 +52,7 @@ impl KeyCalls {
         let _in_flight = self.endpoint.begin()?;
         let keyspace_position = keyspace_position(&request.keyspace)?;
         let (get, cluster) = kv::decode_get(request)?;
+
         Ok(kv::encode_get_response(
             self.endpoint.ask(caller, KeyRequest::get(get).within(keyspace_position), cluster).await?,
         ))
@@ -65,6 +66,7 @@ impl KeyCalls {
         let _in_flight = self.endpoint.begin()?;
         let keyspace_position = keyspace_position(&request.keyspace)?;
         let (get, cluster) = kv::decode_batch_get(request)?;
+
         let found =
             self.endpoint.ask(caller, KeyRequest::batch_get(get).within(keyspace_position), cluster).await?;
         Ok(kv::encode_batch_get_response(found)?)
@@ -78,6 +80,7 @@ impl KeyCalls {
         let _in_flight = self.endpoint.begin()?;
         let keyspace_position = keyspace_position(&request.keyspace)?;
         let (wanted, cluster) = kv::decode_key_history(request)?;
+
         let request = KeyRequest::key_history(wanted).within(keyspace_position);
         Ok(kv::encode_history_page(self.endpoint.ask(caller, request, cluster).await?))
     }
@@ -88,8 +91,8 @@ impl KeyCalls {
         request: v1::PutRequest,
     ) -> Result<v1::PutResponse, Status> {
         let id = self.write_id(&request.request_id)?;
-        let checked = (keyspace_position(&request.keyspace), kv::decode_put(request, id.id));
-        let (outcome, answered, id) = self.change(caller, id, checked).await?;
+        let decoded = (keyspace_position(&request.keyspace), kv::decode_put(request, id.id));
+        let (outcome, answered, id) = self.submit_write(caller, id, decoded).await?;
         with_id(kv::encode_put_response(outcome, answered, id), id)
     }
 
@@ -99,8 +102,8 @@ impl KeyCalls {
         request: v1::DeleteRequest,
     ) -> Result<v1::DeleteResponse, Status> {
         let id = self.write_id(&request.request_id)?;
-        let checked = (keyspace_position(&request.keyspace), kv::decode_delete(request, id.id));
-        let (outcome, answered, id) = self.change(caller, id, checked).await?;
+        let decoded = (keyspace_position(&request.keyspace), kv::decode_delete(request, id.id));
+        let (outcome, answered, id) = self.submit_write(caller, id, decoded).await?;
         with_id(kv::encode_delete_response(outcome, answered, id), id)
     }
 
@@ -111,12 +114,14 @@ impl KeyCalls {
     ) -> Result<v1::DeleteRangeResponse, Status> {
         let id = self.write_id(&request.request_id)?;
         // Without a keyspace, the range itself begins at the resume key.
-        let keyspace_position = match request.keyspace.is_empty() {
-            true => Ok(KeyspacePosition::default()),
-            false => keyspace_position_of(&request.keyspace, &request.resume_key),
+        let keyspace_position = if request.keyspace.is_empty() {
+            Ok(KeyspacePosition::default())
+        } else {
+            keyspace_position_of(&request.keyspace, &request.resume_key)
         };
-        let checked = (keyspace_position, kv::decode_delete_range(request, id.id));
-        let (outcome, answered, id) = self.change(caller, id, checked).await?;
+        let decoded = (keyspace_position, kv::decode_delete_range(request, id.id));
+
+        let (outcome, answered, id) = self.submit_write(caller, id, decoded).await?;
         with_id(kv::encode_delete_range_response(outcome, answered, id), id)
     }
 
@@ -126,21 +131,22 @@ impl KeyCalls {
         request: v1::WriteRequest,
     ) -> Result<v1::WriteResponse, Status> {
         let id = self.write_id(&request.request_id)?;
-        let checked = (keyspace_position(&request.keyspace), kv::decode_write(request, id.id));
-        let (outcome, answered, id) = self.change(caller, id, checked).await?;
+        let decoded = (keyspace_position(&request.keyspace), kv::decode_write(request, id.id));
+        let (outcome, answered, id) = self.submit_write(caller, id, decoded).await?;
         Ok(kv::encode_write_response(outcome, answered, id))
     }
 
-    /// Checks the request at once, so that the future, which usually waits, does not keep it.
+    /// Decodes the request before it creates the future, so that a waiting watch does not keep the message.
     pub(super) fn follow(
         &self,
         caller: CallContext,
         request: v1::FollowRequest,
     ) -> Result<impl Future<Output = Result<v1::FollowResponse, Status>> + use<>, Status> {
-        // It does not count among the requests in progress.
+        // Watches have their own limit, and do not count among the requests in progress.
         let open = self.open_watch()?;
         let keyspace_position = keyspace_position(&request.keyspace)?;
         let (follow, cluster) = kv::decode_watch_shard(request)?;
+
         let followed =
             self.endpoint.ask(caller, KeyRequest::watch_shard(follow).within(keyspace_position), cluster);
         let closing = self.closing.clone();
@@ -163,33 +169,37 @@ impl KeyCalls {
     }
 
     fn write_id(&self, bytes: &[u8]) -> Result<WriteId, Status> {
-        Ok(WriteId { id: self.endpoint.request_id(bytes)?, is_ours: bytes.is_empty() })
+        Ok(WriteId { id: self.endpoint.request_id(bytes)?, is_generated: bytes.is_empty() })
     }
 
     /// Returns the answer, and the id with which the write succeeded.
-    async fn change(
+    async fn submit_write(
         &self,
         caller: CallContext,
-        WriteId { mut id, is_ours }: WriteId,
-        (keyspace_position, checked): (Result<KeyspacePosition>, Result<ForCluster<Write>>),
+        WriteId { mut id, is_generated }: WriteId,
+        (keyspace_position, decoded): (Result<KeyspacePosition>, Result<ForCluster<Write>>),
     ) -> Result<(WriteAnswer, Answered, RequestId), Status> {
+        // One block, so that every error gets the request id below.
         let outcome = async {
             let keyspace_position = keyspace_position?;
-            let (write, cluster) = checked?;
+            let (write, cluster) = decoded?;
             let _in_flight = self.endpoint.begin()?;
-            if !is_ours {
+            if !is_generated {
                 return self.ask(caller, write, keyspace_position, cluster).await;
             }
+
             let answer = self.ask(caller.clone(), write.clone(), keyspace_position.clone(), cluster).await;
             let rejection = answer.as_ref().err();
-            let Some(other) = rejection.and_then(|error| retry::replacement(error, id)) else {
+            let Some(new_id) = rejection.and_then(|error| retry::replacement(error, id)) else {
                 return answer;
             };
+
             // Nothing was written, because the shard's time differs from this node's clock. Retry with
             // another id.
-            id = other;
+            id = new_id;
             self.ask(caller, Write { id, ..write }, keyspace_position, cluster).await
         };
+
         match outcome.await {
             Ok((written, answered)) => Ok((written, answered, id)),
             Err(error) => Err(self.write_status(&error, id)),
@@ -229,10 +239,10 @@ pub(super) fn stopping() -> Status {
 pub(super) fn keyspace_position_of(keyspace: &str, resume: &Key) -> Result<KeyspacePosition> {
     let keyspace_position =
         KeyspacePosition { keyspace: kv::decode_keyspace(keyspace)?, resume: kv::decode_resume(resume)? };
-    match keyspace_position.keyspace.is_none() && keyspace_position.resume.is_some() {
-        true => Err(Error::invalid("resume_key", "only allowed for hash keyspaces")),
-        false => Ok(keyspace_position),
+    if keyspace_position.keyspace.is_none() && keyspace_position.resume.is_some() {
+        return Err(Error::invalid("resume_key", "only allowed for hash keyspaces"));
     }
+    Ok(keyspace_position)
 }
 
 fn keyspace_position(keyspace: &str) -> Result<KeyspacePosition> {

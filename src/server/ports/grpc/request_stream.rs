@@ -43,7 +43,7 @@ use crate::ports::request_budget::RequestBudget;
 pub const REQUESTS_MAX: usize = 1_024;
 /// Requests that share a task.
 const REQUESTS_PER_TASK_MAX: usize = 64;
-/// A stream is read so slowly that it gets one refusal in this time. A refusal costs nearly as much as an answer, and sending a
+/// Reading is throttled to one refusal per this time. A refusal costs nearly as much as an answer, and sending a
 /// request costs a flood almost nothing.
 const REFUSAL_TIME: Duration = Duration::from_micros(500);
 /// The refusals of this time cause no pause, so that all requests in progress can fail at once, as during an election.
@@ -62,7 +62,8 @@ pub(super) fn serve(
     batches: Streaming<RequestBatch>,
 ) -> BoxStream<'static, Result<AnswerBatch, Status>> {
     let answers = Answers::new(budget.clone());
-    let shared = Arc::new(Shared { answers, in_progress: Mutex::default(), refusals: AtomicU32::new(0) });
+    let shared =
+        Arc::new(StreamState { answers, in_progress: Mutex::default(), refusals: AtomicU32::new(0) });
     let reader = Reader {
         closing: calls.closing.child_token(),
         calls,
@@ -75,7 +76,9 @@ pub(super) fn serve(
         tasks: JoinSet::new(),
     };
     let reading = AbortOnDropHandle::new(spawn(reader.run(batches)));
+
     let messages = stream::poll_fn(move |context| {
+        // The stream owns the handle, so dropping the stream aborts the reader.
         let _reading = &reading;
         shared.answers.poll_message(context)
     });
@@ -83,14 +86,14 @@ pub(super) fn serve(
 }
 
 /// What the tasks of a stream share.
-struct Shared {
+struct StreamState {
     answers: Answers,
-    in_progress: Mutex<InProgress>,
+    in_progress: Mutex<RequestTable>,
     /// The refusals that the reader has not counted yet.
     refusals: AtomicU32,
 }
 
-impl Shared {
+impl StreamState {
     /// All watches of a node can fail at once, so they do not count as refusals.
     fn answer(&self, number: u64, answer: Answer, is_watch: bool) {
         if let Answer::Failure(failure) = &answer
@@ -105,37 +108,48 @@ impl Shared {
 
 /// The requests without an answer.
 #[derive(Default)]
-struct InProgress {
-    by_number: HashMap<u64, Running>,
+struct RequestTable {
+    by_number: HashMap<u64, RequestHandle>,
     watches: usize,
 }
 
-struct Running {
+struct RequestHandle {
     is_watch: bool,
     /// `None` for a write: it may be applied in any case, so it keeps its permit.
     cancel: Option<AbortHandle>,
 }
 
-impl InProgress {
-    /// The error is the answer. Returns what cancels a read.
+impl RequestTable {
+    /// Registers a request. Returns the abort registration of a read, or the refusal to send as the answer.
     fn add(&mut self, number: u64, kind: &Encoded) -> Result<Option<AbortRegistration>, Box<Answer>> {
         if self.by_number.contains_key(&number) {
             let reason = format!("{number} belongs to an earlier request, which is still in progress");
             return Err(failed(&Error::invalid("number", reason).into()).into());
         }
+
         let is_watch = matches!(kind, Encoded::Follow(_));
         if !is_watch && self.by_number.len() - self.watches >= REQUESTS_MAX {
             return Err(stream_full("the list of requests in progress in this stream").into());
         }
+
         let is_read = is_watch || matches!(kind, Encoded::Get(_) | Encoded::BatchGet(_));
-        let (cancel, cancelled) = is_read.then(AbortHandle::new_pair).unzip();
-        self.by_number.insert(number, Running { is_watch, cancel });
+        let (cancel, cancelled) = if is_read {
+            let (handle, registration) = AbortHandle::new_pair();
+            (Some(handle), Some(registration))
+        } else {
+            (None, None)
+        };
+        self.by_number.insert(number, RequestHandle { is_watch, cancel });
         self.watches += usize::from(is_watch);
         Ok(cancelled)
     }
 
     fn cancel(&self, number: u64) {
-        self.by_number.get(&number).and_then(|running| running.cancel.as_ref()).inspect(|it| it.abort());
+        if let Some(request) = self.by_number.get(&number)
+            && let Some(cancel) = &request.cancel
+        {
+            cancel.abort();
+        }
     }
 
     /// Returns whether it was a watch.
@@ -147,23 +161,24 @@ impl InProgress {
 }
 
 /// A request that has its permits.
-struct Accepted {
+struct AcceptedRequest {
     number: u64,
     answering: BoxFuture<'static, Result<Answer, Status>>,
     cancelled: Option<AbortRegistration>,
     /// Its bytes and its permit in the budget of the port.
-    held: [OwnedSemaphorePermit; 2],
+    permits: [OwnedSemaphorePermit; 2],
 }
 
-impl Accepted {
-    async fn run(self, shared: &Shared) {
+impl AcceptedRequest {
+    async fn run(self, shared: &StreamState) {
         let answer = match self.cancelled {
             None => self.answering.await,
             Some(cancelled) => Abortable::new(self.answering, cancelled)
                 .await
                 .unwrap_or_else(|_| Err(Status::cancelled("the client has cancelled the request"))),
         };
-        drop(self.held);
+
+        drop(self.permits);
         let is_watch = shared.in_progress.locked().remove(self.number);
         shared.answer(self.number, answer.unwrap_or_else(|status| failed(&status)), is_watch);
     }
@@ -176,13 +191,13 @@ struct Reader {
     budget: RequestBudget,
     /// The bytes of the largest message so far, if it was large.
     buffer: Option<OwnedSemaphorePermit>,
-    /// The end of the time that the refusals so far have used up.
+    /// Each refusal advances this by `REFUSAL_TIME`. Reading pauses while it is more than `REFUSALS_BURST` ahead.
     refused_until: Instant,
     /// Cancelled when the stream takes no more requests.
     closing: CancellationToken,
-    shared: Arc<Shared>,
+    shared: Arc<StreamState>,
     /// The requests for the next task.
-    ready: Vec<Accepted>,
+    ready: Vec<AcceptedRequest>,
     tasks: JoinSet<()>,
 }
 
@@ -207,11 +222,14 @@ impl Reader {
     }
 
     async fn read_until_closing(&mut self, batches: Streaming<RequestBatch>) -> Result<(), Status> {
-        let (closing, shared) = (self.closing.clone(), Arc::clone(&self.shared));
+        let closing = self.closing.clone();
+        let shared = Arc::clone(&self.shared);
         let mut reading = pin!(self.read(batches));
         if let Some(read) = closing.run_until_cancelled(&mut reading).await {
             return read;
         }
+
+        // Announce the end, and keep reading to refuse the requests that are already on their way.
         shared.answers.send_message(true);
         timeout(CLOSING_MAX, reading).await.unwrap_or(Ok(()))
     }
@@ -223,17 +241,22 @@ impl Reader {
             if requests.is_empty() {
                 self.shared.answers.send_message(false);
             }
+
             let mut bytes = self.budget.take(requests.iter().map(Bytes::len).sum());
             for chunk in requests.chunks(REQUESTS_PER_TASK_MAX) {
+                debug_assert!(self.ready.is_empty(), "an accepted request has no task");
                 self.shared.answers.wait_for_room().await;
                 self.wait_after_refusals().await;
+
                 let is_closing = self.closing.is_cancelled();
                 for request in chunk {
-                    let own = if is_closing { Err(closing()) } else { part_of(&mut bytes, request.len()) };
-                    self.take(request, own)?;
+                    let permit =
+                        if is_closing { Err(closing()) } else { split_permit(&mut bytes, request.len()) };
+                    self.take(request, permit)?;
                 }
                 self.start_task()?;
             }
+
             self.count_buffer(batch.encoded_len());
         }
         Ok(())
@@ -244,6 +267,7 @@ impl Reader {
         if refusals == 0 {
             return;
         }
+
         let now = Instant::now();
         self.refused_until = self.refused_until.max(now) + refusals * REFUSAL_TIME;
         if self.refused_until > now + REFUSALS_BURST {
@@ -256,6 +280,7 @@ impl Reader {
         if bytes <= self.buffer.as_ref().map_or(BUFFER_BYTES_FREE, OwnedSemaphorePermit::num_permits) {
             return;
         }
+
         self.buffer = self.budget.take_for_stream(bytes);
         if self.buffer.is_none() {
             self.closing.cancel();
@@ -267,11 +292,14 @@ impl Reader {
         // A copy, so that a slow request does not keep its whole message in memory.
         let request = EncodedRequest::decode(Bytes::copy_from_slice(encoded))
             .map_err(|error| Status::invalid_argument(format!("decode a request of the stream: {error}")))?;
-        let (number, is_watch) = (request.number, matches!(request.kind, Some(Encoded::Follow(_))));
+
+        let number = request.number;
+        let is_watch = matches!(request.kind, Some(Encoded::Follow(_)));
         if let Some(Encoded::Cancel(_)) = request.kind {
             self.shared.in_progress.locked().cancel(number);
             return Ok(());
         }
+
         match self.accept(request, bytes) {
             Ok(accepted) => self.ready.push(accepted),
             Err(refusal) => self.shared.answer(number, *refusal, is_watch),
@@ -283,25 +311,33 @@ impl Reader {
         &self,
         EncodedRequest { number, timeout_ms, traceparent, kind }: EncodedRequest,
         bytes: Result<OwnedSemaphorePermit, Status>,
-    ) -> Result<Accepted, Box<Answer>> {
+    ) -> Result<AcceptedRequest, Box<Answer>> {
         let refused = |status: Status| Box::new(failed(&status));
         let kind = kind.ok_or_else(|| refused(unknown_kind()))?;
-        let held = [bytes.map_err(refused)?, self.budget.open_call().map_err(refused)?];
+        let permits = [bytes.map_err(refused)?, self.budget.open_call().map_err(refused)?];
         let cancelled = self.shared.in_progress.locked().add(number, &kind)?;
-        let traceparent = Some(&traceparent[..]).filter(|header| !header.is_empty());
+
+        let traceparent = if traceparent.is_empty() { None } else { Some(&traceparent[..]) };
         let caller = CallContext {
-            deadline: (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into())),
+            deadline: if timeout_ms > 0 { Some(Duration::from_millis(timeout_ms.into())) } else { None },
             trace: Parent::of_header(traceparent, self.calls.endpoint.is_for_clients()),
             ..self.caller.clone()
         };
-        Ok(Accepted { number, answering: answer(Arc::clone(&self.calls), caller, kind), cancelled, held })
+        Ok(AcceptedRequest {
+            number,
+            answering: answer(Arc::clone(&self.calls), caller, kind),
+            cancelled,
+            permits,
+        })
     }
 
     fn start_task(&mut self) -> Result<(), Status> {
         while let Some(ended) = self.tasks.try_join_next() {
             ended.map_err(task_failed)?;
         }
-        let (accepted, shared) = (mem::take(&mut self.ready), Arc::clone(&self.shared));
+
+        let accepted = mem::take(&mut self.ready);
+        let shared = Arc::clone(&self.shared);
         if !accepted.is_empty() {
             metrics::stream_requests(accepted.len());
             self.tasks.spawn(async move {
@@ -348,7 +384,7 @@ fn answer(
 }
 
 /// The bytes of one request, out of those of its message.
-fn part_of(
+fn split_permit(
     message: &mut Result<OwnedSemaphorePermit, Status>,
     bytes: usize,
 ) -> Result<OwnedSemaphorePermit, Status> {
