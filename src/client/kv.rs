@@ -195,7 +195,7 @@ impl Kv {
         Kv { sender: Arc::new(self.sender.outlasting_overload()), ..self.clone() }
     }
 
-    /// The consistency with which a read is sent.
+    /// The consistency with which a read is sent. In a session, a follower must have reached the session's timestamp.
     fn read_kind(&self, read: ReadKind) -> ReadKind {
         match (&self.session, read) {
             (Some(seen), ReadKind::Follower) => ReadKind::After(Timestamp(seen.load(Ordering::SeqCst))),
@@ -203,11 +203,12 @@ impl Kv {
         }
     }
 
-    /// Notes the time of an answer for the session, and checks that it is the requested one.
-    fn received(&self, read: ReadKind, as_of: Timestamp) -> Result<()> {
+    /// Advances the session to the timestamp of an answer. Fails if the read asked for another timestamp.
+    fn observe_answer(&self, read: ReadKind, as_of: Timestamp) -> Result<()> {
         if let Some(seen) = &self.session {
             seen.fetch_max(as_of.0, Ordering::SeqCst);
         }
+
         match read.at() {
             Some(at) if at != as_of => {
                 Err(Error::invalid("at", "the node has an earlier version; upgrade it"))
@@ -223,30 +224,34 @@ impl Kv {
             .scan(ScanOptions { limit: Some(1), keys_only: true, options, ..ScanOptions::of(range) })
             .next()
             .await;
-        Ok(page.ok_or_else(|| Error::Internal("a scan has returned no page".to_owned()))??.answered.timestamp)
+        let page = page.ok_or_else(|| Error::Internal("a scan has returned no page".to_owned()))??;
+        Ok(page.answered.timestamp)
     }
 
     /// A timestamp for [`ReadKind::At`] at which a range has every write that was acknowledged before this call. Needs only
     /// the right to read it. Cancel-safe.
     pub async fn now(&self, range: KeyRange) -> Result<Timestamp> {
-        // The last write can be so old that the next one removes its history.
+        // Start from the clock: the last write can be so old that the next write removes the history at its timestamp.
         let mut now = self.clock(range.clone()).await?;
+
+        // Raise it to the latest timestamp of any shard in the range. Each answer says where the next shard begins.
         let mut next = Some(Key::new());
         while let Some(start) = next {
-            let (part, wait) = (KeyRange { start, end: None }, Duration::ZERO);
             let follow = WatchShard {
                 range: range.clone(),
-                part,
+                part: KeyRange { start, end: None },
                 after: None,
-                wait,
+                wait: Duration::ZERO,
                 age_max: watch::PROGRESS_DEFAULT,
             };
             let shard = self
                 .sender
                 .send(KeyRequest::watch_shard(follow).within(self.keyspace_position(None)), None)
                 .await?;
-            (now, next) = (now.max(shard.up_to), shard.end);
+            now = now.max(shard.up_to);
+            next = shard.end;
         }
+
         Ok(now)
     }
 
@@ -283,7 +288,7 @@ impl Kv {
         let request = KeyRequest::get(Get { key, read: self.read_kind(options.read) })
             .within(self.keyspace_position(None));
         let (found, answered) = self.sender.send(request, options.deadline).await?;
-        self.received(options.read, answered.as_of)?;
+        self.observe_answer(options.read, answered.as_of)?;
         Ok(Found { found, answered })
     }
 
@@ -305,7 +310,8 @@ impl Kv {
         let get = BatchGet { keys, read: self.read_kind(options.read) };
         let request = KeyRequest::batch_get(get).within(self.keyspace_position(None));
         let (found, answered) = self.sender.send(request, options.deadline).await?;
-        answered.iter().try_for_each(|answered| self.received(options.read, answered.as_of))?;
+
+        answered.iter().try_for_each(|answered| self.observe_answer(options.read, answered.as_of))?;
         Ok((found, answered))
     }
 
@@ -316,11 +322,11 @@ impl Kv {
     /// [`Error::Invalid`] for keys of etcd clients, and at a node before 0.6.0.
     pub fn history(&self, key: Key, limit: Option<NonZeroU32>) -> BoxStream<'static, Result<HistoryPage>> {
         let first = (self.clone(), Some(KeyHistory { key, below: None, limit }));
-        let pages = futures::stream::try_unfold(first, |(kv, wanted)| async move {
-            let Some(wanted) = wanted else { return Ok(None) };
-            let request = KeyRequest::key_history(wanted.clone()).within(kv.keyspace_position(None));
+        let pages = futures::stream::try_unfold(first, |(kv, query)| async move {
+            let Some(query) = query else { return Ok(None) };
+            let request = KeyRequest::key_history(query.clone()).within(kv.keyspace_position(None));
             let page = kv.sender.send(request, None).await?;
-            let next = wanted.after(&page);
+            let next = query.after(&page);
             Ok(Some((page, (kv, next))))
         });
         pages.boxed()
@@ -358,10 +364,12 @@ impl Kv {
         ttl: Ttl,
         options: WriteOptions,
     ) -> Result<Expiring> {
-        // From the first attempt: a repeated one returns the first result, when another client may have the lock.
-        let since_ms =
+        // Count the time to live from the first attempt. A retry returns the result of that attempt, even if the key
+        // has expired since and another client holds the lock.
+        let elapsed_ms =
             options.id.map_or(0, |id| self.sender.ids().next().wall_ms().saturating_sub(id.wall_ms()));
-        let until = Instant::now() + ttl.duration().saturating_sub(Duration::from_millis(since_ms));
+        let until = Instant::now() + ttl.duration().saturating_sub(Duration::from_millis(elapsed_ms));
+
         let written =
             self.write(conditions, vec![Operation::PutWithTtl { key, value, ttl }], options).await?;
         Ok(Expiring { written, until })
@@ -443,15 +451,17 @@ impl Kv {
         if operations.is_empty() {
             return Err(Error::invalid("operations", "a write needs at least one"));
         }
-        let has_only_keys =
+
+        let has_no_empty_key =
             requirements.iter().filter_map(Requirement::condition).all(|it| !it.key().is_empty());
         let kind = WriteKind::of(requirements, operations);
         let has_ranges = matches!(kind, WriteKind::WithRanges { .. });
+
         let (id, outcome, answered) = match self.send_write(kind, None, options).await {
-            // An earlier release takes a range for a condition without a key.
+            // A node of an earlier release decodes a condition on a range as a condition with an empty key.
             Err(Error::Invalid { field, reason })
                 if has_ranges
-                    && has_only_keys
+                    && has_no_empty_key
                     && field == "conditions.key"
                     && reason.contains("at least 1 byte") =>
             {
@@ -460,6 +470,7 @@ impl Kv {
             }
             written => written?,
         };
+
         let (outcome, numbers) = match outcome {
             WriteAnswer::Done { version, deleted, numbers, .. } => {
                 (Outcome::Done { version, deleted }, numbers)
@@ -502,11 +513,13 @@ impl Kv {
         limit: u32,
         options: WriteOptions,
     ) -> Result<(DeletedRange, Timestamp)> {
+        // Outside a keyspace, `resume` is a plain key. In a keyspace it may not be, so the node interprets it.
         if self.keyspace.is_none()
             && let Some(start) = resume.take()
         {
             range.start = start;
         }
+
         let kind = WriteKind::Range { range, limit };
         let (id, outcome, _) = self.send_write(kind, resume, options).await?;
         match outcome {
@@ -537,13 +550,14 @@ impl Kv {
     fn scan_from(&self, scan: ScanOptions, at: Option<Timestamp>) -> BoxStream<'static, Result<Page>> {
         let state = Some(ScanState {
             kv: self.clone(),
-            left: scan.limit,
+            keys_left: scan.limit,
             range: scan.range.clone(),
             at,
             snapshot: at.map(ConsistentSnapshot::at),
             resume: None,
             scan,
         });
+
         futures::stream::unfold(state, |state| async {
             let mut state = state?;
             match state.next_page().await {
@@ -567,9 +581,15 @@ impl Kv {
     /// The last timestamp at which the node at `address` can read a range of one shard: what it has applied, or the one
     /// before the oldest undecided write. Makes one attempt. Works without a quorum. Cancel-safe.
     pub async fn decided_at(&self, address: &str, range: KeyRange, deadline: Duration) -> Result<Timestamp> {
-        let (read, snapshot) = (ReadKind::Follower, None);
-        let scan =
-            Scan { range, keys_max: 1, bytes_max: u32::MAX, reverse: false, keys_only: true, read, snapshot };
+        let scan = Scan {
+            range,
+            keys_max: 1,
+            bytes_max: u32::MAX,
+            reverse: false,
+            keys_only: true,
+            read: ReadKind::Follower,
+            snapshot: None,
+        };
         Ok(self.sender.ask(address, KeyRequest::scan(scan), deadline).await?.as_of)
     }
 
@@ -595,6 +615,7 @@ impl Kv {
     ) -> Result<(RequestId, WriteAnswer, Answered)> {
         let mut id = options.id.unwrap_or_else(|| self.sender.ids().next());
         let request = KeyRequest::write(Write { id, kind }).within(self.keyspace_position(resume));
+
         let (outcome, answered) = match options.id {
             None => self.sender.send_new(request, &mut id, options.deadline).await?,
             // A rejection does not say anything about earlier attempts with this id.
@@ -603,7 +624,8 @@ impl Kv {
                 sent.await.map_err(|error| retry::final_error(error, id, true))?
             }
         };
-        self.received(ReadKind::Linearizable, answered.as_of)?;
+
+        self.observe_answer(ReadKind::Linearizable, answered.as_of)?;
         Ok((id, outcome, answered))
     }
 }
@@ -617,11 +639,14 @@ impl watch::Source for Kv {
     }
 }
 
+/// The position of a scan between two pages.
 struct ScanState {
     kv: Kv,
     scan: ScanOptions,
+    /// The part of the range that is still to be read.
     range: KeyRange,
-    left: Option<u64>,
+    /// `None`: the scan has no limit.
+    keys_left: Option<u64>,
     /// The timestamp for all shards. `None`: each shard has its own.
     at: Option<Timestamp>,
     snapshot: Option<ConsistentSnapshot>,
@@ -631,10 +656,11 @@ struct ScanState {
 impl ScanState {
     /// The next page, and whether there may be another one; `None` if nothing is left.
     async fn next_page(&mut self) -> Result<Option<(Page, bool)>> {
-        if self.left == Some(0) {
+        if self.keys_left == Some(0) {
             return Ok(None);
         }
-        let keys_max = self.left.map_or(self.scan.page_keys, |left| {
+
+        let keys_max = self.keys_left.map_or(self.scan.page_keys, |left| {
             u32::try_from(left).map_or(self.scan.page_keys, |left| left.min(self.scan.page_keys))
         });
         let scan = Scan {
@@ -648,20 +674,22 @@ impl ScanState {
         };
         let request = KeyRequest::scan(scan).within(self.kv.keyspace_position(self.resume.take()));
         let page = self.kv.sender.send(request, self.scan.options.deadline).await?;
-        self.kv.received(self.scan.options.read, page.as_of)?;
+        self.kv.observe_answer(self.scan.options.read, page.as_of)?;
+
         // A snapshot of all shards has no border: each shard had reached its timestamp before any merge.
         self.snapshot = self.at.map(ConsistentSnapshot::at).or(page.rest_snapshot.clone());
         self.resume = page.unordered.as_ref().and_then(|it| it.resume.clone());
-        if let Some(left) = &mut self.left {
+        if let Some(left) = &mut self.keys_left {
             *left = left.saturating_sub(page.items.len() as u64);
         }
-        let more = match &page.rest {
+
+        let has_more = match &page.rest {
             Some(rest) => {
                 self.range = rest.clone();
-                !rest.is_empty() && self.left != Some(0)
+                !rest.is_empty() && self.keys_left != Some(0)
             }
             None => false,
         };
-        Ok(Some((page, more)))
+        Ok(Some((page, has_more)))
     }
 }

@@ -72,7 +72,8 @@ pub struct Sender {
     ids: Arc<RequestIds>,
     started: Instant,
     routes: Arc<Mutex<Routes>>,
-    /// Asked before the next request. So the completed request is not delayed, and a client with a single request never asks.
+    /// The node to ask for routes before the next request. Asking only then does not delay the completed request, and
+    /// a client with a single request never asks.
     route_source: Arc<Mutex<Option<RouteSource>>>,
     last_learned_ms: Arc<Mutex<Option<u64>>>,
     last_located_ms: Arc<Mutex<Option<u64>>>,
@@ -93,7 +94,7 @@ struct RouteSource {
 }
 
 /// An attempt that has ended.
-struct Attempted {
+struct AttemptOutcome {
     address: String,
     answer: Result<Response>,
     /// The time until it failed, without the wait for a permit. Not measured for a success.
@@ -111,6 +112,7 @@ impl Sender {
         if endpoints.is_empty() {
             return Err(Error::invalid("endpoints", "at least one is needed"));
         }
+
         let routes = Routes::new(endpoints, options.first);
         Ok(Sender {
             channel,
@@ -134,6 +136,8 @@ impl Sender {
         let options = Options { deadline, attempt, ..self.options.clone() };
         let sender =
             Sender::new(Arc::clone(&self.channel), self.addresses(), Arc::clone(&self.ids), options)?;
+
+        // The times in the routes count from `started`, so both are copied.
         let routes = Arc::new(Mutex::new(self.routes.locked().clone()));
         Ok(Sender { started: self.started, routes, ..sender })
     }
@@ -193,6 +197,7 @@ impl Sender {
         answer_of(self.send_until_final(request, deadline, Some(id)).await?)
     }
 
+    /// The retry loop. With `new_id`, the id of the write may be replaced, as [`Sender::send_new`] describes.
     async fn send_until_final(
         &self,
         mut request: Request,
@@ -202,27 +207,30 @@ impl Sender {
         let deadline = deadline.unwrap_or(self.options.deadline);
         let began = Instant::now();
         let mut end = began + deadline;
-        self.refresh(end).await;
+
+        self.refresh_routes(end).await;
         let is_about_placement = is_about_placement(&request);
         let (mut address, mut probe) = self.begin(&request, end).await?;
+
         let mut attempts = 0;
         let mut overloads = 0;
         let mut tried_since_wait = 0;
         let mut may_be_applied = false;
-        let mut earlier = None;
-        let mut tried = Attempts::new(deadline);
+        let mut previous_error = None;
+        let mut failures = Attempts::new(deadline);
         let mut patience = Patience::new(self.options.attempt, &request);
         loop {
             attempts += 1;
             tried_since_wait += 1;
-            let write = request.write_id();
-            let attempted = self.attempt_with_permit(address, &request, patience.limit(), end).await;
-            let attempted = attempted.map_err(|error| match write {
+            let write_id = request.write_id();
+            let outcome = self.attempt_with_permit(address, &request, patience.limit(), end).await;
+            let outcome = outcome.map_err(|error| match write_id {
                 Some(id) => retry::final_error(error, id, may_be_applied),
                 None => error,
             })?;
-            address = attempted.address;
-            let error = match attempted.answer {
+            address = outcome.address;
+
+            let error = match outcome.answer {
                 Ok(response) => {
                     self.record_response(&address, &request, &response);
                     if let Some(probe) = probe {
@@ -232,45 +240,55 @@ impl Sender {
                 }
                 Err(error) => error,
             };
-            self.record_error(&address, &error, write);
-            // The leader of placement has responded.
+
+            self.record_error(&address, &error, write_id);
+            // This error comes from the leader of placement, so it is final.
             if is_about_placement && matches!(error, Error::NotFound { .. }) {
                 return Err(error);
             }
             may_be_applied |= retry::may_have_happened(&error);
-            tried.note(&address, &error);
+            failures.note(&address, &error);
+
+            // A new id is safe only if no attempt can have been applied. Otherwise the write could be applied twice.
             let may_replace = !may_be_applied && attempts - overloads < ATTEMPTS_FOR_TIME_MAX;
-            if let Some(new_id) = new_id.as_deref_mut().filter(|_| may_replace)
+            if may_replace
+                && let Some(new_id) = new_id.as_deref_mut()
                 && let Some(id) = retry::replacement(&error, *new_id)
             {
                 *new_id = id;
                 request.set_write_id(id);
                 continue;
             }
-            let addresses = self.with_routes(|routes| routes.count());
-            patience.note(&address, &error, attempted.took, addresses);
-            let situation = AttemptState {
+
+            let address_count = self.with_routes(|routes| routes.count());
+            patience.note(&address, &error, outcome.took, address_count);
+            let state = AttemptState {
                 attempts,
-                untried: tried_since_wait < addresses,
+                untried: tried_since_wait < address_count,
                 left: end.saturating_duration_since(Instant::now()),
                 jitter: self.ids.jitter(),
             };
+
             if self.outlasts_overload
-                && let Some(wait) = retry::overload_wait(&error, situation, began.elapsed())
+                && let Some(wait) = retry::overload_wait(&error, state, began.elapsed())
             {
                 sleep(wait).await;
-                (end, overloads, tried_since_wait) = (Instant::now() + deadline, overloads + 1, 0);
+                end = Instant::now() + deadline;
+                overloads += 1;
+                tried_since_wait = 0;
                 continue;
             }
+
             let Next::Again { target, after } =
-                self.next((&address, &request, &error), situation, end, &mut probe).await
+                self.next_attempt((&address, &request, &error), state, end, &mut probe).await
             else {
-                return Err(tried.explain(match write {
+                return Err(failures.explain(match write_id {
                     Some(id) => retry::final_error(error, id, may_be_applied),
-                    None => retry::final_error_of_read(error, earlier),
+                    None => retry::final_error_of_read(error, previous_error),
                 }));
             };
-            earlier = Some(error);
+            previous_error = Some(error);
+
             if !after.is_zero() {
                 sleep(after).await;
                 tried_since_wait = 0;
@@ -279,38 +297,43 @@ impl Sender {
         }
     }
 
-    /// The address for the first attempt. If many requests of its kind wait in a line, this one does so first.
+    /// The address for the first attempt. If many similar requests were refused and wait in a line, this request joins
+    /// the line and returns as a probe. See [`Probes`].
     async fn begin(&self, request: &Request, end: Instant) -> Result<(String, Option<Probe>)> {
         let address = self.first_address(request);
         let Some(line) = self.probes.long_line(&address, request) else {
             return Ok((address, None));
         };
+
         let probe = line.wait(end).await.ok_or_else(|| line.refusal.clone())?;
         Ok((self.first_address(request), Some(probe)))
     }
 
-    /// Decides about the next attempt. After a long refusal, the request becomes a probe or waits for that.
-    async fn next(
+    /// Decides about the next attempt. If the node has asked for a long wait, only probes retry: the request becomes
+    /// one, or waits in the line until it can.
+    async fn next_attempt(
         &self,
         (address, request, error): (&str, &Request, &Error),
-        mut situation: AttemptState,
+        mut state: AttemptState,
         end: Instant,
         probe: &mut Option<Probe>,
     ) -> Next {
         if let Some((what, pause)) = retry::long_unavailable(error) {
             let line = self.probes.line(what, error, address, request);
             *probe = line.probe(probe.take());
-            situation.untried &= line.asks_all();
-            if !matches!(retry::next(error, situation), Next::Again { after: Duration::ZERO, .. }) {
+            state.untried &= line.asks_all();
+            if !matches!(retry::next(error, state), Next::Again { after: Duration::ZERO, .. }) {
                 *probe = probe.take().and_then(|probe| probe.pause(pause));
             }
+
             if probe.is_none() {
                 *probe = line.wait(end).await;
                 return if probe.is_some() { retry::at_once(error) } else { Next::GiveUp };
             }
         }
-        let next = retry::next(error, situation);
-        let wait = retry::wait_before_error(error, situation.left);
+
+        let next = retry::next(error, state);
+        let wait = retry::wait_before_error(error, state.left);
         if next == Next::GiveUp && !wait.is_zero() {
             sleep(wait).await;
         }
@@ -344,8 +367,9 @@ impl Sender {
         request: &Request,
         limit: Duration,
         end: Instant,
-    ) -> Result<Attempted> {
+    ) -> Result<AttemptOutcome> {
         let Some(_permit) = self.permits_of(request).try_take(request) else {
+            // Wait in a task: a caller that stops polling this future must not keep a queued permit.
             let queued = self.enqueue(address, request.clone(), limit, end);
             return queued
                 .await
@@ -361,16 +385,16 @@ impl Sender {
         request: Request,
         limit: Duration,
         end: Instant,
-    ) -> oneshot::Receiver<Result<Attempted>> {
+    ) -> oneshot::Receiver<Result<AttemptOutcome>> {
         let (mut done, queued) = oneshot::channel();
         let sender = self.clone();
         spawn(async move {
-            let attempted = tokio::select! {
+            let outcome = tokio::select! {
                 biased;
                 () = done.closed() => return,
-                attempted = sender.attempt_after_wait(address, &request, limit, end) => attempted,
+                outcome = sender.attempt_after_wait(address, &request, limit, end) => outcome,
             };
-            drop(done.send(attempted));
+            drop(done.send(outcome));
         });
         queued
     }
@@ -381,12 +405,14 @@ impl Sender {
         request: &Request,
         limit: Duration,
         end: Instant,
-    ) -> Result<Attempted> {
+    ) -> Result<AttemptOutcome> {
         let _permit = self.permits_of(request).wait(request, end).await?;
+
         // The node may have failed during the wait.
         let now_ms = self.now_ms();
         let has_failed = self.with_routes(|routes| routes.is_avoided(&address, now_ms));
         let address = if has_failed { self.first_address(request) } else { address };
+
         Ok(self.timed_attempt(address, request, limit, end).await)
     }
 
@@ -406,11 +432,11 @@ impl Sender {
         request: &Request,
         limit: Duration,
         end: Instant,
-    ) -> Attempted {
+    ) -> AttemptOutcome {
         let began = Instant::now();
         let answer = self.call(&address, request, limit, end.saturating_duration_since(began)).await;
         let took = if answer.is_ok() { Duration::ZERO } else { began.elapsed() };
-        Attempted { address, answer, took }
+        AttemptOutcome { address, answer, took }
     }
 
     /// Makes the only attempt of a request, which needs no permit.
@@ -434,6 +460,7 @@ impl Sender {
             forwarded: false,
             cluster: self.options.cluster.or(learned_from),
         };
+
         let answer = self.channel.address(address).call(call);
         match tokio::time::timeout(left.min(deadline + ATTEMPT_GRACE), answer).await {
             Ok(Err(error)) if learned_from.is_some() => Err(error_at_learned(address, request, error)),
@@ -442,29 +469,34 @@ impl Sender {
         }
     }
 
+    /// The leader for the request if it is needed and known, otherwise the entry node. Also starts the checks of the
+    /// configured endpoints when they are due.
     fn first_address(&self, request: &Request) -> String {
         let now_ms = self.now_ms();
         let (address, endpoints) = self.with_routes(|routes| {
             let leader = match (group_of(request), request.anchor()) {
                 (Some(group), _) => routes.leader_of(group, now_ms),
-                (None, Some(anchor)) if !is_for_any(request) => routes.leader_at(anchor, now_ms),
+                (None, Some(anchor)) if !is_for_any_replica(request) => routes.leader_at(anchor, now_ms),
                 (None, _) => None,
             };
             (leader.unwrap_or_else(|| routes.entry()), routes.take_endpoints_to_check(now_ms))
         });
+
         for endpoint in endpoints.into_iter().flatten() {
             spawn(self.clone().return_if_ready(endpoint));
         }
         address
     }
 
-    /// Runs beside the requests, so that a silent node delays none.
+    /// Makes a configured endpoint the entry node again if it is ready. Runs in its own task, so that an unresponsive
+    /// node delays no request.
     async fn return_if_ready(self, endpoint: String) {
         if self.is_ready(&endpoint, self.options.attempt).await == Ok(true) {
             self.with_routes(|routes| routes.return_to(&endpoint));
         }
     }
 
+    /// The address for the next attempt, after an attempt at `failed`.
     async fn resolve(&self, target: Target, failed: &str, request: &Request) -> String {
         match target {
             Target::Same => failed.to_string(),
@@ -478,6 +510,8 @@ impl Sender {
                 if let Some(address) = self.with_routes(|routes| routes.address(node)) {
                     return address;
                 }
+
+                // The node that has redirected the request should know the address.
                 self.learn(failed).await;
                 self.with_routes(|routes| {
                     let learned = routes.address(node);
@@ -489,12 +523,13 @@ impl Sender {
 
     /// Updates the routes if a response has shown that they are outdated and there is enough time until
     /// `end`. Cancel-safe.
-    async fn refresh(&self, end: Instant) {
+    async fn refresh_routes(&self, end: Instant) {
         let Some(RouteSource { address, key, answered }) = self.route_source.locked().take() else {
             return;
         };
+
         let has_time = || end.saturating_duration_since(Instant::now()) > LEARN_DEADLINE;
-        if has_time() && self.take_turn(&self.last_learned_ms, LEARN_INTERVAL_MS) {
+        if has_time() && self.try_start_lookup(&self.last_learned_ms, LEARN_INTERVAL_MS) {
             self.learn(&address).await;
         }
 
@@ -502,18 +537,20 @@ impl Sender {
         if let Some(key) = key
             && self.with_routes(|routes| routes.lacks_route(&key, answered.as_ref()))
             && has_time()
-            && self.take_turn(&self.last_located_ms, LOCATE_INTERVAL_MS)
+            && self.try_start_lookup(&self.last_located_ms, LOCATE_INTERVAL_MS)
         {
             self.locate(&address, key).await;
         }
     }
 
-    fn take_turn(&self, last_ms: &Mutex<Option<u64>>, interval_ms: u64) -> bool {
+    /// Limits the rate of route lookups. Returns whether the interval has passed, and if so begins the next one.
+    fn try_start_lookup(&self, last_ms: &Mutex<Option<u64>>, interval_ms: u64) -> bool {
         let now_ms = self.now_ms();
         let mut last = last_ms.locked();
         if last.is_some_and(|last| now_ms < last + interval_ms) {
             return false;
         }
+
         *last = Some(now_ms);
         true
     }
@@ -536,8 +573,9 @@ impl Sender {
         }
     }
 
+    /// Updates the routes and the time for request ids from a response.
     fn record_response(&self, address: &str, request: &Request, response: &Response) {
-        let known = self.with_routes(|routes| {
+        let has_current_routes = self.with_routes(|routes| {
             routes.reached(address);
             if let Response::Admin(AdminResponse::Status(status)) = response {
                 routes.observe(status);
@@ -546,6 +584,7 @@ impl Sender {
                 routes.learn(left.clone());
                 routes.learn(right.clone());
             }
+
             // Process all responses, because each contains the leader of its shard.
             let answers = answered(response).iter();
             let unknown = answers.filter(|answer| !routes.answered(answer)).count();
@@ -557,18 +596,23 @@ impl Sender {
                 None => unknown == 0 || routes.knows_members(),
             }
         });
+
         // Leaders assign timestamps. The clock of a follower may be far behind.
         let leaders = answered(response).iter().filter(|answered| answered.leader);
-        leaders.for_each(|answered| self.ids.observe(answered.timestamp));
-        if !known {
+        for leader in leaders {
+            self.ids.observe(leader.timestamp);
+        }
+
+        if !has_current_routes {
             let key = request.anchor().map(|anchor| Key::from(anchor.key().into_owned()));
             let answers = answered(response);
-            let answered = answers.first().copied().filter(|_| answers.len() == 1);
+            let answered = if let [only] = answers { Some(*only) } else { None };
             *self.route_source.locked() = Some(RouteSource { address: address.to_string(), key, answered });
         }
     }
 
-    fn record_error(&self, address: &str, error: &Error, write: Option<RequestId>) {
+    /// Updates the routes or the time for request ids from an error.
+    fn record_error(&self, address: &str, error: &Error, write_id: Option<RequestId>) {
         match error {
             Error::NotLeader { group, leader } => {
                 self.with_routes(|routes| routes.redirected(*group, *leader));
@@ -582,7 +626,7 @@ impl Sender {
                 }
             }
             Error::ClockAhead { .. } | Error::ClockBehind { .. } => {
-                if let Some(id) = write.and_then(|id| retry::replacement(error, id)) {
+                if let Some(id) = write_id.and_then(|id| retry::replacement(error, id)) {
                     self.ids.observe_wall(id.wall_ms());
                 }
             }
@@ -638,7 +682,7 @@ fn group_of(request: &Request) -> Option<GroupId> {
 }
 
 /// Whether any replica can respond.
-fn is_for_any(request: &Request) -> bool {
+fn is_for_any_replica(request: &Request) -> bool {
     matches!(request, Request::Keys(request) if request.is_weak_read())
 }
 

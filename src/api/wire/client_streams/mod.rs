@@ -1,7 +1,8 @@
 //! Sends the small requests of a client through the stream `Kv.Requests`. The receiver is in `server/ports/grpc/request_stream.rs`.
 //!
-//! Requests use a stream only while it is open, and are calls otherwise. So a node of an earlier release, or a proxy that does
-//! not pass the stream, fails no request. Watches have a stream of their own, because their answers can be large.
+//! Requests use a stream only while it is open, and are sent as separate gRPC calls otherwise. So they also work with a
+//! node of an earlier release, or a proxy that does not pass the stream. Watches have a stream of their own, because their
+//! answers can be large.
 
 mod schedule;
 mod stream;
@@ -27,23 +28,26 @@ use crate::wire::status::{SentCall, of_failure};
 use crate::wire::streams::StreamTarget;
 use crate::wire::trace::Span;
 
-/// Reads are calls for this time after a large answer, because all answers behind it in the stream have to wait.
-const LARGE_READS: Duration = Duration::from_secs(1);
+/// Reads are sent as separate calls for this time after a large answer, because all answers behind it in the stream have to wait.
+const LARGE_READ_PAUSE: Duration = Duration::from_secs(1);
 /// A watch waits this long for a stream that is being opened. As a call it would take more memory, and for a long time.
 const WATCH_OPENING_MAX: Duration = Duration::from_millis(200);
 
 /// The streams to one address.
 pub(super) struct ClientStreams {
-    requests: RecurringStream,
-    watches: RecurringStream,
-    /// Until when reads are calls.
-    large_reads: Mutex<Option<Instant>>,
+    requests: StreamSlot,
+    watches: StreamSlot,
+    /// Reads bypass the stream until this time.
+    large_reads_until: Mutex<Option<Instant>>,
 }
 
 impl ClientStreams {
     pub(super) fn new(requests: StreamTarget, watches: StreamTarget) -> ClientStreams {
-        let (requests, watches) = (RecurringStream::new(requests), RecurringStream::new(watches));
-        ClientStreams { requests, watches, large_reads: Mutex::default() }
+        ClientStreams {
+            requests: StreamSlot::new(requests),
+            watches: StreamSlot::new(watches),
+            large_reads_until: Mutex::default(),
+        }
     }
 
     /// Sends a request and waits for its response. `None`: nothing was changed, and it must be sent as a call. Cancel-safe,
@@ -57,20 +61,24 @@ impl ClientStreams {
     ) -> Result<Option<KeyResponse>> {
         let Some((request, keyspace)) = small_request(call) else { return Ok(None) };
         let Some(stream) = self.stream_for(request, deadline).await else { return Ok(None) };
+
         let left_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
         let numbered = v1::NumberedRequest {
+            // The stream assigns the number.
             number: 0,
             timeout_ms: u32::try_from(left_ms).unwrap_or(u32::MAX).max(1),
             traceparent: span.map(Span::traceparent).unwrap_or_default(),
-            kind: kind_of(request, keyspace.to_owned(), call),
+            kind: encode_request(request, keyspace.to_owned(), call),
         };
         if numbered.kind.is_none() || numbered.encoded_len() > SMALL_BYTES_MAX {
             return Ok(None);
         }
+
         let Some(answer) = stream.ask(numbered, sent, deadline).await? else { return Ok(None) };
         if is_large_read(request, &answer) {
-            *self.large_reads.locked() = Some(Instant::now() + LARGE_READS);
+            *self.large_reads_until.locked() = Some(Instant::now() + LARGE_READ_PAUSE);
         }
+
         match answer {
             Answer::Failure(failure) if failure.stream_full => Ok(None),
             Answer::Failure(failure) => {
@@ -78,7 +86,7 @@ impl ClientStreams {
                 stream.check(&status);
                 Err(sent.failed(&status))
             }
-            answer => response_of(request, answer).map(Some).map_err(|error| sent.unreadable(&error)),
+            answer => decode_response(request, answer).map(Some).map_err(|error| sent.unreadable(&error)),
         }
     }
 
@@ -100,26 +108,27 @@ impl ClientStreams {
             | KeyRequest::RaiseTimestamp(_)
             | KeyRequest::HoldHistory(_) => return None,
         };
-        stream.has_room().then_some(stream)
+
+        if stream.has_room() { Some(stream) } else { None }
     }
 
     fn has_large_reads(&self) -> bool {
-        let mut until = self.large_reads.locked();
+        let mut until = self.large_reads_until.locked();
         until.take_if(|until| Instant::now() >= *until);
         until.is_some()
     }
 }
 
-/// Opens a stream whenever the [`Schedule`] says so.
-struct RecurringStream {
+/// Holds the current stream, if any. The [`Schedule`] decides when the next one is opened.
+struct StreamSlot {
     target: StreamTarget,
     started: Instant,
     state: Mutex<(Option<Arc<RequestStream>>, Schedule)>,
 }
 
-impl RecurringStream {
-    fn new(target: StreamTarget) -> RecurringStream {
-        RecurringStream { target, started: Instant::now(), state: Mutex::default() }
+impl StreamSlot {
+    fn new(target: StreamTarget) -> StreamSlot {
+        StreamSlot { target, started: Instant::now(), state: Mutex::default() }
     }
 
     /// The stream for one more request. It may not be open yet.
@@ -129,9 +138,10 @@ impl RecurringStream {
             && let Some((ending, at)) = stream.ended()
         {
             schedule.end(ending, stream.began - self.started, at - self.started);
-            // Its requests in progress keep it.
+            // Requests in flight hold their own references to the stream, so they can still complete.
             *current = None;
         }
+
         if current.is_none() && schedule.count(self.started.elapsed()) {
             *current = Some(Arc::new(RequestStream::open(self.target.clone())));
         }
@@ -146,11 +156,12 @@ fn small_request(call: &Call) -> Option<(&KeyRequest, &str)> {
         Request::Keyspace(within) => (&within.request, within.keyspace.as_str()),
         Request::Admin(_) | Request::Routing(_) | Request::Raft(..) | Request::Internal(_) => return None,
     };
-    (!may_be_large(request, call.deadline)).then_some((request, keyspace))
+
+    if may_be_large(request, call.deadline) { None } else { Some((request, keyspace)) }
 }
 
-/// `None`: the stream has no such request.
-fn kind_of(request: &KeyRequest, keyspace: String, call: &Call) -> Option<Kind> {
+/// `None`: the stream does not support this kind of request.
+fn encode_request(request: &KeyRequest, keyspace: String, call: &Call) -> Option<Kind> {
     match request.clone() {
         KeyRequest::Get(get) => {
             Some(Kind::Get(v1::GetRequest { keyspace, ..kv::encode_get(get, call.cluster) }))
@@ -179,7 +190,7 @@ fn is_large_read(request: &KeyRequest, answer: &Answer) -> bool {
         && (is_full || answer.encoded_len() > SMALL_BYTES_MAX)
 }
 
-fn response_of(request: &KeyRequest, answer: Answer) -> Result<KeyResponse> {
+fn decode_response(request: &KeyRequest, answer: Answer) -> Result<KeyResponse> {
     match (request, answer) {
         (KeyRequest::Get(_), Answer::Get(response)) => {
             kv::decode_get_response(response).map(|(found, answered)| KeyResponse::Get(found, answered))

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-/// The stream is opened with this many requests within the period. Opening costs about as much as a call.
+/// A stream is opened once this many requests arrive within `PERIOD`. Opening costs about as much as a call.
 const REQUESTS_MIN: u32 = 3;
 const PERIOD: Duration = Duration::from_secs(1);
 /// The time without a stream after a failure. It doubles while streams fail early, as behind some proxies.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// A stream that fails at this age has not failed early.
-const AGE_ENOUGH: Duration = Duration::from_secs(10);
+/// A stream that has lasted this long resets the doubling of the pause.
+const STABLE_AGE: Duration = Duration::from_secs(10);
 
 /// Why a stream takes no more requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub(super) enum Ending {
     Unsupported,
 }
 
-/// The recent past of the streams to one node.
+/// The request rate and the backoff for the streams to one node.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     /// Requests are counted from this time, which can be in the future.
@@ -40,8 +40,10 @@ impl Schedule {
         if now < self.counted_since {
             return false;
         }
+
         if now >= self.counted_since + PERIOD {
-            (self.counted_since, self.requests) = (now, 0);
+            self.counted_since = now;
+            self.requests = 0;
         }
         self.requests += 1;
         self.requests >= REQUESTS_MIN
@@ -49,9 +51,10 @@ impl Schedule {
 
     /// Records that the stream which began at `began` has ended at `at`.
     pub(super) fn end(&mut self, ending: Ending, began: Duration, at: Duration) {
-        if at >= began + AGE_ENOUGH {
+        if at >= began + STABLE_AGE {
             self.pause = Duration::ZERO;
         }
+
         let pause = match ending {
             Ending::Retired => Duration::ZERO,
             Ending::NodeAway => PAUSE_MIN,
@@ -61,7 +64,10 @@ impl Schedule {
                 self.pause
             }
         };
-        (self.counted_since, self.requests) = (at + pause, 0);
+
+        // `count` ignores requests before this time, so no stream is opened during the pause.
+        self.counted_since = at + pause;
+        self.requests = 0;
     }
 }
 

@@ -27,7 +27,7 @@ use crate::wire::streams::exchange::{Exchange, Numbered};
 use crate::wire::streams::outbox::WaitingFrames;
 use crate::wire::streams::{StreamConnection, StreamTarget};
 
-/// A stream without requests is closed after one to two such times, because an open one causes pings.
+/// A stream without requests is closed after one to two of these intervals, because an open one causes pings.
 const IDLE: Duration = Duration::from_secs(1);
 
 impl Numbered for NumberedRequest {
@@ -43,51 +43,54 @@ impl Numbered for NumberedRequest {
 /// A stream that is being opened, is open, or has ended. Dropping it ends the call.
 pub(super) struct RequestStream {
     pub(super) began: Instant,
-    shared: Arc<Shared>,
-    _running: AbortOnDropHandle<()>,
+    state: Arc<StreamState>,
+    _task: AbortOnDropHandle<()>,
 }
 
-struct Shared {
+/// The state that the callers share with the task of the stream.
+struct StreamState {
     exchange: Exchange<NumberedRequest, Answer>,
     /// Set when a message has passed in both directions.
     connection: OnceLock<StreamConnection>,
     ended: OnceLock<(Ending, Instant)>,
-    /// Cancelled when one of the two is set.
+    /// Cancelled when `connection` or `ended` is set.
     opening: CancellationToken,
-    messages: AtomicU64,
+    batches_received: AtomicU64,
 }
 
 impl RequestStream {
     /// Opens a stream in the background.
     pub(super) fn open(target: StreamTarget) -> RequestStream {
         let (exchange, frames) = Exchange::new();
-        let shared = Arc::new(Shared {
+        let state = Arc::new(StreamState {
             exchange,
             connection: OnceLock::new(),
             ended: OnceLock::new(),
             opening: CancellationToken::new(),
-            messages: AtomicU64::new(0),
+            batches_received: AtomicU64::new(0),
         });
-        let receiver = Receiver { shared: Arc::clone(&shared), what: Arc::clone(&target.what) };
-        let _running = AbortOnDropHandle::new(spawn(receiver.run(target, frames)));
-        RequestStream { began: Instant::now(), shared, _running }
+
+        let receiver = Receiver { state: Arc::clone(&state), what: Arc::clone(&target.what) };
+        let _task = AbortOnDropHandle::new(spawn(receiver.run(target, frames)));
+        RequestStream { began: Instant::now(), state, _task }
     }
 
     /// Why and since when it takes no more requests.
     pub(super) fn ended(&self) -> Option<(Ending, Instant)> {
-        if self.shared.connection.get().is_some_and(|connection| !connection.is_current()) {
-            self.shared.end(Ending::Retired);
+        if self.state.connection.get().is_some_and(|connection| !connection.is_current()) {
+            self.state.end(Ending::Retired);
         }
-        self.shared.ended.get().copied()
+        self.state.ended.get().copied()
     }
 
+    /// Whether the stream was opened and its queue is not full.
     pub(super) fn has_room(&self) -> bool {
-        self.shared.connection.get().is_some() && !self.shared.exchange.is_full()
+        self.state.connection.get().is_some() && !self.state.exchange.is_full()
     }
 
     /// Waits until the stream is open or has ended, at most until this time. Cancel-safe.
     pub(super) async fn wait_opened(&self, until: Instant) {
-        let _ = timeout_at(until, self.shared.opening.cancelled()).await;
+        let _ = timeout_at(until, self.state.opening.cancelled()).await;
     }
 
     /// Like [`Exchange::ask`].
@@ -97,33 +100,40 @@ impl RequestStream {
         sent: SentCall<'_>,
         deadline: Instant,
     ) -> Result<Option<Answer>> {
-        let shared = &*self.shared;
-        let _attempt = Attempt { shared, deadline, messages: shared.messages.load(Ordering::Relaxed) };
-        shared.exchange.ask(|number| NumberedRequest { number, ..request }, sent, deadline).await
+        let state = &*self.state;
+        let _guard = SilenceGuard {
+            state,
+            deadline,
+            batches_received: state.batches_received.load(Ordering::Relaxed),
+        };
+        state.exchange.ask(|number| NumberedRequest { number, ..request }, sent, deadline).await
     }
 
     /// Discards the connection if this answer comes from the wrong node.
     pub(super) fn check(&self, status: &Status) {
-        self.shared.connection.get().inspect(|connection| connection.check(status));
+        if let Some(connection) = self.state.connection.get() {
+            connection.check(status);
+        }
     }
 }
 
-impl Shared {
-    /// Takes no more requests. The first reason counts.
+impl StreamState {
+    /// Stops accepting requests. Only the first reason is recorded.
     fn end(&self, ending: Ending) {
         self.ended.get_or_init(|| (ending, Instant::now()));
         self.exchange.close();
         self.opening.cancel();
     }
 
-    fn take(&self, batch: AnswerBatch) {
-        self.messages.fetch_add(1, Ordering::Relaxed);
+    fn deliver(&self, batch: AnswerBatch) {
+        self.batches_received.fetch_add(1, Ordering::Relaxed);
         if batch.closing {
             self.end(Ending::NodeAway);
         }
         self.exchange.answer(batch.answers.into_iter().map(|answer| (answer.number, answer.kind)));
     }
 
+    /// Retires the stream after an interval without requests. Never returns, so that the task keeps receiving answers.
     async fn end_when_idle(&self) -> Infallible {
         loop {
             let before = self.exchange.count_if_idle();
@@ -137,53 +147,59 @@ impl Shared {
 }
 
 /// Retires a stream in which nothing has arrived during a whole attempt. A proxy can answer pings for a stream that it has lost.
-/// It acts when it is dropped, because the caller may notice the deadline first.
-struct Attempt<'a> {
-    shared: &'a Shared,
+/// The check runs on drop, because the caller may notice the deadline first.
+struct SilenceGuard<'a> {
+    state: &'a StreamState,
     deadline: Instant,
-    messages: u64,
+    batches_received: u64,
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for SilenceGuard<'_> {
     fn drop(&mut self) {
-        if self.shared.messages.load(Ordering::Relaxed) == self.messages && Instant::now() >= self.deadline {
-            self.shared.end(Ending::Retired);
+        if self.state.batches_received.load(Ordering::Relaxed) == self.batches_received
+            && Instant::now() >= self.deadline
+        {
+            self.state.end(Ending::Retired);
         }
     }
 }
 
 /// The task of a stream.
 struct Receiver {
-    shared: Arc<Shared>,
+    state: Arc<StreamState>,
     what: Arc<str>,
 }
 
 impl Receiver {
     async fn run(self, target: StreamTarget, frames: WaitingFrames<NumberedRequest>) {
-        let shared = &self.shared;
-        let Ok(connection) = target.connect().await else { return shared.end(Ending::NodeAway) };
+        let state = &self.state;
+        let Ok(connection) = target.connect().await else { return state.end(Ending::NodeAway) };
         let answers = match connection.accepted(open(&connection, frames)).await {
             Ok(Some(answers)) => answers,
-            Ok(None) => return shared.end(Ending::Unsupported),
-            Err(_) => return shared.end(Ending::Failed),
+            Ok(None) => return state.end(Ending::Unsupported),
+            Err(_) => return state.end(Ending::Failed),
         };
-        let connection = shared.connection.get_or_init(|| connection);
-        shared.opening.cancel();
+
+        let connection = state.connection.get_or_init(|| connection);
+        state.opening.cancel();
+
         let error = tokio::select! {
             biased;
-            error = connection.receive(answers, |batch| shared.take(batch)) => error,
-            never = shared.end_when_idle() => match never {},
+            error = connection.receive(answers, |batch| state.deliver(batch)) => error,
+            never = state.end_when_idle() => match never {},
         };
-        shared.end(Ending::Failed);
-        shared.exchange.fail(&error);
+
+        // If the stream was retired or the node has announced its stop, that reason stays.
+        state.end(Ending::Failed);
+        state.exchange.fail(&error);
     }
 }
 
 impl Drop for Receiver {
     /// The runtime of this task may stop while other runtimes use the client.
     fn drop(&mut self) {
-        self.shared.end(Ending::Retired);
-        self.shared.exchange.fail(&Error::unavailable(&self.what, "the task of its stream has ended"));
+        self.state.end(Ending::Retired);
+        self.state.exchange.fail(&Error::unavailable(&self.what, "the task of its stream has ended"));
     }
 }
 
@@ -198,6 +214,7 @@ async fn open(
         Err(status) if status.code() == Code::Unimplemented => return Ok(None),
         accepted => accepted?.into_inner(),
     };
+
     match answers.message().await? {
         Some(first) if !first.closing => Ok(Some(answers)),
         Some(_) | None => Err(Status::unavailable("it closed the stream")),

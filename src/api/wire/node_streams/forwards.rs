@@ -78,7 +78,7 @@ impl Numbered for Frame {
 /// An open stream of forwarded requests.
 pub struct ForwardStream {
     exchange: Arc<Exchange<Frame, Answer>>,
-    _receiving: AbortOnDropHandle<()>,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl Breakable for ForwardStream {
@@ -93,16 +93,20 @@ impl ForwardStream {
         let frames = frames.map(|frames| v1::ForwardRequest { frames });
         let mut client = connection.client();
         let answers = connection.accepted(client.forward(connection.request(frames))).await?;
-        let (answers, exchange) = (answers.into_inner(), Arc::new(exchange));
-        let answered = Arc::clone(&exchange);
+        let answers = answers.into_inner();
+
+        // The task delivers answers until the stream ends, and then fails the requests that still wait.
+        let exchange = Arc::new(exchange);
+        let task_exchange = Arc::clone(&exchange);
         let receiving = async move {
-            let take = |message: v1::ForwardResponse| {
-                answered.answer(message.frames.into_iter().map(|frame| (frame.number, frame.body)));
+            let deliver = |message: v1::ForwardResponse| {
+                task_exchange.answer(message.frames.into_iter().map(|frame| (frame.number, frame.body)));
             };
-            answered.fail(&connection.receive(answers, take).await);
+            task_exchange.fail(&connection.receive(answers, deliver).await);
         };
-        let _receiving = AbortOnDropHandle::new(tokio::spawn(receiving));
-        Ok(ForwardStream { exchange, _receiving })
+        let _task = AbortOnDropHandle::new(tokio::spawn(receiving));
+
+        Ok(ForwardStream { exchange, _task })
     }
 
     /// Sends a request for which [`is_framed`] is true, and waits for its response. Cancel-safe, but a dropped write
@@ -115,12 +119,15 @@ impl ForwardStream {
             let queue = format!("requests waiting for {}", sent.what);
             return Err(Error::Overloaded { queue, retry_after: Duration::from_millis(50) });
         }
-        let body = Some(body_of(request)?);
+
+        let body = Some(encode_request(request)?);
         let left = deadline.saturating_duration_since(Instant::now());
         let timeout_us = u64::try_from(left.as_micros()).unwrap_or(u64::MAX).max(1);
         let frame = |number| Frame { number, timeout_us, origin: Origin::current().0, body };
+
         let answer = self.exchange.ask(frame, sent, deadline).await?;
-        response_of(answer.ok_or_else(|| Error::unavailable(sent.what, "its stream has failed"))?, sent)
+        let answer = answer.ok_or_else(|| Error::unavailable(sent.what, "its stream has failed"))?;
+        decode_response(answer, sent)
     }
 }
 
@@ -130,7 +137,7 @@ impl Drop for ForwardStream {
     }
 }
 
-fn body_of(request: Request) -> Result<Body> {
+fn encode_request(request: Request) -> Result<Body> {
     match request {
         Request::Keys(KeyRequest::Get(get)) => Ok(Body::Get(kv::encode_get(get, None))),
         Request::Keys(KeyRequest::Write(write)) => match kv::encode_write(write, None) {
@@ -151,7 +158,7 @@ fn not_framed() -> Error {
     Error::Internal("it is sent as a call, not as a frame".to_owned())
 }
 
-fn response_of(answer: Answer, sent: SentCall<'_>) -> Result<Response> {
+fn decode_response(answer: Answer, sent: SentCall<'_>) -> Result<Response> {
     let response = match answer {
         Answer::Get(response) => kv::decode_get_response(response)
             .map(|(found, answered)| Response::Keys(KeyResponse::Get(found, answered))),

@@ -33,7 +33,7 @@ pub fn decode_keyspace(name: &str) -> Result<Option<KeyspaceName>> {
 
 pub fn decode_resume(resume: &Key) -> Result<Option<Key>> {
     at_most("resume_key", "bytes", resume.len(), KEY_BYTES_MAX + 1)?;
-    Ok((!resume.is_empty()).then(|| resume.clone()))
+    if resume.is_empty() { Ok(None) } else { Ok(Some(resume.clone())) }
 }
 
 pub fn decode_get(request: v1::GetRequest) -> Result<ForCluster<Get>> {
@@ -49,6 +49,7 @@ pub fn decode_batch_get(request: v1::BatchGetRequest) -> Result<ForCluster<Batch
         return Err(Error::invalid("keys", "at least one key is needed"));
     }
     at_most("keys", "keys", request.keys.len(), KEYS_MAX)?;
+
     let mut size = Size::default();
     let keys = request.keys.into_iter().map(|key| size.key("keys", key));
     let keys = keys.collect::<Result<Vec<_>>>()?;
@@ -61,29 +62,34 @@ pub fn decode_put(request: v1::PutRequest, id: RequestId) -> Result<ForCluster<W
     let mut size = Size::default();
     let key = size.key("key", request.key)?;
     let value = size.value("value", &key, request.value)?;
-    Ok((one(id, Mutation::Put { key, value }), cluster))
+    Ok((unconditional_write(id, Mutation::Put { key, value }), cluster))
 }
 
 pub fn decode_delete(request: v1::DeleteRequest, id: RequestId) -> Result<ForCluster<Write>> {
     let cluster = cluster_of(&request.cluster_id)?;
     let key = Size::default().key("key", request.key)?;
-    Ok((one(id, Mutation::Delete { key }), cluster))
+    Ok((unconditional_write(id, Mutation::Delete { key }), cluster))
 }
 
 pub fn decode_delete_range(request: v1::DeleteRangeRequest, id: RequestId) -> Result<ForCluster<Write>> {
     let cluster = cluster_of(&request.cluster_id)?;
+
     let mut range = range_of("range", required("range", request.range)?)?;
-    if let Some(resume) = decode_resume(&request.resume_key)?.filter(|_| request.keyspace.is_empty()) {
+    if let Some(resume) = decode_resume(&request.resume_key)?
+        && request.keyspace.is_empty()
+    {
         if !range.contains(&resume) {
             return Err(Error::invalid("resume_key", "is outside of the range"));
         }
         range.start = resume;
     }
+
     let limit = match request.limit {
         0 => DELETE_RANGE_KEYS_MAX,
         limit => limit,
     };
     at_most("limit", "keys", limit as usize, DELETE_RANGE_KEYS_MAX as usize)?;
+
     let kind = WriteKind::Range { range, limit };
     Ok((Write { id, kind }, cluster))
 }
@@ -94,10 +100,14 @@ pub fn decode_write(request: v1::WriteRequest, id: RequestId) -> Result<ForClust
         return Err(Error::invalid("operations", "at least one operation is needed"));
     }
     at_most("operations", "operations", request.operations.len(), KEYS_MAX)?;
+
+    // Conditions on keys and on ranges have separate limits.
     let is_range = |it: &&v1::Condition| matches!(it.must, Some(v1::condition::Must::NoOtherKeys(_)));
     let ranges = request.conditions.iter().filter(is_range).count();
     at_most("conditions", "conditions", request.conditions.len() - ranges, KEYS_MAX)?;
     at_most("conditions", "ranges", ranges, RANGES_MAX)?;
+
+    // Conditions and operations share one size limit.
     let mut size = Size::default();
     let conditions = request.conditions.into_iter();
     let conditions = conditions.map(|condition| decode_condition(condition, &mut size));
@@ -106,6 +116,7 @@ pub fn decode_write(request: v1::WriteRequest, id: RequestId) -> Result<ForClust
     let operations = operations.map(|operation| decode_operation(operation, &mut size));
     let operations = operations.collect::<Result<Vec<_>>>()?;
     check_each_key_once(&operations)?;
+
     Ok((Write { id, kind: WriteKind::of(conditions, operations) }, cluster))
 }
 
@@ -125,6 +136,7 @@ pub struct WholeScan {
 /// A limit of 0 means no limit.
 pub fn decode_scan(request: v1::ScanRequest) -> Result<ForCluster<WholeScan>> {
     let cluster = cluster_of(&request.cluster_id)?;
+
     check_bound("prefix", &request.prefix)?;
     let range = match request.range {
         Some(_) if !request.prefix.is_empty() => {
@@ -133,13 +145,16 @@ pub fn decode_scan(request: v1::ScanRequest) -> Result<ForCluster<WholeScan>> {
         Some(range) => range_of("range", range)?,
         None => KeyRange::of_prefix(&request.prefix),
     };
-    let unlimited = |limit: u64| if limit == 0 { u64::MAX } else { limit };
-    let narrow = |limit: u64| u32::try_from(limit).unwrap_or(u32::MAX);
-    let (keys_max, bytes_max) = (unlimited(request.limit), unlimited(request.limit_bytes));
+
+    let limit_or_max = |limit: u64| if limit == 0 { u64::MAX } else { limit };
+    let clamp_to_u32 = |limit: u64| u32::try_from(limit).unwrap_or(u32::MAX);
+    let keys_max = limit_or_max(request.limit);
+    let bytes_max = limit_or_max(request.limit_bytes);
+
     let scan = Scan {
         range,
-        keys_max: narrow(keys_max),
-        bytes_max: narrow(bytes_max),
+        keys_max: clamp_to_u32(keys_max),
+        bytes_max: clamp_to_u32(bytes_max),
         reverse: request.reverse,
         keys_only: request.keys_only,
         read: decode_read_kind(request.read, request.freshness)?,
@@ -164,7 +179,9 @@ fn decode_read_kind(number: i32, freshness: Option<v1::Freshness>) -> Result<Rea
     use v1::freshness::Bound;
     let read = v1::ReadKind::try_from(number);
     let read = read.map_err(|_| Error::invalid("read", format!("{number} is not a valid ReadKind")))?;
-    match (read, freshness.map(|freshness| required("freshness.bound", freshness.bound)).transpose()?) {
+    let bound = freshness.map(|freshness| required("freshness.bound", freshness.bound)).transpose()?;
+
+    match (read, bound) {
         (v1::ReadKind::Follower, None) => Ok(ReadKind::Follower),
         (v1::ReadKind::Follower, Some(_)) => {
             Err(Error::invalid("freshness", "cannot be combined with READ_KIND_FOLLOWER"))
@@ -178,10 +195,13 @@ fn decode_read_kind(number: i32, freshness: Option<v1::Freshness>) -> Result<Rea
 
 fn decode_condition(v1::Condition { key, must }: v1::Condition, size: &mut Size) -> Result<Requirement> {
     use v1::condition::Must;
+
+    // A condition on a range has an empty key, which the check for keys would reject.
     let key = match must {
         Some(Must::NoOtherKeys(_)) => key,
         Some(_) | None => size.key("conditions.key", key)?,
     };
+
     let condition = match required("conditions.must", must)? {
         Must::Version(version) => Condition::Version { key, version: Timestamp(version) },
         Must::Value(value) => Condition::Value { value: size.value("conditions.value", &key, value)?, key },
@@ -198,7 +218,8 @@ fn decode_condition(v1::Condition { key, must }: v1::Condition, size: &mut Size)
         }
         Must::NoOtherKeys(range) => {
             let requirement = Requirement::NoOtherKeys(range_of("conditions.no_other_keys", range)?);
-            return size.add(requirement.bytes()).map(|()| requirement);
+            size.add(requirement.bytes())?;
+            return Ok(requirement);
         }
     };
     Ok(Requirement::Key(condition))
@@ -215,8 +236,9 @@ fn decode_operation(operation: v1::Operation, size: &mut Size) -> Result<Mutatio
         Kind::PutWithTtl(put) => {
             let key = size.key("operations.put_with_ttl.key", put.key)?;
             let value = size.value("operations.put_with_ttl.value", &key, put.value)?;
-            let is_zero = || Error::invalid("operations.put_with_ttl.ttl_s", "must be at least 1");
-            Ok(Mutation::PutWithTtl { key, value, ttl: Ttl::from_seconds(put.ttl_s).ok_or_else(is_zero)? })
+            let zero_ttl_error = || Error::invalid("operations.put_with_ttl.ttl_s", "must be at least 1");
+            let ttl = Ttl::from_seconds(put.ttl_s).ok_or_else(zero_ttl_error)?;
+            Ok(Mutation::PutWithTtl { key, value, ttl })
         }
         Kind::Delete(delete) => {
             let key = size.key("operations.delete.key", delete.key)?;
@@ -228,8 +250,8 @@ fn decode_operation(operation: v1::Operation, size: &mut Size) -> Result<Mutatio
         }
         Kind::AddWithTtl(add) => {
             let key = size.key("operations.add_with_ttl.key", add.key)?;
-            let is_zero = || Error::invalid("operations.add_with_ttl.ttl_s", "must be at least 1");
-            let ttl = Ttl::from_seconds(add.ttl_s).ok_or_else(is_zero)?;
+            let zero_ttl_error = || Error::invalid("operations.add_with_ttl.ttl_s", "must be at least 1");
+            let ttl = Ttl::from_seconds(add.ttl_s).ok_or_else(zero_ttl_error)?;
             Ok(Mutation::AddWithTtl { key, amount: add.amount, ttl })
         }
     }
@@ -239,6 +261,7 @@ fn check_each_key_once(operations: &[Mutation]) -> Result<()> {
     if operations.len() == 1 {
         return Ok(());
     }
+
     let mut seen = HashSet::with_capacity(operations.len());
     for (at, operation) in operations.iter().enumerate() {
         if !seen.insert(operation.key()) {
@@ -249,7 +272,7 @@ fn check_each_key_once(operations: &[Mutation]) -> Result<()> {
     Ok(())
 }
 
-fn one(id: RequestId, operation: Mutation) -> Write {
+fn unconditional_write(id: RequestId, operation: Mutation) -> Write {
     let kind = WriteKind::Keys { conditions: Vec::new(), operations: vec![operation] };
     Write { id, kind }
 }
@@ -305,6 +328,7 @@ pub enum WriteOut {
 pub fn encode_write(write: Write, cluster: Option<ClusterId>) -> WriteOut {
     let request_id = sixteen_bytes(write.id.0);
     let cluster_id = cluster_bytes(cluster);
+
     let (conditions, operations) = match write.kind {
         WriteKind::Keys { conditions, operations } => {
             (conditions.into_iter().map(encode_condition).collect(), operations)
@@ -323,6 +347,7 @@ pub fn encode_write(write: Write, cluster: Option<ClusterId>) -> WriteOut {
             });
         }
     };
+
     let operations = operations.into_iter().map(encode_operation).collect();
     WriteOut::Keys(v1::WriteRequest {
         conditions,
@@ -335,7 +360,8 @@ pub fn encode_write(write: Write, cluster: Option<ClusterId>) -> WriteOut {
 
 /// A node of an earlier release ignores the freshness, and then answers with the stronger guarantee.
 fn encode_read_kind(read: ReadKind) -> i32 {
-    if read == ReadKind::Follower { v1::ReadKind::Follower } else { v1::ReadKind::Linearizable }.into()
+    let kind = if read == ReadKind::Follower { v1::ReadKind::Follower } else { v1::ReadKind::Linearizable };
+    kind.into()
 }
 
 fn encode_freshness(read: ReadKind) -> Option<v1::Freshness> {
@@ -393,17 +419,17 @@ pub(super) fn encode_snapshot(snapshot: Option<ConsistentSnapshot>) -> (u64, Byt
     }
 }
 
-/// The snapshot to continue. A border requires a timestamp.
+/// The snapshot to continue. A border requires a timestamp. Each argument comes with its field name, for errors.
 pub(super) fn decode_snapshot(
-    as_of: (&str, u64),
-    border: (&str, Bytes),
+    (as_of_field, as_of): (&str, u64),
+    (border_field, border): (&str, Bytes),
 ) -> Result<Option<ConsistentSnapshot>> {
-    let ((timestamp, as_of), (field, border)) = (as_of, border);
-    at_most(field, "bytes", border.len(), KEY_BYTES_MAX + 1)?;
-    let border = Some(border).filter(|border| !border.is_empty());
+    at_most(border_field, "bytes", border.len(), KEY_BYTES_MAX + 1)?;
+
+    let border = if border.is_empty() { None } else { Some(border) };
     match (as_of, border) {
         (0, None) => Ok(None),
-        (0, Some(_)) => Err(Error::invalid(field, format!("requires {timestamp}"))),
+        (0, Some(_)) => Err(Error::invalid(border_field, format!("requires {as_of_field}"))),
         (as_of, border) => Ok(Some(ConsistentSnapshot { as_of: Timestamp(as_of), border })),
     }
 }

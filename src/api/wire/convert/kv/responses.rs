@@ -31,14 +31,13 @@ pub fn encode_batch_get_response(
         );
         return Err(Error::invalid("keys", reason));
     }
+
+    // Each shard reports its own time. The remaining times to live count from the latest one.
     let now = answered.iter().map(|answered| answered.timestamp).max().unwrap_or_default();
     let items =
         found.into_iter().map(|found| v1::BatchGetItem { found: found.map(|it| encode_versioned(it, now)) });
-    let answered = answered.into_iter();
-    Ok(v1::BatchGetResponse {
-        items: items.collect(),
-        answered: answered.map(|one| encode_answered(one, None)).collect(),
-    })
+    let answered = answered.into_iter().map(|answered| encode_answered(answered, None));
+    Ok(v1::BatchGetResponse { items: items.collect(), answered: answered.collect() })
 }
 
 pub fn encode_scan_page(page: Page) -> v1::ScanResponse {
@@ -49,6 +48,7 @@ pub fn encode_scan_page(page: Page) -> v1::ScanResponse {
         value: item.versioned.value,
         version: item.versioned.version.0,
     });
+
     v1::ScanResponse {
         unordered: page.unordered.is_some(),
         resume_key: page.unordered.and_then(|it| it.resume).unwrap_or_default(),
@@ -68,7 +68,7 @@ pub fn encode_put_response(
     id: RequestId,
 ) -> Result<v1::PutResponse> {
     let WriteAnswer::Done { version, .. } = outcome else {
-        return Err(without_conditions());
+        return Err(unexpected_condition_failure());
     };
     Ok(v1::PutResponse { version: version.0, answered: Some(encode_answered(answered, Some(id))) })
 }
@@ -79,7 +79,7 @@ pub fn encode_delete_response(
     id: RequestId,
 ) -> Result<v1::DeleteResponse> {
     let WriteAnswer::Done { version, deleted, .. } = outcome else {
-        return Err(without_conditions());
+        return Err(unexpected_condition_failure());
     };
     Ok(v1::DeleteResponse {
         version: version.0,
@@ -94,7 +94,7 @@ pub fn encode_delete_range_response(
     id: RequestId,
 ) -> Result<v1::DeleteRangeResponse> {
     let WriteAnswer::Done { version, deleted, resume, .. } = outcome else {
-        return Err(without_conditions());
+        return Err(unexpected_condition_failure());
     };
     Ok(v1::DeleteRangeResponse {
         version: version.0,
@@ -117,7 +117,7 @@ pub fn encode_write_response(outcome: WriteAnswer, answered: Answered, id: Reque
     v1::WriteResponse { outcome: Some(outcome), answered: Some(encode_answered(answered, Some(id))) }
 }
 
-fn without_conditions() -> Error {
+fn unexpected_condition_failure() -> Error {
     Error::Internal("a condition of a write without conditions has failed".to_owned())
 }
 
@@ -155,10 +155,9 @@ pub fn decode_batch_get_response(
         let reason = format!("{} items for {requested} keys", response.items.len());
         return Err(Error::invalid("items", reason));
     }
-    let answered = response.answered.into_iter();
-    let answered = answered.map(|one| decode_answered(Some(one)));
-    let items = response.items.into_iter();
-    let found = items.map(|item| item.found.map(decode_versioned));
+
+    let answered = response.answered.into_iter().map(|answered| decode_answered(Some(answered)));
+    let found = response.items.into_iter().map(|item| item.found.map(decode_versioned));
     Ok((found.collect(), answered.collect::<Result<_>>()?))
 }
 
@@ -169,12 +168,14 @@ pub fn decode_scan_page(response: v1::ScanResponse) -> Result<Page> {
         key: item.key,
         versioned: Versioned { value: item.value, version: Timestamp(item.version) },
     });
+
     let rest = response.resume.map(|range| range_of("resume", range));
     let resume = decode_resume(&response.resume_key)?;
     let snapshot =
         decode_snapshot(("resume_as_of", response.resume_as_of), ("resume_border", response.resume_border))?;
+
     Ok(Page {
-        unordered: response.unordered.then_some(Unordered { resume }),
+        unordered: if response.unordered { Some(Unordered { resume }) } else { None },
         items: items.collect(),
         ttls,
         rest: rest.transpose()?,
@@ -185,7 +186,7 @@ pub fn decode_scan_page(response: v1::ScanResponse) -> Result<Page> {
 }
 
 pub fn decode_delete_range_response(response: v1::DeleteRangeResponse) -> Result<(WriteAnswer, Answered)> {
-    let resume = (!response.resume_key.is_empty()).then_some(response.resume_key);
+    let resume = if response.resume_key.is_empty() { None } else { Some(response.resume_key) };
     let outcome = WriteAnswer::done(Timestamp(response.version), response.deleted, resume);
     Ok((outcome, decode_answered(response.answered)?))
 }
