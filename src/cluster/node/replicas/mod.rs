@@ -3,7 +3,8 @@
 //! | file | purpose |
 //! |---|---|
 //! | `clock_error.rs`, `cluster_clock.rs` | the time for timestamps, checked against the clocks of other nodes |
-//! | `proposer.rs`, `barrier.rs` | batches writes into log entries; shares quorum round trips among reads |
+//! | `batcher.rs`, `pending.rs` | decides when a log entry is due and what it holds; waiting writes and their answers |
+//! | `proposer.rs`, `barrier.rs` | assigns timestamps and proposes log entries; shares quorum round trips among reads |
 //! | `load_counter.rs` | counts a replica's operations and samples their keys |
 //! | `decided.rs`, `watch.rs`, `watchers.rs` | waits for writes to several shards; waits for the next versions of keys |
 //! | `reservations.rs`, `key_waits.rs` | orders requests that want the same keys; lets writes wait for their keys |
@@ -21,6 +22,8 @@ pub mod read_error;
 mod clock_error;
 pub mod cluster_clock;
 pub mod barrier;
+mod batcher;
+mod pending;
 pub mod proposer;
 pub mod load_counter;
 pub mod reservations;
