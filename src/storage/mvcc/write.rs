@@ -71,13 +71,15 @@ impl<'k> Current<'k> {
 
     /// Stores a value. Long values are stored in chunks.
     pub fn put(self, overlay: &mut Overlay<'_>, author: Author, value: &Bytes, ttl: Option<Ttl>) {
-        let record_bytes_max = STORED_BYTES_MAX - HEADER_BYTES_MAX - ttl.map_or(0, |_| TTL_BYTES);
+        let ttl_bytes = if ttl.is_some() { TTL_BYTES } else { 0 };
+        let record_bytes_max = STORED_BYTES_MAX - HEADER_BYTES_MAX - ttl_bytes;
         let fits = self.location.len() + value.len() <= record_bytes_max;
         let content = if fits {
             Content::Value(value.clone())
         } else {
             self.put_chunks(overlay, author.timestamp, value)
         };
+
         self.replace(overlay, Version { author, content, ttl });
     }
 
@@ -89,25 +91,33 @@ impl<'k> Current<'k> {
 
     fn put_chunks(&self, overlay: &mut Overlay<'_>, timestamp: Timestamp, value: &Bytes) -> Content {
         let key_bytes = layout::chunk(self.slot, self.key, timestamp, 0).len();
+        let chunk_bytes = STORED_BYTES_MAX.saturating_sub(key_bytes).max(1);
+
         let mut chunks = 0;
-        for chunk in value.chunks(STORED_BYTES_MAX.saturating_sub(key_bytes).max(1)) {
+        for chunk in value.chunks(chunk_bytes) {
             let location = layout::chunk(self.slot, self.key, timestamp, chunks);
             overlay.put(location, chunk.to_vec());
             chunks += 1;
         }
+
         Content::Chunked { chunks, bytes: u32::try_from(value.len()).unwrap_or(u32::MAX) }
     }
 
+    /// Makes `version` the newest one, and keeps the previous one as an older version.
     fn replace(self, overlay: &mut Overlay<'_>, version: Version) {
+        // The index of expiring keys lists a key while its newest version has a time to live.
         match (self.ttl(), version.ttl) {
             (None, Some(_)) => overlay.put(layout::expiring(self.slot, self.key), Vec::new()),
             (Some(_), None) => overlay.delete(layout::expiring(self.slot, self.key)),
             (None, None) | (Some(_), Some(_)) => {}
         }
+
         if let Some((header, record)) = self.newest {
-            let put_at = Some(version.author.timestamp).filter(|_| version.content != Content::Tombstone);
+            let is_deletion = version.content == Content::Tombstone;
+            let put_at = if is_deletion { None } else { Some(version.author.timestamp) };
             overlay.put(older_location(self.slot, self.key, header, record.len(), put_at), record);
         }
+
         overlay.put(self.location, version.encode());
     }
 }
@@ -122,11 +132,15 @@ pub(crate) fn older_location(
     put_at: Option<Timestamp>,
 ) -> Vec<u8> {
     let timestamp = replaced.author.timestamp;
-    if let Some(end) = put_at.filter(|_| !replaced.is_tombstone() && !replaced.is_chunked()) {
+    if let Some(end) = put_at
+        && !replaced.is_tombstone()
+        && !replaced.is_chunked()
+    {
         let ended = layout::ended(slot, key, timestamp, end);
         if ended.len() + bytes <= STORED_BYTES_MAX {
             return ended;
         }
     }
+
     layout::history(slot, key, timestamp)
 }

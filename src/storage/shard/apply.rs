@@ -51,7 +51,7 @@ impl<F: Fn(ReplicaId) -> bool + Send + Sync> OtherReplicas for F {
 }
 
 /// The row and the changes of the entries applied so far. Nothing is written to the engine yet.
-pub(crate) struct Applying<'e> {
+pub(crate) struct Applier<'e> {
     pub(super) replica: ReplicaId,
     pub(super) other_replicas: &'e dyn OtherReplicas,
     pub(super) row: Row,
@@ -94,14 +94,14 @@ pub(crate) struct SplitChild {
     pub(crate) unused: Vec<SlotRange>,
 }
 
-impl<'e> Applying<'e> {
+impl<'e> Applier<'e> {
     pub(crate) fn new(
         engine: &'e dyn Engine,
         other_replicas: &'e dyn OtherReplicas,
         replica: ReplicaId,
         row: Row,
-    ) -> Applying<'e> {
-        Applying {
+    ) -> Applier<'e> {
+        Applier {
             replica,
             other_replicas,
             row,
@@ -115,7 +115,7 @@ impl<'e> Applying<'e> {
         }
     }
 
-    /// Bytes changed since the last [`Applying::take`].
+    /// Bytes changed since the last [`Applier::take`].
     pub(crate) fn bytes(&self) -> usize {
         self.overlay.bytes()
     }
@@ -127,9 +127,12 @@ impl<'e> Applying<'e> {
         self.split.is_some() || self.absorbed.is_some()
     }
 
+    /// Takes the changes since the last call, for the caller to write to the engine.
     pub(crate) fn take(&mut self) -> Changes {
+        // The row has the applied position, so it must be in the same batch as the data.
         let row = layout::row(self.replica);
         self.overlay.put(row, self.row.encode());
+
         Changes {
             batch: self.overlay.take_batch(),
             row: self.row.clone(),
@@ -142,10 +145,10 @@ impl<'e> Applying<'e> {
         }
     }
 
-    /// Applies the next entry. [`Applying::need`] must have returned `None` for it.
+    /// Applies the next entry. [`Applier::need`] must have returned `None` for it.
     pub(crate) fn entry(&mut self, entry: &LogEntry) -> Result<Bytes, MachineError> {
-        self.check_order(entry.position)?;
-        let answer = self.payload(entry)?;
+        self.advance_position(entry.position)?;
+        let answer = self.apply_payload(entry)?;
         self.add_to_rolling_hash(entry, &answer);
         Ok(answer)
     }
@@ -163,10 +166,13 @@ impl<'e> Applying<'e> {
         let hashed_numbers = self.row.hashed_numbers();
         let parts = [rolling_hash::entry_bytes(&entry.payload), &stored, &hashed_numbers, answer];
         self.row.rolling_hash = rolling_hash::after(self.row.rolling_hash, position, &parts);
+
         if RecentHashes::is_due_at(position) {
             let rolling_hash = self.row.rolling_hash;
             self.rolling_hashes.push(HashAtPosition { position, rolling_hash });
         }
+
+        // If this entry froze the shard, the hash at that position is known only now.
         if let MergeRole::Right(frozen) = &mut self.row.merge.role
             && frozen.position == position
         {
@@ -174,7 +180,7 @@ impl<'e> Applying<'e> {
         }
     }
 
-    fn payload(&mut self, entry: &LogEntry) -> Result<Bytes, MachineError> {
+    fn apply_payload(&mut self, entry: &LogEntry) -> Result<Bytes, MachineError> {
         match &entry.payload {
             Payload::Blank => Ok(Bytes::new()),
             Payload::Membership(membership) => {
@@ -189,14 +195,15 @@ impl<'e> Applying<'e> {
             }
             Payload::Command(bytes) => {
                 let command = Command::decode(bytes)?;
-                let answer = self.command(&command, entry.position.term)?;
+                let answer = self.apply_command(&command, entry.position.term)?;
                 Ok(answer.encode())
             }
         }
     }
 
-    /// A gap is an error of this replica alone: the entry was committed at another position.
-    fn check_order(&mut self, position: Position) -> Result<(), MachineError> {
+    /// Moves the applied position to the next entry. A gap is an error rather than an answer, because only
+    /// this replica has it.
+    fn advance_position(&mut self, position: Position) -> Result<(), MachineError> {
         let last = self.row.applied.position.replace(position);
         match last {
             Some(last) if position.index != last.index + 1 => {
@@ -206,19 +213,21 @@ impl<'e> Applying<'e> {
         }
     }
 
-    fn command(&mut self, command: &Command, term: u64) -> Result<Answer, MachineError> {
+    fn apply_command(&mut self, command: &Command, term: u64) -> Result<Answer, MachineError> {
         if let Some(answer) = self.answer_while_frozen(&command.body) {
             return Ok(answer);
         }
+
         let header = command.header;
         let is_stale = self.is_stale(command, term);
         if !is_stale {
             self.use_timestamps(command, term);
         }
+
         match &command.body {
-            Body::Writes(writes) if is_stale => Ok(all(writes, WriteOutcome::StaleTimestamp)),
+            Body::Writes(writes) if is_stale => Ok(answer_all(writes, WriteOutcome::StaleTimestamp)),
             Body::Writes(writes) if header.epoch.bounds != self.row.descriptor.epoch.bounds => {
-                Ok(all(writes, WriteOutcome::StaleEpoch))
+                Ok(answer_all(writes, WriteOutcome::StaleEpoch))
             }
             Body::Writes(writes) => {
                 let numbered = (0..).zip(writes);
@@ -236,7 +245,7 @@ impl<'e> Applying<'e> {
                 Ok(Answer::Steps(outcomes.collect()))
             }
             Body::Split(_) if is_stale => Ok(Answer::Split(SplitOutcome::StaleTimestamp)),
-            Body::Split(split) => self.split(split, header.epoch).map(Answer::Split),
+            Body::Split(split) => self.apply_split(split, header.epoch).map(Answer::Split),
             Body::Merge(_) if is_stale => Ok(Answer::Merge(MergeOutcome::StaleTimestamp)),
             Body::Merge(step) => self.merge(step, header).map(Answer::Merge),
             Body::CorrectSize(correction) => {
@@ -252,10 +261,11 @@ impl<'e> Applying<'e> {
     /// Whether the command's timestamps are not above those already used or closed.
     pub(super) fn is_stale(&self, command: &Command, term: u64) -> bool {
         let header = command.header;
-        let is_new_leader = term > self.row.ceiling_term;
+        let is_used = header.timestamp <= self.row.last_timestamp;
+
         // A new leader must write above the ceiling, because previous leaders may have closed timestamps up
         // to it.
-        let is_used = header.timestamp <= self.row.last_timestamp;
+        let is_new_leader = term > self.row.ceiling_term;
         let is_closed = header.timestamp <= self.row.ceiling;
         is_used || (is_new_leader && is_closed)
     }
@@ -266,7 +276,8 @@ impl<'e> Applying<'e> {
         self.row.last_timestamp = header.timestamp.plus(command.body.timestamps() - 1);
         self.row.ceiling = self.row.ceiling.max(header.ceiling);
         self.row.ceiling_term = term;
-        // Before the floors rise: after a long time without commands, they would pass the hold.
+
+        // Add the hold before raising the floors. After a long time without commands, they would pass it.
         if let Body::HoldHistory(from) = command.body {
             let until = Timestamp::from_wall(header.timestamp.wall_ms().saturating_add(self.row.hold_ms()));
             self.row.holds.add(from, until);
@@ -274,10 +285,11 @@ impl<'e> Applying<'e> {
         self.row.raise_floors(header.timestamp);
     }
 
-    fn split(&mut self, split: &Split, planned_at: Epoch) -> Result<SplitOutcome, MachineError> {
+    fn apply_split(&mut self, split: &Split, planned_at: Epoch) -> Result<SplitOutcome, MachineError> {
         if self.row.merge.role != MergeRole::Idle {
             return Ok(SplitOutcome::Merging);
         }
+
         let membership = Membership::decode(&self.row.applied.membership)?;
         let halves = split::halves(&self.row, &membership, self.replica, split, planned_at);
         let halves = match halves {
@@ -288,15 +300,18 @@ impl<'e> Applying<'e> {
             left: halves.left.descriptor.clone(),
             right: halves.right.descriptor.clone(),
         };
+
         let whole = std::mem::replace(&mut self.row, halves.left);
         let split_child = self.create_child(halves.child, &halves.right)?;
         if !is_injected("range-intent-not-cut") {
             self.cut_ranges(&whole, split_child.seeded.map(|_| &halves.right))?;
         }
+
         for slot_range in &split_child.unused {
             let (engine_key, entry) = slots::clear_entry(slot_range);
             self.overlay.put(engine_key, entry);
         }
+
         self.split = Some(split_child);
         Ok(outcome)
     }
@@ -308,17 +323,20 @@ impl<'e> Applying<'e> {
         let Some(child) = child.filter(|child| !self.other_replicas.has_ended(*child)) else {
             return Ok(unused_here());
         };
+
         let engine_key = layout::row(child);
         let existing = self.overlay.get(&engine_key)?;
         if let Some(row) = existing {
             let has_keys_here = Row::decode(&row)?.shares_slot_with(&right.slot_ranges);
             return Ok(if has_keys_here { SplitChild::default() } else { unused_here() });
         }
+
         self.overlay.put(engine_key, right.encode());
         Ok(SplitChild { seeded: Some(child), unused: Vec::new() })
     }
 }
 
-pub(super) fn all(writes: &[Write], outcome: WriteOutcome) -> Answer {
+/// Answers every write with the same outcome.
+pub(super) fn answer_all(writes: &[Write], outcome: WriteOutcome) -> Answer {
     Answer::Writes(vec![outcome; writes.len()])
 }

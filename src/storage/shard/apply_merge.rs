@@ -15,7 +15,7 @@ use quorate_base::types::{ReplicaId, Timestamp};
 
 use crate::engine::overlay::View;
 use crate::machine::{MachineError, Membership, Prerequisite};
-use crate::shard::apply::{Applying, all};
+use crate::shard::apply::{Applier, answer_all};
 use crate::shard::command::{Answer, Body, Command, Header, SplitOutcome};
 use crate::shard::merge_command::{Absorb, MergeOutcome, MergeStep, Prepare, Unfreeze};
 use crate::shard::quarantine::Quarantined;
@@ -40,7 +40,7 @@ enum RightReplica {
     Missing(Prerequisite),
 }
 
-impl Applying<'_> {
+impl Applier<'_> {
     /// What must happen on this node before the entry can be applied. Only an absorb that will succeed has a
     /// prerequisite.
     pub(super) fn need(&self, entry: &LogEntry) -> Result<Option<Prerequisite>, MachineError> {
@@ -71,7 +71,7 @@ impl Applying<'_> {
         let frozen = self.row.frozen()?;
         let outcome = match body {
             Body::Writes(_) if is_injected("write-while-frozen") => return None,
-            Body::Writes(writes) => return Some(all(writes, WriteOutcome::Frozen)),
+            Body::Writes(writes) => return Some(answer_all(writes, WriteOutcome::Frozen)),
             Body::Steps(steps) => return Some(Answer::Steps(vec![StepOutcome::Frozen; steps.len()])),
             Body::Split(_) => return Some(Answer::Split(SplitOutcome::Merging)),
             Body::Merge(MergeStep::Unfreeze(unfreeze)) if ends_freeze(frozen, unfreeze) => return None,

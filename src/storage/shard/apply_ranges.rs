@@ -13,11 +13,11 @@ use quorate_base::types::{KeyRange, Timestamp};
 
 use crate::machine::MachineError;
 use crate::mvcc::intent::{RangeIntent, RecordAddress};
-use crate::shard::apply::Applying;
+use crate::shard::apply::Applier;
 use crate::shard::row::Row;
 use crate::shard::undecided::KeyIntent;
 
-impl Applying<'_> {
+impl Applier<'_> {
     /// Protects the part of the range that this shard has.
     pub(super) fn protect(
         &mut self,

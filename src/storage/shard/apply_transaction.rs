@@ -29,12 +29,12 @@ use crate::machine::MachineError;
 use crate::mvcc::Author;
 use crate::mvcc::intent::{Change, CommitRecord, Intent, RecordAddress};
 use crate::mvcc::write::Current;
-use crate::shard::apply::Applying;
+use crate::shard::apply::Applier;
 use crate::shard::apply_write::{ChangesElsewhere, last_operation_per_key};
 use crate::shard::recent::NewVersion;
 use crate::shard::undecided::KeyIntent;
 
-impl Applying<'_> {
+impl Applier<'_> {
     /// Skips a step that finds an undecodable record, as for writes.
     pub(super) fn step(&mut self, step: &Step, timestamp: Timestamp, term: u64) -> StepOutcome {
         let outcome = match step {

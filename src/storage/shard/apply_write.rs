@@ -22,7 +22,7 @@ use crate::mvcc::read::DeletedKeys;
 use crate::mvcc::version::Header;
 use crate::mvcc::write::Current;
 use crate::mvcc::{Author, Seen, read};
-use crate::shard::apply::Applying;
+use crate::shard::apply::Applier;
 use crate::shard::recent::NewVersion;
 
 const OUTCOME_FORMAT: u8 = 1;
@@ -31,7 +31,7 @@ const OUTCOME_FORMAT: u8 = 1;
 /// holds the engine's lock.
 const DELETE_RANGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-impl Applying<'_> {
+impl Applier<'_> {
     /// Skips a write that finds an undecodable record. Neither this replica nor its node stops.
     pub(super) fn write_or_quarantine(&mut self, write: &Write, timestamp: Timestamp) -> WriteOutcome {
         self.write(write, timestamp).unwrap_or_else(|why| {
@@ -42,7 +42,7 @@ impl Applying<'_> {
 
     fn write(&mut self, write: &Write, timestamp: Timestamp) -> Result<WriteOutcome, MachineError> {
         let requested_at = Timestamp::from_wall(write.id.wall_ms());
-        // [`Applying::previous_outcome`] looks for a repeat among versions above the request's time, so the
+        // [`Applier::previous_outcome`] looks for a repeat among versions above the request's time, so the
         // version must be above it.
         if requested_at >= timestamp {
             let ahead_ms = requested_at.wall_ms() - timestamp.wall_ms();

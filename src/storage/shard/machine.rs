@@ -19,7 +19,7 @@ use crate::machine::{
 };
 use crate::mvcc::gc::Cursor;
 use crate::mvcc::{Floors, gc};
-use crate::shard::apply::{Applying, Changes, OtherReplicas};
+use crate::shard::apply::{Applier, Changes, OtherReplicas};
 use crate::shard::apply_merge::AbsorbedReplica;
 use crate::shard::apply_write::decode_outcome;
 use crate::shard::gaps::Gaps;
@@ -284,9 +284,9 @@ impl ShardMachine {
         self.pass.is_some()
     }
 
-    fn commit(&mut self, applying: &mut Applying<'_>) -> Result<(), MachineError> {
+    fn commit(&mut self, applier: &mut Applier<'_>) -> Result<(), MachineError> {
         let Changes { batch, row, rolling_hashes, changed, mut gaps, split, absorbed, unreadable } =
-            applying.take();
+            applier.take();
         let before = self.reader.row();
         if let Some(why) = unreadable {
             // Before the changes are written: they lack a write that other replicas have.
@@ -451,23 +451,23 @@ impl StateMachine for ShardMachine {
         let engine = self.reader.engine().clone();
         let other_replicas = Arc::clone(&self.other_replicas);
         let row = (*self.reader.row()).clone();
-        let mut applying = Applying::new(&*engine, other_replicas.as_ref(), self.replica, row);
+        let mut applier = Applier::new(&*engine, other_replicas.as_ref(), self.replica, row);
         let mut answers = Vec::with_capacity(entries.len());
         let mut uncommitted = false;
         self.need = None;
         for entry in entries {
-            self.need = applying.need(entry)?;
+            self.need = applier.need(entry)?;
             if self.need.is_some() {
                 break;
             }
-            answers.push(applying.entry(entry)?);
-            uncommitted = applying.bytes() <= BATCH_BYTES_MAX && !applying.ends_batch();
+            answers.push(applier.entry(entry)?);
+            uncommitted = applier.bytes() <= BATCH_BYTES_MAX && !applier.ends_batch();
             if !uncommitted {
-                self.commit(&mut applying)?;
+                self.commit(&mut applier)?;
             }
         }
         if uncommitted {
-            self.commit(&mut applying)?;
+            self.commit(&mut applier)?;
         }
         Ok(answers)
     }

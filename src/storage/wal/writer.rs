@@ -28,12 +28,12 @@ use crate::wal::index::Live;
 use crate::wal::record::{Record, WRITE_START_BYTES, entry_bytes};
 use crate::wal::replica::Replica;
 use crate::wal::segment::{END_BYTES, HEADER_BYTES, Header, Spares, segment_path};
-use crate::wal::writer::batch::{Active, WriteBatch, add_entries};
+use crate::wal::writer::batch::{ActiveSegment, WriteBatch, add_entries};
 use crate::wal::writer::copying::{CopyProgress, SLACK_SEGMENTS};
 use crate::wal::{Completion, Queued, Shared, Wal, WalError, Work, closed_error, failed};
 
-/// Most delayed purges. More than that are written without waiting for another write.
-const DELAYED_MAX: usize = 256;
+/// Purges normally wait to share the sync of another write. More than this many get a sync of their own.
+const DELAYED_PURGES_MAX: usize = 256;
 
 /// Writes the log. There is exactly one for each log. It does nothing until it is started.
 pub struct Writer {
@@ -41,12 +41,12 @@ pub struct Writer {
     arrivals: mpsc::Receiver<Queued>,
     spares: Spares,
     live: Live,
-    segment: Active,
+    segment: ActiveSegment,
     /// The buffer of the last batch.
     buffer: Vec<u8>,
     waiting: VecDeque<Queued>,
     /// Number of entries of the first waiting append that have been written.
-    begun: usize,
+    entries_written: usize,
     copying: Option<CopyProgress>,
     /// Bytes that can be copied forward. Every write adds to them. This limits the work if copying releases
     /// nothing.
@@ -58,6 +58,7 @@ pub struct Writer {
     ended: bool,
 }
 
+/// A pending request to release the oldest segment.
 struct Release {
     /// The oldest segment at the time of the request.
     segment: u64,
@@ -71,18 +72,18 @@ impl Writer {
         spares: Spares,
         live: Live,
     ) -> Writer {
-        let last = shared.last_segment().expect("an open log has a segment");
-        let (sequence, file) = last;
+        let (sequence, file) = shared.last_segment().expect("an open log has a segment");
         let copy_credit = 2 * SLACK_SEGMENTS * shared.options.segment_bytes;
+
         Writer {
             shared,
             arrivals,
             spares,
             live,
-            segment: Active { sequence, file, end: HEADER_BYTES },
+            segment: ActiveSegment { sequence, file, end: HEADER_BYTES },
             buffer: Vec::new(),
             waiting: VecDeque::new(),
-            begun: 0,
+            entries_written: 0,
             copying: None,
             copy_credit,
             releases: Vec::new(),
@@ -97,17 +98,17 @@ impl Writer {
     pub fn spawn(mut self, wal: &Wal) -> Result<WriterHandle, WalError> {
         let wal = wal.clone();
         if rng::is_seeded() {
-            let running = Running::Task(spawn(self.run()));
-            return Ok(WriterHandle { wal, running });
+            let runner = Runner::Task(spawn(self.run()));
+            return Ok(WriterHandle { wal, runner });
         }
-        let begun = self.spares.make_ahead().and_then(|()| {
+
+        let spawned = self.spares.make_ahead().and_then(|()| {
             let name = "wal-writer".to_string();
             let work = move || self.run_blocking();
             std::thread::Builder::new().name(name).spawn(work)
         });
-        let thread = begun.map_err(|error| WalError::Failed(error.to_string()))?;
-        let running = Running::Thread(thread);
-        Ok(WriterHandle { wal, running })
+        let thread = spawned.map_err(|error| WalError::Failed(error.to_string()))?;
+        Ok(WriterHandle { wal, runner: Runner::Thread(thread) })
     }
 
     /// Runs the writer as a task, for simulations: it writes on the calling thread when the simulated disk is
@@ -116,16 +117,18 @@ impl Writer {
         while !self.ended {
             if !self.has_work() {
                 match self.arrivals.recv().await {
-                    Some(arrived) => self.arrive(arrived),
+                    Some(arrived) => self.enqueue(arrived),
                     None => return self.finish(),
                 }
             }
+
             let busy = self.spares.disk_busy();
             if !busy.is_zero() {
                 // The wait is part of the sync, as on a real disk.
                 self.shared.syncs.locked().began = Some(Instant::now());
                 sleep(busy).await;
             }
+
             self.write_batch()?;
             self.shared.syncs.locked().began = None;
         }
@@ -137,7 +140,7 @@ impl Writer {
             if !self.has_work() {
                 // The appends of many groups then share the first sync.
                 match block_until(|context| self.arrivals.poll_recv(context)) {
-                    Some(arrived) => self.arrive(arrived),
+                    Some(arrived) => self.enqueue(arrived),
                     None => return self.finish(),
                 }
             }
@@ -152,38 +155,42 @@ impl Writer {
         if self.ended {
             return Ok(false);
         }
-        let done = self.try_write_batch();
-        if let Err(error) = &done {
+
+        let result = self.try_write_batch();
+        if let Err(error) = &result {
             tracing::error!(%error, "write-ahead log failed");
             self.end(&error.to_string());
         }
-        done
+        result
     }
 
     fn try_write_batch(&mut self) -> Result<bool, WalError> {
         metrics::queue_depth(Queue::LogAppends, self.arrivals.len());
         while let Ok(arrived) = self.arrivals.try_recv() {
-            self.arrive(arrived);
+            self.enqueue(arrived);
         }
+
         self.maybe_start_copying();
         if !self.has_work() {
             return Ok(false);
         }
+
         let mut batch = self.fill_batch()?;
-        if batch.full && batch.records.is_empty() && batch.completes == 0 {
+        if batch.is_full && batch.records.is_empty() && batch.completed_writes == 0 {
             self.next_segment()?;
             batch = self.fill_batch()?;
         }
         assert!(
-            !(batch.full && batch.records.is_empty()) || batch.completes > 0,
+            !(batch.is_full && batch.records.is_empty()) || batch.completed_writes > 0,
             "a record is longer than a segment"
         );
+
         self.write_and_sync(&mut batch)?;
         self.complete_batch(batch)?;
         Ok(true)
     }
 
-    fn arrive(&mut self, mut queued: Queued) {
+    fn enqueue(&mut self, mut queued: Queued) {
         if can_be_delayed(&queued) {
             // A purge can wait for a long time, and must not keep other writes out of the queue.
             queued.permit = None;
@@ -191,9 +198,9 @@ impl Writer {
         self.waiting.push_back(queued);
     }
 
-    /// Whether a write is waiting that cannot be delayed.
+    /// Whether a batch is due: for a write that cannot be delayed, for copying, or for a release.
     fn has_work(&self) -> bool {
-        let urgent = self.waiting.len() > DELAYED_MAX || !self.waiting.iter().all(can_be_delayed);
+        let urgent = self.waiting.len() > DELAYED_PURGES_MAX || !self.waiting.iter().all(can_be_delayed);
         urgent || self.copying.is_some() || !self.releases.is_empty()
     }
 
@@ -210,14 +217,16 @@ impl Writer {
         Ok(batch)
     }
 
+    /// Adds waiting writes in order, until the batch is long enough or one does not fit.
     fn add_waiting(&mut self, batch: &mut WriteBatch) {
         for queued in &self.waiting {
             if batch.is_long_enough() {
                 return;
             }
+
             let fits = match (&queued.work, &queued.replica) {
                 (Work::Append(entries), Some(replica)) => {
-                    add_entries(batch, replica, entries, &mut self.begun)
+                    add_entries(batch, replica, entries, &mut self.entries_written)
                 }
                 (Work::Record(record), Some(replica)) => batch.push(replica, record.clone()),
                 (Work::Append(_) | Work::Record(_), None) => {
@@ -225,15 +234,16 @@ impl Writer {
                 }
                 (Work::Fence | Work::Release, _) => true,
                 (Work::Stop, _) => {
-                    batch.completes += 1;
+                    batch.completed_writes += 1;
                     return;
                 }
             };
             if !fits {
                 return;
             }
-            self.begun = 0;
-            batch.completes += 1;
+
+            self.entries_written = 0;
+            batch.completed_writes += 1;
         }
     }
 
@@ -241,13 +251,15 @@ impl Writer {
         if batch.bytes.is_empty() {
             return Ok(());
         }
-        let records = batch.bytes.len();
+
+        let record_bytes = batch.bytes.len();
         batch.bytes.extend_from_slice(&[0; END_BYTES]);
         assert!(batch.start >= self.segment.end, "a batch would overwrite synced records");
         assert!(
-            batch.start + records as u64 <= self.shared.options.segment_bytes,
+            batch.start + record_bytes as u64 <= self.shared.options.segment_bytes,
             "a batch would pass the end of its segment"
         );
+
         self.shared.syncs.locked().began.get_or_insert_with(Instant::now);
         let file = &self.segment.file;
         let path = || segment_path(&self.shared.dir, self.segment.sequence);
@@ -256,14 +268,17 @@ impl Writer {
         if !is_injected("log-not-synced") {
             file.sync_data().map_err(|error| WalError::io("sync", &path(), error))?;
         }
-        batch.bytes.truncate(records);
-        self.segment.end = batch.start + records as u64;
+
+        // The end marker does not count as written: the next batch overwrites it.
+        batch.bytes.truncate(record_bytes);
+        self.segment.end = batch.start + record_bytes as u64;
+
         let mut syncs = self.shared.syncs.locked();
         syncs.count += 1;
         let began = syncs.began.take();
         syncs.last = began.map_or(syncs.last, |began| began.elapsed());
         syncs.ended = Some(Instant::now());
-        metrics::log_synced(syncs.last, batch.records.len(), records);
+        metrics::log_synced(syncs.last, batch.records.len(), record_bytes);
         Ok(())
     }
 
@@ -272,15 +287,19 @@ impl Writer {
         for (replica, record, location) in &batch.records {
             replica.take(|index| index.apply(record, *location, &mut self.live));
         }
-        let written = (batch.bytes.len() - batch.copied) as u64;
-        let most = 4 * SLACK_SEGMENTS * self.shared.options.segment_bytes;
-        self.copy_credit = (self.copy_credit + 3 * written).min(most);
-        self.copy_credit = self.copy_credit.saturating_sub(batch.copied as u64);
-        let completed: Vec<Queued> = self.waiting.drain(..batch.completes).collect();
+
+        // New writes earn credit for copying, and copies spend it.
+        let written = (batch.bytes.len() - batch.copied_bytes) as u64;
+        let credit_max = 4 * SLACK_SEGMENTS * self.shared.options.segment_bytes;
+        self.copy_credit = (self.copy_credit + 3 * written).min(credit_max);
+        self.copy_credit = self.copy_credit.saturating_sub(batch.copied_bytes as u64);
+
+        let completed: Vec<Queued> = self.waiting.drain(..batch.completed_writes).collect();
         self.buffer = batch.into_buffer();
         for queued in completed {
             self.complete(queued)?;
         }
+
         self.evict();
         self.maybe_stop_copying();
         self.maybe_release()
@@ -290,6 +309,7 @@ impl Writer {
         let Queued { replica, number, work, completion, permit } = queued;
         // Further writes can be queued now.
         drop(permit);
+
         if let (Work::Append(entries), Some(replica)) = (&work, &replica) {
             let bytes = entries.iter().map(entry_bytes).sum();
             self.cached.push_back((replica.clone(), number, bytes));
@@ -298,6 +318,7 @@ impl Writer {
         if let Some(replica) = replica {
             replica.complete(number);
         }
+
         match work {
             Work::Append(_) | Work::Record(_) | Work::Fence => completion.complete(Ok(())),
             Work::Release => {
@@ -312,6 +333,7 @@ impl Writer {
         Ok(())
     }
 
+    /// Evicts the oldest appends until the cache is within its limit.
     fn evict(&mut self) {
         while self.cached_bytes > self.shared.options.cache_bytes {
             let Some((replica, number, bytes)) = self.cached.pop_front() else {
@@ -328,8 +350,11 @@ impl Writer {
         let oldest = self.live.oldest().unwrap_or(sequence);
         let header = Header { sequence, oldest, previous_end: self.segment.end };
         let file = self.spares.start_segment(&header)?;
+
         self.shared.segments_mut().insert(sequence, file.clone());
-        self.segment = Active { sequence, file, end: HEADER_BYTES };
+        self.segment = ActiveSegment { sequence, file, end: HEADER_BYTES };
+
+        // Only now, because the previous header still requires these segments.
         for obsolete in self.shared.take_segments_below(oldest) {
             self.spares.recycle(obsolete)?;
         }
@@ -337,16 +362,19 @@ impl Writer {
     }
 
     fn maybe_release(&mut self) -> Result<(), WalError> {
+        // Only the header of a new segment can declare a segment obsolete.
         let oldest = self.live.oldest().unwrap_or(self.segment.sequence);
-        let due = |release: &Release| release.segment < oldest;
-        if self.releases.iter().any(due) {
+        let is_due = |release: &Release| release.segment < oldest;
+        if self.releases.iter().any(is_due) {
             self.next_segment()?;
         }
+
+        // A request is done when its segment is gone, or is the active one and cannot be released.
         let first = self.shared.first_segment();
         let last = self.segment.sequence;
-        let over = |release: &mut Release| release.segment < first || release.segment >= last;
-        let over: Vec<Release> = self.releases.extract_if(.., over).collect();
-        for release in over {
+        let is_done = |release: &mut Release| release.segment < first || release.segment >= last;
+        let done: Vec<Release> = self.releases.extract_if(.., is_done).collect();
+        for release in done {
             release.completion.complete(Ok(()));
         }
         Ok(())
@@ -364,13 +392,14 @@ impl Writer {
         // Delayed purges may be waiting.
         while !self.waiting.is_empty() {
             let mut batch = self.fill_batch()?;
-            if batch.full && batch.records.is_empty() {
+            if batch.is_full && batch.records.is_empty() {
                 self.next_segment()?;
                 batch = self.fill_batch()?;
             }
             self.write_and_sync(&mut batch)?;
             self.complete_batch(batch)?;
         }
+
         self.close()
     }
 
@@ -379,11 +408,13 @@ impl Writer {
         if self.ended {
             return Ok(());
         }
+
         let mut batch = self.new_batch();
         if batch.limit >= WRITE_START_BYTES {
             batch.begin_write();
             self.write_and_sync(&mut batch)?;
         }
+
         self.end("closed");
         Ok(())
     }
@@ -393,18 +424,22 @@ impl Writer {
         if mem::replace(&mut self.ended, true) {
             return;
         }
+
+        // Close the queue before draining it, so that it does not fill again.
         self.arrivals.close();
         self.shared.payload_permits.close();
         metrics::queue_depth(Queue::LogAppends, self.arrivals.len());
         while let Ok(arrived) = self.arrivals.try_recv() {
-            self.arrive(arrived);
+            self.enqueue(arrived);
         }
+
         for release in self.releases.drain(..) {
             release.completion.complete(Err(closed_error(reason)));
         }
         for queued in self.waiting.drain(..) {
             queued.completion.complete(Err(closed_error(reason)));
         }
+
         self.shared.end.send_replace(Some(reason.into()));
     }
 }
@@ -423,10 +458,10 @@ fn can_be_delayed(queued: &Queued) -> bool {
 /// A running writer.
 pub struct WriterHandle {
     wal: Wal,
-    running: Running,
+    runner: Runner,
 }
 
-enum Running {
+enum Runner {
     Thread(std::thread::JoinHandle<Result<(), WalError>>),
     Task(JoinHandle<Result<(), WalError>>),
 }
@@ -435,18 +470,19 @@ impl WriterHandle {
     /// Writes everything that is queued, and stops the writer. Later writes are rejected. Fails if the log
     /// has failed. A panic of the writer is propagated.
     pub async fn stop(self) -> Result<(), WalError> {
-        let stopped = self.ask().await;
-        let ended = match self.running {
-            Running::Thread(thread) => offload(move || thread.join()).await,
-            Running::Task(task) => task.await.map_err(JoinError::into_panic),
+        let stopped = self.request_stop().await;
+        let ended = match self.runner {
+            Runner::Thread(thread) => offload(move || thread.join()).await,
+            Runner::Task(task) => task.await.map_err(JoinError::into_panic),
         };
+
         match ended {
             Ok(ended) => ended.and(stopped),
             Err(panic) => std::panic::resume_unwind(panic),
         }
     }
 
-    async fn ask(&self) -> Result<(), WalError> {
+    async fn request_stop(&self) -> Result<(), WalError> {
         let permit = self.wal.queue.reserve(0).await.map_err(failed)?;
         let (completion, done) = Completion::awaited();
         permit.send(None, 0, Work::Stop, completion);

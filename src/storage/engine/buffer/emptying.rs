@@ -12,7 +12,9 @@ use quorate_base::types::Timestamp;
 use crate::engine::buffer::ended::KeptFile;
 use crate::engine::buffer::file::{ReadError, Written};
 use crate::engine::buffer::filter::KeyHash;
-use crate::engine::buffer::insertion::{Emptied, INSERTED_AT_ONCE, Insertion, excess, has_many_ended};
+use crate::engine::buffer::insertion::{
+    EmptyingProgress, INSERTED_AT_ONCE, Insertion, excess, has_many_ended,
+};
 use crate::engine::buffer::layer::{Changes, Layer, Range};
 use crate::engine::buffer::opening::record;
 use crate::engine::buffer::{BufferedEngine, Layers, file};
@@ -24,7 +26,7 @@ const LAYERS_GATHERED: usize = 4;
 /// How many ended versions go into the engine below at once. Other calls may have to wait that long.
 const ENDED_AT_ONCE: usize = 256;
 /// Changes that a long batch inserts for each of its own, while the buffer is half full.
-const PACE: usize = 2;
+const LONG_BATCH_PACE: usize = 2;
 /// The same for short batches, in the last quarter of the buffer. It must last for the insertion of the other three.
 const SHORT_BATCH_PACE: usize = 4;
 /// A batch with few changes is long too if its values have this size, as in a chunk of a snapshot.
@@ -47,70 +49,79 @@ impl BufferedEngine {
     fn next_insertion(&self, extent: Extent) -> Option<Insertion> {
         let files = self.manifest().content().files.clone();
         let layers = self.layers();
-        let mut durable = self.durable_of(&layers);
-        if let Some(last) = self.excess_of(&layers, extent) {
+        let mut durable = self.durable_layers(&layers);
+        if let Some(last) = self.last_excess_file(&layers, extent) {
             return Some(Insertion::Merged { after: None, last });
         }
+
         let last = durable.next()?.number;
         let first = layers.emptied.up_to + 1;
         let emptied = files.iter().filter(|file| (first..=last).contains(&file.number));
         let has_many_ended = has_many_ended(emptied);
         let is_load = !has_many_ended && self.durable_bytes(&layers) >= self.layer_bytes();
+
         // The merged layer would hide the newer values of a load.
-        if is_load && let Some(last) = self.excess_of(&layers, Extent::Everything) {
+        if is_load && let Some(last) = self.last_excess_file(&layers, Extent::Everything) {
             return Some(Insertion::Merged { after: None, last });
         }
+
         // The next flush needs the reserve, and would overwrite the file while a scan can still read it.
         let keeps_ended = extent == Extent::Excess && !self.reserve.is_used() && has_many_ended;
-        let changes = Changes::of(self.durable_of(&layers), Range::all(keeps_ended));
+        let changes = Changes::of(self.durable_layers(&layers), Range::all(keeps_ended));
         Some(Insertion::Frozen { changes, first, last, keeps_ended, is_load })
     }
 
     /// The last file whose changes must leave the merged layer; `None` if all can stay.
-    fn excess_of(&self, layers: &Layers, extent: Extent) -> Option<u64> {
+    fn last_excess_file(&self, layers: &Layers, extent: Extent) -> Option<u64> {
         match extent {
-            Extent::Everything => (layers.merged.bytes() > 0).then_some(layers.emptied.up_to),
+            Extent::Everything if layers.merged.bytes() == 0 => None,
+            Extent::Everything => Some(layers.emptied.up_to),
             Extent::Excess => layers.excess,
         }
     }
 
     /// On a full disk, the insertion of the merged layer makes space available.
     pub(super) fn extent(&self) -> Extent {
-        match self.reserve.is_used() || self.is_disk_full.load(Ordering::Relaxed) {
-            true => Extent::Everything,
-            false => Extent::Excess,
+        if self.reserve.is_used() || self.is_disk_full.load(Ordering::Relaxed) {
+            Extent::Everything
+        } else {
+            Extent::Excess
         }
     }
 
     /// The frozen layers with a complete file.
-    fn durable_of<'a>(&self, layers: &'a Layers) -> impl Iterator<Item = &'a Arc<Layer>> {
+    fn durable_layers<'a>(&self, layers: &'a Layers) -> impl Iterator<Item = &'a Arc<Layer>> {
         let last = self.durable.load(Ordering::Acquire);
         layers.frozen.iter().filter(move |layer| layer.number <= last)
     }
 
     fn durable_bytes(&self, layers: &Layers) -> usize {
-        self.durable_of(layers).map(|layer| layer.bytes()).sum()
+        self.durable_layers(layers).map(|layer| layer.bytes()).sum()
     }
 
     /// Moves some changes towards the engine below. Returns false if there is nothing to do.
     pub(super) fn insert_some(&self, extent: Extent) -> Result<bool, EngineError> {
         let mut insertion = self.insertion();
         self.check()?;
+
         if insertion.is_none() {
             *insertion = self.next_insertion(extent);
         }
         let Some(current) = insertion.as_mut() else {
             return Ok(false);
         };
+
         let merged = Arc::clone(&self.layers().merged);
         let portion = current.next(&merged);
         if let Insertion::Frozen { first, .. } = current {
             merged.add(portion.merged.into_iter().map(|change| (change, *first)));
         }
-        self.maybe_read_early(&portion.inserted.changes);
+
+        self.maybe_prefetch(&portion.inserted.changes);
         // A failure poisons the engine: these changes are lost, so no later ones may be inserted.
         let written = self.below.write_each(portion.inserted);
         written.map_err(|error| self.poison("insert changes of the buffer", error))?;
+
         if portion.is_last {
             self.complete(current)?;
             *insertion = None;
@@ -118,12 +129,13 @@ impl BufferedEngine {
         Ok(true)
     }
 
-    /// sled would wait for a slow disk once for each key, one after the other. These reads also show when the disk is
-    /// fast again, which a deletion without gets would not.
-    fn maybe_read_early(&self, changes: &[Change]) {
+    /// On a slow disk, reads the keys in parallel before their insertion, since sled would read them one by one.
+    /// These reads also detect that the disk is fast again when no gets run, as during a deletion.
+    fn maybe_prefetch(&self, changes: &[Change]) {
         if !self.below.reads_to_write() || self.slow_read_time().is_none() {
             return;
         }
+
         thread::scope(|scope| {
             for changes in changes.chunks(KEYS_PER_READER) {
                 let read =
@@ -136,10 +148,11 @@ impl BufferedEngine {
 
     /// Removes the emptied layers, and the files that no change needs any more.
     fn complete(&self, insertion: &Insertion) -> Result<(), EngineError> {
-        let (merged, mut kept) = {
-            let layers = self.layers();
-            (Arc::clone(&layers.merged), layers.kept.to_vec())
-        };
+        let layers = self.layers();
+        let merged = Arc::clone(&layers.merged);
+        let mut kept = layers.kept.to_vec();
+        drop(layers);
+
         let (merged, up_to) = match insertion {
             Insertion::Frozen { first, last, keeps_ended, .. } => {
                 if *keeps_ended {
@@ -150,6 +163,7 @@ impl BufferedEngine {
             }
             Insertion::Merged { last, .. } => (Arc::new(merged.without(*last)), self.emptied().up_to),
         };
+
         let completely = merged.first_file().map_or(up_to, |first| first - 1);
         assert!(up_to >= self.emptied().up_to, "layer {up_to} was emptied after a later one");
         assert!(
@@ -157,18 +171,25 @@ impl BufferedEngine {
             "layer {up_to} was emptied before it was durable"
         );
         assert!(completely <= up_to, "file {completely} would be removed before its layer is emptied");
-        let emptied = Emptied { completely, up_to };
+
+        let emptied = EmptyingProgress { completely, up_to };
         self.record_and_remove_files(emptied, &kept)?;
-        let has_too_much = merged.bytes() > self.options.merged_bytes;
-        let excess = excess(&self.manifest().content().files, emptied, has_too_much);
-        let mut layers = self.change_layers();
+
+        let exceeds_memory = merged.bytes() > self.options.merged_bytes;
+        let excess = excess(&self.manifest().content().files, emptied, exceeds_memory);
+
+        let mut layers = self.layers_mut();
         let left = layers.frozen.iter().filter(|layer| layer.number > up_to).count();
         let unneeded = layers.frozen.split_off(left);
         let replaced = std::mem::replace(&mut layers.merged, merged);
-        (layers.excess, layers.emptied, layers.kept) = (excess, emptied, Arc::new(kept));
+        layers.excess = excess;
+        layers.emptied = emptied;
+        layers.kept = Arc::new(kept);
+
         // Unlock first, because freeing the memory of the layers takes time.
         drop(layers);
-        drop((unneeded, replaced));
+        drop(unneeded);
+        drop(replaced);
         Ok(())
     }
 
@@ -177,6 +198,7 @@ impl BufferedEngine {
         let files = self.manifest().content().files.clone();
         let files = files.into_iter().filter(|file| (first..=last).contains(&file.number));
         let with_ended = files.filter(|file| file.ended_bytes > 0);
+
         let frozen = self.layers().frozen.clone();
         let open = |file: Written| {
             let layer = frozen.iter().find(|layer| layer.number == file.number).map(Arc::as_ref);
@@ -186,9 +208,14 @@ impl BufferedEngine {
     }
 
     /// Stores the progress in the engine below, and removes the completely emptied files, except those that are kept.
-    fn record_and_remove_files(&self, emptied: Emptied, kept: &[Arc<KeptFile>]) -> Result<(), EngineError> {
+    fn record_and_remove_files(
+        &self,
+        emptied: EmptyingProgress,
+        kept: &[Arc<KeptFile>],
+    ) -> Result<(), EngineError> {
         let failed = |error| self.poison("insert changes of the buffer", error);
         record(&*self.below, emptied).map_err(failed)?;
+
         let last = emptied.completely;
         if last == self.emptied().completely {
             // A kept file must not become a layer again at the next start. If its slot was cleared meanwhile, its ended
@@ -198,6 +225,8 @@ impl BufferedEngine {
             }
             return Ok(());
         }
+
+        // The changes must be durable in the engine below before their files are removed.
         self.below.flush().map_err(failed)?;
         let is_kept = |file: &Written| kept.iter().any(|kept| kept.written.number == file.number);
         self.remove_from_manifest(|file| file.number <= last && !is_kept(file), last)
@@ -214,12 +243,14 @@ impl BufferedEngine {
         let unneeded = manifest.content().files.iter().filter(|file| is_unneeded(file));
         let unneeded: Vec<PathBuf> =
             unneeded.map(|written| self.directory.join(file::name(written.number))).collect();
+
         let changed = manifest.change(|content| {
             content.removed = removed;
             content.files.retain(|file| !is_unneeded(file));
         });
         drop(manifest);
         changed.map_err(|error| self.poison("remove files from the buffer's manifest", error))?;
+
         for path in unneeded {
             let removed = self.reserve.remove(&*self.files, &path);
             removed.map_err(|error| self.poison("remove a file of the buffer", error))?;
@@ -232,16 +263,18 @@ impl BufferedEngine {
         let layers = self.layers();
         let first = layers.kept.first()?;
         let is_unneeded = first.written.ended_up_to <= up_to || layers.kept.len() > self.options.kept_files;
-        is_unneeded.then(|| Arc::clone(first))
+        if is_unneeded { Some(Arc::clone(first)) } else { None }
     }
 
     /// Inserts the ended versions of the first kept file that are needed into the engine below, and removes the file.
     pub(super) fn forget_file(&self, kept: &KeptFile, is_needed: IsNeeded<'_>) -> Result<(), EngineError> {
         let needed =
             kept.needed(is_needed).map_err(|error| self.poison("read a file of the buffer", error))?;
-        // Until the end, since no other insertion may change the list of kept files.
+
+        // Hold the lock until the end, since no other insertion may change the list of kept files.
         let _insertion = self.insertion();
         self.check()?;
+
         for pairs in needed.chunks(ENDED_AT_ONCE) {
             let changes = pairs.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
             let written = self.below.write_each(Batch { changes });
@@ -251,32 +284,39 @@ impl BufferedEngine {
             let flushed = self.below.flush();
             flushed.map_err(|error| self.poison("insert ended versions of the buffer", error))?;
         }
-        let mut layers = self.change_layers();
+
+        let mut layers = self.layers_mut();
         let left = layers.kept.iter().filter(|other| other.written.number != kept.written.number);
         layers.kept = Arc::new(left.map(Arc::clone).collect());
         let completely = layers.emptied.completely;
         drop(layers);
+
         // The merged layer can still need the file. Then it is removed later.
         let number = kept.written.number;
         self.remove_from_manifest(|file| file.number == number && number <= completely, completely)
     }
 
-    /// A start keeps all emptied files with ended versions. The next flush on a full disk needs the one in the reserve.
+    /// Frees the reserve if a kept file occupies it, because the next flush on a full disk needs it. This can
+    /// happen after a start, which keeps all emptied files with ended versions.
     pub(super) fn release_reserve(&self) -> Result<(), EngineError> {
         let kept = Arc::clone(&self.layers().kept);
         let path = |kept: &KeptFile| self.directory.join(file::name(kept.written.number));
         let in_reserve = kept.iter().find(|kept| self.reserve.is_used_by(&path(kept)));
-        in_reserve.map_or(Ok(()), |kept| self.forget_file(kept, &|_| true))
+        if let Some(kept) = in_reserve {
+            self.forget_file(kept, &|_| true)?;
+        }
+        Ok(())
     }
 
     pub(super) fn is_insertion_due(&self) -> bool {
         let extent = self.extent();
         let layers = self.layers();
-        let durable = || self.durable_of(&layers);
+        let durable = || self.durable_layers(&layers);
+
         // Insertion makes the reserve available again.
         let is_needed = extent == Extent::Everything && durable().next().is_some();
         is_needed
-            || self.excess_of(&layers, extent).is_some()
+            || self.last_excess_file(&layers, extent).is_some()
             || durable().count() >= LAYERS_GATHERED
             || self.durable_bytes(&layers) >= self.layer_bytes()
     }
@@ -285,8 +325,8 @@ impl BufferedEngine {
     /// insertion, so a full buffer would stop all writes for many seconds.
     pub(super) fn keep_pace(&self, batch: &Batch) -> Result<(), EngineError> {
         let bytes: usize = batch.changes.iter().filter_map(|(_, value)| value.as_ref()).map(Vec::len).sum();
-        let portions = batch.changes.len() * PACE / INSERTED_AT_ONCE;
-        let portions = match portions.max(usize::from(bytes >= LONG_BATCH_BYTES)) {
+        let portions = match batch.changes.len() * LONG_BATCH_PACE / INSERTED_AT_ONCE {
+            0 if bytes >= LONG_BATCH_BYTES => 1,
             0 => self.portions_of_short_batch(batch),
             portions => portions,
         };
@@ -316,6 +356,8 @@ impl BufferedEngine {
             if self.insert_some(self.extent())? {
                 continue;
             }
+
+            // Only layers with a file can be emptied, and none is left.
             match self.flush() {
                 // The node accepts no more log entries now, so it applies only those that it has.
                 Err(EngineError::NoSpace) => return Ok(()),

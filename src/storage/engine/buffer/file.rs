@@ -260,11 +260,11 @@ mod tests {
 
     use super::*;
     use crate::engine::Change;
-    use crate::engine::buffer::layer::Stored;
+    use crate::engine::buffer::layer::LastChange;
     use quorate_base::env::files::DiskFiles;
 
     fn map_of(changes: impl IntoIterator<Item = Change>, file: u64) -> Map {
-        changes.into_iter().map(|(key, value)| (key.into(), Stored { value, file })).collect()
+        changes.into_iter().map(|(key, value)| (key.into(), LastChange { value, file })).collect()
     }
 
     fn read_all(directory: &Path, written: &Written) -> Result<Map, ReadError> {

@@ -13,31 +13,31 @@ const MERGED_FILES_MAX: usize = 128;
 const MERGED_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// How many changes are inserted at once. Other calls may have to wait that long.
 pub(super) const INSERTED_AT_ONCE: usize = 256;
-/// How many changes are looked at at once. Those that are not inserted take much less time.
+/// How many changes one step examines. Those that are not inserted take much less time.
 const EMPTIED_AT_ONCE: usize = 4_096;
-/// Files are kept for ended versions if these are at least this part of them. Otherwise an import would need the disk space
-/// twice.
+/// Files are kept only if ended versions make up at least `1 / ENDED_PART` of their bytes. Otherwise an import
+/// would need its disk space twice.
 const ENDED_PART: u64 = 4;
 
 /// How far the files were emptied. The engine below stores this.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Emptied {
+pub(super) struct EmptyingProgress {
     /// The engine below has all changes of the files up to this one, except those that later files replace.
     pub(super) completely: u64,
     /// Of the files up to this one, only the values of changing keys can be missing.
     pub(super) up_to: u64,
 }
 
-impl Emptied {
+impl EmptyingProgress {
     pub(super) fn encode(self) -> Vec<u8> {
         [self.completely.to_be_bytes(), self.up_to.to_be_bytes()].concat()
     }
 
     /// Earlier releases store only one number, because they have no merged layer.
-    pub(super) fn decode(bytes: &[u8]) -> Result<Emptied, OrderedError> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<EmptyingProgress, OrderedError> {
         let (completely, rest) = ordered::take_u64(bytes)?;
         let up_to = if rest.is_empty() { completely } else { ordered::take_u64(rest)?.0 };
-        Ok(Emptied { completely, up_to })
+        Ok(EmptyingProgress { completely, up_to })
     }
 }
 
@@ -78,6 +78,7 @@ fn next_portion(changes: &mut Changes, is_load: bool) -> Portion {
         if portion.inserted.changes.len() == INSERTED_AT_ONCE {
             return portion;
         }
+
         match changes.next() {
             Some(change) if !is_load && layout::is_changing(&change.0) => portion.merged.push(change),
             Some(change) => portion.inserted.changes.push(change),
@@ -92,17 +93,24 @@ fn next_portion(changes: &mut Changes, is_load: bool) -> Portion {
 
 /// Whether these files have enough ended versions to keep them.
 pub(super) fn has_many_ended<'a>(files: impl Iterator<Item = &'a Written>) -> bool {
-    let sum = |(ended, all), file: &Written| (ended + file.ended_bytes, all + file.bytes);
-    let (ended, all) = files.fold((0, 0), sum);
-    ended > 0 && ended >= all / ENDED_PART
+    let mut ended_bytes = 0;
+    let mut total_bytes = 0;
+    for file in files {
+        ended_bytes += file.ended_bytes;
+        total_bytes += file.bytes;
+    }
+
+    ended_bytes > 0 && ended_bytes >= total_bytes / ENDED_PART
 }
 
-/// The older half of the files that the merged layer needs, if there are too many, or if it has too much memory.
-pub(super) fn excess(files: &[Written], emptied: Emptied, has_too_much: bool) -> Option<u64> {
+/// If the merged layer exceeds its limits of memory or files, the changes in the older half of its files must
+/// leave it. Returns the number of the last file in that half.
+pub(super) fn excess(files: &[Written], emptied: EmptyingProgress, exceeds_memory: bool) -> Option<u64> {
     let is_needed = |file: &&Written| file.number > emptied.completely && file.number <= emptied.up_to;
     let files: Vec<&Written> = files.iter().filter(is_needed).collect();
     let bytes: u64 = files.iter().map(|file| file.bytes).sum();
-    let is_above = has_too_much || files.len() > MERGED_FILES_MAX || bytes > MERGED_FILE_BYTES_MAX;
+    let exceeds_limits = exceeds_memory || files.len() > MERGED_FILES_MAX || bytes > MERGED_FILE_BYTES_MAX;
+
     let middle = files.len().checked_sub(1)? / 2;
-    is_above.then(|| files[middle].number)
+    if exceeds_limits { Some(files[middle].number) } else { None }
 }

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::iter::Peekable;
 use std::ops::Bound;
-use std::sync::atomic::{AtomicUsize, Ordering as Memory};
+use std::sync::atomic::{AtomicUsize, Ordering as MemoryOrdering};
 use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard};
 use std::{iter, vec};
 
@@ -25,18 +25,18 @@ const PAGE_GROWTH: usize = 8;
 /// A full filter is replaced by one that is this many times as large.
 const FILTER_GROWTH: usize = 4;
 
-pub(super) type Map = BTreeMap<LayerKey, Stored>;
+pub(super) type Map = BTreeMap<LayerKey, LastChange>;
 
 /// The last change of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Stored {
+pub(super) struct LastChange {
     /// `None` if the key was removed.
     pub(super) value: Option<Vec<u8>>,
     /// The change is in this file or in a later one.
     pub(super) file: u64,
 }
 
-type Entry<'a> = (&'a LayerKey, &'a Stored);
+type Entry<'a> = (&'a LayerKey, &'a LastChange);
 
 fn copy((key, stored): Entry<'_>) -> Change {
     (key.to_vec(), stored.value.clone())
@@ -68,7 +68,7 @@ impl Layer {
 
     /// Memory used by the layer.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes.load(Memory::Relaxed)
+        self.bytes.load(MemoryOrdering::Relaxed)
     }
 
     /// The changes. Readers do not block each other.
@@ -96,19 +96,19 @@ impl Layer {
     }
 
     /// The next changes after a key that are in files up to `last`.
-    pub(super) fn changes_after(&self, key: Option<&[u8]>, last: u64, changes: usize) -> Vec<Change> {
+    pub(super) fn changes_after(&self, key: Option<&[u8]>, last: u64, limit: usize) -> Vec<Change> {
         let start = key.map_or(Bound::Unbounded, Bound::Excluded);
         let map = self.map();
         let found = map.range::<[u8], _>((start, Bound::Unbounded)).filter(|(_, stored)| stored.file <= last);
-        found.take(changes).map(copy).collect()
+        found.take(limit).map(copy).collect()
     }
 
     /// A copy without the changes that are in files up to `last`. Scans can still read this layer.
     pub(super) fn without(&self, last: u64) -> Layer {
         let rest = Layer::new(self.number);
-        let left =
-            |(key, stored): Entry<'_>| (stored.file > last).then(|| (copy((key, stored)), stored.file));
-        rest.add(self.map().iter().filter_map(left));
+        let map = self.map();
+        let newer = map.iter().filter(|(_, stored)| stored.file > last);
+        rest.add(newer.map(|(key, stored)| (copy((key, stored)), stored.file)));
         rest
     }
 
@@ -121,21 +121,25 @@ impl Layer {
     pub(super) fn add(&self, changes: impl Iterator<Item = (Change, u64)>) {
         let mut map = self.map.write().expect("no holder of the lock panics");
         let mut filter = self.filter.write().expect("no holder of the lock panics");
-        let (mut added, mut replaced) = (0, 0);
+
+        let mut added = 0;
+        let mut replaced = 0;
         for ((key, value), file) in changes {
             filter.add(KeyHash::of(&key));
             let key_bytes = key.len() + CHANGE_BYTES;
             added += value.as_ref().map_or(0, Vec::capacity);
-            match map.insert(key.into(), Stored { value, file }) {
+            match map.insert(key.into(), LastChange { value, file }) {
                 Some(old) => replaced += old.value.map_or(0, |old| old.capacity()),
                 None => added += key_bytes,
             }
         }
+
         if map.len() > filter.capacity() {
             *filter = Filter::of(map.keys().map(|key| KeyHash::of(key)), map.len() * FILTER_GROWTH);
         }
+
         // The map is still locked, so no other write changes this number.
-        self.bytes.store(self.bytes() + added - replaced, Memory::Relaxed);
+        self.bytes.store(self.bytes() + added - replaced, MemoryOrdering::Relaxed);
     }
 }
 
@@ -155,31 +159,35 @@ impl Range {
 
     /// The keys with `start <= key < end`.
     pub(super) fn between(start: &[u8], end: &[u8], reverse: bool) -> Range {
-        let (start, end) = (Bound::Included(start.to_vec()), Bound::Excluded(end.to_vec()));
+        let start = Bound::Included(start.to_vec());
+        let end = Bound::Excluded(end.to_vec());
         Range { start, end, reverse, skips_ended: false }
     }
 
     /// Copies the next changes of these layers, newest first, and removes them from the range. The layers are
     /// locked only meanwhile.
-    fn take_page(&mut self, layers: &[Arc<Layer>], changes: usize) -> Vec<Change> {
+    fn take_page(&mut self, layers: &[Arc<Layer>], limit: usize) -> Vec<Change> {
         let maps: Vec<_> = layers.iter().map(|layer| layer.map()).collect();
         let bounds = (self.start.as_ref().map(Vec::as_slice), self.end.as_ref().map(Vec::as_slice));
         let found = maps.iter().map(|map| map.range::<[u8], _>(bounds));
+
         let is_wanted = |(key, stored): &Entry<'_>| {
             !self.skips_ended || layout::end_of(key).is_none() || stored.value.is_none()
         };
-        let page: Vec<Change> = match self.reverse {
-            true => {
-                let newest = newest_changes(found.map(Iterator::rev), |one, other| other.cmp(one));
-                newest.filter(is_wanted).take(changes).map(copy).collect()
-            }
-            false => newest_changes(found, LayerKey::cmp).filter(is_wanted).take(changes).map(copy).collect(),
+        let page: Vec<Change> = if self.reverse {
+            let newest = newest_changes(found.map(Iterator::rev), |one, other| other.cmp(one));
+            newest.filter(is_wanted).take(limit).map(copy).collect()
+        } else {
+            let newest = newest_changes(found, LayerKey::cmp);
+            newest.filter(is_wanted).take(limit).map(copy).collect()
         };
+
         if let Some((last, _)) = page.last() {
             let seen = Bound::Excluded(last.clone());
-            match self.reverse {
-                true => self.end = seen,
-                false => self.start = seen,
+            if self.reverse {
+                self.end = seen;
+            } else {
+                self.start = seen;
             }
         }
         page
@@ -195,6 +203,8 @@ fn newest_changes<'a, L: Iterator<Item = Entry<'a>>>(
     iter::from_fn(move || {
         let keys = layers.iter_mut().filter_map(|layer| layer.peek().map(|(key, _)| *key));
         let next = keys.min_by(|one, other| order(one, other))?;
+
+        // Advance every layer that has this key, so that its older changes are skipped.
         let equal = layers.iter_mut().filter_map(|layer| layer.next_if(|(key, _)| *key == next));
         equal.reduce(|newest, _older| newest)
     })

@@ -40,7 +40,7 @@
 //! the buffer. If a layer has too many changes for the reserve, it stays in memory and the flush fails with
 //! [`EngineError::NoSpace`]. The node then keeps its log and retries.
 //!
-//! **Lost files.** The engine below stores how far the files were emptied (`Emptied`). A start compares this
+//! **Lost files.** The engine below stores how far the files were emptied (`EmptyingProgress`). A start compares this
 //! with the manifest, and so detects that one of the two is missing or older than the other.
 
 mod file;
@@ -77,7 +77,7 @@ use quorate_base::types::Timestamp;
 use crate::engine::buffer::emptying::Extent;
 use crate::engine::buffer::ended::{EndedVersions, KeptFile};
 use crate::engine::buffer::filter::KeyHash;
-use crate::engine::buffer::insertion::{Emptied, Insertion, excess};
+use crate::engine::buffer::insertion::{EmptyingProgress, Insertion, excess};
 use crate::engine::buffer::layer::{Changes, Layer, Range};
 use crate::engine::buffer::manifest::Manifest;
 use crate::engine::buffer::opening::{open_kept, open_manifest, read_layers};
@@ -109,7 +109,7 @@ pub struct Options {
     pub bytes: usize,
     /// Memory for the merged layer.
     pub merged_bytes: usize,
-    /// With more kept files, which are all open, the first one goes early.
+    /// Limit of the files kept open for their ended versions. Above it, the oldest is removed early.
     pub kept_files: usize,
 }
 
@@ -166,7 +166,7 @@ struct Layers {
     merged: Arc<Layer>,
     /// If the merged layer is above its limits: its changes in files up to this one must leave it.
     excess: Option<u64>,
-    emptied: Emptied,
+    emptied: EmptyingProgress,
     /// Files with the ended versions of emptied layers, oldest first.
     kept: Arc<Vec<Arc<KeptFile>>>,
 }
@@ -192,13 +192,15 @@ impl BufferedEngine {
     ) -> Result<BufferedEngine, OpenError> {
         let (manifest, emptied) = open_manifest(&*below, &*files, directory)?;
         let (merged, frozen) = read_layers(&*files, directory, manifest.content(), emptied)?;
-        // A layer is frozen after the batch that fills it.
+
+        // A layer is frozen after the batch that fills it, so it can exceed its size by one batch.
         let layer_bytes = options.bytes / LAYERS_PER_BUFFER;
         let reserve_bytes = layer_bytes + layer_bytes.min(BATCH_BYTES_MAX);
         let listed: Vec<String> =
             manifest.content().files.iter().map(|written| file::name(written.number)).collect();
         let reserve = Reserve::open(&*files, directory, reserve_bytes as u64, &listed);
         let reserve = reserve.map_err(|error| io_error(directory, error))?;
+
         let durable = manifest.content().last;
         let excess = excess(&manifest.content().files, emptied, merged.bytes() > options.merged_bytes);
         let kept = open_kept(&*files, directory, manifest.content(), emptied)?;
@@ -210,6 +212,7 @@ impl BufferedEngine {
             emptied,
             kept: Arc::new(kept),
         };
+
         let buffer = BufferedEngine {
             below,
             disk_engine: None,
@@ -248,6 +251,7 @@ impl BufferedEngine {
                  ext4 or XFS"
             );
         }
+
         let buffer = beside(directory);
         let buffered = BufferedEngine::open(below.clone(), Arc::new(DiskFiles), &buffer, options)?;
         Ok(BufferedEngine { calls, disk_engine: Some(below), ..buffered })
@@ -263,8 +267,8 @@ impl BufferedEngine {
         self.durable.load(Ordering::Acquire)
     }
 
-    /// Gives the engine below some changes of the files up to `last`. Returns true when it has all. Without further writes,
-    /// removals would stay in the buffer, and their pairs below.
+    /// Inserts some changes of the files up to `last` into the engine below. Returns true when all are there.
+    /// Without this, an idle buffer would keep its removals, and the engine below the removed pairs.
     pub fn insert_some_up_to(&self, last: u64) -> Result<bool, EngineError> {
         Ok(self.emptied().completely >= last || !self.insert_some(Extent::Everything)?)
     }
@@ -289,6 +293,7 @@ impl BufferedEngine {
         }
     }
 
+    /// Makes all later calls fail. Returns the first failure, which may be an earlier one.
     fn poison(&self, operation: &str, error: impl Display) -> EngineError {
         let failure = format!("{operation}: {error}");
         EngineError::Failed(self.failure.get_or_init(|| failure).clone())
@@ -298,7 +303,7 @@ impl BufferedEngine {
         self.layers.read().expect("no holder of the lock panics")
     }
 
-    fn change_layers(&self) -> RwLockWriteGuard<'_, Layers> {
+    fn layers_mut(&self) -> RwLockWriteGuard<'_, Layers> {
         self.layers.write().expect("no holder of the lock panics")
     }
 
@@ -327,7 +332,7 @@ impl BufferedEngine {
     }
 
     /// How far the files were emptied. Changes after the space of files has become available.
-    fn emptied(&self) -> Emptied {
+    fn emptied(&self) -> EmptyingProgress {
         self.layers().emptied
     }
 
@@ -338,11 +343,12 @@ impl BufferedEngine {
     /// Freezes the active layer if it has at least `bytes_min` bytes, and replaces it by a new one. Returns the
     /// number of the last frozen layer.
     fn freeze(&self, bytes_min: usize) -> u64 {
-        let mut layers = self.change_layers();
+        let mut layers = self.layers_mut();
         let last = layers.active.number;
         if layers.active.bytes() < bytes_min {
             return last - 1;
         }
+
         let frozen = std::mem::replace(&mut layers.active, Arc::new(Layer::new(last + 1)));
         layers.frozen.push_front(frozen);
         last
@@ -357,6 +363,7 @@ pub fn beside(directory: &Path) -> PathBuf {
 impl Engine for BufferedEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         self.check()?;
+
         let hash = KeyHash::of(key);
         let found = self.layers().newest_first().find_map(|layer| layer.get(key, hash));
         match found {
@@ -386,13 +393,11 @@ impl Engine for BufferedEngine {
         if let Err(error) = self.check() {
             return Box::new(std::iter::once(Err(error)));
         }
+
         // Start with the layers, because a layer can be inserted and removed at any time.
         let changes = Changes::of(self.layers().newest_first(), Range::between(start, end, reverse));
         let below = self.below.scan(start, end, reverse);
-        match changes.is_empty() {
-            true => below,
-            false => Box::new(Merged::new(below, changes, reverse)),
-        }
+        if changes.is_empty() { below } else { Box::new(Merged::new(below, changes, reverse)) }
     }
 
     fn scan_ended<'a>(
@@ -405,11 +410,13 @@ impl Engine for BufferedEngine {
         if let Err(error) = self.check() {
             return Box::new(std::iter::once(Err(error)));
         }
+
         let layers = self.layers();
         let changes = Changes::of(layers.newest_first(), Range::between(&range.start, &range.end, false));
         let kept = Arc::clone(&layers.kept);
         drop(layers);
-        // After the files: their versions go into the engine below before the files are removed.
+
+        // Scan the engine below last. If a file was already removed, its needed versions are there.
         let below = self.below.scan(&range.start, &range.end, false);
         Box::new(Merged::new(EndedVersions::of(&kept, below, range), changes, false))
     }
@@ -425,11 +432,14 @@ impl Engine for BufferedEngine {
         self.check()?;
         self.keep_pace(&batch)?;
         self.wait_for_memory()?;
+
         // The layer cannot be frozen while `layers` is locked.
         let layers = self.layers();
         layers.active.write(batch);
         let is_full = layers.active.bytes() >= self.layer_bytes();
         drop(layers);
+
+        // `freeze` checks the size again, because another write may have frozen the layer meanwhile.
         if is_full {
             self.freeze(self.layer_bytes());
         }
@@ -438,8 +448,11 @@ impl Engine for BufferedEngine {
 
     fn flush(&self) -> Result<(), EngineError> {
         while self.frozen_count() >= LAYERS_MAX && self.insert_some(Extent::Excess)? {}
+
         // Without disk space, this fails before another layer is frozen.
         self.store_up_to(self.last_frozen())?;
+
+        // A minimum of one byte: an empty layer needs no file.
         let last = self.freeze(1);
         self.store_up_to(last)
     }
@@ -458,14 +471,16 @@ impl Engine for BufferedEngine {
             Ok(()) | Err(EngineError::NoSpace) => {}
             Err(error) => return Err(error),
         }
+
         if self.insertion().is_some() || self.is_insertion_due() {
             self.insert_some(self.extent())?;
         }
+
         if self.insertion().is_none() && !self.is_insertion_due() {
             return Ok(Backlog::Nothing);
         }
-        let is_much = self.layers().bytes() >= self.options.bytes / 2;
-        Ok(if is_much { Backlog::Much } else { Backlog::Some })
+        let is_half_full = self.layers().bytes() >= self.options.bytes / 2;
+        Ok(if is_half_full { Backlog::Much } else { Backlog::Some })
     }
 
     /// The engine below also reserves space for the insertion of the buffer. Insertion can need less than that,
@@ -473,17 +488,22 @@ impl Engine for BufferedEngine {
     /// would then accept.
     fn set_aside(&self, bytes: u64) -> u64 {
         self.reserve.maybe_create(&*self.files);
+
         let in_memory: usize = self.layers().newest_first().map(|layer| layer.bytes()).sum();
         let for_insertion = INSERTION_SPACE * in_memory as u64;
         let reserved = self.below.set_aside(bytes + for_insertion);
+
         let is_full = self.files.free_bytes(&self.directory).is_ok_and(|free| free < bytes);
         self.is_disk_full.store(is_full, Ordering::Relaxed);
-        let most = match (self.lacks_space.load(Ordering::Relaxed), is_full) {
-            (true, _) => 0,
-            (false, true) => self.set_aside.load(Ordering::Relaxed),
-            (false, false) => bytes,
+
+        let available_max = if self.lacks_space.load(Ordering::Relaxed) {
+            0
+        } else if is_full {
+            self.set_aside.load(Ordering::Relaxed)
+        } else {
+            bytes
         };
-        let available = reserved.saturating_sub(for_insertion).min(most);
+        let available = reserved.saturating_sub(for_insertion).min(available_max);
         self.set_aside.store(available, Ordering::Relaxed);
         available
     }

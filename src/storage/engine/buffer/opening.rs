@@ -11,7 +11,7 @@ use quorate_base::env::files::Files;
 use crate::engine::buffer::ended::KeptFile;
 use crate::engine::buffer::file;
 use crate::engine::buffer::file::{ReadError, Written};
-use crate::engine::buffer::insertion::Emptied;
+use crate::engine::buffer::insertion::EmptyingProgress;
 use crate::engine::buffer::layer::Layer;
 use crate::engine::buffer::manifest::{Content, Found, Manifest};
 use crate::engine::disk::{OpenError, damaged, io_error};
@@ -22,12 +22,12 @@ pub(super) fn open_manifest(
     below: &dyn Engine,
     files: &dyn Files,
     directory: &Path,
-) -> Result<(Manifest, Emptied), OpenError> {
+) -> Result<(Manifest, EmptyingProgress), OpenError> {
     let io = |error: io::Error| io_error(directory, error);
     let engine = |error: EngineError| io(io::Error::other(error));
     files.create_dir_all(directory).map_err(io)?;
     let emptied = below.get(&layout::emptied_files()).map_err(engine)?;
-    let emptied = emptied.map(|stored| Emptied::decode(&stored)).transpose();
+    let emptied = emptied.map(|stored| EmptyingProgress::decode(&stored)).transpose();
     let emptied = emptied.map_err(|error| damaged(directory, error.to_string()))?;
     let found = Manifest::open(files, directory).map_err(io)?;
     let mut manifest = match (found, emptied) {
@@ -41,7 +41,7 @@ pub(super) fn open_manifest(
     };
     check_agreement(&manifest, emptied).map_err(|reason| damaged(directory, reason))?;
     let last = manifest.content().last;
-    let emptied = emptied.unwrap_or(Emptied { completely: last, up_to: last });
+    let emptied = emptied.unwrap_or(EmptyingProgress { completely: last, up_to: last });
     if manifest.content().is_new() {
         record(below, emptied).and_then(|()| below.flush()).map_err(engine)?;
         manifest.change(|_| {}).map_err(io)?;
@@ -54,7 +54,7 @@ pub(super) fn read_layers(
     files: &dyn Files,
     directory: &Path,
     content: &Content,
-    emptied: Emptied,
+    emptied: EmptyingProgress,
 ) -> Result<(Layer, VecDeque<Arc<Layer>>), OpenError> {
     let (merged, mut frozen) = (Layer::new(0), VecDeque::new());
     for written in &content.files {
@@ -93,7 +93,7 @@ pub(super) fn open_kept(
     files: &dyn Files,
     directory: &Path,
     content: &Content,
-    emptied: Emptied,
+    emptied: EmptyingProgress,
 ) -> Result<Vec<Arc<KeptFile>>, OpenError> {
     let is_kept = |written: &&Written| written.ended_bytes > 0 && written.number <= emptied.up_to;
     let open = |written: &Written| {
@@ -112,18 +112,18 @@ fn read_failed(directory: &Path, number: u64, error: ReadError) -> OpenError {
 
 /// Checks that the manifest and the engine below belong together: the manifest must list all files that were not
 /// emptied completely. The error describes what is missing.
-fn check_agreement(manifest: &Manifest, emptied: Option<Emptied>) -> Result<(), String> {
+fn check_agreement(manifest: &Manifest, emptied: Option<EmptyingProgress>) -> Result<(), String> {
     let content = manifest.content();
     let removed = content.removed;
     match emptied {
         // A crash can occur between the creation of the manifest and the first number in the engine.
         None if content.is_new() => Ok(()),
         None => Err("the buffer belongs to an engine that was lost".to_owned()),
-        Some(Emptied { completely, .. }) if completely < removed => Err(format!(
+        Some(EmptyingProgress { completely, .. }) if completely < removed => Err(format!(
             "the changes up to file {removed} were inserted into the engine, but it has only those up to \
              file {completely}"
         )),
-        Some(Emptied { up_to, .. }) if up_to > content.last => Err(format!(
+        Some(EmptyingProgress { up_to, .. }) if up_to > content.last => Err(format!(
             "the engine has the changes up to file {up_to}, but the manifest is older and ends with file \
              {}",
             content.last
@@ -133,7 +133,7 @@ fn check_agreement(manifest: &Manifest, emptied: Option<Emptied>) -> Result<(), 
 }
 
 /// Stores in the engine below how far the files were emptied, after what was inserted is durable.
-pub(super) fn record(below: &dyn Engine, emptied: Emptied) -> Result<(), EngineError> {
+pub(super) fn record(below: &dyn Engine, emptied: EmptyingProgress) -> Result<(), EngineError> {
     below.flush()?;
     let mut batch = Batch::default();
     batch.put(layout::emptied_files(), emptied.encode());

@@ -25,6 +25,7 @@ impl BufferedEngine {
             if self.try_store_up_to(last)? {
                 break;
             }
+
             // Insertion makes the space of earlier files available. Another thread may have completed it.
             while self.insert_some(Extent::Everything)? {}
             if self.emptied().completely == emptied.completely {
@@ -32,18 +33,22 @@ impl BufferedEngine {
                 return Err(EngineError::NoSpace);
             }
         }
+
         self.lacks_space.store(false, Ordering::Relaxed);
         Ok(())
     }
 
     /// Returns false if there is no disk space.
     fn try_store_up_to(&self, last: u64) -> Result<bool, EngineError> {
-        // Locked until all earlier calls have stored their layers.
+        // Taking the lock waits until earlier calls have stored their layers.
         let mut manifest = self.manifest();
         self.check()?;
+
         let durable = self.durable.load(Ordering::Acquire);
         let mut layers: Vec<_> = self.layers().frozen.iter().map(Arc::clone).collect();
         layers.retain(|layer| layer.number > durable && layer.number <= last);
+
+        // Oldest first, because `durable` covers all layers up to its number.
         for layer in layers.iter().rev() {
             match self.store(&mut manifest, layer) {
                 Ok(()) => self.durable.store(layer.number, Ordering::Release),
@@ -58,7 +63,8 @@ impl BufferedEngine {
     fn store(&self, manifest: &mut Manifest, layer: &Layer) -> io::Result<()> {
         let _call = self.calls.begin("flush");
         if manifest.content().last == layer.number {
-            // The manifest found no space for its last change, but can have it. So the file must stay as it is.
+            // The last write of the manifest failed for lack of space, but may have reached the disk. So leave
+            // the file as it is, and write only the manifest again.
             return manifest.change(|_| {});
         }
         assert!(
@@ -66,9 +72,11 @@ impl BufferedEngine {
             "layer {} would replace a durable file",
             layer.number
         );
+
         let path = self.directory.join(file::name(layer.number));
         // An earlier attempt can have left a file.
         self.reserve.remove(&*self.files, &path)?;
+
         let created = self.files.create_zeroed(&path, 0).and_then(|file| self.write_file(&*file, layer));
         let written = match created {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
@@ -77,6 +85,8 @@ impl BufferedEngine {
             }
             written => written?,
         };
+
+        // The file must survive a crash before the manifest lists it.
         self.files.sync_dir(&self.directory)?;
         manifest.change(|content| {
             content.last = written.number;

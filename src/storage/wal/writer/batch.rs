@@ -18,7 +18,7 @@ const BATCH_BYTES: usize = 4 * 1024 * 1024;
 pub(super) const RECORD_BYTES: usize = 256 * 1024;
 
 /// The segment that is being written.
-pub(super) struct Active {
+pub(super) struct ActiveSegment {
     pub(super) sequence: u64,
     pub(super) file: Arc<dyn File>,
     /// Offset of the next batch. Everything before it is synced.
@@ -34,15 +34,18 @@ pub(super) struct WriteBatch {
     pub(super) limit: usize,
     pub(super) records: Vec<(Arc<Replica>, Record, Location)>,
     /// Number of waiting writes that are complete after this batch.
-    pub(super) completes: usize,
+    pub(super) completed_writes: usize,
     /// Whether a record did not fit.
-    pub(super) full: bool,
-    pub(super) copied: usize,
+    pub(super) is_full: bool,
+    /// Bytes at the start of the batch that were copied forward from an old segment.
+    pub(super) copied_bytes: usize,
 }
 
 impl WriteBatch {
-    /// An empty batch. `buffer` is that of an earlier one, so that the new one need not grow.
-    pub(super) fn new(segment: &Active, segment_bytes: u64, buffer: Vec<u8>) -> WriteBatch {
+    /// An empty batch. Reuses the `buffer` of an earlier batch to avoid allocations.
+    pub(super) fn new(segment: &ActiveSegment, segment_bytes: u64, buffer: Vec<u8>) -> WriteBatch {
+        debug_assert!(buffer.is_empty(), "a batch would repeat the records of an earlier one");
+
         let left = segment_bytes.saturating_sub(segment.end);
         WriteBatch {
             segment: segment.sequence,
@@ -50,13 +53,13 @@ impl WriteBatch {
             bytes: buffer,
             limit: usize::try_from(left).map_or(0, |left| left.saturating_sub(END_BYTES)),
             records: Vec::new(),
-            completes: 0,
-            full: false,
-            copied: 0,
+            completed_writes: 0,
+            is_full: false,
+            copied_bytes: 0,
         }
     }
 
-    /// Longest further record that fits.
+    /// The length of the longest record that still fits, allowing for the write start.
     pub(super) fn bytes_left(&self) -> usize {
         self.limit.saturating_sub(self.bytes.len().max(WRITE_START_BYTES))
     }
@@ -70,7 +73,7 @@ impl WriteBatch {
     }
 
     pub(super) fn is_long_enough(&self) -> bool {
-        self.full || self.bytes.len() >= BATCH_BYTES
+        self.is_full || self.bytes.len() >= BATCH_BYTES
     }
 
     pub(super) fn next_location(&self) -> FrameLocation {
@@ -78,6 +81,8 @@ impl WriteBatch {
     }
 
     pub(super) fn begin_write(&mut self) {
+        debug_assert!(self.bytes.is_empty(), "a write start must be the first record of its batch");
+
         let synced = self.start;
         let next_location = self.next_location();
         Record::WriteStart { synced }.encode(&mut self.bytes, next_location, ReplicaId(0));
@@ -87,14 +92,16 @@ impl WriteBatch {
     pub(super) fn push(&mut self, replica: &Arc<Replica>, record: Record) -> bool {
         let bytes = record.bytes();
         if bytes > self.bytes_left() {
-            self.full = true;
+            self.is_full = true;
             return false;
         }
+
         if self.bytes.is_empty() {
             self.begin_write();
         }
         let next_location = self.next_location();
         record.encode(&mut self.bytes, next_location, replica.id());
+
         let location = Location {
             segment: self.segment,
             offset: u32::try_from(next_location.offset).expect("a segment is below 4 GiB"),
@@ -105,16 +112,16 @@ impl WriteBatch {
     }
 }
 
-/// Adds the entries after the first `begun` to the batch, in records of limited length. True if all were
-/// added.
+/// Adds the entries after the first `entries_written` to the batch, in records of limited length. True if
+/// all were added.
 pub(super) fn add_entries(
     batch: &mut WriteBatch,
     replica: &Arc<Replica>,
     entries: &[LogEntry],
-    begun: &mut usize,
+    entries_written: &mut usize,
 ) -> bool {
-    while *begun < entries.len() {
-        let rest = &entries[*begun..];
+    while *entries_written < entries.len() {
+        let rest = &entries[*entries_written..];
         let mut left = batch.bytes_left().min(RECORD_BYTES).saturating_sub(ENTRIES_BYTES);
         let fitting = rest.iter().take_while(|entry| {
             let bytes = entry_bytes(entry);
@@ -122,13 +129,15 @@ pub(super) fn add_entries(
             left = left.saturating_sub(bytes);
             fits
         });
+
         // An entry longer than the limit gets a record of its own.
         let count = fitting.count().max(1);
         if !batch.push(replica, Record::Entries(rest[..count].to_vec())) {
             return false;
         }
-        *begun += count;
-        if batch.is_long_enough() && *begun < entries.len() {
+
+        *entries_written += count;
+        if batch.is_long_enough() && *entries_written < entries.len() {
             return false;
         }
     }

@@ -22,14 +22,14 @@ pub(super) const SLACK_SEGMENTS: u64 = 4;
 pub(super) struct CopyProgress {
     pub(super) segment: u64,
     pub(super) replica: ReplicaId,
-    pub(super) state_done: bool,
+    pub(super) is_state_copied: bool,
     /// Index from which to search for entries.
     pub(super) index: u64,
 }
 
 impl CopyProgress {
-    pub(super) fn from(segment: u64, replica: ReplicaId) -> CopyProgress {
-        CopyProgress { segment, replica, state_done: false, index: 0 }
+    pub(super) fn new(segment: u64, replica: ReplicaId) -> CopyProgress {
+        CopyProgress { segment, replica, is_state_copied: false, index: 0 }
     }
 }
 
@@ -43,15 +43,17 @@ impl Writer {
         if self.copying.is_some() {
             return;
         }
-        let asked = self.releases.iter().any(|release| oldest <= release.segment);
+
+        let is_requested = self.releases.iter().any(|release| oldest <= release.segment);
         let segment_bytes = self.shared.options.segment_bytes;
         let used = (self.segment.sequence - oldest + 1) * segment_bytes;
-        let gains = used > 2 * self.live.bytes() + SLACK_SEGMENTS * segment_bytes;
-        if asked || (gains && self.copy_credit > segment_bytes) {
-            self.copying = Some(CopyProgress::from(oldest, ReplicaId(0)));
+        let frees_enough = used > 2 * self.live.bytes() + SLACK_SEGMENTS * segment_bytes;
+        if is_requested || (frees_enough && self.copy_credit > segment_bytes) {
+            self.copying = Some(CopyProgress::new(oldest, ReplicaId(0)));
         }
     }
 
+    /// Ends the copying once it has passed the last replica.
     pub(super) fn maybe_stop_copying(&mut self) {
         let Some(copying) = &self.copying else {
             return;
@@ -59,6 +61,7 @@ impl Writer {
         if self.shared.replica_from(copying.replica).is_some() {
             return;
         }
+
         assert!(
             self.live.oldest() > Some(copying.segment),
             "segment {} was copied forward but still contains live data",
@@ -67,23 +70,29 @@ impl Writer {
         self.copying = None;
     }
 
+    /// Continues the copying, replica by replica: first the state, then the entries.
     pub(super) fn add_copies(&mut self, batch: &mut WriteBatch) -> Result<(), WalError> {
-        let share = usize::try_from(self.shared.options.segment_bytes / 4).unwrap_or(COPY_BYTES);
-        let budget = COPY_BYTES.min(share);
+        let quarter_segment = usize::try_from(self.shared.options.segment_bytes / 4).unwrap_or(COPY_BYTES);
+        let budget = COPY_BYTES.min(quarter_segment);
         let Some(mut copying) = self.copying.take() else {
             return Ok(());
         };
+
         while let Some(replica) = self.shared.replica_from(copying.replica) {
             if copying.replica != replica.id() {
-                copying = CopyProgress::from(copying.segment, replica.id());
+                copying = CopyProgress::new(copying.segment, replica.id());
             }
-            if !copying.state_done {
+
+            if !copying.is_state_copied {
                 let state = replica.with_logged(|index| index.state_in(copying.segment));
-                if state.is_some_and(|state| !batch.push(&replica, state)) {
+                if let Some(state) = state
+                    && !batch.push(&replica, state)
+                {
                     break;
                 }
-                copying.state_done = true;
+                copying.is_state_copied = true;
             }
+
             let bytes_left = batch.bytes_left().min(RECORD_BYTES);
             let entries = self.entries_to_copy(&replica, &copying, bytes_left)?;
             match entries.last().map(|last| last.position.index + 1) {
@@ -93,13 +102,15 @@ impl Writer {
                     }
                     copying.index = next;
                 }
-                None => copying = CopyProgress::from(copying.segment, ReplicaId(replica.id().0 + 1)),
+                None => copying = CopyProgress::new(copying.segment, ReplicaId(replica.id().0 + 1)),
             }
+
             if batch.bytes.len() >= budget {
                 break;
             }
         }
-        batch.copied = batch.bytes.len();
+
+        batch.copied_bytes = batch.bytes.len();
         self.copying = Some(copying);
         Ok(())
     }
@@ -126,23 +137,27 @@ impl Writer {
             });
             slots.map(|(_, found)| found).collect()
         });
-        let mut read: Option<(Location, Vec<LogEntry>)> = None;
+
+        // Consecutive entries often share a record, so keep the last one that was read.
+        let mut last_record: Option<(Location, Vec<LogEntry>)> = None;
         let mut entries = Vec::with_capacity(run.len());
         for (at, slot) in run {
             if let Some(entry) = replica.cached_entry(at) {
                 entries.push(entry);
                 continue;
             }
-            let known = read.take().filter(|(location, _)| *location == slot.location);
-            let (location, found) = match known {
-                Some(known) => known,
+
+            let same_record = last_record.take().filter(|(location, _)| *location == slot.location);
+            let (location, found) = match same_record {
+                Some(same_record) => same_record,
                 None => (slot.location, self.read_entries(replica, slot.location)?),
             };
+
             let entry =
                 found.iter().find(|entry| entry.position.index == at && entry.position.term == slot.term);
             let entry = entry.expect("the index refers to the record that contains the entry");
             entries.push(entry.clone());
-            read = Some((location, found));
+            last_record = Some((location, found));
         }
         Ok(entries)
     }
