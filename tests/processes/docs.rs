@@ -32,6 +32,8 @@ async fn examples_print_the_documented_output() {
     let differences = tokio::task::spawn_blocking(move || {
         run_python(&shell);
         shell.documented_output("quorate delete --prefix account/");
+        // The examples of backups show keys without a time to live.
+        shell.documented_output("quorate put color blue");
         let pages = pages().into_iter().filter(|page| page != SECURITY && page != READ_REPLICAS);
         pages.flat_map(|page| shell.run(&page)).collect::<Vec<String>>()
     });
