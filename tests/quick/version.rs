@@ -10,7 +10,7 @@ fn all_parts_of_the_release_have_one_version() {
         // The chart takes the tag of the image from `appVersion`.
         ("deploy/helm/quorate/Chart.yaml", format!("version: {version}\nappVersion: {version}")),
         ("proto/openapi.yaml", format!("  version: \"{version}\"")),
-        ("README.md", format!("quorate-{version}-")),
+        ("docs/deployment.md", format!("quorate-{version}-")),
         ("docs/clients.md", format!("version = \"{version}\"")),
         ("docs/kubernetes.md", format!("QUORATE_TAG={version} ")),
         ("docs/upgrading.md", version.to_owned()),
