@@ -227,10 +227,11 @@ async fn serve_write(host: &Host, request: KeyRequest, context: Context<'_>) -> 
         keyspace_driver::check_buckets(host, write)?;
     }
 
-    let behind = keyspace_driver::keep_out(host, request.for_narrowing(), context.until).await?;
+    let resume_key =
+        keyspace_driver::protect_etcd_keyspaces(host, request.for_narrowing(), context.until).await?;
     match serve_authorized(host, request, context).await? {
         KeyResponse::Write(outcome, answered) => {
-            Ok(KeyResponse::Write(native::continue_behind(outcome, behind), answered))
+            Ok(KeyResponse::Write(native::continue_behind(outcome, resume_key), answered))
         }
         response => Ok(response),
     }

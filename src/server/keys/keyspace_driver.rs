@@ -102,7 +102,11 @@ pub(crate) fn written_by_etcd_clients() -> Error {
 
 /// Rejects native writes to keyspaces of etcd clients, except before their first revision. Returns where a range
 /// deletion continues behind them.
-pub(crate) async fn keep_out(host: &Host, request: &mut KeyRequest, until: Instant) -> Result<Option<Key>> {
+pub(crate) async fn protect_etcd_keyspaces(
+    host: &Host,
+    request: &mut KeyRequest,
+    until: Instant,
+) -> Result<Option<Key>> {
     let KeyRequest::Write(write) = request else {
         return Ok(None);
     };

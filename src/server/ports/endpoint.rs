@@ -99,7 +99,8 @@ impl Endpoint {
         Endpoint { runtime, ..self }
     }
 
-    /// Checks the caller of a request.
+    /// Returns the caller and the deadline of a call, and checks the identity of a calling node. `request_budget.rs` has already
+    /// authenticated a client.
     pub fn admit<T>(&self, request: &tonic::Request<T>) -> Result<CallContext, Status> {
         let headers = request.metadata();
         let caller = match &self.guard {
@@ -196,7 +197,7 @@ impl Endpoint {
         self.ask(caller, request, cluster).await
     }
 
-    /// Sends a request to the node, which answers before the caller's deadline. Not an `async fn`, whose future would
+    /// Passes a request to `handler.rs`, which answers before the caller's deadline. Not an `async fn`, whose future would
     /// contain the request and be copied several times.
     pub fn ask<A, Q: Audience>(
         &self,

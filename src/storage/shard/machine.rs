@@ -284,7 +284,7 @@ impl ShardMachine {
         self.pass.is_some()
     }
 
-    fn commit(&mut self, applier: &mut Applier<'_>) -> Result<(), MachineError> {
+    fn write_to_engine(&mut self, applier: &mut Applier<'_>) -> Result<(), MachineError> {
         let Changes { batch, row, rolling_hashes, changed, mut gaps, split, absorbed, unreadable } =
             applier.take();
         let before = self.reader.row();
@@ -453,7 +453,7 @@ impl StateMachine for ShardMachine {
         let row = (*self.reader.row()).clone();
         let mut applier = Applier::new(&*engine, other_replicas.as_ref(), self.replica, row);
         let mut answers = Vec::with_capacity(entries.len());
-        let mut uncommitted = false;
+        let mut has_unwritten_changes = false;
         self.need = None;
         for entry in entries {
             self.need = applier.need(entry)?;
@@ -461,13 +461,13 @@ impl StateMachine for ShardMachine {
                 break;
             }
             answers.push(applier.entry(entry)?);
-            uncommitted = applier.bytes() <= BATCH_BYTES_MAX && !applier.ends_batch();
-            if !uncommitted {
-                self.commit(&mut applier)?;
+            has_unwritten_changes = applier.bytes() <= BATCH_BYTES_MAX && !applier.ends_batch();
+            if !has_unwritten_changes {
+                self.write_to_engine(&mut applier)?;
             }
         }
-        if uncommitted {
-            self.commit(&mut applier)?;
+        if has_unwritten_changes {
+            self.write_to_engine(&mut applier)?;
         }
         Ok(answers)
     }

@@ -1,4 +1,4 @@
-//! Tells a repeated write from another one with the same request id. Pure.
+//! Detects a request id that was reused for another write. Pure. `apply_write.rs` recognizes retries.
 //!
 //! A shard does not store requests, so it answers both with the first result. That result and the versions that it names
 //! often show the difference. A repetition must never be refused, so whatever cannot be read proves nothing: keys of other

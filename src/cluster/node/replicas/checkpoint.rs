@@ -173,7 +173,7 @@ impl Checkpointer {
     }
 }
 
-/// Does the work that the engine has left for later, in short steps and at a pace that clients do not notice. Runs
+/// Moves buffered changes to files and on to sled or fjall, in short steps and at a pace that clients do not notice. Runs
 /// until `stop`, or until the engine fails, which ends the node.
 pub async fn work_off(engine: Arc<dyn Engine>, stop: CancellationToken) -> TaskResult {
     let mut backlog = Backlog::Nothing;

@@ -160,8 +160,9 @@ impl Replica {
     }
 
     /// Writes, if this replica is the leader. Waits for other writes that use the keys and are not decided yet. `bounds`
-    /// is the bounds epoch for which the caller has found all keys in the shard. In another one, the write is refused. A large
-    /// write is also refused if other writes take half of its time `until` a deadline. Not cancel-safe: a dropped call may have
+    /// is the bounds epoch for which the caller has found all keys in the shard.
+    /// The write is refused if that epoch has changed. A large write is refused as Overloaded if it waits in the queue for half of
+    /// the time left before `until`, and at least a few seconds. Not cancel-safe: a dropped call may have
     /// taken effect.
     pub async fn write(
         &self,
