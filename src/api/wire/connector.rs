@@ -160,7 +160,15 @@ impl Connector {
 
     /// The error of a caller whose deadline has passed before it had a connection.
     pub(super) fn not_connected(&self) -> Error {
-        let reason = if self.resolver.is_looking_up() { SLOW_LOOKUP } else { "could not connect in time" };
+        if self.resolver.is_looking_up() {
+            return Error::unavailable(&self.what, SLOW_LOOKUP);
+        }
+
+        // A deadline that ends during a retry must not hide why the earlier attempts failed.
+        let reason = match &self.state.locked().failed_attempt {
+            Some(failed) => format!("could not connect in time, after this error: {}", failed.reason),
+            None => "could not connect in time".to_owned(),
+        };
         Error::unavailable(&self.what, reason)
     }
 
@@ -399,6 +407,14 @@ mod tests {
         assert_eq!(answer.unwrap().status(), 200);
         let (late, _) = server.await.unwrap();
         assert!(late > 1_024, "only {late} responses were late");
+    }
+
+    #[tokio::test]
+    async fn a_deadline_during_a_retry_keeps_the_earlier_error() {
+        let connector = Connector::new("127.0.0.1:1", "n1", KeepAlive::CLIENT, None);
+        connector.state.locked().failed("wrong certificate".to_owned());
+
+        assert!(connector.not_connected().to_string().contains("wrong certificate"));
     }
 
     #[tokio::test]
