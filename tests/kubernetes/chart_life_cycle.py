@@ -160,8 +160,13 @@ class LifeCycle:
     def shrink_to_three_pods(self) -> None:
         self.admin.follow("Add and remove pods", 1)
         until("the pods are gone", lambda: len(self.pods()) == 3)
-        for name, node in self.nodes().items():
-            assert name in self.pods() or (node["duty"], node["replicas"]) == ("leave", 0), node
+        stopped = {name: node for name, node in self.nodes().items() if name not in self.pods()}
+
+        # Placement removes a stopped node without replicas a moment before the other nodes do.
+        removed = {name for name, node in stopped.items() if node["duty"] is None}
+        until("the removed nodes are not listed", lambda: not removed & self.nodes().keys())
+        for name, node in stopped.items():
+            assert name in removed or (node["duty"], node["replicas"]) == ("leave", 0), node
 
     def replace_all_volumes(self) -> None:
         newest = max(node["id"] for node in self.nodes().values())
