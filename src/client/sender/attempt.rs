@@ -1,0 +1,163 @@
+//! Makes one attempt of a request at one node. An attempt of the retry loop needs one of the client's permits, and
+//! its time begins when it has one.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{Call, KeyRequest, KeyspaceRequest, Request, Response};
+use quorate_base::env::tasks::spawn;
+
+use super::Sender;
+use crate::patience::Patience;
+use crate::permits::Permits;
+
+/// Additional time after the deadline of the node, so that its own error can still arrive.
+const ATTEMPT_GRACE: Duration = Duration::from_millis(100);
+
+/// An attempt that has ended.
+pub(super) struct AttemptOutcome {
+    pub(super) address: String,
+    pub(super) answer: Result<Response>,
+    /// The time until it failed, without the wait for a permit. Not measured for a success.
+    pub(super) took: Duration,
+}
+
+impl Sender {
+    /// Makes an attempt as soon as there is a permit for it. An error ends the request.
+    pub(super) async fn attempt_with_permit(
+        &self,
+        address: String,
+        request: &Request,
+        limit: Duration,
+        end: Instant,
+    ) -> Result<AttemptOutcome> {
+        let Some(_permit) = self.permits_of(request).try_take(request) else {
+            // Wait in a task: a caller that stops polling this future must not keep a queued permit.
+            let queued = self.enqueue(address, request.clone(), limit, end);
+            return queued
+                .await
+                .map_err(|_| Error::Internal("the task of the request has ended".to_owned()))?;
+        };
+        Ok(self.timed_attempt(address, request, limit, end).await)
+    }
+
+    /// Starts a task that waits for a permit and makes the attempt. It ends when the receiver is dropped.
+    fn enqueue(
+        &self,
+        address: String,
+        request: Request,
+        limit: Duration,
+        end: Instant,
+    ) -> oneshot::Receiver<Result<AttemptOutcome>> {
+        let (mut done, queued) = oneshot::channel();
+        let sender = self.clone();
+        spawn(async move {
+            let outcome = tokio::select! {
+                biased;
+                () = done.closed() => return,
+                outcome = sender.attempt_after_wait(address, &request, limit, end) => outcome,
+            };
+            drop(done.send(outcome));
+        });
+        queued
+    }
+
+    async fn attempt_after_wait(
+        &self,
+        address: String,
+        request: &Request,
+        limit: Duration,
+        end: Instant,
+    ) -> Result<AttemptOutcome> {
+        let _permit = self.permits_of(request).wait(request, end).await?;
+
+        // The node may have failed during the wait.
+        let now_ms = self.now_ms();
+        let has_failed = self.with_routes(|routes| routes.is_avoided(&address, now_ms));
+        let address = if has_failed { self.first_address(request) } else { address };
+
+        Ok(self.timed_attempt(address, request, limit, end).await)
+    }
+
+    fn permits_of(&self, request: &Request) -> &Permits {
+        match request {
+            Request::Keys(KeyRequest::WatchShard(_))
+            | Request::Keyspace(KeyspaceRequest { request: KeyRequest::WatchShard(_), .. }) => {
+                &self.watch_permits
+            }
+            _ => &self.permits,
+        }
+    }
+
+    async fn timed_attempt(
+        &self,
+        address: String,
+        request: &Request,
+        limit: Duration,
+        end: Instant,
+    ) -> AttemptOutcome {
+        let began = Instant::now();
+        let answer = self.call(&address, request, limit, end.saturating_duration_since(began)).await;
+        let took = if answer.is_ok() { Duration::ZERO } else { began.elapsed() };
+        AttemptOutcome { address, answer, took }
+    }
+
+    /// Makes the only attempt of a request, which needs no permit.
+    pub(super) async fn attempt(&self, address: &str, request: &Request, left: Duration) -> Result<Response> {
+        let limit = Patience::new(self.options.attempt, request).limit();
+        self.call(address, request, limit, left).await
+    }
+
+    async fn call(
+        &self,
+        address: &str,
+        request: &Request,
+        limit: Duration,
+        left: Duration,
+    ) -> Result<Response> {
+        let deadline = left.min(limit);
+        let learned_from = self.with_routes(|routes| routes.cluster_at(address));
+        let call = Call {
+            request: request.clone(),
+            deadline,
+            forwarded: false,
+            cluster: self.options.cluster.or(learned_from),
+        };
+
+        let answer = self.channel.address(address).call(call);
+        match tokio::time::timeout(left.min(deadline + ATTEMPT_GRACE), answer).await {
+            Ok(Err(error)) if learned_from.is_some() => Err(error_at_learned(address, request, error)),
+            Ok(answer) => answer,
+            Err(_) => Err(no_answer(address, request, deadline)),
+        }
+    }
+}
+
+/// Another program or a node of another cluster may respond at an address that was reported by a node. Then
+/// continue with the addresses given by the caller.
+fn error_at_learned(address: &str, request: &Request, error: Error) -> Error {
+    let is_read = match request {
+        Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. }) => {
+            request.read_kind().is_some()
+        }
+        _ => false,
+    };
+    match error {
+        Error::WrongCluster { .. } => Error::unavailable(address, "a node of another cluster responds there"),
+        Error::Internal(reason) if is_read => Error::unavailable(address, reason),
+        error => error,
+    }
+}
+
+fn no_answer(address: &str, request: &Request, after: Duration) -> Error {
+    match request.write_id() {
+        Some(request) => Error::Unknown {
+            request,
+            reason: format!("no response from {address} within {} ms", after.as_millis()),
+        },
+        None => Error::Timeout { what: format!("the request to {address}"), after },
+    }
+}

@@ -1,0 +1,344 @@
+//! Sends a request to one node after another, with the same id, until there is a final result or the deadline
+//! has passed. This file has the loop, and [`retry`] decides whether and when it continues. `routing.rs` selects the
+//! node, and `attempt.rs` calls it.
+
+mod attempt;
+mod routing;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{Audience, Channel, Request, Response, TypedRequest};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::{ClusterId, KeyRange, RequestId};
+
+use crate::attempts::Attempts;
+use crate::ids::RequestIds;
+use crate::patience::Patience;
+use crate::permits::Permits;
+use crate::probes::{Probe, Probes};
+use crate::retry;
+use crate::retry::{AttemptState, Next};
+use crate::routes::Routes;
+use routing::{RouteSource, is_about_placement};
+
+/// Attempts for which a rejected request id is replaced. A rejection contains the cluster's time, so the next
+/// id is usually right. But leaders whose clocks differ by hours could reject the ids alternately.
+const ATTEMPTS_FOR_TIME_MAX: u32 = 8;
+
+/// Options for all requests of a client.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// Default time limit of a request, for all attempts together.
+    pub deadline: Duration,
+    /// Time limit of the first attempt of a small request. A node that is stopped or partitioned delays a request by this
+    /// time. A large write gets more, and each timeout doubles it.
+    pub attempt: Duration,
+    /// The expected cluster. Nodes of other clusters reject the requests.
+    pub cluster: Option<ClusterId>,
+    /// Index of the address to use first, modulo their number.
+    pub first: usize,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options {
+            deadline: Duration::from_secs(10),
+            attempt: Duration::from_secs(2),
+            cluster: None,
+            first: 0,
+        }
+    }
+}
+
+/// Sends requests. Shared by all tasks of a client. Clones share routes and limits.
+#[derive(Clone)]
+pub struct Sender {
+    channel: Arc<dyn Channel>,
+    options: Options,
+    ids: Arc<RequestIds>,
+    started: Instant,
+    routes: Arc<Mutex<Routes>>,
+    /// The node to ask for routes before the next request. Asking only then does not delay the completed request, and
+    /// a client with a single request never asks.
+    route_source: Arc<Mutex<Option<RouteSource>>>,
+    last_learned_ms: Arc<Mutex<Option<u64>>>,
+    last_located_ms: Arc<Mutex<Option<u64>>>,
+    probes: Arc<Probes>,
+    permits: Arc<Permits>,
+    /// Separate, so that watches never take the permits of other requests.
+    watch_permits: Arc<Permits>,
+    /// Whether the time limit of a request begins again after each refusal for overload.
+    outlasts_overload: bool,
+}
+
+impl Sender {
+    /// A sender that connects to `endpoints` (`host:port`, at least one).
+    pub fn new(
+        channel: Arc<dyn Channel>,
+        endpoints: Vec<String>,
+        ids: Arc<RequestIds>,
+        options: Options,
+    ) -> Result<Sender> {
+        if endpoints.is_empty() {
+            return Err(Error::invalid("endpoints", "at least one is needed"));
+        }
+
+        let routes = Routes::new(endpoints, options.first);
+        Ok(Sender {
+            channel,
+            options,
+            ids,
+            started: Instant::now(),
+            routes: Arc::new(Mutex::new(routes)),
+            route_source: Arc::default(),
+            last_learned_ms: Arc::default(),
+            last_located_ms: Arc::default(),
+            probes: Arc::default(),
+            permits: Arc::default(),
+            watch_permits: Arc::default(),
+            outlasts_overload: false,
+        })
+    }
+
+    /// A sender for a slow link, which begins with the routes of this one. It has time for two such attempts.
+    pub fn with_attempt(&self, attempt: Duration) -> Result<Sender> {
+        let deadline = self.options.deadline.max(2 * attempt);
+        let options = Options { deadline, attempt, ..self.options.clone() };
+        let sender =
+            Sender::new(Arc::clone(&self.channel), self.addresses(), Arc::clone(&self.ids), options)?;
+
+        // The times in the routes count from `started`, so both are copied.
+        let routes = Arc::new(Mutex::new(self.routes.locked().clone()));
+        Ok(Sender { started: self.started, routes, ..sender })
+    }
+
+    /// A clone whose requests do not wait behind those of this sender.
+    pub(super) fn with_own_permits(&self) -> Sender {
+        Sender { permits: Arc::default(), ..self.clone() }
+    }
+
+    /// A clone that repeats a request for some minutes while nodes refuse it for overload.
+    pub(super) fn outlasting_overload(&self) -> Sender {
+        Sender { outlasts_overload: true, ..self.clone() }
+    }
+
+    /// The source of request ids.
+    pub fn ids(&self) -> &RequestIds {
+        &self.ids
+    }
+
+    /// The default time limit of a request.
+    pub fn deadline(&self) -> Duration {
+        self.options.deadline
+    }
+
+    /// The range of the shard that contains `key`, if it is known. It may be outdated.
+    pub fn range_with(&self, key: &[u8]) -> Option<KeyRange> {
+        self.with_routes(|routes| routes.range_with(key))
+    }
+
+    /// All known addresses, starting with the given ones.
+    pub fn addresses(&self) -> Vec<String> {
+        self.with_routes(|routes| routes.candidates())
+    }
+
+    /// Sends a request until it has a final result or `deadline` has passed; `None` for the default deadline.
+    /// A write that may have been applied ends with [`Error::Unknown`].
+    ///
+    /// Cancel-safe, but a dropped write may have been applied.
+    pub async fn send<A, Q: Audience>(
+        &self,
+        request: TypedRequest<A, Q>,
+        deadline: Option<Duration>,
+    ) -> Result<A> {
+        let (request, answer_of) = request.into_parts();
+        answer_of(self.send_until_final(request, deadline, None).await?)
+    }
+
+    /// Like [`Sender::send`], for a write with the new id `id` from [`Sender::ids`]. If the cluster rejects the time
+    /// in the id and no attempt can have been applied, the write gets another id, which is stored in `id`.
+    pub async fn send_new<A, Q: Audience>(
+        &self,
+        request: TypedRequest<A, Q>,
+        id: &mut RequestId,
+        deadline: Option<Duration>,
+    ) -> Result<A> {
+        let (request, answer_of) = request.into_parts();
+        answer_of(self.send_until_final(request, deadline, Some(id)).await?)
+    }
+
+    /// The retry loop. With `new_id`, the id of the write may be replaced, as [`Sender::send_new`] describes.
+    async fn send_until_final(
+        &self,
+        mut request: Request,
+        deadline: Option<Duration>,
+        mut new_id: Option<&mut RequestId>,
+    ) -> Result<Response> {
+        let deadline = deadline.unwrap_or(self.options.deadline);
+        let began = Instant::now();
+        let mut end = began + deadline;
+
+        self.refresh_routes(end).await;
+        let is_about_placement = is_about_placement(&request);
+        let (mut address, mut probe) = self.begin(&request, end).await?;
+
+        let mut attempts = 0;
+        let mut overloads = 0;
+        let mut tried_since_wait = 0;
+        let mut may_be_applied = false;
+        let mut previous_error = None;
+        let mut failures = Attempts::new(deadline);
+        let mut patience = Patience::new(self.options.attempt, &request);
+        loop {
+            attempts += 1;
+            tried_since_wait += 1;
+            let write_id = request.write_id();
+            let outcome = self.attempt_with_permit(address, &request, patience.limit(), end).await;
+            let outcome = outcome.map_err(|error| match write_id {
+                Some(id) => retry::final_error(error, id, may_be_applied),
+                None => error,
+            })?;
+            address = outcome.address;
+
+            let error = match outcome.answer {
+                Ok(response) => {
+                    self.record_response(&address, &request, &response);
+                    if let Some(probe) = probe {
+                        probe.succeed();
+                    }
+                    return Ok(response);
+                }
+                Err(error) => error,
+            };
+
+            self.record_error(&address, &error, write_id);
+            // This error comes from the leader of placement, so it is final.
+            if is_about_placement && matches!(error, Error::NotFound { .. }) {
+                return Err(error);
+            }
+            may_be_applied |= retry::may_have_happened(&error);
+            failures.note(&address, &error);
+
+            // A new id is safe only if no attempt can have been applied. Otherwise the write could be applied twice.
+            let may_replace = !may_be_applied && attempts - overloads < ATTEMPTS_FOR_TIME_MAX;
+            if may_replace
+                && let Some(new_id) = new_id.as_deref_mut()
+                && let Some(id) = retry::replacement(&error, *new_id)
+            {
+                *new_id = id;
+                request.set_write_id(id);
+                continue;
+            }
+
+            let address_count = self.with_routes(|routes| routes.count());
+            patience.note(&address, &error, outcome.took, address_count);
+            let state = AttemptState {
+                attempts,
+                untried: tried_since_wait < address_count,
+                left: end.saturating_duration_since(Instant::now()),
+                jitter: self.ids.jitter(),
+            };
+
+            if self.outlasts_overload
+                && let Some(wait) = retry::overload_wait(&error, state, began.elapsed())
+            {
+                sleep(wait).await;
+                end = Instant::now() + deadline;
+                overloads += 1;
+                tried_since_wait = 0;
+                continue;
+            }
+
+            let Next::Again { target, after } =
+                self.next_attempt((&address, &request, &error), state, end, &mut probe).await
+            else {
+                return Err(failures.explain(match write_id {
+                    Some(id) => retry::final_error(error, id, may_be_applied),
+                    None => retry::final_error_of_read(error, previous_error),
+                }));
+            };
+            previous_error = Some(error);
+
+            if !after.is_zero() {
+                sleep(after).await;
+                tried_since_wait = 0;
+            }
+            address = self.resolve(target, &address, &request).await;
+        }
+    }
+
+    /// The address for the first attempt. If many similar requests were refused and wait in a line, this request joins
+    /// the line and returns as a probe. See [`Probes`].
+    async fn begin(&self, request: &Request, end: Instant) -> Result<(String, Option<Probe>)> {
+        let address = self.first_address(request);
+        let Some(line) = self.probes.long_line(&address, request) else {
+            return Ok((address, None));
+        };
+
+        let probe = line.wait(end).await.ok_or_else(|| line.refusal.clone())?;
+        Ok((self.first_address(request), Some(probe)))
+    }
+
+    /// Decides about the next attempt. If the node has asked for a long wait, only probes retry: the request becomes
+    /// one, or waits in the line until it can.
+    async fn next_attempt(
+        &self,
+        (address, request, error): (&str, &Request, &Error),
+        mut state: AttemptState,
+        end: Instant,
+        probe: &mut Option<Probe>,
+    ) -> Next {
+        if let Some((what, pause)) = retry::long_unavailable(error) {
+            let line = self.probes.line(what, error, address, request);
+            *probe = line.probe(probe.take());
+            state.untried &= line.asks_all();
+            if !matches!(retry::next(error, state), Next::Again { after: Duration::ZERO, .. }) {
+                *probe = probe.take().and_then(|probe| probe.pause(pause));
+            }
+
+            if probe.is_none() {
+                *probe = line.wait(end).await;
+                return if probe.is_some() { retry::at_once(error) } else { Next::GiveUp };
+            }
+        }
+
+        let next = retry::next(error, state);
+        let wait = retry::wait_before_error(error, state.left);
+        if next == Next::GiveUp && !wait.is_zero() {
+            sleep(wait).await;
+        }
+        next
+    }
+
+    /// Sends a request once, to the given node.
+    ///
+    /// Cancel-safe, but a dropped write may have been applied.
+    pub async fn ask<A, Q: Audience>(
+        &self,
+        address: &str,
+        request: TypedRequest<A, Q>,
+        deadline: Duration,
+    ) -> Result<A> {
+        let (request, answer_of) = request.into_parts();
+        let response = self.attempt(address, &request, deadline).await?;
+        self.record_response(address, &request, &response);
+        answer_of(response)
+    }
+
+    /// Whether the node at `address` is ready. Asks once, and needs no credentials. Cancel-safe.
+    pub async fn is_ready(&self, address: &str, deadline: Duration) -> Result<bool> {
+        self.channel.address(address).is_ready(deadline).await
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn with_routes<T>(&self, action: impl FnOnce(&mut Routes) -> T) -> T {
+        action(&mut self.routes.locked())
+    }
+}
