@@ -18,21 +18,20 @@
 //! |---|---|
 //! | [`client::Kv::put`] | creates the request id |
 //! | [`client::Sender`] | selects a node and retries with the same id |
-//! | [`wire::channel`] | sends the request with gRPC |
-//! | [`server::ports`] | checks limits and converts the request |
+//! | [`wire::channel`] | sends it as a gRPC `Write`, in the stream `Kv.Requests` or as a separate call; other clients may call `Put` |
+//! | [`server::ports`] | checks limits and converts the request, in `grpc/key_calls.rs` |
 //! | [`server::handler`] | sets the time limit, and checks the caller's rights on the key |
 //! | `server/keys/key_requests.rs` | finds the shard, forwards the request to its leader, and retries until the deadline; the receiver does not forward it again |
 //! | [`node::replicas::proposer`] | assigns timestamps; combines waiting writes into one log entry |
 //! | [`raft`] | replicates the entry to the followers |
 //! | [`wal`] | syncs the entry, together with those of other groups; a majority commits it |
 //! | [`shard::apply`], [`mvcc`] | compute the result and add the new version of the key |
-//! | [`engine`] | adds the version and the applied position to [`engine::buffer`] in one atomic batch; the buffer later writes them to its files, and then to sled or fjall |
+//! | [`engine`] | adds the version and the applied position to [`engine::buffer`] in one atomic batch; the buffer later writes them to its files, and to sled or fjall when it needs the memory |
 //!
 //! The put is durable when its entry is committed. The leader answers after it has synced and applied the entry. A retry is
 //! appended to the log again; `shard/apply_write.rs` finds its request id and returns the first result.
 //!
-//! All replicas apply the entry, and the result depends only on
-//! their state and the entry.
+//! All replicas apply the entry, and the result depends only on their state and the entry.
 //!
 //! Routes in clients and nodes are hints. The replica checks the key range, and an error for an outdated
 //! route contains the current shards. For a linearizable read, [`node::replicas::barrier`] gets a position

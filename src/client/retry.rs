@@ -1,8 +1,9 @@
 //! Decides whether, where and when a failed request is repeated. Pure: the remaining time and the random
 //! number are arguments, and [`sender`](super::sender) sends the requests.
 //!
-//! All attempts of a write have the same id. If one attempt may have been applied, only a result from the
-//! shard is reliable: a later rejection means only that *that attempt* changed nothing.
+//! All attempts of a write have the same id, unless the cluster rejects its time before any attempt can have been
+//! applied. If one attempt may have been applied, only a result from the shard is reliable: a later rejection means
+//! only that *that attempt* changed nothing.
 
 use std::time::Duration;
 

@@ -90,7 +90,8 @@ async fn answer(node: HostCell, caller: Caller, call: Box<Call>) -> Result<Respo
     answer
 }
 
-/// Answers a request if its caller has the right.
+/// Checks the caller's level, admits the request and answers it. The rights on keys are checked later, by
+/// `AuthorizedRequest::check`.
 async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) -> Result<Response> {
     let subject = host.access.subject(&caller.credentials)?;
     rights::check(&subject, &caller.credentials, &call.request)?;

@@ -55,8 +55,9 @@ impl<A> Local<A> {
 }
 
 impl Host {
-    /// Makes one attempt of a request for the shard with this key: `here` if the node has a replica, then at the leader if
-    /// that replica names one. Without a replica, or if the replica is outdated, it uses the routes. Only a request that is forwarded is built.
+    /// Makes one attempt of a request for the shard with this key. Calls `here` with the local replica, and forwards the
+    /// request if that replica names another leader. Without a current replica, forwards it by the routes. Calls `request`
+    /// only to forward.
     pub(crate) async fn answer<A: Send, Q: Audience + Send, Here: Future<Output: Into<Local<A>>>>(
         &self,
         key: &[u8],

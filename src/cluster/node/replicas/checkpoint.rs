@@ -1,6 +1,6 @@
-//! Flushes the engine. No other task does this.
+//! Flushes the engine for checkpoints. A second task, [`work_off`], moves buffered changes to sled or fjall.
 //!
-//! Applied entries are not flushed: after a crash they are replayed from the log. So log entries may be
+//! Applying an entry does not flush the engine: a start replays the log after a crash. So log entries may be
 //! removed only after a flush that covers them. A checkpoint reads the applied positions of all replicas,
 //! flushes the engine, and then passes each group its position. A component that needs a flush at once, such
 //! as the installation of a snapshot, requests one from this task.

@@ -4,7 +4,7 @@
 //!
 //! - **Timestamps rise along the log.** One task assigns the timestamps and proposes the entries, in the same
 //!   order. A new leader first waits until it has applied all entries of earlier leaders, and then sets its
-//!   clock above the last timestamp and the closed ceiling.
+//!   clock above the last timestamp and `Row::ceiling`, which a recovery from a lost majority sets.
 //! - **Timestamps stay close to the time of most nodes,** even if the clock of this one is wrong: see
 //!   `cluster_clock.rs`.
 //! - **An entry is proposed only in the term** in which it got its timestamps.
@@ -439,7 +439,7 @@ impl Proposer {
 
         let header = Header {
             timestamp: self.hlc.reserve(batch.len() as u64, now),
-            // No timestamps are closed yet, so a new leader need not run ahead of its clock.
+            // Only a recovery raises the ceiling. `ZERO` leaves it unchanged.
             ceiling: Timestamp::ZERO,
             epoch,
         };
