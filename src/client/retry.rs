@@ -153,7 +153,11 @@ pub fn final_error(error: Error, request: RequestId, may_be_applied: bool) -> Er
         Error::ClockBehind { retry_window, .. } if may_be_applied => {
             Error::TooLateToKnow { request, retry_window }
         }
-        _ if may_be_applied => Error::Unknown { request, reason: error.to_string() },
+        // The text of a rejection often says that nothing was changed, which is true only of the last attempt.
+        _ if may_be_applied => Error::Unknown {
+            request,
+            reason: format!("an attempt may have been applied before this error: {error}"),
+        },
         _ => error,
     }
 }
@@ -315,6 +319,16 @@ mod tests {
             assert_eq!(after_uncertain.effect(), expected, "{error}");
             assert_eq!(final_error(error.clone(), ID, false), error);
         }
+    }
+
+    #[test]
+    fn an_unknown_outcome_says_that_a_rejection_came_after_an_attempt() {
+        let error = final_error(Error::invalid("key", "is empty"), ID, true);
+        assert_eq!(
+            error.to_string(),
+            "the result of the write is unknown: an attempt may have been applied before this error: \
+             key: is empty; nothing was changed; retry with the same request id"
+        );
     }
 
     #[test]
