@@ -7,6 +7,7 @@ use futures::{StreamExt, stream};
 use quorate::client::Kv;
 use quorate::client::kv::{Outcome, ReadOptions, WriteOptions};
 use quorate::testkit::processes::{Options, Processes, TOKEN};
+use quorate::testkit::relay::{Link, Relay, Rule};
 use quorate::types::request::Operation;
 use quorate::types::{Key, Timestamp};
 use quorate::wire::proto::etcd::kv_client::KvClient;
@@ -256,4 +257,22 @@ async fn keys_without_a_replica_need_consent_and_are_restored_from_a_backup() {
     assert_eq!(run(&survivor, "get a").await.trim(), "1");
     // An unused keyspace of this shard would have shown its clients the revision 10,000,000,000,001.
     assert!(etcd_put(&etcd_address).await > revision + 10_000_000_000_001);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_answer_only_the_command_are_not_lost() {
+    let make = |options| Processes::behind(Relay::new(1), options).unwrap();
+    let mut rig = Rig::start_with(3, &[], make).await;
+    let all = rig.endpoints();
+    let survivor = rig.processes.client_address(0);
+    rig.processes.relay().unwrap().set(&Link::between(&[0], &[1, 2]), Rule::CUT);
+
+    for endpoints in [&all, &survivor] {
+        let with_plan = format!("{RECOVER} --plan 1");
+        let refused = |words| assert_refused(endpoints, words, "this command gets an answer from n2, n3");
+        tokio::join!(refused(RECOVER), refused(&with_plan));
+    }
+
+    rig.processes.kill_these(&[1, 2]).unwrap();
+    assert_eq!(plan(&all).await.0["placement"], "n1");
 }

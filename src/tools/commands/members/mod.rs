@@ -6,4 +6,5 @@ pub mod node_state;
 pub mod defrag;
 pub mod node;
 mod recover_endpoints;
+mod recover_lost;
 pub mod recover;

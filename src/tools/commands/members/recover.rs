@@ -21,6 +21,7 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
 use crate::commands::common::waiting::POLL_INTERVAL;
 use crate::commands::members::recover_endpoints::EndpointAnswers;
+use crate::commands::members::recover_lost::check_lost;
 
 /// Time limit of the recovery, unless `--timeout` is given.
 const RECOVERY_MAX: Duration = Duration::from_secs(600);
@@ -58,6 +59,10 @@ pub async fn run(args: RecoverArgs, context: &Context) -> Result<(), Failure> {
     let request = RecoveryRequest { lost: args.lost, plan: args.plan, accept_loss: args.accept_loss };
     let admin = context.admin()?;
     let endpoints = checked_endpoints(&request, &admin, context).await?;
+
+    let (_, admin) = context.clients_of(endpoints.cluster(), context.endpoints())?;
+    let limit = context.timeout().min(ANSWER_MAX);
+    check_lost(&request, &endpoints, &admin, limit).await.map_err(|error| failure(error, false))?;
     let report = ask(&request, &admin, &endpoints.coordinator, context).await?;
 
     let mut lines = kept(&report);

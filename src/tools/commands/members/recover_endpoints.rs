@@ -4,10 +4,11 @@
 //! that misses such a node can give the keys of its shards to a second group. So every endpoint must be accounted for: it
 //! answers and all others know it, or it is the address of a lost node. Silence alone proves nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::NodeStatus;
+use quorate_base::types::ClusterId;
 use quorate_base::types::node::Member;
 use quorate_base::types::recovery::RecoveryRequest;
 
@@ -91,6 +92,27 @@ impl EndpointAnswers {
     })
     }
 
+    /// The members that `--lost` names. A running node can have the name of its lost predecessor. A member occurs once for
+    /// each address that is known of it.
+    pub(super) fn named(&self, request: &RecoveryRequest) -> Vec<&Member> {
+        let named = request.lost.iter().flat_map(|name| {
+            let is_name = self.members().any(|member| member.name == *name);
+            self.members()
+                .filter(move |member| member.name == *name || !is_name && member.id.to_string() == *name)
+        });
+        let distinct: BTreeMap<_, _> =
+            named.map(|member| ((member.id, &member.client_address), member)).collect();
+        distinct.into_values().collect()
+    }
+
+    pub(super) fn has_answered(&self, member: &Member) -> bool {
+        self.running.iter().any(|node| node.member.id == member.id)
+    }
+
+    pub(super) fn cluster(&self) -> ClusterId {
+        self.running[0].cluster
+    }
+
     /// What the administrator must ensure, because no program can check it.
     pub(super) fn requirement(&self, request: &RecoveryRequest) -> String {
         let lost = self.lost(request);
@@ -112,14 +134,9 @@ impl EndpointAnswers {
         request.plan.is_some() && self.lost(request).is_empty()
     }
 
-    /// The members that `--lost` names. A running node can have the name of its lost predecessor.
+    /// The members that `--lost` names and that have not answered.
     fn lost(&self, request: &RecoveryRequest) -> Vec<&Member> {
-        let named = request.lost.iter().flat_map(|name| {
-            let is_name = self.members().any(|member| member.name == *name);
-            self.members()
-                .filter(move |member| member.name == *name || !is_name && member.id.to_string() == *name)
-        });
-        named.filter(|member| self.running.iter().all(|node| node.member.id != member.id)).collect()
+        self.named(request).into_iter().filter(|member| !self.has_answered(member)).collect()
     }
 
     /// The members that any running node knows, with duplicates.
