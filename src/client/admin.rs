@@ -120,6 +120,11 @@ impl Admin {
         Ok(*self.sender.ask(address, AdminRequest::status(StatusQuery::default()), deadline).await?)
     }
 
+    /// The status of `node`, which the node at `address` asks for it. Makes one attempt. Cancel-safe.
+    pub async fn member_status(&self, address: &str, node: NodeId, deadline: Duration) -> Result<NodeStatus> {
+        Ok(*self.sender.ask(address, AdminRequest::member_status(node), deadline).await?)
+    }
+
     /// The name of the storage engine of the node at `address`; `None` while it starts. Makes one attempt. Cancel-safe.
     pub async fn engine_of(&self, address: &str, deadline: Duration) -> Result<Option<String>> {
         self.sender.ask(address, AdminRequest::describe_node(), deadline).await

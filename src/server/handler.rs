@@ -19,8 +19,8 @@ use quorate_api::etcd::native;
 use quorate_api::wire::origin::Origin;
 use quorate_api::wire::request::{
     AdminRequest, AdminResponse, AppendRequest, AppendResponse, Call, InternalRequest, InternalResponse,
-    KeyRequest, KeyResponse, RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest,
-    RoutingResponse, Service, SnapshotHeader, SplitShard, TransferLeader, TypedRequest,
+    KeyRequest, KeyResponse, NodeStatus, RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest,
+    RoutingResponse, Service, SnapshotHeader, SplitShard, StatusQuery, TransferLeader, TypedRequest,
 };
 use quorate_base::env::sync::Locked;
 use quorate_base::telemetry::metrics;
@@ -32,7 +32,7 @@ use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
 use quorate_base::types::log::Vote;
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::shard::{self, ShardDescriptor};
-use quorate_base::types::{ClusterId, GroupId, RequestId, ShardId};
+use quorate_base::types::{ClusterId, GroupId, NodeId, RequestId, ShardId};
 use quorate_cluster::node::changes::membership_step::MembershipChange;
 use quorate_cluster::node::members::access::Subject;
 use quorate_cluster::node::recovery::Coordinator;
@@ -241,6 +241,9 @@ async fn serve_write(host: &Host, request: KeyRequest, context: Context<'_>) -> 
 async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -> Result<AdminResponse> {
     match request {
         AdminRequest::Status(query) => Ok(AdminResponse::Status(Box::new(host.status(query).await?))),
+        AdminRequest::MemberStatus(node) => {
+            member_status(host, node, context).await.map(AdminResponse::MemberStatus)
+        }
         AdminRequest::DescribeNode => {
             let facts = host.history.locked().facts.get(&host.identity.node).cloned();
             Ok(AdminResponse::DescribeNode(facts.and_then(|facts| facts.engine)))
@@ -282,6 +285,23 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
         }
         for_placement => host.placement.serve(for_placement, context.until, context.is_forwarded).await,
     }
+}
+
+async fn member_status(host: &Host, node: NodeId, context: Context<'_>) -> Result<Box<NodeStatus>> {
+    let query = StatusQuery::default();
+    if node == host.identity.node {
+        return host.status(query).await.map(Box::new);
+    }
+
+    host.check_member(node)?;
+    let cluster = Some(host.identity.cluster);
+    let call =
+        Call { request: AdminRequest::status(query), deadline: context.left(), forwarded: true, cluster };
+    let status = host.channel.node(node).ask(call).await?;
+    if status.member.id != node {
+        return Err(Error::unavailable(node, "another node responds at its address"));
+    }
+    Ok(status)
 }
 
 async fn copy_access(host: &Host, context: Context<'_>) -> Result<Box<AccessCopy>> {

@@ -2,10 +2,11 @@
 
 #![allow(clippy::unwrap_used)]
 
+use quorate::testkit::processes::Processes;
 use serde_json::Value as Json;
 use tokio::process::Command;
 
-use crate::support::{Rig, run, try_run};
+use crate::support::{Rig, run, try_run, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_http_port_refers_clients_and_joining_nodes_to_their_own_ports() {
@@ -51,4 +52,32 @@ async fn endpoints_of_two_clusters_are_refused_unless_one_is_chosen() {
         }
     }
     assert_eq!(cluster_at(&both, &format!(" --cluster {}", clusters[1])).await, clusters[1]);
+}
+
+/// As in a container of compose: one advertised address leads to another node, and one leads nowhere.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_only_other_nodes_reach_differs_from_one_that_is_down() {
+    let make = |options| {
+        let mut processes = Processes::new(options).unwrap();
+        processes.set_arguments(1, &["--advertise-client", &processes.client_address(0)]);
+        processes.set_arguments(2, &["--advertise-client", &processes.etcd_address(2)]);
+        processes
+    };
+    let mut rig = Rig::start_with(3, &[], make).await;
+    let first = &rig.processes.client_address(0);
+    let shows = async |words: &str, text: &str, count: usize| {
+        let is_shown =
+            async || try_run(first, words).await.is_ok_and(|out| out.matches(text).count() == count);
+        until(&format!("`{words}` shows {text} {count} times"), is_shown).await;
+    };
+
+    shows("status", "no answer", 0).await;
+    shows("status -o json", r#""relayed":true"#, 2).await;
+    shows("node list", "no answer", 0).await;
+    shows("shard list", "silent", 0).await;
+
+    rig.processes.kill(2).unwrap();
+    shows("status", "no answer", 1).await;
+    shows("node list", "no answer", 1).await;
+    shows("shard list", "silent", 1).await;
 }

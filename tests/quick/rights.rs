@@ -55,6 +55,7 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
         ("Cluster/Status", KNOWN, admin(AdminRequest::Status(StatusQuery { state_hash: false }))),
         ("Cluster/Status", OPERATE, admin(AdminRequest::Status(StatusQuery { state_hash: true }))),
         ("Administration/Inspect", VIEW, admin(AdminRequest::Inspect(Default::default()))),
+        ("Cluster/MemberStatus", KNOWN, admin(AdminRequest::MemberStatus(NodeId(2)))),
         ("Cluster/DescribeNode", VIEW, admin(AdminRequest::DescribeNode)),
         (
             "Cluster/TransferLeader",
@@ -287,6 +288,13 @@ fn below_the_level_view_a_user_sees_only_bounds_of_its_own_keys() {
     let stale = Error::StaleEpoch { group: GroupId::Placement, current: shards.to_vec() };
     match visible(&user(Level::None), Err(stale)) {
         Err(Error::StaleEpoch { current, .. }) => assert!(current.iter().map(|shard| &shard.range).eq(&own)),
+        other => panic!("{other:?}"),
+    }
+    let relayed = Ok(Response::Admin(AdminResponse::MemberStatus(Box::new(status(&shards)))));
+    match visible(&user(Level::None), relayed) {
+        Ok(Response::Admin(AdminResponse::MemberStatus(status))) => {
+            assert!(status.groups.iter().filter_map(|group| Some(&group.shard.as_ref()?.range)).eq(&own));
+        }
         other => panic!("{other:?}"),
     }
     let status = Ok(Response::Admin(AdminResponse::Status(Box::new(status(&shards)))));

@@ -229,6 +229,9 @@ impl RecordingNode {
             Request::Admin(AdminRequest::Status(_)) => {
                 Response::Admin(AdminResponse::Status(Box::new(node_status())))
             }
+            Request::Admin(AdminRequest::MemberStatus(_)) => {
+                Response::Admin(AdminResponse::MemberStatus(Box::new(node_status())))
+            }
             Request::Admin(AdminRequest::DescribeNode) => {
                 Response::Admin(AdminResponse::DescribeNode(Some("fjall".to_owned())))
             }
@@ -886,6 +889,7 @@ fn one_of_each_request() -> Vec<Request> {
         write(WriteKind::Keys { conditions, operations }),
         write(WriteKind::Range { range, limit: 10 }),
         Request::Admin(AdminRequest::Status(StatusQuery { state_hash: true })),
+        Request::Admin(AdminRequest::MemberStatus(NodeId(2))),
         Request::Admin(AdminRequest::DescribeNode),
         Request::Admin(AdminRequest::Inspect(inspection::query())),
         Request::Admin(AdminRequest::Defrag(DefragRequest::new(NodeId(2), true, 3))),

@@ -2275,6 +2275,16 @@ pub struct DescribeNodeResponse {
     #[prost(string, optional, tag = "1")]
     pub engine: ::core::option::Option<::prost::alloc::string::String>,
 }
+/// Requests the status of a member through the receiving node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberStatusRequest {
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The node id of the member; at least 1.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+}
 /// Generated client implementations.
 pub mod cluster_client {
     #![allow(
@@ -2387,6 +2397,29 @@ pub mod cluster_client {
             );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Cluster", "Status"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the status of any member, which the receiving node asks for it. For clients that cannot reach all nodes. Works
+        /// without a majority.
+        pub async fn member_status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MemberStatusRequest>,
+        ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Cluster/MemberStatus",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Cluster", "MemberStatus"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns how the receiving node is set up. Works without a majority.
@@ -2649,6 +2682,12 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
+        /// Returns the status of any member, which the receiving node asks for it. For clients that cannot reach all nodes. Works
+        /// without a majority.
+        async fn member_status(
+            &self,
+            request: tonic::Request<super::MemberStatusRequest>,
+        ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
         /// Returns how the receiving node is set up. Works without a majority.
         async fn describe_node(
             &self,
@@ -2838,6 +2877,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StatusSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Cluster/MemberStatus" => {
+                    #[allow(non_camel_case_types)]
+                    struct MemberStatusSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::MemberStatusRequest>
+                    for MemberStatusSvc<T> {
+                        type Response = super::StatusResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MemberStatusRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::member_status(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MemberStatusSvc(inner);
                         let codec = crate::wire::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -176,6 +176,11 @@ impl Outgoing {
                 let status = cluster::status_of(response.into_inner())?;
                 Ok(AdminResponse::Status(Box::new(status)))
             }
+            AdminRequest::MemberStatus(node) => {
+                let request = self.wrap(cluster::member_status_out(node, self.cluster));
+                let response = self.cluster().member_status(request).await?;
+                Ok(AdminResponse::MemberStatus(Box::new(cluster::status_of(response.into_inner())?)))
+            }
             AdminRequest::DescribeNode => {
                 let request = self.wrap(cluster::describe_node_out(self.cluster));
                 let response = self.cluster().describe_node(request).await?;

@@ -9,7 +9,8 @@
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{
-    AdminRequest, AdminResponse, KeyRequest, Request, Response, RoutingRequest, RoutingResponse, ShardRoute,
+    AdminRequest, AdminResponse, KeyRequest, NodeStatus, Request, Response, RoutingRequest, RoutingResponse,
+    ShardRoute,
 };
 use quorate_base::injected::is_injected;
 use quorate_base::types::KeyRange;
@@ -121,12 +122,18 @@ pub fn visible(subject: &Subject, answer: Result<Response>) -> Result<Response> 
         Some(ShardDescriptor { range, ..shard })
     };
     let own_route = |ShardRoute { shard, leader }| Some(ShardRoute { shard: own(shard)?, leader });
+    let own_status = |mut status: Box<NodeStatus>| {
+        for group in &mut status.groups {
+            group.shard = group.shard.take().and_then(own);
+        }
+        status
+    };
     match answer {
-        Ok(Response::Admin(AdminResponse::Status(mut status))) => {
-            for group in &mut status.groups {
-                group.shard = group.shard.take().and_then(own);
-            }
-            Ok(Response::Admin(AdminResponse::Status(status)))
+        Ok(Response::Admin(AdminResponse::Status(status))) => {
+            Ok(Response::Admin(AdminResponse::Status(own_status(status))))
+        }
+        Ok(Response::Admin(AdminResponse::MemberStatus(status))) => {
+            Ok(Response::Admin(AdminResponse::MemberStatus(own_status(status))))
         }
         Ok(Response::Routing(RoutingResponse::Routes(up_to, routes))) => {
             let routes = routes.into_iter().filter_map(own_route).collect();

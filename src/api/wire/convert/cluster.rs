@@ -26,6 +26,15 @@ pub fn status_request_out(query: StatusQuery, cluster: Option<ClusterId>) -> v1:
     v1::StatusRequest { state_hash: query.state_hash, cluster_id: cluster_bytes(cluster) }
 }
 
+pub fn member_status_of(request: v1::MemberStatusRequest) -> Result<ForCluster<NodeId>> {
+    let node = node_of(request.node).ok_or_else(|| Error::invalid("node", "must be at least 1"))?;
+    Ok((node, cluster_of(&request.cluster_id)?))
+}
+
+pub fn member_status_out(node: NodeId, cluster: Option<ClusterId>) -> v1::MemberStatusRequest {
+    v1::MemberStatusRequest { node: node.0, cluster_id: cluster_bytes(cluster) }
+}
+
 pub fn describe_node_of(request: v1::DescribeNodeRequest) -> Result<ForCluster<()>> {
     Ok(((), cluster_of(&request.cluster_id)?))
 }

@@ -21,6 +21,8 @@ requests! {
 
     /// Returns the status of the receiving node.
     status: Status(query: StatusQuery) -> status: Box<NodeStatus>;
+    /// Returns the status of any member, which the receiving node asks for it.
+    member_status: MemberStatus(node: NodeId) -> status: Box<NodeStatus>;
     /// Returns the name of the receiving node's storage engine; `None` while the node starts.
     describe_node: DescribeNode -> engine: Option<String>;
     /// Returns the measurements of a node.
@@ -58,6 +60,7 @@ impl AdminRequest {
     pub fn group(&self) -> Option<GroupId> {
         match self {
             AdminRequest::Status(_)
+            | AdminRequest::MemberStatus(_)
             | AdminRequest::DescribeNode
             | AdminRequest::Inspect(_)
             | AdminRequest::Defrag(_)
@@ -82,7 +85,10 @@ impl AdminRequest {
             // A hash of the state reads all data of the node.
             AdminRequest::Status(query) if query.state_hash => Level::Operate,
             // The list of users contains only the caller's own record below the level `admin`.
-            AdminRequest::Status(_) | AdminRequest::ListKeyspaces | AdminRequest::ListAccess => Level::None,
+            AdminRequest::Status(_)
+            | AdminRequest::MemberStatus(_)
+            | AdminRequest::ListKeyspaces
+            | AdminRequest::ListAccess => Level::None,
             AdminRequest::Overview(_)
             | AdminRequest::Explain(_)
             | AdminRequest::DescribeNode

@@ -33,6 +33,14 @@ impl Cluster for ClusterService {
         self.endpoint.serve(request, cluster::status_request_of, AdminRequest::status, write).await
     }
 
+    async fn member_status(
+        &self,
+        request: Request<v1::MemberStatusRequest>,
+    ) -> Result<Response<v1::StatusResponse>, Status> {
+        let write = |status: Box<_>| cluster::status_out(*status);
+        self.endpoint.serve(request, cluster::member_status_of, AdminRequest::member_status, write).await
+    }
+
     async fn describe_node(
         &self,
         request: Request<v1::DescribeNodeRequest>,

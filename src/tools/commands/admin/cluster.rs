@@ -2,6 +2,7 @@
 
 mod engines;
 pub(crate) mod groups;
+mod relayed;
 mod survey;
 
 use std::time::Duration;
@@ -24,6 +25,7 @@ use crate::commands::common::render::{self, counted, table};
 use crate::standby::reading;
 
 pub(crate) use engines::engines_of;
+pub(crate) use relayed::RelayedNodes;
 pub(crate) use survey::{answering_addresses, ask_nodes, survey};
 
 /// Time limit for the request to each node, so that a stopped node does not delay the command for long.
@@ -57,8 +59,13 @@ pub async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> 
     let end = Instant::now() + Duration::from_secs(args.wait);
     loop {
         // With `--wait`, this loop repeats the question.
-        let cluster =
+        let mut cluster =
             if args.wait == 0 { ask_nodes(&admin, context).await } else { admin.cluster(each).await };
+        let mut relayed = RelayedNodes::default();
+        if let Ok(cluster) = &mut cluster {
+            relayed = RelayedNodes::ask(&admin, cluster, context).await;
+        }
+
         let seen = async { survey(cluster?, each, context).await }.await;
         if is_final(&seen) || Instant::now() + POLL_INTERVAL > end {
             let (cluster, groups) = seen?;
@@ -66,11 +73,11 @@ pub async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> 
                 None => reading::source_of(&admin).await,
                 Some(_) => None,
             };
-            print_status(&cluster, &groups, source, context)?;
+            print_status(&cluster, &relayed, &groups, source, context)?;
             // Not for scripts: with JSON, standard error is for the error object.
             if !context.is_json()
                 && leaderless(&groups).is_none()
-                && let Some(advice) = engines::advice(&admin, &cluster, each).await
+                && let Some(advice) = engines::advice(&admin, &cluster, &relayed, each).await
             {
                 context.environment.notify(format!("note: {advice}"));
             }
@@ -121,12 +128,13 @@ fn unhealthy(cluster: &ClusterStatus, groups: &Groups) -> Option<String> {
 
 fn print_status(
     cluster: &ClusterStatus,
+    relayed: &RelayedNodes,
     groups: &Groups,
     source: Option<String>,
     context: &Context,
 ) -> Result<(), Failure> {
     if context.is_json() {
-        let mut object = status_json(cluster, groups);
+        let mut object = status_json(cluster, relayed, groups);
         if let Some(source) = source {
             object["standby_of"] = source.into();
         }
@@ -156,6 +164,7 @@ fn print_status(
     if let Some(warning) = groups::two_voters(cluster, groups) {
         context.environment.notify(format!("warning: {warning}"));
     }
+    relayed.notify(context);
     for (address, error) in &cluster.unreachable {
         context.environment.notify(format!("{address}: {error}"));
     }
@@ -216,8 +225,8 @@ fn group_table(groups: &Groups, nodes: &Nodes) -> Table {
     table
 }
 
-fn status_json(cluster: &ClusterStatus, groups: &Groups) -> Json {
-    let answered = cluster.nodes.values().map(node_json);
+fn status_json(cluster: &ClusterStatus, relayed: &RelayedNodes, groups: &Groups) -> Json {
+    let answered = cluster.nodes.values().map(|status| node_json(status, relayed));
     let silent = cluster.silent.iter().map(|(id, (member, error))| {
         json!({
             "id": id.0,
@@ -238,7 +247,7 @@ fn status_json(cluster: &ClusterStatus, groups: &Groups) -> Json {
     })
 }
 
-fn node_json(status: &NodeStatus) -> Json {
+fn node_json(status: &NodeStatus, relayed: &RelayedNodes) -> Json {
     json!({
         "id": status.member.id.0,
         "name": status.member.name,
@@ -247,6 +256,7 @@ fn node_json(status: &NodeStatus) -> Json {
         "version": status.version,
         "uptime_s": status.uptime_s,
         "ready": status.ready,
+        "relayed": relayed.contains(status.member.id),
         "free_bytes": free_space(status),
         "disk_full_in_s": status.disk_full_in_s,
     })

@@ -17,7 +17,7 @@ use quorate_base::types::overview::{NodeOverview, Overview};
 use quorate_base::types::report::NodeReport;
 use quorate_client::admin::ClusterStatus;
 
-use crate::commands::admin::cluster::{NODE_DEADLINE, ask_nodes, engines_of};
+use crate::commands::admin::cluster::{NODE_DEADLINE, RelayedNodes, ask_nodes, engines_of};
 use crate::commands::admin::inspections::Inspector;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
@@ -85,26 +85,29 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     let admin = context.admin()?;
     let ask_placement = || admin.overview(OverviewQuery::default(), Some(each));
     let (cluster, mut overview) = tokio::join!(ask_nodes(&admin, context), ask_placement());
-    let cluster = cluster?;
+    let mut cluster = cluster?;
+    let relayed = RelayedNodes::ask(&admin, &mut cluster, context).await;
     if overview.as_ref().is_err_and(is_slow_lookup) {
         overview = ask_placement().await;
     }
 
-    let answering: Vec<&Member> = cluster.nodes.values().map(|status| &status.member).collect();
+    let members = cluster.nodes.values().map(|status| &status.member);
+    let reached: Vec<&Member> = members.filter(|member| !relayed.contains(member.id)).collect();
     let inspector = Inspector::new(&admin, &cluster, each, context);
     let (engines, inspections) = if args.wide || context.is_json() {
         tokio::join!(
-            engines_of(&admin, &answering, each),
+            engines_of(&admin, &reached, each),
             inspector.inspect_answering(cluster.nodes.keys().copied(), None)
         )
     } else {
         Default::default()
     };
-    let rows = rows(&cluster, overview.as_ref().ok(), &engines, &inspections);
+    let rows = rows(&cluster, &relayed, overview.as_ref().ok(), &engines, &inspections);
     if context.is_json() {
         return context.print_json(Json::Array(rows.iter().map(Row::json).collect()));
     }
     context.environment.print(format!("{}\n", shown(&rows, args.wide)))?;
+    relayed.notify(context);
     for (member, error) in cluster.silent.values() {
         let address = &member.client_address;
         context.environment.notify(format!("{} at {address}: {error}", member.name));
@@ -119,6 +122,7 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
 struct Row<'a> {
     member: &'a Member,
     status: Option<&'a NodeStatus>,
+    is_relayed: bool,
     seen: Option<&'a NodeOverview>,
     engine: Option<&'a str>,
     parts: Option<DiskParts>,
@@ -127,6 +131,7 @@ struct Row<'a> {
 /// All nodes, sorted by id.
 fn rows<'a>(
     cluster: &'a ClusterStatus,
+    relayed: &RelayedNodes,
     overview: Option<&'a Overview>,
     engines: &'a BTreeMap<NodeId, String>,
     inspections: &BTreeMap<NodeId, Inspection>,
@@ -141,6 +146,7 @@ fn rows<'a>(
     let rows = answered.chain(silent).map(|(member, status)| Row {
         member,
         status,
+        is_relayed: relayed.contains(member.id),
         seen: seen(member.id),
         engine: engines.get(&member.id).map(String::as_str),
         parts: inspections.get(&member.id).and_then(|inspection| inspection.disk),
@@ -205,6 +211,7 @@ impl Row<'_> {
             "client_address": self.member.client_address,
             "node_address": self.member.node_address,
             "incarnation": self.member.incarnation.to_string(),
+            "relayed": self.is_relayed,
             "reachable": self.status.is_some(),
             "ready": self.status.is_some_and(|status| status.ready),
             "groups": self.groups(),

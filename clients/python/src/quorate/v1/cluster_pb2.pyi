@@ -320,3 +320,11 @@ class DescribeNodeResponse(_message.Message):
     ENGINE_FIELD_NUMBER: _ClassVar[int]
     engine: str
     def __init__(self, engine: _Optional[str] = ...) -> None: ...
+
+class MemberStatusRequest(_message.Message):
+    __slots__ = ("cluster_id", "node")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: bytes
+    node: int
+    def __init__(self, cluster_id: _Optional[bytes] = ..., node: _Optional[int] = ...) -> None: ...

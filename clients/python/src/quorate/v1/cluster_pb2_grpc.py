@@ -20,6 +20,11 @@ class ClusterStub(object):
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.StatusRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_cluster__pb2.StatusResponse.FromString,
                 )
+        self.MemberStatus = channel.unary_unary(
+                '/quorate.v1.Cluster/MemberStatus',
+                request_serializer=quorate_dot_v1_dot_cluster__pb2.MemberStatusRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_cluster__pb2.StatusResponse.FromString,
+                )
         self.DescribeNode = channel.unary_unary(
                 '/quorate.v1.Cluster/DescribeNode',
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.DescribeNodeRequest.SerializeToString,
@@ -73,6 +78,14 @@ class ClusterServicer(object):
 
     def Status(self, request, context):
         """Returns the status of the receiving node, and what it knows about the cluster. Works without a majority.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MemberStatus(self, request, context):
+        """Returns the status of any member, which the receiving node asks for it. For clients that cannot reach all nodes. Works
+        without a majority.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -163,6 +176,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     request_deserializer=quorate_dot_v1_dot_cluster__pb2.StatusRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_cluster__pb2.StatusResponse.SerializeToString,
             ),
+            'MemberStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.MemberStatus,
+                    request_deserializer=quorate_dot_v1_dot_cluster__pb2.MemberStatusRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_cluster__pb2.StatusResponse.SerializeToString,
+            ),
             'DescribeNode': grpc.unary_unary_rpc_method_handler(
                     servicer.DescribeNode,
                     request_deserializer=quorate_dot_v1_dot_cluster__pb2.DescribeNodeRequest.FromString,
@@ -232,6 +250,23 @@ class Cluster(object):
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/quorate.v1.Cluster/Status',
             quorate_dot_v1_dot_cluster__pb2.StatusRequest.SerializeToString,
+            quorate_dot_v1_dot_cluster__pb2.StatusResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def MemberStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorate.v1.Cluster/MemberStatus',
+            quorate_dot_v1_dot_cluster__pb2.MemberStatusRequest.SerializeToString,
             quorate_dot_v1_dot_cluster__pb2.StatusResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -11,6 +11,8 @@ use quorate_base::types::{NodeId, engine_advice};
 use quorate_client::Admin;
 use quorate_client::admin::ClusterStatus;
 
+use crate::commands::admin::cluster::RelayedNodes;
+
 /// The storage engines of the nodes that answer. A node of an earlier release refuses the question.
 pub(crate) async fn engines_of(
     admin: &Admin,
@@ -22,11 +24,16 @@ pub(crate) async fn engines_of(
 }
 
 /// One line for all nodes that are advised to change their engine. Errors are ignored: they only hide the advice.
-pub(super) async fn advice(admin: &Admin, cluster: &ClusterStatus, each: Duration) -> Option<String> {
+pub(super) async fn advice(
+    admin: &Admin,
+    cluster: &ClusterStatus,
+    relayed: &RelayedNodes,
+    each: Duration,
+) -> Option<String> {
     let overview = admin.overview(OverviewQuery { shards: true }, Some(each)).await.ok()?;
     let mut large = engine_advice::large_nodes(&overview);
-    // A silent node would delay the command a second time.
-    large.retain(|member| cluster.nodes.contains_key(&member.id));
+    // A node that cannot be reached would delay the command a second time.
+    large.retain(|member| cluster.nodes.contains_key(&member.id) && !relayed.contains(member.id));
     let engines = engines_of(admin, &large, each).await;
     engine_advice::for_cluster(&overview, &engines)
 }
