@@ -1,13 +1,12 @@
 //! Tests with real processes and faults of networks and disks, and tests of automatic placement that take
 //! minutes.
 //!
-//! They need root, loop devices and network namespaces, so `cargo test` leaves them out. `tests/all` runs each
+//! They need root, Docker, loop devices and network namespaces, so `cargo test` leaves them out. `tests/all` runs each
 //! module as one group.
 
 #![allow(clippy::unwrap_used)]
 
-#[path = "../support/mod.rs"]
-mod support;
+use quorate_test_support as support;
 
 mod disks;
 mod load;
@@ -15,6 +14,7 @@ mod mixed_groups;
 mod network;
 
 mod bit_rot;
+mod containers;
 mod full_disk;
 mod old_releases;
 mod partitions;

@@ -2,8 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-#[path = "../support/mod.rs"]
-mod support;
+use quorate_test_support as support;
 
 mod audit;
 mod auto_join;

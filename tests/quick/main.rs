@@ -7,11 +7,9 @@
 
 mod drawing;
 mod fake;
-#[path = "../simulation/steps.rs"]
-#[allow(dead_code)]
-mod steps;
-#[path = "../support/mod.rs"]
-mod support;
+
+use quorate_simulation::steps;
+use quorate_test_support as support;
 
 mod buffer;
 mod client;

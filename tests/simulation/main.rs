@@ -27,21 +27,13 @@
 //! `wire::Channel`), disks and engines (`cluster`, with `env::Files` and `Engine`), and the life of a node
 //! (`env::lifetime`). All other code is the same as in production, because `server::assembly` puts both together.
 
-#![allow(clippy::unwrap_used)]
-#![allow(unreachable_pub)]
-
-// The program `smoke` runs the unit tests of these modules. Here they are left out, but not their imports.
-#[allow(unused_imports, dead_code)]
-#[path = "mod.rs"]
-mod simulation;
-
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use simulation::fault::Plan;
-use simulation::seeds::report;
-use simulation::{run, seeds};
+use quorate_simulation::fault::Plan;
+use quorate_simulation::seeds::report;
+use quorate_simulation::{run, seeds};
 
 /// As in the program. A run spends a sixth of its time in the allocator of the C library.
 #[global_allocator]

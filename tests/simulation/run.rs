@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::simulation::invariants::{ranges, records};
+use crate::invariants::{ranges, records};
 use quorate::client::kv::WriteOptions;
 use quorate::client::{Admin, Kv, RequestIds, Sender, sender};
 use quorate::env::clock::Clock;

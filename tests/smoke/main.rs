@@ -4,11 +4,8 @@
 
 #![allow(clippy::unwrap_used)]
 
-#[path = "../support/mod.rs"]
-mod support;
-#[path = "../simulation/mod.rs"]
-#[allow(dead_code, unreachable_pub)]
-mod simulation;
+use quorate_simulation as simulation;
+use quorate_test_support as support;
 
 mod commands;
 mod failures;

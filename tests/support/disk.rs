@@ -72,7 +72,7 @@ impl Drop for Disk {
 pub fn power_tool(directory: &Path) -> io::Result<PathBuf> {
     let tool = directory.join("power");
     if !tool.exists() {
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/power.c");
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("power.c");
         run(Command::new("cc").arg("-o").arg(&tool).arg(source))?;
     }
     Ok(tool)

@@ -5,7 +5,6 @@
 
 use std::cell::RefCell;
 use std::fs::File;
-use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ thread_local! {
 
 /// Dropping the last value of a test frees its permits.
 #[must_use]
-pub struct Permits(Arc<Vec<File>>);
+pub struct Permits(#[expect(dead_code, reason = "the open files are the locks")] Arc<Vec<File>>);
 
 /// Waits for one permit, unless the test has one already.
 pub fn take_permit() -> Permits {
@@ -51,5 +50,5 @@ fn take(count: usize) -> Permits {
 }
 
 fn open(name: &str) -> File {
-    File::create(Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("machine-{name}"))).unwrap()
+    File::create(crate::program().with_file_name(format!("machine-{name}"))).unwrap()
 }

@@ -5,7 +5,7 @@
 //! the actual output into the pages.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use tempfile::TempDir;
@@ -29,7 +29,7 @@ pub fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
 }
 
 pub fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
 }
 
 /// Runs commands in an empty directory. The addresses of the examples stand for those of the test's cluster.
@@ -92,7 +92,7 @@ impl Shell {
 
     /// Runs a command, and returns its output with the addresses of the examples.
     pub fn documented_output(&self, command: &str) -> String {
-        let binary = PathBuf::from(env!("CARGO_BIN_EXE_quorate"));
+        let binary = crate::program();
         let mut path = vec![binary.parent().unwrap().to_owned()];
         path.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap()));
         let command = self.with_real_addresses(command);

@@ -33,13 +33,8 @@ impl Site {
         std::fs::create_dir(&dir).unwrap();
         let here = format!("{}/", self.directory.path().display());
         let arguments = options.split(' ').map(|word| word.replace("./", &here)).collect();
-        let mut node = Processes::new(Options {
-            binary: env!("CARGO_BIN_EXE_quorate").into(),
-            nodes: 1,
-            dir,
-            arguments,
-        })
-        .unwrap();
+        let mut node =
+            Processes::new(Options { binary: crate::program(), nodes: 1, dir, arguments }).unwrap();
         let api = format!("127.0.0.1:{}", free_ports(1).unwrap()[0]);
         node.set_arguments(0, &["--listen-etcd", &node.etcd_address(0), "--listen-api", &api]);
         node.start(0).unwrap();
@@ -95,7 +90,8 @@ impl Site {
 
     /// Its commands use the newest node by default.
     fn shell(&self, commands: &str) -> Command {
-        let programs = std::path::Path::new(env!("CARGO_BIN_EXE_quorate")).parent().unwrap();
+        let program = crate::program();
+        let programs = program.parent().unwrap();
         let path = format!(
             "{}:{}:{}",
             programs.display(),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::simulation::invariants::Violation;
+use crate::invariants::Violation;
 use quorate::types::log::LogEntry;
 use quorate::types::{GroupId, Position};
 

@@ -1,6 +1,6 @@
 //! Shards cover the key space without gaps or overlaps. Pure.
 
-use crate::simulation::invariants::Violation;
+use crate::invariants::Violation;
 use quorate::types::shard::ShardDescriptor;
 
 /// Checks the shards as reported by their leaders. No split or merge may be in progress.

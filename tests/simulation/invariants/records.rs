@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::simulation::invariants::Violation;
+use crate::invariants::Violation;
 use quorate::codec::layout::{self, KeyParts};
 use quorate::engine::Engine;
 use quorate::node::replicas::registry::Registry;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::simulation::invariants::Violation;
+use crate::invariants::Violation;
 use quorate::types::{GroupId, NodeId, ReplicaId};
 
 /// The group and node of each observed replica.

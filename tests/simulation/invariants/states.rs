@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::simulation::invariants::Violation;
+use crate::invariants::Violation;
 use quorate::types::{GroupId, Position, ReplicaId};
 
 /// The hashes of all observed states.

@@ -1,7 +1,7 @@
 //! Placement adds voters before it removes others, so a group never has fewer than configured. No voter is a read
 //! replica. Pure.
 
-use crate::simulation::invariants::Violation;
+use crate::invariants::Violation;
 use quorate::machine::Membership;
 use quorate::types::GroupId;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::simulation::invariants::Violation;
+use crate::invariants::Violation;
 use quorate::types::{GroupId, ReplicaId};
 
 /// The observed votes and terms.

@@ -7,8 +7,8 @@ use quorate::env::rng::Randomness;
 use quorate::shard::Slots;
 
 use super::{PATIENCE, Run};
-use crate::simulation::fault::Crash;
-use crate::simulation::weak_reads;
+use crate::fault::Crash;
+use crate::weak_reads;
 
 impl Run {
     pub(super) async fn cut_all_power(&mut self) {

@@ -2,9 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-#[path = "../mod.rs"]
-#[allow(dead_code, unreachable_pub)]
-mod simulation;
+use quorate_simulation as simulation;
 
 mod contention;
 mod etcd_leases;

@@ -5,10 +5,7 @@
 //! disconnects its network and fills its volume while clients write. One starts the containers with TLS, as the
 //! manual describes it, and kills the leader's container while clients write. It also has the service `backup`.
 
-#![allow(clippy::unwrap_used)]
-
-#[path = "../support/mod.rs"]
-mod support;
+use crate::support;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

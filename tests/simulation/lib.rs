@@ -1,5 +1,7 @@
 //! A simulated cluster, for the programs `simulation`, `smoke` and `scenarios`.
 
+#![allow(clippy::unwrap_used)]
+
 pub mod invariants;
 pub mod bank;
 pub mod changes;

@@ -1,8 +1,6 @@
 //! Shared parts of the tests with real processes: a cluster of child processes, and workloads.
 
 #![allow(clippy::unwrap_used)]
-// Each test program uses only a part of this file.
-#![allow(dead_code, unreachable_pub)]
 
 pub mod browser;
 pub mod connect;
@@ -86,7 +84,7 @@ impl Rig {
         make: impl FnOnce(Options) -> Processes,
     ) -> Rig {
         let dir = tempfile::tempdir().unwrap();
-        let binary = PathBuf::from(env!("CARGO_BIN_EXE_quorate"));
+        let binary = program();
         let mut rig = Rig::of(count, &binary, dir.path(), arguments, make);
         rig._dir = Some(dir);
         rig.processes.start_all().unwrap();
@@ -209,9 +207,14 @@ pub async fn start_with_api(count: usize) -> Rig {
     Rig::start_with(count, &[], make).await
 }
 
+/// The path of `quorate`. Cargo tells it only to test programs, which it puts into the folder `deps` beside it.
+fn program() -> PathBuf {
+    std::env::current_exe().unwrap().parent().unwrap().with_file_name("quorate")
+}
+
 /// The program with these words as arguments, as a client of some nodes.
 pub fn command(endpoints: &str, words: &str) -> tokio::process::Command {
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+    let mut command = tokio::process::Command::new(program());
     command.args(words.split(' ')).env("QUORATE_ENDPOINTS", endpoints).kill_on_drop(true);
     command
 }
@@ -302,7 +305,7 @@ fn buffer_files(data: &Path) -> Vec<PathBuf> {
 fn is_needed(data: &Path, file: &Path) -> bool {
     let moved = data.with_extension("moved");
     fs::rename(file, &moved).unwrap();
-    let verified = Command::new(env!("CARGO_BIN_EXE_quorate")).arg("verify").arg(data).output().unwrap();
+    let verified = Command::new(program()).arg("verify").arg(data).output().unwrap();
     fs::rename(&moved, file).unwrap();
     !verified.status.success()
 }
