@@ -28,7 +28,6 @@
 //! (`env::lifetime`). All other code is the same as in production, because `server::assembly` puts both together.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::Parser;
 use quorate_simulation::fault::Plan;
@@ -46,17 +45,11 @@ struct Arguments {
     #[arg(long)]
     seed: Option<u64>,
     /// Number of seeds
-    #[arg(long, default_value_t = 100)]
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
     /// First seed
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// Start no more seeds after this number of seconds
-    #[arg(long)]
-    seconds: Option<u64>,
-    /// Fail if fewer seeds were run
-    #[arg(long, default_value_t = 1)]
-    at_least: u64,
     /// With --seed: leave out faults as long as the run still fails
     #[arg(long, requires = "seed")]
     shrink: bool,
@@ -67,7 +60,7 @@ struct Arguments {
     #[arg(long, requires = "seed")]
     trace: bool,
     /// Print only the number of failing seeds
-    #[arg(long, conflicts_with_all = ["seed", "at_least", "seconds"])]
+    #[arg(long, conflicts_with = "seed")]
     count_failures: bool,
 }
 
@@ -154,25 +147,21 @@ fn shrink(seed: u64, whole: Plan) -> ExitCode {
 }
 
 fn many(arguments: &Arguments) -> ExitCode {
-    let (mut passed, mut failed) = (0, 0);
-    if seeds::is_deterministic(arguments.first + seeds::REPEATED_OFFSET) {
-        passed += 1;
-    } else {
-        failed += 1;
-    }
-    let limit = arguments.seconds.map(Duration::from_secs);
-    let total = seeds::run(arguments.first, arguments.seeds, limit);
+    let total = seeds::run(arguments.first, arguments.seeds);
     println!("{total}");
-    for what in total.missing() {
-        println!("not covered: {what}");
+
+    let mut failed = total.failed;
+    if total.must_have_all_events() {
+        let missing = total.missing();
+        println!("events that never happened: {missing:?}");
+        failed += missing.len() as u64;
+    }
+    if !total.is_deterministic() {
         failed += 1;
     }
-    if total.passed + total.failed < arguments.at_least {
-        println!("fewer than {} seeds were run", arguments.at_least);
-        failed += 1;
-    }
-    println!("{} passed, {} failed", passed + total.passed, failed + total.failed);
-    exit(failed + total.failed == 0)
+
+    println!("{} passed, {failed} failed", total.passed);
+    exit(failed == 0)
 }
 
 fn exit(good: bool) -> ExitCode {

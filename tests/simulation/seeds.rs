@@ -2,7 +2,7 @@
 //! even if the panic was caught.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::ops::ControlFlow;
 use std::sync::mpsc::RecvTimeoutError;
@@ -10,7 +10,7 @@ use std::sync::{Mutex, Once, mpsc};
 use std::time::Duration;
 use std::{fmt, panic};
 
-use super::fault::Plan;
+use super::fault::{FIRST_OF_BANK, Plan};
 use super::run;
 use super::run::Outcome;
 
@@ -19,7 +19,9 @@ const THREADS: usize = 2;
 /// Interval of progress lines.
 const SEEDS_BETWEEN_LINES: u64 = 500;
 /// Maximum real time of a run. Long, because other tests may leave it little of the processor.
-const RUN_MAX: Duration = Duration::from_secs(600);
+const RUN_MAX: Duration = Duration::from_secs(1_800);
+/// Shorter traces would be equal for lack of events.
+const TRACE_LINES_MIN: u64 = 100;
 
 thread_local! {
     static IS_SIMULATED: Cell<bool> = const { Cell::new(false) };
@@ -67,6 +69,8 @@ pub struct Total {
     /// All recoveries, their interruptions, and the recoveries with keys that had no replica.
     recoveries: [u64; 3],
     virtual_time: Duration,
+    /// [`Outcome::trace`] of each seed.
+    traces: BTreeMap<u64, (u64, u32)>,
 }
 
 impl Total {
@@ -93,11 +97,14 @@ impl Total {
         self.recoveries[1] += outcome.statistics.interrupted_recoveries;
         self.recoveries[2] += outcome.statistics.lost_ranges;
         self.virtual_time += outcome.lasted;
+        self.traces.insert(seed, outcome.trace);
     }
 }
 
 /// With this number of seeds, every event must happen at least once.
 const SEEDS_WITH_ALL: u64 = 100;
+/// The same for the mixed workload. `tests/all` runs at least that many at once.
+const MIXED_SEEDS_WITH_ALL: u64 = 26;
 
 impl Total {
     /// Events that never happened.
@@ -114,11 +121,28 @@ impl Total {
             ("a snapshot", self.snapshots),
             ("a comparison of two states", self.states_compared),
         ];
-        let never = counts.into_iter().filter(|(_, count)| *count == 0);
-        match self.passed + self.failed >= SEEDS_WITH_ALL {
-            true => never.map(|(what, _)| what).collect(),
-            false => Vec::new(),
+        counts.into_iter().filter(|(_, count)| *count == 0).map(|(what, _)| what).collect()
+    }
+
+    /// Whether there were so many runs that no event may be missing.
+    pub fn must_have_all_events(&self) -> bool {
+        let mixed = self.traces.range(..FIRST_OF_BANK).count() as u64;
+        mixed >= MIXED_SEEDS_WITH_ALL || self.passed + self.failed >= SEEDS_WITH_ALL
+    }
+
+    /// Runs the first seed again, in another thread, and compares all events.
+    pub fn is_deterministic(&self) -> bool {
+        let (&seed, &first) = self.traces.first_key_value().expect("a seed has run");
+        let second = run(seed, 1).traces[&seed];
+
+        let is_same = first == second && first.0 >= TRACE_LINES_MIN;
+        if !is_same {
+            println!(
+                "seed {seed}: not deterministic: traces {first:?} and {second:?}; compare two outputs of"
+            );
+            println!("  cargo test --test simulation -- --seed {seed} --trace");
         }
+        is_same
     }
 }
 
@@ -155,8 +179,8 @@ impl fmt::Display for Total {
     }
 }
 
-/// Runs `count` seeds starting with `first`. Starts none after `limit`.
-pub fn run(first: u64, count: u64, limit: Option<Duration>) -> Total {
+/// Runs `count` seeds starting with `first`.
+pub fn run(first: u64, count: u64) -> Total {
     let next = Mutex::new(first..first + count);
     let (done, outcomes) = mpsc::channel();
     let mut total = Total::default();
@@ -172,18 +196,7 @@ pub fn run(first: u64, count: u64, limit: Option<Duration>) -> Total {
             });
         }
         drop(done);
-        let (over, ends) = mpsc::channel::<()>();
-        if let Some(limit) = limit {
-            let next = &next;
-            threads.spawn(move || {
-                if ends.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
-                    let mut next = next.lock().expect("nothing panics under this lock");
-                    next.start = next.end;
-                }
-            });
-        }
         collect(&outcomes, &mut total);
-        drop(over);
     });
     total
 }
@@ -261,23 +274,4 @@ pub fn report(seed: u64, outcome: &Outcome) -> String {
         report.push_str(violation);
     }
     report
-}
-
-/// The seed that is run twice, counted from the first one.
-pub const REPEATED_OFFSET: u64 = 2;
-
-/// Runs a seed twice, in two threads, and compares all events.
-pub fn is_deterministic(seed: u64) -> bool {
-    let trace = || std::thread::spawn(move || run::run(seed, &Plan::of(seed), true).text);
-    let (first, second) = (trace(), trace());
-    let (first, second) = (first.join().expect("recorded"), second.join().expect("recorded"));
-    let mut lines = first.lines().zip(second.lines());
-    match lines.find(|(first, second)| first != second) {
-        None if first.len() == second.len() && first.len() > 1_000 => true,
-        differs => {
-            println!("seed {seed} is not deterministic: {differs:?}");
-            println!("  cargo test --test simulation -- --seed {seed} --trace");
-            false
-        }
-    }
 }

@@ -52,7 +52,7 @@ async fn a_moved_replica_has_all_writes() {
 
 /// Only the format number is old. `tests/upgrade` opens directories that an earlier release has written.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_directory_with_the_oldest_format_number_opens_whole_after_a_kill() {
+async fn a_start_accepts_the_oldest_format_number_and_raises_it() {
     let mut rig = Rig::start_nodes(1, support::SMALL_LOG).await;
     let writers = support::write(&rig.nodes, "old/", 4);
     support::wait_acknowledged(&writers, 50, "before the kill").await;

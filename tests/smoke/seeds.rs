@@ -1,10 +1,10 @@
-//! A few seeds of each kind of simulated run. `tests/all` runs more.
+//! A few seeds of each kind of simulated run. `tests/all` runs the ones that follow.
 
 use crate::simulation::fault::{FIRST_OF_BANK, FIRST_OF_RECOVERY};
 use crate::simulation::seeds;
 
 fn check(first: u64, count: u64) {
-    let total = seeds::run(first, count, None);
+    let total = seeds::run(first, count);
     println!("{total}");
     assert_eq!((total.passed, total.failed), (count, 0));
 }

@@ -188,9 +188,21 @@ mod tests {
         }
 
         #[test]
-        fn damaged_bytes_return_an_error(bytes in prop::collection::vec(any::<u8>(), 0..12)) {
-            let _ = take_bytes(&bytes);
-            let _ = take_timestamp_newest_first(&bytes);
+        fn only_the_encoding_of_a_string_is_decoded(
+            start in prop::collection::vec(prop::sample::select(&[0, 1, 2, RUN_BREAK, 0xff, 0xff, 0xff]), 0..12),
+        ) {
+            for bytes in [[&start[..], &[ESCAPE, TERMINATOR]].concat(), start] {
+                if let Ok((string, rest)) = take_bytes(&bytes) {
+                    let mut encoded = Vec::new();
+                    put_bytes(&mut encoded, &string);
+                    prop_assert_eq!(&[&encoded, rest].concat(), &bytes);
+                }
+            }
+        }
+
+        #[test]
+        fn a_short_timestamp_returns_an_error(bytes in prop::collection::vec(any::<u8>(), 0..12)) {
+            prop_assert_eq!(take_timestamp_newest_first(&bytes).is_err(), bytes.len() < 8);
         }
     }
 }

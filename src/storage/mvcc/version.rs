@@ -213,8 +213,21 @@ mod tests {
         }
 
         #[test]
-        fn damaged_bytes_return_an_error(bytes in prop::collection::vec(0..4u8, 0..50)) {
+        fn arbitrary_bytes_cause_no_panic(bytes in prop::collection::vec(0..4u8, 0..50)) {
             let _ = Version::decode(bytes.into());
+        }
+    }
+
+    #[test]
+    fn a_cut_record_or_an_unknown_format_or_flag_returns_an_error() {
+        let author = Author { timestamp: Timestamp(2), command: Timestamp(1), request: RequestId([9; 16]) };
+        let content = Content::Chunked { chunks: 2, bytes: 100_000 };
+        let whole = Version { author, content, ttl: Ttl::from_seconds(5) }.encode();
+
+        let cut = (0..whole.len()).map(|length| whole[..length].to_vec());
+        let unknown = [[FORMAT + 1, whole[1]], [FORMAT, whole[1] | !KNOWN_FLAGS]];
+        for damaged in cut.chain(unknown.map(|start| [&start, &whole[2..]].concat())) {
+            assert!(Version::decode(damaged.clone().into()).is_err(), "{damaged:?}");
         }
     }
 

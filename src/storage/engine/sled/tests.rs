@@ -66,15 +66,17 @@ fn a_reverse_scan_of_keys_with_many_ff_bytes_returns_all_keys_in_reverse() {
 #[test]
 fn reserved_space_does_not_change_the_file_length_and_is_released_at_the_next_start() {
     const WANTED: u64 = 16 * 1024 * 1024;
+    if !can_reserve_space() {
+        // The test runner would capture the output of `eprintln!`.
+        let line = "\n!!! SKIPPED reserved space: the file system of temporary files cannot reserve any\n";
+        return io::Write::write_all(&mut io::stderr(), line.as_bytes()).unwrap();
+    }
+
     let directory = tempfile::tempdir().unwrap();
     let engine = open(directory.path()).unwrap();
     let length = || fs::metadata(directory.path().join("db")).unwrap().len();
     let before = length();
     let first = engine.set_aside(WANTED);
-    if first == 0 {
-        // This file system cannot reserve space.
-        return;
-    }
     assert!(first >= WANTED, "{first}");
     assert_eq!(length(), before);
     for number in 0..20u8 {
@@ -87,6 +89,17 @@ fn reserved_space_does_not_change_the_file_length_and_is_released_at_the_next_st
     let engine = open(directory.path()).unwrap();
     assert!(engine.set_aside(0) < WANTED);
     assert_eq!(engine.get(&[7]).unwrap(), Some(vec![7; 64 * 1024]));
+}
+
+/// ZFS reports success, but reserves nothing.
+fn can_reserve_space() -> bool {
+    const BYTES: u64 = 1024 * 1024;
+    let file = tempfile::tempfile().unwrap();
+    match fallocate(&file, FallocateFlags::KEEP_SIZE, 0, BYTES) {
+        Ok(()) => file.metadata().unwrap().blocks() * BLOCK_BYTES >= BYTES,
+        Err(rustix::io::Errno::OPNOTSUPP) => false,
+        Err(error) => panic!("reserve space: {error}"),
+    }
 }
 
 #[test]
