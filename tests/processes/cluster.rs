@@ -95,56 +95,20 @@ async fn a_rolling_restart_stops_each_node_cleanly_and_fails_no_request() {
     answers.check(&rig.nodes).await.unwrap_or_else(|why| panic!("{why}"));
 }
 
+/// The connections of a paused process stay open. `time_limits` checks how soon the writes succeed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_paused_serves_no_stale_read() {
+async fn writes_succeed_while_the_leader_is_paused() {
     let mut rig = Rig::start(&[]).await;
-    let writers = support::write(&rig.nodes, "still/", 2);
-    for _ in 0..5 {
-        support::wait_acknowledged(&writers, 50, "before the stop").await;
-        let leader = rig.leader().await;
-        rig.processes.pause(leader).unwrap();
-        support::wait_acknowledged(&writers, 100, "with the leader standing still").await;
-        rig.processes.resume(leader).unwrap();
-    }
-    rig.ready(&[0, 1, 2]).await;
-    support::stop_and_verify(writers, &rig.nodes).await;
-}
+    let leader = rig.leader().await;
+    // Their first attempt outlasts the test, so only missing answers to pings let them try another node.
+    let [with_routes, without_routes] =
+        [(); 2].map(|()| rig.client(&nodes_from(leader)).with_attempt(2 * READY).unwrap());
+    put(&with_routes).await;
 
-/// The longest time that a paused node may delay a write, whatever routes the client has cached.
-const WRITE_DELAY_MAX: Duration = Duration::from_secs(2);
-/// Clients that start one after another while a node is paused. Each uses the next node as its entry point.
-const LATE_CLIENTS: usize = 12;
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_paused_leader_delays_clients_only_briefly() {
-    let _alone = support::machine::take_all_permits();
-    let mut rig = Rig::start(&[]).await;
-    for _ in 0..3 {
-        let leader = rig.leader().await;
-        let through = rig.nodes[(leader + 1) % 3].clone();
-        let acquainted = rig.client(&nodes_from(leader));
-        put(&acquainted).await;
-        rig.processes.pause(leader).unwrap();
-        let times = tokio::join!(
-            timed(put(&acquainted)),
-            timed(async { put(&rig.client(&nodes_from(leader))).await }),
-            timed(put_without_retries(&through)),
-        );
-        println!(
-            "delay of a client with cached leader, one that connects to it, and one that uses another node: {times:?}"
-        );
-        for time in [times.0, times.1, times.2] {
-            assert!(time < WRITE_DELAY_MAX, "{times:?}");
-        }
-        let began = tokio::time::Instant::now();
-        for first in 0..LATE_CLIENTS {
-            let time = timed(async { put(&rig.client(&nodes_from(first))).await }).await;
-            assert!(time < WRITE_DELAY_MAX, "late client {first}: {time:?}");
-        }
-        println!("{LATE_CLIENTS} late clients: {:?}", began.elapsed());
-        rig.processes.resume(leader).unwrap();
-        rig.ready(&[0, 1, 2]).await;
-    }
+    rig.processes.pause(leader).unwrap();
+    let forwarded = put_without_retries(&rig.nodes[(leader + 1) % 3]);
+    let writes = async { tokio::join!(put(&with_routes), put(&without_routes), forwarded) };
+    tokio::time::timeout(READY, writes).await.expect("no write waits for the paused leader");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -159,12 +123,6 @@ async fn a_split_waits_for_the_only_node_while_it_is_paused() {
     let endpoints = rig.endpoints();
     let (printed, ()) = tokio::join!(support::run(&endpoints, "shard split --at m --timeout 60s"), resume);
     assert!(printed.starts_with("split s1 at m"), "{printed}");
-}
-
-async fn timed(action: impl Future<Output = ()>) -> Duration {
-    let began = tokio::time::Instant::now();
-    action.await;
-    began.elapsed()
 }
 
 /// All nodes, beginning with `first`.

@@ -202,10 +202,7 @@ async fn each_problem_of_clients_and_data_is_the_first_finding() {
     wait_first(node, "", "slow_disks", "A sync takes about").await;
     run(node, "placement set slow_min 1h").await;
     set_faults(&rig, 0, "{}");
-    let busy = std::thread::available_parallelism().unwrap().get();
-    let others: Vec<Child> = (0..busy).map(|_| keep_processor_busy()).collect();
-    wait_first(node, "", "busy_processors", "The processors of n1").await;
-    drop((writes, others));
+    drop(writes);
 
     run(node, &format!("backup create {}", directory.path().display())).await;
     set_faults(&rig, 0, r#"{"clock_offset_ms": 260000000}"#);
@@ -217,13 +214,19 @@ async fn each_problem_of_clients_and_data_is_the_first_finding() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_is_the_first_finding() {
-    // The node must accept 2,048 requests during one sync. Beside other clusters, they wait in its sockets instead.
+async fn busy_processors_and_a_flood_are_the_first_findings() {
+    // Both use all cores. And the node must accept 2,048 requests during one sync, or they wait in its sockets instead.
     let _machine = support::machine::take_all_permits();
     let rig = start(1).await;
     let node = &rig.endpoints();
 
     run(node, "placement set slow_min 1h").await;
+    let writes = puts(node, "--keys 1000");
+    let cores = std::thread::available_parallelism().unwrap().get();
+    let others: Vec<Child> = (0..cores).map(|_| keep_processor_busy()).collect();
+    wait_first(node, "", "busy_processors", "The processors of n1").await;
+    drop((writes, others));
+
     set_faults(&rig, 0, r#"{"sync_delay_ms": 1000}"#);
     let _flood = in_background(node, "bench put --clients 4000 --duration 10m");
     wait_first(node, "", "flooding_caller", "Requests of address 127.0.0.1 are refused").await;

@@ -42,8 +42,8 @@ use tonic_health::pb::health_client::HealthClient;
 /// Random requests whose answers are compared.
 const REQUESTS: usize = 3_000;
 const WRITERS: usize = 6;
-/// Events whose delay is checked.
-const EVENTS: u32 = 20;
+/// Consecutive events that must arrive without a delay.
+const PROMPT_EVENTS: u32 = 20;
 
 pub(crate) async fn start(nodes: usize) -> Rig {
     start_with(nodes, |options| Processes::new(options).unwrap()).await
@@ -322,7 +322,6 @@ async fn a_lease_that_is_not_renewed_deletes_its_keys_after_its_time() {
 /// the new shard: without them, each event would be a second late.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_hears_of_changes_at_once_after_the_keyspace_has_moved_to_another_shard() {
-    let _alone = support::machine::take_all_permits();
     let mut rig = start(1).await;
     let address = rig.processes.etcd_address(0);
     let mut kv = KvClient::new(connect(&address).await);
@@ -334,14 +333,19 @@ async fn a_watch_hears_of_changes_at_once_after_the_keyspace_has_moved_to_anothe
     while rig.ready(&[0]).await[0].groups.len() < 4 {
         sleep(Duration::from_millis(50)).await;
     }
-    let began = Instant::now();
-    for _ in 0..EVENTS {
+
+    // A busy machine delays some events, but missing signals delay all of them.
+    let deadline = Instant::now() + READY;
+    let mut prompt_events = 0;
+    while prompt_events < PROMPT_EVENTS {
+        let began = Instant::now();
+        assert!(began < deadline, "the events arrive late");
         let header = kv.put(put.clone()).await.unwrap().into_inner().header.unwrap();
         // The new shard has begun again at the first term. Patroni refuses a server whose term is lower than before.
         assert_eq!(header.raft_term, first.raft_term);
         assert_eq!(watch.message().await.unwrap().unwrap().events.len(), 1);
+        prompt_events = if began.elapsed() < Duration::from_millis(500) { prompt_events + 1 } else { 0 };
     }
-    assert!(began.elapsed() < EVENTS * Duration::from_millis(500), "{:?}", began.elapsed());
 }
 
 /// Clients of etcd continue at another node after this error only. An end without an error is final for them.

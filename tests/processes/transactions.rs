@@ -1,21 +1,18 @@
-//! Transfers between accounts in four shards, while nodes are killed, and shards are merged and moved.
+//! Transfers between accounts in four shards, during a kill and a backup. The bank of the simulation has the other faults.
 
-#![allow(clippy::unwrap_used)]
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
-
+use quorate::client::Kv;
 use quorate::client::kv::{Outcome, ReadOptions, WriteOptions};
-use quorate::client::{Admin, Kv};
 use quorate::env::rng::Randomness;
 use quorate::error::Result;
-use quorate::testkit::processes::TOKEN;
 use quorate::types::request::{Condition, Operation};
-use quorate::types::{Key, ShardId, Timestamp};
-use tokio::time::{Instant, sleep};
+use quorate::types::{Key, Timestamp};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
-use crate::support::{READY, Rig, run, try_run, until};
+use crate::support::{Rig, run, until};
 
 const ACCOUNTS: u64 = 10;
 const BALANCE: u64 = 1_000;
@@ -27,17 +24,6 @@ fn account(number: u64) -> Key {
 
 fn put(number: u64, balance: u64) -> Operation {
     Operation::Put { key: account(number), value: balance.to_string().into() }
-}
-
-/// Soon after a split, the list may lack a half.
-async fn shard_of(admin: &Admin, key: &Key) -> ShardId {
-    loop {
-        let shards = admin.shards(READY).await.unwrap();
-        if let Some(known) = shards.iter().find(|known| known.shard.range.contains(key)) {
-            return known.shard.id;
-        }
-        sleep(Duration::from_millis(50)).await;
-    }
 }
 
 /// All accounts, read with one request. Their sum never changes.
@@ -75,87 +61,46 @@ async fn transfer(kv: &Kv) -> Result<()> {
     }
 }
 
-#[derive(Default)]
-struct Seen {
-    stop: AtomicBool,
-    transfers: AtomicU64,
-    slowest: Mutex<Duration>,
-}
-
-impl Seen {
-    fn take_slowest(&self) -> Duration {
-        std::mem::take(&mut self.slowest.lock().unwrap())
+async fn transfer_until(kv: Kv, stop: CancellationToken, transfers: Arc<AtomicU64>) {
+    while !stop.is_cancelled() {
+        if transfer(&kv).await.is_ok() {
+            transfers.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transfers_between_shards_keep_the_sum_while_nodes_are_killed() {
+async fn transfers_between_shards_keep_the_sum_after_a_kill_and_in_a_backup() {
     let mut rig = Rig::start(&[]).await;
-    let client = || rig.client(&[0, 1, 2]);
-    let (kv, admin) = (Kv::new(client()), Admin::new(client()));
-    let open = || (0..ACCOUNTS).map(|number| put(number, BALANCE)).collect::<Vec<_>>();
-    kv.write(Vec::new(), open(), WriteOptions::default()).await.unwrap();
-    for at in [3, 5, 8].map(account) {
-        let shard = shard_of(&admin, &at).await;
-        admin.split_shard(shard, at, None).await.unwrap();
-    }
-    kv.write(Vec::new(), open(), WriteOptions::default()).await.unwrap();
-    let seen = Arc::<Seen>::default();
-    let clients: Vec<_> = (0..CLIENTS)
-        .map(|_| {
-            let (kv, seen) = (Kv::new(client()), Arc::clone(&seen));
-            tokio::spawn(async move {
-                while !seen.stop.load(Ordering::Relaxed) {
-                    let begun = Instant::now();
-                    if transfer(&kv).await.is_ok() {
-                        seen.transfers.fetch_add(1, Ordering::Relaxed);
-                    }
-                    let mut slowest = seen.slowest.lock().unwrap();
-                    *slowest = slowest.max(begun.elapsed());
-                }
-            })
-        })
-        .collect();
-    sleep(Duration::from_secs(4)).await;
-    println!("without faults: {:?}, slowest {:?}", seen.transfers, seen.take_slowest());
-    for victim in [0, 1, 2] {
-        rig.processes.kill(victim).unwrap();
-        let killed = Instant::now();
-        // Every account can be changed again. `time_limits` checks how soon.
-        for number in 0..ACCOUNTS {
-            let same = vec![Condition::Exists { key: account(number) }];
-            let note = Operation::Put { key: format!("account/{number}/note").into(), value: "1".into() };
-            kv.write(same, vec![note], WriteOptions::default()).await.unwrap();
-        }
-        println!("{victim} killed: all keys free after {:?}", killed.elapsed());
-        rig.processes.start(victim).unwrap();
-        rig.ready(&[0, 1, 2]).await;
-        println!("after the restart: {:?}, slowest {:?}", seen.transfers, seen.take_slowest());
-    }
-    let (nodes, backups) = (&rig.endpoints(), tempfile::tempdir().unwrap());
-    let (first, last) = (shard_of(&admin, &account(0)).await, shard_of(&admin, &account(9)).await);
-    // Before a node is added, since both shards must be on the same nodes. Refused while placement changes one.
-    until("two shards are merged", async || {
-        let _ = try_run(nodes, &format!("shard merge {first}")).await;
-        shard_of(&admin, &account(3)).await == first
-    })
-    .await;
-    run(nodes, "placement pause").await;
-    let added = rig.add(TOKEN);
-    rig.processes.start(added).unwrap();
-    rig.ready(&[added]).await;
+    let nodes = &rig.endpoints();
+    let kv = Kv::new(rig.client(&[0, 1, 2]));
+    run(nodes, "shard split --at account/3 --at account/5 --at account/8 --timeout 60s").await;
+    let accounts = (0..ACCOUNTS).map(|number| put(number, BALANCE)).collect();
+    kv.write(Vec::new(), accounts, WriteOptions::default()).await.unwrap();
+
+    let stop = CancellationToken::new();
+    let transfers = Arc::new(AtomicU64::new(0));
+    let clients: JoinSet<()> =
+        (0..CLIENTS).map(|_| transfer_until(kv.clone(), stop.clone(), Arc::clone(&transfers))).collect();
+    let wait_transfers = async || {
+        let goal = transfers.load(Ordering::Relaxed) + 20;
+        until("further transfers succeed", async || transfers.load(Ordering::Relaxed) >= goal).await;
+    };
+
+    wait_transfers().await;
+    let leader = rig.leader().await;
+    rig.processes.kill(leader).unwrap();
+    wait_transfers().await;
+    rig.processes.start(leader).unwrap();
+    rig.ready(&[0, 1, 2]).await;
+
+    let backups = tempfile::tempdir().unwrap();
     run(nodes, &format!("backup create {}", backups.path().display())).await;
-    run(nodes, &format!("shard add-replica {last} --node n4")).await;
-    run(nodes, &format!("shard remove-replica {last} --node n1")).await;
-    run(nodes, "placement resume").await;
-    println!("during a merge, a backup and a move: {:?}, slowest {:?}", seen.transfers, seen.take_slowest());
-    seen.stop.store(true, Ordering::Relaxed);
-    for client in clients {
-        client.await.unwrap();
-    }
+    stop.cancel();
+    clients.join_all().await;
     balances(&kv).await.unwrap();
+
     run(nodes, "delete --prefix account/").await;
     run(nodes, &format!("restore {}", backups.path().display())).await;
     balances(&kv).await.unwrap();
-    assert!(seen.transfers.load(Ordering::Relaxed) > 20);
 }

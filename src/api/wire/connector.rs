@@ -68,6 +68,11 @@ impl KeepAlive {
     /// From a client to a node, for large messages. On a slow link, a ping or its response waits behind them.
     pub const CLIENT_LARGE: KeepAlive =
         KeepAlive { interval: Duration::from_secs(1), timeout: Duration::from_secs(20), idle: false };
+
+    /// The time after which the calls on a silent connection fail.
+    pub fn silence_max(self) -> Duration {
+        self.interval + self.timeout
+    }
 }
 
 /// Creates and keeps the connection to one address.

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate::client::kv::{Outcome, WriteOptions};
 use quorate::client::{Admin, Kv};
 use quorate::env::clock::Clock;
@@ -13,14 +14,17 @@ use quorate::types::access::{AccessChange, AccessToken, AccessUser, TokenHash};
 use quorate::types::caller::Credentials;
 use quorate::types::node::Duty;
 use quorate::types::overview::Arrangement;
-use quorate::types::request::Operation;
+use quorate::types::request::{Mutation, Operation, Write, WriteKind};
+use quorate::wire::connector::KeepAlive;
+use quorate::wire::request::{Call, KeyRequest};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::contention::{client, leader_of, slow_down, three_shards};
 use crate::levels::simulated;
 use crate::simulation::cluster::Cluster;
 use crate::simulation::fault::Crash;
+use crate::simulation::net::CLIENTS;
 
 /// The longest time that a key may be unavailable after the loss of one node.
 pub(crate) const FAILOVER_MAX: Duration = Duration::from_secs(2);
@@ -59,6 +63,51 @@ fn the_keys_of_a_killed_coordinator_are_soon_free() {
             assert!(began.elapsed() < FAILOVER_MAX, "without {killed}: {:?}", began.elapsed());
         });
     }
+}
+
+#[test]
+fn a_paused_leader_delays_clients_only_briefly() {
+    for paused in NODES {
+        simulated(async |cluster| {
+            let clock = three_shards(cluster).await;
+            let (_, admin) = clients(cluster, &clock);
+            let with_routes = pinging_client(cluster, &clock, 0);
+            let_lead(cluster, &admin, "a", paused).await;
+            put(&with_routes, &["a"]).await;
+            cluster.pause(paused, true);
+
+            let timed_put = async |kv: Kv| {
+                let began = Instant::now();
+                put(&kv, &["a"]).await;
+                assert!(began.elapsed() < FAILOVER_MAX, "{paused} paused: {:?}", began.elapsed());
+            };
+            let forwarded_put = async {
+                let follower = NODES.into_iter().find(|node| *node != paused).unwrap();
+                let put = Mutation::Put { key: "a".into(), value: "2".into() };
+                let kind = WriteKind::Keys { conditions: Vec::new(), operations: vec![put] };
+                let request =
+                    KeyRequest::write(Write { id: client(&NODES, cluster, &clock).ids().next(), kind });
+                let call = Call { request, deadline: PATIENCE, forwarded: false, cluster: None };
+                let node = cluster.net.channel(CLIENTS).node(follower);
+                timeout(FAILOVER_MAX, node.ask(call))
+                    .await
+                    .expect("the follower finds the next leader")
+                    .unwrap();
+            };
+            let new_clients = || (0..NODES.len()).map(|first| pinging_client(cluster, &clock, first));
+            tokio::join!(forwarded_put, join_all(new_clients().chain([with_routes]).map(&timed_put)));
+            for late in new_clients() {
+                timed_put(late).await;
+            }
+        });
+    }
+}
+
+/// A client that begins at the node with this index. The simulated network has no pings, so an attempt ends when they would
+/// end it.
+fn pinging_client(cluster: &Cluster, clock: &Clock, first: usize) -> Kv {
+    let sender = client(&[&NODES[first..], &NODES[..first]].concat(), cluster, clock);
+    Kv::new(Arc::new(sender.with_attempt(KeepAlive::CLIENT.silence_max()).unwrap()))
 }
 
 #[test]
