@@ -35,13 +35,13 @@ PAUSE_MAX_S = 20
 UPGRADE = "helm upgrade db deploy/helm/quorate --reuse-values --wait"
 
 
-def check(binary: Path, tools: Path, work: Path) -> None:
+def check(binary: Path, tools: Path, work: Path, only_upgrade: bool) -> None:
     """Must run as the first process of new namespaces."""
     os.umask(0o022)
     os.environ["PATH"] += ":/usr/sbin:/sbin"
     threading.excepthook = lambda failure: fail(failure.exc_value, work)
     try:
-        LifeCycle(binary, tools, work).run()
+        LifeCycle(binary, tools, work).run(only_upgrade)
     except Exception as error:
         fail(error, work)
 
@@ -69,8 +69,12 @@ class LifeCycle:
         self.install()
         self.application = Application(self.api, work, self.admin.home / "shop")
 
-    def run(self) -> None:
+    def run(self, only_upgrade: bool) -> None:
         self.step(self.check_installation)
+        if only_upgrade:
+            self.step(self.upgrade)
+            return
+
         self.step(self.render_the_change_to_cert_manager)
         self.step(self.add_and_remove_read_replicas)
         self.step(self.grow_to_five_pods)

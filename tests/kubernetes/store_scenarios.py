@@ -239,13 +239,16 @@ SCENARIOS = [kubeadm, killed_nodes, move, shared_keyspace, overrides, restore, m
 
 
 def main() -> None:
+    known = {scenario.__name__: scenario for scenario in [*SCENARIOS, gigabytes]}
+    if unknown := set(sys.argv[1:]) - known.keys():
+        sys.exit(f"there is no scenario {', '.join(sorted(unknown))}; use: {' '.join(known)}")
+
     shell("ip link set lo up" + "".join(f"; ip address add {address}/32 dev lo" for address in ADDRESSES))
-    for scenario in [*SCENARIOS, gigabytes]:
-        if scenario.__name__ in sys.argv[1:] or (len(sys.argv) == 1 and scenario in SCENARIOS):
-            began = time.monotonic()
-            with tempfile.TemporaryDirectory() as top, programs_in(Path(top, "test")) as programs:
-                scenario(programs)
-            print(f"{scenario.__name__}: passed in {time.monotonic() - began:.0f} s", flush=True)
+    for scenario in [known[name] for name in sys.argv[1:]] or SCENARIOS:
+        began = time.monotonic()
+        with tempfile.TemporaryDirectory() as top, programs_in(Path(top, "test")) as programs:
+            scenario(programs)
+        print(f"{scenario.__name__}: passed in {time.monotonic() - began:.0f} s", flush=True)
 
 
 if __name__ == "__main__":
