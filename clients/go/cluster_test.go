@@ -37,7 +37,7 @@ func TestMain(m *testing.M) {
 	// The variables of the user could name another cluster.
 	for _, variable := range os.Environ() {
 		name, _, _ := strings.Cut(variable, "=")
-		if strings.HasPrefix(name, "QUORATE_") && !strings.HasPrefix(name, "QUORATE_REQUIRE_") {
+		if strings.HasPrefix(name, "QUORATE_") {
 			os.Unsetenv(name)
 		}
 	}

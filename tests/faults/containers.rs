@@ -24,8 +24,6 @@ use support::READY;
 
 const SHARDS: usize = 16;
 const KILLS: usize = 10;
-/// With few rounds, the test imports a quarter of the index.
-const FEW_KILLS: usize = 3;
 /// Fewer, because only the connections differ. Each takes some seconds.
 const KILLS_WITH_TLS: usize = 3;
 /// Slow enough for the kills to happen during the import, also on a busy machine. The whole index then takes a bit over
@@ -34,16 +32,16 @@ const RECORDS_PER_SECOND: &str = "450";
 const IMPORT_MAX: Duration = Duration::from_secs(480);
 /// A proof that meets a killed node is repeated after 30 seconds.
 const PROOF_MAX: Duration = Duration::from_secs(180);
-/// Other ports than those of `deploy/up`, which may be in use.
-const PORTS: [u16; 3] = [17_400, 17_410, 17_420];
+/// Other ports than those of `deploy/up`, which may be in use, and than those of the other tests.
+const PORTS: [u16; 3] = [10_400, 10_410, 10_420];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_during_kills_of_the_leader_is_exported_unchanged() {
     if let Some(why) = cannot_run() {
-        support::skip("QUORATE_REQUIRE_DOCKER", "compose", &why);
+        support::skip("compose", &why);
         return;
     }
-    let records: Records = package_index().into_iter().step_by(support::rounds(1, 4)).collect();
+    let records = package_index();
     let directory = tempfile::tempdir().unwrap();
     let input = directory.path().join("input.jsonl");
     write_lines(&input, &records);
@@ -69,7 +67,7 @@ async fn an_import_during_kills_of_the_leader_is_exported_unchanged() {
     };
     println!("{kills} kills of the leader in {:?}", began.elapsed());
     assert!(ended.success(), "the import ended with {ended}");
-    assert!(kills >= support::rounds(KILLS, FEW_KILLS), "{kills} kills are too few: lower the rate");
+    assert!(kills >= KILLS, "{kills} kills are too few: lower the rate");
 
     let output = directory.path().join("output.jsonl");
     let exported = quorate(&["export"]).arg(&output).status().unwrap();
@@ -88,7 +86,7 @@ enum Fault {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_disconnected_or_full_container_loses_no_write() {
     if let Some(why) = cannot_run() {
-        support::skip("QUORATE_REQUIRE_DOCKER", "compose", &why);
+        support::skip("compose", &why);
         return;
     }
     let small = tempfile::NamedTempFile::with_suffix(".yaml").unwrap();
@@ -129,7 +127,7 @@ async fn a_paused_disconnected_or_full_container_loses_no_write() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_with_tls_loses_no_write_when_its_leader_is_killed() {
     if let Some(why) = cannot_run() {
-        support::skip("QUORATE_REQUIRE_DOCKER", "compose", &why);
+        support::skip("compose", &why);
         return;
     }
     let mut containers = Containers::up_with_profile(Path::new("deploy/compose.tls.yaml"), "backup");
@@ -410,7 +408,8 @@ struct Containers {
     /// The file that overrides parts of deploy/compose.yaml.
     extra: PathBuf,
     /// All tests use the same project name and ports.
-    _alone: support::machine::Permits,
+    _project: File,
+    _permit: support::machine::Permits,
 }
 
 impl Containers {
@@ -425,7 +424,8 @@ impl Containers {
         let containers = Containers {
             nodes: support::connect::connect(&addresses()),
             extra: extra.to_owned(),
-            _alone: support::machine::take_all_permits(),
+            _project: support::machine::lock("containers"),
+            _permit: support::machine::take_permit(),
         };
         containers.down();
         let up = containers.command("deploy/up").env("COMPOSE_PROFILES", profile).output().unwrap();
@@ -531,7 +531,7 @@ impl Containers {
             .current_dir(env!("CARGO_MANIFEST_DIR"))
             .env("COMPOSE_PROJECT_NAME", "quorate-test")
             .env("QUORATE_COMPOSE_EXTRA", &self.extra)
-            .env("QUORATE_BACKUP_PORT", "17432")
+            .env("QUORATE_BACKUP_PORT", "10432")
             .env("QUORATE_TAG", "test")
             .env("QUORATE_TOKEN", "compose-test")
             .env("QUORATE_PROFILE", profile);

@@ -35,7 +35,6 @@ use support::workload::Workload;
 use support::{READY, Rig, run, until};
 use tokio::time::{Instant, sleep};
 
-const REQUIRED: &str = "QUORATE_REQUIRE_NAMESPACES";
 /// A small reserve for small disks.
 const SMALL_DISK: &[&str] = &["--free-space-reserve-bytes=64MiB", "--cache-bytes=16MiB"];
 /// A quarter of the reserve: a disk with less free space counts as full.
@@ -60,7 +59,7 @@ impl SmallDisks {
         let disks = match Disks::new(directory.path(), count) {
             Ok(disks) => disks,
             Err(error) => {
-                support::skip(REQUIRED, "full_disk", &format!("no disks: {error}"));
+                support::skip("full_disk", &format!("no disks: {error}"));
                 return None;
             }
         };
@@ -358,7 +357,7 @@ async fn backup_run_reports_a_full_place_and_a_small_prove_dir_and_continues() {
     let disks = match Disks::new(directory.path(), 2) {
         Ok(disks) => disks,
         Err(error) => {
-            support::skip(REQUIRED, "full_disk", &format!("no disks: {error}"));
+            support::skip("full_disk", &format!("no disks: {error}"));
             return;
         }
     };

@@ -93,7 +93,7 @@ async fn in_namespaces(nodes: usize) -> Option<(Network, Rig)> {
         Ok(network) => network,
         Err(error) => {
             let why = format!("no network namespaces (root, iproute2 and nftables?): {error}");
-            support::skip(REQUIRED, "faults", &why);
+            support::skip("faults", &why);
             return None;
         }
     };
@@ -103,8 +103,6 @@ async fn in_namespaces(nodes: usize) -> Option<(Network, Rig)> {
     let rig = Rig::start_with(nodes, &arguments, make).await;
     Some((network, rig))
 }
-
-const REQUIRED: &str = "QUORATE_REQUIRE_NAMESPACES";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_side_with_a_majority_acknowledges_writes() {

@@ -539,7 +539,7 @@ fn leader_of(shard: &ShardOverview) -> Option<NodeId> {
     Some(replicas.find(|replica| replica.id == leader)?.node)
 }
 
-/// `tests/processes/time_limits.rs` checks the time that a drain takes.
+/// `tests/simulation/scenarios/time_limits.rs` checks the time that a drain takes.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_node_in_turn_is_drained_and_recommissioned_under_load() {
     let placement_test = PlacementTest::start(4, &[("leader_rest", "1s")]).await;

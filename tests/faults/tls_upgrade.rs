@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::support::site::Site;
 use crate::support::tls::use_certificates;
 use crate::support::{READY, Rig};
-use crate::upgrade::earlier_program;
+use crate::upgrade::{BEFORE_0_7, earlier_program, release_of};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn earlier_commands_work_with_a_second_certificate_and_with_backups_of_users() {
@@ -28,8 +28,10 @@ async fn earlier_commands_work_with_a_second_certificate_and_with_backups_of_use
         "{old} role set all --all-keys --read && {old} user create ann --role all --token > token"
     ))
     .await;
-    site.expect(&format!("{new} backup create before"), 0, "the backup lacks the users").await;
-    site.expect("quorate backup list before -o json", 0, r#""users":false"#).await;
+    let has_users = !BEFORE_0_7.contains(&release_of(&earlier).await.as_str());
+    let printed = site.run(&format!("{new} backup create before 2>&1")).await;
+    assert_eq!(printed.contains("the backup lacks the users"), !has_users, "{printed}");
+    site.expect("quorate backup list before -o json", 0, &format!(r#""users":{has_users}"#)).await;
 
     let is_upgraded = Cell::new(false);
     let upgrade = async {

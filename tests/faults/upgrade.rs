@@ -36,6 +36,7 @@ const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// All releases before 0.5.0 report this version.
 const BEFORE_0_5: &str = "0.1.0";
 const BEFORE_0_6: [&str; 2] = [BEFORE_0_5, "0.5.0"];
+pub(crate) const BEFORE_0_7: [&str; 3] = [BEFORE_0_5, "0.5.0", "0.6.0"];
 const READ_REPLICA_RULE: &str = "rule set copied/ --read-replicas 1:region=eu";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -231,7 +232,7 @@ async fn check_doctor(rig: &Rig, earlier: &str) {
 }
 
 /// The version that a program reports.
-async fn release_of(program: &Path) -> String {
+pub(crate) async fn release_of(program: &Path) -> String {
     let output = Command::new(program).arg("--version").output().await.unwrap();
     String::from_utf8(output.stdout).unwrap().split_whitespace().nth(1).unwrap().to_owned()
 }
@@ -241,7 +242,7 @@ pub(crate) fn earlier_program() -> Option<PathBuf> {
     let earlier = std::env::var_os("QUORATE_EARLIER");
     if earlier.is_none() {
         let why = "QUORATE_EARLIER names no earlier program; tests/upgrade builds one";
-        support::skip("QUORATE_REQUIRE_UPGRADE", "upgrade", why);
+        support::skip("upgrade", why);
     }
     earlier.map(PathBuf::from)
 }

@@ -67,15 +67,11 @@ async fn check_clients(site: &Site, name: &str) {
     );
     match std::env::var("QUORATE_PYTHON") {
         Ok(python) => drop(site.expect(&format!("{python} -c \"{program}\""), 0, "hello").await),
-        Err(_) => support::skip(
-            "QUORATE_REQUIRE_PYTHON",
-            "Python with a company's CA",
-            "QUORATE_PYTHON names no Python",
-        ),
+        Err(_) => support::skip("Python with a company's CA", "QUORATE_PYTHON names no Python"),
     }
     match std::env::var("QUORATE_ETCD") {
         Ok(etcd) => drop(site.run(&format!("$(realpath {etcd})ctl --endpoints https://n1:2379 --dial-timeout 60s --command-timeout 60s {} put a 1", files("shop"))).await),
-        Err(_) => support::skip("QUORATE_REQUIRE_ETCD", "etcdctl with a company's CA", "QUORATE_ETCD names no program"),
+        Err(_) => support::skip("etcdctl with a company's CA", "QUORATE_ETCD names no program"),
     }
 }
 

@@ -19,7 +19,7 @@ const MARKUP: &str = "<i>x</i>/";
 #[tokio::test(flavor = "multi_thread")]
 async fn the_console_of_a_restarted_node_shows_the_requests_and_errors_around_the_loss_of_another() {
     if !browser::is_installed().await {
-        return support::skip("QUORATE_REQUIRE_CHROMIUM", "the console", "chromium is not installed");
+        return support::skip("the console", "chromium is not installed");
     }
     let mut rig = Rig::start(&[]).await;
     let (first, backups) = (rig.processes.client_address(0), tempfile::tempdir().unwrap());

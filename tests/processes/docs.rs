@@ -187,7 +187,7 @@ fn drill_addresses(documented: u16) -> [(String, String); 2] {
 fn run_python(shell: &Shell) {
     let Ok(python) = std::env::var("QUORATE_PYTHON") else {
         let why = "QUORATE_PYTHON names no Python";
-        support::skip("QUORATE_REQUIRE_PYTHON", "the Python example", why);
+        support::skip("the Python example", why);
         return;
     };
     for (page, expected) in [("README.md", "blue\n"), (CLIENTS, "70 130\n")] {

@@ -180,11 +180,7 @@ impl Etcd {
     /// With this scheme for clients, and further arguments.
     pub(crate) fn start_with(scheme: &str, arguments: &[String]) -> Option<Etcd> {
         let Ok(program) = std::env::var("QUORATE_ETCD") else {
-            support::skip(
-                "QUORATE_REQUIRE_ETCD",
-                "the comparison with etcd",
-                "QUORATE_ETCD names no program",
-            );
+            support::skip("the comparison with etcd", "QUORATE_ETCD names no program");
             return None;
         };
         let data = tempfile::tempdir().unwrap();

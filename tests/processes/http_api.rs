@@ -238,7 +238,7 @@ async fn with_tls_a_token_gives_the_rights_of_its_user() {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_answers_are_described_by_the_openapi_file() {
     let Ok(python) = std::env::var("QUORATE_PYTHON") else {
-        return support::skip("QUORATE_REQUIRE_PYTHON", "schemathesis", "QUORATE_PYTHON names no Python");
+        return support::skip("schemathesis", "QUORATE_PYTHON names no Python");
     };
     let (rig, dir) = (start_with_api(1).await, tempfile::tempdir().unwrap());
     let (root, url) =

@@ -231,7 +231,7 @@ async fn no_request_fails_when_nginx_ends_streams(program: &str, rig: &Rig) {
 async fn nginx_with_the_blocks_of_the_manual_passes_streams_keys_watches_and_true_answers() {
     let is_installed = |program: &&str| std::process::Command::new(*program).arg("-v").output().is_ok();
     let Some(program) = PROGRAMS.into_iter().find(is_installed) else {
-        return skip("QUORATE_REQUIRE_NGINX", "the proxy", "nginx is not installed");
+        return skip("the proxy", "nginx is not installed");
     };
     let mut rig = Rig::start_with(3, &[], with_api_and_host).await;
     the_library_uses_its_stream(program, &rig).await;

@@ -30,7 +30,7 @@ print(', '.join(max(map(chain, spans), key=len, default=[])))
 #[tokio::test(flavor = "multi_thread")]
 async fn a_put_is_traced_from_the_client_to_its_replication() {
     let Ok(python) = std::env::var("QUORATE_PYTHON") else {
-        return support::skip("QUORATE_REQUIRE_PYTHON", "traces", "QUORATE_PYTHON names no Python");
+        return support::skip("traces", "QUORATE_PYTHON names no Python");
     };
     let (listener, received) =
         (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::<Mutex<Vec<u8>>>::default());

@@ -166,7 +166,7 @@ fn verify_read_only(data: &Path, home: &Path) {
     };
     let mount = r#"mount --bind "$1" "$2"; mount -o remount,ro,bind "$2""#;
     if !run(mount).status.success() {
-        support::skip("QUORATE_REQUIRE_NAMESPACES", "verify::read_only", "nothing can be mounted here");
+        support::skip("verify::read_only", "nothing can be mounted here");
         return;
     }
     let output = run(&format!(r#"{mount}; ! touch "$2/new" 2>&1; "$4" verify "$2" --scratch "$3""#));

@@ -13,7 +13,7 @@ use crate::support::{self, Rig, try_run};
 #[tokio::test(flavor = "multi_thread")]
 async fn the_readme_works_with_quorate_dev() {
     if Command::new("curl").arg("--version").output().is_err() {
-        return support::skip("QUORATE_REQUIRE_CURL", "the README", "curl is not installed");
+        return support::skip("the README", "curl is not installed");
     }
     let (_permit, ports) = (support::machine::take_permit(), free_ports(30).unwrap());
     let address = |port| format!("127.0.0.1:{port}");

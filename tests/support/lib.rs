@@ -383,10 +383,8 @@ pub fn rounds<T>(all: T, few: T) -> T {
     if std::env::var("QUORATE_FEW_ROUNDS").is_ok_and(|value| value == "1") { few } else { all }
 }
 
-/// Reports that a test is skipped. Panics instead if the environment variable `required` is 1.
-pub fn skip(required: &str, test: &str, why: &str) {
-    let must = std::env::var(required).is_ok_and(|value| value == "1");
-    assert!(!must, "{test} cannot run, and {required} is set: {why}");
+/// Reports that a test is skipped. `tests/all` and the gate fail then.
+pub fn skip(test: &str, why: &str) {
     // The test runner would capture the output of `println!`.
     let line = format!("\n!!! SKIPPED {test}: {why}\n\n");
     let _ = std::io::stderr().write_all(line.as_bytes());

@@ -1,7 +1,8 @@
 //! Shares the machine among the tests of all test programs.
 //!
 //! Three clusters keep two cores busy, so the machine has three permits. A test with a limit of time or memory takes all of
-//! them. Each permit is the lock of a file, which the system releases when a test program is killed.
+//! them. Each permit is the lock of a file, which the system releases when a test program is killed. `tests/all` takes
+//! one for each part that is not written in Rust.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -31,10 +32,16 @@ pub fn take_all_permits() -> Permits {
     take(PERMITS)
 }
 
+/// Waits until no other test has the lock with this name. Dropping the file frees it.
+pub fn lock(name: &str) -> File {
+    let file = open(name);
+    file.lock().unwrap();
+    file
+}
+
 fn take(count: usize) -> Permits {
     // Only one test collects permits at a time. Otherwise two could each wait for those of the other.
-    let queue = open("queue");
-    queue.lock().unwrap();
+    let _queue = lock("queue");
     let mut taken = Vec::new();
     loop {
         let permits = (0..PERMITS).map(|index| open(&format!("permit-{index}")));
