@@ -9,7 +9,8 @@ use futures::future::join_all;
 use quorate_api::error::{Advice, Error, Result};
 use quorate_api::wire::request::{
     AddReplica, AdminRequest, ChangesPage, GroupStatus, HoldHistory, KeyRequest, NodeStatus, OverviewQuery,
-    RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName, SplitShard, StatusQuery, TransferLeader,
+    RaiseTimestamp, ReadChanges, ReadableShard, Recover, ReplicaName, SplitShard, StatusQuery,
+    TransferLeader,
 };
 use quorate_base::types::access::{AccessCopy, AccessOverview};
 use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
@@ -162,8 +163,20 @@ impl Admin {
         request: RecoveryRequest,
         deadline: Duration,
     ) -> Result<RecoveryReport> {
+        self.recover_keeping(address, request, Vec::new(), deadline).await
+    }
+
+    /// Like [`Admin::recover`], but refused unless all `running` nodes continue. Name every node that has answered this program:
+    /// the survivors take a node behind a cut link for lost. Nodes up to 0.7.0 ignore the list.
+    pub async fn recover_keeping(
+        &self,
+        address: &str,
+        request: RecoveryRequest,
+        running: Vec<NodeId>,
+        deadline: Duration,
+    ) -> Result<RecoveryReport> {
         let sender = self.sender.with_attempt(deadline)?;
-        Ok(*sender.ask(address, AdminRequest::recover(request), deadline).await?)
+        Ok(*sender.ask(address, AdminRequest::recover(Recover { request, running }), deadline).await?)
     }
 
     /// Whether the node at `address` is ready. Makes one attempt, and needs no credentials. Cancel-safe.

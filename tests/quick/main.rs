@@ -22,6 +22,7 @@ mod library;
 mod plan;
 mod plan_load;
 mod proto;
+mod recover;
 mod rights;
 mod s3;
 mod sources;

@@ -2218,6 +2218,10 @@ pub struct RecoverRequest {
     /// Creates empty shards for keys of which no replica is left. Default: such a plan is refused.
     #[prost(bool, tag = "4")]
     pub accept_loss: bool,
+    /// The ids of the nodes of this cluster that have answered the caller; at most 1,000. The request is refused unless all of
+    /// them continue. Default: a node that only the caller reaches counts as lost.
+    #[prost(uint64, repeated, tag = "5")]
+    pub running: ::prost::alloc::vec::Vec<u64>,
 }
 /// The plan of a recovery. After a retry, the part that was left to do.
 #[derive(Clone, PartialEq, ::prost::Message)]

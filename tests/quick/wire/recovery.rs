@@ -3,7 +3,7 @@
 use quorate::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
 use quorate::types::{KeyRange, NodeId, ReplicaId, ShardId, Timestamp};
 use quorate::wire::request::{
-    AdminRequest, InternalRequest, NodeSurvey, RecoveryRun, RecoveryStep, ReplicaChange, Request,
+    AdminRequest, InternalRequest, NodeSurvey, Recover, RecoveryRun, RecoveryStep, ReplicaChange, Request,
 };
 
 pub(super) fn requests() -> Vec<Request> {
@@ -12,7 +12,14 @@ pub(super) fn requests() -> Vec<Request> {
 
 fn of_administrators() -> Vec<Request> {
     let request = |plan| RecoveryRequest { lost: vec!["n2".into(), "n3".into()], plan, accept_loss: true };
-    [None, Some("17".into())].map(|plan| Request::Admin(AdminRequest::Recover(request(plan)))).into()
+    [None, Some("17".into())]
+        .map(|plan| {
+            Request::Admin(AdminRequest::Recover(Recover {
+                request: request(plan),
+                running: vec![NodeId(1)],
+            }))
+        })
+        .into()
 }
 
 fn of_nodes() -> Vec<Request> {
@@ -25,7 +32,7 @@ fn of_nodes() -> Vec<Request> {
     requests.map(Request::Internal).into()
 }
 
-pub(super) fn report(request: RecoveryRequest) -> Box<RecoveryReport> {
+pub(super) fn report(Recover { request, .. }: Recover) -> Box<RecoveryReport> {
     let shard = |last_contact| RecoveredShard {
         shard: ShardId(7),
         range: KeyRange::of_prefix(b"a"),

@@ -12,26 +12,29 @@ use crate::error::{Error, Result};
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{at_most, cluster_bytes, cluster_of, range_of, range_out, required};
 use crate::wire::proto::v1;
-use crate::wire::request::{NodeSurvey, RecoveryStep, ReplicaChange};
+use crate::wire::request::{NodeSurvey, Recover, RecoveryStep, ReplicaChange};
 
 const FORMAT: u8 = 1;
 /// Nodes that one request can name.
 const LOST_MAX: usize = 1_000;
 
-pub fn request_out(request: RecoveryRequest, cluster: Option<ClusterId>) -> v1::RecoverRequest {
+pub fn request_out(Recover { request, running }: Recover, cluster: Option<ClusterId>) -> v1::RecoverRequest {
     v1::RecoverRequest {
         cluster_id: cluster_bytes(cluster),
         lost: request.lost,
         plan: request.plan.unwrap_or_default(),
         accept_loss: request.accept_loss,
+        running: running.into_iter().map(|node| node.0).collect(),
     }
 }
 
-pub fn request_of(request: v1::RecoverRequest) -> Result<ForCluster<RecoveryRequest>> {
-    let v1::RecoverRequest { cluster_id, lost, plan, accept_loss } = request;
+pub fn request_of(request: v1::RecoverRequest) -> Result<ForCluster<Recover>> {
+    let v1::RecoverRequest { cluster_id, lost, plan, accept_loss, running } = request;
+    at_most("running", "nodes", running.len(), LOST_MAX)?;
     at_most("lost", "nodes", lost.len(), LOST_MAX)?;
     let plan = (!plan.is_empty()).then_some(plan);
-    Ok((RecoveryRequest { lost, plan, accept_loss }, cluster_of(&cluster_id)?))
+    let request = RecoveryRequest { lost, plan, accept_loss };
+    Ok((Recover { request, running: running.into_iter().map(NodeId).collect() }, cluster_of(&cluster_id)?))
 }
 
 pub fn report_out(report: RecoveryReport) -> v1::RecoverResponse {

@@ -52,7 +52,7 @@ requests! {
     /// Returns all of them, for a backup or a standby.
     copy_access: CopyAccess -> copy: Box<AccessCopy>;
     /// Returns the plan for continuing after the loss of a majority, or carries it out.
-    recover: Recover(request: RecoveryRequest) -> report: Box<RecoveryReport>;
+    recover: Recover(recover: Recover) -> report: Box<RecoveryReport>;
 }
 
 impl AdminRequest {
@@ -117,6 +117,14 @@ impl AdminRequest {
             },
         }
     }
+}
+
+/// A recovery, with what its caller has seen.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Recover {
+    pub request: RecoveryRequest,
+    /// The nodes that have answered the caller. All of them must continue.
+    pub running: Vec<NodeId>,
 }
 
 /// Requests the status of a node.

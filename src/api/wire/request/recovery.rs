@@ -28,7 +28,7 @@ pub struct NodeSurvey {
     pub removed: Vec<ReplicaId>,
     /// The members that the node or its replica of placement knows, including removed ones.
     pub members: Vec<Member>,
-    /// Those of the probed nodes that have answered.
+    /// The nodes of this cluster that have answered at the addresses of the probed ones.
     pub answering: Vec<NodeId>,
     pub keyspaces: Vec<Definition>,
     /// The users and roles.

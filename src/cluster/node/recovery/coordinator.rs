@@ -1,30 +1,29 @@
 //! Runs a recovery, on the node that has received the request.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::info;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{
-    Call, Fence, InternalRequest, NodeSurvey, RecoveryRun, RecoveryStep, ReplicaChange, Takeover,
+    Call, Fence, InternalRequest, NodeSurvey, Recover, RecoveryRun, RecoveryStep, ReplicaChange, Takeover,
 };
 use quorate_base::env::rng::Randomness;
 use quorate_base::types::node::Member;
 use quorate_base::types::placement::PlacementCommand;
-use quorate_base::types::recovery::{RECOVERY_SETTING, RecoveryReport, RecoveryRequest};
+use quorate_base::types::recovery::{RECOVERY_SETTING, RecoveryReport};
 use quorate_base::types::{NodeId, ReplicaId, RequestId};
 
 use crate::node::members::introductions::ALL_INTRODUCED;
 use crate::node::placement::client::PlacementClient;
+use crate::node::recovery::census::{Census, Surveyor, survey};
 use crate::node::recovery::plan::Plan;
 use crate::node::recovery::surveys::Surveys;
 use crate::node::recovery::survivor::SurvivorHandle;
 
-/// A member that has not answered the first survey after this time is silent.
-const SILENT_AFTER: Duration = Duration::from_secs(5);
 /// How long a survivor or placement may take for one request.
 const STEP_MAX: Duration = Duration::from_secs(60);
 /// The pause between two surveys that must give the same plan. Shards with a majority split and merge meanwhile.
@@ -54,11 +53,12 @@ impl Coordinator<'_> {
     ///
     /// # Errors
     /// `Unknown` if the recovery has begun and is not complete. After any other error this call has changed nothing.
-    pub async fn recover(&self, request: RecoveryRequest) -> Result<RecoveryReport> {
-        let first = self.survey_members().await?;
-        let (lost, survivors) = (first.lost(&request.lost)?, first.nodes());
-        let probed: Vec<NodeId> = lost.iter().map(|member| member.id).collect();
-        self.survey(&survivors, &probed).await?.check_silent(&lost)?;
+    pub async fn recover(&self, recover: Recover) -> Result<RecoveryReport> {
+        // Nodes that have joined while this one was down are known only from their introductions.
+        sleep_until(self.here.started + ALL_INTRODUCED).await;
+        let Census { survivors, lost } = Census::take(self.here.parts.own.id, self, &recover).await?;
+
+        let request = recover.request;
         let (surveys, plan) = self.settled_plan(&survivors).await?;
         let is_repeated = surveys.fences().any(|fence| {
             request.plan.as_ref() == Some(&fence.plan)
@@ -86,53 +86,11 @@ impl Coordinator<'_> {
         Ok(plan.report(id, &surveys))
     }
 
-    /// Surveys all members that any survivor knows. Those that do not answer are left out.
-    async fn survey_members(&self) -> Result<Surveys> {
-        // Nodes that have joined while this one was down are known only from their introductions.
-        sleep_until(self.here.started + ALL_INTRODUCED).await;
-        let parts = &self.here.parts;
-        let mut surveys = Surveys(BTreeMap::from([(parts.own.id, self.here.survey(Vec::new()).await?)]));
-        let mut asked = BTreeSet::from([parts.own.id]);
-        loop {
-            let mut due = surveys.members();
-            due.retain(|id, member| !member.is_removed() && asked.insert(*id));
-            if due.is_empty() {
-                return Ok(surveys);
-            }
-            let known = parts.members.with_removed();
-            let unknown = due.values().filter(|member| known.iter().all(|it| it.id != member.id));
-            unknown.for_each(|member| parts.channel.learn(member.clone()));
-            let answers = join_all(due.keys().map(|node| self.survey_node(*node, &[], SILENT_AFTER))).await;
-            for (member, answer) in due.into_values().zip(answers) {
-                match answer {
-                    Ok(survey) => drop(surveys.0.insert(member.id, survey)),
-                    Err(error @ Error::Internal(_)) => return Err(not_supported(&member, &error)),
-                    Err(_silent) => {}
-                }
-            }
-        }
-    }
-
-    async fn survey(&self, survivors: &[NodeId], probed: &[NodeId]) -> Result<Surveys> {
-        let surveys =
-            try_join_all(survivors.iter().map(|node| self.survey_node(*node, probed, STEP_MAX))).await?;
-        Ok(Surveys(survivors.iter().copied().zip(surveys).collect()))
-    }
-
-    async fn survey_node(&self, node: NodeId, probed: &[NodeId], deadline: Duration) -> Result<NodeSurvey> {
-        if node == self.here.parts.own.id {
-            return self.here.survey(probed.to_vec()).await;
-        }
-        let request = InternalRequest::survey_node(probed.to_vec());
-        let call = Call { request, deadline, forwarded: true, cluster: None };
-        Ok(*self.here.parts.channel.node(node).ask(call).await?)
-    }
-
     /// The plan that two surveys in a row have given. One alone can miss a shard that is just being split off or merged.
     async fn settled_plan(&self, survivors: &[NodeId]) -> Result<(Surveys, Plan)> {
         let (until, mut before) = (Instant::now() + SETTLING_MAX, None);
         loop {
-            let surveys = self.survey(survivors, &[]).await?;
+            let surveys = survey(self, survivors, &[]).await?;
             let obstacle = match Plan::of(&surveys) {
                 Ok(plan) => {
                     let now = Some((plan.id(&[]), plan.discarded.clone()));
@@ -243,6 +201,24 @@ impl Coordinator<'_> {
     }
 }
 
+impl Surveyor for Coordinator<'_> {
+    fn learn(&self, member: &Member) {
+        let parts = &self.here.parts;
+        if parts.members.with_removed().iter().all(|known| known.id != member.id) {
+            parts.channel.learn(member.clone());
+        }
+    }
+
+    async fn survey_node(&self, node: NodeId, probed: &[NodeId], deadline: Duration) -> Result<NodeSurvey> {
+        if node == self.here.parts.own.id {
+            return self.here.survey(probed.to_vec()).await;
+        }
+        let request = InternalRequest::survey_node(probed.to_vec());
+        let call = Call { request, deadline, forwarded: true, cluster: None };
+        Ok(*self.here.parts.channel.node(node).ask(call).await?)
+    }
+}
+
 fn next_fence(surveys: &Surveys, plan: &str, lost: Vec<Member>) -> Fence {
     let last = surveys.fences().map(|fence| fence.run.number).max().unwrap_or(0);
     let earlier = surveys.fences().flat_map(|fence| fence.lost.clone());
@@ -259,11 +235,4 @@ fn check_loss(plan: &Plan, accept_loss: bool) -> Result<()> {
         )),
         None => Ok(()),
     }
-}
-
-fn not_supported(member: &Member, error: &Error) -> Error {
-    Error::invalid(
-        "lost",
-        format!("{} answers but cannot take part in a recovery; upgrade it ({error})", member.name),
-    )
 }

@@ -6,7 +6,7 @@
 //!
 //! The node that receives the request coordinates:
 //!
-//! 1. **Survey** all members. Exactly the lost nodes must be silent, for every survivor.
+//! 1. **Survey** all members. Exactly the lost nodes must be silent, for every survivor and for the caller.
 //! 2. **Plan** by key range. The administrator confirms the id of the plan. Nothing is changed up to here.
 //! 3. **Fence**: every survivor stores the plan's id, and treats the lost nodes as removed members. It refuses their calls,
 //!    and tells them to stop when they introduce themselves.
@@ -21,12 +21,14 @@
 //! | file | purpose |
 //! |---|---|
 //! | `surveys.rs` | the answers of all survivors, and which nodes are lost (pure) |
+//! | `census.rs` | asks all members, to find the survivors and the lost nodes |
 //! | `majority.rs` | which groups can still elect a leader (pure) |
 //! | `plan.rs` | which replica continues with which keys (pure) |
 //! | `survivor.rs` | answers the coordinator on each node |
 //! | `coordinator.rs` | runs the steps |
 
 mod surveys;
+mod census;
 mod majority;
 mod plan;
 mod survivor;
@@ -34,5 +36,6 @@ mod coordinator;
 #[cfg(test)]
 mod tests;
 
+pub use census::{Census, Surveyor};
 pub use coordinator::Coordinator;
 pub use survivor::{Survivor, SurvivorHandle, SurvivorParts};

@@ -92,18 +92,24 @@ impl Surveys {
         }
     }
 
-    /// Fails if a survivor has reached a lost node.
-    pub(super) fn check_silent(&self, lost: &[Member]) -> Result<()> {
-        for (node, survey) in &self.0 {
-            if let Some(member) = lost.iter().find(|member| survey.answering.contains(&member.id)) {
-                return Err(refusal(format!(
-                    "{} answers {}, so it is not lost",
-                    member.name,
-                    self.name_of(*node)
-                )));
-            }
-        }
-        Ok(())
+    /// Fails if a survivor has reached a node that is none.
+    pub(super) fn check_silent(&self) -> Result<()> {
+        self.0
+            .iter()
+            .try_for_each(|(node, survey)| self.check_running(&survey.answering, &self.name_of(*node)))
+    }
+
+    /// Fails unless the nodes that have answered `caller` are survivors.
+    pub(super) fn check_running(&self, running: &[NodeId], caller: &str) -> Result<()> {
+        let Some(left_out) = running.iter().find(|node| !self.0.contains_key(node)) else {
+            return Ok(());
+        };
+
+        let member = self.members().remove(left_out).filter(|member| !member.is_removed());
+        let name = member.map_or_else(|| format!("the node with the ID {left_out}"), |member| member.name);
+        Err(refusal(format!(
+            "{name} answers {caller}, so it is not lost. Repair the network between the nodes, or stop it permanently"
+        )))
     }
 
     /// All keyspaces that any survivor knows. One that is deleted anywhere is deleted.

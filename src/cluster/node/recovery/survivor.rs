@@ -15,8 +15,7 @@ use tracing::warn;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{
-    Call, Channel, Fence, FormResponse, InternalRequest, Introduction, NodeSurvey, RecoveryStep,
-    SurveyedReplica,
+    Call, Channel, Fence, FormResponse, InternalRequest, NodeSurvey, RecoveryStep, SurveyedReplica,
 };
 use quorate_base::env::files::Files;
 use quorate_base::env::tasks::{TaskResult, offload};
@@ -77,9 +76,9 @@ pub struct SurvivorHandle {
 }
 
 impl SurvivorHandle {
-    /// What this node has, and which of the `probed` nodes answer it. Cancel-safe.
+    /// What this node has, and which nodes answer it at the addresses of the `probed` ones. Cancel-safe.
     pub async fn survey(&self, probed: Vec<NodeId>) -> Result<NodeSurvey> {
-        let probes = probed.into_iter().map(|node| async move { self.answers(node).await.then_some(node) });
+        let probes = probed.into_iter().map(|node| self.answering_at(node));
         let answering = join_all(probes).await.into_iter().flatten().collect();
         Ok(NodeSurvey { answering, ..self.ask(Job::Survey).await? })
     }
@@ -96,16 +95,20 @@ impl SurvivorHandle {
         answer.await.map_err(|_| stopping())?
     }
 
-    /// A node that is still opening its stores answers only with its identity.
-    async fn answers(&self, node: NodeId) -> bool {
+    /// The node of this cluster at the address of a member. One that is still opening its stores answers only with its identity.
+    async fn answering_at(&self, node: NodeId) -> Option<NodeId> {
         let SurvivorParts { own, formed, channel, .. } = &*self.parts;
         let service = channel.node(node);
         let identify = InternalRequest::form(identification(own, formed.cluster, formed.token.clone()));
         let (time, identity) =
             tokio::join!(service.ask(probe(InternalRequest::clock())), service.ask(probe(identify)));
-        let is_node = |from: &Introduction| from.cluster == formed.cluster && from.member.id == node;
-        time.is_ok()
-            || matches!(identity, Ok(FormResponse::Formed { welcome: Some(it), .. }) if is_node(&it.from))
+        match identity {
+            _ if time.is_ok() => Some(node),
+            Ok(FormResponse::Formed { welcome: Some(it), .. }) if it.from.cluster == formed.cluster => {
+                Some(it.from.member.id)
+            }
+            Ok(_) | Err(_) => None,
+        }
     }
 }
 

@@ -161,7 +161,7 @@ fn exactly_the_silent_members_must_be_named() {
     assert!(lost(&surveys, "n2,n3,n4,n5").contains("n2 answers"));
     assert!(lost(&surveys, "n3,n4,n5,n6").contains("no node is called \"n6\""));
     surveys.0.get_mut(&NodeId(2)).unwrap().answering.push(NodeId(4));
-    let reached = surveys.check_silent(&[member(3), member(4)]).unwrap_err();
+    let reached = surveys.check_silent().unwrap_err();
     assert!(reached.to_string().contains("n4 answers n2"), "{reached}");
 }
 

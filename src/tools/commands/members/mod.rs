@@ -6,5 +6,5 @@ pub mod node_state;
 pub mod defrag;
 pub mod node;
 mod recover_endpoints;
-mod recover_lost;
+mod recover_running;
 pub mod recover;

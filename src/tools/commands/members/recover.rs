@@ -12,7 +12,7 @@ use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::keyspace::outside_etcd;
 use quorate_base::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
 use quorate_base::types::rule::{Labels, Rule};
-use quorate_base::types::{KeyRange, Timestamp};
+use quorate_base::types::{KeyRange, NodeId, Timestamp};
 use quorate_client::Admin;
 
 use crate::commands::admin::rule;
@@ -21,7 +21,7 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
 use crate::commands::common::waiting::POLL_INTERVAL;
 use crate::commands::members::recover_endpoints::EndpointAnswers;
-use crate::commands::members::recover_lost::check_lost;
+use crate::commands::members::recover_running::RunningNodes;
 
 /// Time limit of the recovery, unless `--timeout` is given.
 const RECOVERY_MAX: Duration = Duration::from_secs(600);
@@ -58,12 +58,13 @@ pub struct RecoverArgs {
 pub async fn run(args: RecoverArgs, context: &Context) -> Result<(), Failure> {
     let request = RecoveryRequest { lost: args.lost, plan: args.plan, accept_loss: args.accept_loss };
     let admin = context.admin()?;
-    let endpoints = checked_endpoints(&request, &admin, context).await?;
+    let mut endpoints = introduced_endpoints(&admin, context).await?;
 
     let (_, admin) = context.clients_of(endpoints.cluster(), context.endpoints())?;
-    let limit = context.timeout().min(ANSWER_MAX);
-    check_lost(&request, &endpoints, &admin, limit).await.map_err(|error| failure(error, false))?;
-    let report = ask(&request, &admin, &endpoints.coordinator, context).await?;
+    let running = running_nodes(&request, &mut endpoints, &admin, context)
+        .await
+        .map_err(|error| failure(error, false))?;
+    let report = ask(&request, running, &admin, &endpoints.coordinator, context).await?;
 
     let mut lines = kept(&report);
     let mut object = object(&report, request.plan.is_some());
@@ -108,20 +109,31 @@ fn rule_warning(rule: &Rule, survivors: &[&Labels]) -> Option<String> {
     })
 }
 
-/// The answers of the endpoints, once they allow the recovery.
-async fn checked_endpoints(
+/// The nodes that must continue. Fails if the answers do not allow a recovery.
+async fn running_nodes(
     request: &RecoveryRequest,
+    endpoints: &mut EndpointAnswers,
     admin: &Admin,
     context: &Context,
-) -> Result<EndpointAnswers, Failure> {
+) -> Result<Vec<NodeId>, Error> {
+    let limit = context.timeout().min(ANSWER_MAX);
+    let running = RunningNodes::find(endpoints, admin, limit).await;
+    let ids = running.ids(request)?;
+
+    endpoints.found_elsewhere.clone_from(&ids);
+    if let Some(reason) = endpoints.unexplained_silence(request) {
+        return Err(Error::invalid("endpoints", reason));
+    }
+    running.check_reached(endpoints, admin, limit).await?;
+    Ok(ids)
+}
+
+/// The answers of the endpoints, once they know each other.
+async fn introduced_endpoints(admin: &Admin, context: &Context) -> Result<EndpointAnswers, Failure> {
     let refusal = |reason| failure(Error::invalid("endpoints", reason), false);
     let until = Instant::now() + INTRODUCED_MAX;
     loop {
         let answers = ask_endpoints(admin, context).await?;
-        if let Some(reason) = answers.unexplained_silence(request) {
-            return Err(refusal(reason));
-        }
-
         match answers.stranger() {
             None => return Ok(answers),
             Some(reason) if Instant::now() >= until => return Err(refusal(reason)),
@@ -139,13 +151,14 @@ async fn ask_endpoints(admin: &Admin, context: &Context) -> Result<EndpointAnswe
 
 async fn ask(
     request: &RecoveryRequest,
+    running: Vec<NodeId>,
     admin: &Admin,
     address: &str,
     context: &Context,
 ) -> Result<RecoveryReport, Failure> {
     let deadline = context.global.timeout.unwrap_or(RECOVERY_MAX);
     let has_plan = request.plan.is_some();
-    let answer = async { Ok(admin.recover(address, request.clone(), deadline).await) };
+    let answer = async { Ok(admin.recover_keeping(address, request.clone(), running, deadline).await) };
     match until_interrupted(answer).await {
         Ok(answer) => answer.map_err(|error| failure(error, has_plan)),
         Err(_interrupted) if has_plan => Err(incomplete(Failure::error(""), "interrupted")),

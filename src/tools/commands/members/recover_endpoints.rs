@@ -8,16 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::NodeStatus;
-use quorate_base::types::ClusterId;
 use quorate_base::types::node::Member;
 use quorate_base::types::recovery::RecoveryRequest;
+use quorate_base::types::{ClusterId, NodeId};
 
 /// The answers of all endpoints. At least one node is running.
 pub(super) struct EndpointAnswers {
     /// The first endpoint that has answered.
     pub(super) coordinator: String,
-    running: Vec<NodeStatus>,
-    silent: Vec<(String, Error)>,
+    pub(super) running: Vec<NodeStatus>,
+    pub(super) silent: Vec<(String, Error)>,
+    /// Nodes that have answered at any address. One with the name of a lost node is its successor.
+    pub(super) found_elsewhere: Vec<NodeId>,
 }
 
 impl EndpointAnswers {
@@ -39,7 +41,9 @@ impl EndpointAnswers {
         }
 
         match coordinator {
-            Some(coordinator) => Ok(EndpointAnswers { coordinator, running, silent }),
+            Some(coordinator) => {
+                Ok(EndpointAnswers { coordinator, running, silent, found_elsewhere: Vec::new() })
+            }
             None => Err(silent.into_iter().next().expect("a client has at least one endpoint").1),
         }
     }
@@ -94,7 +98,7 @@ impl EndpointAnswers {
 
     /// The members that `--lost` names. A running node can have the name of its lost predecessor. A member occurs once for
     /// each address that is known of it.
-    pub(super) fn named(&self, request: &RecoveryRequest) -> Vec<&Member> {
+    fn named(&self, request: &RecoveryRequest) -> Vec<&Member> {
         let named = request.lost.iter().flat_map(|name| {
             let is_name = self.members().any(|member| member.name == *name);
             self.members()
@@ -105,8 +109,9 @@ impl EndpointAnswers {
         distinct.into_values().collect()
     }
 
-    pub(super) fn has_answered(&self, member: &Member) -> bool {
-        self.running.iter().any(|node| node.member.id == member.id)
+    fn has_answered(&self, member: &Member) -> bool {
+        self.found_elsewhere.contains(&member.id)
+            || self.running.iter().any(|node| node.member.id == member.id)
     }
 
     pub(super) fn cluster(&self) -> ClusterId {

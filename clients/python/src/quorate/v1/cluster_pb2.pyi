@@ -268,16 +268,18 @@ class ReadChangesResponse(_message.Message):
     def __init__(self, versions: _Optional[_Iterable[_Union[_kv_pb2.KeyVersion, _Mapping]]] = ..., resume: _Optional[_Union[_kv_pb2.KeyRange, _Mapping]] = ..., resume_below: _Optional[int] = ...) -> None: ...
 
 class RecoverRequest(_message.Message):
-    __slots__ = ("cluster_id", "lost", "plan", "accept_loss")
+    __slots__ = ("cluster_id", "lost", "plan", "accept_loss", "running")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     PLAN_FIELD_NUMBER: _ClassVar[int]
     ACCEPT_LOSS_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
     lost: _containers.RepeatedScalarFieldContainer[str]
     plan: str
     accept_loss: bool
-    def __init__(self, cluster_id: _Optional[bytes] = ..., lost: _Optional[_Iterable[str]] = ..., plan: _Optional[str] = ..., accept_loss: bool = ...) -> None: ...
+    running: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, cluster_id: _Optional[bytes] = ..., lost: _Optional[_Iterable[str]] = ..., plan: _Optional[str] = ..., accept_loss: bool = ..., running: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class RecoverResponse(_message.Message):
     __slots__ = ("plan", "placement", "shards", "lost_ranges", "undecided_keys", "standby")
