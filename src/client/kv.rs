@@ -273,6 +273,11 @@ impl Kv {
         Kv { sender: Arc::new(self.sender.with_own_permits()), ..self.clone() }
     }
 
+    /// A client for reads that continue each other. They fail if another cluster takes over.
+    pub(super) fn for_one_cluster(&self) -> Kv {
+        Kv { sender: Arc::new(self.sender.for_one_cluster()), ..self.clone() }
+    }
+
     fn keyspace_position(&self, resume: Option<Key>) -> KeyspacePosition {
         KeyspacePosition { keyspace: self.keyspace.clone(), resume }
     }
@@ -321,7 +326,7 @@ impl Kv {
     /// # Errors
     /// [`Error::Invalid`] for keys of etcd clients, and at a node before 0.6.0.
     pub fn history(&self, key: Key, limit: Option<NonZeroU32>) -> BoxStream<'static, Result<HistoryPage>> {
-        let first = (self.clone(), Some(KeyHistory { key, below: None, limit }));
+        let first = (self.for_one_cluster(), Some(KeyHistory { key, below: None, limit }));
         let pages = futures::stream::try_unfold(first, |(kv, query)| async move {
             let Some(query) = query else { return Ok(None) };
             let request = KeyRequest::key_history(query.clone()).within(kv.keyspace_position(None));
@@ -549,7 +554,7 @@ impl Kv {
 
     fn scan_from(&self, scan: ScanOptions, at: Option<Timestamp>) -> BoxStream<'static, Result<Page>> {
         let state = Some(ScanState {
-            kv: self.clone(),
+            kv: self.for_one_cluster(),
             keys_left: scan.limit,
             range: scan.range.clone(),
             at,
@@ -597,7 +602,8 @@ impl Kv {
     ///
     /// The stream has no end. After an error that can pass, such as the loss of a majority, the next item continues
     /// without a gap. After any other error the stream ends, for example if the history after
-    /// [`WatchStart::After`](quorate_base::types::read::WatchStart::After) is no longer there.
+    /// [`WatchStart::After`](quorate_base::types::read::WatchStart::After) is no longer there, or if another cluster has taken over
+    /// the endpoints. [`Error::is_history_lost`] is true for both.
     ///
     /// # Examples
     /// ```no_run
@@ -635,7 +641,15 @@ impl watch::Source for Kv {
         let kv = self.clone();
         let deadline = kv.sender.deadline() + request.wait();
         let request = TypedRequest::from(request).within(kv.keyspace_position(resume));
-        async move { kv.sender.send(request, Some(deadline)).await }.boxed()
+        async move {
+            kv.sender.learn_cluster().await?;
+            kv.sender.send(request, Some(deadline)).await
+        }
+        .boxed()
+    }
+
+    fn for_one_watch(&self) -> Option<Arc<dyn watch::Source>> {
+        Some(Arc::new(self.for_one_cluster()))
     }
 }
 

@@ -20,7 +20,7 @@ use crate::shards::Shards;
 const AVOID_MS_FIRST: u64 = 1_000;
 /// A node may report an address that the client can never reach. It is tried once a minute.
 const AVOID_MS_MAX: u64 = 60_000;
-/// How often a client that has left the given addresses checks them. They may be much nearer than the other nodes.
+/// How often a client that has left its first address checks the given ones. They may be much nearer than the other nodes.
 const RETURN_CHECK_MS: u64 = 5_000;
 
 /// The routes of a client.
@@ -28,9 +28,11 @@ const RETURN_CHECK_MS: u64 = 5_000;
 pub struct Routes {
     /// The addresses given by the caller; at least one.
     endpoints: Vec<String>,
+    /// Index of the one that is used whenever it is ready. The following ones are the next choices.
+    first: usize,
     /// Index of the current entry node in the given and the reported addresses.
     current: usize,
-    /// When the given addresses are checked next; `None` while one of them is the entry node.
+    /// When the given addresses are checked next; `None` while the first one is the entry node.
     return_check_ms: Option<u64>,
     /// The cluster to which the following fields belong.
     cluster: Option<ClusterId>,
@@ -61,6 +63,7 @@ impl Routes {
         let current = first % endpoints.len();
         Routes {
             endpoints,
+            first: current,
             current,
             return_check_ms: None,
             cluster: None,
@@ -88,23 +91,43 @@ impl Routes {
         self.entry()
     }
 
-    /// The given addresses, if the entry node is another one and it is time to check them.
+    /// The given addresses that are preferred to the entry node, if it is time to check them.
     pub(super) fn take_endpoints_to_check(&mut self, now_ms: u64) -> Option<Vec<String>> {
-        if self.current < self.endpoints.len() {
+        if self.current == self.first {
             self.return_check_ms = None;
             return None;
         }
         let due_ms = self.return_check_ms.get_or_insert(now_ms + RETURN_CHECK_MS);
-        (now_ms >= *due_ms).then(|| {
-            *due_ms = now_ms + RETURN_CHECK_MS;
-            self.endpoints.clone()
-        })
+        if now_ms < *due_ms {
+            return None;
+        }
+        *due_ms = now_ms + RETURN_CHECK_MS;
+        Some(self.preferred().map(|index| self.endpoints[index].clone()).collect())
     }
 
-    /// Makes a given address the entry node again, unless another given one is.
+    /// Makes a given address the entry node again, if it is preferred to that.
     pub(super) fn return_to(&mut self, endpoint: &str) {
-        let index = self.endpoints.iter().position(|given| given == endpoint);
-        self.current = index.filter(|_| self.current >= self.endpoints.len()).unwrap_or(self.current);
+        let index = self.preferred().find(|index| self.endpoints[*index] == endpoint);
+        self.current = index.unwrap_or(self.current);
+    }
+
+    /// The indexes of the given addresses that are preferred to the entry node.
+    fn preferred(&self) -> impl Iterator<Item = usize> {
+        (self.first..self.endpoints.len()).chain(0..self.first).take_while(|index| *index != self.current)
+    }
+
+    /// Takes over the members that another client has learned, and its entry node if both were given the same addresses.
+    pub(super) fn adopt_members(&mut self, other: &Routes) {
+        self.cluster = other.cluster;
+        self.learned.clone_from(&other.learned);
+        if self.endpoints == other.endpoints {
+            self.current = other.current;
+        }
+    }
+
+    /// The cluster of the last status.
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        self.cluster
     }
 
     /// Number of known addresses.
@@ -170,6 +193,10 @@ impl Routes {
             self.shards = Shards::default();
             self.leaders.clear();
         }
+
+        // Ids rise, so a member with a higher one may only be unknown to this node. Others have been removed.
+        let highest = status.members.iter().map(|member| member.id).max();
+        self.learned.retain(|node, _| Some(*node) > highest);
         for member in &status.members {
             self.learned.insert(member.id, member.client_address.clone());
         }
@@ -466,5 +493,18 @@ mod tests {
         assert_eq!(routes.leader_of(SHARD, 2_999), None);
         routes.reached("n3:7400");
         assert!(routes.leader_of(SHARD, 2_000).is_some());
+    }
+
+    #[test]
+    fn a_client_returns_to_its_first_endpoint_and_never_to_a_later_one() {
+        let mut routes = Routes::new(["a", "b", "c"].map(String::from).into(), 1);
+        routes.next_entry("b");
+        assert_eq!(routes.next_entry("c"), "a");
+        assert_eq!(routes.take_endpoints_to_check(0), None);
+        assert_eq!(routes.take_endpoints_to_check(RETURN_CHECK_MS).unwrap(), ["b", "c"]);
+
+        routes.return_to("b");
+        routes.return_to("c");
+        assert_eq!(routes.entry(), "b");
     }
 }

@@ -142,7 +142,8 @@ impl Snapshots {
     /// # Errors
     /// [`Error::Invalid`] if a shard no longer keeps the values of that time.
     pub fn scan(&self, scan: ScanOptions, at: Timestamp) -> BoxStream<'static, Result<Page>> {
-        let parts = stream::try_unfold((self.clone(), Some(scan)), move |(snapshots, left)| async move {
+        let snapshots = Snapshots { kv: self.kv.for_one_cluster(), ..self.clone() };
+        let parts = stream::try_unfold((snapshots, Some(scan)), move |(snapshots, left)| async move {
             let Some(scan) = left else {
                 return Ok(None);
             };

@@ -87,6 +87,11 @@ pub struct WatchBatch {
 pub trait Source: Send + Sync + 'static {
     /// Sends a request. `resume` continues a scan of a hash keyspace.
     fn ask(&self, request: KeyRequest, resume: Option<Key>) -> BoxFuture<'static, Result<KeyResponse>>;
+
+    /// A source for one watch, which fails if another cluster takes over. `None`: that cannot happen.
+    fn for_one_watch(&self) -> Option<Arc<dyn Source>> {
+        None
+    }
 }
 
 /// When [`WatchBatch::resolved`] passes a change if other shards have no writes.
@@ -111,7 +116,7 @@ pub fn start_resolving(
     resolve: Resolve,
 ) -> BoxStream<'static, Result<WatchBatch>> {
     let mut watch = Watch {
-        source,
+        source: source.for_one_watch().unwrap_or(source),
         progress: options.progress,
         resolve,
         running: FuturesUnordered::new(),

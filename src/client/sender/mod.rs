@@ -1,11 +1,13 @@
 //! Sends a request to one node after another, with the same id, until there is a final result or the deadline
 //! has passed. This file has the loop, and [`retry`] decides whether and when it continues. `routing.rs` selects the
-//! node, and `attempt.rs` calls it.
+//! node, and `attempt.rs` calls it. `members.rs` and `one_cluster.rs` handle a cluster that changes or is replaced.
 
 mod attempt;
+mod members;
+mod one_cluster;
 mod routing;
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -23,6 +25,7 @@ use crate::probes::{Probe, Probes};
 use crate::retry;
 use crate::retry::{AttemptState, Next};
 use crate::routes::Routes;
+use members::MemberFollower;
 use routing::{RouteSource, is_about_placement};
 
 /// Attempts for which a rejected request id is replaced. A rejection contains the cluster's time, so the next
@@ -73,6 +76,9 @@ pub struct Sender {
     watch_permits: Arc<Permits>,
     /// Whether the time limit of a request begins again after each refusal for overload.
     outlasts_overload: bool,
+    member_follower: Arc<OnceLock<MemberFollower>>,
+    /// Set for a series of requests that one cluster must answer. It gets the first cluster that does.
+    only_cluster: Option<Arc<OnceLock<ClusterId>>>,
 }
 
 impl Sender {
@@ -101,6 +107,8 @@ impl Sender {
             permits: Arc::default(),
             watch_permits: Arc::default(),
             outlasts_overload: false,
+            member_follower: Arc::default(),
+            only_cluster: None,
         })
     }
 
@@ -156,7 +164,10 @@ impl Sender {
         deadline: Option<Duration>,
     ) -> Result<A> {
         let (request, answer_of) = request.into_parts();
-        answer_of(self.send_until_final(request, deadline, None).await?)
+        answer_of(match &self.only_cluster {
+            None => self.send_until_final(request, deadline, None).await?,
+            Some(only) => Box::pin(self.send_to_only_cluster(only, request, deadline)).await?,
+        })
     }
 
     /// Like [`Sender::send`], for a write with the new id `id` from [`Sender::ids`]. If the cluster rejects the time
@@ -182,6 +193,7 @@ impl Sender {
         let began = Instant::now();
         let mut end = began + deadline;
 
+        self.follow_members();
         self.refresh_routes(end).await;
         let is_about_placement = is_about_placement(&request);
         let (mut address, mut probe) = self.begin(&request, end).await?;

@@ -54,10 +54,12 @@ impl Sender {
         address
     }
 
-    /// Makes a configured endpoint the entry node again if it is ready. Runs in its own task, so that an unresponsive
-    /// node delays no request.
+    /// Makes a configured endpoint the entry node again if it is ready, and belongs to the same cluster: it may be the source of
+    /// a promoted standby. Runs in its own task, so that an unresponsive node delays no request.
     async fn return_if_ready(self, endpoint: String) {
-        if self.is_ready(&endpoint, self.options.attempt).await == Ok(true) {
+        if self.is_ready(&endpoint, self.options.attempt).await == Ok(true)
+            && self.of_known_cluster().status_at(&endpoint).await.is_ok()
+        {
             self.with_routes(|routes| routes.return_to(&endpoint));
         }
     }

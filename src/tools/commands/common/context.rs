@@ -1,6 +1,6 @@
 //! The context of a command: common options, input and output, and clients created from both.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde_json::Value as Json;
@@ -33,11 +33,13 @@ pub struct Context {
     pub global: Global,
     /// Input, output and network.
     pub environment: Environment,
+    /// See [`Context::lasting_admin`].
+    lasting_sender: OnceLock<Arc<Sender>>,
 }
 
 impl Context {
     pub fn new(global: Global, environment: Environment) -> Context {
-        Context { global, environment }
+        Context { global, environment, lasting_sender: OnceLock::new() }
     }
 
     /// Formats a command that a message suggests. It works when pasted into a shell: values are quoted, and
@@ -69,6 +71,16 @@ impl Context {
         Ok(Admin::new(self.sender(0, self.timeout())?))
     }
 
+    /// The same client at each call, for a command that runs long and creates other clients again and again. Those begin with the
+    /// members that this one has learned, so they work after the endpoints were replaced.
+    pub fn lasting_admin(&self) -> Result<Admin, Failure> {
+        let sender = match self.lasting_sender.get() {
+            Some(sender) => Arc::clone(sender),
+            None => self.sender(0, self.timeout())?,
+        };
+        Ok(Admin::new(Arc::clone(self.lasting_sender.get_or_init(|| sender))))
+    }
+
     /// A client that reads all shards at one timestamp.
     pub fn snapshots(&self) -> Result<Snapshots, Failure> {
         let sender = self.sender(0, self.timeout())?;
@@ -85,8 +97,7 @@ impl Context {
     pub fn sender_of(&self, cluster: ClusterId, nodes: Vec<String>) -> Result<Arc<Sender>, Failure> {
         self.global.tls().map_err(Failure::bad_input)?;
         let options = Options { deadline: self.timeout(), cluster: Some(cluster), ..Options::default() };
-        let ids = Arc::new(self.environment.ids());
-        Ok(Arc::new(Sender::new(self.environment.channel(), nodes, ids, options)?))
+        self.new_sender(nodes, options)
     }
 
     /// A client for keys and values with its own connections and time limit. It connects to the endpoint with
@@ -150,9 +161,15 @@ impl Context {
         self.global.tls().map_err(Failure::bad_input)?;
         self.global.access_token().map_err(Failure::bad_input)?;
         let options = Options { deadline, cluster: self.global.cluster, first, ..Options::default() };
-        let endpoints = self.endpoints();
+        self.new_sender(self.endpoints(), options)
+    }
+
+    fn new_sender(&self, endpoints: Vec<String>, options: Options) -> Result<Arc<Sender>, Failure> {
         let ids = Arc::new(self.environment.ids());
         let sender = Sender::new(self.environment.channel(), endpoints, ids, options)?;
+        if let Some(lasting) = self.lasting_sender.get() {
+            sender.adopt_members(lasting);
+        }
         Ok(Arc::new(sender))
     }
 }

@@ -377,7 +377,7 @@ impl<'a> Jobs<'a> {
 
     async fn find(&self, depth: Depth<'_>) -> Result<Seen, Failure> {
         let store = open_store(&self.args.place, self.args.encryption.key_file.as_deref())?;
-        let cluster = self.context.admin()?.status(None).await?.cluster;
+        let cluster = self.context.lasting_admin()?.status(None).await?.cluster;
         let (kv, admin) = self.context.clients_of(cluster, self.context.endpoints())?;
         let now_ms = Snapshots::new(kv, admin).survey(&KeyRange::ALL).await?.at.wall_ms();
         store.create().await?;

@@ -1,0 +1,77 @@
+//! Ties a series of reads to one cluster, such as those of a watch.
+//!
+//! A position belongs to one cluster. After a restore or the promotion of a standby, another cluster can answer at the same
+//! addresses. It would accept the position, and never report the deletion of the keys that it lacks.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::{AdminRequest, Request, Response, StatusQuery};
+use quorate_base::types::ClusterId;
+
+use super::{Options, Sender};
+
+impl Sender {
+    /// A clone whose reads fail as after a loss of history if another cluster takes over. The reads before it knows the id of
+    /// any cluster are not checked; see [`Sender::learn_cluster`].
+    pub(crate) fn for_one_cluster(&self) -> Sender {
+        let only_cluster =
+            self.options.cluster.is_none().then(|| self.only_cluster.clone().unwrap_or_default());
+        Sender { only_cluster, ..self.clone() }
+    }
+
+    /// Asks for the id of the cluster, unless it is known. Cancel-safe.
+    pub(crate) async fn learn_cluster(&self) -> Result<()> {
+        if self.known_cluster().is_none() {
+            self.send(AdminRequest::status(StatusQuery::default()), None).await?;
+        }
+        Ok(())
+    }
+
+    /// A clone whose requests only the cluster of its routes accepts.
+    pub(super) fn of_known_cluster(&self) -> Sender {
+        self.of_cluster(self.known_cluster())
+    }
+
+    pub(super) async fn send_to_only_cluster(
+        &self,
+        only: &OnceLock<ClusterId>,
+        request: Request,
+        deadline: Option<Duration>,
+    ) -> Result<Response> {
+        // Here, because the members of any cluster are to be followed.
+        self.follow_members();
+        let mut cluster = only.get().copied().or_else(|| self.known_cluster());
+        let mut answer = self.of_cluster(cluster).send_until_final(request.clone(), deadline, None).await;
+
+        // The routes were outdated before the series began.
+        if let Err(Error::WrongCluster { actual, .. }) = answer
+            && only.get().is_none_or(|only| *only == actual)
+        {
+            cluster = Some(actual);
+            answer = self.of_cluster(cluster).send_until_final(request, deadline, None).await;
+        }
+
+        match (answer, cluster) {
+            (Err(Error::WrongCluster { actual, .. }), _) => Err(replaced_by(actual)),
+            (Ok(_), Some(cluster)) if *only.get_or_init(|| cluster) != cluster => Err(replaced_by(cluster)),
+            (answer, _) => answer,
+        }
+    }
+
+    fn known_cluster(&self) -> Option<ClusterId> {
+        self.options.cluster.or_else(|| self.with_routes(|routes| routes.cluster()))
+    }
+
+    fn of_cluster(&self, cluster: Option<ClusterId>) -> Sender {
+        Sender { options: Options { cluster, ..self.options.clone() }, ..self.clone() }
+    }
+}
+
+fn replaced_by(cluster: ClusterId) -> Error {
+    let reason = format!(
+        "the endpoints belong to another cluster now ({cluster}), as after a restore; read the keys again"
+    );
+    Error::invalid("after", reason)
+}
