@@ -407,6 +407,27 @@ fn a_needed_version_is_kept_among_the_unneeded_ones_of_several_slots() {
     assert_eq!(inserted(), [needed]);
 }
 
+#[test]
+fn the_files_of_an_aborted_copy_are_removed_early() {
+    let ended = |slot, key: u8| layout::ended(Slot(slot), &[key], Timestamp(1), Timestamp(2));
+    let disks = Disks::new();
+    let engine = disks.open(&Arc::default()).unwrap();
+    for keys in [vec![ended(4, 0)], vec![ended(3, 1), ended(4, 1)], vec![ended(3, 2)], vec![ended(3, 3)]] {
+        engine.write(Batch { changes: keys.into_iter().map(|key| (key, Some(vec![1]))).collect() }).unwrap();
+        engine.flush().unwrap();
+    }
+    insert_all(&engine);
+
+    let versions_in = |slot| {
+        let (start, end) = layout::family(Slot(slot), Family::History, &KeyRange::ALL);
+        history::between(&engine, (&start, &end), Timestamp::ZERO, false).count()
+    };
+    assert_eq!([3, 4].map(versions_in), [3, 2]);
+    let is_used = |slot| slot == Slot(4);
+    engine.forget_unused_slots(&is_used, &|span| is_used(layout::slot_of(&span.first).unwrap())).unwrap();
+    assert_eq!([3, 4].map(versions_in), [0, 2]);
+}
+
 /// The clearing of a slot removes only what a scan finds.
 #[test]
 fn versions_in_kept_files_do_not_return_to_scans_after_a_restart() {

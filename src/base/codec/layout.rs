@@ -276,11 +276,11 @@ pub fn in_history(mut ended: Vec<u8>) -> Vec<u8> {
     ended
 }
 
-/// The engine key among the ended versions that corresponds to this engine key in [`Family::History`].
+/// The engine key among the ended versions that corresponds to this engine key in [`Family::History`], or to its end.
 pub fn among_ended(history: &[u8]) -> Vec<u8> {
     let mut ended = history.to_vec();
     if let Some(family) = ended.get_mut(SLOT_BYTES) {
-        *family = Family::Ended as u8;
+        *family = Family::Ended as u8 + u8::from(*family > Family::History as u8);
     }
     ended
 }

@@ -25,6 +25,7 @@ pub use sled::SledEngine;
 
 use std::time::Duration;
 
+use quorate_base::codec::layout::Slot;
 use quorate_base::types::Timestamp;
 
 /// Why a call of the engine failed.
@@ -147,6 +148,15 @@ pub trait Engine: Send + Sync + 'static {
     /// from a state before that flush: otherwise a crash could restore an earlier state, whose readers would miss them.
     /// Few versions that ended at or before `up_to` are still needed.
     fn forget_ended(&self, _up_to: Timestamp, _is_needed: IsNeeded<'_>) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    /// Like [`Engine::forget_ended`], for versions of any age in slots that are no longer used, such as that of an aborted copy.
+    fn forget_unused_slots(
+        &self,
+        _is_used: &dyn Fn(Slot) -> bool,
+        _is_needed: IsNeeded<'_>,
+    ) -> Result<(), EngineError> {
         Ok(())
     }
 

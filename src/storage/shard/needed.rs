@@ -16,6 +16,7 @@ use crate::shard::slots::{Slots, UnfinishedSlots};
 pub struct NeededHistory {
     floors: BTreeMap<Slot, Vec<(KeyRange, Timestamp)>>,
     unfinished: UnfinishedSlots,
+    pinned: Vec<Slot>,
     /// The engine should give up its files with versions that ended up to this timestamp. It then moves the needed ones
     /// elsewhere, which costs more than the writes did. So a slow reader, such as a snapshot, holds this limit back, until the
     /// files have twice the usual history.
@@ -30,7 +31,8 @@ impl NeededHistory {
         let mut lowest_pinned = Timestamp::MAX;
         let mut overdue = Timestamp::ZERO;
         let (start, end) = layout::rows();
-        for pair in engine.scan(&start, &end, false) {
+        // Twice, since one scan can miss keys that a split or a merge passes to another row meanwhile.
+        for pair in (0..2).flat_map(|_| engine.scan(&start, &end, false)) {
             let row = Row::decode(&pair?.1)?;
             let floor = row.floors.history;
             needed.forget_up_to = needed.forget_up_to.max(floor);
@@ -43,6 +45,7 @@ impl NeededHistory {
                 needed.floors.entry(slot_range.slot).or_default().push((slot_range.range, pinned.min(floor)));
             }
         }
+        needed.pinned = slots.pinned();
         needed.forget_up_to = lowest_pinned.clamp(overdue, needed.forget_up_to);
 
         // Otherwise an empty node would keep the versions of an aborted snapshot forever.
@@ -50,6 +53,11 @@ impl NeededHistory {
             needed.forget_up_to = Timestamp::MAX;
         }
         Ok(needed)
+    }
+
+    /// Whether a replica, a reader or a snapshot uses the slot.
+    pub fn has_slot(&self, slot: Slot) -> bool {
+        self.floors.contains_key(&slot) || self.pinned.contains(&slot) || self.unfinished.contains(slot)
     }
 
     /// Whether a reader may request any of these versions.
@@ -82,7 +90,7 @@ mod tests {
             vec![(range(0, 3), Timestamp(20)), (range(3, 5), Timestamp(5)), (range(5, 9), Timestamp(20))];
         let unfinished = UnfinishedSlots { in_use: Vec::new(), next: Slot(3) };
         let needed =
-            NeededHistory { floors: [(Slot(1), ranges)].into(), unfinished, forget_up_to: Timestamp(20) };
+            NeededHistory { floors: [(Slot(1), ranges)].into(), unfinished, ..NeededHistory::default() };
         let has_any = |slot, keys: [u8; 2], up_to| {
             let [first, last] = keys.map(|key| layout::ended(Slot(slot), &[key], Timestamp(1), Timestamp(2)));
             needed.has_any(&EndedSpan { first, last, up_to: Timestamp(up_to) })

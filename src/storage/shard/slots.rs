@@ -146,6 +146,11 @@ impl Slots {
         Pin { slots: self.clone(), guard }
     }
 
+    /// The slots that have a pin, with duplicates.
+    pub(super) fn pinned(&self) -> Vec<Slot> {
+        self.lock().pins.values().flat_map(|(slot_ranges, _)| slot_ranges).map(|held| held.slot).collect()
+    }
+
     /// The lowest floors of all pins that overlap the slot range. `None` without such a pin.
     pub fn held(&self, slot_range: &SlotRange) -> Option<Floors> {
         let state = self.lock();

@@ -157,7 +157,11 @@ impl Checkpointer {
 
     async fn forget_ended(&self, needed: NeededHistory) -> Result<(), EngineError> {
         let engine = Arc::clone(&self.engine);
-        offload(move || engine.forget_ended(needed.forget_up_to, &|span| needed.has_any(span))).await
+        offload(move || {
+            engine.forget_ended(needed.forget_up_to, &|span| needed.has_any(span))?;
+            engine.forget_unused_slots(&|slot| needed.has_slot(slot), &|span| needed.has_any(span))
+        })
+        .await
     }
 
     async fn positions(&self) -> Vec<(Group, Applied)> {

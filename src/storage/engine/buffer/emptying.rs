@@ -266,7 +266,7 @@ impl BufferedEngine {
         if is_unneeded { Some(Arc::clone(first)) } else { None }
     }
 
-    /// Inserts the ended versions of the first kept file that are needed into the engine below, and removes the file.
+    /// Inserts the ended versions of a kept file that are needed into the engine below, and removes the file.
     pub(super) fn forget_file(&self, kept: &KeptFile, is_needed: IsNeeded<'_>) -> Result<(), EngineError> {
         let needed =
             kept.needed(is_needed).map_err(|error| self.poison("read a file of the buffer", error))?;

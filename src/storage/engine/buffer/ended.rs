@@ -15,6 +15,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use quorate_base::codec::layout;
+use quorate_base::codec::layout::Slot;
 use quorate_base::env::files::{File, Files};
 use quorate_base::types::Timestamp;
 
@@ -62,6 +63,14 @@ impl KeptFile {
             })?;
         }
         Ok(needed)
+    }
+
+    /// Whether seven of eight blocks begin in unused slots. The other versions are then worth moving into the engine below. False
+    /// for a file from before the start that no reader has searched yet.
+    pub(super) fn is_nearly_unused(&self, is_used: &dyn Fn(Slot) -> bool) -> bool {
+        let Some(blocks) = self.blocks.get() else { return false };
+        let mut used = blocks.iter().filter(|(key, _)| layout::slot_of(key).map_or(true, is_used));
+        used.nth(blocks.len() / 8).is_none()
     }
 
     fn blocks(&self) -> Result<&EndedBlocks, EngineError> {

@@ -69,6 +69,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
+use quorate_base::codec::layout::Slot;
 use quorate_base::env::file_shares::KEPT_FILES_MAX;
 use quorate_base::env::files::{DiskFiles, Files, copying_file_system};
 use quorate_base::env::read_delay::ReadDelay;
@@ -426,6 +427,16 @@ impl Engine for BufferedEngine {
             self.forget_file(&kept, is_needed)?;
         }
         Ok(())
+    }
+
+    fn forget_unused_slots(
+        &self,
+        is_used: &dyn Fn(Slot) -> bool,
+        is_needed: IsNeeded<'_>,
+    ) -> Result<(), EngineError> {
+        let files = Arc::clone(&self.layers().kept);
+        let mut unused = files.iter().filter(|kept| kept.is_nearly_unused(is_used));
+        unused.try_for_each(|kept| self.forget_file(kept, is_needed))
     }
 
     fn write(&self, batch: Batch) -> Result<(), EngineError> {
