@@ -44,7 +44,7 @@ use crate::access::rights::AuthorizedRequest;
 use crate::access::{audit, rights};
 use crate::admission::fair_use::Admitted;
 use crate::diagnostics::request_kind::{outcome_of, request_kind};
-use crate::health::space_driver::{check_disk_space, while_disk_is_not_full};
+use crate::health::space_driver::{check_disk_space, while_disk_is_not_full, while_snapshot_fits};
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::key_requests::{has_changed, serve_authorized, serve_keys};
@@ -535,11 +535,8 @@ impl Service for HostCell {
 
         async move {
             let (group, space) = found?;
-            let chunks = chunks.map(move |chunk| {
-                check_disk_space(&space, DiskSpace::Low)?;
-                chunk
-            });
-            group.install(header, chunks.boxed()).await
+            let chunks = while_snapshot_fits(space, &group, chunks);
+            group.install(header, chunks).await
         }
         .boxed()
     }

@@ -451,6 +451,9 @@ impl RecordingNode {
             }
             Request::Internal(InternalRequest::Fitness(route)) => {
                 Response::Internal(InternalResponse::Fitness(Fitness {
+                    broken_links: 3,
+                    lasting_broken_links: 2,
+                    refuses_puts: true,
                     sync: Duration::from_millis(3),
                     apply: Duration::from_millis(700),
                     silent_nodes: vec![NodeId(2)],

@@ -6748,6 +6748,12 @@ pub struct NodeUsage {
     /// Whether it rewrites its engine.
     #[prost(bool, tag = "6")]
     pub is_rewriting: bool,
+    /// As `lasting_broken_links` in ReadFitnessResponse.
+    #[prost(uint32, tag = "7")]
+    pub broken_links: u32,
+    /// For the shards of the report that have any: the bytes of replaced and deleted versions, which a copy includes.
+    #[prost(message, repeated, tag = "8")]
+    pub old_version_bytes: ::prost::alloc::vec::Vec<CountedBytes>,
 }
 /// The processors of a node, in thousandths of a core.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6781,13 +6787,13 @@ pub struct ShardWork {
     #[prost(uint64, tag = "5")]
     pub written_bytes: u64,
 }
-/// The size of a shard without the history of etcd clients.
+/// A part of the bytes of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CountedBytes {
     /// The shard id.
     #[prost(uint64, tag = "1")]
     pub shard: u64,
-    /// The bytes that count for the limit of the keyspace.
+    /// The bytes of that part.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
 }
@@ -7588,6 +7594,15 @@ pub struct ReadFitnessResponse {
     /// Whether the node is stopping, drained or low on disk space.
     #[prost(bool, tag = "4")]
     pub avoids_leadership: bool,
+    /// The number of running nodes that the node cannot call, or that cannot call it.
+    #[prost(uint32, tag = "5")]
+    pub broken_links: u32,
+    /// Those of them for which that has lasted for some seconds.
+    #[prost(uint32, tag = "6")]
+    pub lasting_broken_links: u32,
+    /// Whether the node has too little disk space for puts.
+    #[prost(bool, tag = "7")]
+    pub refuses_puts: bool,
 }
 /// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

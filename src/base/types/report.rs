@@ -109,6 +109,10 @@ pub struct Usage {
     /// For the shards of the report. A shard is left out until the node has measured its present range.
     pub work: BTreeMap<ShardId, Work>,
     pub disk: DiskState,
+    /// The number of running nodes that it has not reached in both directions for some seconds.
+    pub broken_links: u32,
+    /// For the shards of the report that have any: the bytes of replaced and deleted versions, which a copy includes.
+    pub old_version_bytes: BTreeMap<ShardId, u64>,
 }
 
 /// What placement needs to know about a disk, beyond its size.
@@ -120,6 +124,15 @@ pub struct DiskState {
     pub needs_relief: bool,
     /// Whether the node rewrites its engine. That alone can make it busy.
     pub is_rewriting: bool,
+}
+
+impl DiskState {
+    /// The spare space that a new replica must leave when it has received so many bytes. Some of them are only in memory,
+    /// and the engine needs space for them beside their files in the buffer.
+    pub fn margin_of_copy(received_bytes: u64) -> u64 {
+        const MARGIN_BYTES_MAX: u64 = 256 * 1024 * 1024;
+        received_bytes.min(MARGIN_BYTES_MAX)
+    }
 }
 
 /// The processors of a node, in thousandths of a core.

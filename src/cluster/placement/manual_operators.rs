@@ -42,7 +42,14 @@ pub fn move_replica(
     if let Some(excluded) = excluded {
         return Err(format!("{to} {excluded}, according to the placement rule for {id}"));
     }
-    let expires_ms = now.wall_ms() + policy.copy_time(shard.bytes).as_millis() as u64;
+    if !node.can_receive(shard.copy_bytes()) {
+        let mebibytes = shard.copy_bytes().div_ceil(1024 * 1024);
+        return Err(format!(
+            "{to} has too little disk space for {id}, which has {mebibytes} MiB with its old versions"
+        ));
+    }
+
+    let expires_ms = now.wall_ms() + policy.copy_time(shard.snapshot_bytes()).as_millis() as u64;
     Ok(Operator {
         shard: id,
         goal: Goal::Order,
@@ -50,7 +57,7 @@ pub fn move_replica(
         reason: "requested by an administrator".to_owned(),
         epoch: shard.descriptor.epoch,
         voters: shard.voters().collect(),
-        bytes: shard.bytes,
+        bytes: shard.copy_bytes(),
         expires: Timestamp::from_wall(expires_ms),
     })
 }

@@ -104,6 +104,8 @@ pub struct NodeView {
     /// Used bytes of the disk, by Quorate and others.
     pub used_bytes: u64,
     pub disk: DiskState,
+    /// The number of running nodes that it does not reach in both directions.
+    pub broken_links: u32,
     /// Time since its last report.
     pub silent_for: Duration,
     /// Whether it has just answered that it is starting.
@@ -231,7 +233,14 @@ impl NodeView {
             return true;
         }
         let usable = self.capacity_bytes / 100 * policy.full_percent;
-        self.used_bytes.saturating_add(more_bytes) <= usable && !self.has_low_disk()
+        self.used_bytes.saturating_add(more_bytes) <= usable && self.can_receive(more_bytes)
+    }
+
+    /// Whether it would complete a copy of this size. It ends one that could make its disk low.
+    pub fn can_receive(&self, bytes: u64) -> bool {
+        self.disk
+            .spare_bytes
+            .is_none_or(|spare| spare > bytes.saturating_add(DiskState::margin_of_copy(bytes)))
     }
 
     /// Whether it refuses puts.

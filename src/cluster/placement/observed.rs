@@ -7,7 +7,7 @@
 //! may start one after the other. So a node that was recorded as not reporting is considered dead only after
 //! at least a fifth of the usual waiting time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_base::types::node::{Duty, Role};
@@ -39,6 +39,8 @@ pub struct ObservedState {
     /// When a node has last answered that it is starting.
     starting: BTreeMap<NodeId, Duration>,
     new_members: NewMembers,
+    /// The members that were dead in the last view.
+    dead: BTreeSet<NodeId>,
     /// The descriptor of placement's own group.
     placement: Option<ShardDescriptor>,
 }
@@ -52,6 +54,7 @@ impl ObservedState {
             shards: BTreeMap::new(),
             starting: BTreeMap::new(),
             new_members: NewMembers::default(),
+            dead: BTreeSet::new(),
             placement: None,
         }
     }
@@ -87,6 +90,9 @@ impl ObservedState {
                 history.report = Some((led.clone(), now));
                 history.counted_bytes =
                     report.counted_bytes.get(&led.shard).copied().or(history.counted_bytes);
+                let old_versions =
+                    report.usage.as_ref().and_then(|usage| usage.old_version_bytes.get(&led.shard));
+                history.old_version_bytes = old_versions.copied().unwrap_or(0);
                 history.record_work(led, report.usage.as_ref(), now);
             }
         }
@@ -99,6 +105,11 @@ impl ObservedState {
     /// The latest report of a node.
     pub fn node(&self, id: NodeId) -> Option<&NodeReport> {
         self.nodes.get(&id).map(|history| &history.report)
+    }
+
+    /// Whether a node was dead in the last view, or is no member.
+    pub fn is_dead(&self, state: &PlacementState, id: NodeId) -> bool {
+        self.dead.contains(&id) || state.member(id).is_none()
     }
 
     /// Whether a node has just joined, and has not reported yet.
@@ -154,6 +165,9 @@ impl ObservedState {
         let mut nodes: BTreeMap<NodeId, NodeView> = nodes.collect();
         self.remember_outliers(&mut nodes, &read_only::nodes(state), policy, now);
         self.remember_busy_nodes(&mut nodes, policy, now);
+        let dead = nodes.values().filter(|node| node.health(policy) == Health::Dead);
+        self.dead = dead.map(|node| node.id).collect();
+
         let shards = state.shards();
         let operators = state.operators();
         let read_replicas = state.read_replicas();
@@ -187,7 +201,7 @@ impl ObservedState {
         for shard in state.shards().chain(self.placement.as_ref()) {
             let operator = state.operator(shard.id).filter(|_| !state.is_paused());
             let pending = operator.and_then(|(operator, change)| {
-                let (node, time_limit) = pending_target(operator, shard, policy)?;
+                let (node, time_limit) = pending_target(operator, &self.shard_view(shard, now), policy)?;
                 Some((change, node, time_limit))
             });
             let history = self.shards.entry(shard.id).or_default();
@@ -255,6 +269,7 @@ impl ObservedState {
         if let Some((report, _)) = &history.report {
             shard.learners = report.learners.iter().copied().collect();
             shard.bytes = report.size.bytes;
+            shard.old_version_bytes = history.old_version_bytes;
             shard.keys = report.size.keys;
             shard.load = report.load;
             shard.work =
@@ -305,6 +320,7 @@ impl ObservedState {
             processors: history.and_then(|history| history.processors),
             apply_percent: history.map_or(0, |history| history.apply_percent),
             disk: history.map(|history| history.disk).unwrap_or_default(),
+            broken_links: history.map_or(0, |history| history.broken_links),
             busy_for: Duration::ZERO,
             is_new: history.is_none_or(|history| now < history.began + policy.split_sustained),
         }

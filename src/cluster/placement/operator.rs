@@ -20,7 +20,7 @@ use std::time::Duration;
 use quorate_base::types::NodeId;
 use quorate_base::types::operator::{Action, Operator, Step};
 use quorate_base::types::policy::Policy;
-use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+use quorate_base::types::shard::{Epoch, Replica};
 
 use crate::placement::shard::ShardView;
 
@@ -54,19 +54,36 @@ pub fn progress(operator: &Operator, shard: &ShardView) -> Progress {
 
 /// The node that is to get a replica or the leadership and has not begun to, and how long to wait for it.
 /// A learner counts as begun.
-pub fn pending_target(
-    operator: &Operator,
-    shard: &ShardDescriptor,
-    policy: &Policy,
-) -> Option<(NodeId, Duration)> {
+pub fn pending_target(operator: &Operator, shard: &ShardView, policy: &Policy) -> Option<(NodeId, Duration)> {
     match operator.action {
+        // Longer than for a mere transfer: the copy alone can have made the node slow.
+        Action::Move { to, .. } if step(operator, shard) == Step::TransferLeader(to) => {
+            Some((to, policy.operator_time))
+        }
         Action::Add { to } | Action::AddReadReplica { to } | Action::Move { to, .. } => {
-            let is_there = shard.replica_on(to).is_some();
+            let is_there = shard.descriptor.replica_on(to).is_some();
             (!is_there).then_some((to, policy.operator_time))
         }
         Action::Transfer { to, .. } => Some((to, TRANSFER_TIME_MAX)),
         Action::Remove { .. } | Action::Split { .. } | Action::Merge { .. } => None,
     }
+}
+
+/// Whether an operator must give way because a voter is dead. It would remove a live voter in place of the dead one, or
+/// keep the shard waiting for a read replica. A copy in progress goes on, since the new voter can replace the dead one.
+pub fn hinders_repair(operator: &Operator, shard: &ShardView, is_dead: impl Fn(NodeId) -> bool) -> bool {
+    let is_live_voter = |replica: &Replica| shard.voter_on(replica.node).is_some() && !is_dead(replica.node);
+    let hinders = match &operator.action {
+        Action::Move { from, .. } if from.id.is_read_replica() => true,
+        Action::Move { from, .. } => is_live_voter(from) && shard.learner().is_none(),
+        Action::Remove { replica } => is_live_voter(replica),
+        Action::Add { .. }
+        | Action::AddReadReplica { .. }
+        | Action::Transfer { .. }
+        | Action::Split { .. }
+        | Action::Merge { .. } => false,
+    };
+    hinders && shard.voters().any(|voter| is_dead(voter.node))
 }
 
 /// Whether the read replica can serve in place of another one.
@@ -143,6 +160,7 @@ fn step(operator: &Operator, shard: &ShardView) -> Step {
 #[cfg(test)]
 mod tests {
     use quorate_base::types::operator::{Goal, SplitPoint};
+    use quorate_base::types::shard::ShardDescriptor;
     use quorate_base::types::{KeyRange, ReplicaId, ReplicaKind, ShardId, Timestamp};
 
     use super::*;

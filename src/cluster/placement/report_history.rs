@@ -34,6 +34,7 @@ pub(super) struct NodeHistory {
     pub(super) processors: Option<ProcessorUse>,
     pub(super) apply_percent: u64,
     pub(super) disk: DiskState,
+    pub(super) broken_links: u32,
     /// When its first report arrived.
     pub(super) began: Duration,
     pub(super) busy_since: Option<Duration>,
@@ -57,6 +58,7 @@ impl NodeHistory {
         self.processors = report.usage.as_ref().and_then(|usage| usage.processors.or(self.processors));
         self.apply_percent = report.usage.as_ref().map_or(0, |usage| usage.apply_percent);
         self.disk = report.usage.as_ref().map(|usage| usage.disk).unwrap_or_default();
+        self.broken_links = report.usage.as_ref().map_or(0, |usage| usage.broken_links);
 
         if report.node.clock_ms > 0 {
             let here_ms = i64::try_from(received_at.as_millis()).unwrap_or(i64::MAX);
@@ -80,6 +82,7 @@ pub(super) struct ShardHistory {
     pub(super) has_changed_leader: bool,
     /// The bytes that count for the limit of a keyspace of etcd clients.
     pub(super) counted_bytes: Option<u64>,
+    pub(super) old_version_bytes: u64,
     /// After a split or a merge, that of the earlier range until the leader has measured the new one.
     pub(super) work: Option<AverageWork>,
     pub(super) earlier_sample: Vec<Key>,

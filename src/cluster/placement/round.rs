@@ -10,7 +10,7 @@ use quorate_base::types::{NodeId, Timestamp};
 
 use crate::placement::node::{Health, Unfit};
 use crate::placement::observed::ObservedState;
-use crate::placement::operator::{Progress, pending_target, progress};
+use crate::placement::operator::{Progress, hinders_repair, pending_target, progress};
 use crate::placement::shard::ShardView;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
@@ -66,6 +66,7 @@ fn outcome(operator: &Operator, view: &View, policy: &Policy, now: Timestamp) ->
     };
     // A split raises the bounds as a merge does, but leaves the right neighbour.
     let is_unmerged = operator.action.absorbed().is_some_and(|right| view.shard(right).is_some());
+    let is_dead = |node| view.health(node, policy) == Health::Dead;
     match progress(operator, shard) {
         Progress::Done if !is_unmerged => Some("done"),
         Progress::Done | Progress::Stale => Some("cancelled, the shard has changed"),
@@ -79,7 +80,10 @@ fn outcome(operator: &Operator, view: &View, policy: &Policy, now: Timestamp) ->
         Progress::Next(..) if must_transfer_first(operator, shard, view, policy) => {
             Some("cancelled, the leadership is transferred first")
         }
-        Progress::Next(..) if delays_repair(operator, shard, view, policy) => {
+        Progress::Next(..) if target_lacks_space(operator, shard, view) => {
+            Some("cancelled, the target node has too little disk space")
+        }
+        Progress::Next(..) if hinders_repair(operator, shard, is_dead) => {
             Some("cancelled, the shard is repaired first")
         }
         Progress::Next(..) if neighbour_has_changed(operator, view) => {
@@ -92,7 +96,7 @@ fn outcome(operator: &Operator, view: &View, policy: &Policy, now: Timestamp) ->
 /// Whether the target node has had enough time to begin taking the replica or the leadership. Another node
 /// may be able to take it. The time for copying a replica does not count here.
 fn is_not_accepted(operator: &Operator, shard: &ShardView, policy: &Policy) -> bool {
-    let asked = pending_target(operator, &shard.descriptor, policy);
+    let asked = pending_target(operator, shard, policy);
     asked.is_some_and(|(_, time_limit)| shard.target_waited >= time_limit)
 }
 
@@ -116,10 +120,12 @@ fn target_is_suitable(operator: &Operator, shard: &ShardView, view: &View, polic
     }
 }
 
-/// Whether a shard waits for a read replica while one of its voters must be replaced.
-fn delays_repair(operator: &Operator, shard: &ShardView, view: &View, policy: &Policy) -> bool {
-    let waits = matches!(operator.action, Action::Move { from, .. } if from.id.is_read_replica());
-    waits && shard.voters().any(|voter| view.health(voter.node, policy) == Health::Dead)
+/// Only before a copy, or after one has failed: during a copy, it is unknown how much has arrived.
+fn target_lacks_space(operator: &Operator, shard: &ShardView, view: &View) -> bool {
+    let target = operator.action.new_replica().and_then(|(to, _)| view.nodes.get(&to));
+    target.is_some_and(|node| {
+        shard.descriptor.replica_on(node.id).is_none() && !node.can_receive(shard.copy_bytes())
+    })
 }
 
 /// Whether the shard to be merged has changed. Its nodes would reject the merge.
@@ -234,7 +240,7 @@ mod tests {
 
     use super::*;
     use quorate_base::types::node::JoiningNode;
-    use quorate_base::types::report::{NodeReport, Report, ShardReport};
+    use quorate_base::types::report::{NodeReport, Report, ShardReport, Usage};
     use quorate_base::types::shard::{Epoch, ShardDescriptor, Size};
     use quorate_base::types::{Incarnation, KeyRange, ReplicaId, ShardId};
 
@@ -338,6 +344,22 @@ mod tests {
             let record = PlacementCommand::RecordOperators(vec![add.clone()]);
             setup.state.apply(record);
             (setup, add)
+        }
+
+        /// The replica on this node is being moved, and n4 has become a voter.
+        fn with_copied_replica(from: usize) -> (Setup, Operator) {
+            let (_, add) = Setup::with_replica_added_on_n4();
+            let mut grown = shard(1);
+            let operator =
+                Operator { action: Action::Move { from: grown.replicas[from - 1], to: NodeId(4) }, ..add };
+            grown.epoch.conf += 1;
+            grown.replicas.push(Replica { id: ReplicaId(4), node: NodeId(4) });
+
+            let mut setup = Setup::of(4, 0);
+            setup.state.apply(PlacementCommand::RecordOperators(vec![operator.clone()]));
+            setup.round(0);
+            setup.state.apply(PlacementCommand::RecordShard(grown));
+            (setup, operator)
         }
 
         /// Runs a round at that second, applies its changes and returns the events.
@@ -542,6 +564,51 @@ mod tests {
             "cancelled, the target node is no longer suitable: s9: move r3 from n3 to n4 (even bytes: even)";
         assert_eq!(said[0], ended);
         assert_eq!(said[1..], ["n4 (host-4) stopped reporting"]);
+    }
+
+    #[test]
+    fn a_move_is_undone_if_its_target_does_not_get_the_leadership() {
+        let (mut setup, operator) = Setup::with_copied_replica(1);
+        for at_s in 0..30 {
+            assert_eq!(setup.round_with_four(at_s, 900), [""; 0]);
+        }
+        assert_eq!(
+            setup.round_with_four(30, 900),
+            [format!("failed, the target node did not accept it: {operator}")]
+        );
+        assert_eq!(
+            setup.round_with_four(31, 900),
+            ["s9: remove r4 from n4 (remove surplus: it has 4 replicas instead of 3)"]
+        );
+    }
+
+    #[test]
+    fn the_new_replica_of_a_move_replaces_a_voter_that_has_died() {
+        let (mut setup, operator) = Setup::with_copied_replica(2);
+        let at_s = setup.policy.replace_after.as_secs();
+        [1, 2, 4].into_iter().for_each(|node| setup.report_at(at_s, node, 0, Duration::ZERO));
+
+        assert_eq!(setup.round(at_s)[0], format!("cancelled, the shard is repaired first: {operator}"));
+        assert_eq!(
+            setup.round(at_s),
+            ["s9: remove r3 from n3 (remove surplus: it has 4 replicas instead of 3)"]
+        );
+    }
+
+    #[test]
+    fn the_old_versions_of_a_shard_must_fit_on_the_target() {
+        let (mut setup, add) = Setup::with_replica_added_on_n4();
+        let mut report = Report { usage: Some(Usage::default()), ..Report::default() };
+        report.node.node = NodeId(4);
+        report.usage.as_mut().unwrap().disk.spare_bytes = Some(200 << 20);
+        setup.observed.record_report(&report, Duration::ZERO);
+        assert_eq!(setup.round(0), [""; 0]);
+
+        report.node.node = NodeId(1);
+        report.led = Vec::from_iter(setup.observed.last_report(ShardId(9)).cloned());
+        report.usage.as_mut().unwrap().old_version_bytes.insert(ShardId(9), 250 << 20);
+        setup.observed.record_report(&report, Duration::ZERO);
+        assert_eq!(setup.round(0), [format!("cancelled, the target node has too little disk space: {add}")]);
     }
 
     #[test]

@@ -32,6 +32,8 @@ pub struct ShardView {
     pub arrived: BTreeMap<ReplicaId, Duration>,
     /// Its size.
     pub bytes: u64,
+    /// The size of its replaced and deleted versions.
+    pub old_version_bytes: u64,
     /// How many keys it has.
     pub keys: u64,
     /// Its load as an average over some seconds.
@@ -67,6 +69,7 @@ impl ShardView {
             lags: BTreeMap::new(),
             arrived: BTreeMap::new(),
             bytes: 0,
+            old_version_bytes: 0,
             keys: 0,
             load: Load::default(),
             work: Work::default(),
@@ -132,9 +135,15 @@ impl ShardView {
         self.led_for < policy.leader_rest.min(rest_max)
     }
 
-    /// An estimate of the size of its snapshot, which has the replaced versions too.
+    /// What a new replica would receive now.
+    pub fn copy_bytes(&self) -> u64 {
+        self.bytes.saturating_add(self.old_version_bytes)
+    }
+
+    /// What a replica will need if the present writes go on, but at least [`ShardView::copy_bytes`].
     pub fn snapshot_bytes(&self) -> u64 {
-        self.bytes.saturating_add(self.work.writes.bytes.saturating_mul(HISTORY_S))
+        let expected = self.work.writes.bytes.saturating_mul(HISTORY_S);
+        self.bytes.saturating_add(self.old_version_bytes.max(expected))
     }
 
     /// Whether its load is above the split threshold now. The caller remembers since when.

@@ -176,6 +176,11 @@ impl Group {
         }
     }
 
+    /// Returns when a new replica has refused its data for lack of disk space. Cancel-safe.
+    pub async fn refusal_for_space(&self, replica: ReplicaId) {
+        self.inner.network.creations.refusal_for_space(replica).await;
+    }
+
     /// Returns when a replica has not responded to this leader for `length`, counted from this call at the
     /// earliest. Cancel-safe.
     pub async fn unresponsive(&self, replica: ReplicaId, length: Duration) {

@@ -5,10 +5,11 @@
 //! of the applied, and therefore committed, membership are created. A message to any other replica belongs to
 //! an older state of the group, and the node rejects it correctly.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -33,11 +34,23 @@ pub(super) struct ReplicaCreations {
     /// Earliest next attempt for each member; `None` when the member was removed and must not be created
     /// again.
     next: Mutex<BTreeMap<ReplicaId, Option<Instant>>>,
+    /// The members that have refused a message for lack of disk space.
+    without_space: watch::Sender<BTreeSet<ReplicaId>>,
 }
 
 impl ReplicaCreations {
     pub(super) fn new(descriptor_source: DescriptorSource) -> ReplicaCreations {
-        ReplicaCreations { descriptor_source, next: Mutex::default() }
+        ReplicaCreations {
+            descriptor_source,
+            next: Mutex::default(),
+            without_space: watch::Sender::default(),
+        }
+    }
+
+    /// Returns when a member has refused a message for lack of disk space. Cancel-safe.
+    pub(super) async fn refusal_for_space(&self, replica: ReplicaId) {
+        // The sender outlives this call.
+        let _ = self.without_space.subscribe().wait_for(|all| all.contains(&replica)).await;
     }
 
     /// Whether an attempt is due. If so, the next one is due after [`PAUSE`].
@@ -67,6 +80,9 @@ impl ReplicaCreator {
     /// Called after a rejected message: if the node does not have the replica, requests its creation. The
     /// sender repeats the rejected message. Cancel-safe: a dropped call may have created the replica.
     pub(super) async fn refused(&self, error: &Error) {
+        if matches!(error, Error::NoSpace { .. }) {
+            self.creations.without_space.send_if_modified(|all| all.insert(self.to.id));
+        }
         if !matches!(error, Error::NotFound { .. }) {
             return;
         }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -19,10 +20,12 @@ use quorate_base::env::tasks::{TaskResult, TaskSet, offload};
 use quorate_base::telemetry::metrics;
 use quorate_base::types::log::{LogEntry, Payload};
 use quorate_base::types::node::DiskSpace;
+use quorate_base::types::report::DiskState;
 use quorate_base::types::{GroupId, NodeId};
 use quorate_cluster::node::members::member_list::Members;
 use quorate_cluster::node::replicas::boot::Stores;
 use quorate_cluster::node::replicas::registry::Registry;
+use quorate_cluster::raft::Group;
 
 use crate::health::space::{Space, transfer_order};
 
@@ -139,4 +142,24 @@ pub(crate) fn while_disk_is_not_full(
     });
     let end = stream::iter([()]).filter_map(move |()| ready(rejection.get().cloned().map(Err)));
     take(requests.boxed()).chain(end).boxed()
+}
+
+/// Ends the first copy of a replica before the disk is low, so that the other shards of the node still take puts. A replica
+/// that has fallen behind may use the reserve: its group may need it, and its former keys are removed afterwards.
+pub(crate) fn while_snapshot_fits(
+    space: Arc<Space>,
+    group: &Group,
+    chunks: BoxStream<'static, Result<Bytes>>,
+) -> BoxStream<'static, Result<Bytes>> {
+    let is_new = group.applied().borrow().is_none();
+    let mut received_bytes = 0;
+    let checked = chunks.map(move |chunk| {
+        check_disk_space(&space, DiskSpace::Low)?;
+        received_bytes += chunk.as_ref().map_or(0, Bytes::len) as u64;
+        if is_new && space.spare_bytes() < DiskState::margin_of_copy(received_bytes) {
+            return Err(Error::NoSpace { free_bytes: space.free_bytes() });
+        }
+        chunk
+    });
+    checked.boxed()
 }

@@ -4,6 +4,7 @@
 //!   measures each shard once for each of its ranges, and proposes the difference. It measures again after that, since a
 //!   correction may be ignored, or be made by two leaders.
 //! - **A keyspace of etcd clients stores its history as keys,** one list for each revision. They do not count for its limit.
+//! - **The size of old versions is not stored.** The leader measures it once too, since a move must count them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -96,6 +97,35 @@ async fn correct_shard(replica: &Replica) -> Result<Option<Bounds>> {
     };
     sleep(pause).await;
     Ok(exact)
+}
+
+/// Measures old versions until the node stops. They can be many times the size of a shard, so no correction waits for this.
+pub(crate) async fn measure_old_versions(node: HostCell, stop: CancellationToken) -> TaskResult {
+    let mut sweep = Sweep::default();
+    let rounds = async {
+        loop {
+            sleep(TICK).await;
+            let Ok(host) = node.get() else { continue };
+            for replica in sweep.next(&host.registry) {
+                maybe_measure_old_versions(replica).await;
+            }
+        }
+    };
+    stop.run_until_cancelled(rounds).await;
+    Ok(())
+}
+
+async fn maybe_measure_old_versions(replica: Replica) {
+    if !replica.leads() || replica.reader().knows_old_versions() {
+        return;
+    }
+
+    let began = Instant::now();
+    let reader = replica.reader().clone();
+    if let Err(error) = offload(move || reader.measure_old_versions()).await {
+        debug!(group = %replica.group().id(), %error, "old versions not measured; this is repeated");
+    }
+    sleep(began.elapsed() * PAUSE_FACTOR).await;
 }
 
 /// Until the node stops, sends the sizes of its shards with keyspaces of etcd clients, without their history.

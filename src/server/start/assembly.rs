@@ -141,6 +141,7 @@ impl Assembly {
         tasks.spawn("undecided writes", |stop| transactions::recover(node.clone(), stop));
         tasks.spawn("expiring keys", |stop| expiry::run(node.clone(), stop));
         tasks.spawn("sizes of shards", |stop| sizes::correct(node.clone(), stop));
+        tasks.spawn("sizes of old versions", |stop| sizes::measure_old_versions(node.clone(), stop));
         tasks.spawn("sizes of etcd keyspaces", |stop| {
             sizes::count_without_history(node.clone(), counter, stop)
         });

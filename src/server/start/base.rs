@@ -155,8 +155,10 @@ impl Base {
         tasks: &mut TaskSet,
     ) -> Arc<FitnessTable> {
         let space = Arc::clone(&self.space);
-        let sheds_leaders = move || readiness.is_stopping() || space.disk_space() != DiskSpace::Enough;
-        let table = Arc::new(FitnessTable::new(self.identity.node, self.stores.wal(), sheds_leaders));
+        let is_stopping = move || readiness.is_stopping();
+        let refuses_puts = move || space.is_low();
+        let table =
+            Arc::new(FitnessTable::new(self.identity.node, self.stores.wal(), is_stopping, refuses_puts));
 
         let registry = Arc::clone(&self.stores.registry);
         tasks.spawn("fitness", |stop| Arc::clone(&table).run(self.nodes(), Arc::clone(&self.channel), stop));

@@ -14,6 +14,7 @@ use quorate_base::codec::layout;
 use quorate_base::injected::is_injected;
 use quorate_base::types::log::{LogEntry, Payload};
 use quorate_base::types::request::{Write, WriteOutcome};
+use quorate_base::types::shard::Size;
 use quorate_base::types::shard::{Epoch, HashAtPosition};
 use quorate_base::types::transaction::StepOutcome;
 use quorate_base::types::{Position, ReplicaId, Timestamp};
@@ -61,6 +62,8 @@ pub(crate) struct Applier<'e> {
     changed: Vec<NewVersion>,
     /// The ranges that deletions have emptied, without the keys that were changed later.
     pub(super) gaps: Gaps,
+    /// The values that were replaced or deleted.
+    replaced: Size,
     split: Option<SplitChild>,
     pub(super) absorbed: Option<AbsorbedReplica>,
     pub(super) unreadable: Option<MachineError>,
@@ -77,6 +80,8 @@ pub(crate) struct Changes {
     pub(super) changed: Vec<NewVersion>,
     /// The ranges that deletions have emptied, without the keys that were changed later.
     pub(super) gaps: Gaps,
+    /// The values that were replaced or deleted.
+    pub(super) replaced: Size,
     /// Set if the last entry split the shard.
     pub(crate) split: Option<SplitChild>,
     /// Set if the last entry absorbed the right neighbour.
@@ -109,6 +114,7 @@ impl<'e> Applier<'e> {
             rolling_hashes: Vec::new(),
             changed: Vec::new(),
             gaps: Gaps::default(),
+            replaced: Size::default(),
             split: None,
             absorbed: None,
             unreadable: None,
@@ -139,10 +145,17 @@ impl<'e> Applier<'e> {
             rolling_hashes: std::mem::take(&mut self.rolling_hashes),
             changed: std::mem::take(&mut self.changed),
             gaps: std::mem::take(&mut self.gaps),
+            replaced: std::mem::take(&mut self.replaced),
             split: self.split.take(),
             absorbed: self.absorbed.take(),
             unreadable: self.unreadable.take(),
         }
+    }
+
+    /// Takes a value that becomes an old version out of the shard's size.
+    pub(super) fn count_replaced(&mut self, size: Size) {
+        self.row.size = self.row.size.without(size);
+        self.replaced = self.replaced.with(size);
     }
 
     /// Applies the next entry. [`Applier::need`] must have returned `None` for it.

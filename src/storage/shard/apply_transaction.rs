@@ -266,7 +266,7 @@ impl Applier<'_> {
             Change::PutWithTtl(value, ttl) => (Some(value), Some(ttl)),
         };
         self.note_version(NewVersion { key: key.clone(), version: author.timestamp, ttl });
-        self.row.size = self.row.size.without(size);
+        self.count_replaced(size);
         match value {
             None => current.delete(&mut self.overlay, author),
             Some(value) => {

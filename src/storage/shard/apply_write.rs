@@ -137,13 +137,14 @@ impl Applier<'_> {
             let removed = match value {
                 Some(value) => {
                     let new = Size::of(key, value.len() as u64);
-                    self.row.size = self.row.size.without(size).with(new);
+                    self.count_replaced(size);
+                    self.row.size = self.row.size.with(new);
                     current.put(&mut self.overlay, author, &value, ttl);
                     0
                 }
                 None if current.version() == Timestamp::ZERO => continue,
                 None => {
-                    self.row.size = self.row.size.without(size);
+                    self.count_replaced(size);
                     current.delete(&mut self.overlay, author);
                     1
                 }
@@ -271,7 +272,7 @@ impl Applier<'_> {
             Ok((current.size()?, current))
         });
         for (size, current) in looked_up.collect::<Result<Vec<_>, MachineError>>()? {
-            self.row.size = self.row.size.without(size);
+            self.count_replaced(size);
             current.delete(&mut self.overlay, author);
         }
         for key in keys {

@@ -285,7 +285,7 @@ impl ShardMachine {
     }
 
     fn write_to_engine(&mut self, applier: &mut Applier<'_>) -> Result<(), MachineError> {
-        let Changes { batch, row, rolling_hashes, changed, mut gaps, split, absorbed, unreadable } =
+        let Changes { batch, row, rolling_hashes, changed, mut gaps, replaced, split, absorbed, unreadable } =
             applier.take();
         let before = self.reader.row();
         if let Some(why) = unreadable {
@@ -305,6 +305,7 @@ impl ShardMachine {
         if absorbed.is_some_and(|absorbed| absorbed.is_quarantined) {
             self.reader.quarantine();
         }
+        self.reader.old_versions().add(replaced, row.last_timestamp, row.floors.history);
         self.reader.publish(row, rolling_hashes, absorbed.is_none().then_some(changed));
         drop(held);
         self.reader.recent_changes().gaps.join(gaps);

@@ -9,8 +9,8 @@ use quorate_base::types::shard::Size;
 use quorate_base::types::{Key, KeyRange};
 
 use crate::machine::MachineError;
-use crate::mvcc::read;
 use crate::mvcc::version::Header;
+use crate::mvcc::{history, read};
 use crate::shard::read::{ReadError, Scope, ShardReader, is_still_valid, resolved};
 use crate::shard::row::Row;
 
@@ -41,6 +41,38 @@ impl ShardReader {
         }
         self.check_serves()?;
         Ok(is_still_valid(row, &self.row(), row.last_timestamp).then_some(measured))
+    }
+
+    /// An estimate of the replaced and deleted versions that a snapshot would include.
+    pub fn old_version_bytes(&self) -> u64 {
+        self.old_versions().bytes()
+    }
+
+    /// Whether that estimate is for the replica's present keys.
+    pub fn knows_old_versions(&self) -> bool {
+        self.old_versions().measured_in == self.row().slot_ranges
+    }
+
+    /// Corrects that estimate. Reads all old versions, but not their long values.
+    pub fn measure_old_versions(&self) -> Result<(), MachineError> {
+        let row = self.row();
+        let mark = self.old_versions().mark();
+        let mut size = Size::default();
+        for slot_range in &row.slot_ranges {
+            let (start, end) = layout::family(slot_range.slot, Family::History, &slot_range.range);
+            for pair in history::between(&**self.engine(), (&start, &end), row.floors.history, false) {
+                let (engine_key, record) = pair?;
+                let header = Header::of(&record)?;
+                if !header.is_tombstone() {
+                    size = size.with(Size::of(&KeyParts::of(&engine_key)?.key, header.value_bytes(&record)?));
+                }
+            }
+        }
+
+        let mut old_versions = self.old_versions();
+        old_versions.set_measured(size, mark, self.row().last_timestamp);
+        old_versions.measured_in.clone_from(&row.slot_ranges);
+        Ok(())
     }
 
     /// The length of a key's value at the position of a row. `newest` is the key's newest record now.

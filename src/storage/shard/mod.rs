@@ -33,6 +33,7 @@ pub mod undecided;
 pub mod holds;
 pub mod row;
 mod gaps;
+mod old_versions;
 pub mod recent;
 pub mod interests;
 mod clearing;

@@ -28,6 +28,7 @@ use crate::mvcc::changes::ChangedVersions;
 use crate::mvcc::read::{Limits, ScanPage};
 use crate::mvcc::version::Header;
 use crate::mvcc::{Seen, read};
+use crate::shard::old_versions::OldVersions;
 use crate::shard::range_hash::hash_all;
 use crate::shard::recent::{NewVersion, RecentChanges};
 use crate::shard::rolling_hash::RecentHashes;
@@ -154,6 +155,7 @@ pub struct ShardReader {
     row: Arc<RwLock<Arc<Row>>>,
     recent_hashes: Arc<Mutex<RecentHashes>>,
     recent_changes: Arc<Mutex<RecentChanges>>,
+    old_versions: Arc<Mutex<OldVersions>>,
     quarantined: Arc<AtomicBool>,
 }
 
@@ -172,6 +174,7 @@ impl ShardReader {
             row: Arc::new(RwLock::new(Arc::new(row))),
             recent_hashes: Arc::default(),
             recent_changes: Arc::new(Mutex::new(recent_changes)),
+            old_versions: Arc::default(),
             quarantined: Arc::default(),
         }
     }
@@ -207,6 +210,10 @@ impl ShardReader {
     /// The latest changes. Do not read the engine while this is locked.
     pub(super) fn recent_changes(&self) -> MutexGuard<'_, RecentChanges> {
         self.recent_changes.lock().expect("no holder of the lock panics")
+    }
+
+    pub(super) fn old_versions(&self) -> MutexGuard<'_, OldVersions> {
+        self.old_versions.lock().expect("no holder of the lock panics")
     }
 
     fn set_row(&self, row: Row) {

@@ -84,6 +84,8 @@ pub fn report() -> Report {
         led: vec![shard_report()],
         counted_bytes: [(shard().id, 7)].into(),
         usage: Some(Usage {
+            broken_links: 2,
+            old_version_bytes: [(ShardId(7), 9)].into(),
             processors: Some(ProcessorUse {
                 allowed_millicores: 3,
                 available_millicores: 2,

@@ -180,7 +180,11 @@ fn node_usage_out(usage: Usage) -> v1::NodeUsage {
         writes: writes.operations,
         written_bytes: writes.bytes,
     });
+    let old_versions =
+        usage.old_version_bytes.into_iter().map(|(shard, bytes)| v1::CountedBytes { shard: shard.0, bytes });
     v1::NodeUsage {
+        broken_links: usage.broken_links,
+        old_version_bytes: old_versions.collect(),
         spare_disk_bytes: usage.disk.spare_bytes,
         needs_disk_relief: usage.disk.needs_relief,
         is_rewriting: usage.disk.is_rewriting,
@@ -206,7 +210,14 @@ fn node_usage_of(usage: v1::NodeUsage) -> Usage {
         needs_relief: usage.needs_disk_relief,
         is_rewriting: usage.is_rewriting,
     };
-    Usage { disk, processors, apply_percent: usage.apply_percent, work: work.collect() }
+    Usage {
+        disk,
+        processors,
+        apply_percent: usage.apply_percent,
+        work: work.collect(),
+        broken_links: usage.broken_links,
+        old_version_bytes: usage.old_version_bytes.iter().map(|it| (ShardId(it.shard), it.bytes)).collect(),
+    }
 }
 
 pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {

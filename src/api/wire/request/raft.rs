@@ -168,6 +168,12 @@ pub struct Fitness {
     pub silent_nodes: Vec<NodeId>,
     /// Whether it would soon transfer the leadership again, for example because it is being drained.
     pub avoids_leadership: bool,
+    /// The number of running nodes that it cannot call, or that cannot call it. 0 from nodes up to 0.7.0.
+    pub broken_links: u32,
+    /// Those of them for which that has lasted for some seconds.
+    pub lasting_broken_links: u32,
+    /// Whether it has too little disk space for puts.
+    pub refuses_puts: bool,
 }
 
 impl Fitness {

@@ -18,6 +18,7 @@ use quorate_base::env::tasks::TaskResult;
 use quorate_base::types::NodeId;
 use quorate_storage::wal::Wal;
 
+use crate::node::agent::links::BrokenLinks;
 use crate::node::members::member_list::Nodes;
 use crate::raft::{DELAY_VALID_FOR, Group};
 
@@ -34,7 +35,8 @@ const REST_MAX: Duration = Duration::from_secs(600);
 pub struct FitnessTable {
     me: NodeId,
     wal: Wal,
-    sheds_leaders: Box<dyn Fn() -> bool + Send + Sync>,
+    is_stopping: Box<dyn Fn() -> bool + Send + Sync>,
+    refuses_puts: Box<dyn Fn() -> bool + Send + Sync>,
     known: Mutex<Known>,
 }
 
@@ -42,6 +44,7 @@ pub struct FitnessTable {
 struct Known {
     /// `None` for a node that has not answered the last call.
     answers: BTreeMap<NodeId, Option<(Instant, Fitness)>>,
+    links: BrokenLinks,
     is_drained: Option<bool>,
     rest: Option<Rest>,
 }
@@ -56,13 +59,19 @@ struct Rest {
 }
 
 impl FitnessTable {
-    /// `sheds_leaders` returns whether the node is stopping or low on disk space.
     pub fn new(
         me: NodeId,
         wal: Wal,
-        sheds_leaders: impl Fn() -> bool + Send + Sync + 'static,
+        is_stopping: impl Fn() -> bool + Send + Sync + 'static,
+        refuses_puts: impl Fn() -> bool + Send + Sync + 'static,
     ) -> FitnessTable {
-        FitnessTable { me, wal, sheds_leaders: Box::new(sheds_leaders), known: Mutex::default() }
+        FitnessTable {
+            me,
+            wal,
+            is_stopping: Box::new(is_stopping),
+            refuses_puts: Box::new(refuses_puts),
+            known: Mutex::default(),
+        }
     }
 
     /// Asks the other nodes until `stop`. A silent node does not delay the calls to the others.
@@ -87,7 +96,7 @@ impl FitnessTable {
                 }
                 _ = ticks.tick() => {
                     let nodes = nodes();
-                    self.known.locked().answers.retain(|node, _| nodes.contains(node));
+                    self.update_links(&nodes);
                     let due = nodes.into_iter().filter(|node| *node != self.me && asked.insert(*node));
                     calls.extend(due.map(|node| self.ask(node, channel.as_ref())));
                 }
@@ -104,11 +113,15 @@ impl FitnessTable {
         let silent = known.answers.iter().filter(|(_, answer)| answer.is_none());
         let rest = known.rest.filter(|rest| rest.began.elapsed() < rest.length);
         let earlier_delay = rest.map_or(Duration::ZERO, |rest| rest.delay);
+        let refuses_puts = (self.refuses_puts)();
         Fitness {
             sync: last_sync.max(syncs.under_way.unwrap_or_default()),
             apply: group.map_or(Duration::ZERO, |group| group.apply_delay().latest.max(earlier_delay)),
             silent_nodes: silent.map(|(node, _)| *node).collect(),
-            avoids_leadership: known.is_drained == Some(true) || (self.sheds_leaders)(),
+            avoids_leadership: known.is_drained == Some(true) || refuses_puts || (self.is_stopping)(),
+            broken_links: known.links.count(),
+            lasting_broken_links: known.links.count_lasting(),
+            refuses_puts,
         }
     }
 
@@ -143,6 +156,14 @@ impl FitnessTable {
             Some(_) | None => REST_MIN,
         };
         known.rest = Some(Rest { began: Instant::now(), length, delay });
+    }
+
+    fn update_links(&self, members: &[NodeId]) {
+        let Known { answers, links, .. } = &mut *self.known.locked();
+        answers.retain(|node, _| members.contains(node));
+
+        let last = answers.iter().map(|(node, answer)| (*node, answer.as_ref().map(|(_, fitness)| fitness)));
+        links.update(self.me, &last.collect(), ASK_INTERVAL);
     }
 
     /// Records the answer of a node, and returns that node.

@@ -31,6 +31,7 @@ struct LedShard {
     /// The load of the range with this bounds epoch.
     rates: Rates,
     bounds: u64,
+    old_version_bytes: u64,
 }
 
 impl LedShards {
@@ -60,6 +61,14 @@ impl LedShards {
             .collect()
     }
 
+    /// For those of these shards that have old versions.
+    pub(super) fn old_version_bytes_of(&self, reports: &[ShardReport]) -> BTreeMap<ShardId, u64> {
+        let all = reports
+            .iter()
+            .filter_map(|report| Some((report.shard, self.0.get(&report.shard)?.old_version_bytes)));
+        all.filter(|(_, bytes)| *bytes > 0).collect()
+    }
+
     fn report(&mut self, replica: &Replica, now: Instant) -> ShardReport {
         let row = replica.reader().row();
         let shard = row.descriptor.id;
@@ -71,7 +80,9 @@ impl LedShards {
             since,
             rates: Rates::begin(replica.load_counter(), now),
             bounds,
+            old_version_bytes: 0,
         });
+        lead.old_version_bytes = replica.reader().old_version_bytes();
         if std::mem::replace(&mut lead.bounds, bounds) != bounds {
             lead.rates = Rates::begin(replica.load_counter(), now);
         }

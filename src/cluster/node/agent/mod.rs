@@ -2,6 +2,7 @@
 
 pub mod forecast;
 pub mod health;
+mod links;
 mod succession;
 pub mod fitness;
 pub mod succession_driver;

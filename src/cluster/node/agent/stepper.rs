@@ -215,13 +215,16 @@ impl Worker {
                 self.change(id, MembershipChange::AddReadReplica { node: *node }).await
             }
             Step::RemoveReplica(leaving) => {
+                if leaving.node == self.me {
+                    check_successor(&self.fitness, &self.registry.group(id)?, None).await?;
+                }
                 let change = MembershipChange::Remove { replica: leaving.id };
                 self.change(id, change).await
             }
             Step::TransferLeader(node) => {
                 check_target_space(id, (self.disk_space)(), self.channel.disk_space(*node))?;
                 let group = self.registry.group(id)?;
-                check_successor(&self.fitness, &group, *node).await?;
+                check_successor(&self.fitness, &group, Some(*node)).await?;
                 group.transfer_leader(Some(*node)).await
             }
             Step::Split(at) => self.split(&self.registry.shard(order.shard)?, at).await,

@@ -1,7 +1,8 @@
 //! Decides when a leader transfers its role without an order of placement, and to which voter. Pure.
 //!
-//! Raft keeps a leader as long as its followers hear it. But other nodes must also be able to call it, and it must sync and apply
-//! in time. Placement cannot ensure that: it may be paused, or have such a leader itself.
+//! Raft keeps a leader as long as its followers hear it. But it also needs links to all other nodes, for forwarded requests and
+//! for writes to several shards, and it must sync and apply in time. Placement cannot ensure that: it may be paused, or
+//! have such a leader itself.
 //!
 //! This is only a preference: without a better voter, the leader stays. The leadership does not go back and forth, because
 //! both this leader and the transfers of placement follow one order, [`Candidates::is_better`].
@@ -51,27 +52,27 @@ impl Candidates {
         let mut successors = self.voters.clone();
         successors.retain(|voter| self.is_better(*voter, self.leader) && self.can_be_elected(*voter));
         if reason == Reason::Unreachable {
-            successors.retain(|voter| self.failing_callers(*voter) < self.failing_callers(self.leader));
+            successors.retain(|voter| self.has_better_links(*voter, self.leader));
         }
 
         successors.sort_by_key(|voter| {
             let fitness = &self.nodes[voter];
-            (self.failing_callers(*voter), fitness.avoids_leadership, fitness.delay() >= LATE_FROM)
+            (self.broken_links(*voter), fitness.delay() >= LATE_FROM)
         });
         successors
     }
 
-    /// Whether one node would be a clearly better leader than another. A slow leader is better than one that cannot be called.
+    /// Whether one node would be a clearly better leader than another. A slow leader is better than one with more broken links.
     pub(super) fn is_better(&self, one: NodeId, other: NodeId) -> bool {
         let (Some(of_one), Some(of_other)) = (self.nodes.get(&one), self.nodes.get(&other)) else {
             return false;
         };
-        if self.failing_callers(one) != self.failing_callers(other) {
-            return self.failing_callers(one) < self.failing_callers(other);
+        if of_one.avoids_leadership {
+            return false;
         }
 
         let is_faster = of_other.delay() >= LATE_FROM.max(of_one.delay().saturating_mul(FASTER_TIMES));
-        is_faster && !of_one.avoids_leadership
+        self.has_better_links(one, other) || (is_faster && self.broken_links(one) <= self.broken_links(other))
     }
 
     /// Whether so many voters are known to sync late that the votes of any election would expire.
@@ -81,9 +82,16 @@ impl Candidates {
         self.voters.iter().filter(is_late).count() > self.voters.len() / 2
     }
 
-    /// The number of nodes that cannot call this one.
-    fn failing_callers(&self, node: NodeId) -> usize {
-        self.nodes.values().filter(|caller| caller.silent_nodes.contains(&node)).count()
+    /// Two nodes notice the same fault at slightly different times. So all broken links count against the first one, and only
+    /// the lasting ones against the other.
+    fn has_better_links(&self, one: NodeId, other: NodeId) -> bool {
+        self.broken_links(one) < self.nodes[&other].lasting_broken_links
+    }
+
+    /// A node up to 0.7.0 does not count its links, but the nodes that cannot call it say so.
+    fn broken_links(&self, node: NodeId) -> u32 {
+        let failing_callers = self.nodes.values().filter(|caller| caller.silent_nodes.contains(&node));
+        self.nodes[&node].broken_links.max(failing_callers.count() as u32)
     }
 
     /// Whether a voter can call a majority that stores its votes in time. Otherwise a transfer would leave no leader at all.
@@ -112,10 +120,6 @@ mod tests {
     fn a_leader_yields_only_to_a_better_voter_that_can_be_elected() {
         let well = &Fitness::default();
         let applies = |seconds| Fitness { apply: Duration::from_secs(seconds), ..well.clone() };
-        let misses = |nodes: &[u64]| Fitness {
-            silent_nodes: nodes.iter().copied().map(NodeId).collect(),
-            ..well.clone()
-        };
         let slow_disk = &Fitness { sync: Duration::from_secs(3), ..well.clone() };
         let drained = &Fitness { avoids_leadership: true, ..well.clone() };
 
@@ -124,13 +128,32 @@ mod tests {
         assert_eq!(successors(&[&applies(3), &applies(1), drained]), [0; 0]);
         assert_eq!(successors(&[&applies(3), well]), [2]);
         assert_eq!(successors(&[slow_disk, well]), [0; 0], "the vote of the leader would be late");
-        assert_eq!(successors(&[well, &misses(&[1]), &misses(&[1])]), [2, 3]);
+    }
+
+    #[test]
+    fn a_leader_yields_to_a_voter_with_fewer_broken_links() {
+        let well = &Fitness::default();
+        let broken = |links, silent: &[u64]| Fitness {
+            broken_links: links,
+            lasting_broken_links: links,
+            silent_nodes: silent.iter().copied().map(NodeId).collect(),
+            ..well.clone()
+        };
+        let cut = &broken(1, &[3]);
+        let just_cut = &Fitness { lasting_broken_links: 0, ..cut.clone() };
+        let drained = &Fitness { avoids_leadership: true, ..well.clone() };
+
+        assert_eq!(successors(&[cut, well]), [2]);
+        assert_eq!(successors(&[just_cut, well]), [0; 0]);
+        assert_eq!(successors(&[cut, just_cut]), [0; 0]);
+        assert_eq!(successors(&[cut, drained]), [0; 0]);
+        assert_eq!(successors(&[&broken(2, &[]), &broken(1, &[1]), &broken(1, &[1])]), [2, 3]);
+        assert_eq!(successors(&[&broken(2, &[3]), &broken(1, &[1, 3])]), [0; 0], "n2 reaches no majority");
         assert_eq!(
-            successors(&[&misses(&[3]), &misses(&[1, 3])]),
+            successors(&[&broken(1, &[]), &broken(1, &[]), &broken(2, &[1, 2])]),
             [0; 0],
-            "only the leader reaches a majority"
+            "the fault is that of n3"
         );
-        assert_eq!(successors(&[well, well, &misses(&[1, 2])]), [0; 0], "the fault is that of n3");
     }
 
     #[test]

@@ -1,30 +1,29 @@
-//! Transfers the leaderships of this node while it is slow or cannot be called. `succession.rs` has the rules.
+//! Transfers the leaderships of this node while it is slow or has broken links. `succession.rs` has the rules.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use quorate_api::error::{Error, Result};
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::injected::is_injected;
-use quorate_base::types::NodeId;
 use quorate_base::types::report::NodeReport;
+use quorate_base::types::{GroupId, NodeId};
 
 use crate::node::agent::fitness::FitnessTable;
+use crate::node::agent::links::UNREACHABLE_FOR_MIN;
 use crate::node::agent::succession::{Candidates, Reason, is_slow};
 use crate::node::replicas::registry::Registry;
 use crate::raft::Group;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long other nodes must report that they cannot call this one. After a restart or a partition, their next call succeeds
-/// within this time.
-const UNREACHABLE_FOR_MIN: Duration = Duration::from_secs(3);
 /// Groups that look for a successor at the same time. The others wait.
 const SEARCHES_MAX: usize = 16;
 
@@ -35,21 +34,22 @@ pub async fn run(
     report: watch::Receiver<Option<NodeReport>>,
     stop: CancellationToken,
 ) -> TaskResult {
-    let mut unreachable_for = Duration::ZERO;
+    // A new leader first has time to remove the replica of the last one, which would otherwise get the role back.
+    let mut led_with_broken_links: BTreeMap<GroupId, Instant> = BTreeMap::new();
     while stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some() {
-        // Counting checks leaves out the time for which this process was paused.
-        let is_missed = table.others().values().any(|other| other.silent_nodes.contains(&table.me()));
-        unreachable_for = if is_missed { unreachable_for + CHECK_INTERVAL } else { Duration::ZERO };
-        let is_unreachable = unreachable_for > UNREACHABLE_FOR_MIN;
         let processor_percent = report.borrow().as_ref().and_then(|report| report.processor_percent);
-        let sync = table.own(None).sync;
-
+        let own = table.own(None);
         let mut led = registry.groups();
         led.retain(|group| group.leading().is_ok() && !is_injected("unfit-leader-stays"));
+
+        let since = |id| led_with_broken_links.get(&id).copied().unwrap_or_else(Instant::now);
+        let concerned = led.iter().map(Group::id).filter(|_| own.broken_links > 0);
+        led_with_broken_links = concerned.map(|id| (id, since(id))).collect();
+
         let unfit = led.into_iter().filter_map(|group| {
-            let reason = if is_slow(group.apply_delay(), sync, processor_percent) {
+            let reason = if is_slow(group.apply_delay(), own.sync, processor_percent) {
                 Reason::Slow
-            } else if is_unreachable {
+            } else if led_with_broken_links.get(&group.id())?.elapsed() >= UNREACHABLE_FOR_MIN {
                 Reason::Unreachable
             } else {
                 return None;
@@ -64,22 +64,27 @@ pub async fn run(
 }
 
 /// Refuses a transfer of placement that its target would reverse, or that would leave no leader. A node that is being
-/// drained accepts any successor.
-pub(super) async fn check_successor(table: &FitnessTable, group: &Group, successor: NodeId) -> Result<()> {
+/// drained accepts any successor. `None`: the group chooses one.
+pub(super) async fn check_successor(
+    table: &FitnessTable,
+    group: &Group,
+    successor: Option<NodeId>,
+) -> Result<()> {
     if table.is_drained() != Some(false) {
         return Ok(());
     }
 
     let mut candidates = last_answers(table, group);
-    ask_voters(&mut candidates, group, &[successor]).await;
+    ask_voters(&mut candidates, group, successor.as_slice()).await;
     if candidates.are_votes_late() {
         return Err(Error::unavailable(
             group.id(),
             "most voters sync too slowly for an election; the leader was not changed",
         ));
     }
-    if candidates.is_better(table.me(), successor) {
-        let reason = "it syncs or applies slowly, or other nodes cannot call it; the leader was not changed";
+    if let Some(successor) = successor.filter(|successor| candidates.is_better(table.me(), *successor)) {
+        let reason =
+            "it syncs or applies slowly, or has broken links to other nodes; the leader was not changed";
         return Err(Error::unavailable(successor, reason));
     }
     Ok(())
@@ -99,7 +104,7 @@ async fn maybe_transfer(table: &FitnessTable, group: Group, reason: Reason) {
         }
         match reason {
             Reason::Unreachable => {
-                warn!(group = %group.id(), %to, "other nodes cannot call this node; transferring the leadership");
+                warn!(group = %group.id(), %to, "this node has broken links to other nodes; transferring the leadership");
             }
             Reason::Slow => {
                 let delay_ms = delay.as_millis() as u64;

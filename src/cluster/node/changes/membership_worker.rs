@@ -131,7 +131,7 @@ impl Worker {
                     change = MembershipChange::Promote { replica: added };
                 }
                 NextStep::Promote { learner, voters } => {
-                    let bytes = self.registry.bytes_of(group.id());
+                    let bytes = self.registry.copy_bytes_of(group.id());
                     catch_up((group, bytes), &observed, learner, &voters).await?;
                     group.set_voters(&observed, voters).await?;
                     change = MembershipChange::Promote { replica: learner };
@@ -276,6 +276,7 @@ async fn catch_up(
             Err(_) => "did not catch up",
         },
         () = group.unresponsive(learner, NO_ANSWER_MAX) => "did not answer",
+        () = group.refusal_for_space(learner) => "has too little disk space",
     };
     group.remove_learner(observed, learner).await?;
     let reason = format!("the new replica {learner} {why} and was removed again");

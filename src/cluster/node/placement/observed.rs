@@ -21,7 +21,7 @@ use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{NodeId, Timestamp};
 
 use crate::placement::observed::ObservedState;
-use crate::placement::operator::{Progress, progress};
+use crate::placement::operator::{Progress, hinders_repair, progress};
 use crate::placement::overview::OverviewSource;
 use crate::placement::shortage::Shortage;
 use crate::placement::view::View;
@@ -199,7 +199,10 @@ fn steps(state: &PlacementState, observed: &ObservedState, node: NodeId, now: Du
     let steps = state.operators().filter_map(|(operator, _)| {
         let known = observed.descriptor(state, operator.shard)?;
         let shard = observed.shard_view(known, now);
-        if shard.leading()?.node != node {
+        // The next round ends an operator that hinders a repair, but its last step could come first.
+        if shard.leading()?.node != node
+            || hinders_repair(operator, &shard, |node| observed.is_dead(state, node))
+        {
             return None;
         }
         match progress(operator, &shard) {

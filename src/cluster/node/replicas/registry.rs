@@ -177,6 +177,13 @@ impl Registry {
         }
     }
 
+    /// The same with the old versions, which a new replica receives too.
+    pub fn copy_bytes_of(&self, id: GroupId) -> u64 {
+        let old_version_bytes =
+            self.shard(id.as_shard()).map_or(0, |replica| replica.reader().old_version_bytes());
+        self.bytes_of(id) + old_version_bytes
+    }
+
     /// A group's shard descriptor as applied here. Placement is described as a shard without keys.
     pub fn descriptor(&self, id: GroupId) -> Result<ShardDescriptor> {
         let GroupId::Shard(shard) = id else {

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_base::types::node::Duty;
 use quorate_base::types::operator::{Action, Goal, Operator};
 use quorate_base::types::policy::Policy;
 use quorate_base::types::rule::Rule;
@@ -275,6 +276,16 @@ impl<'a> Draft<'a> {
         is_led && live > shard.voters().count() / 2
     }
 
+    /// Whether a node has more broken links than the shard's leader. It would give the leadership back, unless the leader's
+    /// node is being drained.
+    pub(super) fn has_worse_links(&self, node: &NodeView, shard: &ShardView) -> bool {
+        if node.broken_links == 0 {
+            return false;
+        }
+        let leader = shard.leading().and_then(|leading| self.view.nodes.get(&leading.node));
+        leader.is_some_and(|leader| leader.duty == Duty::Serve && node.broken_links > leader.broken_links)
+    }
+
     /// Whether this is the explained shard.
     pub(super) fn explains(&self, shard: &ShardView) -> bool {
         let explained = self.explained.as_ref();
@@ -364,17 +375,17 @@ impl<'a> Draft<'a> {
 
     /// Whether a node will have enough disk space for a replica of the shard.
     pub(super) fn has_disk_space(&self, forecast: &Forecast<'_>, shard: &ShardView) -> bool {
-        let more_bytes = forecast.arriving_bytes + shard.bytes;
+        let more_bytes = forecast.arriving_bytes + shard.copy_bytes();
         forecast.node.has_disk_space(more_bytes, self.policy)
     }
 
     fn plan(&mut self, shard: &ShardView, goal: Goal, action: Action, reason: String) {
         let (bytes, time) = match &action {
             Action::Add { .. } | Action::Move { .. } => {
-                (shard.bytes, self.policy.copy_time(shard.snapshot_bytes()))
+                (shard.copy_bytes(), self.policy.copy_time(shard.snapshot_bytes()))
             }
             Action::Split { .. } => (0, self.policy.split_time(shard.bytes)),
-            Action::AddReadReplica { .. } => (shard.bytes, self.policy.operator_time),
+            Action::AddReadReplica { .. } => (shard.copy_bytes(), self.policy.operator_time),
             Action::Remove { .. } | Action::Transfer { .. } | Action::Merge { .. } => {
                 (0, self.policy.operator_time)
             }
@@ -413,7 +424,7 @@ impl<'a> Draft<'a> {
 
                 if replica.id.is_read_replica() && shard.leader.is_some() && !shard.is_filled(replica.id) {
                     forecast.filling += 1;
-                    forecast.arriving_bytes += shard.bytes;
+                    forecast.arriving_bytes += shard.copy_bytes();
                 }
             }
         }
@@ -486,7 +497,7 @@ impl<'a> Draft<'a> {
         if let Some(forecast) = self.forecasts.get_mut(&to) {
             forecast.arriving += 1;
             forecast.is_receiving = true;
-            forecast.arriving_bytes += shard.bytes;
+            forecast.arriving_bytes += shard.copy_bytes();
             if shard.descriptor.replica_on(to).is_none() {
                 forecast.bytes += weight;
                 forecast.operations += load.follower;
@@ -504,7 +515,7 @@ impl<'a> Draft<'a> {
             self.forecasts.get_mut(&to).filter(|_| shard.descriptor.replica_on(to).is_none())
         {
             forecast.filling += 1;
-            forecast.arriving_bytes += shard.bytes;
+            forecast.arriving_bytes += shard.copy_bytes();
             forecast.bytes += weight;
             forecast.operations += load.follower;
         }

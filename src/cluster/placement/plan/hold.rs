@@ -32,6 +32,8 @@ pub enum Excluded {
     DiskFull,
     /// It recently did not accept a replica of the shard.
     NotAccepted,
+    /// It has more broken links than the shard's leader.
+    BrokenLinks,
 }
 
 impl Excluded {
@@ -61,6 +63,7 @@ impl fmt::Display for Excluded {
             Excluded::ForbiddenLabel(label) => write!(f, "has the forbidden label {label}"),
             Excluded::DiskFull => write!(f, "has too little free disk space"),
             Excluded::NotAccepted => write!(f, "recently did not accept it"),
+            Excluded::BrokenLinks => write!(f, "has broken links to other nodes"),
         }
     }
 }

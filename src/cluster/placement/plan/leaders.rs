@@ -52,13 +52,14 @@ pub(super) fn leader<'d, 'a>(draft: &'d Draft<'a>, shard: &ShardView) -> Option<
 /// Whether a replica is on a suitable node and up to date, so that it can lead.
 pub(super) fn can_lead(draft: &Draft<'_>, shard: &ShardView, voter: Replica) -> bool {
     let forecast = draft.forecasts.get(&voter.node);
-    forecast.is_some_and(|forecast| forecast.fitness(shard).is_ok())
-        && !shard.rejected_by.contains(&voter.node)
+    forecast.is_some_and(|forecast| {
+        forecast.fitness(shard).is_ok() && !draft.has_worse_links(forecast.node, shard)
+    }) && !shard.rejected_by.contains(&voter.node)
         && shard.caught_up(voter.id, draft.policy)
 }
 
-/// The replica that should lead next: preferably one that the rule prefers, then the one on the node with the
-/// least load, or with the fewest leaders if the shard is idle.
+/// The replica that should lead next: one with the fewest broken links, preferably one that the rule prefers, then the
+/// one on the node with the least load, or with the fewest leaders if the shard is idle.
 fn successor<'d, 'a>(draft: &'d Draft<'a>, shard: &ShardView, leading: Replica) -> Option<&'d Forecast<'a>> {
     let rule = draft.rule(shard);
     let others = shard.voters().filter(|voter| voter.id != leading.id);
@@ -75,7 +76,11 @@ fn successor<'d, 'a>(draft: &'d Draft<'a>, shard: &ShardView, leading: Replica) 
     };
     forecasts.min_by(|one, other| {
         let preference = rule.prefers(&other.node.labels).cmp(&rule.prefers(&one.node.labels));
-        preference.then(afterwards(one).total_cmp(&afterwards(other))).then(one.node.id.cmp(&other.node.id))
+        let links = one.node.broken_links.cmp(&other.node.broken_links);
+        links
+            .then(preference)
+            .then(afterwards(one).total_cmp(&afterwards(other)))
+            .then(one.node.id.cmp(&other.node.id))
     })
 }
 

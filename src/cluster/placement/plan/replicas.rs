@@ -241,6 +241,8 @@ fn removal_priority(
         node.is_some_and(|node| rule.refusal(&node.labels).is_some()),
         health == Health::Suspect,
         replicas_in_zone(draft, rule, voters, voter.node),
+        // The target of a failed move must not replace a voter that works.
+        shard.rejected_by.contains(&voter.node),
         !shard.moved_recently(voter.id, draft.policy),
         matches!(health, Health::Slow | Health::WrongClock),
         shard.leader != Some(voter.id),

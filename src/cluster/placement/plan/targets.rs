@@ -3,7 +3,7 @@
 //! The zone with the fewest replicas of the shard comes first, then the node with the most free disk space.
 //! If the best node has reached its limit of incoming replicas or has not reported the size of its disk yet,
 //! the replica waits for it; in a worse zone it would have to be moved again. Nodes that are slow, have a
-//! wrong clock or recently did not accept the replica are used only when no other node is suitable, since a
+//! wrong clock or broken links, or recently did not accept the replica are used only when no other node is suitable, since a
 //! slow replica is better than none.
 
 use quorate_base::types::rule::{Label, Rule};
@@ -70,16 +70,18 @@ fn select<'d, 'a>(
 }
 
 /// As [`targets`], for an urgent replica: if no other node is suitable, nodes are accepted that are slow,
-/// have a wrong clock or recently did not accept the replica.
+/// have a wrong clock or broken links, or recently did not accept the replica.
 pub(super) fn targets_with_fallback<'d, 'a>(
     draft: &'d Draft<'a>,
     shard: &ShardView,
     kept: &[NodeId],
 ) -> Result<Targets<'d, 'a>, Hold> {
     let is_last_resort = |forecast: &Forecast<'_>| match exclusion(draft, shard, forecast) {
-        Some(Excluded::Unfit(Unfit::Health(Health::Slow | Health::WrongClock)) | Excluded::NotAccepted) => {
-            refusal(draft, shard, forecast).is_none()
-        }
+        Some(
+            Excluded::Unfit(Unfit::Health(Health::Slow | Health::WrongClock))
+            | Excluded::NotAccepted
+            | Excluded::BrokenLinks,
+        ) => refusal(draft, shard, forecast).is_none(),
         Some(_) | None => false,
     };
     targets(draft, shard, kept).or_else(|hold| {
@@ -186,6 +188,9 @@ pub(super) fn exclusion(draft: &Draft<'_>, shard: &ShardView, forecast: &Forecas
     }
     if shard.rejected_by.contains(&forecast.node.id) {
         return Some(Excluded::NotAccepted);
+    }
+    if draft.has_worse_links(forecast.node, shard) {
+        return Some(Excluded::BrokenLinks);
     }
     refusal(draft, shard, forecast)
 }

@@ -45,8 +45,27 @@ fn received_versions_are_stored_as_ended_and_kept_until_the_snapshot_is_installe
     let ends = |spans: &[EndedSpan]| spans.iter().map(|span| span.up_to).collect::<Vec<_>>();
     assert_eq!((ends(&received), received.len()), (ends(&sent), 3));
     assert!(received.iter().all(|span| needed().has_any(span) && before_the_snapshot.has_any(span)));
+    let slot = layout::slot_of(&received[0].first).unwrap();
+    assert!(needed().has_slot(slot) && before_the_snapshot.has_slot(slot));
     drop(sink);
-    assert!(!needed().has_any(&received[0]), "the snapshot was given up");
+    assert!(!needed().has_any(&received[0]) && !needed().has_slot(slot), "the snapshot was given up");
+}
+
+#[test]
+fn old_versions_are_counted_as_they_are_measured() {
+    let mut machine = seeded(memory());
+    let mut leader = Leader::new();
+    let put = |bytes: usize| Mutation::put(key(1), vec![7; bytes].into(), None);
+    for change in [put(1_000), put(20_000), put(3_000), Mutation::Delete { key: key(1) }, put(500)] {
+        let write = leader.create_write(WriteKind::Keys { conditions: Vec::new(), operations: vec![change] });
+        machine.apply(&[leader.command(vec![write]).0]).unwrap();
+    }
+
+    let reader = machine.reader();
+    let counted = reader.old_version_bytes();
+    assert!((24_000..24_400).contains(&counted) && !reader.knows_old_versions(), "{counted}");
+    reader.measure_old_versions().unwrap();
+    assert_eq!((reader.old_version_bytes(), reader.knows_old_versions()), (counted, true));
 }
 
 #[test]

@@ -285,6 +285,9 @@ pub fn fitness_out(fitness: Fitness) -> v1::ReadFitnessResponse {
         apply_ms: fitness.apply.as_millis() as u64,
         silent_nodes: fitness.silent_nodes.into_iter().map(|node| node.0).collect(),
         avoids_leadership: fitness.avoids_leadership,
+        broken_links: fitness.broken_links,
+        lasting_broken_links: fitness.lasting_broken_links,
+        refuses_puts: fitness.refuses_puts,
     }
 }
 
@@ -294,6 +297,9 @@ pub fn fitness_of(response: v1::ReadFitnessResponse) -> Fitness {
         apply: Duration::from_millis(response.apply_ms),
         silent_nodes: response.silent_nodes.into_iter().map(NodeId).collect(),
         avoids_leadership: response.avoids_leadership,
+        broken_links: response.broken_links,
+        lasting_broken_links: response.lasting_broken_links,
+        refuses_puts: response.refuses_puts,
     }
 }
 
