@@ -19,6 +19,7 @@ pub mod rule;
 pub mod read_replicas;
 pub mod node;
 pub mod node_names;
+pub mod node_condition;
 pub mod access;
 pub mod password;
 pub mod rights;

@@ -9,6 +9,7 @@ use quorate_base::types::NodeId;
 use quorate_base::types::access::{
     AccessChange, AccessName, AccessRole, AccessTable, AccessUser, FORGOTTEN, RECORDS_MAX,
 };
+use quorate_base::types::node::Duty;
 use quorate_base::types::password::StoredPassword;
 use quorate_base::types::placement::PlacementCommand;
 
@@ -191,11 +192,17 @@ pub fn removal_of_secrets(state: &PlacementState) -> Option<PlacementCommand> {
     Some(PlacementCommand::SetAccess { expected: stored.number, table: encode_table(next).ok()? })
 }
 
-/// The nodes that have not confirmed the last change.
+/// The nodes that have not confirmed the last change. One that was decommissioned and has stopped is not expected back.
 pub fn pending(state: &PlacementState, observed: &ObservedState) -> Vec<NodeId> {
     let number = state.access().number;
     let has = |id: NodeId| observed.node(id).is_some_and(|report| report.access_number == number);
-    state.members().map(|member| member.id).filter(|id| !has(*id)).collect()
+    let has_left = |id: NodeId| {
+        let record = state.node(id);
+        record.duty == Duty::Leave
+            && record.is_silent()
+            && state.shards().all(|shard| shard.replica_on(id).is_none())
+    };
+    state.members().map(|member| member.id).filter(|id| !has(*id) && !has_left(*id)).collect()
 }
 
 #[cfg(test)]

@@ -90,7 +90,9 @@ async fn state(node: &HostCell) -> HttpResponse {
         }
     };
     let outage = outage(host, suspected_shards(&overview)).await;
-    let mut state = overview_json(&overview, host.identity.cluster, host.identity.node);
+    let mut answers = host.fitness.others();
+    answers.insert(host.identity.node, host.fitness.own(None));
+    let mut state = overview_json(&overview, host.identity.cluster, host.identity.node, &answers);
     // The rest of the page is useful without the sizes.
     state["keyspaces"] = keyspaces_json(&host.keyspaces.list(), &usage.unwrap_or_default(), &overview.shards);
     state["outage"] = outage;

@@ -3,8 +3,12 @@
 //! Keys are sent as escaped text. In the list of all shards, long keys are shortened and replicas are arrays,
 //! so that a thousand shards need a few hundred kilobytes.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde_json::{Value as Json, json};
 
+use quorate_api::wire::request::Fitness;
+use quorate_base::types::node_condition::NodeCondition;
 use quorate_base::types::node_names::NodeNames;
 use quorate_base::types::overview::{
     Event, Explained, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
@@ -21,8 +25,13 @@ const EVENTS_MAX: usize = 50;
 /// The placement settings that the page uses.
 const POLICY: [&str; 4] = ["split_bytes", "split_operations", "operation_bytes", "full_percent"];
 
-/// The overview, as received by the node `answered_by`.
-pub fn overview_json(overview: &Overview, cluster: ClusterId, answered_by: NodeId) -> Json {
+/// The overview, as received by the node `answered_by`, with the `answers` that it has just had from the nodes.
+pub fn overview_json(
+    overview: &Overview,
+    cluster: ClusterId,
+    answered_by: NodeId,
+    answers: &BTreeMap<NodeId, Fitness>,
+) -> Json {
     let default = Rule::default();
     let names = NodeNames::of(overview.nodes.iter().map(|node| &node.member));
     let shards = overview.shards.iter();
@@ -34,12 +43,12 @@ pub fn overview_json(overview: &Overview, cluster: ClusterId, answered_by: NodeI
         "placement_leader": overview.driver.0,
         "paused": overview.paused,
         "policy": policy(&overview.settings),
-        "nodes": overview.nodes.iter().map(node).collect::<Vec<Json>>(),
+        "nodes": overview.nodes.iter().map(|it| node(it, answers)).collect::<Vec<Json>>(),
         "shards": shards
             .map(|it| shard(it, rule_index(&overview.rules, &default, &it.shard.range)))
             .collect::<Vec<Json>>(),
         "operators": overview.operators.iter().map(|it| operator(it, &names)).collect::<Vec<Json>>(),
-        "events": overview.events.iter().rev().take(EVENTS_MAX).map(|it| event(it, &names)).collect::<Vec<Json>>(),
+        "events": latest_events(&overview.events).map(|it| event(it, &names)).collect::<Vec<Json>>(),
         "rules": std::iter::once(rule(&default, &[])).chain(rules).collect::<Vec<Json>>(),
     })
 }
@@ -71,13 +80,23 @@ fn policy(settings: &[Setting]) -> Json {
     Json::Object(numbers.collect())
 }
 
-fn node(node: &NodeOverview) -> Json {
+/// Whether the node reports to placement.
+pub(super) fn is_reporting(node: &NodeOverview) -> bool {
+    !["suspect", "dead"].contains(&node.health.as_str())
+}
+
+fn node(node: &NodeOverview, answers: &BTreeMap<NodeId, Fitness>) -> Json {
+    // A new leader of placement calls all nodes up until they have had time to report.
+    let answer = answers.get(&node.member.id);
+    let is_ready =
+        if answer.is_some() || (is_reporting(node) && node.report.is_some()) { Some(true) } else { None };
     let report = node.report.as_ref();
     json!({
         "id": node.member.id.0,
         "name": node.member.name,
         "address": node.member.client_address,
         "health": node.health,
+        "state": NodeCondition::of(is_ready, answer.is_some_and(|fitness| fitness.refuses_puts)).as_str(),
         "duty": node.duty.to_string(),
         "role": report.map(|report| report.role).unwrap_or_default().to_string(),
         "labels": report.map(|report| report.labels.clone()).unwrap_or_default(),
@@ -133,6 +152,16 @@ fn operator(operator: &OperatorOverview, names: &NodeNames) -> Json {
         "bytes": operator.bytes,
         "expires_ms": operator.expires.wall_ms(),
     })
+}
+
+/// The newest first. The beginning of an operator is left out once it has ended, since its end repeats the text.
+fn latest_events(events: &[Event]) -> impl Iterator<Item = &Event> {
+    let mut ended = BTreeSet::new();
+    let distinct = events.iter().rev().filter(move |event| {
+        ended.extend(event.text.split_once(": ").map(|(_outcome, operator)| operator));
+        !ended.remove(event.text.as_str())
+    });
+    distinct.take(EVENTS_MAX)
 }
 
 fn event(event: &Event, names: &NodeNames) -> Json {
@@ -245,8 +274,12 @@ mod tests {
 
     #[test]
     fn a_shard_contains_its_leader_and_lags() {
-        let shown =
-            overview_json(&overview(vec![shard_overview(b"a\x00", true)]), ClusterId([7; 16]), NodeId(3));
+        let shown = overview_json(
+            &overview(vec![shard_overview(b"a\x00", true)]),
+            ClusterId([7; 16]),
+            NodeId(3),
+            &BTreeMap::new(),
+        );
         let shard = &shown["shards"][0];
         assert_eq!(shard["start"], "a\\x00");
         assert_eq!(shard["end"], Json::Null);
@@ -268,8 +301,12 @@ mod tests {
     #[test]
     fn unknown_values_are_null_and_long_keys_are_shortened() {
         let long = [b'k'; 2_048];
-        let shown =
-            overview_json(&overview(vec![shard_overview(&long, false)]), ClusterId([7; 16]), NodeId(3));
+        let shown = overview_json(
+            &overview(vec![shard_overview(&long, false)]),
+            ClusterId([7; 16]),
+            NodeId(3),
+            &BTreeMap::new(),
+        );
         let shard = &shown["shards"][0];
         assert_eq!(shard["leader"], Json::Null);
         assert_eq!(shard["start"].as_str().unwrap().chars().count(), 97);
@@ -288,14 +325,23 @@ mod tests {
         // A node that has not reported since placement's leader changed.
         let mut silent = overview(Vec::new());
         silent.nodes[0].report = None;
-        let shown = overview_json(&silent, ClusterId([7; 16]), NodeId(3));
+        let shown = overview_json(&silent, ClusterId([7; 16]), NodeId(3), &BTreeMap::new());
         assert_eq!(shown["nodes"][0]["labels"], json!({}));
     }
 
     #[test]
     fn a_thousand_shards_stay_below_three_hundred_kilobytes() {
         let shards = (0..1_000u32).map(|number| shard_overview(&number.to_be_bytes(), true));
-        let shown = overview_json(&overview(shards.collect()), ClusterId([7; 16]), NodeId(3));
+        let shown =
+            overview_json(&overview(shards.collect()), ClusterId([7; 16]), NodeId(3), &BTreeMap::new());
         assert!(shown.to_string().len() < 300_000, "{}", shown.to_string().len());
+    }
+
+    #[test]
+    fn an_operator_has_one_event() {
+        let texts = ["s1: split", "s2: split", "done: s1: split", "s1: split"];
+        let events = texts.map(|text| Event { at: Timestamp(1), text: text.to_owned() });
+        let shown: Vec<&str> = latest_events(&events).map(|event| event.text.as_str()).collect();
+        assert_eq!(shown, ["s1: split", "done: s1: split", "s2: split"]);
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod groups;
 mod relayed;
 mod survey;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
@@ -13,11 +14,15 @@ use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
 use quorate_api::error::Error;
-use quorate_api::wire::request::NodeStatus;
-use quorate_base::types::GroupId;
+use quorate_api::wire::request::{GroupStatus, NodeStatus};
+use quorate_base::types::log::RaftRole;
+use quorate_base::types::node_condition::NodeCondition;
+use quorate_base::types::{GroupId, NodeId};
+use quorate_client::Admin;
 use quorate_client::admin::ClusterStatus;
 
 use crate::commands::admin::cluster::groups::{GroupView, Groups, leaderless, outage, without_majority};
+use crate::commands::admin::inspections::{Inspector, condition_of};
 use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{Failure, Retry};
@@ -26,7 +31,7 @@ use crate::standby::reading;
 
 pub(crate) use engines::engines_of;
 pub(crate) use relayed::RelayedNodes;
-pub(crate) use survey::{answering_addresses, ask_nodes, survey};
+pub(crate) use survey::{answering_addresses, ask_nodes, ask_nodes_directly, survey};
 
 /// Time limit for the request to each node, so that a stopped node does not delay the command for long.
 pub(crate) const NODE_DEADLINE: Duration = Duration::from_secs(2);
@@ -41,7 +46,8 @@ const EXPLAIN_MAX: Duration = Duration::from_secs(3);
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Exits with 0 if every group has a leader, with 1 if one has none, and with 2 if no node answers.
-A leader that has lost its majority does not count. It is enough that one node can be reached.
+A leader that has lost its majority does not count, and has the role isolated. It is enough that one
+node can be reached. With users, the state `refuses puts` is shown from the level view on.
 
 Example:
   quorate status
@@ -59,8 +65,11 @@ pub async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> 
     let end = Instant::now() + Duration::from_secs(args.wait);
     loop {
         // With `--wait`, this loop repeats the question.
-        let mut cluster =
-            if args.wait == 0 { ask_nodes(&admin, context).await } else { admin.cluster(each).await };
+        let mut cluster = if args.wait == 0 {
+            ask_nodes_directly(&admin, context).await
+        } else {
+            admin.cluster(each).await
+        };
         let mut relayed = RelayedNodes::default();
         if let Ok(cluster) = &mut cluster {
             relayed = RelayedNodes::ask(&admin, cluster, context).await;
@@ -73,7 +82,8 @@ pub async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> 
                 None => reading::source_of(&admin).await,
                 Some(_) => None,
             };
-            print_status(&cluster, &relayed, &groups, source, context)?;
+            let conditions = ask_conditions(&admin, &cluster, each, context).await;
+            print_status(&cluster, &conditions, &relayed, &groups, source, context)?;
             // Not for scripts: with JSON, standard error is for the error object.
             if !context.is_json()
                 && leaderless(&groups).is_none()
@@ -86,6 +96,21 @@ pub async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// For the nodes that have answered.
+type Conditions = BTreeMap<NodeId, NodeCondition>;
+
+async fn ask_conditions(
+    admin: &Admin,
+    cluster: &ClusterStatus,
+    each: Duration,
+    context: &Context,
+) -> Conditions {
+    let nodes = cluster.nodes.keys().copied();
+    let inspections =
+        Inspector::new(admin, cluster, each, context).inspect_answering(nodes.clone(), None).await;
+    nodes.map(|node| (node, condition_of(node, cluster, inspections.get(&node)))).collect()
 }
 
 type LoadedGroups = Result<(ClusterStatus, Groups), Failure>;
@@ -126,27 +151,41 @@ fn unhealthy(cluster: &ClusterStatus, groups: &Groups) -> Option<String> {
     })
 }
 
+/// The first line of the status.
+fn summary(cluster: &ClusterStatus, conditions: &Conditions, groups: &Groups) -> String {
+    let leaders = unhealthy(cluster, groups).unwrap_or_else(|| "every group has a leader".to_owned());
+    let full: Vec<NodeId> =
+        conditions.keys().copied().filter(|node| conditions[node] == NodeCondition::RefusesPuts).collect();
+    if full.is_empty() {
+        return leaders;
+    }
+    format!(
+        "{leaders}; too little disk space for puts on {}, see `quorate doctor`",
+        Nodes::seen(cluster).all_shown(&full)
+    )
+}
+
 fn print_status(
     cluster: &ClusterStatus,
+    conditions: &Conditions,
     relayed: &RelayedNodes,
     groups: &Groups,
     source: Option<String>,
     context: &Context,
 ) -> Result<(), Failure> {
     if context.is_json() {
-        let mut object = status_json(cluster, relayed, groups);
+        let mut object = status_json(cluster, conditions, relayed, groups);
         if let Some(source) = source {
             object["standby_of"] = source.into();
         }
         return context.print_json(object);
     }
-    let summary = unhealthy(cluster, groups).unwrap_or_else(|| "every group has a leader".to_owned());
-    context.environment.print(format!("{summary}\n"))?;
+    context.environment.print(format!("{}\n", summary(cluster, conditions, groups)))?;
     if let Some(status) = cluster.nodes.values().next() {
         let role = source.map(|source| format!(", a standby of cluster {source}: it refuses writes"));
         context.environment.print(format!("cluster {}{}\n\n", status.cluster, role.unwrap_or_default()))?;
     }
-    context.environment.print(format!("{}\n\n", node_table(cluster)))?;
+    context.environment.print(format!("{}\n\n", node_table(cluster, conditions)))?;
     context.environment.print(format!("{}\n", group_table(groups, &Nodes::seen(cluster))))?;
     for status in cluster.nodes.values() {
         if let Some(days) = status
@@ -175,7 +214,7 @@ fn print_status(
     Ok(())
 }
 
-fn node_table(cluster: &ClusterStatus) -> Table {
+fn node_table(cluster: &ClusterStatus, conditions: &Conditions) -> Table {
     let mut table = table(&["NODE", "NAME", "CLIENTS", "NODES", "STATE", "UP", "FREE", "VERSION"]);
     for (id, status) in &cluster.nodes {
         let member = &status.member;
@@ -184,7 +223,7 @@ fn node_table(cluster: &ClusterStatus) -> Table {
             member.name.clone(),
             member.client_address.clone(),
             member.node_address.clone(),
-            if status.ready { "ready" } else { "not ready" }.to_string(),
+            conditions[id].as_str().to_owned(),
             humantime::format_duration(Duration::from_secs(status.uptime_s)).to_string(),
             free_space(status).map_or("unknown".to_owned(), |free| indicatif::HumanBytes(free).to_string()),
             status.version.clone(),
@@ -196,7 +235,7 @@ fn node_table(cluster: &ClusterStatus) -> Table {
             member.name.clone(),
             member.client_address.clone(),
             member.node_address.clone(),
-            "no answer".to_string(),
+            NodeCondition::NoAnswer.as_str().to_owned(),
         ]);
     }
     table
@@ -212,7 +251,7 @@ fn group_table(groups: &Groups, nodes: &Nodes) -> Table {
                 seen.term.to_string(),
                 nodes.shown(*node),
                 seen.replica.to_string(),
-                render::role(seen.replica, &seen.role).to_owned(),
+                shown_role(view, *node, seen).to_owned(),
                 seen.applied_index.to_string(),
                 view.last_index.saturating_sub(seen.applied_index).to_string(),
                 match seen.purged_index < seen.last_index {
@@ -225,14 +264,29 @@ fn group_table(groups: &Groups, nodes: &Nodes) -> Table {
     table
 }
 
-fn status_json(cluster: &ClusterStatus, relayed: &RelayedNodes, groups: &Groups) -> Json {
-    let answered = cluster.nodes.values().map(|status| node_json(status, relayed));
+/// A leader keeps its role when it has lost its majority, or does not know its successor yet.
+fn shown_role<'a>(view: &GroupView, node: NodeId, seen: &'a GroupStatus) -> &'a str {
+    if seen.has_role(RaftRole::Leader) && view.leader() != Some(node) {
+        return "isolated";
+    }
+    render::role(seen.replica, &seen.role)
+}
+
+fn status_json(
+    cluster: &ClusterStatus,
+    conditions: &Conditions,
+    relayed: &RelayedNodes,
+    groups: &Groups,
+) -> Json {
+    let answered =
+        cluster.nodes.values().map(|status| node_json(status, conditions[&status.member.id], relayed));
     let silent = cluster.silent.iter().map(|(id, (member, error))| {
         json!({
             "id": id.0,
             "name": member.name,
             "client_address": member.client_address,
             "node_address": member.node_address,
+            "state": NodeCondition::NoAnswer.as_str(),
             "error": error.to_string(),
         })
     });
@@ -247,7 +301,7 @@ fn status_json(cluster: &ClusterStatus, relayed: &RelayedNodes, groups: &Groups)
     })
 }
 
-fn node_json(status: &NodeStatus, relayed: &RelayedNodes) -> Json {
+fn node_json(status: &NodeStatus, condition: NodeCondition, relayed: &RelayedNodes) -> Json {
     json!({
         "id": status.member.id.0,
         "name": status.member.name,
@@ -256,6 +310,7 @@ fn node_json(status: &NodeStatus, relayed: &RelayedNodes) -> Json {
         "version": status.version,
         "uptime_s": status.uptime_s,
         "ready": status.ready,
+        "state": condition.as_str(),
         "relayed": relayed.contains(status.member.id),
         "free_bytes": free_space(status),
         "disk_full_in_s": status.disk_full_in_s,

@@ -8,12 +8,23 @@ use futures::future::{join_all, select_ok};
 
 use quorate_api::error::Result;
 use quorate_base::types::inspection::{Inspection, InspectionQuery};
+use quorate_base::types::node_condition::NodeCondition;
 use quorate_base::types::{NodeId, ShardId};
 use quorate_client::Admin;
 use quorate_client::admin::ClusterStatus;
 
 use crate::commands::admin::cluster::answering_addresses;
 use crate::commands::common::context::Context;
+
+/// A caller without the level `view` has no inspections, and so does not see that a node refuses puts.
+pub(crate) fn condition_of(
+    node: NodeId,
+    cluster: &ClusterStatus,
+    inspection: Option<&Inspection>,
+) -> NodeCondition {
+    let is_ready = cluster.nodes.get(&node).map(|status| status.ready);
+    NodeCondition::of(is_ready, inspection.is_some_and(|inspection| inspection.refuses_puts))
+}
 
 /// Inspects the nodes of a cluster.
 pub(crate) struct Inspector<'a> {

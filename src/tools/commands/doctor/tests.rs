@@ -390,3 +390,27 @@ fn more_nodes_are_advised_only_if_they_can_help() {
         );
     }
 }
+
+#[test]
+fn a_leader_behind_a_cut_link_gets_a_way_out() {
+    let after_cut = |change: fn(&mut Round)| {
+        let text = output(|round, _| {
+            round
+                .failed_calls
+                .insert(Link { from: NODES[2], to: NODES[0] }, Error::unavailable("n1", "timeout"));
+            change(round);
+        });
+        text.split_whitespace().collect::<Vec<_>>().join(" ")
+    };
+
+    let drained = after_cut(|round| round.placed().overview.nodes[1].duty = Duty::Drain);
+    assert!(
+        drained.contains("It still leads s1") && drained.contains("`quorate node recommission beta`"),
+        "{drained}"
+    );
+    assert!(
+        after_cut(|round| round.on(2).refuses_puts = true)
+            .contains("beta reaches all nodes, but is low on disk space")
+    );
+    assert!(after_cut(|round| round.close_node_port(2)).contains("No voter reaches all nodes"));
+}

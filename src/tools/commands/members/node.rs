@@ -13,12 +13,13 @@ use quorate_base::types::NodeId;
 use quorate_base::types::inspection::{DiskParts, Inspection};
 use quorate_base::types::log::RaftRole;
 use quorate_base::types::node::Member;
+use quorate_base::types::node_condition::NodeCondition;
 use quorate_base::types::overview::{NodeOverview, Overview};
 use quorate_base::types::report::NodeReport;
 use quorate_client::admin::ClusterStatus;
 
-use crate::commands::admin::cluster::{NODE_DEADLINE, RelayedNodes, ask_nodes, engines_of};
-use crate::commands::admin::inspections::Inspector;
+use crate::commands::admin::cluster::{NODE_DEADLINE, RelayedNodes, ask_nodes_directly, engines_of};
+use crate::commands::admin::inspections::{Inspector, condition_of};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::{self, table};
@@ -45,6 +46,7 @@ pub enum NodeCommand {
 Commands accept a node's name or its ID. An ID is never used again: a node that lost its data
 returns with a new one.
 
+STATE is ready, not ready, no answer, or refuses puts for a node with too little disk space.
 GROUPS and LEADERS count the node's replicas, and those that lead.
 
 Placement provides these columns. They are empty while it does not answer:
@@ -84,7 +86,7 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     let each = context.timeout().min(NODE_DEADLINE);
     let admin = context.admin()?;
     let ask_placement = || admin.overview(OverviewQuery::default(), Some(each));
-    let (cluster, mut overview) = tokio::join!(ask_nodes(&admin, context), ask_placement());
+    let (cluster, mut overview) = tokio::join!(ask_nodes_directly(&admin, context), ask_placement());
     let mut cluster = cluster?;
     let relayed = RelayedNodes::ask(&admin, &mut cluster, context).await;
     if overview.as_ref().is_err_and(is_slow_lookup) {
@@ -92,16 +94,15 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     }
 
     let members = cluster.nodes.values().map(|status| &status.member);
-    let reached: Vec<&Member> = members.filter(|member| !relayed.contains(member.id)).collect();
+    let shows_engines = args.wide || context.is_json();
+    let reached: Vec<&Member> =
+        members.filter(|member| shows_engines && !relayed.contains(member.id)).collect();
     let inspector = Inspector::new(&admin, &cluster, each, context);
-    let (engines, inspections) = if args.wide || context.is_json() {
-        tokio::join!(
-            engines_of(&admin, &reached, each),
-            inspector.inspect_answering(cluster.nodes.keys().copied(), None)
-        )
-    } else {
-        Default::default()
-    };
+    let (engines, inspections) = tokio::join!(
+        engines_of(&admin, &reached, each),
+        inspector.inspect_answering(cluster.nodes.keys().copied(), None)
+    );
+
     let rows = rows(&cluster, &relayed, overview.as_ref().ok(), &engines, &inspections);
     if context.is_json() {
         return context.print_json(Json::Array(rows.iter().map(Row::json).collect()));
@@ -122,6 +123,7 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
 struct Row<'a> {
     member: &'a Member,
     status: Option<&'a NodeStatus>,
+    condition: NodeCondition,
     is_relayed: bool,
     seen: Option<&'a NodeOverview>,
     engine: Option<&'a str>,
@@ -146,6 +148,7 @@ fn rows<'a>(
     let rows = answered.chain(silent).map(|(member, status)| Row {
         member,
         status,
+        condition: condition_of(member.id, cluster, inspections.get(&member.id)),
         is_relayed: relayed.contains(member.id),
         seen: seen(member.id),
         engine: engines.get(&member.id).map(String::as_str),
@@ -157,14 +160,6 @@ fn rows<'a>(
 }
 
 impl Row<'_> {
-    fn state(&self) -> &'static str {
-        match self.status {
-            Some(status) if status.ready => "ready",
-            Some(_) => "not ready",
-            None => "no answer",
-        }
-    }
-
     fn groups(&self) -> Option<usize> {
         Some(self.status?.groups.len())
     }
@@ -214,6 +209,7 @@ impl Row<'_> {
             "relayed": self.is_relayed,
             "reachable": self.status.is_some(),
             "ready": self.status.is_some_and(|status| status.ready),
+            "state": self.condition.as_str(),
             "groups": self.groups(),
             "leaders": self.leaders(),
             "uptime_s": self.status.map(|status| status.uptime_s),
@@ -258,7 +254,7 @@ impl Row<'_> {
         [
             self.member.id.to_string(),
             self.member.name.clone(),
-            self.state().to_string(),
+            self.condition.as_str().to_string(),
             word(self.seen.map(|seen| seen.health.as_str())),
             word(self.seen.map(|seen| seen.duty.as_str())),
             count(self.leaders()),

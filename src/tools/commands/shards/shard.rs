@@ -21,7 +21,7 @@ use quorate_client::admin::{ClusterStatus, ShardView};
 use quorate_client::kv::ScanOptions;
 use quorate_client::shards::Shards;
 
-use crate::commands::admin::cluster::{NODE_DEADLINE, RelayedNodes, ask_nodes};
+use crate::commands::admin::cluster::{NODE_DEADLINE, ask_nodes};
 use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::Failure;
@@ -151,8 +151,7 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     };
     let wanted = KeyRange::of_prefix(&prefix);
     let admin = context.admin()?;
-    let mut cluster = ask_nodes(&admin, context).await?;
-    RelayedNodes::ask(&admin, &mut cluster, context).await;
+    let cluster = ask_nodes(&admin, context).await?;
 
     let mut shards = cluster.shards();
     shards.retain(|view| view.shard.range.overlaps(&wanted));

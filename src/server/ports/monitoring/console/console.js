@@ -65,7 +65,9 @@ const MEASURES = new Map([
   }],
 ]);
 
-const HEALTHS = new Set(['up', 'slow', 'wrong-clock', 'suspect', 'dead']);
+const REFUSES_PUTS = 'refuses puts';
+const NO_ANSWER = 'no answer';
+const HEALTHS = new Set(['up', 'slow', 'wrong-clock', 'suspect', 'dead', REFUSES_PUTS]);
 
 // What the administrative states and the roles of nodes mean.
 const DUTIES = new Map([['serve', ''], ['drain', 'drained: leads nothing'], ['leave', 'leaving: gives up replicas']]);
@@ -447,14 +449,16 @@ function renderHeader() {
 function totalsOf(snapshot) {
   const { shards, nodes } = snapshot;
   const { operations, loadBytes, keys, bytes } = page.sums;
-  const up = [...nodes.values()].filter((node) => node.health === 'up').length;
+  const up = [...nodes.values()].filter((node) => node.health === 'up' && node.state !== NO_ANSWER).length;
+  const full = [...nodes.values()].filter((node) => node.state === REFUSES_PUTS).length;
+  const upText = up === nodes.size ? 'all up' : 'up';
   return [
     { name: 'Leader load', value: `${whole(operations)}\u00a0ops/s`, more: `${byteText(loadBytes)}/s, without reads at followers` },
     { name: 'Keys', value: whole(keys),
       more: `in ${counted(shards.length, 'shard', 'shards')}` },
     { name: 'Data', value: byteText(bytes), more: 'one copy of each shard' },
-    { name: 'Nodes', value: `${up} of ${nodes.size}`, more: up === nodes.size ? 'all up' : 'up',
-      amiss: up < nodes.size },
+    { name: 'Nodes', value: `${up} of ${nodes.size}`,
+      more: full > 0 ? `up, ${counted(full, 'refuses', 'refuse')} puts` : upText, amiss: up < nodes.size || full > 0 },
     { name: 'Placement', value: placementWord(snapshot), more: placementText(snapshot),
       amiss: placementWord(snapshot) !== 'running' },
   ];
@@ -652,8 +656,9 @@ function diskPartsText({ engine, versions, log, reserve, other }) {
 
 function fillNodeState(entry, node) {
   const isUp = node.health === 'up';
-  setAttribute(entry.sign, 'data-health', HEALTHS.has(node.health) ? node.health : 'unknown');
-  setText(entry.health, plain(node.health));
+  const word = node.state === REFUSES_PUTS || (isUp && node.state === NO_ANSWER) ? node.state : node.health;
+  setAttribute(entry.sign, 'data-health', HEALTHS.has(word) ? word : 'unknown');
+  setText(entry.health, plain(word));
   setText(entry.duty, DUTIES.get(node.duty) ?? plain(node.duty));
   setText(entry.role, node.silent_ms === null ? '' : ROLES.get(node.role) ?? plain(node.role));
   const isSilent = node.silent_ms === null || node.silent_ms >= STALE_AFTER_MS;
@@ -661,7 +666,7 @@ function fillNodeState(entry, node) {
 }
 
 function lastReportText(silent) {
-  return silent === null ? 'no report yet' : `last report ${durationText(silent)} ago`;
+  return silent === null ? 'does not report' : `last report ${durationText(silent)} ago`;
 }
 
 function fillDisk(entry, node) {

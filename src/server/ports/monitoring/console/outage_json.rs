@@ -10,13 +10,14 @@ use quorate_base::types::{GroupId, NodeId};
 use quorate_storage::machine::Membership;
 
 use crate::health::readiness::has_majority;
+use crate::ports::monitoring::overview_json::is_reporting;
 
 pub(super) type Memberships = BTreeMap<GroupId, Membership>;
 
 /// The shards that have no majority on the nodes that report to placement. After a change of placement's leader, that
 /// can be wrong.
 pub(super) fn suspected_shards(overview: &Overview) -> Memberships {
-    let reporting = overview.nodes.iter().filter(|node| !["suspect", "dead"].contains(&node.health.as_str()));
+    let reporting = overview.nodes.iter().filter(|node| is_reporting(node));
     let reporting: BTreeSet<NodeId> = reporting.map(|node| node.member.id).collect();
     let shards = overview.shards.iter().map(|known| {
         let mut voters = known.shard.replicas.clone();

@@ -17,10 +17,10 @@ use quorate_client::admin::ClusterStatus;
 use quorate_client::kv::ReadOptions;
 use quorate_client::{Admin, Kv, Sender};
 
-use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::cluster::groups::{
     GroupView, Groups, Leadership, may_be_incomplete, view_groups,
 };
+use crate::commands::admin::cluster::{NODE_DEADLINE, RelayedNodes};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 
@@ -29,8 +29,15 @@ const READS_MAX: usize = 256;
 /// How much longer nodes are asked while their names are looked up. The system tries its second name server after 5 s.
 const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The status of all nodes. If none answers at once, waits for the first one as long as `--timeout` allows.
+/// The status of all nodes that answer directly or through another node.
 pub(crate) async fn ask_nodes(admin: &Admin, context: &Context) -> Result<ClusterStatus, Error> {
+    let mut cluster = ask_nodes_directly(admin, context).await?;
+    RelayedNodes::ask(admin, &mut cluster, context).await;
+    Ok(cluster)
+}
+
+/// The first half of [`ask_nodes`]. If no node answers at once, waits for the first one as long as `--timeout` allows.
+pub(crate) async fn ask_nodes_directly(admin: &Admin, context: &Context) -> Result<ClusterStatus, Error> {
     let began = Instant::now();
     let each = context.timeout().min(NODE_DEADLINE);
     let mut cluster = admin.cluster_with_retries(each).await?;
