@@ -1,5 +1,7 @@
 //! Plans the faults of a run from its seed. Pure.
 
+pub(crate) mod liveness;
+
 use std::fmt;
 
 use quorate::env::rng::Seeded;
@@ -50,6 +52,8 @@ pub enum Scenario {
     Recovery,
     /// The survivor of a recovery was down while the cluster changed.
     Absence(Absence),
+    /// One fault lasts until the end, and the cluster must make progress all the time.
+    Liveness { is_placement_paused: bool },
 }
 
 /// What the survivor of a recovery has missed.
@@ -128,6 +132,8 @@ pub enum What {
     SlowApply { node: u64, entry_ms: u64, for_ms: u64 },
     /// Lets no other node connect to a node, which can still call them.
     ClosedPort { node: u64, for_ms: u64 },
+    /// The same for one other node.
+    BlockedCaller { from: u64, to: u64, for_ms: u64 },
     /// Fills the disk of a node.
     FullDisk { node: u64, for_ms: u64 },
     /// Lets one of the next syncs of a node's disk fail.
@@ -179,8 +185,10 @@ pub const FIRST_OF_RECOVERY: u64 = 2_000_000;
 pub const FIRST_OF_ABSENCE: u64 = 3_000_000;
 /// Seeds from this one on have the mixed workload with lasting slowness. The seven seeds from 4,000,007 on have all kinds of it.
 pub const FIRST_OF_SLOWNESS: u64 = 4_000_000;
-/// How long that slowness lasts.
-const LASTING_MS: u64 = 120_000;
+/// Seeds from this one on keep a fault until the end. Eight seeds in a row have all kinds.
+pub const FIRST_OF_LIVENESS: u64 = 5_000_000;
+/// How long the slowness or the fault lasts.
+pub(crate) const LASTING_MS: u64 = 120_000;
 /// The last key of a plan before those of the probes.
 const BEFORE_PROBES: u64 = 62;
 /// The time in which placement adds the first read replicas.
@@ -203,6 +211,7 @@ impl Plan {
     pub fn of(seed: u64) -> Plan {
         let mut randomness = Seeded::new(seed);
         let plan = match seed % MERGES {
+            _ if seed >= FIRST_OF_LIVENESS => return liveness::plan(seed, &mut randomness),
             _ if seed >= FIRST_OF_SLOWNESS => return Plan::slowness(seed, &mut randomness),
             _ if seed >= FIRST_OF_ABSENCE => return Plan::absence(seed, &mut randomness),
             _ if seed >= FIRST_OF_RECOVERY => Plan::recovery(&mut randomness),
@@ -789,6 +798,7 @@ impl What {
             | What::NarrowLink { for_ms, .. }
             | What::SlowApply { for_ms, .. }
             | What::ClosedPort { for_ms, .. }
+            | What::BlockedCaller { for_ms, .. }
             | What::Lossy { for_ms, .. }
             | What::SlowDisk { for_ms, .. }
             | What::FullDisk { for_ms, .. } => *for_ms,

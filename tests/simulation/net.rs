@@ -54,6 +54,8 @@ pub struct LinkState {
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// Nodes to which other nodes have no connection. The connections that they open themselves work in both directions.
     pub closed: BTreeSet<NodeId>,
+    /// The same for single nodes: the first one of a pair has no connection to the second.
+    pub blocked: BTreeSet<(NodeId, NodeId)>,
     /// Nodes with slow links.
     pub slow: BTreeMap<NodeId, Slow>,
     /// Nodes that receive only so many bytes of entries and snapshots per second.
@@ -249,7 +251,8 @@ impl Net {
     }
 
     async fn wait_for_port(&self, from: NodeId, to: NodeId) {
-        while from != CLIENTS && self.state().links.closed.contains(&to) {
+        let is_closed = |links: &LinkState| links.closed.contains(&to) || links.blocked.contains(&(from, to));
+        while from != CLIENTS && is_closed(&self.state().links) {
             sleep(10 * HELD_INTERVAL).await;
         }
     }

@@ -5,6 +5,7 @@ mod read_replicas;
 mod only_bank;
 mod recovery;
 mod absence;
+mod liveness;
 mod power_cut;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,7 +49,9 @@ use super::cluster::{Cluster, EPOCH_MS, Opened};
 use super::copies::{Copies, new_key};
 use super::counters::{self, Counters};
 use super::crowds::Crowds;
-use super::fault::{Crash, FIRST_SEAT, Fault, KEYS, Plan, ReadNodes, Scenario, What, has_patient_clients};
+use super::fault::{
+    Crash, FIRST_OF_LIVENESS, FIRST_SEAT, Fault, KEYS, Plan, ReadNodes, Scenario, What, has_patient_clients,
+};
 use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
 use super::reverts::{self, Reverts};
@@ -65,7 +68,7 @@ use super::weak_reads::{self, WeakReads};
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(25);
 /// One in this number of observations also compares the states of all shards.
 const DEEP: u64 = 8;
-/// The same during minutes of slowness. A comparison reads the whole history.
+/// The same during a fault of minutes. A comparison reads the whole history.
 const DEEP_WHILE_SLOW: u64 = 80;
 /// Time limit for events in a healthy cluster.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -204,6 +207,7 @@ impl Run {
         match plan.scenario {
             Scenario::Mixed => self.play(plan).await,
             Scenario::Bank => self.play_bank(plan).await,
+            Scenario::Liveness { is_placement_paused } => self.play_liveness(plan, is_placement_paused).await,
             Scenario::Recovery => self.play_recovery(plan).await,
             Scenario::Absence(absence) => self.play_absence(absence).await.unwrap_or_default(),
         }
@@ -414,6 +418,7 @@ impl Run {
             | What::NarrowLink { for_ms, .. }
             | What::SlowApply { for_ms, .. }
             | What::ClosedPort { for_ms, .. }
+            | What::BlockedCaller { for_ms, .. }
             | What::Lossy { for_ms, .. }
             | What::SlowDisk { for_ms, .. }
             | What::FullDisk { for_ms, .. } => {
@@ -481,6 +486,9 @@ impl Run {
                 What::ClosedPort { node, .. } => {
                     link_state.closed.insert(NodeId(*node));
                 }
+                What::BlockedCaller { from, to, .. } => {
+                    link_state.blocked.insert((NodeId(*from), NodeId(*to)));
+                }
                 What::Cut { links, .. } => link_state.cut.extend(pairs(links)),
                 What::Slow { node, delay_ms, clients, .. } => {
                     let known = link_state.slow.entry(NodeId(*node)).or_default();
@@ -533,8 +541,8 @@ impl Run {
             self.watch.report(error);
         }
         self.observations += 1;
-        let deep =
-            self.observations.is_multiple_of(if self.slowness.is_some() { DEEP_WHILE_SLOW } else { DEEP });
+        let is_long = self.slowness.is_some() || self.seed >= FIRST_OF_LIVENESS;
+        let deep = self.observations.is_multiple_of(if is_long { DEEP_WHILE_SLOW } else { DEEP });
         let open = self.cluster.open();
         let registries = open.iter().map(|(_, opened)| &*opened.registry);
         self.watch.leaders(registries);

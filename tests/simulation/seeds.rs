@@ -10,7 +10,7 @@ use std::sync::{Mutex, Once, mpsc};
 use std::time::Duration;
 use std::{fmt, panic};
 
-use super::fault::{FIRST_OF_BANK, Plan};
+use super::fault::{FIRST_OF_BANK, FIRST_OF_LIVENESS, Plan};
 use super::run;
 use super::run::Outcome;
 
@@ -127,7 +127,9 @@ impl Total {
     /// Whether there were so many runs that no event may be missing.
     pub fn must_have_all_events(&self) -> bool {
         let mixed = self.traces.range(..FIRST_OF_BANK).count() as u64;
-        mixed >= MIXED_SEEDS_WITH_ALL || self.passed + self.failed >= SEEDS_WITH_ALL
+        // Runs that check only progress make no copies, and have no read replicas.
+        let with_all_events = self.traces.range(..FIRST_OF_LIVENESS).count() as u64;
+        mixed >= MIXED_SEEDS_WITH_ALL || with_all_events >= SEEDS_WITH_ALL
     }
 
     /// Runs the first seed again, in another thread, and compares all events.
