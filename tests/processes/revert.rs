@@ -6,6 +6,7 @@ use std::process::Stdio;
 use futures::StreamExt;
 use quorate::client::kv::WriteOptions;
 use quorate::client::{Kv, WatchOptions};
+use quorate::env::clock::Clock;
 use quorate::types::read::WatchStart;
 use quorate::types::request::Operation;
 use quorate::types::{Key, KeyRange, Timestamp};
@@ -100,6 +101,38 @@ async fn locks_stay_and_a_long_time_to_live_gets_its_rest() {
     assert_eq!(run(node, "scan --keys-only").await, "held\nsession\n");
     let rest_s = json(node, "get session").await["ttl_s"].as_u64().unwrap();
     assert!((3_000..=3_300).contains(&rest_s), "{rest_s}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_command_trusts_a_date_while_the_cluster_has_another_time() {
+    let rig = start(1).await;
+    let node = &rig.endpoints();
+    let version = json(node, "put k right").await["version"].as_str().unwrap().to_owned();
+    let date = Timestamp::from_wall(Clock::system().wall_ms()).date();
+    run(node, "put k later").await;
+
+    for (offset_ms, problem) in [(-60_000, "behind the clock"), (60_000, "ahead of the clock")] {
+        std::fs::write(rig.processes.faults_file(0), format!(r#"{{"clock_offset_ms": {offset_ms}}}"#))
+            .unwrap();
+        for command in [
+            "get k --at".to_owned(),
+            "scan --at".to_owned(),
+            "export --at".to_owned(),
+            "revert k --dry-run --to".to_owned(),
+            format!("revert k --dry-run --to {version} --unchanged-since"),
+            format!("revert k --dry-run --unchanged-since {date} --to"),
+        ] {
+            let words = format!("{command} {date}");
+            support::until(&words, async || {
+                try_run(node, &words).await.is_err_and(|(code, error)| code == 3 && error.contains(problem))
+            })
+            .await;
+        }
+    }
+
+    run(node, &format!("history k --since {date}")).await;
+    assert_eq!(run(node, "get k --at 5s").await, "later");
+    assert_eq!(run(node, &format!("get k --at {version}")).await, "right");
 }
 
 fn key(number: usize) -> Key {

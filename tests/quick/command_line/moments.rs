@@ -15,7 +15,7 @@ async fn run_line(place: &Place, cluster: &Cluster, words: &str) -> CommandResul
 }
 
 #[tokio::test]
-async fn each_spelling_with_one_meaning_is_accepted_and_others_get_their_correction() {
+async fn each_spelling_with_one_meaning_is_understood_and_others_get_their_correction() {
     let cluster = Cluster::new();
     let revert =
         async |moment: &str| run_command(&cluster, &["revert", "k", "--dry-run", "--to", moment]).await;
@@ -36,12 +36,9 @@ async fn each_spelling_with_one_meaning_is_accepted_and_others_get_their_correct
         "10 minutes ago",
     ] {
         let result = revert(moment).await;
-        assert!(
-            result.out().contains("2023-11-14T22:04:00.000Z"),
-            "{moment}: {}{}",
-            result.out(),
-            result.err
-        );
+        // This cluster is years behind, so a date appears in a refusal.
+        let said = format!("{}{}", result.out(), result.err);
+        assert!(said.contains("2023-11-14T22:04:00.000Z"), "{moment}: {said}");
     }
 
     for (moment, advice) in [

@@ -2,7 +2,6 @@
 
 pub mod failure;
 pub mod text;
-mod dates;
 pub mod input;
 pub mod token;
 pub mod global;
@@ -12,4 +11,5 @@ pub mod environment;
 pub mod progress;
 pub mod context;
 pub mod waiting;
+pub(crate) mod moment;
 pub mod consistency;

@@ -16,23 +16,16 @@ use crate::backup::manifest::Manifest;
 use crate::backup::reader::{ReadError, Wanted, WantedKeys};
 use crate::backup::store::Store;
 use crate::backup::{catalog, reader};
-use crate::commands::common::consistency::{AHEAD_MS_MAX, Moment, time_before, unplaceable};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_cluster;
+use crate::commands::common::moment::{AHEAD_MS_MAX, BackupMoment, Moment, unplaceable};
 use crate::commands::common::text;
 use crate::commands::copies::backup_common::open_store;
 
 const CHOOSE_ANOTHER: &str = "; nothing was changed; `quorate backup list` shows the others for --backup";
 /// How long a cluster usually keeps replaced and deleted values.
 const HISTORY_MS: u64 = 600_000;
-
-/// The value of `--to`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct GivenMoment {
-    at: Timestamp,
-    form: Moment,
-}
 
 /// The backup that a command reads.
 #[derive(Debug, Clone, Args)]
@@ -43,7 +36,7 @@ pub struct BackupArgs {
     /// Read the state at this moment: a date such as 2026-12-20T02:00:03Z or 2026-12-20T03:00:03+01:00, a time ago such as
     /// 5m, or a timestamp that a command has printed. There must be a backup of that moment, or a later incremental one
     #[arg(long, value_name = "TIME", conflicts_with = "backup", value_parser = parse_moment_now)]
-    to: Option<GivenMoment>,
+    to: Option<BackupMoment>,
     /// ID of the cluster that was backed up. Needed if there are backups of several clusters
     #[arg(long, value_name = "ID", value_parser = parse_cluster)]
     from_cluster: Option<ClusterId>,
@@ -238,19 +231,8 @@ fn has_shard_ahead(manifest: &Manifest) -> bool {
     manifest.outside.iter().any(|range| !range.may_miss_writes && range.to.wall_ms() > limit_ms)
 }
 
-fn parse_moment_now(text: &str) -> Result<GivenMoment, String> {
-    parse_moment(text, Clock::system().wall_ms())
-}
-
-/// Accepts the moments of reads. A time ago counts from the clock of this machine, since the cluster may be lost.
-fn parse_moment(text: &str, now_ms: u64) -> Result<GivenMoment, String> {
-    let form = Moment::parse(text)?;
-    let at = match form {
-        Moment::Now => Timestamp::from_wall(now_ms),
-        Moment::Ago(age) => time_before(now_ms, age),
-        Moment::Date(at) | Moment::At(at) => at,
-    };
-    Ok(GivenMoment { at, form })
+fn parse_moment_now(text: &str) -> Result<BackupMoment, String> {
+    BackupMoment::parse(text, Clock::system().wall_ms())
 }
 
 #[cfg(test)]
@@ -267,13 +249,13 @@ mod tests {
             "2025-12-19 21:30:03.5-04:30",
             &expected.0.to_string(),
         ] {
-            assert_eq!(parse_moment(text, 0).unwrap().at, expected, "{text}");
+            assert_eq!(BackupMoment::parse(text, 0).unwrap().at, expected, "{text}");
         }
-        let ago = parse_moment("5m", expected.wall_ms() + 300_000);
+        let ago = BackupMoment::parse("5m", expected.wall_ms() + 300_000);
         assert_eq!(ago.unwrap().at, expected);
         for text in ["2025-12-20 02:00:03", "2025-12-20T02:00:03.5", "2025-12-20", "1969-12-31T23:00:00Z", ""]
         {
-            assert!(parse_moment(text, 0).is_err(), "{text}");
+            assert!(BackupMoment::parse(text, 0).is_err(), "{text}");
         }
     }
 }

@@ -18,9 +18,9 @@ use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
 use quorate_client::kv::{ReadOptions, ScanOptions};
 
 use crate::backup::hold::Hold;
-use crate::commands::common::consistency::Moment;
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::{Failure, Retry};
+use crate::commands::common::moment::{Moment, Purpose};
 use crate::commands::common::progress::Progress;
 use crate::commands::common::records::{Line, Record};
 use crate::commands::common::render::counted;
@@ -96,11 +96,11 @@ pub struct ExportArgs {
 }
 
 impl ExportArgs {
-    /// The timestamp for all shards, after `now` or a time ago was replaced by one.
+    /// The timestamp for all shards, after `now` or a time was replaced by one.
     fn timestamp(&self) -> Option<Timestamp> {
         match self.at {
-            Some(Moment::Date(at) | Moment::At(at)) => Some(at),
-            Some(Moment::Now | Moment::Ago(_)) | None => None,
+            Some(Moment::At(at)) => Some(at),
+            Some(Moment::Now | Moment::Ago(_) | Moment::Date(_)) | None => None,
         }
     }
 
@@ -117,7 +117,7 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
     if args.resume && args.is_to_standard_output() {
         return Err(Failure::bad_input("--resume needs a FILE: standard output cannot be continued"));
     }
-    if args.resume && args.at.is_some() && args.timestamp().is_none() {
+    if args.resume && matches!(args.at, Some(Moment::Now | Moment::Ago(_))) {
         let reason = "--resume needs the timestamp of the interrupted export, not --at now or a time ago";
         return Err(Failure::bad_input(reason));
     }
@@ -131,7 +131,7 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
         args.at = Some(Moment::At(match moment {
             Moment::Now => context.snapshots()?.now(&range).await?,
             Moment::Ago(_) | Moment::Date(_) | Moment::At(_) => {
-                moment.timestamp(&context.kv()?, range.clone()).await?
+                moment.timestamp(&context.kv()?, range.clone(), Purpose::Copy).await?
             }
         }));
     }

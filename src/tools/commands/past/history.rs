@@ -16,9 +16,9 @@ use crate::backup::chain::Backup;
 use crate::backup::reader::ReadError;
 use crate::backup::versions::{Entry, Period, Timeline};
 use crate::backup::{definitions, reader, versions};
-use crate::commands::common::consistency::Moment;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::moment::{Moment, Purpose};
 use crate::commands::common::progress::Steps;
 use crate::commands::common::{render, text};
 use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs};
@@ -68,7 +68,8 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), Failure> {
     let known = if keyspace.is_some() { context.admin()?.keyspaces(None).await? } else { Vec::new() };
     let selection = Selection::new(KeyRange::of_key(&key), keyspace, &known)?;
     let (kv, since) = (context.kv()?, args.since.unwrap_or(Moment::At(Timestamp::ZERO)));
-    let since = since.unchecked_timestamp(&kv, selection.stored.clone()).await?;
+    let since =
+        since.timestamp(&kv, selection.stored.clone(), Purpose::Listing(&context.environment)).await?;
     let listing = Listing {
         key,
         since,

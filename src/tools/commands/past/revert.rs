@@ -6,17 +6,16 @@ use std::collections::BTreeSet;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use quorate_base::env::clock::Clock;
 use quorate_base::types::command::shell_word;
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::backup::hold::Hold;
 use crate::commands::admin::cluster::NODE_DEADLINE;
-use crate::commands::common::consistency::{AHEAD_MS_MAX, Moment, unplaceable};
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::moment::{Moment, Purpose};
 use crate::commands::common::progress::Steps;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
@@ -163,9 +162,6 @@ struct Prepared {
 pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
     let Prepared { selection, to, comparison, writer } =
         prepare(&args, context).await.map_err(Failure::without_effect)?;
-    if matches!(args.to, Some(Moment::Date(_))) {
-        check_date(to, writer.unchanged_since())?;
-    }
 
     let Comparison { mut plan, left_out, has_earlier_keys } = comparison;
     let report = Report { selection: &selection, to, left_out, context };
@@ -191,20 +187,6 @@ pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
         ask(&report.preview(&mut plan, totals.skipped)?, context).await.map_err(Failure::without_effect)?;
     }
     carry_out(&args, plan, &writer, &report, totals).await
-}
-
-/// Refuses a date that may come from this machine while the cluster, which has `reached` a timestamp, is ahead of it. Writes from
-/// before that date would be undone too.
-fn check_date(date: Timestamp, reached: Timestamp) -> Result<(), Failure> {
-    let now_ms = Clock::system().wall_ms();
-    let ahead_ms = reached.wall_ms().saturating_sub(now_ms);
-    if ahead_ms <= AHEAD_MS_MAX || date.wall_ms() > now_ms {
-        return Ok(());
-    }
-    Err(unplaceable(
-        date,
-        &format!("the cluster is {} s ahead of the clock of this machine", ahead_ms / 1_000),
-    ))
 }
 
 /// Writes a confirmed plan, and prints the result. `totals` has the keys that were skipped before.
@@ -254,12 +236,12 @@ async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failu
     let range = || selection.stored.clone();
     let to = match (&args.mistake.undo_delete, args.to) {
         (Some(versions), _) => versions.before(),
-        (None, to) => to.expect("clap requires one of both").timestamp(&kv, range()).await?,
+        (None, to) => to.expect("clap requires one of both").timestamp(&kv, range(), Purpose::Copy).await?,
     };
     // A read at zero would be an invalid request.
     let to = to.max(Timestamp(1));
     let unchanged_since = match args.unchanged_since {
-        Some(moment) => Some(moment.timestamp(&kv, range()).await?),
+        Some(moment) => Some(moment.timestamp(&kv, range(), Purpose::Copy).await?),
         None => None,
     };
     let now = kv.now(range()).await?;
