@@ -80,7 +80,7 @@ async fn revert(sender: &Arc<Sender>, round: u32) -> Result<Option<String>, AnyE
     let now = kv.now(range).await?;
     let writer = Writer::new(kv.clone(), Admin::new(Arc::clone(sender)), now, None);
     let rules = Rules { now, only_missing: false, include_short_lived: false };
-    let mut plan = compare(state(to), state(now), rules, Plan::new(PathBuf::new())).await?.plan;
+    let mut plan = compare(state(to), state(now), rules, None, Plan::new(PathBuf::new())).await?.plan;
     for values in AFTER_COMPARISON {
         write(&kv, &keys, values).await?;
     }

@@ -14,6 +14,7 @@ use quorate_client::kv::{ReadOptions, ScanOptions};
 
 use crate::backup::restorer::WAIT;
 use crate::revert::difference::{Difference, Omission, Rules};
+use crate::revert::mistake::Mistake;
 use crate::revert::plan::Plan;
 
 /// Further keys that are left out for the same reason are only counted.
@@ -66,11 +67,13 @@ pub fn state_at(
     kv.scan(ScanOptions { options, ..ScanOptions::of(range) }).map_ok(|mut page| page.take_versions())
 }
 
-/// Adds the differences to an empty plan. Both streams have batches of records in key order.
+/// Adds the differences to an empty plan. Both streams have batches of records in key order. With a mistake, the values
+/// that it cannot have written are left out.
 pub async fn compare<E: From<io::Error>>(
     earlier: impl Stream<Item = Result<Vec<KeyVersion>, E>> + Unpin,
     present: impl Stream<Item = Result<Vec<KeyVersion>, E>> + Unpin,
     rules: Rules,
+    mistake: Option<&Mistake>,
     plan: Plan,
 ) -> Result<Comparison, E> {
     let mut earlier = Records::of(earlier);
@@ -82,7 +85,14 @@ pub async fn compare<E: From<io::Error>>(
         let Some(key) = next.0.into_iter().chain(next.1).min() else {
             return Ok(comparison);
         };
-        let difference = rules.difference(earlier.take(&key), present.take(&key));
+        let found = present.take(&key);
+        let is_other_write =
+            mistake.zip(found.as_ref()).is_some_and(|(mistake, found)| mistake.excludes(found));
+
+        let mut difference = rules.difference(earlier.take(&key), found);
+        if is_other_write && difference != Difference::None {
+            difference = Difference::LeftOut(Omission::OtherWrite);
+        }
         comparison.add(key, difference)?;
     }
 }

@@ -29,6 +29,17 @@ pub enum Mistake {
 }
 
 impl Mistake {
+    /// Whether the present value of a key shows, without its history, that another client has written it.
+    pub(super) fn excludes(&self, present: &KeyVersion) -> bool {
+        match self {
+            // Its undo only creates keys.
+            Mistake::Deletion(_) => false,
+            Mistake::Import { records, .. } => {
+                present.value.as_ref().is_some_and(|value| !records.contains(&present.key, value))
+            }
+        }
+    }
+
     fn has_made(&self, change: &KeyVersion) -> bool {
         match (self, &change.value) {
             (Mistake::Deletion(versions), None) => versions.contains(change.version),

@@ -125,6 +125,22 @@ impl Workload {
         }
     }
 
+    /// Leaves the history only in backups. Keys that are absent or have a value of the mistake then get their `initial` state.
+    async fn lose_history(&mut self, place: &Place, initial: &Values, selected: &[String]) {
+        place.create(&self.cluster, &["--incremental"]).await;
+        let oldest = self.cluster.state().timestamp;
+        self.cluster.state().oldest = oldest;
+
+        let found = values(&self.cluster);
+        for key in selected {
+            let key = self.stored(key).to_vec();
+            if found.get(&key).is_none_or(|value| value.starts_with(b"bad")) {
+                self.model.remove(&key);
+                self.model.extend(initial.get(&key).map(|value| (key, value.clone())));
+            }
+        }
+    }
+
     /// The action that each stored key needs to be as in the model.
     fn needed_actions(&self) -> BTreeMap<Key, Json> {
         let found = values(&self.cluster);
@@ -139,16 +155,36 @@ impl Workload {
     }
 }
 
-async fn undo_a_random_mistake(seed: u64, file: &str) {
+async fn undo_a_random_mistake(seed: u64, file: &str, backups: Option<&Place>) {
     let mut workload = Workload::start(seed).await;
+    let initial = workload.model.clone();
+    if let Some(place) = backups {
+        place.create(&workload.cluster, &[]).await;
+    }
+
+    let mut keys: Vec<String> = (0..30).map(|_| workload.random_key()).collect();
     let input: String =
-        (0..30).map(|line| jsonl(&[(&workload.random_key(), &format!("bad {line}"))])).collect();
+        keys.iter().enumerate().map(|(line, key)| jsonl(&[(key.as_str(), &format!("bad {line}"))])).collect();
     std::fs::write(file, &input).unwrap();
     let printed = workload.make_mistake(file, &input).await;
     workload.write_as_clients(15);
 
     let undo = printed_command(&printed, "to get them back").or(printed_command(&printed, "to undo"));
-    let undo = undo.unwrap_or_else(|| panic!("seed {seed}: {printed}"));
+    let mut undo = undo.unwrap_or_else(|| panic!("seed {seed}: {printed}"));
+    // An import that is interrupted during a write does not know its last version.
+    if let Some(until) = undo.iter().position(|word| word == "--until")
+        && workload.random.random_bool(0.5)
+    {
+        undo.drain(until..until + 2);
+    }
+    if let Some(place) = backups {
+        if printed.contains("--undo-delete") {
+            keys = (0..KEYS).map(|number| format!("{PREFIX}{number:02}")).collect();
+        }
+        workload.lose_history(place, &initial, &keys).await;
+        undo.push(format!("--backups={}", place.path()));
+    }
+
     let preview = run_words(&workload.cluster, &undo, &["--dry-run", "-o", "json"], &input).await;
     assert_eq!(preview.code, 0, "seed {seed}: {undo:?}: {}", preview.err);
 
@@ -169,7 +205,15 @@ async fn undo_a_random_mistake(seed: u64, file: &str) {
 async fn the_printed_command_leaves_exactly_the_writes_of_other_clients() {
     let place = Place::new();
     for seed in 0..SEEDS {
-        undo_a_random_mistake(seed, &place.file("it's bad.jsonl")).await;
+        undo_a_random_mistake(seed, &place.file("it's bad.jsonl"), None).await;
+    }
+}
+
+#[tokio::test]
+async fn the_printed_command_keeps_later_puts_when_it_needs_backups() {
+    for seed in 0..SEEDS {
+        let place = Place::new();
+        undo_a_random_mistake(seed, &place.file("bad.jsonl"), Some(&place)).await;
     }
 }
 
@@ -197,7 +241,11 @@ async fn the_undo_of_an_import_names_later_writes_and_needs_the_same_input_and_a
     assert_eq!(run_words(&cluster, &undo, &["--yes"], &input).await.code, 4);
 
     let late = run_words(&cluster, &undo, &["--yes", "--backups", place.path()], &input).await;
-    assert!(late.out().starts_with("skip c\n") && late.err.contains("warning"), "{}", late.err);
+    assert!(
+        late.code == 0 && late.err.contains("left out c") && late.err.contains("warning"),
+        "{}",
+        late.err
+    );
     assert_eq!(Vec::from_iter(values(&cluster).into_values()), [&b"right"[..], b"client", b"client"]);
 }
 

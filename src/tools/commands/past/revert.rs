@@ -26,7 +26,7 @@ use crate::commands::past::revert_mistake::{MistakeArgs, plan_undo};
 use crate::commands::past::revert_report::{Report, Totals};
 use crate::commands::past::revert_source::Comparer;
 use crate::commands::past::selection::{Selection, way_back};
-use crate::revert::{Action, Comparison, Mistake, Omission, Plan, Planned, Rules, Writer};
+use crate::revert::{Action, Comparison, Omission, Plan, Planned, Rules, Writer};
 
 /// Batches of about 1 MiB that are written at the same time.
 const BATCHES_AT_ONCE: usize = 8;
@@ -260,10 +260,11 @@ async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failu
         to,
         is_time: args.to.is_some_and(Moment::is_time),
         rules,
+        mistake: mistake.as_ref(),
         kv: &kv,
         context,
     };
-    let comparison = compare(args, mistake, &comparer, backups, &known, &mut writer).await;
+    let comparison = compare(args, &comparer, backups, &known, &mut writer).await;
     let comparison = comparison.map_err(|failure| advise_narrowing(failure, args))?;
     Ok(Prepared { selection, to, comparison, writer })
 }
@@ -287,13 +288,12 @@ fn advise_narrowing(mut failure: Failure, args: &RevertArgs) -> Failure {
 /// Finds a mistake in the history of the cluster. Without a mistake or its history, compares both moments.
 async fn compare(
     args: &RevertArgs,
-    mistake: Option<Mistake>,
     comparer: &Comparer<'_>,
     backups: Option<Backups<'_>>,
     known: &[Definition],
     writer: &mut Writer,
 ) -> Result<Comparison, Failure> {
-    if let Some(mistake) = &mistake
+    if let Some(mistake) = comparer.mistake
         && args.backups.reads_cluster()
         && let Some(comparison) = plan_undo(mistake, comparer).await?
     {
@@ -304,7 +304,7 @@ async fn compare(
         Some(backups) if !args.backups.reads_cluster() => comparer.with_backups(backups, known).await?,
         backups => comparer.with_any_source(backups.as_ref()).await?,
     };
-    if mistake.is_some() {
+    if comparer.mistake.is_some() {
         writer.skip_changes_after(args.mistake.until().unwrap_or(Timestamp::MAX));
         comparer.context.environment.notify(format!(
             "warning: without the history in the cluster, the keys get their state of {}; that also undoes what \

@@ -30,7 +30,7 @@ use crate::commands::copies::backup_common::with_ticks;
 use crate::commands::copies::keyspace_map::has_same_layout;
 use crate::commands::past::backups::Backups;
 use crate::commands::past::selection::Selection;
-use crate::revert::{Comparison, Plan, Rules, compare, state_at};
+use crate::revert::{Comparison, Mistake, Plan, Rules, compare, state_at};
 
 /// A hold delays merges for minutes. So a comparison begins without one, unless its moment is about to leave the history.
 const WITHOUT_HOLD: Duration = Duration::from_secs(10);
@@ -45,6 +45,8 @@ pub(super) struct Comparer<'a> {
     /// Whether `to` was given as a date or a time ago.
     pub(super) is_time: bool,
     pub(super) rules: Rules,
+    /// If set, only this is undone.
+    pub(super) mistake: Option<&'a Mistake>,
     pub(super) kv: &'a Kv,
     pub(super) context: &'a Context,
 }
@@ -225,7 +227,7 @@ impl Comparer<'_> {
         let present =
             parts().flat_map(|part| state_at(self.kv, part, self.rules.now)).err_into().map_ok(select);
 
-        let comparing = compare(earlier, present, self.rules, Plan::new(temporary_directory()));
+        let comparing = compare(earlier, present, self.rules, self.mistake, Plan::new(temporary_directory()));
         self.with_history(oldest, &progress, comparing).await
     }
 
