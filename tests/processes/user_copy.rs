@@ -110,8 +110,8 @@ async fn certificates_of_users_that_are_not_restored_are_refused() {
 
     site.start("us1", "--tls-dir ./us/n1").await;
     site.expect("quorate restore shop --users --tls-dir us/n1", 3, "has no users").await;
-    site.expect("quorate restore backups --prefix shop/ --tls-dir us/n1", 0, "add --users").await;
     site.run("export QUORATE_TLS_DIR=us/n1; quorate role set tenant --all-keys --read; quorate user create reader --token").await;
+    site.expect("quorate restore backups --prefix shop/ --tls-dir us/n1", 0, "add --users").await;
 
     let restore = site.expect("quorate restore backups --users --tls-dir us/n1", 1, "user tenant is skipped");
     let output = with_intruders(&site, &["tenant", "reader", "former"], restore).await;
@@ -145,6 +145,7 @@ async fn callers_keep_their_rights_after_a_promotion() {
 async fn a_standby_without_users_warns_of_open_keys() {
     let mut site = source().await;
     site.start("us1", "--tls-dir ./us/n1").await;
+    site.run("quorate user create local --token --tls-dir us/n1").await;
 
     let _run = site.spawn(&documented("docs/standby.md").replace("--users", "2> run.log"));
     site.until("grep 'add --users' run.log").await;

@@ -225,6 +225,11 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     let restore = Restore::of_args(&args, &store, &chain, context)?;
     warn_of_hash_keyspace(&restore.selection.range, &definitions::keyspaces(&restore.definitions), context);
     if args.dry_run {
+        if users.is_none()
+            && let Ok(admin) = context.admin()
+        {
+            warn_of_open_keys(&chain, &admin, context).await;
+        }
         let report = users.map(|users| users.list(context)).transpose()?.unwrap_or_default();
         return restore.print_plan(&args, &problems, &report).await;
     }
@@ -301,7 +306,7 @@ impl<'a> Restore<'a> {
 
         match users {
             Some(users) => drop(users.plan(&admin).await?),
-            None => warn_of_open_keys(chain.last(), &admin, context).await,
+            None => warn_of_open_keys(chain, &admin, context).await,
         }
         self.check_cluster(args, &kv, &admin).await?;
         self.check_files().await?;

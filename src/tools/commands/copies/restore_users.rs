@@ -6,7 +6,7 @@ use quorate_base::types::access::{AccessName, AccessTable, AccessUser};
 use quorate_base::types::rights::Rights;
 use quorate_client::Admin;
 
-use crate::backup::chain::Backup;
+use crate::backup::chain::{Backup, Chain};
 use crate::backup::users;
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
@@ -115,11 +115,19 @@ impl UsersReport {
 }
 
 /// For a restore without users. Warns if it makes restricted keys open.
-pub(super) async fn warn_of_open_keys(backup: &Backup, admin: &Admin, context: &Context) {
-    if backup.manifest.users.is_some()
-        && admin.access(Some(NODE_DEADLINE)).await.is_ok_and(|access| access.number == 0)
-    {
-        context.environment.notify("warning: the backup has users, but this cluster has none, so all certificates of its CA can use all keys; to restore the users, add --users");
+pub(super) async fn warn_of_open_keys(chain: &Chain, admin: &Admin, context: &Context) {
+    if chain.backups.iter().any(|backup| backup.manifest.users.is_some()) {
+        warn_if_open("the backup", admin, context).await;
+    }
+}
+
+/// Warns if the cluster of `admin` accepts certificates without a user. `source` names an origin of keys that has users.
+pub(super) async fn warn_if_open(source: &str, admin: &Admin, context: &Context) {
+    if admin.access(Some(NODE_DEADLINE)).await.is_ok_and(|access| access.table.accepts_certified) {
+        context.environment.notify(format!(
+            "warning: {source} has users, but in this cluster all certificates of its CA without a user can use all keys; \
+             to copy the users, add --users; to refuse these certificates, run `quorate user delete certified`"
+        ));
     }
 }
 

@@ -153,7 +153,7 @@ async fn copy(
     if let Some(users) = users.as_ref().filter(|_| is_first_copy) {
         users.check().await.map_err(|error| Failure::from(error).with_context("--users"))?;
     }
-    if users.is_none() && is_first_copy && context.global.tls_dir.is_some() {
+    if users.is_none() && context.global.tls_dir.is_some() {
         standby_users::warn_of_open_keys(&source.0, &target, context).await;
     }
 

@@ -2,13 +2,15 @@
 
 use std::convert::Infallible;
 
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use quorate_api::error::Result;
+use quorate_base::types::access::AccessTable;
 
 use crate::backup::catalog::time_of;
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
+use crate::commands::copies::restore_users::warn_if_open;
 use crate::standby::source::Source;
 use crate::standby::target::Target;
 use crate::standby::users::{COMPARISON_INTERVAL, UserCopier, UsersRecord};
@@ -21,9 +23,10 @@ pub(super) async fn copy_first(copier: &UserCopier) -> Result<()> {
 
 /// For a run without users. Warns if it makes restricted keys open.
 pub(super) async fn warn_of_open_keys(source: &Source, target: &Target, context: &Context) {
-    let is_open = target.admin.access(Some(NODE_DEADLINE)).await.is_ok_and(|access| access.number == 0);
-    if is_open && source.users().await.is_ok_and(|table| !table.users.is_empty()) {
-        context.environment.notify("warning: the source has users, but the standby has none, so all certificates of its CA can use all keys; to copy the users, add --users");
+    if let Ok(Ok(table)) = timeout(NODE_DEADLINE, source.users()).await
+        && table != AccessTable::default()
+    {
+        warn_if_open("the source", &target.admin, context).await;
     }
 }
 
