@@ -105,7 +105,9 @@ async fn callers_keep_their_rights_after_a_restore() {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_of_users_that_are_not_restored_are_refused() {
     let mut site = source().await;
-    site.run("quorate backup create backups --tls-dir certs/reader").await;
+    let missing = "only the level admin can read: password-user;";
+    site.expect("quorate backup create backups --tls-dir certs/reader", 0, missing).await;
+    site.expect("quorate restore backups --only-users --dry-run", 0, missing).await;
     site.run("quorate backup create shop --prefix shop/ --tls-dir certs/reader").await;
 
     site.start("us1", "--tls-dir ./us/n1").await;

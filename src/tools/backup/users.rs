@@ -6,6 +6,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_api::error::Result;
 use quorate_api::wire::convert::access::{decode_table, encode_table};
 use quorate_base::types::access::{AccessTable, StoredAccess};
+use quorate_base::types::password::StoredPassword;
 
 use crate::backup::manifest::Manifest;
 
@@ -17,6 +18,20 @@ pub fn encode(table: AccessTable) -> Result<String> {
 pub fn decode(manifest: &Manifest) -> Result<Option<AccessTable>, String> {
     let table = manifest.users.as_deref().map(table_in).transpose();
     table.map_err(|reason| format!("the users and roles of the backup are damaged: {reason}"))
+}
+
+/// Names the users whose passwords the backup could not read, if there are any.
+pub fn missing_passwords(table: &AccessTable) -> Option<String> {
+    let hidden = table.users.iter().filter(|user| user.password == Some(StoredPassword::HIDDEN));
+    let names: Vec<&str> = hidden.map(|user| user.name.as_str()).collect();
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the backup lacks the passwords of these users, which only the level admin can read: {}; make backups with that \
+         level, or run `quorate user password NAME` after a restore",
+        names.join(", ")
+    ))
 }
 
 fn table_in(text: &str) -> Result<AccessTable, String> {

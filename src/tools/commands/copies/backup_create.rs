@@ -168,7 +168,7 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     };
     let created = create(&store, &order, context).await?;
     let Created { manifest, took, .. } = &created;
-    if let Some(warning) = &created.users_warning {
+    if let Some(warning) = created.users_warning.clone().or_else(|| created.passwords_warning()) {
         context.environment.notify(warning);
     }
     // It concerns the place, not this backup.
@@ -585,6 +585,12 @@ async fn definitions_of(admin: &Admin, range: &KeyRange) -> quorate_api::error::
 }
 
 impl Created {
+    /// Names the users that it has without their passwords.
+    pub(super) fn passwords_warning(&self) -> Option<String> {
+        let table = users::decode(&self.manifest).ok()??;
+        users::missing_passwords(&table).map(|problem| format!("warning: {problem}"))
+    }
+
     pub(super) fn check_complete(&self) -> Result<(), Failure> {
         if self.manifest.is_complete() {
             return Ok(());

@@ -79,8 +79,11 @@ impl BackupUsers {
             print_text(&format!("user {name}: level {level}, roles: {shown}"), context)?;
             listed.push(json!({ "user": name.as_str(), "roles": roles, "level": level.as_str() }));
         }
+
+        let problems = Vec::from_iter(users::missing_passwords(&self.table));
+        problems.iter().for_each(|problem| context.note(&format!("warning: {problem}")));
         Ok(UsersReport {
-            object: Some(json!({ "backup": self.backup, "list": listed })),
+            object: Some(json!({ "backup": self.backup, "list": listed, "warnings": problems })),
             skipped: Vec::new(),
         })
     }

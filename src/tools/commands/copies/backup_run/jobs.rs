@@ -58,6 +58,8 @@ pub(super) struct Jobs<'a> {
     warning: RefCell<Option<String>>,
     /// Whether the last backup has lacked the users. The warning is not repeated.
     lacked_users: Cell<bool>,
+    /// The same for their passwords.
+    lacked_passwords: Cell<bool>,
     /// When the storage has last refused a deletion.
     refused_at: Cell<Option<Instant>>,
     /// One permit: for the job that may copy all keys.
@@ -83,6 +85,7 @@ impl<'a> Jobs<'a> {
     pub(super) fn new(args: &'a RunArgs, metrics: &'a Metrics, context: &'a Context) -> Jobs<'a> {
         Jobs {
             lacked_users: Cell::new(false),
+            lacked_passwords: Cell::new(false),
             args,
             context,
             metrics,
@@ -189,9 +192,14 @@ impl<'a> Jobs<'a> {
         };
         let created = backup_create::create(store, &order, self.context).await?;
         self.print(|| created.print(self.context));
-        let has_warned = self.lacked_users.replace(created.users_warning.is_some());
-        if let Some(warning) = created.users_warning.as_ref().filter(|_| !has_warned) {
-            self.context.environment.notify(warning);
+        for (lacked, warning) in [
+            (&self.lacked_users, created.users_warning.clone()),
+            (&self.lacked_passwords, created.passwords_warning()),
+        ] {
+            let has_warned = lacked.replace(warning.is_some());
+            if let Some(warning) = warning.filter(|_| !has_warned) {
+                self.context.environment.notify(warning);
+            }
         }
 
         created.check_complete()?;
