@@ -233,11 +233,7 @@ async fn busy_processors_and_a_flood_are_the_first_findings() {
 }
 
 fn keep_processor_busy() -> Child {
-    tokio::process::Command::new("nice")
-        .args(["sh", "-c", "while :; do :; done"])
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap()
+    tokio::process::Command::new("sh").args(["-c", "while :; do :; done"]).kill_on_drop(true).spawn().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,6 +13,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// Numbers of the fields in `/proc/self/stat`.
 const USER_TIME_FIELD: usize = 14;
 const SYSTEM_TIME_FIELD: usize = 15;
+const NICE_FIELD: usize = 19;
 const START_FIELD: usize = 22;
 
 /// All process metrics. Values that the kernel does not report are left out.
@@ -67,6 +68,11 @@ fn text((name, kind): (&str, &str), help: &str, value: Option<impl ToString>) ->
 pub(super) fn cpu_seconds(stat: &str) -> Option<f64> {
     let ticks = field(stat, USER_TIME_FIELD)? + field(stat, SYSTEM_TIME_FIELD)?;
     Some(ticks as f64 / TICKS_PER_SECOND)
+}
+
+/// The ticks of the process that `/proc/stat` counts as `nice`: its user time, if its priority is lowered.
+pub(super) fn nice_ticks(stat: &str) -> Option<u64> {
+    field(stat, USER_TIME_FIELD).filter(|_| field(stat, NICE_FIELD).is_some_and(|nice| nice > 0))
 }
 
 /// The kernel reports the start relative to the boot time in `/proc/stat`.

@@ -1,14 +1,13 @@
 //! How many processors this program may use, and how busy they are.
 //!
 //! Programs on the same machine share them, so their use counts too. With the limit of a control group, it counts only as far
-//! as the machine lacks the idle time for that limit.
+//! as the machine lacks the idle time for that limit. Other programs with `nice` give way, so their time counts as idle.
 
-use std::collections::VecDeque;
-use std::ops::RangeInclusive;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 
 use crate::telemetry::control_groups::{ControlGroups, ProcessorLimit, ReadFile, read_file};
-use crate::telemetry::process::cpu_seconds;
+use crate::telemetry::process::{cpu_seconds, nice_ticks};
 use crate::types::report::ProcessorUse;
 
 /// What other programs leave is the mean of this many measurements.
@@ -37,6 +36,10 @@ struct Counts {
     /// The cores on which this program may run.
     cores: usize,
     idle_ticks: u64,
+    /// Of all programs with `nice`.
+    nice_ticks: u64,
+    /// `None` if this program runs without `nice`.
+    own_nice_ticks: Option<u64>,
     all_ticks: u64,
     own_s: f64,
     uptime_s: f64,
@@ -95,18 +98,27 @@ impl Counts {
         let read = |path: &str| read(Path::new(path));
         let mut cores: Vec<CoreTicks> = read("/proc/stat")?.lines().filter_map(CoreTicks::parse).collect();
 
-        // Some containers show their cores with other numbers.
-        let allowed = read("/proc/self/status").and_then(|status| allowed_cores(&status)).unwrap_or_default();
-        let is_allowed = |core: &CoreTicks| allowed.iter().any(|range| range.contains(&core.number));
-        if cores.iter().any(is_allowed) {
-            cores.retain(is_allowed);
+        let shown: BTreeSet<u32> = cores.iter().map(|core| core.number).collect();
+        let mut allowed = read("/proc/self/status")
+            .and_then(|status| allowed_cores(&status))
+            .unwrap_or_else(|| shown.clone());
+        let offline =
+            read("/sys/devices/system/cpu/offline").and_then(|list| parse_cores(&list)).unwrap_or_default();
+        allowed.retain(|number| !offline.contains(number));
+
+        // lxcfs shows only the cores of the container, numbered from 0. Their numbers then say nothing.
+        if allowed.is_subset(&shown) {
+            cores.retain(|core| allowed.contains(&core.number));
         }
 
+        let own = read("/proc/self/stat")?;
         Some(Counts {
-            cores: cores.len(),
+            cores: cores.len().min(allowed.len()),
             idle_ticks: cores.iter().map(|core| core.idle).sum(),
+            nice_ticks: cores.iter().map(|core| core.nice).sum(),
+            own_nice_ticks: nice_ticks(&own),
             all_ticks: cores.iter().map(|core| core.all).sum(),
-            own_s: cpu_seconds(&read("/proc/self/stat")?)?,
+            own_s: cpu_seconds(&own)?,
             uptime_s: read("/proc/uptime")?.split_whitespace().next()?.parse().ok()?,
             limits,
         })
@@ -120,7 +132,12 @@ impl Counts {
         }
 
         let own = (self.own_s - before.own_s) / seconds;
-        let idle_ticks = self.idle_ticks.saturating_sub(before.idle_ticks);
+        let own_nice_ticks = self
+            .own_nice_ticks
+            .zip(before.own_nice_ticks)
+            .map_or(0, |(now, earlier)| now.saturating_sub(earlier));
+        let idle_ticks = self.idle_ticks.saturating_sub(before.idle_ticks)
+            + self.nice_ticks.saturating_sub(before.nice_ticks + own_nice_ticks);
         let idle = self.cores as f64 * idle_ticks as f64 / (self.all_ticks - before.all_ticks) as f64;
         let used_by_group = |limit: &ProcessorLimit| {
             let earlier = before.limits.iter().find(|earlier| earlier.group == limit.group)?;
@@ -140,6 +157,7 @@ impl Counts {
 struct CoreTicks {
     number: u32,
     idle: u64,
+    nice: u64,
     all: u64,
 }
 
@@ -151,19 +169,24 @@ impl CoreTicks {
         Some(CoreTicks {
             number: number.parse().ok()?,
             idle: times.get(3)? + times.get(4)?,
+            nice: *times.get(1)?,
             all: times.iter().sum(),
         })
     }
 }
 
+fn allowed_cores(status: &str) -> Option<BTreeSet<u32>> {
+    parse_cores(status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?)
+}
+
 /// Reads a list such as `0-3,8`.
-fn allowed_cores(status: &str) -> Option<Vec<RangeInclusive<u32>>> {
-    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?;
-    let range = |part: &str| {
+fn parse_cores(list: &str) -> Option<BTreeSet<u32>> {
+    let mut cores = BTreeSet::new();
+    for part in list.trim().split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        Some(first.parse().ok()?..=last.parse().ok()?)
-    };
-    list.trim().split(',').map(range).collect()
+        cores.extend(first.parse::<u32>().ok()?..=last.parse::<u32>().ok()?);
+    }
+    Some(cores)
 }
 
 #[cfg(test)]
@@ -183,6 +206,7 @@ mod tests {
                 }
                 "/proc/self/status" => Some(format!("Cpus_allowed_list:\t{cores}\n")),
                 "/proc/self/stat" => Some(format!("7 (q) S 1 2 3 4 5 6 7 8 9 10 {} 0", 20 * second)),
+                "/sys/devices/system/cpu/offline" => Some("16-63\n".to_owned()),
                 _ => Some(format!("{second}.00 7.00\n")),
             };
             let limit = limit.map(|(processors, busy_us)| ProcessorLimit {
@@ -206,5 +230,35 @@ mod tests {
         assert_eq!(measured("0-2", Some((1.0, Some(300_000)))), [30, 1_000, 900]);
         assert_eq!(measured("0", Some((0.5, Some(200_000)))), [80, 500, 300], "the core lacks the idle time");
         assert_eq!(measured("0-2", Some((0.25, None))), [80, 250, 250], "only its own use is known");
+    }
+
+    #[test]
+    fn cores_count_also_if_a_container_numbers_them_anew() {
+        for cores in ["2-4", "0,4,8", "8-10", "1-15"] {
+            assert_eq!(measured(cores, None), [50, 3_000, 1_700], "{cores}");
+        }
+        assert_eq!(measured("9", None), [50, 1_000, 700], "one core of the container");
+        assert_eq!(measured("0,16-63", None), [90, 1_000, 300], "offline cores are no sign of new numbers");
+    }
+
+    #[test]
+    fn only_the_nice_time_of_other_programs_counts_as_idle() {
+        // This program uses 30 % of the only core, and others with `nice` use the rest.
+        for (own_nice, user, nice) in [(0, 30, 70), (-5, 30, 70), (10, 0, 100)] {
+            let at = |second: u64| {
+                let read = |path: &Path| match path.to_str()? {
+                    "/proc/stat" => Some(format!("cpu0 {} {} 0 0 0 0 0 0\n", user * second, nice * second)),
+                    "/proc/self/stat" => {
+                        Some(format!("7 (q) S 1 2 3 4 5 6 7 8 9 10 {} 0 0 0 20 {own_nice}", 30 * second))
+                    }
+                    "/proc/uptime" => Some(format!("{second}.00 7.00\n")),
+                    _ => None,
+                };
+                Counts::read(&read, Vec::new()).unwrap()
+            };
+
+            let processors = Processors { measured: [at(1)].into(), ..Processors::over(1) };
+            assert_eq!(processors.measurement(&at(2)).unwrap().busy_percent, 30, "nice {own_nice}");
+        }
     }
 }
