@@ -46,6 +46,8 @@ pub(crate) enum Outlook {
 #[derive(Debug)]
 pub struct Space {
     free_bytes: AtomicU64,
+    /// The part of `free_bytes` that is in the reserved file.
+    set_aside_bytes: AtomicU64,
     capacity_bytes: AtomicU64,
     reserve_bytes: u64,
     others_low: AtomicBool,
@@ -60,6 +62,7 @@ impl Space {
     pub fn new(reserve_bytes: u64) -> Space {
         Space {
             free_bytes: AtomicU64::new(u64::MAX),
+            set_aside_bytes: AtomicU64::new(0),
             capacity_bytes: AtomicU64::new(0),
             reserve_bytes,
             others_low: AtomicBool::new(false),
@@ -92,6 +95,7 @@ impl Space {
     pub fn update(&self, free_bytes: u64, set_aside_bytes: u64) {
         let available_bytes = free_bytes.saturating_add(set_aside_bytes);
         self.free_bytes.store(available_bytes, Ordering::Relaxed);
+        self.set_aside_bytes.store(set_aside_bytes, Ordering::Relaxed);
     }
 
     /// Records what the data directory contains.
@@ -102,6 +106,13 @@ impl Space {
     /// `None` before the first measurement.
     pub fn parts(&self) -> Option<DiskParts> {
         *self.parts.locked()
+    }
+
+    /// The parts of the used space in [`Space::disk`], which counts most of the reserve as free.
+    pub(crate) fn used_parts(&self) -> Option<DiskParts> {
+        let mut parts = self.parts()?;
+        parts.reserve = parts.reserve.saturating_sub(self.set_aside_bytes.load(Ordering::Relaxed));
+        Some(parts)
     }
 
     pub(crate) fn reserve_bytes(&self) -> u64 {
@@ -226,6 +237,19 @@ mod tests {
         assert_eq!(disk_space(0, 249), DiskSpace::Full);
         assert_eq!(disk_space(100, space.usable(500, false)), DiskSpace::Full);
         assert_eq!(Space::new(0).disk_space(), DiskSpace::Enough);
+    }
+
+    #[test]
+    fn the_used_parts_add_up_to_the_used_space() {
+        let mut parts = DiskParts::default();
+        (parts.engine, parts.reserve) = (300, 600);
+        let space = Space::new(1_000);
+        space.set_parts(parts);
+        space.set_capacity(2_000);
+        space.update(1_100, 500);
+
+        let sum: u64 = space.used_parts().unwrap().named().iter().map(|(_, bytes)| bytes).sum();
+        assert_eq!(sum, space.disk().used_bytes);
     }
 
     #[test]

@@ -86,7 +86,7 @@ fn facts(host: &Host, engine: &str) -> NodeFacts {
         memory_bytes: process::memory_bytes(),
         watches: Some(traffic::watches()),
         last_backup_ms: placement.and_then(|state| state.settings().get(LAST_BACKUP_SETTING)?.parse().ok()),
-        disk: host.space.parts(),
+        disk: host.space.used_parts(),
     }
 }
 
