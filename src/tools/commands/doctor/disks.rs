@@ -53,9 +53,7 @@ fn disk(seen: &Observations, node: NodeId) -> Option<Finding> {
     let mut next_step = "Enlarge the disk, or add a node.".to_owned();
     if let Some((inspection, parts)) = inspection.and_then(|it| Some((it, it.disk?))) {
         let current = seen.placement().and_then(|it| Some(it.overview.shares().get(&node)?.bytes));
-        evidence += &content(&parts, report.used_bytes);
-        evidence
-            .extend(current.map(|current| format!(" Its current keys and values have {}.", bytes(current))));
+        evidence += &content(&parts, current, report.used_bytes);
         if foreign_bytes(&parts, report.used_bytes) > report.used_bytes / 2 {
             next_step = "Remove files of other programs, enlarge the disk, or add a node.".to_owned();
         } else if has_mostly_old_versions(&parts, current) {
@@ -122,13 +120,21 @@ fn has_mostly_old_versions(parts: &DiskParts, current_bytes: Option<u64>) -> boo
         || current_bytes.is_some_and(|current| parts.engine / ENGINE_FACTOR_MAX > current)
 }
 
-fn content(parts: &DiskParts, used_bytes: u64) -> String {
+/// Divides the used space. The engine and its buffer count together, since each has both current and old versions.
+fn content(parts: &DiskParts, current_bytes: Option<u64>, used_bytes: u64) -> String {
+    let stored = parts.engine + parts.versions;
+    let data = match current_bytes.filter(|current| *current <= stored) {
+        Some(current) => format!(
+            "{} of current keys and values, {} of replaced versions and engine overhead",
+            bytes(current),
+            bytes(stored - current)
+        ),
+        None => format!("{} of keys, values and replaced versions", bytes(stored)),
+    };
     format!(
-        " The node has {} in its engine, {} of recent and replaced versions, and {} of log. Other files take {}.",
-        bytes(parts.engine),
-        bytes(parts.versions),
+        " The node has {data}, and {} of log. Other files and reserved space take {}.",
         bytes(parts.log),
-        bytes(foreign_bytes(parts, used_bytes))
+        bytes(used_bytes.saturating_sub(stored + parts.log))
     )
 }
 

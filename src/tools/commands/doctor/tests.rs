@@ -288,8 +288,8 @@ fn a_disk_that_replaced_versions_fill_names_their_key() {
     });
     let expected = "\
 1. At the present rate, the disk of n1 is full in 112 seconds.
-   900.00 MiB of 1000.00 MiB are free. The node has 1.00 MiB in its engine, 80.00 MiB of recent and replaced versions, and \
-8.00 MiB of log. Other files take 11.00 MiB. Its current keys and values have 0 B. The requests to s1 have 800 B per second. Its busiest keys: blob (100 %). A backup, \
+   900.00 MiB of 1000.00 MiB are free. The node has 0 B of current keys and values, 81.00 MiB of replaced versions and engine overhead, and \
+8.00 MiB of log. Other files and reserved space take 11.00 MiB. The requests to s1 have 800 B per second. Its busiest keys: blob (100 %). A backup, \
 an export or a standby holds the history of the last 30 minutes.
    Overwritten and deleted values are kept for 10 minutes. Write fewer bytes, or enlarge the disk.
 ";
