@@ -1,13 +1,15 @@
 //! Returns the disk space of deleted and replaced values, by the rules of `health/rewrites.rs`.
 //!
 //! The sizes of the shards give a free lower bound for what the engine stores. Only if that bound promises a gain, the node lets
-//! idle shards collect their old versions, empties its buffer, and counts the engine's pairs.
+//! idle shards collect their old versions, empties its buffer, and counts the engine's pairs. A request always empties the
+//! buffer, whose files can be much larger than the engine.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -17,14 +19,19 @@ use quorate_base::telemetry::process::memory_bytes;
 use quorate_base::types::defrag::DefragAnswer;
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::shard::Size;
+use quorate_cluster::node::replicas::barrier::catch_up;
+use quorate_cluster::node::replicas::checkpoint::Checkpoints;
+use quorate_cluster::node::replicas::replica::Replica;
 use quorate_storage::engine::disk::{DiskEngine, EngineKind, RewriteError};
 use quorate_storage::engine::{BufferedEngine, Engine as _, EngineError};
 
+use crate::health::disk_parts;
 use crate::health::idle_shards::IdleShards;
 use crate::health::rewrites::{Footprint, LastCopy, Obstacle, Occasion, Verdict, current_bytes};
 use crate::health::space::Outlook;
 use crate::host::Host;
 use crate::host_cell::HostCell;
+use crate::keys::watch_shard::reach;
 
 const TICK: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -42,6 +49,12 @@ const RECOVERY_TIME: Duration = Duration::from_secs(14 * 60);
 const FAILURE_PAUSE: Duration = Duration::from_secs(600);
 /// The copy has a cache of its own. It is given up when the node uses this much of its memory limit.
 const MEMORY_PERCENT_MAX: u64 = 90;
+/// A request raises the floors of the shards that have had no entry for this time.
+const IDLE_TIME: Duration = Duration::from_secs(10);
+const RAISED_AT_ONCE: usize = 64;
+const RAISE_TIME_MAX: Duration = Duration::from_secs(3);
+/// A checkpoint never ends if the disk has filled meanwhile.
+const CHECKPOINT_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The engine of a node, and its surroundings.
 pub(crate) struct RewriteTarget {
@@ -49,6 +62,7 @@ pub(crate) struct RewriteTarget {
     pub(crate) kind: EngineKind,
     pub(crate) directory: PathBuf,
     pub(crate) memory_limit_bytes: Option<u64>,
+    pub(crate) checkpoints: Checkpoints,
 }
 
 struct Rewriter<'a> {
@@ -122,10 +136,22 @@ pub(crate) async fn run(node: HostCell, target: RewriteTarget, stop: Cancellatio
 
         if let Some(request) = request {
             answer.engine_bytes = rewriter.footprint().await.engine_bytes;
+            let directory = rewriter.target.directory.clone();
+            host.space.set_parts(offload(move || disk_parts::measure(&directory)).await);
             host.defrags.answer(request.last_ticket, answer);
         }
     }
     Ok(())
+}
+
+/// Lets an idle shard give up its old versions, also if another node leads it. After a failure, it keeps them.
+async fn raise_floors(host: &Host, replica: Replica) {
+    let until = Instant::now() + RAISE_TIME_MAX;
+    let raising = async {
+        reach(host, &replica, replica.time_ago(IDLE_TIME), until).await?;
+        catch_up(replica.group(), &host.channel).await
+    };
+    let _ = timeout_at(until, raising).await;
 }
 
 impl<'a> Rewriter<'a> {
@@ -148,6 +174,11 @@ impl<'a> Rewriter<'a> {
 
     /// Returns the gained bytes, or `None` if no rewrite is due.
     async fn check(&mut self, occasion: Occasion) -> Result<Option<u64>, Interruption> {
+        // On a low disk, the buffer empties itself, and the leaders raise their floors.
+        if occasion != Occasion::Periodic && !self.host.space.is_low() {
+            self.shrink_buffer().await?;
+        }
+
         let footprint = self.footprint().await;
         let sizes = self.host.registry.shards().into_iter().map(|replica| replica.reader().row().size);
         let current_bytes = current_bytes(sizes.fold(Size::default(), Size::with));
@@ -271,6 +302,24 @@ impl<'a> Rewriter<'a> {
             }
             sleep(COLLECTION_WAIT).await;
         }
+    }
+
+    /// Removes the files of the buffer, except those with versions that are still kept.
+    async fn shrink_buffer(&mut self) -> Result<(), Interruption> {
+        let host = self.host;
+        let shards = host.registry.shards();
+        for some in shards.chunks(RAISED_AT_ONCE) {
+            let raising: Vec<_> = some.iter().map(|replica| raise_floors(host, replica.clone())).collect();
+            self.stop.run_until_cancelled(join_all(raising)).await.ok_or(Interruption::Stop)?;
+        }
+        self.empty_buffer().await?;
+
+        // A checkpoint removes files only after its answer, so wait for the next one too.
+        let flush = self.target.checkpoints.as_flush();
+        for _ in 0..2 {
+            let _ = self.stop.run_until_cancelled(timeout(CHECKPOINT_WAIT_MAX, flush())).await;
+        }
+        Ok(())
     }
 
     async fn empty_buffer(&mut self) -> Result<(), Interruption> {

@@ -94,6 +94,24 @@ async fn nodes_that_are_killed_during_a_rewrite_keep_equal_replicas() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn defrag_returns_the_old_versions_in_the_buffer_of_an_idle_follower() {
+    let rig = crate::history::start(3).await;
+    let nodes = &rig.endpoints();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let record = |number: u32| format!("{{\"key\":\"k{}\",\"value\":\"{number:01000}\"}}\n", number % 200);
+    fs::write(file.path(), (0..4_000).map(record).collect::<Vec<_>>().concat()).unwrap();
+    support::run(nodes, &format!("import {}", file.path().display())).await;
+    support::run(nodes, "node drain n3").await;
+
+    let keeps_versions = async || support::run(nodes, "node defrag n3").await.contains("are kept");
+    assert!(keeps_versions().await);
+    for node in 0..3 {
+        fs::write(rig.processes.faults_file(node), r#"{"clock_offset_ms": 1800000}"#).unwrap();
+    }
+    support::until("the buffer is empty", async || !keeps_versions().await).await;
+}
+
 /// The start hangs because a file of the engine is a pipe that no process writes to.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_keeps_its_replicas_while_it_is_starting() {

@@ -38,7 +38,7 @@ pub(crate) async fn run(directory: PathBuf, space: Arc<Space>, stop: Cancellatio
 }
 
 /// Blocks. Files that disappear meanwhile or cannot be read are left out.
-fn measure(directory: &Path) -> DiskParts {
+pub(crate) fn measure(directory: &Path) -> DiskParts {
     let engine = directory.join(ENGINE);
     let (buffer, log) = (buffer::beside(&engine), directory.join(WAL));
     let mut parts = DiskParts::default();

@@ -244,8 +244,13 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     }
     watch_readiness(&node, leader_timeout, &mut tasks);
     push_metrics(&stores, &mut tasks);
-    let target =
-        RewriteTarget { buffer: engine, kind, directory: directory.path().to_owned(), memory_limit_bytes };
+    let target = RewriteTarget {
+        buffer: engine,
+        kind,
+        directory: directory.path().to_owned(),
+        memory_limit_bytes,
+        checkpoints: stores.checkpoints.clone(),
+    };
     tasks.spawn("rewrites", |stop| rewrite_driver::run(node.clone(), target, stop));
     let space = Arc::clone(&node.get().map_err(internal)?.space);
     tasks.spawn("disk parts", |stop| disk_parts::run(directory.path().to_owned(), space, stop));

@@ -271,6 +271,10 @@ impl BufferedEngine {
     /// Inserts some changes of the files up to `last` into the engine below. Returns true when all are there.
     /// Without this, an idle buffer would keep its removals, and the engine below the removed pairs.
     pub fn insert_some_up_to(&self, last: u64) -> Result<bool, EngineError> {
+        // Frozen layers take the usual way, which leaves their ended versions in the files.
+        if self.emptied().up_to < last && self.insert_some(self.extent())? {
+            return Ok(false);
+        }
         Ok(self.emptied().completely >= last || !self.insert_some(Extent::Everything)?)
     }
 
