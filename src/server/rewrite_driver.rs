@@ -19,6 +19,7 @@ use quorate_base::telemetry::process::memory_bytes;
 use quorate_base::types::defrag::DefragAnswer;
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::shard::Size;
+use quorate_cluster::node::members::identity::ENGINE;
 use quorate_cluster::node::replicas::barrier::catch_up;
 use quorate_cluster::node::replicas::checkpoint::Checkpoints;
 use quorate_cluster::node::replicas::replica::Replica;
@@ -182,7 +183,8 @@ impl<'a> Rewriter<'a> {
         let footprint = self.footprint().await;
         let sizes = self.host.registry.shards().into_iter().map(|replica| replica.reader().row().size);
         let current_bytes = current_bytes(sizes.fold(Size::default(), Size::with));
-        self.update_outlook(&footprint, current_bytes);
+        let on_data_disk = self.on_data_disk(footprint).await;
+        self.update_outlook(&on_data_disk, current_bytes);
 
         let at_best = footprint.verdict(current_bytes, occasion);
         self.maybe_lend_reserve(&footprint, at_best).await?;
@@ -213,9 +215,10 @@ impl<'a> Rewriter<'a> {
         self.rewrite(&footprint, stored_bytes).await.map(Some)
     }
 
+    /// With the free space of the engine's disk, which gets the copy.
     async fn footprint(&self) -> Footprint {
         let engine = Arc::clone(&self.engine);
-        let directory = self.target.directory.clone();
+        let directory = self.target.directory.join(ENGINE);
         Footprint {
             kind: self.target.kind,
             engine_bytes: offload(move || engine.file_bytes()).await,
@@ -226,6 +229,22 @@ impl<'a> Rewriter<'a> {
             failed_copy: self.failed_copy,
             has_shards: !self.host.registry.shards().is_empty(),
         }
+    }
+
+    /// An engine that is linked to another disk returns no space to that of the data directory.
+    async fn on_data_disk(&self, footprint: Footprint) -> Footprint {
+        let directory = self.target.directory.clone();
+        offload(move || {
+            if disk_parts::is_same_disk(&directory, &directory.join(ENGINE)) {
+                return footprint;
+            }
+            Footprint {
+                engine_bytes: 0,
+                free_bytes: DiskFiles.free_bytes(&directory).unwrap_or(0),
+                ..footprint
+            }
+        })
+        .await
     }
 
     fn update_outlook(&mut self, footprint: &Footprint, current_bytes: u64) {

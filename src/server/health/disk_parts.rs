@@ -37,12 +37,12 @@ pub(crate) async fn run(directory: PathBuf, space: Arc<Space>, stop: Cancellatio
     }
 }
 
-/// Blocks. Files that disappear meanwhile or cannot be read are left out.
+/// Blocks. Files that disappear meanwhile or cannot be read are left out, and so are parts that are linked to another disk.
 pub(crate) fn measure(directory: &Path) -> DiskParts {
     let engine = directory.join(ENGINE);
     let (buffer, log) = (buffer::beside(&engine), directory.join(WAL));
     let mut parts = DiskParts::default();
-    visit_files(directory, &mut |path, file| {
+    let mut add = |path: &Path, file: &Metadata| {
         let allocated = file.blocks() * BLOCK_BYTES;
         // sled's reserve lies beyond the end of its file.
         let beyond = Some(allocated.saturating_sub(file.len())).filter(|bytes| *bytes > ROUNDING_BYTES_MAX);
@@ -58,8 +58,21 @@ pub(crate) fn measure(directory: &Path) -> DiskParts {
         } else {
             parts.other += allocated;
         }
-    });
+    };
+
+    visit_files(directory, &mut add);
+    for part in [&engine, &buffer, &log] {
+        if part.is_symlink() && is_same_disk(part, directory) {
+            visit_files(part, &mut add);
+        }
+    }
     parts
+}
+
+/// Blocks. Follows symbolic links.
+pub(crate) fn is_same_disk(first: &Path, second: &Path) -> bool {
+    let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
+    device(first) == device(second)
 }
 
 /// Follows no symbolic link.

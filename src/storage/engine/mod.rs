@@ -12,6 +12,7 @@ mod cursor;
 mod hang;
 pub mod inspect;
 pub mod disk;
+mod exchange;
 pub mod sled;
 pub mod fjall;
 pub mod rewrite;

@@ -4,22 +4,19 @@
 //! crash the engine is either the old or the new one, and whatever has the name of the copy can be removed. The buffer
 //! is not touched: the copy has the same pairs, including those that say how far the buffer was emptied.
 
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tracing::info;
 
 use quorate_base::env::files::{DiskFiles, Files as _};
 
 use crate::engine::cursor::KEYS_END;
-use crate::engine::disk::{EngineKind, OpenError, Options, io_error, sibling};
+use crate::engine::disk::{EngineKind, OpenError, Options, io_error};
+use crate::engine::exchange::{checked_copy_path, exchange, remove_copies, sync_parent};
 use crate::engine::fjall::FjallEngine;
 use crate::engine::{Batch, Engine, EngineError, Pair, SledEngine};
 
-pub(super) const COPY_SUFFIX: &str = ".copy";
-/// The name of the copy in earlier releases.
-const FORMER_COPY_SUFFIX: &str = ".longer-segments";
 const BATCH_BYTES: usize = 256 * 1024;
 /// A copy is given up when less disk space is free. An engine writes less than this at once.
 const FREE_BYTES_MIN: u64 = 64 * 1024 * 1024;
@@ -66,7 +63,8 @@ impl EngineCopy {
     ) -> Result<EngineCopy, OpenError> {
         info!(directory = %original.display(), to = %kind, "copying the engine");
         remove_copies(original)?;
-        let path = sibling(original, COPY_SUFFIX);
+        check_space(original)?;
+        let path = checked_copy_path(original).map_err(|error| io_error(original, error))?;
         let filled = match kind {
             EngineKind::Sled => {
                 SledEngine::open(&path, options).and_then(|copy| fill(&copy, original, pairs))
@@ -90,13 +88,11 @@ impl EngineCopy {
     }
 }
 
-/// Exchanges the names of an engine's directory and of its copy, atomically.
-pub(super) fn exchange(directory: &Path) -> io::Result<()> {
-    Ok(renameat_with(CWD, directory, CWD, sibling(directory, COPY_SUFFIX), RenameFlags::EXCHANGE)?)
-}
-
-pub(super) fn sync_parent(directory: &Path) -> io::Result<()> {
-    fs::File::open(directory.join(".."))?.sync_all()
+fn check_space(original: &Path) -> Result<(), OpenError> {
+    if DiskFiles.free_bytes(original).map_err(|error| io_error(original, error))? < FREE_BYTES_MIN {
+        return Err(OpenError::NoSpaceForCopy { directory: original.to_owned() });
+    }
+    Ok(())
 }
 
 fn fill(
@@ -106,9 +102,7 @@ fn fill(
 ) -> Result<(), OpenError> {
     let failed = |error: EngineError| io_error(original, io::Error::other(error));
     for batches in 1.. {
-        if DiskFiles.free_bytes(original).map_err(|error| io_error(original, error))? < FREE_BYTES_MIN {
-            return Err(OpenError::NoSpaceForCopy { directory: original.to_owned() });
-        }
+        check_space(original)?;
         let batch = next_batch(&mut pairs).map_err(failed)?;
         if batch.changes.is_empty() {
             break;
@@ -131,21 +125,14 @@ fn next_batch(pairs: &mut impl Iterator<Item = Result<Pair, EngineError>>) -> Re
     Ok(batch)
 }
 
-/// Removes an incomplete copy, or the old engine after the copy has replaced it.
-pub(super) fn remove_copies(directory: &Path) -> Result<(), OpenError> {
-    for suffix in [COPY_SUFFIX, FORMER_COPY_SUFFIX] {
-        match fs::remove_dir_all(sibling(directory, suffix)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(directory, error)),
-            Ok(()) | Err(_) => {}
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
     use super::*;
     use crate::engine::disk::EngineKind::{Fjall, Sled};
+    use crate::engine::exchange::copy_path;
     use quorate_base::codec::layout;
 
     fn pairs(count: u32) -> impl Iterator<Item = Pair> {
@@ -184,7 +171,7 @@ mod tests {
             }
             // Before the old engine is removed.
             write(3_000).unwrap().replace_original().unwrap();
-            filled(&sibling(&directory, COPY_SUFFIX), from);
+            filled(&copy_path(&directory).unwrap(), from);
             assert_eq!(start(&directory, None), to);
             assert_eq!(start(&directory, Some(from)), from);
         }
@@ -198,6 +185,33 @@ mod tests {
         let broken = pairs(2_000).map(Ok).chain([Err(EngineError::Failed("damaged".to_owned()))]);
         let error = EngineCopy::write(&directory, (Fjall, &Options::default()), broken).err().unwrap();
         assert!(error.to_string().ends_with("damaged"), "{error}");
-        assert!(!sibling(&directory, COPY_SUFFIX).exists());
+        assert!(!copy_path(&directory).unwrap().exists());
+    }
+
+    #[test]
+    fn a_linked_engine_stays_at_its_place_and_other_files_there_are_safe() {
+        let [home, disk] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let directory = home.path().join("engine");
+        let target = disk.path().join("moved");
+        filled(&target, Sled);
+        symlink(&target, &directory).unwrap();
+
+        // A crash has left a copy.
+        EngineCopy::write(&directory, (Fjall, &Options::default()), pairs(10).map(Ok)).unwrap();
+        assert_eq!(start(&directory, None), Sled);
+        for kind in [Fjall, Sled] {
+            start(&directory, Some(kind));
+            assert_eq!(EngineKind::of(&target).unwrap(), Some(kind));
+        }
+
+        let (engine, _) = Sled.open(&directory, &Options::default()).unwrap();
+        while !engine.rewrite_some(0).unwrap() {}
+        assert!(directory.is_symlink());
+
+        fs::write(target.join("notes"), "").unwrap();
+        let error = engine.rewrite_some(0).unwrap_err().to_string();
+        assert!(error.contains("notes is not a file of the engine"), "{error}");
+        drop(engine);
+        start(&directory, None);
     }
 }

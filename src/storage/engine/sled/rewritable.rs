@@ -21,9 +21,9 @@ use quorate_base::env::sync::Locked as _;
 use quorate_base::injected::is_injected;
 
 use crate::engine::cursor::{Cursor, Tally};
-use crate::engine::disk::{DiskEngine, OpenError, Options, RewriteError, sibling};
+use crate::engine::disk::{DiskEngine, OpenError, Options, RewriteError};
+use crate::engine::exchange::{checked_copy_path, exchange, remove_copies, sync_parent};
 use crate::engine::hang::Calls;
-use crate::engine::rewrite::{COPY_SUFFIX, exchange, remove_copies, sync_parent};
 use crate::engine::sled::{BLOBS, SledEngine, open};
 use crate::engine::{Batch, Change, Engine, EngineError, Pair};
 
@@ -110,7 +110,7 @@ impl RewritableSled {
         remove_copies(&self.directory).map_err(copy_failed)?;
         check_space(&self.directory, free_bytes_min.saturating_add(COPY_RESERVE_BYTES))?;
 
-        let path = sibling(&self.directory, COPY_SUFFIX);
+        let path = checked_copy_path(&self.directory).map_err(copy_failed)?;
         let mut engine = SledEngine::open(&path, &self.options).map_err(copy_failed)?;
         engine.calls = self.calls();
         // A flush does not cover sled's small files.
