@@ -195,3 +195,51 @@ async fn unsuitable_options_are_refused_with_the_remedy() {
         site.expect(&format!("quorate {command}"), 3, reason).await;
     }
 }
+
+/// Defines `authority NAME ISSUER OPTION...` and `holder DIRECTORY ISSUER OPTION...`, and creates the CA `root`.
+const OPENSSL: &str = "
+issue() {
+    file=$1; shift
+    openssl req -config /dev/null -x509 -noenc -newkey ec -pkeyopt ec_paramgen_curve:P-384 -keyout $file.key -out $file.crt $@
+}
+authority() {
+    name=$1 by=$2; shift 2
+    issue $name -subj /CN=$name -addext basicConstraints=critical,CA:TRUE ${by:+-CA $by.crt -CAkey $by.key} $@
+}
+holder() {
+    name=$1 by=$2; shift 2; mkdir $name
+    issue $name/tls -subj /CN=$name -CA $by.crt -CAkey $by.key -addext subjectAltName=DNS:kv.example.com,URI:spiffe://example.com/a $@
+    cp $name/tls.crt $name/leaf.crt; cat $by.crt >> $name/tls.crt; cp root.crt $name/ca.crt
+}
+authority root ''
+";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cas_of_the_two_directories_must_be_apart() {
+    let site = Site::create();
+    let authorities =
+        "authority policy root; authority servers policy; authority clients policy; authority other ''";
+    site.run(&format!("{OPENSSL}{authorities}; holder kv servers; quorate cert node n1")).await;
+
+    // A further CA of the cluster, the external CAs, and the chain of the second certificate.
+    for (further, external, chain, is_accepted) in [
+        ("other", "root.crt", "servers.crt policy.crt", true),
+        ("other", "root.crt certs/ca.crt", "servers.crt policy.crt", true),
+        ("policy", "root.crt", "", false),
+        ("root", "policy.crt", "", false),
+        ("clients", "root.crt", "servers.crt policy.crt", false),
+        ("root", "clients.crt", "servers.crt policy.crt", false),
+        ("root", "", "servers.crt policy.crt", false),
+        ("servers", "", "", false),
+    ] {
+        let commands = format!(
+            "cat certs/ca.crt {further}.crt > certs/n1/ca.crt; cat /dev/null {external} > kv/ca.crt; cat kv/leaf.crt {chain} > kv/tls.crt
+            quorate serve --check --tls-dir certs/n1 --external-tls-dir kv"
+        );
+        if is_accepted {
+            site.run(&commands).await;
+        } else {
+            site.expect(&commands, 3, &format!("trusts \"CN={further}\"")).await;
+        }
+    }
+}

@@ -110,7 +110,7 @@ pub fn public_key(der: &[u8]) -> Result<Vec<u8>, String> {
     Ok(parse(der)?.public_key().raw.to_vec())
 }
 
-fn parse(der: &[u8]) -> Result<X509Certificate<'_>, String> {
+pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, String> {
     let parsed = X509Certificate::from_der(der);
     parsed.map(|(_, certificate)| certificate).map_err(|error| format!("is not a certificate: {error}"))
 }

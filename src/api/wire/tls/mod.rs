@@ -13,6 +13,7 @@
 //! Sessions are never resumed, because rustls would accept the earlier certificate without checking it again.
 
 pub mod certificate;
+mod separation;
 pub mod name;
 pub mod files;
 mod failure;

@@ -16,12 +16,11 @@ use rustls::{
 use quorate_base::telemetry::metrics::Port;
 use quorate_base::types::caller::Credentials;
 
-use crate::wire::tls::certificate::{
-    Certificate, NODE_NAME, first_to_expire, is_for_servers, is_signed_by, read_pem,
-};
+use crate::wire::tls::certificate::{Certificate, NODE_NAME, first_to_expire, is_for_servers, read_pem};
 use crate::wire::tls::configs::{Own, client, own, provider, trusted, unsuitable};
 use crate::wire::tls::files::{AUTHORITIES_FILE, CERTIFICATE_FILE, KEY_FILE, TlsFiles};
 use crate::wire::tls::name::TlsName;
+use crate::wire::tls::separation::{DirectoryCertificates, shared_authority};
 
 /// The checked content of one directory. Errors are reasons for messages.
 pub(super) struct CheckedFiles {
@@ -228,18 +227,14 @@ impl ClientPorts {
 fn check_separate(cluster: &CheckedFiles, external: &CheckedFiles) -> Result<(), String> {
     let own = read_pem(&cluster.files.authorities)?;
     let others = read_pem(&external.files.authorities).unwrap_or_default();
-    let is_trusted = |other: &&CertificateDer<'_>| {
-        own.iter().any(|own| own == *other || is_signed_by(other, own) == Ok(true))
-    };
-    let is_of_cluster = |other: &CertificateDer<'_>| {
-        others.len() > 1 && is_signed_by(&cluster.own.chain[0], other) == Ok(true)
-    };
+    let cluster = DirectoryCertificates::parse(&cluster.own.chain, &own)?;
+    let external = DirectoryCertificates::parse(&external.own.chain, &others)?;
 
-    if others.iter().filter(is_trusted).all(is_of_cluster) {
+    let Some(subject) = shared_authority(&cluster, &external) else {
         return Ok(());
-    }
+    };
     Err(format!(
-        "{AUTHORITIES_FILE} of --tls-dir also trusts a CA of --external-tls-dir, so its certificates would not count as external; remove it from one of them"
+        "{AUTHORITIES_FILE} of --tls-dir trusts {subject:?}, which is a CA of --external-tls-dir or is above or below one, so its certificates would not count as external; keep only the cluster's own CA in that file"
     ))
 }
 
