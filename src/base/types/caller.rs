@@ -7,6 +7,8 @@ use crate::types::access::TokenHash;
 
 /// Keeps the names of external certificates apart from those that the cluster's CA has issued.
 pub const EXTERNAL_PREFIX: &str = "external:";
+/// After [`EXTERNAL_PREFIX`], marks a name that matches only a DNS name of a certificate.
+pub const DNS_PREFIX: &str = "DNS:";
 
 /// What a call proves about its caller. The users and roles say what the caller may do.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +33,7 @@ pub enum Credentials {
     },
     /// A certificate of a CA that also serves other programs. It has only the rights of the user that lists it.
     ExternalCertificate {
-        /// As for other certificates. Users list them after [`EXTERNAL_PREFIX`].
+        /// The names that users can list after [`EXTERNAL_PREFIX`]. DNS names occur with and without [`DNS_PREFIX`].
         names: Vec<String>,
         /// The serial number, for the log.
         serial: String,

@@ -7,6 +7,8 @@ use rustls::pki_types::pem::PemObject;
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
+use quorate_base::types::caller::DNS_PREFIX;
+
 /// The default DNS name of node certificates. Clients and nodes ask for it, whatever address they connect to.
 pub const NODE_NAME: &str = "node.quorate";
 
@@ -32,8 +34,7 @@ impl Certificate {
     /// Parses a certificate in DER format. The error is a reason for messages.
     pub fn parse(der: &[u8]) -> Result<Certificate, String> {
         let parsed = parse(der)?;
-        let extension = parsed.subject_alternative_name().map_err(|error| error.to_string())?;
-        let others = extension.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
+        let others = alternative_names(&parsed)?;
         let uris = others.iter().filter_map(uri).map(str::to_owned);
         let common_names = parsed.subject().iter_common_name().filter_map(|name| name.as_str().ok());
         let emails = others.iter().filter_map(email).map(str::to_owned);
@@ -63,6 +64,20 @@ impl Certificate {
         let expires = OffsetDateTime::from_unix_timestamp(self.expires_s);
         expires.map_or_else(|_| "an unknown day".to_owned(), |expires| expires.date().to_string())
     }
+}
+
+/// The names for which a user of an external certificate is searched, in order. A shared CA often lets the holder choose the common
+/// name, so no name may pass for a URI or a DNS name that the certificate lacks.
+pub(super) fn external_names(der: &[u8]) -> Result<Vec<String>, String> {
+    let parsed = parse(der)?;
+    let others = alternative_names(&parsed)?;
+    let uris: Vec<&str> = others.iter().filter_map(uri).collect();
+
+    let mut names = Certificate::parse(der)?.names;
+    names.retain(|name| !name.starts_with(DNS_PREFIX));
+    names.extend(others.iter().filter_map(dns_name).map(|name| format!("{DNS_PREFIX}{name}")));
+    names.retain(|name| !name.contains("://") || uris.contains(&name.as_str()));
+    Ok(names)
 }
 
 /// The certificates in a PEM file, in DER format. The error is a reason for messages.
@@ -113,6 +128,18 @@ pub fn public_key(der: &[u8]) -> Result<Vec<u8>, String> {
 pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, String> {
     let parsed = X509Certificate::from_der(der);
     parsed.map(|(_, certificate)| certificate).map_err(|error| format!("is not a certificate: {error}"))
+}
+
+fn alternative_names<'a, 'b>(certificate: &'b X509Certificate<'a>) -> Result<&'b [GeneralName<'a>], String> {
+    let extension = certificate.subject_alternative_name().map_err(|error| error.to_string())?;
+    Ok(extension.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default())
+}
+
+fn dns_name<'a>(name: &GeneralName<'a>) -> Option<&'a str> {
+    match name {
+        GeneralName::DNSName(name) => Some(name),
+        _ => None,
+    }
 }
 
 fn uri<'a>(name: &GeneralName<'a>) -> Option<&'a str> {

@@ -16,7 +16,9 @@ use rustls::{
 use quorate_base::telemetry::metrics::Port;
 use quorate_base::types::caller::Credentials;
 
-use crate::wire::tls::certificate::{Certificate, NODE_NAME, first_to_expire, is_for_servers, read_pem};
+use crate::wire::tls::certificate::{
+    Certificate, NODE_NAME, external_names, first_to_expire, is_for_servers, read_pem,
+};
 use crate::wire::tls::configs::{Own, client, own, provider, trusted, unsuitable};
 use crate::wire::tls::files::{AUTHORITIES_FILE, CERTIFICATE_FILE, KEY_FILE, TlsFiles};
 use crate::wire::tls::name::TlsName;
@@ -199,7 +201,7 @@ impl NodeConfigs {
         } else if is_of_cluster && !self.has_shared_authority {
             Credentials::Certificate { names, serial }
         } else {
-            Credentials::ExternalCertificate { names, serial }
+            Credentials::ExternalCertificate { names: external_names(first)?, serial }
         })
     }
 }

@@ -86,7 +86,7 @@ pub struct CreateArgs {
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, requires = "token")]
     expires: Option<Duration>,
     /// Any name of the certificate that stands for this user, such as its common name; can be repeated. For one of a
-    /// company's CA, write external:NAME
+    /// company's CA, write external:NAME, or external:DNS:NAME to match only a DNS name
     #[arg(long, value_name = "NAME")]
     certificate: Vec<String>,
     /// Read a password for clients of etcd from standard input
