@@ -18,7 +18,7 @@ use quorate_base::env::clock::Clock;
 use quorate_base::env::files::Files;
 use quorate_base::injected::is_injected;
 use quorate_base::types::access::{AccessName, AccessTable, AccessToken, Level, StoredAccess, TokenHash};
-use quorate_base::types::caller::{Credentials, EXTERNAL_PREFIX};
+use quorate_base::types::caller::{Credentials, DNS_PREFIX, EXTERNAL_PREFIX};
 use quorate_base::types::command::shell_word;
 use quorate_base::types::password::StoredPassword;
 use quorate_base::types::rights::Rights;
@@ -226,8 +226,22 @@ impl Known {
                 known.passwords.insert(user.name.to_string(), *password);
             }
             known.certificates.extend(user.certificates.iter().map(|name| (name.clone(), Some(at))));
+            user.certificates.iter().for_each(|name| known.maybe_narrow(name, at));
         }
         known
+    }
+
+    /// `external:DNS:NAME` replaces `external:NAME`, unless another user lists that. Nodes of 0.7.0 understand only the latter, so
+    /// a user that lists both works during an upgrade.
+    fn maybe_narrow(&mut self, name: &str, user: usize) {
+        let Some(host) = name.strip_prefix(EXTERNAL_PREFIX).and_then(|name| name.strip_prefix(DNS_PREFIX))
+        else {
+            return;
+        };
+        let wider = format!("{EXTERNAL_PREFIX}{host}");
+        if self.certificates.get(&wider).copied().flatten().is_none_or(|owner| owner == user) {
+            self.certificates.remove(&wider);
+        }
     }
 
     fn of_token(&self, hash: &TokenHash, now_ms: u64) -> Result<Arc<Subject>, String> {
@@ -279,6 +293,14 @@ impl Known {
     }
 
     fn advice_for_external(&self, names: &[String]) -> String {
+        let is_for_dns =
+            |name: &&String| self.certificates.contains_key(&format!("{EXTERNAL_PREFIX}{DNS_PREFIX}{name}"));
+        if let Some(name) = names.iter().find(is_for_dns) {
+            return format!(
+                "external certificate {name} belongs to no user; it needs that name as a DNS name"
+            );
+        }
+
         let entry = |name: &str| shell_word(&format!("{EXTERNAL_PREFIX}{name}"));
         let namesake =
             names.iter().find_map(|name| Some((name, &self.users[(*self.certificates.get(name)?)?].name)));
@@ -291,7 +313,7 @@ impl Known {
                 "external certificate {name} belongs to no user; create one with `quorate user create NAME --certificate {}`",
                 entry(name)
             ),
-            (None, None) => "the external certificate has no name, so it belongs to no user".to_owned(),
+            (None, None) => "the external certificate has no name, so it belongs to no user; a name with :// counts only as a URI".to_owned(),
         }
     }
 }
