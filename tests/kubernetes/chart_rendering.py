@@ -133,6 +133,7 @@ def check_company_ca(helm: Path) -> None:
     assert re.findall(r"issuerRef: (.*)", only) == ['{"name":"vault"}'] * 2
     assert only.count('QUORATE_TLS_NAME, value: "node.example.com"') == only.count("QUORATE_TLS_DIR")
     assert "[prometheus.node.example.com]" in only and "=external:prometheus.node.example.com" in only
+    assert re.findall(r"=external:DNS:([\w.]+)", only) == ["prometheus.node.example.com"]
 
 
 def check_reused_values(helm: Path) -> None:

@@ -243,3 +243,24 @@ async fn the_cas_of_the_two_directories_must_be_apart() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_other_name_passes_for_a_uri_or_a_dns_name() {
+    let site = start("--tls-dir ./node --tls-name node.kv.example.com", AS_NODE).await;
+    let names = "--certificate external:app.example.com --certificate external:DNS:app.example.com";
+    site.run(&format!("quorate user create app --role all {names} {AS_NODE}")).await;
+
+    for (common_name, other_name, expected) in [
+        ("app.example.com", "DNS:app.example.com", "hello"),
+        ("app.example.com", "DNS:other.example.com", "needs that name as a DNS name"),
+        ("DNS:app.example.com", "URI:DNS:app.example.com", "belongs to no user"),
+        ("other", "URI:spiffe://example.com/shop", "hello"),
+        (r"spiffe:\/\/example.com\/shop", "URI:spiffe://example.com/other", "belongs to no user"),
+        ("other", "email:spiffe://example.com/shop", "belongs to no user"),
+    ] {
+        site.run(&format!("company-cert app ec '/CN={common_name}' clientAuth {other_name}")).await;
+        let (_, output) =
+            site.try_run("quorate get greeting --tls-dir app --tls-name node.kv.example.com").await;
+        assert!(output.contains(expected), "{common_name} and {other_name}: {output}");
+    }
+}

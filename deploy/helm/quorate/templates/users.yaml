@@ -19,7 +19,12 @@
 {{- end }}
 {{- $issued := ternary $name (print "external:" $name "." $.Values.tls.name) (empty $.Values.tls.name) }}
 {{- $certificate := $user.certificate | default $issued | replace "$" "$$" }}
-{{- $set := list "user" "set" $name "--create" (print "--role=" $name) (print "--certificate=" $certificate) }}
+{{- $set := list "user" "set" $name "--create" (print "--role=" $name) }}
+{{- if and $.Values.tls.name (not $user.certificate) }}
+{{- /* The CA may not check common names. This name replaces the next one, except on nodes of 0.7.0. */}}
+{{- $set = append $set (print "--certificate=external:DNS:" $name "." $.Values.tls.name) }}
+{{- end }}
+{{- $set = append $set (print "--certificate=" $certificate) }}
 {{- $commands = concat $commands (list (list (print "role-" $name) $role) (list (print "user-" $name) $set)) }}
 {{- end }}
 {{- $commands = append $commands (list "refuse-others" (list "user" "delete" "certified")) -}}
