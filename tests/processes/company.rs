@@ -264,3 +264,44 @@ async fn no_other_name_passes_for_a_uri_or_a_dns_name() {
         assert!(output.contains(expected), "{common_name} and {other_name}: {output}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_and_commands_name_the_fault_of_a_file_or_chain() {
+    let mut site = Site::create();
+    let holders = r"
+        authority issuer root
+        for it in kv marked joined short reversed der der-key wide; do holder $it issuer; done
+        mark() { printf '\357\273\277'; cat $1; }
+        (mark kv/leaf.crt; mark issuer.crt) > marked/tls.crt; mark kv/tls.key > marked/tls.key; mark root.crt > marked/ca.crt
+        head -c -1 joined/leaf.crt | cat - issuer.crt > joined/tls.crt
+        cp short/leaf.crt short/tls.crt
+        cat issuer.crt reversed/leaf.crt > reversed/tls.crt
+        openssl x509 -in root.crt -outform DER -out der/ca.crt
+        openssl pkey -in kv/tls.key -outform DER -out der-key/tls.key
+        iconv -t UTF-16 root.crt > wide/ca.crt
+        authority uris root -addext 'nameConstraints=critical,permitted;URI:example.com'; holder constrained uris
+        authority strict root -addext 2.5.29.32=critical,DER:300830060604551d2000; holder policies strict
+        holder hash issuer -sha512";
+    site.run(&format!("{OPENSSL}{holders}")).await;
+    site.start("n1", "--tls-dir ./kv --tls-name kv.example.com").await;
+
+    for holder in ["marked", "joined"] {
+        let options = format!("--tls-dir {holder} --tls-name kv.example.com");
+        site.run(&format!("quorate serve --check {options}; quorate put a 1 {options}")).await;
+    }
+    for (holder, cause) in [
+        ("short", "lacks an intermediate CA"),
+        ("reversed", "wrong order"),
+        ("der", "ca.crt has the binary format DER"),
+        ("der-key", "tls.key has the binary format DER"),
+        ("wide", "ca.crt is UTF-16"),
+        ("constrained", "violates a name constraint"),
+        ("policies", "critical certificate policies"),
+        ("hash", "SHA-512"),
+    ] {
+        let options = format!("--tls-dir {holder} --tls-name kv.example.com");
+        site.expect(&format!("quorate serve --check {options}"), 3, cause).await;
+        let (_, output) = site.try_run(&format!("quorate health --timeout 5s {options}")).await;
+        assert!(output.contains(cause), "{holder}: {output}");
+    }
+}

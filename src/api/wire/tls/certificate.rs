@@ -9,6 +9,8 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use quorate_base::types::caller::DNS_PREFIX;
 
+use crate::wire::tls::pem;
+
 /// The default DNS name of node certificates. Clients and nodes ask for it, whatever address they connect to.
 pub const NODE_NAME: &str = "node.quorate";
 
@@ -82,8 +84,12 @@ pub(super) fn external_names(der: &[u8]) -> Result<Vec<String>, String> {
 
 /// The certificates in a PEM file, in DER format. The error is a reason for messages.
 pub fn read_pem(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
+    let text = pem::text(text)?;
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match certificates {
+        Ok(certificates) if certificates.is_empty() && text.contains("BEGIN PKCS7") => {
+            Err("has the format PKCS #7; convert it with `openssl pkcs7 -print_certs`".to_owned())
+        }
         Ok(certificates) if certificates.is_empty() => Err("contains no certificate".to_owned()),
         Ok(certificates) => Ok(certificates),
         Err(error) => Err(format!("is not a valid PEM file: {error}")),

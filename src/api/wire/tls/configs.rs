@@ -9,8 +9,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ALL_VERSIONS, ClientConfig, Error, InconsistentKeys, RootCertStore, SupportedProtocolVersion};
 
 use crate::wire::tls::certificate::read_pem;
+use crate::wire::tls::chain::is_reversed;
 use crate::wire::tls::failure::fault;
 use crate::wire::tls::files::{AUTHORITIES_FILE, CERTIFICATE_FILE, KEY_FILE, OwnFiles, TlsFiles};
+use crate::wire::tls::pem;
 
 /// Variables with which a user replaces the CAs of the operating system.
 const AUTHORITY_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
@@ -32,7 +34,13 @@ pub(super) fn of_client(files: &TlsFiles) -> Result<Arc<ClientConfig>, String> {
 
 /// The settings for HTTP/1.1 to servers outside of the cluster. The error is a message for the user.
 pub(in crate::wire) fn of_outside() -> Result<Arc<ClientConfig>, String> {
-    let found = rustls_native_certs::load_native_certs().certs;
+    let mut found = rustls_native_certs::load_native_certs().certs;
+    // The library skips a certificate after a byte order mark.
+    let [variable, _] = AUTHORITY_VARIABLES;
+    if let Some(file) = std::env::var_os(variable).and_then(|path| std::fs::read(path).ok()) {
+        found.extend(read_pem(&file).unwrap_or_default());
+    }
+
     let are_named = AUTHORITY_VARIABLES.iter().any(|name| std::env::var_os(name).is_some());
     let trusted = public_authorities(found, are_named)?;
     let mut config = ClientConfig::clone(&*client(&Arc::new(trusted), None, ALL_VERSIONS)?);
@@ -47,7 +55,9 @@ fn public_authorities(found: Vec<CertificateDer<'static>>, are_named: bool) -> R
     match trusted.add_parsable_certificates(found) {
         (0, _) if are_named => {
             let [file, directory] = AUTHORITY_VARIABLES;
-            return Err(format!("there are no CA certificates where {file} or {directory} points to"));
+            return Err(format!(
+                "there are no CA certificates where {file} or {directory} points to; they must have the format PEM"
+            ));
         }
         (0, _) => trusted.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned()),
         _ => {}
@@ -67,12 +77,19 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 
 pub(super) fn own(files: &OwnFiles) -> Result<Own, String> {
     let chain = read_pem(&files.certificate).map_err(|reason| format!("{CERTIFICATE_FILE} {reason}"))?;
+    if is_reversed(&chain) {
+        return Err(format!(
+            "{CERTIFICATE_FILE} has its chain in the wrong order; put the certificate of {KEY_FILE} first, and then the intermediate CAs"
+        ));
+    }
+
     if files.key.windows(ENCRYPTED.len()).any(|part| part == ENCRYPTED) {
         return Err(format!(
             "{KEY_FILE} is encrypted; decrypt it with `openssl pkey -in {KEY_FILE} -out decrypted.key`"
         ));
     }
-    let key = PrivateKeyDer::from_pem_slice(&files.key);
+    let text = pem::text(&files.key).map_err(|reason| format!("{KEY_FILE} {reason}"))?;
+    let key = PrivateKeyDer::from_pem_slice(text.as_bytes());
     let key = key.map_err(|error| format!("{KEY_FILE} contains no private key: {error}"))?;
     Ok(Own { chain, key })
 }

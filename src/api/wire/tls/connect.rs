@@ -67,16 +67,17 @@ pub async fn open_http(tls: &ClientTls, address: SocketAddr) -> io::Result<TlsSt
     let config = tls.config().await.map_err(io::Error::other)?;
     let mut config = ClientConfig::clone(&config);
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    let config = Arc::new(config);
     let socket = TcpStream::connect(address).await?;
-    let connected = TlsConnector::from(Arc::new(config)).connect(tls.name().server_name(), socket).await;
-    connected.map_err(|error| io::Error::new(error.kind(), explain(&error)))
+    let connected = TlsConnector::from(Arc::clone(&config)).connect(tls.name().server_name(), socket).await;
+    connected.map_err(|error| io::Error::new(error.kind(), explain(&error, &config)))
 }
 
 /// Completes the handshake on a connected socket, for HTTP/2.
 pub async fn handshake(tls: &OutgoingTls, socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     let config = tls.config().await.map_err(io::Error::other)?;
-    let explained = |error: io::Error| io::Error::new(error.kind(), explain(&error));
-    let connected = TlsConnector::from(config).connect(tls.name().server_name(), socket).await;
+    let explained = |error: io::Error| io::Error::new(error.kind(), explain(&error, &config));
+    let connected = TlsConnector::from(Arc::clone(&config)).connect(tls.name().server_name(), socket).await;
     let mut stream = connected.map_err(explained)?;
     if matches!(tls, OutgoingTls::Node(_)) {
         check_exact_name(&stream, tls.name().as_str())?;

@@ -12,7 +12,9 @@
 //!
 //! Sessions are never resumed, because rustls would accept the earlier certificate without checking it again.
 
+pub mod pem;
 pub mod certificate;
+mod chain;
 mod separation;
 pub mod name;
 pub mod files;

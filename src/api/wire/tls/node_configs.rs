@@ -19,6 +19,7 @@ use quorate_base::types::caller::Credentials;
 use crate::wire::tls::certificate::{
     Certificate, NODE_NAME, external_names, first_to_expire, is_for_servers, read_pem,
 };
+use crate::wire::tls::chain::last_issuer;
 use crate::wire::tls::configs::{Own, client, own, provider, trusted, unsuitable};
 use crate::wire::tls::files::{AUTHORITIES_FILE, CERTIFICATE_FILE, KEY_FILE, TlsFiles};
 use crate::wire::tls::name::TlsName;
@@ -65,7 +66,7 @@ impl CheckedFiles {
         let as_server = as_server.map_err(|error| error.to_string())?;
         as_server
             .verify_server_cert(first, others, &node_name.server_name(), &[], now)
-            .map_err(unsuitable)?;
+            .map_err(|error| checked.explain(error))?;
         verifier(&checked.trusted)?.verify_client_cert(first, others, now).map_err(unsuitable)?;
         Ok(checked)
     }
@@ -94,6 +95,17 @@ impl CheckedFiles {
         let authorities: Vec<&[u8]> = own.chain[1..].iter().chain(&roots).map(|one| &**one).collect();
         let first_to_expire = first_to_expire(&own.chain[0], &authorities)?;
         Ok(CheckedFiles { files, certificate, first_to_expire, own, trusted })
+    }
+
+    fn explain(&self, error: Error) -> String {
+        if matches!(error, Error::InvalidCertificate(CertificateError::UnknownIssuer)) {
+            return format!(
+                "{}; the last issuer in the chain is {:?}",
+                unsuitable(error),
+                last_issuer(&self.own.chain)
+            );
+        }
+        unsuitable(error)
     }
 
     fn check_dates(&self, now: UnixTime, remedy: &str) -> Result<(), String> {

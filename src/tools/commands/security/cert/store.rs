@@ -8,6 +8,7 @@ use sha2::{Digest, Sha256};
 
 use quorate_api::wire::tls::certificate::{Certificate, is_signed_by, read_pem};
 use quorate_api::wire::tls::files::{AUTHORITIES_FILE, CERTIFICATE_FILE, KEY_FILE};
+use quorate_api::wire::tls::pem;
 use quorate_base::env::files::{DiskFiles, Files};
 
 use crate::commands::common::failure::Failure;
@@ -226,8 +227,8 @@ fn first_pem(text: &str) -> String {
 
 fn read(path: &Path) -> Result<Option<String>, Failure> {
     let bytes = DiskFiles.read(path).map_err(|error| failed(path, &error))?;
-    let text = bytes.map(String::from_utf8).transpose();
-    text.map_err(|_| bad_file(path, "is not a text file"))
+    let text = bytes.as_deref().map(pem::text).transpose();
+    text.map_err(|reason| bad_file(path, &reason))
 }
 
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
