@@ -32,6 +32,9 @@ INVALID = {
     "tls.name=node.example.com": "tls.name needs",
     "tls.mode=certManager,tls.issuerRef.name=vault": "tls.issuerRef needs tls.name",
     "tls.mode=none,tls.external.secret=kv": "tls.external.secret needs",
+    "tls.privateKey.algorithm=RSA": "tls.privateKey needs",
+    "tls.mode=certManager,tls.privateKey.size=521": "tls.privateKey.size must be",
+    "tls.caConfigMap.name=company": "tls.caConfigMap needs",
     "users.shop.certificate=shop": "begins with external:",
     "config.data_dir=/other": "config.data_dir: the chart sets this option",
 }
@@ -49,6 +52,7 @@ def check(helm: Path) -> None:
     check_alerts_for_backups(helm)
     check_read_replicas(helm)
     check_company_ca(helm)
+    check_keys_and_authorities(helm)
     check_reused_values(helm)
     print("the renderings are as expected", flush=True)
 
@@ -136,6 +140,20 @@ def check_company_ca(helm: Path) -> None:
     assert re.findall(r"=external:DNS:([\w.]+)", only) == ["prometheus.node.example.com"]
 
 
+def check_keys_and_authorities(helm: Path) -> None:
+    settings = (
+        "tls.mode=certManager,tls.name=node.example.com,tls.issuerRef.name=vault,"
+        "tls.privateKey.algorithm=RSA,tls.privateKey.size=3072,"
+        "tls.caConfigMap.name=company,tls.caConfigMap.key=all.pem,"
+        "readReplicas.nodes=1,monitoring.serviceMonitor=true,backup.run.enabled=true,backup.claim=backups"
+    )
+    rendered = succeed(run(helm, "template", "db", CHART, "--set", settings))
+    keys = [json.loads(key) for key in re.findall(r"privateKey: (.*)", rendered)]
+    assert keys == [{"algorithm": "RSA", "size": 3072, "rotationPolicy": "Always"}] * 4
+    assert rendered.count('{key: "all.pem", path: ca.crt}') == rendered.count("- name: tls\n") > 3
+    assert 'configMap: {name: "company", key: "all.pem"}' in rendered and "key: ca.crt" not in rendered
+
+
 def check_reused_values(helm: Path) -> None:
     """With `--reuse-values`, Helm takes the defaults of the earlier chart, which lacks the newer values."""
     with tempfile.TemporaryDirectory() as folder:
@@ -146,8 +164,10 @@ def check_reused_values(helm: Path) -> None:
         assert count == 2
         values, count = re.subn(r"(?m)^readReplicas:\n(  .*\n)*", "", values)
         assert count == 1
-        values, count = re.subn(r"(?m)^  (external|name|issuerRef):.*\n(    .*\n)*", "", values)
-        assert count == 3
+        values, count = re.subn(
+            r"(?m)^  (external|name|issuerRef|privateKey|caConfigMap):.*\n(    .*\n)*", "", values
+        )
+        assert count == 5
         (chart / "values.yaml").write_text(values)
         full = succeed(run(helm, "template", "db", chart, "--values", GOLDEN / "full.values.yaml"))
         assert without_variable_parts(full) == (GOLDEN / "full.yaml").read_text()

@@ -71,6 +71,14 @@ tls:
   # everything. Needs the mode existing, or certManager with issuerRef, such as {kind: ClusterIssuer, name: vault}.
   name: ""
   issuerRef: {}
+  # The keys that cert-manager creates for nodes and users, as privateKey of a Certificate. The default is ECDSA. A default
+  # role of Vault needs {algorithm: RSA, size: 2048}.
+  privateKey: {}
+  # A ConfigMap with the CAs that nodes, Jobs and Prometheus trust instead of ca.crt in their Secrets, and the key of that
+  # file. Needs the mode certManager or existing. Without tls.name, these CAs must belong to this cluster alone.
+  caConfigMap:
+    name: ""
+    key: ca.crt
 
 # Each user gets a role with its name, and a client certificate in the Secret RELEASE-user-NAME. The fields are the options
 # of `quorate role set`: one of prefix, keyspace and allKeys; read; write; level.

@@ -37,6 +37,24 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
+{{/* The source of a TLS directory. Takes the root context and the name of a Secret. 288 is the mode 0440. */}}
+{{- define "quorate.tlsVolume" -}}
+{{- $authorities := (first .).Values.tls.caConfigMap | default dict }}
+{{- if $authorities.name -}}
+projected:
+  defaultMode: 288
+  sources:
+    - secret:
+        name: {{ last . }}
+        items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
+    - configMap:
+        name: {{ quote $authorities.name }}
+        items: [{key: {{ $authorities.key | default "ca.crt" | quote }}, path: ca.crt}]
+{{- else -}}
+secret: {secretName: {{ last . }}, defaultMode: 288}
+{{- end }}
+{{- end }}
+
 {{/* The specification of a Job. Takes the argument of quorate.clientPod. */}}
 {{- define "quorate.job" -}}
 backoffLimit: 4
@@ -86,7 +104,7 @@ containers:
 volumes:
   {{- if $hasTls }}
   - name: tls
-    secret: {secretName: {{ $root.Release.Name }}-{{ .secret }}, defaultMode: 288}
+    {{- include "quorate.tlsVolume" (list $root (print $root.Release.Name "-" .secret)) | nindent 4 }}
   {{- end }}
   {{- if $claim }}
   - name: backups

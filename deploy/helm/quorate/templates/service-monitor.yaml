@@ -16,7 +16,11 @@ spec:
       tlsConfig:
         serverName: {{ .Values.tls.name | default "node.quorate" }}
         ca:
+          {{- if (.Values.tls.caConfigMap).name }}
+          configMap: {name: {{ quote .Values.tls.caConfigMap.name }}, key: {{ .Values.tls.caConfigMap.key | default "ca.crt" | quote }}}
+          {{- else }}
           secret: {name: {{ $secret }}, key: ca.crt}
+          {{- end }}
         cert:
           secret: {name: {{ $secret }}, key: tls.crt}
         keySecret: {name: {{ $secret }}, key: tls.key}

@@ -107,8 +107,7 @@ spec:
       {{- if $hasTls }}
       volumes:
         - name: tls
-          {{- /* 288 is the mode 0440. */}}
-          secret: {secretName: {{ $set.name }}-node, defaultMode: 288}
+          {{- include "quorate.tlsVolume" (list . (print $set.name "-node")) | nindent 10 }}
         {{- with (.Values.tls.external).secret }}
         - name: external-tls
           secret: {secretName: {{ quote . }}, defaultMode: 288}

@@ -1,5 +1,10 @@
 {{- if eq .Values.tls.mode "certManager" -}}
 {{- $tlsName := .Values.tls.name }}
+{{- $key := "{algorithm: ECDSA}" }}
+{{- with .Values.tls.privateKey }}
+{{- /* Without rotation, cert-manager does not replace a stored key of another kind. */}}
+{{- $key = merge (dict) . (dict "algorithm" "ECDSA" "rotationPolicy" "Always") | toJson }}
+{{- end }}
 {{- $issuer := printf "{name: %s-ca}" .Release.Name }}
 {{- if $tlsName }}
 {{- $issuer = toJson .Values.tls.issuerRef }}
@@ -48,7 +53,7 @@ spec:
   commonName: {{ $tlsName | default "node.quorate" }}
   dnsNames: {{- include "quorate.nodeNames" (list $ .) | fromJsonArray | toYaml | nindent 4 }}
   usages: [digital signature, server auth, client auth]
-  privateKey: {algorithm: ECDSA}
+  privateKey: {{ $key }}
   issuerRef: {{ $issuer }}
 {{- end }}
 {{- range $user := include "quorate.usersWithSecrets" . | fromJsonArray }}
@@ -69,7 +74,7 @@ spec:
   commonName: {{ quote $user }}
   {{- end }}
   usages: [digital signature, client auth]
-  privateKey: {algorithm: ECDSA}
+  privateKey: {{ $key }}
   issuerRef: {{ $issuer }}
 {{- end }}
 {{- end }}
