@@ -17,6 +17,7 @@ use quorate::commands::security::cert::store::{Outcome, Store};
 use quorate::env::clock::Clock;
 use quorate::error::{Error, Result};
 use quorate::server::ports::{GrpcServer, Stop};
+use quorate::telemetry::metrics::Port;
 use quorate::types::RequestId;
 use quorate::types::log::Vote;
 use quorate::wire::channel::GrpcChannel;
@@ -25,6 +26,7 @@ use quorate::wire::request::{
     AdminRequest, AppendRequest, AppendResponse, Call, Channel, Request, Response, Route, Service,
     SnapshotHeader,
 };
+use quorate::wire::tls::accept::accept;
 use quorate::wire::tls::certificate::{Certificate, read_pem};
 use quorate::wire::tls::directory::{ClientTls, Directory, NodeTls};
 use tempfile::TempDir;
@@ -308,5 +310,25 @@ async fn each_port_accepts_the_callers_that_it_should_and_tells_others_why() {
     ] {
         let answer = ask(channel, address).await;
         assert!(answer.contains(expected), "{expected:?} is not in {answer:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_given_tls_name_is_the_authority_of_calls() {
+    let own = Certificates::new();
+    for (name, expected) in [(Some("n1"), "n1"), (None, "127.0.0.1")] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let proxy = async {
+            let (socket, _) = listener.accept().await.unwrap();
+            let (stream, _) = accept(Some(&own.node_tls()), Port::Clients, socket).await.unwrap();
+            let mut connection = h2::server::handshake(stream).await.unwrap();
+            let (request, _) = connection.accept().await.unwrap().unwrap();
+            request.uri().clone()
+        };
+
+        let tls = ClientTls::of(&own.directory("orders"), name.map(|name| name.parse().unwrap()));
+        let (uri, _) = tokio::join!(proxy, ask(GrpcChannel::of_client_with_tls(tls), &address));
+        assert_eq!(uri.host(), Some(expected));
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Status, transport};
 
 use quorate_base::env::sync::Locked;
@@ -119,7 +119,8 @@ impl Connector {
     /// A connector to `host:port`. `what` is its name in errors.
     pub fn new(address: &str, what: &str, keep_alive: KeepAlive, tls: Option<OutgoingTls>) -> Connector {
         Connector {
-            endpoint: endpoint(address, keep_alive),
+            endpoint: endpoint(address, keep_alive)
+                .and_then(|endpoint| with_authority(endpoint, tls.as_ref())),
             tls,
             runtime: None,
             what: what.to_owned(),
@@ -284,6 +285,14 @@ fn endpoint(address: &str, keep_alive: KeepAlive) -> Result<Endpoint> {
         .http2_max_local_error_reset_streams(None)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
+}
+
+fn with_authority(endpoint: Endpoint, tls: Option<&OutgoingTls>) -> Result<Endpoint> {
+    let Some(name) = tls.and_then(OutgoingTls::authority) else {
+        return Ok(endpoint);
+    };
+    let origin = format!("https://{name}").parse::<Uri>();
+    Ok(endpoint.origin(origin.map_err(|error| Error::invalid("tls_name", error.to_string()))?))
 }
 
 /// Why no connection could be made.

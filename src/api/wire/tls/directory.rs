@@ -170,7 +170,8 @@ fn time_of(clock: &Clock) -> UnixTime {
 pub struct ClientTls(Arc<ClientDirectory>);
 
 struct ClientDirectory {
-    name: TlsName,
+    /// `None`: the default name.
+    name: Option<TlsName>,
     dir: PathBuf,
     current: RwLock<Option<ClientFiles>>,
 }
@@ -183,11 +184,16 @@ struct ClientFiles {
 impl ClientTls {
     /// Uses a directory. Errors are returned by the calls that need a connection.
     pub fn new(dir: &Path) -> ClientTls {
-        ClientTls::with_name(dir, TlsName::default())
+        ClientTls::of(dir, None)
     }
 
     /// The same for nodes whose certificates have another name.
     pub fn with_name(dir: &Path, name: TlsName) -> ClientTls {
+        ClientTls::of(dir, Some(name))
+    }
+
+    /// The same with an optional name.
+    pub fn of(dir: &Path, name: Option<TlsName>) -> ClientTls {
         ClientTls(Arc::new(ClientDirectory { name, dir: dir.to_owned(), current: RwLock::default() }))
     }
 
@@ -236,7 +242,15 @@ impl OutgoingTls {
     pub(super) fn name(&self) -> TlsName {
         match self {
             OutgoingTls::Node(node) => node.configs().name.clone(),
-            OutgoingTls::Client(client) => client.0.name.clone(),
+            OutgoingTls::Client(client) => client.0.name.clone().unwrap_or_default(),
+        }
+    }
+
+    /// The name that calls have as `:authority` instead of the address. A proxy that ends TLS selects its server by it.
+    pub(crate) fn authority(&self) -> Option<&TlsName> {
+        match self {
+            OutgoingTls::Node(_) => None,
+            OutgoingTls::Client(client) => client.0.name.as_ref(),
         }
     }
 

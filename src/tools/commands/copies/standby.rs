@@ -113,10 +113,7 @@ pub async fn run(command: StandbyCommand, context: &Context) -> Result<(), Failu
 impl RunArgs {
     /// A client that refuses other clusters, since the source could be created anew at the same address.
     async fn source(&self, context: &Context) -> Result<(Source, ClusterId), Error> {
-        let tls = self
-            .source_tls_dir
-            .as_deref()
-            .map(|dir| ClientTls::with_name(dir, self.source_tls_name.clone().unwrap_or_default()));
+        let tls = self.source_tls_dir.as_deref().map(|dir| ClientTls::of(dir, self.source_tls_name.clone()));
         let channel: Arc<dyn Channel> = Arc::new(match (tls, &self.source_access_token_file) {
             (None, _) => GrpcChannel::of_client(),
             (Some(tls), None) => GrpcChannel::of_client_with_tls(tls),
