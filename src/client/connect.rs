@@ -78,10 +78,15 @@ impl Options {
     }
 
     fn into_sender(self, endpoints: &str) -> Result<Arc<Sender>> {
-        let Endpoints(endpoints) = endpoints.parse().map_err(|reason| Error::invalid("endpoints", reason))?;
+        let invalid = |reason: String| Error::invalid("endpoints", reason);
+        let endpoints = endpoints.parse::<Endpoints>().map_err(invalid)?;
+        if self.tls_dir.is_none() {
+            endpoints.check_plaintext("`tls_dir`").map_err(invalid)?;
+        }
+
         let ids = RequestIds::new(|| Clock::system().wall_ms(), || Randomness.bytes());
         let channel = if self.has_only_calls { self.channel()?.without_streams() } else { self.channel()? };
-        Ok(Arc::new(Sender::new(Arc::new(channel), endpoints, Arc::new(ids), self.sender)?))
+        Ok(Arc::new(Sender::new(Arc::new(channel), endpoints.addresses(), Arc::new(ids), self.sender)?))
     }
 }
 
@@ -119,6 +124,7 @@ mod tests {
         assert!(refusal("n1", Options::default()).contains("has no port"));
         assert!(refusal("n1:7400", Options::default().token("a")).contains("only with TLS"));
         assert!(refusal("n1:7400", Options::default().tls_dir("tls").token("a b")).contains("is no token"));
+        assert!(refusal("n1:7400,https://n2:7400", Options::default()).contains("needs TLS"));
         assert!(Kv::connect("n1:7400, n2:7400").is_ok());
     }
 }

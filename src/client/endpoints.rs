@@ -3,9 +3,26 @@
 use std::net::Ipv6Addr;
 use std::str::FromStr;
 
-/// At least one `host:port`, separated by commas or white space.
+const HTTPS: &str = "https://";
+
+/// At least one `host:port`, separated by commas or white space. One that demands TLS keeps its `https://`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoints(pub Vec<String>);
+
+impl Endpoints {
+    /// Each as `host:port`. Before connecting without TLS, call [`Endpoints::check_plaintext`].
+    pub fn addresses(&self) -> Vec<String> {
+        self.0.iter().map(|endpoint| endpoint.trim_start_matches(HTTPS).to_owned()).collect()
+    }
+
+    /// Refuses an endpoint that demands TLS. The error names the `option` that turns it on.
+    pub fn check_plaintext(&self, option: &str) -> Result<(), String> {
+        match self.0.iter().find(|endpoint| endpoint.starts_with(HTTPS)) {
+            Some(endpoint) => Err(format!("{endpoint:?} needs TLS; name a directory with ca.crt ({option})")),
+            None => Ok(()),
+        }
+    }
+}
 
 impl FromStr for Endpoints {
     type Err = String;
@@ -27,10 +44,7 @@ fn parse(text: &str) -> Result<String, String> {
     let refused = |reason: &str| Err(format!("{text:?} {reason}"));
     let address = match text.split_once("://") {
         None => text,
-        Some(("http", rest)) => rest.strip_suffix('/').unwrap_or(rest),
-        Some(("https", _)) => {
-            return refused("is not HOST:PORT; for TLS, name a directory with ca.crt (--tls-dir)");
-        }
+        Some(("http" | "https", rest)) => rest.strip_suffix('/').unwrap_or(rest),
         Some(_) => return refused("is not HOST:PORT"),
     };
     let Some((host, port)) = address.rsplit_once(':') else {
@@ -47,7 +61,8 @@ fn parse(text: &str) -> Result<String, String> {
     if !is_in_brackets(host) && (host.is_empty() || !host.bytes().all(is_of_name)) {
         return refused("has no valid host; use HOST:PORT");
     }
-    Ok(address.to_string())
+    let scheme = if text.starts_with(HTTPS) { HTTPS } else { "" };
+    Ok(format!("{scheme}{address}"))
 }
 
 fn is_in_brackets(host: &str) -> bool {
@@ -90,7 +105,7 @@ mod tests {
             "[::1]",
             "[::g]:7400",
             "[::1]x:7400",
-            "https://a:7400",
+            "https://a",
             "grpc://a:7400",
             "http://a:7400/path",
             "me@a:7400",

@@ -59,7 +59,7 @@ async fn check_clients(site: &Site, name: &str) {
     assert!(refusal.contains(&format!("[{name}]; check --tls-name")), "{refusal}");
 
     let options = Options::default().tls_dir(site.directory.path().join("shop")).tls_name(name);
-    let kv = Kv::connect_with(&site.with_real_addresses("n1:7400"), options).unwrap();
+    let kv = Kv::connect_with(&site.with_real_addresses("https://n1:7400/"), options).unwrap();
     assert_eq!(kv.get("greeting".into(), Default::default()).await.unwrap().found.unwrap().value, "hello");
 
     let program = format!(
@@ -145,7 +145,7 @@ async fn nodes_need_no_private_ca() {
     site.start("us1", "--tls-dir ./us --tls-name node.us.example.com").await;
     let source = AS_NODE.replace("--", "--source-");
     let _run = site.spawn(&format!(
-        "quorate standby run --users --source n1:7400 {source} --tls-dir us --tls-name node.us.example.com"
+        "quorate standby run --users --source https://n1:7400 {source} --endpoints https://us1:7400 --tls-dir us --tls-name node.us.example.com"
     ));
     site.until("quorate get greeting --tls-dir shop --tls-name node.us.example.com").await;
 }
@@ -190,6 +190,8 @@ async fn unsuitable_options_are_refused_with_the_remedy() {
             "must allow the authentication of servers",
         ),
         ("get a --tls-dir shop --tls-name 10.0.0.1", "must be a DNS name"),
+        ("get a --endpoints https://127.0.0.1:1", "needs TLS; name a directory with ca.crt (--tls-dir)"),
+        ("standby run --source https://127.0.0.1:1 --tls-dir shop", "(--source-tls-dir)"),
         ("get a --tls-name kv.example.com", "needs TLS"),
     ] {
         site.expect(&format!("quorate {command}"), 3, reason).await;

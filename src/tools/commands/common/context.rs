@@ -109,7 +109,7 @@ impl Context {
     /// The endpoints in the given order.
     pub fn endpoints(&self) -> Vec<String> {
         let endpoints = self.global.endpoints.iter();
-        endpoints.flat_map(|some| some.0.clone()).collect()
+        endpoints.flat_map(|some| some.addresses()).collect()
     }
 
     /// Time limit of each request including retries.

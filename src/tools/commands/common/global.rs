@@ -69,6 +69,10 @@ pub struct Global {
 impl Global {
     /// `None`: the command uses no TLS. The error is a reason for messages.
     pub fn tls(&self) -> Result<Option<ClientTls>, String> {
+        if self.tls_dir.is_none() {
+            self.endpoints.iter().try_for_each(|some| some.check_plaintext("--tls-dir"))?;
+        }
+
         let name = self.tls_name.as_deref().filter(|name| !name.is_empty());
         ClientTls::of_options(self.tls_dir.as_deref(), name)
             .map_err(|reason| format!("--tls-name or QUORATE_TLS_NAME {reason}"))

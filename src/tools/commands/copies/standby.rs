@@ -101,6 +101,13 @@ pub struct PromoteArgs {
 }
 
 pub async fn run(command: StandbyCommand, context: &Context) -> Result<(), Failure> {
+    if let StandbyCommand::Run(RunArgs { source, source_tls_dir: None, .. }) = &command {
+        source
+            .iter()
+            .try_for_each(|some| some.check_plaintext("--source-tls-dir"))
+            .map_err(Failure::bad_input)?;
+    }
+
     let cluster = context.admin()?.status(None).await?.cluster;
     let target = Target::new(context.sender_of(cluster, context.endpoints())?);
     match command {
@@ -120,7 +127,7 @@ impl RunArgs {
             (Some(tls), Some(token)) => GrpcChannel::of_user(tls, token.as_str()),
         });
         let sender = |cluster| {
-            let endpoints = self.source.iter().flat_map(|some| some.0.clone()).collect();
+            let endpoints = self.source.iter().flat_map(Endpoints::addresses).collect();
             let options =
                 sender::Options { deadline: context.timeout(), cluster, ..sender::Options::default() };
             Sender::new(Arc::clone(&channel), endpoints, Arc::new(context.environment.ids()), options)
