@@ -1481,6 +1481,25 @@ async fn health_reflects_readiness_and_reflection_lists_every_service() {
     }
 }
 
+#[tokio::test]
+async fn reflection_describes_the_details_of_errors() {
+    use tonic_reflection::pb::v1::ServerReflectionRequest;
+    use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
+    use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
+    use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
+    let node = start(IdentityCell::of(identity(2))).await;
+    let endpoint = tonic::transport::Endpoint::new(format!("http://{}", node.clients)).unwrap();
+    let mut client = ServerReflectionClient::new(endpoint.connect().await.unwrap());
+
+    for symbol in ["google.rpc.ErrorInfo", "google.rpc.RetryInfo", "google.protobuf.Duration"] {
+        let message_request = Some(MessageRequest::FileContainingSymbol(symbol.to_owned()));
+        let asked = stream::iter([ServerReflectionRequest { host: String::new(), message_request }]);
+        let mut answers = client.server_reflection_info(asked).await.unwrap().into_inner();
+        let answer = answers.message().await.unwrap().unwrap().message_response;
+        assert!(matches!(answer, Some(MessageResponse::FileDescriptorResponse(_))), "{symbol}: {answer:?}");
+    }
+}
+
 // ---- routes ----
 
 /// Watches node 2's routes. The first answers are `answers`.

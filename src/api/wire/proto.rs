@@ -33,5 +33,8 @@ pub mod etcd_election {
 /// The descriptors of all messages and services, for gRPC server reflection.
 pub const DESCRIPTORS: &[u8] = include!("../generated/descriptors.rs");
 
+/// The descriptors of the `google.rpc` details of errors, for gRPC server reflection.
+pub const ERROR_DETAIL_DESCRIPTORS: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
+
 /// The descriptors of the etcd API, for its JSON form.
 pub const ETCD_DESCRIPTORS: &[u8] = include!("../generated/etcd_descriptors.rs");

@@ -34,13 +34,13 @@ use quorate_api::wire::connector::{
     CONNECTION_WINDOW_BYTES, MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES, sentence,
 };
 use quorate_api::wire::identity::IdentityCell;
-use quorate_api::wire::proto::DESCRIPTORS;
 use quorate_api::wire::proto::v1::administration_server::AdministrationServer;
 use quorate_api::wire::proto::v1::cluster_server::ClusterServer;
 use quorate_api::wire::proto::v1::kv_server::KvServer;
 use quorate_api::wire::proto::v1::placement_server::PlacementServer;
 use quorate_api::wire::proto::v1::transport_server;
 use quorate_api::wire::proto::v1::transport_server::TransportServer;
+use quorate_api::wire::proto::{DESCRIPTORS, ERROR_DETAIL_DESCRIPTORS};
 use quorate_api::wire::request::Service;
 use quorate_api::wire::status::to_status;
 use quorate_api::wire::tls::directory::NodeTls;
@@ -315,6 +315,7 @@ fn server(calls_max: u32) -> Server {
 fn reflection() -> tonic_reflection::server::Builder<'static> {
     tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(DESCRIPTORS)
+        .register_encoded_file_descriptor_set(ERROR_DETAIL_DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
