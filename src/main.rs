@@ -48,7 +48,7 @@ fn main() -> ExitCode {
         Arc::new(match (&tls, &token) {
             (None, _) => GrpcChannel::of_client(),
             (Some(tls), None) => GrpcChannel::of_client_with_tls(tls.clone()),
-            (Some(tls), Some(token)) => GrpcChannel::of_user(tls.clone(), token.as_str()),
+            (Some(tls), Some(token)) => GrpcChannel::with_token(tls.clone(), token.shared.clone()),
         })
     });
     let result = runtime.block_on(cli::run(cli, environment));

@@ -7,10 +7,10 @@ use std::time::Duration;
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::channel::GrpcChannel;
 use quorate_api::wire::tls::directory::ClientTls;
+use quorate_api::wire::token::UserToken;
 use quorate_base::env::clock::Clock;
 use quorate_base::env::rng::Randomness;
 use quorate_base::types::ClusterId;
-use quorate_base::types::access::is_token;
 
 use crate::admin::Admin;
 use crate::endpoints::Endpoints;
@@ -24,7 +24,7 @@ use crate::sender::Sender;
 pub struct Options {
     tls_dir: Option<PathBuf>,
     tls_name: Option<String>,
-    token: Option<String>,
+    token: Option<TokenSource>,
     has_only_calls: bool,
     sender: sender::Options,
 }
@@ -42,7 +42,13 @@ impl Options {
 
     /// Identifies the client by the token of a user. Needs [`Options::tls_dir`].
     pub fn token(self, token: impl AsRef<str>) -> Options {
-        Options { token: Some(token.as_ref().trim().to_owned()), ..self }
+        Options { token: Some(TokenSource::Text(token.as_ref().to_owned())), ..self }
+    }
+
+    /// Like [`Options::token`], with the token in a file; the later of the two calls counts. The client uses a new token in the file
+    /// within a second, also for its watches and locks. It keeps the last one while the file is missing, empty or half written.
+    pub fn token_file(self, path: impl Into<PathBuf>) -> Options {
+        Options { token: Some(TokenSource::File(path.into())), ..self }
     }
 
     /// The time limit of each request, including retries.
@@ -64,16 +70,12 @@ impl Options {
     }
 
     fn channel(&self) -> Result<GrpcChannel> {
-        let is_valid = |token: &str| is_token(token) && token.bytes().all(|byte| byte.is_ascii_graphic());
         let tls = ClientTls::of_options(self.tls_dir.as_deref(), self.tls_name.as_deref());
         match (tls.map_err(|reason| Error::invalid("tls_name", reason))?, &self.token) {
             (None, None) => Ok(GrpcChannel::of_client()),
             (None, Some(_)) => Err(Error::invalid("token", "is sent only with TLS; also set `tls_dir`")),
             (Some(tls), None) => Ok(GrpcChannel::of_client_with_tls(tls)),
-            (Some(tls), Some(token)) if is_valid(token) => Ok(GrpcChannel::of_user(tls, token)),
-            (Some(_), Some(_)) => {
-                Err(Error::invalid("token", "is no token; create one with `quorate user token`"))
-            }
+            (Some(tls), Some(token)) => Ok(GrpcChannel::with_token(tls, token.open()?)),
         }
     }
 
@@ -87,6 +89,23 @@ impl Options {
         let ids = RequestIds::new(|| Clock::system().wall_ms(), || Randomness.bytes());
         let channel = if self.has_only_calls { self.channel()?.without_streams() } else { self.channel()? };
         Ok(Arc::new(Sender::new(Arc::new(channel), endpoints.addresses(), Arc::new(ids), self.sender)?))
+    }
+}
+
+#[derive(Clone)]
+enum TokenSource {
+    Text(String),
+    File(PathBuf),
+}
+
+impl TokenSource {
+    fn open(&self) -> Result<UserToken> {
+        match self {
+            TokenSource::Text(text) => UserToken::parse(text)
+                .ok_or_else(|| Error::invalid("token", "is no token; create one with `quorate user token`")),
+            TokenSource::File(path) => UserToken::read(path)
+                .map_err(|reason| Error::invalid("token_file", format!("{}: {reason}", path.display()))),
+        }
     }
 }
 

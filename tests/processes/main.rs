@@ -46,6 +46,7 @@ mod split;
 mod standby;
 mod tenants;
 mod tls;
+mod tokens;
 mod traces;
 mod transactions;
 mod tutorial;

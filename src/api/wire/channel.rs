@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
-use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+use tonic::metadata::MetadataMap;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
@@ -38,6 +38,7 @@ use crate::wire::request::{
 use crate::wire::status::{HTTP_PORT, REQUIRES_TLS, SentCall};
 use crate::wire::streams::StreamTarget;
 use crate::wire::tls::directory::{ClientTls, NodeTls, OutgoingTls};
+use crate::wire::token::UserToken;
 use crate::wire::trace::{Kind, Span};
 
 /// Maximum number of addresses with open connections, without the addresses of known nodes. Full: unused
@@ -75,8 +76,8 @@ struct Shared {
 enum Owner {
     /// A node. It calls the node ports of other nodes and sends its identity.
     Node(IdentityCell),
-    /// A client. It calls client ports, with these headers.
-    Client(MetadataMap),
+    /// A client. It calls client ports, with the token of its user if it has one.
+    Client(Option<UserToken>),
 }
 
 impl GrpcChannel {
@@ -93,23 +94,23 @@ impl GrpcChannel {
 
     /// A channel for a client without TLS.
     pub fn of_client() -> GrpcChannel {
-        GrpcChannel::new(Owner::Client(MetadataMap::new()), None)
+        GrpcChannel::new(Owner::Client(None), None)
     }
 
     /// A channel for a client with TLS.
     pub fn of_client_with_tls(tls: ClientTls) -> GrpcChannel {
-        GrpcChannel::new(Owner::Client(MetadataMap::new()), Some(OutgoingTls::Client(tls)))
+        GrpcChannel::new(Owner::Client(None), Some(OutgoingTls::Client(tls)))
     }
 
     /// Like [`GrpcChannel::of_client_with_tls`], for the user with this token. A text that cannot be a token is not
     /// sent.
     pub fn of_user(tls: ClientTls, token: &str) -> GrpcChannel {
-        let mut headers = MetadataMap::new();
-        if let Ok(mut value) = format!("Bearer {token}").parse::<AsciiMetadataValue>() {
-            value.set_sensitive(true);
-            headers.insert("authorization", value);
-        }
-        GrpcChannel::new(Owner::Client(headers), Some(OutgoingTls::Client(tls)))
+        GrpcChannel::new(Owner::Client(UserToken::unchecked(token)), Some(OutgoingTls::Client(tls)))
+    }
+
+    /// Like [`GrpcChannel::of_user`], with a token that may be replaced.
+    pub fn with_token(tls: ClientTls, token: UserToken) -> GrpcChannel {
+        GrpcChannel::new(Owner::Client(Some(token)), Some(OutgoingTls::Client(tls)))
     }
 
     /// A channel of the same client that sends each request as a gRPC call. It has its own connections.
@@ -203,8 +204,9 @@ struct Peer {
     forwards: ForwardStreams,
     /// The stream of frames with questions for read positions, on `urgent`.
     read_positions: ForwardStreams,
-    /// The headers of its calls. Not set: none, or the identity of this node is not known yet.
+    /// The headers of a node's calls. Not set: none, or the identity of this node is not known yet.
     headers: OnceLock<MetadataMap>,
+    token: Option<UserToken>,
     is_of_client: bool,
     /// For the watches and large messages of a client. `None` for a node.
     client_connectors: Option<ClientConnectors>,
@@ -222,10 +224,9 @@ impl Peer {
             Owner::Node(_) => (KeepAlive::NODE, KeepAlive::SNAPSHOTS),
             Owner::Client(_) => (KeepAlive::CLIENT, KeepAlive::CLIENT),
         };
-        let headers = match &shared.owner {
-            // They name the receiver, which is not known yet.
-            Owner::Node(_) => OnceLock::new(),
-            Owner::Client(headers) => OnceLock::from(headers.clone()),
+        let token = match &shared.owner {
+            Owner::Node(_) => None,
+            Owner::Client(token) => token.clone(),
         };
         let heartbeats = FrameStreams::default();
         let is_of_client = matches!(shared.owner, Owner::Client(_));
@@ -233,11 +234,15 @@ impl Peer {
         let client_connectors =
             is_of_client.then(|| ClientConnectors::new(address, &what, shared.tls.clone()));
         let client_streams = client_connectors.as_ref().filter(|_| shared.has_streams).map(|connectors| {
-            let (what, headers) = (what.as_str().into(), headers.get().cloned().unwrap_or_default());
-            let requests = StreamTarget { connector: Arc::clone(&bulk), what, headers };
+            let requests = StreamTarget {
+                connector: Arc::clone(&bulk),
+                what: what.as_str().into(),
+                headers: MetadataMap::new(),
+            };
             ClientStreams::new(
                 requests.clone(),
                 StreamTarget { connector: connectors.of_watch(), ..requests },
+                token.clone(),
             )
         });
         Peer {
@@ -250,7 +255,8 @@ impl Peer {
             heartbeats,
             forwards: ForwardStreams::default(),
             read_positions: ForwardStreams::default(),
-            headers,
+            headers: OnceLock::new(),
+            token,
             is_of_client,
             client_connectors,
             client_streams,
@@ -258,7 +264,10 @@ impl Peer {
     }
 
     fn headers(&self) -> MetadataMap {
-        self.headers.get().cloned().unwrap_or_default()
+        match &self.token {
+            Some(token) => token.headers(),
+            None => self.headers.get().cloned().unwrap_or_default(),
+        }
     }
 
     /// Makes an error final if a retry of the client cannot succeed. A node retries, because the other node may be
@@ -343,7 +352,10 @@ impl Service for Remote {
                     let positions = framed(&peer, question, call.deadline).await;
                     positions.map(|positions| Response::Internal(InternalResponse::ReadPositions(positions)))
                 }
-                request => send(&peer, Call { request, ..call }).await,
+                request => match &peer.token {
+                    Some(token) => send_with_token(&peer, token, Call { request, ..call }).boxed().await,
+                    None => send(&peer, Call { request, ..call }).await,
+                },
             }
         }
         .boxed()
@@ -393,6 +405,18 @@ async fn is_ready(peer: &Peer, deadline: Duration) -> Result<bool> {
     };
     let answer = timeout_at(Instant::now() + deadline.min(DEADLINE_MAX), checked).await;
     answer.unwrap_or_else(|_elapsed| Err(sent.timed_out()))
+}
+
+/// The refusal of a token is not final if the token was replaced meanwhile. A watch can wait at a node for longer than its token lasts.
+async fn send_with_token(peer: &Peer, token: &UserToken, call: Call) -> Result<Response> {
+    token.refresh().await;
+    let generation = token.generation();
+    let answer = send(peer, call).await;
+
+    if matches!(answer, Err(Error::Unauthenticated { .. })) && token.is_replaced(generation).await {
+        return Err(Error::unavailable(&peer.what, "the token was replaced during the request; retry"));
+    }
+    answer
 }
 
 /// Sends a request through a stream if possible, and otherwise as a call.

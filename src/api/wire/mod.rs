@@ -28,6 +28,7 @@ pub mod codec;
 pub mod checked;
 mod sockets;
 pub mod tls;
+pub mod token;
 pub mod http_client;
 pub mod trace;
 pub mod origin;

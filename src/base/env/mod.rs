@@ -3,6 +3,7 @@
 pub mod clock;
 pub mod rng;
 pub mod files;
+pub mod input;
 pub mod read_only;
 pub mod file_shares;
 pub mod open_files;

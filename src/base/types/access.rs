@@ -20,6 +20,8 @@ const NAME_BYTES_MAX: usize = 64;
 const RESERVED_NAMES: [&str; 3] = ["root", "certified", "anonymous"];
 /// The beginning of every token, so that a leaked one is recognized.
 const TOKEN_PREFIX: &str = "qt_";
+/// The length of a token from [`new_token`].
+pub const TOKEN_BYTES: usize = TOKEN_PREFIX.len() + 64;
 /// Users and roles, each. Enough for a user of each tenant. Full: no more are created.
 pub const RECORDS_MAX: usize = 1_000;
 /// Among the refused names, says that others were removed from them. No user can have a certificate with this name.
@@ -325,7 +327,7 @@ mod tests {
     #[test]
     fn a_token_is_recognized_and_expires() {
         let token = new_token([0xab; 32]);
-        assert!(is_token(&token) && token.len() == 67, "{token}");
+        assert!(is_token(&token) && token.len() == TOKEN_BYTES, "{token}");
         assert_eq!(TokenHash::of("qt_").to_string(), "be67d792");
         let token = AccessToken { hash: TokenHash::of(&token), expires_ms: Some(5) };
         assert!(token.is_valid(4) && !token.is_valid(5));

@@ -26,6 +26,7 @@ use crate::wire::proto::v1::numbered_request::Kind;
 use crate::wire::request::{Call, KeyRequest, KeyResponse, Request};
 use crate::wire::status::{SentCall, of_failure};
 use crate::wire::streams::StreamTarget;
+use crate::wire::token::UserToken;
 use crate::wire::trace::Span;
 
 /// Reads are sent as separate calls for this time after a large answer, because all answers behind it in the stream have to wait.
@@ -42,10 +43,14 @@ pub(super) struct ClientStreams {
 }
 
 impl ClientStreams {
-    pub(super) fn new(requests: StreamTarget, watches: StreamTarget) -> ClientStreams {
+    pub(super) fn new(
+        requests: StreamTarget,
+        watches: StreamTarget,
+        token: Option<UserToken>,
+    ) -> ClientStreams {
         ClientStreams {
-            requests: StreamSlot::new(requests),
-            watches: StreamSlot::new(watches),
+            requests: StreamSlot::new(requests, token.clone()),
+            watches: StreamSlot::new(watches, token),
             large_reads_until: Mutex::default(),
         }
     }
@@ -122,18 +127,35 @@ impl ClientStreams {
 /// Holds the current stream, if any. The [`Schedule`] decides when the next one is opened.
 struct StreamSlot {
     target: StreamTarget,
+    token: Option<UserToken>,
     started: Instant,
-    state: Mutex<(Option<Arc<RequestStream>>, Schedule)>,
+    state: Mutex<SlotState>,
+}
+
+#[derive(Default)]
+struct SlotState {
+    current: Option<Arc<RequestStream>>,
+    /// The generation of the token with which `current` was opened.
+    opened_with: Option<u64>,
+    schedule: Schedule,
 }
 
 impl StreamSlot {
-    fn new(target: StreamTarget) -> StreamSlot {
-        StreamSlot { target, started: Instant::now(), state: Mutex::default() }
+    fn new(target: StreamTarget, token: Option<UserToken>) -> StreamSlot {
+        StreamSlot { target, token, started: Instant::now(), state: Mutex::default() }
     }
 
     /// The stream for one more request. It may not be open yet.
     fn get(&self) -> Option<Arc<RequestStream>> {
-        let (current, schedule) = &mut *self.state.locked();
+        let SlotState { current, opened_with, schedule } = &mut *self.state.locked();
+        // All requests in a stream have the token with which it was opened.
+        let generation = self.token.as_ref().map(UserToken::generation);
+        if let Some(stream) = current.as_ref()
+            && generation != *opened_with
+        {
+            stream.retire();
+        }
+
         if let Some(stream) = current
             && let Some((ending, at)) = stream.ended()
         {
@@ -143,7 +165,9 @@ impl StreamSlot {
         }
 
         if current.is_none() && schedule.count(self.started.elapsed()) {
-            *current = Some(Arc::new(RequestStream::open(self.target.clone())));
+            let headers = self.token.as_ref().map(UserToken::headers).unwrap_or_default();
+            *current = Some(Arc::new(RequestStream::open(StreamTarget { headers, ..self.target.clone() })));
+            *opened_with = generation;
         }
         current.clone()
     }

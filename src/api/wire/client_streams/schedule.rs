@@ -14,7 +14,7 @@ const STABLE_AGE: Duration = Duration::from_secs(10);
 /// Why a stream takes no more requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ending {
-    /// It was idle or silent, or calls use a newer connection.
+    /// It was idle or silent, or calls use a newer connection or token.
     Retired,
     /// The node is stopping, or does not accept connections.
     NodeAway,

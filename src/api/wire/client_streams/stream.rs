@@ -75,6 +75,11 @@ impl RequestStream {
         RequestStream { began: Instant::now(), state, _task }
     }
 
+    /// Takes no more requests. Those in flight still get their answers.
+    pub(super) fn retire(&self) {
+        self.state.end(Ending::Retired);
+    }
+
     /// Why and since when it takes no more requests.
     pub(super) fn ended(&self) -> Option<(Ending, Instant)> {
         if self.state.connection.get().is_some_and(|connection| !connection.is_current()) {

@@ -2,7 +2,6 @@
 
 pub mod failure;
 pub mod text;
-pub mod input;
 pub mod token;
 pub mod global;
 pub mod render;
@@ -13,3 +12,5 @@ pub mod context;
 pub mod waiting;
 pub(crate) mod moment;
 pub mod consistency;
+
+pub use quorate_base::env::input;

@@ -124,7 +124,7 @@ impl RunArgs {
         let channel: Arc<dyn Channel> = Arc::new(match (tls, &self.source_access_token_file) {
             (None, _) => GrpcChannel::of_client(),
             (Some(tls), None) => GrpcChannel::of_client_with_tls(tls),
-            (Some(tls), Some(token)) => GrpcChannel::of_user(tls, token.as_str()),
+            (Some(tls), Some(token)) => GrpcChannel::with_token(tls, token.shared.clone()),
         });
         let sender = |cluster| {
             let endpoints = self.source.iter().flat_map(Endpoints::addresses).collect();
