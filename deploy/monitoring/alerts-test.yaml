@@ -158,6 +158,27 @@ tests:
               summary: The certificate of overdue or its CA expires in 20d 0h 0m 0s
               description: Renew it.
 
+  - name: a token is reported once for its cluster, when all nodes find it due
+    interval: 1m
+    input_series:
+      - series: quorate_token_renewals_due{job="quorate", instance="restarted"}
+        values: 1x20 0x10
+      - series: quorate_token_renewals_due{job="quorate", instance="n2"}
+        values: 0x10 1x9 0x10
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: QuorateTokenExpires
+      - eval_time: 15m
+        alertname: QuorateTokenExpires
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorate }
+            exp_annotations:
+              manual: docs/security.md#replace-a-token
+              summary: The last token of a user expires soon or has expired
+              description: "`quorate doctor` names the user. Replace the token, or revoke it if it is not needed."
+      - eval_time: 25m
+        alertname: QuorateTokenExpires
+
   - name: a cluster is down when Prometheus has no target at all
     interval: 30s
     alert_rule_test:

@@ -205,6 +205,16 @@ groups:
           summary: "The certificate of {{ $labels.instance }} or its CA expires in {{ $value | humanizeDuration }}"
           description: Renew it.
 
+      # The minimum, because a restarted node does not know which tokens are short-lived.
+      - alert: QuorateTokenExpires
+        expr: min by (job, namespace, cluster) (quorate_token_renewals_due) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          manual: docs/security.md#replace-a-token
+          summary: The last token of a user expires soon or has expired
+          description: "`quorate doctor` names the user. Replace the token, or revoke it if it is not needed."
+
       - alert: QuorateLogLinesDropped
         expr: rate(quorate_log_lines_dropped_total[5m]) > 0
         for: 5m

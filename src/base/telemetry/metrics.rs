@@ -315,6 +315,11 @@ pub fn certificate_expires(left_s: i64, due_s: Option<i64>) {
     latest::CERTIFICATE_LEFT_S.store(due_s.unwrap_or(latest::NOT_SOON), Ordering::Relaxed);
 }
 
+/// Sets the number of users that need a new token.
+pub fn token_renewals_due(users: usize) {
+    metrics::gauge!(TOKENS_DUE).set(users as f64);
+}
+
 /// Sets the free disk space.
 pub fn free_space(bytes: u64) {
     metrics::gauge!(FREE_SPACE).set(bytes as f64);
@@ -382,6 +387,7 @@ mod tests {
         // These metrics count what their names say.
         let counts = [
             CERTIFICATE_DUE,
+            TOKENS_DUE,
             CONNECTIONS,
             GROUPS.0,
             LEADERS.0,

@@ -21,6 +21,7 @@ pub mod node;
 pub mod node_names;
 pub mod node_condition;
 pub mod access;
+pub mod token_ends;
 pub mod password;
 pub mod rights;
 pub mod limits;

@@ -64,7 +64,7 @@ use crate::start::listeners::{
 use crate::start::options::Options;
 pub use crate::start::start_error::StartError;
 use crate::start::start_error::{internal, members_failed};
-use crate::start::state_metrics::push_metrics;
+use crate::start::state_metrics::{push_metrics, push_token_metrics};
 use quorate_api::wire::channel::GrpcChannel;
 use quorate_api::wire::identity::IdentityCell;
 use quorate_api::wire::request::Channel;
@@ -240,7 +240,9 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     };
     let stores = assembly.open(&node, &mut tasks).await?;
     if options.tls_dir.is_some() {
-        node.get().map_err(internal)?.access.require();
+        let access = Arc::clone(&node.get().map_err(internal)?.access);
+        access.require();
+        push_token_metrics(access, &mut tasks);
     }
     watch_readiness(&node, leader_timeout, &mut tasks);
     push_metrics(&stores, &mut tasks);

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use quorate_base::env::tasks::{TaskResult, TaskSet};
 use quorate_base::telemetry::metrics;
 use quorate_base::types::log::RaftRole;
+use quorate_cluster::node::members::access::Access;
 use quorate_cluster::node::replicas::boot::Stores;
 use quorate_cluster::node::replicas::registry::Registry;
 use quorate_cluster::raft;
@@ -24,6 +25,16 @@ pub(crate) fn push_metrics(stores: &Stores, tasks: &mut TaskSet) {
             metrics::checkpoint_age(checkpoints.age());
             push_group_metrics(&registry);
             metrics::upkeep();
+        }
+        TaskResult::Ok(())
+    });
+}
+
+pub(crate) fn push_token_metrics(access: Arc<Access>, tasks: &mut TaskSet) {
+    tasks.spawn("tokens", move |stop: CancellationToken| async move {
+        let mut ticks = interval(METRICS_INTERVAL);
+        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+            metrics::token_renewals_due(access.expiring_tokens().len());
         }
         TaskResult::Ok(())
     });

@@ -46,6 +46,7 @@ pub(super) const SLOW_DISK_READS: &str = "quorate_slow_disk_reads_total";
 pub(super) const ETCD_KEYS_COUNTED: &str = "quorate_etcd_keys_counted_total";
 pub(super) const CERTIFICATE_EXPIRES: &str = "quorate_certificate_expires_seconds";
 pub(super) const CERTIFICATE_DUE: &str = "quorate_certificate_renewal_due";
+pub(super) const TOKENS_DUE: &str = "quorate_token_renewals_due";
 pub(super) const LOG_LINES_DROPPED: &str = "quorate_log_lines_dropped_total";
 pub(super) const BUILD_INFO: &str = "quorate_build_info";
 
@@ -313,6 +314,12 @@ pub(super) const DECLARED: &[Declared] = &[
         Kind::Gauge,
         Unit::Count,
         "1 if a certificate of the node or its CA has at most a fifth of its lifetime left, and at most 180 days.",
+    ),
+    Declared(
+        TOKENS_DUE,
+        Kind::Gauge,
+        Unit::Count,
+        "Users whose last token expires soon or has expired within the last day, with --tls-dir.",
     ),
     Declared(
         LOG_LINES_DROPPED,

@@ -22,6 +22,7 @@ use quorate_base::types::caller::{Credentials, DNS_PREFIX, EXTERNAL_PREFIX};
 use quorate_base::types::command::shell_word;
 use quorate_base::types::password::StoredPassword;
 use quorate_base::types::rights::Rights;
+use quorate_base::types::token_ends::{ExpiringToken, TokenEnds};
 
 use crate::node::members::saved_list;
 use crate::node::members::saved_list::SavedList;
@@ -143,7 +144,12 @@ impl Access {
     /// otherwise be that this node has the latest one.
     fn replace(&self, stored: &StoredAccess) -> bool {
         let known = match decode_table(stored) {
-            Ok(table) => Some(Arc::new(Known::of(table))),
+            Ok(table) => {
+                let earlier = self.known();
+                let earlier = earlier.as_ref().map(|known| &known.token_ends);
+                let token_ends = TokenEnds::new(&table, earlier, self.clock.wall_ms());
+                Some(Arc::new(Known::of(table, token_ends)))
+            }
             Err(error) => {
                 warn!(%error, number = stored.number, "users and roles cannot be read; only node certificates are admitted");
                 None
@@ -162,6 +168,11 @@ impl Access {
     fn required(&self) -> Result<Arc<Known>> {
         let reason = "this node has not received it from placement yet; retry";
         self.known().ok_or_else(|| Error::unavailable("the list of users", reason))
+    }
+
+    /// The users that will soon have no valid token.
+    pub fn expiring_tokens(&self) -> Vec<ExpiringToken> {
+        self.known().map(|known| known.token_ends.expiring(self.clock.wall_ms())).unwrap_or_default()
     }
 
     /// The password of a user, if both exist.
@@ -197,6 +208,7 @@ struct Known {
     users: Vec<Arc<Subject>>,
     /// Index in `users` by token.
     tokens: HashMap<TokenHash, (AccessToken, usize)>,
+    token_ends: TokenEnds,
     /// By the name of the user.
     passwords: HashMap<String, StoredPassword>,
     /// Index in `users` by the name of a certificate; `None`: refused.
@@ -205,10 +217,11 @@ struct Known {
 }
 
 impl Known {
-    fn of(table: AccessTable) -> Known {
+    fn of(table: AccessTable, token_ends: TokenEnds) -> Known {
         let mut known = Known {
             users: Vec::new(),
             tokens: HashMap::new(),
+            token_ends,
             passwords: HashMap::new(),
             certificates: table.refused_certificates.iter().map(|name| (name.clone(), None)).collect(),
             certified: table
