@@ -1,4 +1,4 @@
-//! Tokens are replaced while their clients run.
+//! Tokens are replaced while their clients run, and nodes warn before the last one ends.
 
 use std::time::Duration;
 
@@ -52,4 +52,17 @@ async fn streams_and_watches_outlive_the_token_in_their_file() {
     site.run(&revoke("new")).await;
     let refusal = kv.get("a".into(), Default::default()).await.err().unwrap().to_string();
     assert!(refusal.contains("unknown or was deleted"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_and_a_metric_report_the_end_of_a_last_token() {
+    let site = start().await;
+    let metrics = "curl -sS --cacert certs/ca.crt --oauth2-bearer $(cat token) https://n1:7402/metrics";
+    site.run(&format!("quorate user create brief --token --expires 1s {AS_ROOT}")).await;
+    site.until(&format!("{metrics} | grep '^quorate_token_renewals_due 1'")).await;
+    let doctor = "quorate doctor --duration 1s --tls-dir certs --access-token-file token";
+    site.expect(doctor, 1, "The last token of user brief").await;
+
+    site.run(&format!("quorate user token brief --expires 1h {AS_ROOT}")).await;
+    site.until(&format!("{metrics} | grep '^quorate_token_renewals_due 0'")).await;
 }

@@ -4121,6 +4121,16 @@ pub struct SlowedCaller {
     #[prost(uint64, tag = "3")]
     pub refused: u64,
 }
+/// The last token of a user, which expires soon or has just expired.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExpiringToken {
+    /// The name of the user.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The time until the token expires. Negative afterwards.
+    #[prost(int64, tag = "2")]
+    pub left_s: i64,
+}
 /// The response to InspectRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InspectResponse {
@@ -4184,6 +4194,9 @@ pub struct InspectResponse {
     /// The longest wait until it takes puts again, if it can return enough disk space by itself.
     #[prost(uint64, optional, tag = "20")]
     pub space_returns_in_ms: ::core::option::Option<u64>,
+    /// The users that need a new token.
+    #[prost(message, repeated, tag = "21")]
+    pub expiring_tokens: ::prost::alloc::vec::Vec<ExpiringToken>,
 }
 /// Begins a rewrite of a node's engine, or asks for its result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::types::id::{NodeId, ShardId};
 use crate::types::key::Key;
 use crate::types::report::{Load, NodeReport};
+use crate::types::token_ends::ExpiringToken;
 
 /// Selects what to inspect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -44,6 +45,8 @@ pub struct Inspection {
     pub clock_ahead_ms: Option<i64>,
     /// The time until its certificate or its CA expires, if that is soon. Negative afterwards.
     pub certificate_left_s: Option<i64>,
+    /// The users that need a new token.
+    pub expiring_tokens: Vec<ExpiringToken>,
     /// The age of the last complete backup that it knows.
     pub backup_age: Option<Duration>,
     /// How far the cluster is behind its source, if it is a standby with a complete copy.

@@ -59,6 +59,7 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
     inspection.clock_ahead_ms =
         host.clock.median_ms().map(|median| host.clock.unchecked_ms() as i64 - median as i64);
     inspection.certificate_left_s = latest::certificate_left_s();
+    inspection.expiring_tokens = host.access.expiring_tokens();
     inspection.groups_lacking_replicas = latest::groups_lacking_replicas();
     inspection.shards = busiest(replicas, shard);
     inspection.failed_conditions = host.conditions.failed().recent();

@@ -6,6 +6,7 @@ use quorate::types::inspection::{
     DiskParts, Inspection, InspectionQuery, KeySample, SampledKey, SlowedCaller,
 };
 use quorate::types::report::{Load, NodeReport};
+use quorate::types::token_ends::ExpiringToken;
 use quorate::types::{NodeId, ShardId};
 
 pub fn query() -> InspectionQuery {
@@ -27,6 +28,7 @@ pub fn inspection() -> Inspection {
         (time(11), time(12), time(13), time(14));
     all.sync_under_way = time(30);
     all.space_returns_in = time(31);
+    all.expiring_tokens = vec![ExpiringToken { left_s: -32, user: "shop".to_owned() }];
     (all.clock_ahead_ms, all.certificate_left_s) = (Some(-15), Some(-16));
     (all.totals.conditional_writes, all.totals.failed_conditions, all.totals.disk_reads) = (17, 18, 19);
     (all.totals.processor_periods, all.totals.throttled_periods) = (20, 21);

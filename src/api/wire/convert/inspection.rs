@@ -6,6 +6,7 @@ use quorate_base::types::inspection::{
     DiskParts, Inspection, InspectionQuery, KeySample, NodeTotals, SampledKey, SlowedCaller,
 };
 use quorate_base::types::report::Load;
+use quorate_base::types::token_ends::ExpiringToken;
 use quorate_base::types::{ClusterId, ShardId};
 
 use crate::error::{Error, Result};
@@ -43,6 +44,7 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         read_time_us: inspection.read_time.map(|time| time.as_micros() as u64),
         clock_ahead_ms: inspection.clock_ahead_ms,
         certificate_left_s: inspection.certificate_left_s,
+        expiring_tokens: inspection.expiring_tokens.into_iter().map(token_out).collect(),
         backup_age_ms: millis(inspection.backup_age),
         standby_behind_ms: millis(inspection.standby_behind),
         groups_lacking_replicas: inspection.groups_lacking_replicas,
@@ -71,6 +73,7 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     inspection.read_time = message.read_time_us.map(Duration::from_micros);
     inspection.clock_ahead_ms = message.clock_ahead_ms;
     inspection.certificate_left_s = message.certificate_left_s;
+    inspection.expiring_tokens = message.expiring_tokens.into_iter().map(token_of).collect();
     inspection.backup_age = message.backup_age_ms.map(Duration::from_millis);
     inspection.standby_behind = message.standby_behind_ms.map(Duration::from_millis);
     inspection.groups_lacking_replicas = message.groups_lacking_replicas;
@@ -109,6 +112,14 @@ fn totals_in(message: &v1::InspectResponse) -> NodeTotals {
     totals.processor_periods = message.processor_periods;
     totals.throttled_periods = message.throttled_periods;
     totals
+}
+
+fn token_out(token: ExpiringToken) -> v1::ExpiringToken {
+    v1::ExpiringToken { user: token.user, left_s: token.left_s }
+}
+
+fn token_of(message: v1::ExpiringToken) -> ExpiringToken {
+    ExpiringToken { left_s: message.left_s, user: message.user }
 }
 
 fn caller_of(message: v1::SlowedCaller) -> SlowedCaller {

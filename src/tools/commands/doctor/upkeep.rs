@@ -1,7 +1,7 @@
-//! The rules for what an administrator should mend soon: clocks, certificates, a pause, versions, copies, engines and shards.
+//! The rules for what an administrator should mend soon: clocks, certificates, tokens, a pause, versions, copies, engines and shards.
 //! Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_base::types::outliers::CLOCKS_APART_MS_MAX;
@@ -28,6 +28,7 @@ pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
         seen.nodes().into_iter().flat_map(|node| [wrong_clock(seen, node), certificate(seen, node)]);
     let of_cluster = [
         shards_ahead(seen),
+        tokens(seen),
         pause(seen),
         standby(seen),
         backup(seen),
@@ -97,8 +98,7 @@ fn pause(seen: &Observations) -> Option<Finding> {
 
 fn certificate(seen: &Observations, node: NodeId) -> Option<Finding> {
     let left_s = seen.inspections().get(&node)?.certificate_left_s?;
-    let time = rough(Duration::from_secs(left_s.unsigned_abs()));
-    let when = if left_s < 0 { format!("expired {time} ago") } else { format!("expires in {time}") };
+    let when = expiry(left_s);
     Some(Finding {
         kind: Kind::CertificateExpires,
         nodes: vec![node],
@@ -107,6 +107,30 @@ fn certificate(seen: &Observations, node: NodeId) -> Option<Finding> {
             .to_owned(),
         next_step: "Renew it; see \"Renew certificates\" in docs/security.md.".to_owned(),
     })
+}
+
+fn tokens(seen: &Observations) -> Option<Finding> {
+    let tokens: Vec<_> = seen.inspections().into_values().flat_map(|it| &it.expiring_tokens).collect();
+    let first = tokens.iter().min()?;
+    let user = &first.user;
+    let users: BTreeSet<String> = tokens.iter().map(|token| token.user.clone()).collect();
+    Some(Finding {
+        kind: Kind::TokenExpires,
+        nodes: Vec::new(),
+        summary: format!("The last token of user {user} {}.", expiry(first.left_s)),
+        evidence: format!(
+            "Calls with an expired token are refused. Users that need a new one: {}.",
+            named(users.into_iter().collect())
+        ),
+        next_step: format!(
+            "Create one with `quorate user token {user}`, or revoke a token that is not needed."
+        ),
+    })
+}
+
+fn expiry(left_s: i64) -> String {
+    let time = rough(Duration::from_secs(left_s.unsigned_abs()));
+    if left_s < 0 { format!("expired {time} ago") } else { format!("expires in {time}") }
 }
 
 fn standby(seen: &Observations) -> Option<Finding> {

@@ -570,8 +570,16 @@ class SlowedCaller(_message.Message):
     refused: int
     def __init__(self, name: _Optional[str] = ..., limited: _Optional[int] = ..., refused: _Optional[int] = ...) -> None: ...
 
+class ExpiringToken(_message.Message):
+    __slots__ = ("user", "left_s")
+    USER_FIELD_NUMBER: _ClassVar[int]
+    LEFT_S_FIELD_NUMBER: _ClassVar[int]
+    user: str
+    left_s: int
+    def __init__(self, user: _Optional[str] = ..., left_s: _Optional[int] = ...) -> None: ...
+
 class InspectResponse(_message.Message):
-    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms")
+    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms", "expiring_tokens")
     REPORT_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     REFUSES_PUTS_FIELD_NUMBER: _ClassVar[int]
@@ -592,6 +600,7 @@ class InspectResponse(_message.Message):
     SLOWED_CALLERS_FIELD_NUMBER: _ClassVar[int]
     SYNC_UNDER_WAY_MS_FIELD_NUMBER: _ClassVar[int]
     SPACE_RETURNS_IN_MS_FIELD_NUMBER: _ClassVar[int]
+    EXPIRING_TOKENS_FIELD_NUMBER: _ClassVar[int]
     report: NodeReport
     disk: DiskParts
     refuses_puts: bool
@@ -612,7 +621,8 @@ class InspectResponse(_message.Message):
     slowed_callers: _containers.RepeatedCompositeFieldContainer[SlowedCaller]
     sync_under_way_ms: int
     space_returns_in_ms: int
-    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ...) -> None: ...
+    expiring_tokens: _containers.RepeatedCompositeFieldContainer[ExpiringToken]
+    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ..., expiring_tokens: _Optional[_Iterable[_Union[ExpiringToken, _Mapping]]] = ...) -> None: ...
 
 class DefragRequest(_message.Message):
     __slots__ = ("cluster_id", "node", "force", "ticket")
