@@ -51,10 +51,11 @@ func New(config Config) (*Client, error) {
 	config = config.withDefaults()
 	routes, routesErr := config.routes()
 	dialer, dialerErr := newDialer(config)
-	if err := cmp.Or(config.check(), routesErr, dialerErr); err != nil {
+	token, tokenErr := newTokenSource(config)
+	if err := cmp.Or(config.check(), routesErr, dialerErr, tokenErr); err != nil {
 		return nil, err
 	}
-	return &Client{sender: newSender(newPool(config, dialer, routes), routes, config.Timeout, config.Logger)}, nil
+	return &Client{sender: newSender(newPool(config, dialer, routes, token), routes, config.Timeout, config.Logger)}, nil
 }
 
 // Close ends all connections, requests and watches, also those of its keyspaces. Locks that are still held end
@@ -86,7 +87,7 @@ func (c *Client) Get(ctx context.Context, key string, opts ...Option) (Entry, er
 	}
 
 	message := &getRequest{Key: key, Read: o.read, Keyspace: c.keyspace, Freshness: o.freshness}
-	responses, err := read(ctx, c, methodGet, message, func(r *getResponse) bool { return r.Answered != nil })
+	responses, err := read(ctx, c, methodGet, message, nil, func(r *getResponse) bool { return r.Answered != nil })
 	if err != nil {
 		return Entry{}, err
 	}
@@ -121,7 +122,7 @@ func (c *Client) snapshot(ctx context.Context, keys []string, o *options) (map[s
 
 	message := &batchGetRequest{Keys: keys, Read: o.read, Keyspace: c.keyspace, Freshness: o.freshness}
 	isComplete := func(r *batchGetResponse) bool { return len(r.Items) == len(keys) }
-	responses, err := read(ctx, c, methodBatchGet, message, isComplete)
+	responses, err := read(ctx, c, methodBatchGet, message, nil, isComplete)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -160,10 +161,11 @@ func (c *Client) History(ctx context.Context, key string, opts ...Option) (Histo
 	}
 
 	var history History
+	var pin clusterPin
 	message := &keyHistoryRequest{Key: key, Keyspace: c.keyspace}
 	for {
 		message.Limit = uint32(min(o.limit-len(history.Versions), math.MaxInt32))
-		pages, err := read[keyHistoryResponse](ctx, c, methodKeyHistory, message, nil)
+		pages, err := read[keyHistoryResponse](ctx, c, methodKeyHistory, message, &pin, nil)
 		if err != nil {
 			return History{}, err
 		}
@@ -179,8 +181,10 @@ func (c *Client) History(ctx context.Context, key string, opts ...Option) (Histo
 	}
 }
 
-func read[R any](ctx context.Context, c *Client, m *method, message any, isComplete func(*R) bool) ([]R, error) {
-	responses, f := send(ctx, c.sender, request{method: m, body: encode(message)}, isComplete)
+func read[R any](
+	ctx context.Context, c *Client, m *method, message any, pin *clusterPin, isComplete func(*R) bool,
+) ([]R, error) {
+	responses, f := send(ctx, c.sender, request{method: m, body: encode(message), pin: pin}, isComplete)
 	if f != nil {
 		return nil, f.toError()
 	}

@@ -124,7 +124,7 @@ func connect(t testing.TB, config Config) *Client {
 func connectThrough(t *testing.T, address string, config Config) *Client {
 	config = config.withDefaults()
 	// Only the routes of the pool learn of the nodes.
-	p := newPool(config, &dialer{}, newRoutes([]string{address}, nil))
+	p := newPool(config, &dialer{}, newRoutes([]string{address}, nil), &tokenSource{})
 	db := &Client{sender: newSender(p, newRoutes([]string{address}, nil), patience, config.Logger)}
 	t.Cleanup(func() { db.Close() })
 	return db

@@ -18,7 +18,7 @@ import (
 
 // Config says how a client connects. The zero value takes everything from the environment.
 type Config struct {
-	// Endpoints are nodes as HOST:PORT. The client learns the others from them.
+	// Endpoints are nodes as HOST:PORT. The client prefers the first one, and learns the other nodes.
 	// Default: QUORATE_ENDPOINTS, or 127.0.0.1:7400.
 	Endpoints []string
 	// Timeout limits each request with all its retries, if its context has no deadline. Default: 10 seconds.
@@ -36,6 +36,8 @@ type Config struct {
 	TLSName string
 	// Token identifies a user, and needs TLS. Default: QUORATE_ACCESS_TOKEN.
 	Token string
+	// TokenFile is an alternative to Token. The client reads it again while it runs, so the token can be replaced.
+	TokenFile string
 
 	// DisableStream makes each request a gRPC call, for a proxy that must see each one. By default, small
 	// requests share the messages of a stream, which is faster.
@@ -46,6 +48,7 @@ type Config struct {
 }
 
 var (
+	schemePattern  = regexp.MustCompile(`^https?://`)
 	hostPattern    = regexp.MustCompile(`^[\w.:%-]+$`)
 	tlsNamePattern = regexp.MustCompile(`^([\w-]+\.)*[\w-]*[A-Za-z][\w-]*\.?$`)
 	tokenPattern   = regexp.MustCompile(`^qt_[!-~]+$`)
@@ -60,26 +63,31 @@ func (c Config) withDefaults() Config {
 	} else {
 		c.TLSName = cmp.Or(c.TLSName, c.TLS.ServerName)
 	}
+	if c.TokenFile == "" {
+		c.Token = cmp.Or(c.Token, os.Getenv("QUORATE_ACCESS_TOKEN"))
+	}
 
 	c.TLSName = cmp.Or(c.TLSName, os.Getenv("QUORATE_TLS_NAME"))
-	c.Token = cmp.Or(c.Token, os.Getenv("QUORATE_ACCESS_TOKEN"))
 	c.Timeout = cmp.Or(c.Timeout, 10*time.Second)
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	return c
 }
 
 func (c Config) check() error {
-	hasTLS := c.TLS != nil || c.TLSDir != ""
 	switch {
 	case c.Timeout < 0:
 		return invalid("Timeout", "must not be negative")
 	case c.TLS != nil && c.TLSDir != "":
 		return invalid("TLS", "cannot be combined with TLSDir")
-	case c.Token != "" && !hasTLS:
+	case c.TokenFile != "" && c.Token != "":
+		return invalid("TokenFile", "cannot be combined with Token")
+	case c.TokenFile != "" && !c.hasTLS():
+		return invalid("TokenFile", "needs TLS; set TLSDir or QUORATE_TLS_DIR")
+	case c.Token != "" && !c.hasTLS():
 		return invalid("Token", "is only sent with TLS; set TLSDir or QUORATE_TLS_DIR")
-	case c.Token != "" && !tokenPattern.MatchString(c.token()):
+	case c.Token != "" && !tokenPattern.MatchString(trimToken(c.Token)):
 		return invalid("Token", "is no token; create one with `quorate user token`")
-	case c.TLSName != "" && !hasTLS:
+	case c.TLSName != "" && !c.hasTLS():
 		return invalid("TLSName", "needs TLS; set TLSDir or QUORATE_TLS_DIR")
 	case c.TLSName != "" && !tlsNamePattern.MatchString(c.TLSName):
 		return invalid("TLSName", "must be a DNS name, without a wildcard or a port, and not an IP address")
@@ -87,15 +95,17 @@ func (c Config) check() error {
 	return nil
 }
 
-// token removes what an editor adds to a file.
-func (c Config) token() string {
-	return strings.TrimSpace(strings.TrimPrefix(c.Token, byteOrderMark))
+func (c Config) hasTLS() bool {
+	return c.TLS != nil || c.TLSDir != ""
 }
 
 func (c Config) routes() (*routes, error) {
 	var addresses []string
 	for address := range strings.FieldsSeq(strings.ReplaceAll(strings.Join(c.Endpoints, " "), ",", " ")) {
-		address = strings.TrimSuffix(strings.TrimPrefix(address, "http://"), "/")
+		if strings.HasPrefix(address, "https://") && !c.hasTLS() {
+			return nil, invalid("Endpoints", "%q needs TLS; set TLSDir or QUORATE_TLS_DIR", address)
+		}
+		address = strings.TrimSuffix(schemePattern.ReplaceAllString(address, ""), "/")
 		host, digits, _ := net.SplitHostPort(address)
 		if port, err := strconv.ParseUint(digits, 10, 16); err != nil || port == 0 || !hostPattern.MatchString(host) {
 			return nil, invalid("Endpoints", "%q is not HOST:PORT", address)

@@ -38,12 +38,13 @@ const (
 )
 
 type conn struct {
-	http                   *http.ClientConn
-	address, scheme, token string
+	http                       *http.ClientConn
+	address, scheme, authority string
+	token                      *tokenSource
 }
 
 // newConn returns when the server has accepted the socket. It closes the socket after an error.
-func newConn(ctx context.Context, s *socket, address, token string, pingTimeout time.Duration) (*conn, error) {
+func newConn(ctx context.Context, s *socket, address string, token *tokenSource, pingTimeout time.Duration) (*conn, error) {
 	transport := &http.Transport{
 		// The socket has done TLS already.
 		DialContext:        func(context.Context, string, string) (net.Conn, error) { return s, nil },
@@ -71,7 +72,7 @@ func newConn(ctx context.Context, s *socket, address, token string, pingTimeout 
 		s.Close()
 		return nil, err
 	}
-	return &conn{http: opened, address: address, scheme: s.scheme, token: token}, nil
+	return &conn{http: opened, address: address, scheme: s.scheme, authority: s.authority, token: token}, nil
 }
 
 // call returns the messages of the response, at least one. The context has a deadline.
@@ -97,7 +98,7 @@ func (c *conn) call(ctx context.Context, m *method, request []byte) ([][]byte, *
 
 // start begins a call, without a time limit at the node if limitMs is 0. The caller closes the response.
 func (c *conn) start(ctx context.Context, m *method, body io.Reader, limitMs uint32) (*response, *failure) {
-	target := url.URL{Scheme: c.scheme, Host: c.address, Path: m.path}
+	target := url.URL{Scheme: c.scheme, Host: c.authority, Path: m.path}
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, target.String(), body)
 	if err != nil {
 		return nil, notSent(c.address, err)
@@ -106,8 +107,8 @@ func (c *conn) start(ctx context.Context, m *method, body io.Reader, limitMs uin
 	if limitMs > 0 {
 		request.Header.Set("Grpc-Timeout", strconv.Itoa(int(limitMs))+"m")
 	}
-	if c.token != "" {
-		request.Header.Set("Authorization", "Bearer "+c.token)
+	if token := c.token.current(); token != "" {
+		request.Header.Set("Authorization", "Bearer "+token)
 	}
 
 	answer, err := c.http.RoundTrip(request)

@@ -35,7 +35,7 @@ type dialer struct {
 }
 
 func newDialer(c Config) (*dialer, error) {
-	d := &dialer{tls: c.TLS.Clone(), tlsName: cmp.Or(c.TLSName, "node.quorate")}
+	d := &dialer{tls: c.TLS.Clone(), tlsName: c.TLSName}
 	if c.TLSDir == "" {
 		return d, nil
 	}
@@ -58,10 +58,10 @@ func (d *dialer) dial(ctx context.Context, address string) (*socket, error) {
 	}
 	config := d.currentTLS()
 	if config == nil {
-		return newSocket(plain, plain, "http"), nil
+		return newSocket(plain, plain, "http", address), nil
 	}
 
-	config.ServerName = d.tlsName
+	config.ServerName = cmp.Or(d.tlsName, "node.quorate")
 	config.NextProtos = []string{"h2"}
 	secure := tls.Client(plain, config)
 	if err := secure.HandshakeContext(ctx); err != nil {
@@ -71,7 +71,8 @@ func (d *dialer) dial(ctx context.Context, address string) (*socket, error) {
 		}
 		return nil, fmt.Errorf("%w; check TLSDir, TLSName, and that the node uses TLS", err)
 	}
-	return newSocket(secure, plain, "https"), nil
+	// A proxy that ends TLS selects its server by the authority.
+	return newSocket(secure, plain, "https", cmp.Or(d.tlsName, address)), nil
 }
 
 // currentTLS returns a copy. While the files are being replaced, it has the last ones that could be read.
@@ -123,14 +124,15 @@ func readTLSDir(dir string) (*tls.Config, error) {
 // report only a protocol error.
 type socket struct {
 	net.Conn
-	plain    net.Conn
-	scheme   string
-	reader   *bufio.Reader
-	greeting func() error // waits for the first frame
+	plain     net.Conn
+	scheme    string
+	authority string
+	reader    *bufio.Reader
+	greeting  func() error // waits for the first frame
 }
 
-func newSocket(conn, plain net.Conn, scheme string) *socket {
-	s := &socket{Conn: conn, plain: plain, scheme: scheme, reader: bufio.NewReaderSize(conn, 32<<10)}
+func newSocket(conn, plain net.Conn, scheme, authority string) *socket {
+	s := &socket{Conn: conn, plain: plain, scheme: scheme, authority: authority, reader: bufio.NewReaderSize(conn, 32<<10)}
 	s.greeting = sync.OnceValue(s.checkGreeting)
 	return s
 }

@@ -34,6 +34,8 @@ type failure struct {
 	message string
 	field   string // the invalid field of the request
 
+	actualCluster []byte // that of a node that has answered WRONG_CLUSTER
+
 	canRetry        bool
 	retryAfter      time.Duration
 	mayBeApplied    bool
@@ -73,6 +75,7 @@ func failureOfStatus(address, text string, encoded []byte) *failure {
 	}
 
 	f := &failure{reason: info.Reason, message: text, field: detail.Invalid.Field, isFromNode: true}
+	f.actualCluster = detail.WrongCluster.Actual
 	f.mayBeApplied = detail.Effect != effectNone || f.reason == "TIMEOUT"
 	if ms := detail.RetryAfterMs; ms != nil {
 		f.canRetry = true

@@ -5,6 +5,8 @@ package quorate
 import (
 	"bytes"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -99,6 +101,22 @@ func TestCallsWorkThroughNginxAsTheManualSetsItUp(t *testing.T) {
 	db := connectThrough(t, address, Config{})
 	openStream(t, db)
 	useAllCalls(t, db, "nginx")
+}
+
+func TestProxyAtAnHTTPSEndpointGetsTheTLSNameAsAuthority(t *testing.T) {
+	var authority atomic.Value
+	proxy := httptest.NewUnstartedServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		authority.Store(r.Host)
+	}))
+	proxy.EnableHTTP2 = true
+	proxy.StartTLS()
+	defer proxy.Close()
+
+	trust := proxy.Client().Transport.(*http.Transport).TLSClientConfig
+	db := connect(t, Config{Endpoints: []string{proxy.URL}, TLS: trust, TLSName: "example.com"})
+	go db.Get(t.Context(), "k")
+	until(t, "the proxy has a request", func() bool { return authority.Load() != nil })
+	equal(t, authority.Load(), "example.com")
 }
 
 // refusal returns the error of a write that reaches no node.

@@ -276,10 +276,15 @@ type errorDetail struct {
 	RetryAfterMs  *uint64            `pb:"3"`
 	Invalid       invalidError       `pb:"10"`
 	TooLateToKnow tooLateToKnowError `pb:"18"`
+	WrongCluster  wrongClusterError  `pb:"20"`
 }
 
 type invalidError struct {
 	Field string `pb:"1"`
+}
+
+type wrongClusterError struct {
+	Actual []byte `pb:"2"`
 }
 
 type tooLateToKnowError struct {

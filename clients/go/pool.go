@@ -31,7 +31,7 @@ const (
 type pool struct {
 	dialer     *dialer
 	routes     *routes
-	token      string
+	token      *tokenSource
 	hasStreams bool
 
 	life  context.Context
@@ -59,8 +59,8 @@ type slot struct {
 	failure *failure
 }
 
-func newPool(c Config, d *dialer, r *routes) *pool {
-	p := &pool{dialer: d, routes: r, token: c.token(), hasStreams: !c.DisableStream, streams: map[string]*stream{}}
+func newPool(c Config, d *dialer, r *routes, token *tokenSource) *pool {
+	p := &pool{dialer: d, routes: r, token: token, hasStreams: !c.DisableStream, streams: map[string]*stream{}}
 	p.life, p.stop = context.WithCancel(context.Background())
 	return p
 }
@@ -143,6 +143,10 @@ func (p *pool) watch(ctx context.Context, address string, request []byte) (func(
 	}, nil
 }
 
+func (p *pool) maybeRereadToken() bool {
+	return p.token.maybeReread()
+}
+
 func (p *pool) close() {
 	// Under the mutex, so that no task starts afterward.
 	p.mu.Lock()
@@ -159,14 +163,18 @@ func (p *pool) close() {
 
 // stream returns the stream to a node, which may not be open.
 func (p *pool) stream(address string) *stream {
+	token := p.token.current()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
 	if known := p.streams[address]; known != nil && !known.needsReplacement() {
+		if known.token != token {
+			known.Close()
+		}
 		return known
 	}
 	ctx, cancel := context.WithCancel(p.life)
-	created := newStream(address, cancel)
+	created := newStream(address, token, cancel)
 	p.streams[address] = created
 	if ctx.Err() == nil {
 		p.tasks.Go(func() { created.end(p.runStream(ctx, created)) })
@@ -255,7 +263,7 @@ func (p *pool) open(address string, use use) (*conn, *failure) {
 		return nil, notSent(address, err)
 	}
 
-	messages, f := c.call(ctx, methodStatus, p.routes.withCluster(nil, methodStatus, address))
+	messages, f := c.call(ctx, methodStatus, withCluster(nil, methodStatus, p.routes.clusterAt(address)))
 	if f != nil && !f.isFromNode {
 		c.http.Close()
 		return nil, notSent("connect", f.message)
@@ -264,7 +272,7 @@ func (p *pool) open(address string, use use) (*conn, *failure) {
 	if f != nil || decode(messages[0], status) != nil {
 		status = nil
 	}
-	p.routes.learn(status)
+	p.routes.learn(address, status)
 	return c, nil
 }
 

@@ -1,15 +1,21 @@
-// The addresses of the nodes. Any node serves any request, so a client uses one until it fails.
+// The addresses of the nodes. Any node serves any request, so a client uses one until it fails, or until
+// one that it prefers is ready again.
 
 package quorate
 
 import (
+	"bytes"
 	"slices"
 	"sync"
 	"time"
 )
 
-// Nodes can join and leave without a failure that the client would notice.
-const learnInterval = time.Minute
+const (
+	// Nodes can join and leave without a failure that the client would notice.
+	learnInterval = 10 * time.Second
+	// The interval after a failure or an incomplete answer.
+	learnIntervalShort = 3 * time.Second
+)
 
 type routes struct {
 	given           []string
@@ -23,7 +29,7 @@ type routes struct {
 }
 
 func newRoutes(given []string, cluster []byte) *routes {
-	return &routes{given: given, requiredCluster: cluster, addresses: given, current: given[0]}
+	return &routes{given: given, requiredCluster: cluster, learnedCluster: cluster, addresses: given, current: given[0]}
 }
 
 func (r *routes) isGiven(address string) bool {
@@ -54,31 +60,52 @@ func (r *routes) leave(failed string) {
 	}
 }
 
-// returnTo uses a given address, unless the client has moved to another given one meanwhile.
-func (r *routes) returnTo(address string) {
+// preferredTo returns the given addresses that come before an address; for a reported one, all of them.
+func (r *routes) preferredTo(address string) []string {
+	if index := slices.Index(r.given, address); index >= 0 {
+		return r.given[:index]
+	}
+	return r.given
+}
+
+// returnTo uses a given address, unless the client has moved meanwhile.
+func (r *routes) returnTo(given, from string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	if !r.isGiven(r.current) {
-		r.current = address
+	if r.current == from {
+		r.current = given
 	}
 }
 
-// cluster returns the id that a node has last reported.
-func (r *routes) cluster() []byte {
+// clusterAt returns the id that a node must have; it is empty if any will do. From here, a reported address can
+// lead to another cluster, as behind a tunnel.
+func (r *routes) clusterAt(address string) []byte {
+	if r.isGiven(address) {
+		return r.requiredCluster
+	}
+	return r.likelyCluster()
+}
+
+// accepts reports whether the client may use a cluster that it has found at an address.
+func (r *routes) accepts(address string, cluster []byte) bool {
+	expected := r.clusterAt(address)
+	return len(expected) == 0 || bytes.Equal(expected, cluster)
+}
+
+// likelyCluster is never empty.
+func (r *routes) likelyCluster() []byte {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
+
+	if len(r.learnedCluster) == 0 {
+		return unknownCluster
+	}
 	return r.learnedCluster
 }
 
-// withCluster returns a copy of a request that names the expected cluster. From here, a reported address can
-// lead to another one, as behind a tunnel.
-func (r *routes) withCluster(request []byte, m *method, address string) []byte {
-	cluster := r.cluster()
-	if r.isGiven(address) {
-		cluster = r.requiredCluster
-	}
-
+// withCluster returns a copy of a request that names the expected cluster.
+func withCluster(request []byte, m *method, cluster []byte) []byte {
 	const idsBytes = 36
 	return appendBytes(append(make([]byte, 0, len(request)+idsBytes), request...), m.clusterField, cluster)
 }
@@ -92,11 +119,17 @@ func (r *routes) interpret(address string, f *failure) *failure {
 }
 
 // learn takes the answer to a request for the status; nil if the node has refused that.
-func (r *routes) learn(status *statusResponse) {
+func (r *routes) learn(address string, status *statusResponse) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	r.outdatedAt = time.Now().Add(learnInterval / 10)
+	// The given addresses can lead to several clusters. The client follows the one that gets its requests.
+	isOther := status != nil && len(r.learnedCluster) > 0 && !bytes.Equal(status.ClusterID, r.learnedCluster)
+	if isOther && address != r.current {
+		return
+	}
+
+	r.outdatedAt = time.Now().Add(learnIntervalShort)
 	if status == nil || len(status.ClusterID) == 0 {
 		return
 	}

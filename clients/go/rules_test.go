@@ -4,9 +4,11 @@ package quorate
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -69,13 +71,67 @@ func TestDeadlineOfTheContextReplacesTheTimeout(t *testing.T) {
 func TestClientSkipsAnotherClusterAndReturnsToItsEndpoint(t *testing.T) {
 	answers := []any{broken, named("wrong_cluster"), named("overloaded"), done, done, done}
 	scripted(t, answers, func(t *testing.T, db *Client, s *script) {
-		s.ready = "a"
+		s.setReady("a", "cluster")
 		must(db.Put(t.Context(), "k", nil))
 		must(db.Put(t.Context(), "k", nil))
 		time.Sleep(3 * time.Second)
 		must(db.Put(t.Context(), "k", nil))
 		equal(t, s.addresses, "abccca")
 		equal(t, []string{sent[writeIDs](s, 0).Cluster, sent[writeIDs](s, 1).Cluster}, []string{"", "cluster"})
+	})
+}
+
+func TestClientReturnsToItsFirstEndpointOnlyWithinItsCluster(t *testing.T) {
+	for cluster, expected := range map[string]string{"cluster": "aba", "promoted": "abb"} {
+		scriptedAt(t, []string{"a", "b"}, []any{broken, done, done}, func(t *testing.T, db *Client, s *script) {
+			must(db.Put(t.Context(), "k", nil))
+			s.setReady("a", "cluster")
+			s.setReady("b", cluster)
+			time.Sleep(time.Minute)
+			must(db.Put(t.Context(), "k", nil))
+			equal(t, s.addresses, expected)
+		})
+	}
+}
+
+func TestClientWithoutRequestsLearnsMembersAfterItsNodeHasStopped(t *testing.T) {
+	scripted(t, []any{broken, done}, func(t *testing.T, db *Client, s *script) {
+		s.setReady("c", "cluster", member{"d"})
+		time.Sleep(15 * time.Second)
+		must(db.Put(t.Context(), "k", nil))
+		equal(t, s.addresses, "ad")
+	})
+}
+
+func TestScanBeginsInAnyClusterButDoesNotContinueInAnother(t *testing.T) {
+	page := &scanResponse{Resume: &keyRange{Start: "m"}, Answered: &answered{}}
+	third := &failure{reason: "WRONG_CLUSTER", actualCluster: []byte("third")}
+	scripted(t, []any{named("wrong_cluster"), page, third}, func(t *testing.T, db *Client, s *script) {
+		var last error
+		for _, last = range db.Scan(t.Context(), All()) {
+		}
+		is(t, last, ErrHistoryLost)
+		for i, cluster := range []string{"cluster", "other", "other"} {
+			equal(t, strings.HasSuffix(string(s.requests[i]), cluster), true)
+		}
+	})
+}
+
+func TestLastTokenIsKeptUntilItsFileHasAWholeOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		path := filepath.Join(t.TempDir(), "token")
+		first, second := "qt_"+strings.Repeat("1", 64), "qt_"+strings.Repeat("2", 64)
+		is(t, os.WriteFile(path, []byte(first), 0o600), nil)
+		source := must(newTokenSource(Config{TokenFile: path}))
+
+		is(t, os.Remove(path), nil)
+		for _, next := range []string{"", second[:66], byteOrderMark + second + "\r\n"} {
+			time.Sleep(tokenReadInterval)
+			equal(t, source.current(), first)
+			is(t, os.WriteFile(path, []byte(next), 0o600), nil)
+		}
+		time.Sleep(tokenReadInterval)
+		equal(t, source.current(), second)
 	})
 }
 
@@ -111,7 +167,9 @@ func TestBadInputSendsNothing(t *testing.T) {
 			db.Transact(ctx, func(tx *Tx) error { tx.Put("k", nil); tx.Put("", nil); return nil }),
 			db.WithLock(ctx, "k", nil, TTL(time.Hour)),
 			errorOf(New(Config{Endpoints: []string{"n1"}})),
+			errorOf(New(Config{Endpoints: []string{"https://127.0.0.1:1"}})),
 			errorOf(New(Config{Token: "qt_0"})),
+			errorOf(New(Config{TLS: &tls.Config{}, TokenFile: "go.mod"})),
 			errorOf(New(Config{TLSName: "kv.example.com"})),
 			errorOf(New(Config{TLSDir: t.TempDir()})),
 		} {
@@ -212,7 +270,7 @@ func TestWaitForALockOutlastsAnOutageAndEndsWithItsLimit(t *testing.T) {
 
 func TestEndOfAStreamIsUncertainOnlyForSentRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newStream("a", func() {})
+		s := newStream("a", "", func() {})
 		submit := func() *streamResult {
 			result := &streamResult{message: []byte("it still waits")}
 			go func() { *result = s.submit(t.Context(), methodWrite, []byte{}) }()

@@ -39,6 +39,7 @@ func (c *Client) Scan(ctx context.Context, keys Range, opts ...Option) iter.Seq2
 type scan struct {
 	client      *Client
 	rest        scanRequest
+	pin         clusterPin
 	left        int
 	isUnordered bool
 	snapshots   snapshots
@@ -65,7 +66,7 @@ func (s *scan) isComplete() bool {
 // nextPage can return no keys although the scan is not complete.
 func (s *scan) nextPage(ctx context.Context) ([]Entry, error) {
 	s.rest.Limit = uint64(min(s.left, keysMax))
-	pages, err := read(ctx, s.client, methodScan, &s.rest, func(r *scanResponse) bool { return r.Answered != nil })
+	pages, err := read(ctx, s.client, methodScan, &s.rest, &s.pin, func(r *scanResponse) bool { return r.Answered != nil })
 	if err != nil {
 		return nil, err
 	}

@@ -21,15 +21,19 @@ type script struct {
 	answers   []any
 	requests  [][]byte
 	addresses string
-	ready     string
+	statuses  map[string]*statusResponse // of the nodes that report one
 }
 
 // scripted runs a test with a client of the nodes a, b and c.
 func scripted(t *testing.T, answers []any, test func(*testing.T, *Client, *script)) {
+	scriptedAt(t, []string{"a"}, answers, test)
+}
+
+func scriptedAt(t *testing.T, endpoints []string, answers []any, test func(*testing.T, *Client, *script)) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &script{answers: answers}
-		routes := newRoutes([]string{"a"}, nil)
-		routes.learn(&statusResponse{ClusterID: []byte("cluster"), Ready: true, Members: []member{{"b"}, {"c"}}})
+		s := &script{answers: answers, statuses: map[string]*statusResponse{}}
+		routes := newRoutes(endpoints, nil)
+		routes.learn("a", &statusResponse{ClusterID: []byte("cluster"), Ready: true, Members: []member{{"b"}, {"c"}}})
 		db := &Client{sender: newSender(s, routes, 10*time.Second, slog.New(slog.DiscardHandler))}
 		defer db.Close()
 		test(t, db, s)
@@ -40,7 +44,10 @@ func (s *script) call(ctx context.Context, address string, m *method, request []
 	if m == methodStatus {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		return [][]byte{encode(&statusResponse{Ready: address == s.ready})}, nil
+		if s.statuses[address] == nil {
+			return nil, broken
+		}
+		return [][]byte{encode(s.statuses[address])}, nil
 	}
 	next, _ := s.watch(ctx, address, request)
 	message, f := next()
@@ -75,7 +82,15 @@ func (s *script) take() (answer any) {
 	return answer
 }
 
+func (s *script) maybeRereadToken() bool { return false }
+
 func (s *script) close() {}
+
+func (s *script) setReady(address, cluster string, members ...member) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.statuses[address] = &statusResponse{ClusterID: []byte(cluster), Ready: true, Members: members}
+}
 
 // sent decodes a request.
 func sent[M any](s *script, index int) (message M) {
@@ -113,6 +128,8 @@ func named(name string) any {
 		detail.TooLateToKnow.BehindMs = new(uint64(hourMs))
 	case "reused_id":
 		name, detail.Invalid.Field = "invalid", "request_id"
+	case "wrong_cluster":
+		detail.WrongCluster.Actual = []byte("other")
 	case "history_lost":
 		name, detail.Invalid.Field = "invalid", "after"
 	}

@@ -3,6 +3,7 @@
 package quorate
 
 import (
+	"bytes"
 	"context"
 	"log/slog"
 	"math/rand/v2"
@@ -32,6 +33,8 @@ const (
 	watchOpeningsMax = 64
 
 	routeCheckInterval = 2 * time.Second
+	// The least time between two returns to an address. A node can be ready and still fail each request.
+	returnPause = 10 * time.Second
 )
 
 // transport carries single attempts. Tests replace it with scripted nodes.
@@ -40,6 +43,8 @@ type transport interface {
 	call(ctx context.Context, address string, m *method, request []byte) ([][]byte, *failure)
 	// watch returns a function that waits for the next message. The call lasts as long as the context.
 	watch(ctx context.Context, address string, request []byte) (func() ([]byte, *failure), *failure)
+	// maybeRereadToken reads the token file at once, and reports whether there is one.
+	maybeRereadToken() bool
 	close()
 }
 
@@ -82,6 +87,7 @@ type request struct {
 	method *method
 	body   []byte
 	write  *pendingWrite // nil for a read
+	pin    *clusterPin   // nil unless the request is one of several pages
 }
 
 // send returns the messages of the response, at least one. One that is not complete counts as a lost answer.
@@ -114,11 +120,22 @@ func send[R any](ctx context.Context, s *sender, r request, isComplete func(*R) 
 func sendOnce[R any](
 	ctx context.Context, s *sender, address string, r request, isComplete func(*R) bool,
 ) ([]R, *failure) {
-	body := s.routes.withCluster(r.body, r.method, address)
-	if r.write != nil {
-		body = appendBytes(body, r.method.idField, r.write.id[:])
+	var messages [][]byte
+	call := func(cluster []byte) (f *failure) {
+		body := withCluster(r.body, r.method, cluster)
+		if r.write != nil {
+			body = appendBytes(body, r.method.idField, r.write.id[:])
+		}
+		messages, f = s.transport.call(ctx, address, r.method, body)
+		return f
 	}
-	messages, f := s.transport.call(ctx, address, r.method, body)
+
+	var f *failure
+	if r.pin == nil {
+		f = call(s.routes.clusterAt(address))
+	} else {
+		f = r.pin.try(s.routes, address, call)
+	}
 	if f != nil {
 		return nil, f
 	}
@@ -144,7 +161,7 @@ func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, 
 	total := timeLeft(ctx)
 	for attempts := 1; s.acquire(ctx, lane); attempts++ {
 		address := s.routes.next(tried)
-		f, hasTimedOut := tryWithin(ctx, limit<<min(timeouts, doublingsMax), address, try)
+		f, hasTimedOut := s.tryWithin(ctx, limit<<min(timeouts, doublingsMax), address, try)
 		lane.release()
 		if f == nil {
 			return nil
@@ -181,12 +198,17 @@ func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, 
 	return ended(ctx, reported)
 }
 
-func tryWithin(ctx context.Context, limit time.Duration, address string, try attempt) (f *failure, hasTimedOut bool) {
+func (s *sender) tryWithin(
+	ctx context.Context, limit time.Duration, address string, try attempt,
+) (f *failure, hasTimedOut bool) {
 	began := time.Now()
 	ctx, cancel := context.WithDeadline(ctx, began.Add(limit))
 	defer cancel()
 
 	f = try(ctx, address)
+	if f != nil && f.reason == "UNAUTHENTICATED" && s.transport.maybeRereadToken() {
+		f = try(ctx, address)
+	}
 	// A node or a proxy can report the end of the time slightly early.
 	return f, f != nil && time.Since(began) >= limit/10*9
 }
@@ -251,21 +273,50 @@ func (s *sender) sleep(ctx context.Context, wait time.Duration) bool {
 	return ctx.Err() == nil && s.life.Err() == nil
 }
 
-// maintainRoutes learns of new nodes. It also returns to the given ones, since a reported one may be far away.
+// maintainRoutes learns of new nodes, and returns to preferred ones: the others may be far away.
 func (s *sender) maintainRoutes() {
+	returnedAt := map[string]time.Time{}
 	for round := 0; s.sleep(s.life, routeCheckInterval); round++ {
-		current := s.routes.next(nil)
 		if s.routes.isOutdated() {
-			s.routes.learn(s.status(current))
+			s.learnMembers()
 		}
 
-		if !s.routes.isGiven(current) {
-			given := s.routes.given[round%len(s.routes.given)]
-			if status := s.status(given); status != nil && status.Ready {
-				s.routes.returnTo(given)
+		current := s.routes.next(nil)
+		if preferred := s.routes.preferredTo(current); len(preferred) > 0 {
+			given := preferred[round%len(preferred)]
+			if time.Since(returnedAt[given]) >= returnPause && s.canReturn(given, current) {
+				s.routes.returnTo(given, current)
+				returnedAt[given] = time.Now()
 			}
 		}
 	}
+}
+
+// learnMembers asks one node after another. Without requests, a client does not leave a node that has stopped.
+func (s *sender) learnMembers() {
+	var tried []string
+	for address := s.routes.next(nil); !slices.Contains(tried, address); address = s.routes.next(tried) {
+		status := s.status(address)
+		s.routes.learn(address, status)
+		if status != nil && bytes.Equal(status.ClusterID, s.routes.likelyCluster()) {
+			return
+		}
+		tried = append(tried, address)
+	}
+}
+
+func (s *sender) canReturn(given, current string) bool {
+	there := s.status(given)
+	if there == nil || !there.Ready {
+		return false
+	}
+	if !s.routes.isGiven(current) {
+		return true
+	}
+
+	// A client that has moved to a promoted standby must not return to its former source.
+	here := s.status(current)
+	return here != nil && bytes.Equal(here.ClusterID, there.ClusterID)
 }
 
 // status returns nil after any failure.

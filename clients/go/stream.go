@@ -38,6 +38,7 @@ const (
 
 type stream struct {
 	address string
+	token   string // of the user when the stream began; the node uses it for all requests
 	cancel  context.CancelFunc
 	output  []byte // the rest of the message that is being written
 
@@ -69,9 +70,9 @@ func (r streamResult) needsCall() bool {
 	return r.message == nil && r.failure == nil
 }
 
-func newStream(address string, cancel context.CancelFunc) *stream {
+func newStream(address, token string, cancel context.CancelFunc) *stream {
 	// The answer to an empty batch shows that the stream works.
-	s := &stream{address: address, cancel: cancel, output: framed(nil), waiting: map[uint64]*streamRequest{}}
+	s := &stream{address: address, token: token, cancel: cancel, output: framed(nil), waiting: map[uint64]*streamRequest{}}
 	s.hasWork.L = &s.mu
 	return s
 }

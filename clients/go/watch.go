@@ -20,7 +20,7 @@ type Watch struct {
 	ctx      context.Context
 	cancel   context.CancelCauseFunc
 	position position
-	cluster  []byte     // to which the position belongs
+	pin      clusterPin
 	call     *watchCall // nil between calls
 	err      error      // what has ended the watch
 }
@@ -128,6 +128,11 @@ func (w *Watch) receive() *failure {
 	}
 	w.call.cancel()
 	w.call = nil
+
+	// The call has the token with which it began. Only the refusal of a new call is final.
+	if f.reason == "UNAUTHENTICATED" {
+		return &failure{reason: f.reason, message: f.message, canRetry: true}
+	}
 	return f
 }
 
@@ -152,34 +157,21 @@ func (w *Watch) connect() *failure {
 	defer cancel()
 
 	return s.repeat(ctx, s.watches, attemptFirst, func(attempt context.Context, address string) *failure {
-		f := w.noticeNewCluster(address, w.open(attempt, address))
+		open := func(cluster []byte) *failure { return w.open(attempt, address, cluster) }
+		f := w.pin.try(s.routes, address, open)
 		if f != nil && w.position.maybeStartOver(f) {
-			f = w.open(attempt, address)
+			f = w.pin.try(s.routes, address, open)
 		}
 		return f
 	})
 }
 
-// noticeNewCluster turns the refusal of a restored or promoted cluster into a loss of history. That cluster
-// would never report the deletion of the keys that it lacks.
-func (w *Watch) noticeNewCluster(address string, f *failure) *failure {
-	routes := w.client.sender.routes
-	if f == nil || f.reason != "WRONG_CLUSTER" || !routes.isGiven(address) || len(routes.requiredCluster) > 0 {
-		return f
-	}
-	w.cluster = nil
-	return &failure{reason: "INVALID", field: "after", message: address + " belongs to another cluster now, as after a restore"}
-}
-
 // open begins a call, which outlives the attempt if it succeeds.
-func (w *Watch) open(attempt context.Context, address string) *failure {
+func (w *Watch) open(attempt context.Context, address string, cluster []byte) *failure {
 	ctx, cancel := context.WithCancel(w.ctx)
 	defer context.AfterFunc(attempt, cancel)()
 
-	s := w.client.sender
-	// Of two values of a field, the last one counts.
-	request := appendBytes(s.routes.withCluster(w.request(), methodWatch, address), methodWatch.clusterField, w.cluster)
-	receive, f := s.transport.watch(ctx, address, request)
+	receive, f := w.client.sender.transport.watch(ctx, address, withCluster(w.request(), methodWatch, cluster))
 	call := &watchCall{address, receive, cancel}
 	var first []watchResponse
 	for f == nil && (len(first) == 0 || !w.position.isOpenedBy(first[len(first)-1])) {
@@ -196,7 +188,6 @@ func (w *Watch) open(attempt context.Context, address string) *failure {
 	}
 
 	w.call = call
-	w.cluster = s.routes.cluster()
 	w.position.beginCall()
 	for _, response := range first {
 		w.position.accept(response)

@@ -117,7 +117,7 @@ func (c *Client) prepare(ops []Op, conditions []Condition, lock *Lock) (*prepare
 }
 
 func (w *preparedWrite) send(ctx context.Context, pending pendingWrite) (Written, error) {
-	responses, f := send(ctx, w.sender, request{w.method, w.body, &pending}, w.isAnswer)
+	responses, f := send(ctx, w.sender, request{method: w.method, body: w.body, write: &pending}, w.isAnswer)
 	if f != nil {
 		return Written{}, pending.toError(f, func(ctx context.Context) (Written, error) { return w.send(ctx, pending) })
 	}
