@@ -56,6 +56,8 @@ class Streams:
             return None
         stream = self._latest.get(call.address)
         if stream is not None and stream.is_current():
+            if stream.token != self.transport.token.current():
+                stream.retire()
             return stream
         with self._mutex:
             if self._latest.get(call.address) is not stream or self.connections.is_closed:
@@ -90,6 +92,8 @@ class Stream:
 
     def __init__(self, owner: Streams, address: str) -> None:
         self.owner = owner
+        self.token = owner.transport.token.current()
+        """That of the user when the stream began. The node uses it for all requests."""
         self.has_finished = threading.Event()
         self._address = address
         self._now = owner.now

@@ -17,6 +17,7 @@ from quorate._rules.effects import REQUESTS, Environment
 from quorate._rules.routes import Routes
 from quorate._rules.sender import Sender
 from quorate._rules.settings import Settings
+from quorate._token import TokenSource
 from quorate.errors import Invalid
 
 _LOG = logging.getLogger("quorate")
@@ -63,7 +64,7 @@ class Transport:
     """How a client connects and identifies itself."""
 
     def __init__(self, settings: Settings) -> None:
-        self.metadata = () if settings.token is None else (("authorization", f"Bearer {settings.token}"),)
+        self.token = TokenSource(settings.token, settings.token_file, _monotonic)
         self.has_streams = settings.has_streams
         self._tls_name = settings.tls_name
         # The program may change its working directory later.
@@ -93,16 +94,20 @@ class Transport:
 
     def start(self, stub: Any, request: Any, timeout: float | None) -> Any:
         """Makes a call."""
-        return stub(request, timeout=timeout, metadata=self.metadata)
+        return stub(request, timeout=timeout, metadata=self._metadata())
 
     def start_stream(self, channel: Any, batches: Iterator[bytes]) -> Any:
         """Begins a call of `REQUESTS`. Its messages stay encoded in both directions."""
-        return channel.stream_stream(REQUESTS.path)(batches, metadata=self.metadata)
+        return channel.stream_stream(REQUESTS.path)(batches, metadata=self._metadata())
+
+    def _metadata(self) -> tuple[tuple[str, str], ...]:
+        token = self.token.current()
+        return () if token is None else (("authorization", f"Bearer {token}"),)
 
 
-def sender_of(settings: Settings) -> Sender:
+def sender_of(settings: Settings, transport: Transport) -> Sender:
     environment = Environment(_monotonic, lambda: time.time_ns() // 1_000_000, os.urandom, os.getpid)
-    return Sender(Routes(settings.endpoints, settings.cluster_id), environment)
+    return Sender(Routes(settings.endpoints, settings.cluster_id), environment, transport.token.maybe_reread)
 
 
 def failure_of(address: str, error: Any) -> failures.Failure:

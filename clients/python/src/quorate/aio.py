@@ -102,12 +102,16 @@ def connect(
     tls_dir: str | os.PathLike[str] | None = None,
     tls_name: str | None = None,
     token: str | None = None,
+    token_file: str | os.PathLike[str] | None = None,
     stream: bool = True,
 ) -> Client:
     """Creates a client. It connects at its first request. The arguments are those of `quorate.connect`."""
-    settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token, stream, tls_name)
-    sender = sender_of(settings)
-    driver = Driver(Transport(settings), sender)
+    settings = settings_of(
+        os.environ, endpoints, timeout, cluster, tls_dir, token, stream, tls_name, token_file
+    )
+    transport = Transport(settings)
+    sender = sender_of(settings, transport)
+    driver = Driver(transport, sender)
     return Client(driver, Keys(sender, driver.run, settings.timeout))
 
 
@@ -376,8 +380,8 @@ class Lock(BaseLock[Driver]):
 
     async def _renew(self, lease: locks.Lease) -> None:
         while lease.is_held:
-            await asyncio.sleep(lease.time_to_renewal())
-            await self._driver.run(lease.renew())
+            await asyncio.sleep(lease.time_to_maintenance())
+            await self._driver.run(lease.maintain())
         self._block.cancel()
 
 

@@ -39,6 +39,7 @@ def connect(
     tls_dir: str | os.PathLike[str] | None = None,
     tls_name: str | None = None,
     token: str | None = None,
+    token_file: str | os.PathLike[str] | None = None,
     stream: bool = True,
 ) -> Client:
     """Creates a client. It connects at its first request.
@@ -50,11 +51,15 @@ def connect(
         tls_dir: A directory with `ca.crt`, and maybe `tls.crt` and `tls.key`. Default: `QUORATE_TLS_DIR`.
         tls_name: The DNS name of the nodes' certificates. Default: `QUORATE_TLS_NAME`, or `node.quorate`.
         token: The token of a user. Default: `QUORATE_ACCESS_TOKEN`.
+        token_file: An alternative to `token`. The client reads it again, so the token can be replaced.
         stream: Whether concurrent requests share the messages of a stream. `False`: each is a gRPC call.
     """
-    settings = settings_of(os.environ, endpoints, timeout, cluster, tls_dir, token, stream, tls_name)
-    sender = sender_of(settings)
-    driver = Driver(Transport(settings), sender)
+    settings = settings_of(
+        os.environ, endpoints, timeout, cluster, tls_dir, token, stream, tls_name, token_file
+    )
+    transport = Transport(settings)
+    sender = sender_of(settings, transport)
+    driver = Driver(transport, sender)
     return Client(driver, Keys(sender, driver.run, settings.timeout))
 
 
@@ -321,5 +326,5 @@ class Lock(BaseLock[Driver]):
 
     def _renew(self) -> None:
         lease = self._taken()
-        while lease.is_held and not self._released.wait(lease.time_to_renewal()):
-            self._driver.run(lease.renew())
+        while lease.is_held and not self._released.wait(lease.time_to_maintenance()):
+            self._driver.run(lease.maintain())

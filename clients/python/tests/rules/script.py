@@ -30,6 +30,7 @@ from quorate.v1.error_pb2 import EFFECT_NONE, EFFECT_UNKNOWN, ErrorDetail
 
 WALL_MS = 1_800_000_000_000
 CLUSTER = b"c" * 16
+OTHER_CLUSTER = b"o" * 16
 # The encoded responses of gRPC's health service.
 SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
 BROKEN = failures.of_status("a", "connection reset", b"")
@@ -49,6 +50,7 @@ def refusal(kind, *advice, **fields):
 
 
 UNKNOWN = refusal("unknown", 50, EFFECT_UNKNOWN)
+RESTORED = refusal("wrong_cluster", actual=OTHER_CLUSTER)
 NO_LEADER = refusal("unavailable", 50, what="s1")
 
 
@@ -110,11 +112,15 @@ class Script:
         self.answers, self.otherwise = deque(answers), otherwise
         self.members, self.down, self.paused = members or nodes, down, ""
         self.not_ready = ""
+        self.clusters = {}
+        """The ids of the nodes that do not belong to `CLUSTER`."""
+        self.has_token_file = False
         self.time = 0.0
         self.jobs_max = self.cancelled_jobs = 0
         self.calls, self.opens, self.streams, self.sleeps = [], [], [], []
         environment = Environment(lambda: self.time, self.wall_ms, random.Random(1).randbytes, lambda: 1)
-        self.keys = Keys(Sender(Routes(list(nodes), cluster), environment), self.run, timeout=10)
+        sender = Sender(Routes(list(nodes), cluster), environment, lambda: self.has_token_file)
+        self.keys = Keys(sender, self.run, timeout=10)
 
     def wall_ms(self):
         return WALL_MS + int(self.time * 1000)
@@ -150,7 +156,7 @@ class Script:
                 return method.response.FromString(NOT_SERVING if address in self.not_ready else SERVING)
             case Call(method=method) if method is STATUS:
                 members = [Member(client_address=address) for address in self.members]
-                return StatusResponse(cluster_id=CLUSTER, members=members)
+                return StatusResponse(cluster_id=self.clusters.get(effect.address, CLUSTER), members=members)
             case Call(timeout=timeout):
                 self.calls.append(effect)
                 return self.answer(timeout) or failures.no_answer(effect.address, "deadline exceeded")

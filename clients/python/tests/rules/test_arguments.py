@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import itertools
 from datetime import timedelta
 from pathlib import Path
 from uuid import uuid4
@@ -11,6 +12,7 @@ import pytest
 import quorate
 from quorate import ops
 from quorate._rules.settings import settings_of
+from quorate._token import TokenSource
 
 REFUSED = {
     "empty key": lambda db: db.get(""),
@@ -102,8 +104,8 @@ def test_time_to_live_is_rounded_up():
     assert ops.put("k", "v", ttl=timedelta(milliseconds=1001)).put_with_ttl.ttl_s == 2
 
 
-def settings(variables, endpoints=None, timeout=10, cluster=None, tls_dir=None, token=None):
-    return settings_of(variables, endpoints, timeout, cluster, tls_dir, token)
+def settings(variables, endpoints=None, timeout=10, cluster=None, tls_dir=None, token=None, token_file=None):
+    return settings_of(variables, endpoints, timeout, cluster, tls_dir, token, token_file=token_file)
 
 
 def test_settings_come_from_arguments_then_from_variables():
@@ -115,8 +117,8 @@ def test_settings_come_from_arguments_then_from_variables():
     read = settings(variables)
     assert (read.endpoints, read.tls_dir, read.token) == (["a:1", "[::1]:2"], Path("d"), "qt_x")
     assert "qt_x" not in repr(read)
-    given = settings(variables, ["http://b:3/"], tls_dir="e", token="qt_y")
-    assert (given.endpoints, given.tls_dir, given.token) == (["b:3"], Path("e"), "qt_y")
+    given = settings(variables, ["http://b:3/", "https://c:4"], tls_dir="e", token="qt_y")
+    assert (given.endpoints, given.tls_dir, given.token) == (["b:3", "c:4"], Path("e"), "qt_y")
     assert settings({}).endpoints == ["127.0.0.1:7400"]
 
 
@@ -131,12 +133,29 @@ def test_settings_come_from_arguments_then_from_variables():
         {"cluster": "blue"},
         {"token": "qt_without_tls"},
         {"token": "", "tls_dir": "d"},
+        {"token_file": "f"},
+        {"token_file": "f", "token": "qt_x", "tls_dir": "d"},
     ],
     ids=str,
 )
 def test_wrong_setting_is_invalid(given):
     with pytest.raises(quorate.Invalid):
         settings({}, **given)
+
+
+def test_last_token_is_kept_until_its_file_has_a_whole_one(tmp_path):
+    path, now = tmp_path / "token", itertools.count().__next__
+    first, second = "qt_" + "1" * 64, "qt_" + "2" * 64
+    with pytest.raises(quorate.Invalid, match="No such file"):
+        TokenSource(None, path, now)
+    path.write_text(first)
+    source = TokenSource(None, path, now)
+
+    path.unlink()
+    for content in (b"", b"\xff", second[:-1].encode(), f"\ufeff{second}\r\n".encode()):
+        assert source.current() == first
+        path.write_bytes(content)
+    assert source.current() == second
 
 
 def test_missing_certificate_is_named(tmp_path):

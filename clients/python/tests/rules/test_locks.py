@@ -180,3 +180,12 @@ def test_wait_for_a_lock_has_its_limit_in_a_client_without_a_timeout():
     with pytest.raises(quorate.Unavailable):
         script.run(locks.acquire(script.keys.with_timeout(None), locks.lock_request("lock", 9, 30)))
     assert 29 < script.time <= 30
+
+
+def test_client_that_only_holds_a_long_lock_learns_new_members():
+    script = Script(done(), nodes="a")
+    lease = script.run(locks.acquire(script.keys, locks.lock_request("lock", 600, None)))
+    script.members = "ab"
+    script.time += lease.time_to_maintenance()
+    script.run(lease.maintain())
+    assert (script.time, script.keys.sender.routes.addresses) == (10, ("a", "b"))

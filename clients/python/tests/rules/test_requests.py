@@ -6,8 +6,11 @@ import quorate
 from quorate import ops
 from quorate._rules import failures, retries
 from quorate._rules.effects import Call, Sleep
+from quorate._rules.keys import LINEARIZABLE
+from quorate._rules.scans import Scan
+from quorate.v1.kv_pb2 import KeyRange, ScanResponse
 
-from .script import BROKEN, CLUSTER, NO_LEADER, SILENCE, Script, done, found, refusal
+from .script import BROKEN, CLUSTER, NO_LEADER, OTHER_CLUSTER, RESTORED, SILENCE, Script, done, found, refusal
 
 
 def get(script):
@@ -71,6 +74,7 @@ def test_all_nodes_are_tried_before_each_wait():
 
 def test_next_request_begins_at_the_node_that_answered():
     script = Script(BROKEN, found(), found())
+    script.not_ready = "a"
     get(script), get(script)
     assert script.addresses == "abb"
 
@@ -170,13 +174,13 @@ def test_required_cluster_id_is_sent_to_given_addresses():
     assert script.requests[0].cluster_id == CLUSTER
 
 
-def test_addresses_are_learned_again_after_a_minute():
+def test_addresses_are_learned_again_after_ten_seconds():
     script = Script(otherwise=found(), nodes="a", members="ab")
     get(script)
-    script.members, script.time = "ac", 30
+    script.members, script.time = "ac", 9
     get(script)
     assert script.keys.sender.routes.addresses == ("a", "b")
-    script.time = 61
+    script.time = 11
     get(script)
     assert script.keys.sender.routes.addresses == ("a", "c")
 
@@ -190,7 +194,7 @@ def addresses_in(script, seconds):
     return script.addresses
 
 
-def test_client_returns_to_a_given_endpoint_that_is_ready_and_stays_there():
+def test_client_returns_to_a_given_endpoint_that_is_ready_and_then_to_the_first():
     script = Script(otherwise=found(), nodes="ab", members="abc")
     get(script)
     script.down = "ab"
@@ -200,7 +204,22 @@ def test_client_returns_to_a_given_endpoint_that_is_ready_and_stays_there():
     script.not_ready = ""
     assert addresses_in(script, 10).endswith("b")
     script.down = ""
-    assert addresses_in(script, 60) == "b" * 60
+    assert addresses_in(script, 60).endswith("a" * 50)
+
+
+def test_client_does_not_return_from_a_promoted_standby_to_its_source():
+    script = Script(BROKEN, otherwise=found(), nodes="ab")
+    script.clusters = {"b": OTHER_CLUSTER}
+    assert addresses_in(script, 60) == "a" + "b" * 60
+
+
+def test_scan_does_not_continue_in_another_cluster():
+    script = Script([ScanResponse(resume={"start": b"m"})], RESTORED)
+    scan = Scan(script.keys, KeyRange(), LINEARIZABLE, None, reverse=False, keys_only=False)
+    script.run(scan.next_page())
+    with pytest.raises(quorate.HistoryLost):
+        script.run(scan.next_page())
+    assert [request.cluster_id for request in script.requests] == [CLUSTER] * 2
 
 
 @pytest.mark.parametrize(("timeout", "delay"), [(10, 0.25), (0.2, 0.02)])

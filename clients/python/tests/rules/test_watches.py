@@ -7,7 +7,18 @@ from quorate import Delete, Put, Reset, Resolved
 from quorate._rules.watches import Position, Watcher, watched_range
 from quorate.v1.kv_pb2 import KeyRange
 
-from .script import BROKEN, CLUSTER, NO_LEADER, SILENCE, After, Script, changes, refusal
+from .script import (
+    BROKEN,
+    CLUSTER,
+    NO_LEADER,
+    OTHER_CLUSTER,
+    RESTORED,
+    SILENCE,
+    After,
+    Script,
+    changes,
+    refusal,
+)
 
 GONE = refusal("invalid", field="after")
 
@@ -29,6 +40,7 @@ def starts(script):
 def test_watch_continues_after_the_highest_resolved_at_the_next_node():
     before = [changes(resolved=5), changes((b"a", b"1", 9)), changes(resolved=4)]
     script = Script(*before, BROKEN, changes((b"b", None, 7)))
+    script.not_ready = "a"
     assert events(script) == [Resolved(5), Put(b"a", b"1", 9), Delete(b"b", 7)]
     assert starts(script) == [0, 5]
     assert [(opened.address, opened.request.progress_ms) for opened in script.opens] == [
@@ -81,6 +93,34 @@ def test_other_watch_raises_history_lost(answers, after):
         events(Script(*answers), after=after)
 
 
+def test_watch_with_current_keys_begins_again_in_another_cluster():
+    script = Script(changes(resolved=5), BROKEN, RESTORED, RESTORED, changes(resolved=9))
+    assert events(script, current=True) == [Resolved(5), Reset(), Resolved(9)]
+    assert starts(script) == ["current", 5, "current", "current"]
+    assert [opened.request.cluster_id for opened in script.opens] == [*[CLUSTER] * 3, OTHER_CLUSTER]
+
+
+def test_other_watch_keeps_its_cluster_when_the_client_has_learned_another():
+    script = Script(changes(resolved=5), BROKEN, otherwise=RESTORED, nodes="a")
+    watcher = watcher_of(script)
+    script.run(watcher.next_event())
+    script.clusters, script.time = {"a": OTHER_CLUSTER}, 100
+    for _ in range(2):
+        with pytest.raises(quorate.HistoryLost, match="another cluster"):
+            script.run(watcher.next_event())
+    assert [opened.request.cluster_id for opened in script.opens] == [CLUSTER] * 3
+
+
+def test_watch_outlasts_the_end_of_its_token_unless_the_reread_one_is_refused_too():
+    denied = refusal("unauthenticated")
+    script = Script(changes(resolved=5), denied, denied, changes(resolved=6), otherwise=denied)
+    script.has_token_file = True
+    watcher = watcher_of(script)
+    assert [script.run(watcher.next_event()) for _ in range(2)] == [Resolved(5), Resolved(6)]
+    with pytest.raises(quorate.Denied):
+        script.run(watcher.next_event())
+
+
 def test_opening_has_a_deadline_and_more_time_with_each_attempt():
     script = Script(otherwise=SILENCE)
     with pytest.raises(quorate.Unavailable):
@@ -99,7 +139,7 @@ def test_client_that_only_watches_learns_other_nodes():
     script.not_ready = "a"
     events(script)
     assert [(opened.address, opened.request.cluster_id) for opened in script.opens] == [
-        ("a", b""),
+        ("a", CLUSTER),
         ("b", CLUSTER),
     ]
 

@@ -46,6 +46,8 @@ class Failure:
     """What must be added to the time in the request id, if the node has refused that time."""
     is_unimplemented: bool = False
     """Whether the server does not know the method."""
+    actual_cluster: bytes = b""
+    """That of a node that has answered `WRONG_CLUSTER`."""
 
     @property
     def is_history_lost(self) -> bool:
@@ -91,6 +93,7 @@ def of_status(address: str, text: str, trailer: bytes) -> Failure:
         may_be_applied=kind == "timeout" or (detail.effect != EFFECT_NONE and not is_behind),
         subject=detail.unavailable.what or detail.overloaded.queue or detail.invalid.field,
         clock_error_ms=_clock_error_ms(detail),
+        actual_cluster=detail.wrong_cluster.actual,
     )
 
 

@@ -3,6 +3,7 @@
 from quorate._rules import arguments
 from quorate._rules.effects import KEY_HISTORY, Steps
 from quorate._rules.keys import Keys
+from quorate._rules.pins import ClusterPin
 from quorate._rules.watches import change_of
 from quorate.types import Data, Delete, History, Put
 from quorate.v1.kv_pb2 import KeyHistoryRequest
@@ -13,8 +14,9 @@ def read_history(keys: Keys, key: Data, limit: int | None) -> Steps[History]:
     if limit is not None:
         request.limit = arguments.count("limit", limit)
     versions: list[Put | Delete] = []
+    pin = ClusterPin(keys.sender.routes)
     while True:
-        page = yield from keys.sender.read(KEY_HISTORY, request, keys.deadline())
+        page = yield from keys.sender.read(KEY_HISTORY, request, keys.deadline(), pin)
         versions += map(change_of, page.versions)
         if not page.resume_below or (limit is not None and len(versions) >= limit):
             break

@@ -8,6 +8,8 @@ from quorate import ops
 from quorate._rules import arguments
 from quorate._rules.effects import Shield, Steps
 from quorate._rules.keys import Keys
+from quorate._rules.retries import ATTEMPT_FIRST
+from quorate._rules.routes import LEARN_INTERVAL
 from quorate._rules.sender import Lane
 from quorate._rules.watches import Position, Watcher
 from quorate.errors import ConditionFailed, LockLost, LockTimeout, QuorateError, Unavailable, UnknownOutcome
@@ -109,6 +111,18 @@ class Lease:
         if not self.is_held:
             yield from self.release()
         return self.is_held
+
+    def time_to_maintenance(self) -> float:
+        return min(self.time_to_renewal(), LEARN_INTERVAL)
+
+    def maintain(self) -> Steps[None]:
+        """Renews the lease, or asks for the members: all known nodes can leave between two rare renewals."""
+        sender = self._keys.sender
+        address = sender.routes.current
+        if self.time_to_renewal() < ATTEMPT_FIRST:
+            yield from self.renew()
+        elif (yield from sender.maybe_learn(address, self._renew_at)):
+            sender.routes.leave(address)
 
     def time_to_renewal(self) -> float:
         return self._keys.sender.time_left(min(self._renew_at, self._ends_at))

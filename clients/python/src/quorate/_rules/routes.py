@@ -1,6 +1,6 @@
 """The addresses of the nodes. Any node serves any request, so a client uses one until it fails.
 
-From a learned address, which may be in a far region, the client returns to a given one that is ready.
+The next node may be in a far region. So the client returns to an earlier given address when that is ready.
 """
 
 import math
@@ -12,7 +12,7 @@ from quorate._rules.failures import RETRY_SOON, Failure
 from quorate.v1.cluster_pb2 import StatusResponse
 
 # Nodes can join and leave without a failure that the client would notice.
-LEARN_INTERVAL = 60.0
+LEARN_INTERVAL = 10.0
 # The pause between two checks of a given address doubles from the first value to the second.
 RETURN_PAUSE_FIRST = 1.0
 RETURN_PAUSE_MAX = 8.0
@@ -27,7 +27,7 @@ class Routes:
         self._mutex = threading.Lock()
         self._given = self.addresses = tuple(dict.fromkeys(given))
         self.current = self._given[0]
-        self._required_cluster = self._learned_cluster = cluster_id
+        self._required_cluster = self.learned_cluster = cluster_id
         self._connected: set[str] = set()
         self._outdated_at = -math.inf
         self._next_status_at: dict[str, float] = {}
@@ -36,7 +36,7 @@ class Routes:
 
     def cluster_id(self, address: str) -> bytes:
         """The id to send. A reported address may lead to another cluster from here, as behind a tunnel."""
-        return self._required_cluster if address in self._given else self._learned_cluster
+        return self._required_cluster if address in self._given else self.learned_cluster
 
     def interpret(self, address: str, failure: Failure) -> Failure:
         """Turns the refusal of another cluster at a learned address into a reason to use the next node."""
@@ -44,6 +44,9 @@ class Routes:
             return failure
         message = f"{address}: a node of another cluster responds there"
         return replace(failure, reason="UNAVAILABLE", message=message, retry_after=RETRY_SOON)
+
+    def is_given(self, address: str) -> bool:
+        return address in self._given
 
     def is_connected(self, address: str) -> bool:
         return address in self._connected
@@ -64,10 +67,13 @@ class Routes:
 
     def take_turn_to_return(self, now: float) -> str | None:
         """A given address that the caller should check, if one is due. Only one request gets each turn."""
-        if self.current in self._given:
+        current = self.current
+        preferred = self._given[: self._given.index(current)] if current in self._given else self._given
+        if not preferred:
             return None
         with self._mutex:
-            address, due = min(self._next_return_at.items(), key=lambda item: item[1])
+            address = min(preferred, key=lambda given: self._next_return_at[given])
+            due = self._next_return_at[address]
             if now < due:
                 return None
             pause = RETURN_PAUSE_FIRST if now - due > RETURN_PAUSE_RESET else self._return_pauses[address]
@@ -75,10 +81,10 @@ class Routes:
             self._return_pauses[address] = min(2 * pause, RETURN_PAUSE_MAX)
             return address
 
-    def return_to(self, address: str) -> None:
-        """Uses a given address that is ready, unless the client has moved to another given one meanwhile."""
+    def return_to(self, address: str, origin: str) -> None:
+        """Uses a given address that is ready, unless the client has left `origin` meanwhile."""
         with self._mutex:
-            if self.current not in self._given:
+            if self.current == origin:
                 self.current = address
 
     def take_turn_to_learn(self, address: str, now: float) -> bool:
@@ -95,10 +101,13 @@ class Routes:
         with self._mutex:
             self._next_status_at[address] = max(self._next_status_at[address], until)
 
-    def learn(self, status: StatusResponse, now: float) -> None:
+    def learn(self, address: str, status: StatusResponse, now: float) -> None:
         reported = [member.client_address for member in status.members]
         with self._mutex:
-            self._learned_cluster = status.cluster_id
+            # Of several clusters at the given addresses, the client follows the one that gets its requests.
+            if address != self.current and self.learned_cluster not in (b"", status.cluster_id):
+                return
+            self.learned_cluster = status.cluster_id
             self.addresses = tuple(dict.fromkeys([*self._given, *filter(None, reported)]))
             if self.current not in self.addresses:
                 self.current = self.addresses[0]

@@ -3,6 +3,7 @@
 from quorate._rules import arguments
 from quorate._rules.effects import SCAN, Steps
 from quorate._rules.keys import Keys, ReadMode
+from quorate._rules.pins import ClusterPin
 from quorate.types import Entry
 from quorate.v1.kv_pb2 import KeyRange, ScanRequest, ScanResponse
 
@@ -18,6 +19,7 @@ class Scan:
     ) -> None:
         self._keys = keys
         self._mode = mode
+        self._pin = ClusterPin(keys.sender.routes)
         self._left = 2**64 if limit is None else arguments.unsigned("limit", limit)
         # With `one_cut`, a range of many empty shards does not have to fit into the time of one attempt.
         self._rest = ScanRequest(
@@ -33,7 +35,7 @@ class Scan:
         """The next keys. A page can be empty although the scan is not complete."""
         request = ScanRequest(limit=min(self._left, PAGE_KEYS), **self._keys.read_fields(self._mode))
         request.MergeFrom(self._rest)
-        pages = yield from self._keys.sender.read(SCAN, request, self._keys.deadline())
+        pages = yield from self._keys.sender.read(SCAN, request, self._keys.deadline(), self._pin)
         self.timestamps = [page.as_of for page in pages]
         for page in pages:
             self._keys.observe(page.answered, page.as_of, self._mode)

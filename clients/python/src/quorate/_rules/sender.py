@@ -14,6 +14,7 @@ from quorate._rules import retries
 from quorate._rules.effects import HEALTH, SERVING, STATUS, Call, Environment, Method, Sleep, Steps, Wait
 from quorate._rules.failures import NO_TURN, Failure, of_method, of_write
 from quorate._rules.ids import PendingWrite, RequestIds
+from quorate._rules.pins import ClusterPin
 from quorate._rules.retries import ATTEMPT_FIRST, SMALL_BYTES_MAX
 from quorate._rules.routes import Routes
 from quorate._rules.turns import Turn, Turns
@@ -62,18 +63,28 @@ class _Progress:
 class Sender:
     """Shared by all threads or tasks of a client."""
 
-    def __init__(self, routes: Routes, environment: Environment) -> None:
+    def __init__(
+        self, routes: Routes, environment: Environment, maybe_reread_token: Callable[[], bool]
+    ) -> None:
         self.routes = routes
         self.environment = environment
         self.ids = RequestIds(environment)
         self.turns = {lane: Turns() for lane in Lane}
         self._lines = retries.Lines()
+        self._maybe_reread_token = maybe_reread_token
 
-    def read(self, method: Method, request: Any, deadline: float) -> Steps[Any]:
+    def read(
+        self, method: Method, request: Any, deadline: float, pin: ClusterPin | None = None
+    ) -> Steps[Any]:
+        """The pages of one read share a `pin`."""
         size = request.ByteSize()
 
         def attempt(address: str, limit: float) -> Steps[Any]:
-            return self._call(address, method, request, min(limit, self.time_left(deadline)), size)
+            def send(cluster: bytes = b"") -> Steps[Any]:
+                timeout = min(limit, self.time_left(deadline))
+                return self._call(address, method, request, timeout, size, cluster=cluster)
+
+            return send() if pin is None else pin.attempt(address, send)
 
         outcome = yield from self.repeat(attempt, deadline, None, size)
         if isinstance(outcome, Failure):
@@ -136,7 +147,7 @@ class Sender:
         outcome = yield from self._call(address, STATUS, StatusRequest(), timeout, 0)
         now = self.environment.now()
         if not isinstance(outcome, Failure):
-            self.routes.learn(outcome, now)
+            self.routes.learn(address, outcome, now)
             return None
         # A node that is slow to report its status may still serve other requests.
         self.routes.postpone_learning(address, now + 5 * (now - began))
@@ -146,12 +157,28 @@ class Sender:
         return max(deadline - self.environment.now(), 0)
 
     def _return_if_ready(self, address: str, deadline: float) -> Steps[None]:
+        origin = self.routes.current
         timeout = min(RETURN_CHECK_MAX, RETURN_CHECK_SHARE * self.time_left(deadline))
         outcome = yield Call(address, HEALTH, Empty(), timeout)
         # Silence is not noted, because each check would then cause a request for the status.
-        if not isinstance(outcome, Failure) and outcome.value == SERVING:
-            self.routes.note_answer(address)
-            self.routes.return_to(address)
+        if isinstance(outcome, Failure) or outcome.value != SERVING:
+            return
+        self.routes.note_answer(address)
+
+        # A client that has moved to a promoted standby must not return to its former source.
+        if self.routes.is_given(origin) and not (yield from self._is_one_cluster(origin, address, deadline)):
+            return
+        self.routes.return_to(address, origin)
+
+    def _is_one_cluster(self, one: str, other: str, deadline: float) -> Steps[bool]:
+        clusters = set()
+        for address in (one, other):
+            timeout = min(ATTEMPT_FIRST, RETURN_CHECK_SHARE * self.time_left(deadline))
+            status = yield Call(address, STATUS, StatusRequest(), timeout)
+            if isinstance(status, Failure):
+                return False
+            clusters.add(status.cluster_id)
+        return len(clusters) == 1
 
     def _attempt_in_turn(self, attempt: Attempt[T], progress: _Progress, turns: Turns) -> Steps[T | Failure]:
         turn = turns.join(progress.size, min(progress.deadline, self.environment.now() + DUE_MAX))
@@ -164,6 +191,9 @@ class Sender:
                 return unreachable
             began = self.environment.now()
             outcome = yield from attempt(progress.address, limit)
+            is_refused = isinstance(outcome, Failure) and outcome.reason == "UNAUTHENTICATED"
+            if is_refused and self._maybe_reread_token():
+                outcome = yield from attempt(progress.address, limit)
             progress.timeouts += retries.has_timed_out(self.environment.now() - began, limit)
             return outcome
         finally:
@@ -234,10 +264,11 @@ class Sender:
         timeout: float,
         size: int,
         write: PendingWrite | None = None,
+        cluster: bytes = b"",
     ) -> Steps[Any]:
         sent = type(request)()
         sent.CopyFrom(request)
-        sent.cluster_id = self.routes.cluster_id(address)
+        sent.cluster_id = cluster or self.routes.cluster_id(address)
         if write is not None:
             sent.request_id = write.id.bytes
         outcome = yield Call(address, method, sent, timeout, size > SMALL_BYTES_MAX)

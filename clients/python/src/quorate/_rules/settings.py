@@ -10,7 +10,7 @@ from uuid import UUID
 from quorate._rules import arguments
 from quorate.types import Time
 
-_ADDRESS = re.compile(r"(?:http://)?((?:[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5}))/?")
+_ADDRESS = re.compile(r"(?:https?://)?((?:[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5}))/?")
 
 
 @dataclass(frozen=True)
@@ -21,6 +21,7 @@ class Settings:
     tls_dir: Path | None
     tls_name: str
     token: str | None = field(repr=False)
+    token_file: Path | None
     has_streams: bool
 
 
@@ -33,6 +34,7 @@ def settings_of(
     token: str | None,
     stream: bool = True,
     tls_name: str | None = None,
+    token_file: str | os.PathLike[str] | None = None,
 ) -> Settings:
     if endpoints is None:
         endpoints = variables.get("QUORATE_ENDPOINTS", "127.0.0.1:7400")
@@ -42,33 +44,41 @@ def settings_of(
         tls_name = variables.get("QUORATE_TLS_NAME") or None
     if tls_name is not None and tls_dir is None:
         raise arguments.invalid("tls_name", "needs TLS; set tls_dir or QUORATE_TLS_DIR")
-    if token is None:
+    if token_file is not None and token is not None:
+        raise arguments.invalid("token_file", "cannot be combined with token")
+    if token_file is not None and tls_dir is None:
+        raise arguments.invalid("token_file", "needs TLS; set tls_dir or QUORATE_TLS_DIR")
+    if token is None and token_file is None:
         token = variables.get("QUORATE_ACCESS_TOKEN") or None
     if token is not None and tls_dir is None:
         raise arguments.invalid("token", "is only sent with TLS; set tls_dir or QUORATE_TLS_DIR")
     return Settings(
-        endpoints=_endpoints(endpoints if isinstance(endpoints, str) else ",".join(endpoints)),
+        endpoints=_endpoints(endpoints, has_tls=tls_dir is not None),
         timeout=arguments.timeout(timeout),
         cluster_id=b"" if cluster is None else arguments.uuid("cluster", cluster).bytes,
         tls_dir=None if tls_dir is None else Path(tls_dir),
         tls_name="node.quorate" if tls_name is None else _tls_name(tls_name),
         token=None if token is None else _token(token.strip()),
+        token_file=None if token_file is None else Path(token_file),
         has_streams=stream,
     )
 
 
-def _endpoints(text: str) -> list[str]:
-    addresses = [_address(part) for part in text.replace(",", " ").split()]
+def _endpoints(given: str | Sequence[str], has_tls: bool) -> list[str]:
+    text = given if isinstance(given, str) else ",".join(given)
+    addresses = [_address(part, has_tls) for part in text.replace(",", " ").split()]
     if not addresses:
         raise arguments.invalid("endpoints", "at least one HOST:PORT is needed")
     return addresses
 
 
-def _address(text: str) -> str:
+def _address(text: str, has_tls: bool) -> str:
     """A bad second address would otherwise fail only after the first node did."""
     match = _ADDRESS.fullmatch(text)
     if match is None or not 1 <= int(match[2]) <= 65_535:
         raise arguments.invalid("endpoints", f"{text!r} is not HOST:PORT, such as n1:7400 or [::1]:7400")
+    if text.startswith("https://") and not has_tls:
+        raise arguments.invalid("endpoints", f"{text!r} needs TLS; set tls_dir or QUORATE_TLS_DIR")
     return match[1]
 
 

@@ -2,11 +2,14 @@
 
 import math
 from collections import deque
+from dataclasses import replace
+from functools import partial
 
 from quorate._rules import arguments, failures
 from quorate._rules.effects import Open, Receive, Sleep, Steps, Stream
 from quorate._rules.failures import Failure
 from quorate._rules.keys import Keys
+from quorate._rules.pins import ClusterPin
 from quorate._rules.retries import BACKOFF_MAX, stays_at_node
 from quorate._rules.sender import Lane
 from quorate.errors import Invalid
@@ -89,6 +92,7 @@ class Watcher:
         self._sender = keys.sender
         self._span = span
         self._position = position
+        self._pin = ClusterPin(keys.sender.routes)
         self._events: deque[Event] = deque()
         self._stream: Stream | None = None
         self._address = ""
@@ -138,14 +142,23 @@ class Watcher:
         failure = self._sender.routes.interpret(self._address, outcome)
         if failure.retry_after is not None and not stays_at_node(failure) and not self._is_closed:
             self._sender.routes.leave(self._address)
+        # The stream has the token with which it began. Only the refusal of a new stream is final.
+        if failure.reason == "UNAUTHENTICATED":
+            return replace(failure, retry_after=0)
         return failure
 
     def _recover(self, failure: Failure, until: float) -> Steps[None]:
-        if failure.retry_after is None and not self._position.maybe_start_over(failure):
+        if failure.retry_after is None and not self._maybe_start_over(failure):
             self._raise_unless_closed(failure)
         if not self._is_closed:
             # The watches of a failed node do not all return at the same moment.
             yield Sleep(min(BACKOFF_MAX * self._sender.environment.jitter(), self._sender.time_left(until)))
+
+    def _maybe_start_over(self, failure: Failure) -> bool:
+        if not self._position.maybe_start_over(failure):
+            return False
+        self._pin = ClusterPin(self._sender.routes)
+        return True
 
     def _raise_unless_closed(self, failure: Failure) -> None:
         if not self._is_closed:
@@ -154,19 +167,20 @@ class Watcher:
     def _connect(self, deadline: float) -> Steps[Failure | None]:
         def attempt(address: str, limit: float) -> Steps[Failure | None]:
             until = min(self._sender.environment.now() + limit, deadline)
-            failure = yield from self._open_at(address, until)
-            if failure is not None and self._position.maybe_start_over(failure):
-                failure = yield from self._open_at(address, until)
+            send = partial(self._open_at, address, until)
+            failure = yield from self._pin.attempt(address, send)
+            if failure is not None and self._maybe_start_over(failure):
+                failure = yield from self._pin.attempt(address, send)
             return failure
 
         return (yield from self._sender.repeat(attempt, deadline, Lane.WATCHES))
 
-    def _open_at(self, address: str, until: float) -> Steps[Failure | None]:
+    def _open_at(self, address: str, until: float, cluster: bytes) -> Steps[Failure | None]:
         if self._is_closed:
             return failures.CLOSED
         request = self._position.request()
         request.ranges.append(self._span)
-        request.keyspace, request.cluster_id = self._keys.keyspace, self._sender.routes.cluster_id(address)
+        request.keyspace, request.cluster_id = self._keys.keyspace, cluster
         stream = yield Open(address, request)
         if isinstance(stream, Failure):
             return stream
