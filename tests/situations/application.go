@@ -1,0 +1,55 @@
+// The application that programs.py describes, for the Go library.
+package main
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"os"
+	"time"
+
+	"quorate.example/quorate"
+)
+
+func main() {
+	task, key := os.Args[1], os.Args[2]
+	config := quorate.Config{Endpoints: os.Args[3:4], TLSDir: os.Args[4], TokenFile: os.Args[5], Timeout: 150 * time.Second}
+	db := must(quorate.New(config))
+	ctx := context.Background()
+
+	switch task {
+	case "requests":
+		for range time.Tick(500 * time.Millisecond) {
+			must(db.Put(ctx, key, []byte("value")))
+			must(db.GetMany(ctx, []string{key}))
+			fmt.Println("done")
+		}
+	case "lock":
+		if err := db.WithLock(ctx, key, hold, quorate.TTL(30*time.Second)); err != nil {
+			log.Fatal(err)
+		}
+	case "mirror":
+		printEvents(must(db.Watch(ctx, quorate.Prefix(key), quorate.Current())))
+	case "changes":
+		printEvents(must(db.Watch(ctx, quorate.Prefix(key))))
+	}
+}
+
+func hold(ctx context.Context, _ *quorate.Lock) error {
+	fmt.Println("held")
+	<-ctx.Done()
+	return nil
+}
+
+func printEvents(watch *quorate.Watch) {
+	for event, err := range watch.Events() {
+		fmt.Println(must(event, err).Kind, event.Key)
+	}
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}

@@ -1,0 +1,59 @@
+"""The application that programs.py describes, with a first argument that selects `python` or `asyncio`."""
+
+import asyncio
+import sys
+import time
+
+import quorate
+
+TIMEOUT = 150
+PAUSE = 0.5
+
+
+def run_blocking(task: str, key: str, endpoints: str, tls_dir: str, token_file: str) -> None:
+    with quorate.connect(endpoints, timeout=TIMEOUT, tls_dir=tls_dir, token_file=token_file) as db:
+        if task == "requests":
+            while True:
+                db.put(key, "value")
+                db.get(key)
+                print("done")
+                time.sleep(PAUSE)
+        elif task == "lock":
+            with db.lock(key, ttl=30) as lock:
+                print("held")
+                while lock.held:
+                    time.sleep(PAUSE)
+        else:
+            with db.watch(prefix=key, current=task == "mirror") as watch:
+                for event in watch:
+                    print_event(event)
+
+
+async def run_asyncio(task: str, key: str, endpoints: str, tls_dir: str, token_file: str) -> None:
+    async with quorate.aio.connect(endpoints, timeout=TIMEOUT, tls_dir=tls_dir, token_file=token_file) as db:
+        if task == "requests":
+            while True:
+                # Concurrent requests use the stream.
+                await asyncio.gather(db.get(key), db.put(key, "value"))
+                print("done")
+                await asyncio.sleep(PAUSE)
+        elif task == "lock":
+            async with db.lock(key, ttl=30):
+                print("held")
+                await asyncio.Event().wait()
+        else:
+            async with db.watch(prefix=key, current=task == "mirror") as watch:
+                async for event in watch:
+                    print_event(event)
+
+
+def print_event(event: quorate.Event) -> None:
+    key = event.key.decode() if isinstance(event, quorate.Put | quorate.Delete) else ""
+    print(type(event).__name__.lower(), key)
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "asyncio":
+        asyncio.run(run_asyncio(*sys.argv[2:]))
+    else:
+        run_blocking(*sys.argv[2:])
