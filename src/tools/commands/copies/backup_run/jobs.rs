@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use quorate_base::env::clock::Clock;
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::tasks::offload;
-use quorate_base::types::KeyRange;
+use quorate_base::types::{ClusterId, KeyRange};
 use quorate_client::Snapshots;
 
 use crate::backup::catalog::Folder;
@@ -70,7 +70,9 @@ pub(super) struct Jobs<'a> {
     proving: RefCell<Option<RangeInclusive<String>>>,
     /// A proof has found the chain wrong, so the next backup must begin a new one.
     is_chain_wrong: Cell<bool>,
-    chain_is_wrong: Notify,
+    needs_new_chain: Notify,
+    /// The cluster of the last look.
+    cluster: Cell<Option<ClusterId>>,
 }
 
 /// What a look has found.
@@ -97,7 +99,8 @@ impl<'a> Jobs<'a> {
             made: watch::Sender::default(),
             proving: RefCell::default(),
             is_chain_wrong: Cell::new(false),
-            chain_is_wrong: Notify::new(),
+            needs_new_chain: Notify::new(),
+            cluster: Cell::new(None),
         }
     }
 
@@ -116,7 +119,7 @@ impl<'a> Jobs<'a> {
         let mut reporter = Reporter::new("full backup", self.context);
         loop {
             let pause = reporter.pause_after(self.maybe_back_up_all().await);
-            let _ = timeout(pause + spread(self.args.every), self.chain_is_wrong.notified()).await;
+            let _ = timeout(pause + spread(self.args.every), self.needs_new_chain.notified()).await;
         }
     }
 
@@ -154,7 +157,7 @@ impl<'a> Jobs<'a> {
     async fn maybe_back_up_changes(&self, interval: Duration) -> Result<Duration, Failure> {
         let (Seen { store, stock, .. }, soon) = (self.look(Depth::Recent).await?, RETRY_PAUSE.min(interval));
         if stock.is_chain_broken() {
-            self.chain_is_wrong.notify_one();
+            self.needs_new_chain.notify_one();
         }
         let wait = stock.until_changes(interval).unwrap_or(soon);
         if !wait.is_zero() {
@@ -272,7 +275,7 @@ impl<'a> Jobs<'a> {
             // Only once: if the new chain is wrong too, more copies would only fill the place.
             if is_wrong && !was_wrong {
                 self.is_chain_wrong.set(true);
-                self.chain_is_wrong.notify_one();
+                self.needs_new_chain.notify_one();
             }
             was_wrong = is_wrong || was_wrong && result.as_ref().is_ok_and(Option::is_none);
             // Proofs that keep failing use at most half of the time.
@@ -383,9 +386,20 @@ impl<'a> Jobs<'a> {
         seen
     }
 
+    /// A restored or promoted cluster must not wait for the next regular full backup.
+    fn note_cluster(&self, cluster: ClusterId) {
+        if self.cluster.replace(Some(cluster)).is_some_and(|before| before != cluster) {
+            self.context
+                .environment
+                .notify(format!("the endpoints belong to cluster {cluster} now, which gets its own backups"));
+            self.needs_new_chain.notify_one();
+        }
+    }
+
     async fn find(&self, depth: Depth<'_>) -> Result<Seen, Failure> {
         let store = open_store(&self.args.place, self.args.encryption.key_file.as_deref())?;
         let cluster = self.context.lasting_admin()?.status(None).await?.cluster;
+        self.note_cluster(cluster);
         let (kv, admin) = self.context.clients_of(cluster, self.context.endpoints())?;
         let now_ms = Snapshots::new(kv, admin).survey(&KeyRange::ALL).await?.at.wall_ms();
         store.create().await?;
