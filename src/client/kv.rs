@@ -219,20 +219,34 @@ impl Kv {
 
     /// The clock of a node that has the first keys of a range. Cancel-safe.
     pub async fn clock(&self, range: KeyRange) -> Result<Timestamp> {
-        let options = ReadOptions { read: ReadKind::Follower, deadline: None };
+        Ok(self.read_first_key(range, ReadKind::Follower).await?.timestamp)
+    }
+
+    /// The same of their leader, which assigns the versions, if this client reaches it.
+    async fn leader_clock(&self, range: KeyRange) -> Result<Timestamp> {
+        // A new client learns the leader from this read.
+        let answered = self.read_first_key(range.clone(), ReadKind::Follower).await?;
+        if answered.leader {
+            return Ok(answered.timestamp);
+        }
+        Ok(self.read_first_key(range, ReadKind::Linearizable).await?.timestamp)
+    }
+
+    async fn read_first_key(&self, range: KeyRange, read: ReadKind) -> Result<Answered> {
+        let options = ReadOptions { read, deadline: None };
         let page = self
             .scan(ScanOptions { limit: Some(1), keys_only: true, options, ..ScanOptions::of(range) })
             .next()
             .await;
         let page = page.ok_or_else(|| Error::Internal("a scan has returned no page".to_owned()))??;
-        Ok(page.answered.timestamp)
+        Ok(page.answered)
     }
 
     /// A timestamp for [`ReadKind::At`] at which a range has every write that was acknowledged before this call. Needs only
     /// the right to read it. Cancel-safe.
     pub async fn now(&self, range: KeyRange) -> Result<Timestamp> {
         // Start from the clock: the last write can be so old that the next write removes the history at its timestamp.
-        let mut now = self.clock(range.clone()).await?;
+        let mut now = self.leader_clock(range.clone()).await?;
 
         // Raise it to the latest timestamp of any shard in the range. Each answer says where the next shard begins.
         let mut next = Some(Key::new());
@@ -273,8 +287,9 @@ impl Kv {
         Kv { sender: Arc::new(self.sender.with_own_permits()), ..self.clone() }
     }
 
-    /// A client for reads that continue each other. They fail if another cluster takes over.
-    pub(super) fn for_one_cluster(&self) -> Kv {
+    /// A client for reads that continue each other. They fail if another cluster takes over. Any release can change it.
+    #[doc(hidden)]
+    pub fn for_one_cluster(&self) -> Kv {
         Kv { sender: Arc::new(self.sender.for_one_cluster()), ..self.clone() }
     }
 

@@ -71,12 +71,17 @@ impl Kv {
                 }
                 result => return result,
             }
-            let changes = changes.get_or_insert_with(|| {
+            let watch = changes.get_or_insert_with(|| {
                 self.watch(WatchOptions::of(KeyRange::of_key(&key))).enumerate().boxed()
             });
-            match end {
-                None => may_be_free(changes).await?,
-                Some(end) => timeout_at(end, may_be_free(changes)).await.unwrap_or(Ok(()))?,
+            let waited = match end {
+                None => may_be_free(watch).await,
+                Some(end) => timeout_at(end, may_be_free(watch)).await.unwrap_or(Ok(())),
+            };
+            match waited {
+                // As after a restore. Only the present state of the key matters.
+                Err(error) if error.is_history_lost() => changes = None,
+                other => other?,
             }
         }
     }

@@ -102,7 +102,17 @@ impl Routes {
             return None;
         }
         *due_ms = now_ms + RETURN_CHECK_MS;
-        Some(self.preferred().map(|index| self.endpoints[index].clone()).collect())
+        Some(self.preferred_endpoints())
+    }
+
+    /// The given addresses that are preferred to the entry node.
+    pub(super) fn preferred_endpoints(&self) -> Vec<String> {
+        self.preferred().map(|index| self.endpoints[index].clone()).collect()
+    }
+
+    /// Whether the entry node is one of the given addresses.
+    pub(super) fn is_at_given(&self) -> bool {
+        self.current < self.endpoints.len()
     }
 
     /// Makes a given address the entry node again, if it is preferred to that.

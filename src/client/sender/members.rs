@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -40,7 +41,7 @@ impl Sender {
     pub(super) fn follow_members(&self) {
         self.member_follower.get_or_init(|| {
             // The task must not keep itself alive.
-            let sender = Sender { member_follower: Arc::default(), ..self.clone() };
+            let sender = Sender { member_follower: Arc::default(), only_cluster: None, ..self.clone() };
             MemberFollower(spawn(sender.learn_members_repeatedly()))
         });
     }
@@ -49,6 +50,10 @@ impl Sender {
         let mut interval = INTERVAL_MIN;
         loop {
             sleep(interval).await;
+            // Also without requests, since the given addresses may lead to another cluster by now.
+            let preferred = self.with_routes(|routes| routes.preferred_endpoints());
+            join_all(preferred.into_iter().map(|endpoint| self.clone().return_if_ready(endpoint))).await;
+
             let replicas = self.learn_members().await.map_or(0, |status| status.groups.len());
             interval = (INTERVAL_PER_REPLICA * replicas as u32).clamp(INTERVAL_MIN, INTERVAL_MAX);
         }

@@ -13,8 +13,8 @@ use quorate_base::types::ClusterId;
 use super::{Options, Sender};
 
 impl Sender {
-    /// A clone whose reads fail as after a loss of history if another cluster takes over. The reads before it knows the id of
-    /// any cluster are not checked; see [`Sender::learn_cluster`].
+    /// A clone whose reads fail as after a loss of history if another cluster takes over. If it knows no cluster yet, it
+    /// asks right after the first read, which therefore needs no routes.
     pub(crate) fn for_one_cluster(&self) -> Sender {
         let only_cluster =
             self.options.cluster.is_none().then(|| self.only_cluster.clone().unwrap_or_default());
@@ -24,7 +24,8 @@ impl Sender {
     /// Asks for the id of the cluster, unless it is known. Cancel-safe.
     pub(crate) async fn learn_cluster(&self) -> Result<()> {
         if self.known_cluster().is_none() {
-            self.send(AdminRequest::status(StatusQuery::default()), None).await?;
+            let (request, _) = AdminRequest::status(StatusQuery::default()).into_parts();
+            self.send_until_final(request, None, None).await?;
         }
         Ok(())
     }
@@ -51,6 +52,11 @@ impl Sender {
         {
             cluster = Some(actual);
             answer = self.of_cluster(cluster).send_until_final(request, deadline, None).await;
+        }
+
+        if answer.is_ok() && cluster.is_none() {
+            self.learn_cluster().await?;
+            cluster = self.known_cluster();
         }
 
         match (answer, cluster) {

@@ -54,11 +54,17 @@ impl Sender {
         address
     }
 
-    /// Makes a configured endpoint the entry node again if it is ready, and belongs to the same cluster: it may be the source of
-    /// a promoted standby. Runs in its own task, so that an unresponsive node delays no request.
-    async fn return_if_ready(self, endpoint: String) {
-        if self.is_ready(&endpoint, self.options.attempt).await == Ok(true)
-            && self.of_known_cluster().status_at(&endpoint).await.is_ok()
+    /// Makes a configured endpoint the entry node again if it is ready. Runs in its own task, so that an unresponsive node delays
+    /// no request.
+    ///
+    /// The configured endpoints decide which cluster is meant. But a client does not leave one of them for another cluster,
+    /// which may be the source of a promoted standby.
+    pub(super) async fn return_if_ready(self, endpoint: String) {
+        if self.is_ready(&endpoint, self.options.attempt).await != Ok(true) {
+            return;
+        }
+        if !self.with_routes(|routes| routes.is_at_given())
+            || self.of_known_cluster().status_at(&endpoint).await.is_ok()
         {
             self.with_routes(|routes| routes.return_to(&endpoint));
         }

@@ -80,3 +80,30 @@ async fn a_read_survives_a_learned_address_that_is_not_a_node() {
     assert!(get(&kv, "a").await.unwrap().is_some());
     assert_eq!(far.take_calls(), "n1 write n1 status n1 get");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_first_scan_of_a_client_ends_when_another_cluster_takes_over() {
+    let cluster = Cluster::new();
+    ["a", "b"].into_iter().for_each(|key| cluster.store(key, "1"));
+    let kv = Kv::new(through_tunnel(&cluster, &cluster));
+    let scan = || kv.scan(ScanOptions { page_keys: 1, ..ScanOptions::of(KeyRange::ALL) });
+    let mut pages = scan();
+    pages.next().await.unwrap().unwrap();
+
+    cluster.state().cluster = ClusterId([2; 16]);
+    assert!(pages.next().await.unwrap().unwrap_err().is_history_lost());
+    assert!(scan().all(async |page| page.is_ok()).await, "a new scan reads the new cluster");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_client_follows_its_endpoint_to_a_promoted_standby() {
+    let [behind_proxy, source] = [Cluster::new(), Cluster::new()];
+    let admin = Admin::new(through_tunnel(&behind_proxy, &source));
+    let first = admin.status(None).await.unwrap().cluster;
+    behind_proxy.fault(1, Fault::Refuse(Error::unavailable("the proxy", "it restarts")));
+    behind_proxy.state().cluster = ClusterId([2; 16]);
+    assert_eq!(admin.status(None).await.unwrap().cluster, first, "the source still runs");
+
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    assert_eq!(admin.status(None).await.unwrap().cluster, ClusterId([2; 16]));
+}

@@ -15,6 +15,7 @@ use quorate_base::types::keyspace::{Keyspace, KeyspaceName, Layout, outside_etcd
 use quorate_base::types::request::{KeyVersion, ReadKind};
 use quorate_base::types::standby::is_internal_key;
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
+use quorate_client::Snapshots;
 use quorate_client::kv::{ReadOptions, ScanOptions};
 
 use crate::backup::hold::Hold;
@@ -205,7 +206,8 @@ async fn copy(
         return target.flush(context);
     }
     let parts = if args.without_etcd { outside_etcd(&range) } else { vec![range] };
-    let (kv, snapshots) = (context.kv()?, context.snapshots()?);
+    let kv = context.kv()?.for_one_cluster();
+    let snapshots = Snapshots::new(kv.clone(), context.admin()?);
     let mut pages = stream::iter(parts).flat_map(|part| {
         let read = if args.follower { ReadKind::Follower } else { ReadKind::Linearizable };
         let options = ScanOptions { options: ReadOptions { read, deadline: None }, ..ScanOptions::of(part) };

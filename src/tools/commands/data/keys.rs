@@ -445,7 +445,7 @@ pub async fn scan(args: ScanArgs, context: &Context) -> Result<(), Failure> {
     options.limit = (args.limit > 0).then_some(args.limit);
     options.reverse = args.reverse;
     options.keys_only = args.keys_only;
-    let kv = args.keyspace.kv(context)?;
+    let kv = args.keyspace.kv(context)?.for_one_cluster();
     options.options = args.consistency.options(&kv, options.range.clone()).await?;
     let mut parts = args.keyspace.parts(&options.range);
     if args.count {
