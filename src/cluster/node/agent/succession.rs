@@ -19,6 +19,8 @@ use crate::raft::{ApplyDelay, LATE_FROM};
 const LATE_FOR_MAX: Duration = Duration::from_secs(2);
 /// A successor must be this many times as fast.
 const FASTER_TIMES: u32 = 5;
+/// With this delay, the first attempts of clients time out. Such a leader is worse than one that some nodes cannot call.
+const STALLED_FROM: Duration = Duration::from_secs(2);
 const SATURATED_PERCENT: u64 = 90;
 /// Saturated processors explain delays up to this one. They are left to placement, since the load would follow the leadership.
 const SATURATED_DELAY_MAX: Duration = Duration::from_secs(4);
@@ -62,7 +64,7 @@ impl Candidates {
         successors
     }
 
-    /// Whether one node would be a clearly better leader than another. A slow leader is better than one with more broken links.
+    /// Whether one node would be a clearly better leader than another. Links count more than speed, unless a node is stalled.
     pub(super) fn is_better(&self, one: NodeId, other: NodeId) -> bool {
         let (Some(of_one), Some(of_other)) = (self.nodes.get(&one), self.nodes.get(&other)) else {
             return false;
@@ -71,8 +73,16 @@ impl Candidates {
             return false;
         }
 
-        let is_faster = of_other.delay() >= LATE_FROM.max(of_one.delay().saturating_mul(FASTER_TIMES));
-        self.has_better_links(one, other) || (is_faster && self.broken_links(one) <= self.broken_links(other))
+        let is_slower = |slow: &Fitness, fast: &Fitness, from: Duration| {
+            slow.delay() >= from.max(fast.delay().saturating_mul(FASTER_TIMES))
+        };
+        if is_slower(of_other, of_one, STALLED_FROM) {
+            return true;
+        }
+        if self.has_better_links(one, other) {
+            return !is_slower(of_one, of_other, STALLED_FROM);
+        }
+        is_slower(of_other, of_one, LATE_FROM) && !self.has_better_links(other, one)
     }
 
     /// Whether so many voters are known to sync late that the votes of any election would expire.
@@ -147,6 +157,14 @@ mod tests {
         assert_eq!(successors(&[just_cut, well]), [0; 0]);
         assert_eq!(successors(&[cut, just_cut]), [0; 0]);
         assert_eq!(successors(&[cut, drained]), [0; 0]);
+
+        let applies = |seconds| Fitness { apply: Duration::from_secs(seconds), ..well.clone() };
+        assert_eq!(successors(&[cut, &applies(1)]), [2]);
+        assert_eq!(successors(&[&applies(1), cut]), [0; 0]);
+        assert_eq!(successors(&[&applies(1), just_cut]), [2], "n3 may just have stopped");
+        assert_eq!(successors(&[cut, &applies(3)]), [0; 0]);
+        assert_eq!(successors(&[&applies(3), cut]), [2]);
+
         assert_eq!(successors(&[&broken(2, &[]), &broken(1, &[1]), &broken(1, &[1])]), [2, 3]);
         assert_eq!(successors(&[&broken(2, &[3]), &broken(1, &[1, 3])]), [0; 0], "n2 reaches no majority");
         assert_eq!(

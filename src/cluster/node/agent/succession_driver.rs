@@ -91,7 +91,7 @@ pub(super) async fn check_successor(
 }
 
 async fn maybe_transfer(table: &FitnessTable, group: Group, reason: Reason) {
-    let delay = group.apply_delay().latest;
+    let delay = group.apply_delay().latest.max(table.own(None).sync);
 
     // The last answers describe only the nodes. Without a better node, the replicas need not be asked.
     let mut candidates = last_answers(table, &group);
