@@ -44,7 +44,7 @@ use crate::access::rights::AuthorizedRequest;
 use crate::access::{audit, rights};
 use crate::admission::fair_use::Admitted;
 use crate::diagnostics::request_kind::{outcome_of, request_kind};
-use crate::health::space_driver::{check_disk_space, while_disk_is_not_full, while_snapshot_fits};
+use crate::health::space_driver::{while_disk_is_not_full, while_snapshot_fits};
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::key_requests::{has_changed, serve_authorized, serve_keys};
@@ -528,14 +528,12 @@ impl Service for HostCell {
     ) -> BoxFuture<'static, Result<Vote>> {
         let found = self.get().and_then(|host| {
             let group = host.registry.receiver(header.route)?;
-            let space = Arc::clone(&host.space);
-            check_disk_space(&space, DiskSpace::Enough)?;
-            Ok((group, space))
+            let chunks = while_snapshot_fits(Arc::clone(&host.space), &group, host.started, chunks)?;
+            Ok((group, chunks))
         });
 
         async move {
-            let (group, space) = found?;
-            let chunks = while_snapshot_fits(space, &group, chunks);
+            let (group, chunks) = found?;
             group.install(header, chunks).await
         }
         .boxed()

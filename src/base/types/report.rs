@@ -130,8 +130,13 @@ impl DiskState {
     /// The spare space that a new replica must leave when it has received so many bytes. Some of them are only in memory,
     /// and the engine needs space for them beside their files in the buffer.
     pub fn margin_of_copy(received_bytes: u64) -> u64 {
-        const MARGIN_BYTES_MAX: u64 = 256 * 1024 * 1024;
-        received_bytes.min(MARGIN_BYTES_MAX)
+        const MARGIN_BYTES_MAX: u64 = 512 * 1024 * 1024;
+        received_bytes.saturating_mul(2).min(MARGIN_BYTES_MAX)
+    }
+
+    /// The spare space that a copy of this size needs.
+    pub fn space_for_copy(bytes: u64) -> u64 {
+        bytes.saturating_add(DiskState::margin_of_copy(bytes))
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_base::types::operator::{Action, Goal, Operator};
 use quorate_base::types::policy::Policy;
+use quorate_base::types::report::DiskState;
 use quorate_base::types::{NodeId, ReplicaKind, ShardId, Timestamp};
 
 use crate::placement::node::Health;
@@ -43,9 +44,10 @@ pub fn move_replica(
         return Err(format!("{to} {excluded}, according to the placement rule for {id}"));
     }
     if !node.can_receive(shard.copy_bytes()) {
-        let mebibytes = shard.copy_bytes().div_ceil(1024 * 1024);
+        let mebibytes = DiskState::space_for_copy(shard.copy_bytes()).div_ceil(1024 * 1024);
         return Err(format!(
-            "{to} has too little disk space for {id}, which has {mebibytes} MiB with its old versions"
+            "{to} has too little disk space: a copy of {id} with its old versions needs {mebibytes} MiB above the reserve; \
+             free space there, or choose another node"
         ));
     }
 

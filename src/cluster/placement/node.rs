@@ -238,9 +238,7 @@ impl NodeView {
 
     /// Whether it would complete a copy of this size. It ends one that could make its disk low.
     pub fn can_receive(&self, bytes: u64) -> bool {
-        self.disk
-            .spare_bytes
-            .is_none_or(|spare| spare > bytes.saturating_add(DiskState::margin_of_copy(bytes)))
+        self.disk.spare_bytes.is_none_or(|spare| spare > DiskState::space_for_copy(bytes))
     }
 
     /// Whether it refuses puts.

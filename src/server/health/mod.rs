@@ -1,5 +1,6 @@
 //! Whether the node has disk space, whether its engine suits its data, and whether it is ready.
 
+mod copies;
 pub mod space;
 pub(crate) mod space_driver;
 pub(crate) mod disk_parts;

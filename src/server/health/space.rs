@@ -27,6 +27,8 @@ use quorate_base::types::report::DiskState;
 use quorate_cluster::node::agent::reporter::DiskUse;
 use quorate_storage::machine::membership::Membership;
 
+use crate::health::copies::AbortedCopies;
+
 /// The reserved file has this fraction (1/n) of the reserve.
 const RESERVED_FILE_SHARE: u64 = 2;
 /// The same while a rewrite may use the rest.
@@ -55,6 +57,7 @@ pub struct Space {
     outlook: Mutex<Outlook>,
     is_rewriting: AtomicBool,
     lends_reserve: AtomicBool,
+    pub(super) aborted_copies: Mutex<AbortedCopies>,
 }
 
 impl Space {
@@ -71,6 +74,7 @@ impl Space {
             outlook: Mutex::new(Outlook::StaysLow),
             is_rewriting: AtomicBool::new(false),
             lends_reserve: AtomicBool::new(false),
+            aborted_copies: Mutex::default(),
         }
     }
 

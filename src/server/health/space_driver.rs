@@ -11,16 +11,16 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
-use tracing::info;
+use tracing::{info, warn};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{AppendRequest, AppendResponse, Channel, Route};
 use quorate_base::env::files::Files;
+use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{TaskResult, TaskSet, offload};
 use quorate_base::telemetry::metrics;
 use quorate_base::types::log::{LogEntry, Payload};
 use quorate_base::types::node::DiskSpace;
-use quorate_base::types::report::DiskState;
 use quorate_base::types::{GroupId, NodeId};
 use quorate_cluster::node::members::member_list::Members;
 use quorate_cluster::node::replicas::boot::Stores;
@@ -144,22 +144,36 @@ pub(crate) fn while_disk_is_not_full(
     take(requests.boxed()).chain(end).boxed()
 }
 
-/// Ends the first copy of a replica before the disk is low, so that the other shards of the node still take puts. A replica
-/// that has fallen behind may use the reserve: its group may need it, and its former keys are removed afterwards.
+/// Passes the chunks of a snapshot while there is space. `copies.rs` has the limits for a new replica. One that has fallen behind
+/// may use the reserve: its group may need it, and its former keys are removed afterwards. `started` is the start of the node.
 pub(crate) fn while_snapshot_fits(
     space: Arc<Space>,
     group: &Group,
+    started: Instant,
     chunks: BoxStream<'static, Result<Bytes>>,
-) -> BoxStream<'static, Result<Bytes>> {
+) -> Result<BoxStream<'static, Result<Bytes>>> {
     let is_new = group.applied().borrow().is_none();
+    let group = group.id();
+    check_disk_space(&space, DiskSpace::Enough)?;
+    if is_new && !space.aborted_copies.locked().may_begin(group, space.spare_bytes(), started.elapsed()) {
+        return Err(Error::NoSpace { free_bytes: space.free_bytes() });
+    }
+
     let mut received_bytes = 0;
     let checked = chunks.map(move |chunk| {
-        check_disk_space(&space, DiskSpace::Low)?;
         received_bytes += chunk.as_ref().map_or(0, Bytes::len) as u64;
-        if is_new && space.spare_bytes() < DiskState::margin_of_copy(received_bytes) {
+        let spare_bytes = space.spare_bytes();
+        if is_new && !space.aborted_copies.locked().may_continue(group, received_bytes, spare_bytes, started.elapsed()) {
+            warn!(%group, received_bytes, spare_bytes, "too little disk space for a new replica; its copy is removed");
             return Err(Error::NoSpace { free_bytes: space.free_bytes() });
         }
+        check_disk_space(&space, DiskSpace::Low)?;
         chunk
     });
-    checked.boxed()
+
+    // The receiver reads ahead, and would check further chunks after a refusal.
+    let until_error = stream::try_unfold(checked, |mut rest| async {
+        Ok(rest.next().await.transpose()?.map(|chunk| (chunk, rest)))
+    });
+    Ok(until_error.boxed())
 }
