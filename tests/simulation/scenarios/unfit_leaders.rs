@@ -7,6 +7,7 @@ use quorate::client::{Admin, Kv};
 use quorate::raft::Group;
 use quorate::types::node::Duty;
 use quorate::types::overview::Arrangement;
+use quorate::types::recovery::RecoveryRequest;
 use quorate::types::{GroupId, NodeId};
 use tokio::time::{Instant, sleep};
 
@@ -122,6 +123,19 @@ fn a_transfer_ends_if_the_successor_dies_and_the_third_voter_refuses() {
         let began = Instant::now();
         put(&kv, 1).await;
         assert!(began.elapsed() < FAILOVER_MAX, "{:?}", began.elapsed());
+    });
+}
+
+#[test]
+fn a_leader_that_still_sends_heartbeats_is_not_lost() {
+    simulated(async |cluster| {
+        let (_, admin) = with_known_leader(cluster).await;
+        cluster.net.change(|links| links.blocked = [(NODES[2], NODES[0]), (NODES[2], NODES[1])].into());
+
+        let request =
+            RecoveryRequest { lost: vec!["n1".to_owned(), "n2".to_owned()], ..RecoveryRequest::default() };
+        let refusal = admin.recover("n3", request, Duration::from_secs(60)).await.unwrap_err();
+        assert!(refusal.to_string().contains("n1 answers n3, so it is not lost"), "{refusal}");
     });
 }
 

@@ -3,13 +3,14 @@
 //! One task handles the requests in their order. So a step is completed also if its coordinator has ended, and a survey never
 //! sees half of one.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -78,8 +79,9 @@ pub struct SurvivorHandle {
 impl SurvivorHandle {
     /// What this node has, and which nodes answer it at the addresses of the `probed` ones. Cancel-safe.
     pub async fn survey(&self, probed: Vec<NodeId>) -> Result<NodeSurvey> {
-        let probes = probed.into_iter().map(|node| self.answering_at(node));
-        let answering = join_all(probes).await.into_iter().flatten().collect();
+        let probes = join_all(probed.iter().map(|node| self.answering_at(*node)));
+        let (answers, leaders) = tokio::join!(probes, self.active_leaders(&probed));
+        let answering = answers.into_iter().flatten().chain(leaders).collect();
         Ok(NodeSurvey { answering, ..self.ask(Job::Survey).await? })
     }
 
@@ -93,6 +95,24 @@ impl SurvivorHandle {
         let (done, answer) = oneshot::channel();
         self.jobs.send(job(done)).await.map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())?
+    }
+
+    /// Those of the nodes that still send heartbeats to this one, which may be unable to call them.
+    async fn active_leaders(&self, nodes: &[NodeId]) -> BTreeSet<NodeId> {
+        let SurvivorParts { own, registry, .. } = &*self.parts;
+        let heard = || -> BTreeSet<NodeId> {
+            let groups = registry
+                .groups()
+                .into_iter()
+                .filter(|group| group.time_since_contact().is_some_and(|age| age < PROBE_MAX / 2));
+            groups.filter_map(|group| group.leader(own.id)).filter(|leader| nodes.contains(leader)).collect()
+        };
+
+        // A node may have stopped only a moment ago.
+        if !heard().is_empty() {
+            sleep(PROBE_MAX).await;
+        }
+        heard()
     }
 
     /// The node of this cluster at the address of a member. One that is still opening its stores answers only with its identity.
