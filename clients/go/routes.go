@@ -104,6 +104,13 @@ func (r *routes) likelyCluster() []byte {
 	return r.learnedCluster
 }
 
+// hasLeft reports whether the client has moved away from the cluster of a call. A call to the current address can
+// find a new cluster first, so it stays while the routes have the id that they had before the call.
+func (r *routes) hasLeft(address string, cluster, learnedBefore []byte) bool {
+	learned := r.likelyCluster()
+	return !bytes.Equal(learned, cluster) && (address != r.next(nil) || !bytes.Equal(learned, learnedBefore))
+}
+
 // withCluster returns a copy of a request that names the expected cluster.
 func withCluster(request []byte, m *method, cluster []byte) []byte {
 	const idsBytes = 36

@@ -290,3 +290,17 @@ func TestEndOfAStreamIsUncertainOnlyForSentRequests(t *testing.T) {
 		equal(t, unanswered.failure.mayBeApplied, true)
 	})
 }
+
+func TestSilentWatchFollowsItsEndpointToAnotherCluster(t *testing.T) {
+	answers := []any{broken, &watchResponse{Resolved: 5}, nil, named("wrong_cluster")}
+	scripted(t, answers, func(t *testing.T, db *Client, s *script) {
+		ctx, cancel := context.WithTimeout(t.Context(), 8*time.Second)
+		defer cancel()
+		watch := must(db.Watch(ctx, All()))
+		must(watch.next())
+
+		s.setReady("a", "other")
+		is(t, errorOf(watch.next()), ErrHistoryLost)
+		equal(t, s.addresses, "aba")
+	})
+}

@@ -284,8 +284,12 @@ func (s *sender) maintainRoutes() {
 		current := s.routes.next(nil)
 		if preferred := s.routes.preferredTo(current); len(preferred) > 0 {
 			given := preferred[round%len(preferred)]
-			if time.Since(returnedAt[given]) >= returnPause && s.canReturn(given, current) {
+			if time.Since(returnedAt[given]) < returnPause {
+				continue
+			}
+			if there := s.status(given); s.canReturn(there, current) {
 				s.routes.returnTo(given, current)
+				s.routes.learn(given, there)
 				returnedAt[given] = time.Now()
 			}
 		}
@@ -305,8 +309,7 @@ func (s *sender) learnMembers() {
 	}
 }
 
-func (s *sender) canReturn(given, current string) bool {
-	there := s.status(given)
+func (s *sender) canReturn(there *statusResponse, current string) bool {
 	if there == nil || !there.Ready {
 		return false
 	}

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"iter"
 	"math/rand/v2"
+	"sync/atomic"
 )
 
 const watchProgressMs = 5000
@@ -30,6 +31,8 @@ type watchCall struct {
 	address string
 	receive func() ([]byte, *failure)
 	cancel  context.CancelFunc
+
+	isAbandoned atomic.Bool // canceled because the client has moved to another cluster
 }
 
 var errWatchClosed = errors.New("the watch is closed")
@@ -123,7 +126,9 @@ func (w *Watch) receive() *failure {
 	}
 
 	routes := w.client.sender.routes
-	if f = routes.interpret(w.call.address, f); f.canRetry && !f.staysAtNode() && w.ctx.Err() == nil {
+	if w.call.isAbandoned.Load() {
+		f = noAnswer(w.call.address, "the client has moved to another cluster")
+	} else if f = routes.interpret(w.call.address, f); f.canRetry && !f.staysAtNode() && w.ctx.Err() == nil {
 		routes.leave(w.call.address)
 	}
 	w.call.cancel()
@@ -171,8 +176,9 @@ func (w *Watch) open(attempt context.Context, address string, cluster []byte) *f
 	ctx, cancel := context.WithCancel(w.ctx)
 	defer context.AfterFunc(attempt, cancel)()
 
+	learnedBefore := w.client.sender.routes.likelyCluster()
 	receive, f := w.client.sender.transport.watch(ctx, address, withCluster(w.request(), methodWatch, cluster))
-	call := &watchCall{address, receive, cancel}
+	call := &watchCall{address: address, receive: receive, cancel: cancel}
 	var first []watchResponse
 	for f == nil && (len(first) == 0 || !w.position.isOpenedBy(first[len(first)-1])) {
 		var response watchResponse
@@ -187,6 +193,7 @@ func (w *Watch) open(attempt context.Context, address string, cluster []byte) *f
 		return f
 	}
 
+	go call.abandonAfterMove(ctx, w.client.sender, cluster, learnedBefore)
 	w.call = call
 	w.position.beginCall()
 	for _, response := range first {
@@ -211,4 +218,15 @@ func (c *watchCall) next() (response watchResponse, f *failure) {
 		f = noAnswer(c.address, errDamaged)
 	}
 	return response, f
+}
+
+// abandonAfterMove ends the call when the client has moved to another cluster. The former source of a promoted
+// standby would keep it open, without any changes.
+func (c *watchCall) abandonAfterMove(ctx context.Context, s *sender, cluster, learnedBefore []byte) {
+	for s.sleep(ctx, routeCheckInterval) {
+		if s.routes.hasLeft(c.address, cluster, learnedBefore) {
+			c.isAbandoned.Store(true)
+			c.cancel()
+		}
+	}
 }

@@ -106,7 +106,7 @@ def test_waiter_tries_again_after_a_deletion_but_not_after_a_renewal():
 
 
 def test_waiter_gives_up_after_its_time():
-    script = Script(TAKEN, changes(resolved=5), TAKEN, SILENCE)
+    script = Script(TAKEN, changes(resolved=5), TAKEN, otherwise=SILENCE)
     with pytest.raises(quorate.LockTimeout):
         acquire(script, wait=60)
     assert (script.time, script.streams[0].is_closed) == (60, True)

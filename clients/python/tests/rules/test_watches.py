@@ -101,7 +101,7 @@ def test_watch_with_current_keys_begins_again_in_another_cluster():
 
 
 def test_other_watch_keeps_its_cluster_when_the_client_has_learned_another():
-    script = Script(changes(resolved=5), BROKEN, otherwise=RESTORED, nodes="a")
+    script = Script(changes(resolved=5), otherwise=RESTORED, nodes="a")
     watcher = watcher_of(script)
     script.run(watcher.next_event())
     script.clusters, script.time = {"a": OTHER_CLUSTER}, 100
@@ -165,3 +165,13 @@ def test_open_watch_learns_nodes_that_join_later():
 )
 def test_key_or_prefix_becomes_a_range(key, prefix, start, end):
     assert watched_range(key, prefix, None, None) == KeyRange(start=start, end=end)
+
+
+@pytest.mark.parametrize(("cluster", "addresses"), [(CLUSTER, "ab"), (OTHER_CLUSTER, "aba")])
+def test_silent_watch_returns_to_its_endpoint_only_for_another_cluster(cluster, addresses):
+    script = Script(BROKEN, changes(resolved=5), otherwise=SILENCE, nodes="a", members="b")
+    watcher = watcher_of(script)
+    script.run(watcher.next_event())
+    script.clusters = {"a": cluster}
+    script.run(watcher.next_event(until=1))
+    assert "".join(opened.address for opened in script.opens) == addresses

@@ -86,6 +86,17 @@ class Routes:
         with self._mutex:
             if self.current == origin:
                 self.current = address
+                # The address may lead to another cluster now.
+                self._outdated_at = self._next_status_at[address] = -math.inf
+
+    def has_left(self, address: str, cluster: bytes, learned_before: bytes) -> bool:
+        """Whether the client has moved away from the cluster of a stream.
+
+        A stream to the current address can find a new cluster first, so it stays while the routes have the
+        id that they had before the stream.
+        """
+        learned = self.learned_cluster
+        return learned != cluster and (address != self.current or learned != learned_before)
 
     def take_turn_to_learn(self, address: str, now: float) -> bool:
         """Whether the caller should ask this node for its status. Concurrent requests do not all ask."""

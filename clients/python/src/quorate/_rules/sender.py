@@ -112,8 +112,7 @@ class Sender:
         self, attempt: Attempt[T], deadline: float, lane: Lane | None, size: int = 0, is_write: bool = False
     ) -> Steps[T | Failure]:
         """The result of the first successful attempt, or the failure to report."""
-        if given := self.routes.take_turn_to_return(self.environment.now()):
-            yield from self._return_if_ready(given, deadline)
+        yield from self._maybe_return(deadline)
         progress = _Progress(self.routes.current, deadline, retries.Place(self._lines), size, is_write)
         turns = self.turns[lane or (Lane.LARGE if size > SMALL_BYTES_MAX else Lane.SMALL)]
         reported = None
@@ -138,6 +137,15 @@ class Sender:
         tried = ", ".join(progress.attempted)
         return replace(reported, message=f"{reported.message}; gave up at the deadline, tried {tried}")
 
+    def maintain_routes(self, watched: str, deadline: float) -> Steps[None]:
+        """Follows the endpoints and the members for a client that only reads a watch at `watched`."""
+        yield from self._maybe_return(deadline)
+        # The current address decides which cluster the client uses.
+        current = self.routes.current
+        if current != watched and (yield from self.maybe_learn(current, deadline)):
+            self.routes.leave(current)
+        yield from self.maybe_learn(watched, deadline)
+
     def maybe_learn(self, address: str, deadline: float) -> Steps[Failure | None]:
         """Asks for the addresses if they may be outdated. Returns a failure if the node is down."""
         began = self.environment.now()
@@ -156,7 +164,10 @@ class Sender:
     def time_left(self, deadline: float) -> float:
         return max(deadline - self.environment.now(), 0)
 
-    def _return_if_ready(self, address: str, deadline: float) -> Steps[None]:
+    def _maybe_return(self, deadline: float) -> Steps[None]:
+        address = self.routes.take_turn_to_return(self.environment.now())
+        if address is None:
+            return
         origin = self.routes.current
         timeout = min(RETURN_CHECK_MAX, RETURN_CHECK_SHARE * self.time_left(deadline))
         outcome = yield Call(address, HEALTH, Empty(), timeout)

@@ -17,6 +17,8 @@ from quorate.types import Data, Delete, Event, Put, Reset, Resolved
 from quorate.v1.kv_pb2 import KeyRange, KeyVersion, WatchRequest, WatchResponse
 
 PROGRESS_MS = 5_000
+# How often a silent watch checks whether the client has moved to another cluster.
+ROUTE_CHECK_INTERVAL = 5.0
 
 
 def watched_range(key: Data | None, prefix: Data | None, start: Data | None, end: Data | None) -> KeyRange:
@@ -96,6 +98,7 @@ class Watcher:
         self._events: deque[Event] = deque()
         self._stream: Stream | None = None
         self._address = ""
+        self._cluster = self._learned_before = b""
         self._was_open = False
         self._is_closed = False
 
@@ -131,9 +134,14 @@ class Watcher:
             stream.close()
 
     def _receive(self, stream: Stream, until: float) -> Steps[Failure | None]:
-        # A client that only watches needs other addresses when this node fails.
-        yield from self._sender.maybe_learn(self._address, min(self._keys.deadline(), until))
-        outcome = yield Receive(stream, None if until == math.inf else self._sender.time_left(until))
+        yield from self._sender.maintain_routes(self._address, min(self._keys.deadline(), until))
+        # The former source of a promoted standby would keep the stream open, without any changes.
+        if self._sender.routes.has_left(self._address, self._cluster, self._learned_before):
+            stream.close()
+            self._stream = None
+            return failures.no_answer(self._address, "the client has moved to another cluster")
+
+        outcome = yield Receive(stream, min(ROUTE_CHECK_INTERVAL, self._sender.time_left(until)))
         if not isinstance(outcome, Failure):
             self._events += [] if outcome is None else self._position.accept(outcome)
             return None
@@ -181,6 +189,8 @@ class Watcher:
         request = self._position.request()
         request.ranges.append(self._span)
         request.keyspace, request.cluster_id = self._keys.keyspace, cluster
+        self._cluster = cluster
+        self._learned_before = self._sender.routes.learned_cluster
         stream = yield Open(address, request)
         if isinstance(stream, Failure):
             return stream
