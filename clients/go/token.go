@@ -32,13 +32,19 @@ func newTokenSource(c Config) (*tokenSource, error) {
 		return s, nil
 	}
 
+	// A second read of a pipe would wait for another writer.
+	info, err := os.Stat(c.TokenFile)
+	isReadOnce := err == nil && !info.Mode().IsRegular()
+
 	// The program may change its working directory later.
-	var err error
 	if s.path, err = filepath.Abs(c.TokenFile); err == nil {
 		err = s.read()
 	}
 	if err != nil {
 		return nil, invalid("TokenFile", "%v", err)
+	}
+	if isReadOnce {
+		s.path = ""
 	}
 	return s, nil
 }

@@ -1,5 +1,6 @@
 """The token of a user, which a file can replace while the client runs."""
 
+import os
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,8 +16,8 @@ class TokenSource:
     """Has the last token that could be read. Thread-safe without a mutex, which a fork could leave locked."""
 
     def __init__(self, token: str | None, path: Path | None, now: Callable[[], float]) -> None:
-        # The program may change its working directory later.
-        self._path = None if path is None else path.absolute()
+        # The program may change its working directory later. A second read of a pipe would block.
+        self._path = path.absolute() if path is not None and os.path.isfile(path) else None
         self._token = token if path is None else _read(path)
         self._now = now
         self._read_at = now()

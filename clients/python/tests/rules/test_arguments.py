@@ -3,6 +3,8 @@
 import asyncio
 import inspect
 import itertools
+import os
+import threading
 from datetime import timedelta
 from pathlib import Path
 from uuid import uuid4
@@ -177,3 +179,13 @@ def test_both_clients_have_the_same_names_and_parameters():
     assert parameters(quorate.connect) == parameters(quorate.aio.connect)
     for name in ("Client", "Transaction", "Watch", "Lock"):
         assert public_methods(getattr(quorate, name)) == public_methods(getattr(quorate.aio, name))
+
+
+def test_token_from_a_pipe_is_read_once(tmp_path):
+    path = tmp_path / "token"
+    token = "qt_" + "1" * 64
+    os.mkfifo(path)
+    threading.Thread(target=path.write_text, args=[token], daemon=True).start()
+    source = TokenSource(None, path, itertools.count().__next__)
+    assert not source.maybe_reread()
+    assert source.current() == token
