@@ -92,7 +92,7 @@ func (d *dialer) currentTLS() *tls.Config {
 func readTLSDir(dir string) (*tls.Config, error) {
 	read := func(name string) ([]byte, error) {
 		content, err := os.ReadFile(filepath.Join(dir, name))
-		return bytes.TrimPrefix(content, []byte(byteOrderMark)), err
+		return bytes.ReplaceAll(content, []byte(byteOrderMark), nil), err
 	}
 
 	config := &tls.Config{RootCAs: x509.NewCertPool()}

@@ -4,6 +4,7 @@ import logging
 import os
 import sys
 import time
+from codecs import BOM_UTF8
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum, auto
@@ -139,6 +140,7 @@ def _read_certificates(directory: Path) -> Certificates:
     identity = [directory / "tls.key", directory / "tls.crt"]
     paths = [directory / "ca.crt", *(identity if any(map(os.path.exists, identity)) else [])]
     try:
-        return tuple(path.read_bytes() for path in paths)
+        # Some editors add a byte order mark, and concatenated files have it in the middle.
+        return tuple(path.read_bytes().replace(BOM_UTF8, b"") for path in paths)
     except OSError as error:
         raise arguments.invalid("tls_dir", f"read {error.filename}: {error.strerror}") from error
