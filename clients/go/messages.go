@@ -262,9 +262,10 @@ type numberedAnswerFailure struct {
 }
 
 type statusResponse struct {
-	ClusterID []byte   `pb:"1"`
-	Ready     bool     `pb:"5"`
-	Members   []member `pb:"8"`
+	ClusterID []byte     `pb:"1"`
+	Ready     bool       `pb:"5"`
+	Groups    []struct{} `pb:"7"` // only counted
+	Members   []member   `pb:"8"`
 }
 
 type member struct {

@@ -12,7 +12,10 @@ import (
 
 const (
 	// Nodes can join and leave without a failure that the client would notice.
-	learnInterval = 10 * time.Second
+	learnIntervalMin = 10 * time.Second
+	learnIntervalMax = time.Minute
+	// A status lists all replicas of its node. With many, it costs more, and replacing the node takes longer.
+	learnIntervalPerGroup = 100 * time.Millisecond
 	// The interval after a failure or an incomplete answer.
 	learnIntervalShort = 3 * time.Second
 )
@@ -154,7 +157,8 @@ func (r *routes) learn(address string, status *statusResponse) {
 
 	// A new node does not know all addresses yet.
 	if status.Ready && !slices.Contains(status.Members, member{}) {
-		r.outdatedAt = time.Now().Add(learnInterval)
+		interval := learnIntervalPerGroup * time.Duration(len(status.Groups))
+		r.outdatedAt = time.Now().Add(min(max(interval, learnIntervalMin), learnIntervalMax))
 	}
 }
 

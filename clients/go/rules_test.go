@@ -304,3 +304,17 @@ func TestSilentWatchFollowsItsEndpointToAnotherCluster(t *testing.T) {
 		equal(t, s.addresses, "aba")
 	})
 }
+
+func TestStatusWithManyGroupsIsRequestedLessOften(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for groups, seconds := range map[int]float64{1: 10, 300: 30, 5000: 60} {
+			var status statusResponse
+			message := encode(&statusResponse{ClusterID: []byte("cluster"), Ready: true, Groups: make([]struct{}, groups)})
+			is(t, decode(message, &status), nil)
+
+			routes := newRoutes([]string{"a"}, nil)
+			routes.learn("a", &status)
+			equal(t, time.Until(routes.outdatedAt).Seconds(), seconds)
+		}
+	})
+}

@@ -7,7 +7,9 @@ from quorate import ops
 from quorate._rules import failures, retries
 from quorate._rules.effects import Call, Sleep
 from quorate._rules.keys import LINEARIZABLE
+from quorate._rules.routes import Routes
 from quorate._rules.scans import Scan
+from quorate.v1.cluster_pb2 import StatusResponse
 from quorate.v1.kv_pb2 import KeyRange, ScanResponse
 
 from .script import BROKEN, CLUSTER, NO_LEADER, OTHER_CLUSTER, RESTORED, SILENCE, Script, done, found, refusal
@@ -243,3 +245,11 @@ def test_other_requests_do_not_wait_while_one_checks_a_given_endpoint():
     script.paused = "a"
     get(script)
     assert (script.time, script.addresses) == (0, "abb")
+
+
+@pytest.mark.parametrize(("groups", "interval"), [(1, 10), (300, 30), (5000, 60)])
+def test_status_with_many_groups_is_requested_less_often(groups, interval):
+    routes = Routes(["a"], b"")
+    routes.learn("a", StatusResponse(members=[{"client_address": "a"}], groups=[{}] * groups), 0)
+    assert not routes.take_turn_to_learn("a", interval - 0.1)
+    assert routes.take_turn_to_learn("a", interval)

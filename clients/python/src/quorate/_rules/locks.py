@@ -9,7 +9,7 @@ from quorate._rules import arguments
 from quorate._rules.effects import Shield, Steps
 from quorate._rules.keys import Keys
 from quorate._rules.retries import ATTEMPT_FIRST
-from quorate._rules.routes import LEARN_INTERVAL
+from quorate._rules.routes import LEARN_INTERVAL_MIN
 from quorate._rules.sender import Lane
 from quorate._rules.watches import Position, Watcher
 from quorate.errors import ConditionFailed, LockLost, LockTimeout, QuorateError, Unavailable, UnknownOutcome
@@ -113,7 +113,7 @@ class Lease:
         return self.is_held
 
     def time_to_maintenance(self) -> float:
-        return min(self.time_to_renewal(), LEARN_INTERVAL)
+        return min(self.time_to_renewal(), LEARN_INTERVAL_MIN)
 
     def maintain(self) -> Steps[None]:
         """Renews the lease, or asks for the members: all known nodes can leave between two rare renewals."""

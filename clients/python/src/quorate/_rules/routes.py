@@ -12,7 +12,10 @@ from quorate._rules.failures import RETRY_SOON, Failure
 from quorate.v1.cluster_pb2 import StatusResponse
 
 # Nodes can join and leave without a failure that the client would notice.
-LEARN_INTERVAL = 10.0
+LEARN_INTERVAL_MIN = 10.0
+LEARN_INTERVAL_MAX = 60.0
+# A status lists all replicas of its node. With many, it costs more, and replacing the node takes longer.
+LEARN_INTERVAL_PER_GROUP = 0.1
 # The pause between two checks of a given address doubles from the first value to the second.
 RETURN_PAUSE_FIRST = 1.0
 RETURN_PAUSE_MAX = 8.0
@@ -123,7 +126,8 @@ class Routes:
             if self.current not in self.addresses:
                 self.current = self.addresses[0]
             if reported and all(reported):
-                self._outdated_at = now + LEARN_INTERVAL
+                interval = LEARN_INTERVAL_PER_GROUP * len(status.groups)
+                self._outdated_at = now + min(max(interval, LEARN_INTERVAL_MIN), LEARN_INTERVAL_MAX)
 
     def _from_current(self) -> tuple[str, ...]:
         index = self.addresses.index(self.current)
