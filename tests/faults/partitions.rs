@@ -135,7 +135,12 @@ async fn partition(network: &Network, rig: &mut Rig, cut: Partition, seed: u64) 
     beside.acknowledged(50, "with a majority").await;
     println!("{cut:?}: longest time without an acknowledged write {write_gap:?}");
     assert!(write_gap < WRITE_GAP_MAX, "{cut:?}: {write_gap:?} without a write");
-    assert!(silent, "{cut:?}: a node without a majority acknowledged a write");
+    if matches!(cut, Partition::OneLink) {
+        // Each node is part of a majority, and the third one takes over.
+        cut_off.acknowledged(20, "behind one cut link").await;
+    } else {
+        assert!(silent, "{cut:?}: a node without a majority acknowledged a write");
+    }
     network.heal().unwrap();
     rig.ready(&[0, 1, 2]).await;
     everywhere.acknowledged(50, "after healing").await;
