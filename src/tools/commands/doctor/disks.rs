@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use quorate_base::types::inspection::{DiskParts, Inspection};
 use quorate_base::types::limits::KeyspaceUsage;
+use quorate_base::types::node_condition::NodeCondition;
 use quorate_base::types::{NodeId, ShardId};
 
 use crate::commands::admin::busiest::listed;
+use crate::commands::admin::inspections::condition_of;
 use crate::commands::common::render::counted;
 use crate::commands::doctor::finding::{Finding, Kind, bytes, percent, rough};
 use crate::commands::doctor::observations::Observations;
@@ -36,7 +38,7 @@ fn disk(seen: &Observations, node: NodeId) -> Option<Finding> {
     let used = percent(report.used_bytes, report.capacity_bytes);
     let free_bytes = report.capacity_bytes.saturating_sub(report.used_bytes);
     let (kind, summary) = match full_in(seen, node, free_bytes) {
-        _ if inspection.is_some_and(|it| it.refuses_puts) => {
+        _ if condition_of(node, &seen.last().cluster, inspection) == NodeCondition::RefusesPuts => {
             (Kind::DiskFull, format!("The disk of {name} is full, so the node refuses puts."))
         }
         Some(time) => (
