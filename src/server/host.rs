@@ -31,6 +31,7 @@ use quorate_cluster::node::members::member_list::Members;
 use quorate_cluster::node::members::standby::StandbyMark;
 use quorate_cluster::node::placement::client::PlacementClient;
 use quorate_cluster::node::recovery::SurvivorHandle;
+use quorate_cluster::node::replicas::barrier::catch_up;
 use quorate_cluster::node::replicas::cluster_clock::ClusterClock;
 use quorate_cluster::node::replicas::manager::ReplicaManagerHandle;
 use quorate_cluster::node::replicas::orphans::RemovalHints;
@@ -217,9 +218,15 @@ impl Host {
     /// Splits a shard that this node leads.
     pub async fn split_shard(&self, split: SplitShard) -> Result<(ShardDescriptor, ShardDescriptor)> {
         let replica = self.registry.shard(split.shard)?;
-        if let Some(right) = self.find_split(&split) {
-            return Ok((replica.reader().descriptor(), right));
+        if self.find_split(&split).is_some() {
+            // This replica may lack a merge that has undone that split.
+            catch_up(replica.group(), &self.channel).await?;
         }
+        let left = replica.reader().descriptor();
+        if let Some(right) = self.find_split(&split).filter(|_| !left.range.contains(&split.at)) {
+            return Ok((left, right));
+        }
+
         let (left, right) = split::split(&replica, &self.placement, split.at, None).await?;
         self.router.learn(&right, Some(self.identity.node));
         Ok((left, right))

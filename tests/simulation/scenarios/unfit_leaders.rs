@@ -9,11 +9,13 @@ use quorate::types::node::Duty;
 use quorate::types::overview::Arrangement;
 use quorate::types::recovery::RecoveryRequest;
 use quorate::types::{GroupId, NodeId};
+use quorate::wire::request::{AdminRequest, Call, SplitShard};
 use tokio::time::{Instant, sleep};
 
 use crate::contention::{SETTLED, leader_of, three_shards};
 use crate::levels::simulated;
 use crate::simulation::cluster::{Cluster, LOG_BYTES_KEPT};
+use crate::simulation::net::CLIENTS;
 use crate::time_limits::{FAILOVER_MAX, NODES, clients, kill, let_lead, wait};
 
 const LEADER: NodeId = NODES[0];
@@ -136,6 +138,24 @@ fn a_leader_that_still_sends_heartbeats_is_not_lost() {
             RecoveryRequest { lost: vec!["n1".to_owned(), "n2".to_owned()], ..RecoveryRequest::default() };
         let refusal = admin.recover("n3", request, Duration::from_secs(60)).await.unwrap_err();
         assert!(refusal.to_string().contains("n1 answers n3, so it is not lost"), "{refusal}");
+    });
+}
+
+#[test]
+fn a_slow_voter_does_not_confirm_a_split_that_a_merge_has_undone() {
+    simulated(async |cluster| {
+        let (_, admin) = with_known_leader(cluster).await;
+        let left = leader_of(cluster, "a").1.reader().clone();
+        let shard = left.descriptor().id;
+        cluster.slow_apply(NODES[2], 300);
+        admin.arrange(Arrangement::MergeShard { shard }, None).await.unwrap();
+        admin.arrange(Arrangement::SetPaused(false), None).await.unwrap();
+        wait(REPLACED_WITHIN, || left.descriptor().range.contains(b"g")).await;
+
+        let request = AdminRequest::split_shard(SplitShard { shard, at: "g".into() });
+        let call = Call { request, deadline: REPLACED_WITHIN, forwarded: false, cluster: None };
+        cluster.net.channel(CLIENTS).node(NODES[2]).ask(call).await.unwrap();
+        assert!(!left.descriptor().range.contains(b"g"), "the confirmed split has not happened");
     });
 }
 
