@@ -46,7 +46,7 @@ impl UserToken {
         header_of(text).map(|header| UserToken::new(header, None))
     }
 
-    /// A text that is sent even if it is no token; `None` if it does not fit into a header.
+    /// Does not check the format of the token, which is left to the node. `None` if the text is not a valid header value.
     pub(super) fn unchecked(text: &str) -> Option<UserToken> {
         bearer(text).map(|header| UserToken::new(header, None))
     }
