@@ -620,7 +620,7 @@ impl watch::Source for Kv {
         let deadline = kv.sender.deadline() + request.wait();
         let request = TypedRequest::from(request).within(kv.keyspace_position(resume));
         async move {
-            kv.sender.learn_cluster().await?;
+            kv.sender.learn_cluster(None).await?;
             kv.sender.send(request, Some(deadline)).await
         }
         .boxed()

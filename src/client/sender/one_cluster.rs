@@ -22,10 +22,10 @@ impl Sender {
     }
 
     /// Asks for the id of the cluster, unless it is known. Cancel-safe.
-    pub(crate) async fn learn_cluster(&self) -> Result<()> {
+    pub(crate) async fn learn_cluster(&self, deadline: Option<Duration>) -> Result<()> {
         if self.known_cluster().is_none() {
             let (request, _) = AdminRequest::status(StatusQuery::default()).into_parts();
-            self.send_until_final(request, None, None).await?;
+            self.send_until_final(request, deadline, None).await?;
         }
         Ok(())
     }
@@ -41,7 +41,7 @@ impl Sender {
         request: Request,
         deadline: Option<Duration>,
     ) -> Result<Response> {
-        // Here, because the members of any cluster are to be followed.
+        // Start the task here: one that a clone below starts would accept only this cluster.
         self.follow_members();
         let mut cluster = only.get().copied().or_else(|| self.known_cluster());
         let mut answer = self.of_cluster(cluster).send_until_final(request.clone(), deadline, None).await;
@@ -55,7 +55,7 @@ impl Sender {
         }
 
         if answer.is_ok() && cluster.is_none() {
-            self.learn_cluster().await?;
+            self.learn_cluster(deadline).await?;
             cluster = self.known_cluster();
         }
 

@@ -104,6 +104,19 @@ async fn an_idle_client_follows_its_endpoint_to_a_promoted_standby() {
     behind_proxy.state().cluster = ClusterId([2; 16]);
     assert_eq!(admin.status(None).await.unwrap().cluster, first, "the source still runs");
 
+    // In paused time. Polling would send the requests that this client must not need.
     tokio::time::sleep(Duration::from_secs(11)).await;
     assert_eq!(admin.status(None).await.unwrap().cluster, ClusterId([2; 16]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_question_for_the_cluster_has_the_deadline_of_its_scan() {
+    let cluster = Cluster::new();
+    [Fault::Pass, Fault::Hang].into_iter().for_each(|fault| cluster.fault(1, fault));
+    let mut scan = ScanOptions::of(KeyRange::ALL);
+    scan.options.deadline = Some(Duration::from_millis(200));
+
+    let began = tokio::time::Instant::now();
+    let page = Kv::new(through_tunnel(&cluster, &cluster)).scan(scan).next().await;
+    assert!(matches!(page, Some(Err(_))) && began.elapsed() < Duration::from_secs(1), "{page:?}");
 }
