@@ -75,7 +75,9 @@ pub fn hinders_repair(operator: &Operator, shard: &ShardView, is_dead: impl Fn(N
     let is_live_voter = |replica: &Replica| shard.voter_on(replica.node).is_some() && !is_dead(replica.node);
     let hinders = match &operator.action {
         Action::Move { from, .. } if from.id.is_read_replica() => true,
-        Action::Move { from, .. } => is_live_voter(from) && shard.learner().is_none(),
+        Action::Move { from, to } => {
+            is_live_voter(from) && shard.learner().is_none_or(|learner| learner.node != *to)
+        }
         Action::Remove { replica } => is_live_voter(replica),
         Action::Add { .. }
         | Action::AddReadReplica { .. }
@@ -290,5 +292,12 @@ mod tests {
     fn an_operator_expires_at_its_time_limit() {
         assert!(!moves(1).has_expired(Timestamp(8)));
         assert!(moves(1).has_expired(Timestamp(9)));
+    }
+
+    #[test]
+    fn beside_a_dead_voter_a_move_continues_only_during_its_own_copy() {
+        let hinders = |shard| hinders_repair(&moves(2), &shard, |node| node == NodeId(3));
+        assert!(!hinders(shard(1, &[1, 2, 3], &[14], 1)));
+        assert!(hinders(shard(1, &[1, 2, 3, 14], &[15], 1)));
     }
 }
