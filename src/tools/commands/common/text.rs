@@ -102,6 +102,10 @@ pub fn shown(bytes: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return bytes.escape_ascii().to_string();
     };
+    if bytes.iter().all(|byte| matches!(byte, b' '..=b'~') && *byte != b'\\') {
+        return text.to_owned();
+    }
+
     let mut shown = String::with_capacity(text.len());
     for letter in text.chars() {
         if letter.is_control() || letter == '\\' {

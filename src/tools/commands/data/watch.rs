@@ -122,11 +122,15 @@ pub async fn run(args: WatchArgs, context: &Context) -> Result<(), Failure> {
 }
 
 fn print(change: &KeyVersion, context: &Context) -> Result<(), Failure> {
+    if context.is_json() {
+        return context.print_json(change_object(change));
+    }
+
     let KeyVersion { key, value, version, .. } = change;
     let version = text::timestamp(*version);
     let line = match value {
-        Some(value) => format!("put\t{}\t{}\t{version}", text::shown(key), text::shown(value)),
-        None => format!("delete\t{}\t{version}", text::shown(key)),
+        Some(value) => format!("put\t{}\t{}\t{version}\n", text::shown(key), text::shown(value)),
+        None => format!("delete\t{}\t{version}\n", text::shown(key)),
     };
-    context.print_result(change_object(change), &line)
+    context.environment.print(line)
 }

@@ -3,6 +3,9 @@
 //! Shards return their changes independently. So changes wait here until they are resolved, and leave in the order of their
 //! versions.
 
+use std::collections::BTreeMap;
+
+use quorate_base::types::Timestamp;
 use quorate_base::types::request::KeyVersion;
 use quorate_client::watch::WatchBatch;
 
@@ -11,13 +14,19 @@ pub(crate) struct Portion {
     left: usize,
     /// The current keys come first. Their versions are old, so a watch cannot continue between them.
     has_current_keys: bool,
-    /// Not resolved yet, in the order of their versions. At most `left`, and the rest of the last write.
-    waiting: Vec<KeyVersion>,
+    /// The writes that are not resolved yet. All but the last one have fewer than `left` changes together.
+    waiting: BTreeMap<Timestamp, Vec<KeyVersion>>,
+    waiting_changes: usize,
 }
 
 impl Portion {
     pub(crate) fn new(limit: u64, has_current_keys: bool) -> Portion {
-        Portion { left: usize::try_from(limit).unwrap_or(usize::MAX), has_current_keys, waiting: Vec::new() }
+        Portion {
+            left: usize::try_from(limit).unwrap_or(usize::MAX),
+            has_current_keys,
+            waiting: BTreeMap::new(),
+            waiting_changes: 0,
+        }
     }
 
     /// What to print of a batch. The resolved timestamp of the last result is where to continue.
@@ -29,16 +38,33 @@ impl Portion {
             self.left -= changes.len();
             return WatchBatch { changes, resolved };
         }
-        self.waiting.append(&mut changes);
-        self.waiting.sort_by_key(|change| change.version);
-        let last = self.waiting.get(self.left - 1).map(|change| change.version);
-        if let Some(last) = last {
-            self.waiting.retain(|change| change.version <= last);
+
+        self.waiting_changes += changes.len();
+        for change in changes.drain(..) {
+            self.waiting.entry(change.version).or_default().push(change);
         }
-        let resolved = resolved.map(|resolved| last.map_or(resolved, |last| last.min(resolved)));
-        let count = self.waiting.partition_point(|change| Some(change.version) <= resolved);
-        self.left = self.left.saturating_sub(count);
-        WatchBatch { changes: self.waiting.drain(..count).collect(), resolved }
+        if let Some(last) = self.cut_at_limit() {
+            resolved = resolved.min(Some(last));
+        }
+
+        while let Some(write) = self.waiting.first_entry().filter(|write| Some(*write.key()) <= resolved) {
+            changes.extend(write.remove());
+        }
+        self.waiting_changes -= changes.len();
+        self.left = self.left.saturating_sub(changes.len());
+        WatchBatch { changes, resolved }
+    }
+
+    /// Drops the writes after the one that reaches the limit, and returns the version of that one.
+    fn cut_at_limit(&mut self) -> Option<Timestamp> {
+        while self.waiting_changes >= self.left {
+            let last = self.waiting.last_entry()?;
+            if self.waiting_changes - last.get().len() < self.left {
+                return Some(*last.key());
+            }
+            self.waiting_changes -= last.remove().len();
+        }
+        None
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -49,7 +75,6 @@ impl Portion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_base::types::Timestamp;
 
     fn batch(versions: &[u64], resolved: Option<u64>) -> WatchBatch {
         let change =
