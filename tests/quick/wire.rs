@@ -128,6 +128,16 @@ impl RecordingNode {
     }
 
     fn page(&self, scan: &Scan) -> Page {
+        // These keys never end.
+        if scan.range.start == "deleted" {
+            let page = self.page_of_shard(scan);
+            return Page {
+                rest: Some(scan.range.clone()),
+                rest_snapshot: Some(scan.snapshot_at(page.as_of)),
+                ..page
+            };
+        }
+
         let border = self.border.lock().unwrap().clone();
         let Some(border) = border.filter(|border| scan.range.start < *border) else {
             return self.page_of_shard(scan);
@@ -1610,6 +1620,20 @@ async fn a_scan_returns_pages_of_one_snapshot_and_can_continue_after_a_limit() {
     assert_eq!(keys(&scan(&node, prefix).await).len(), 100);
     let bytes = v1::ScanRequest { limit_bytes: 100, ..Default::default() };
     assert_eq!(keys(&scan(&node, bytes).await).len(), 6, "of 16 bytes each");
+}
+
+#[tokio::test]
+async fn a_scan_of_deleted_keys_says_where_to_continue_before_its_deadline() {
+    let node = start(IdentityCell::of(identity(2))).await;
+    let range = Some(v1::KeyRange { start: "deleted".into(), end: Bytes::new() });
+    let mut request =
+        tonic::Request::new(v1::ScanRequest { range: range.clone(), one_cut: true, ..Default::default() });
+    request.set_timeout(Duration::from_secs(4));
+
+    let mut pages = bare_client(&node).await.scan(request).await.unwrap().into_inner();
+    let page = pages.message().await.unwrap().unwrap();
+    assert_eq!((page.resume, page.resume_as_of), (range, 555));
+    assert_eq!(pages.message().await.unwrap(), None);
 }
 
 #[tokio::test]

@@ -179,7 +179,10 @@ impl Pages {
                 Ok(page) => page,
                 Err(error) => return Some((Err(error.into()), self)),
             };
-            self.left = rest_of(whole, &page);
+
+            // Millions of deleted keys can take longer than one call. A caller of single snapshots continues anyway.
+            let ends_early = whole.one_snapshot && page.items.is_empty() && self.is_half_of_time_over();
+            self.left = if ends_early { None } else { rest_of(whole, &page) };
             self.keyspace_position.resume = page.unordered.as_ref().and_then(|it| it.resume.clone());
             if self.left.is_none() || !page.items.is_empty() {
                 return Some((Ok(kv::encode_scan_page(page)), self));
@@ -195,6 +198,11 @@ impl Pages {
         let caller = CallContext { deadline, ..self.caller.clone() };
         let request = KeyRequest::scan(scan).within(self.keyspace_position.clone());
         self.endpoint.ask_as_client(caller, request, self.cluster).await
+    }
+
+    fn is_half_of_time_over(&self) -> bool {
+        let (Some(ends), Some(deadline)) = (self.ends, self.caller.deadline) else { return false };
+        ends.saturating_duration_since(Instant::now()) < deadline / 2
     }
 
     fn time_left(&self) -> Result<Duration> {
