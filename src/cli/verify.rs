@@ -285,7 +285,13 @@ fn check_engine(
 /// Neither the start of the engine nor a scan reads the files that are kept only for ended versions. The first search for
 /// such a version checks all of them as a whole.
 fn check_ended_versions(engine: &dyn Engine) -> Result<(), MachineError> {
-    let all = EndedRange { start: Vec::new(), end: vec![u8::MAX], after: Timestamp::ZERO, is_one_key: false };
+    let all = EndedRange {
+        start: Vec::new(),
+        end: vec![u8::MAX],
+        after: Timestamp::ZERO,
+        up_to: Timestamp::MAX,
+        is_one_key: false,
+    };
     engine.scan_ended(&all).next().transpose()?;
     Ok(())
 }

@@ -30,8 +30,8 @@ const WATCH_TIME: Duration = Duration::from_millis(600);
 const WATCH_PAUSE: Duration = Duration::from_millis(600);
 /// Pause before each pair of single requests.
 const READ_PAUSE: Duration = Duration::from_millis(200);
-/// How far back single requests read.
-const READ_BACK_MS: u64 = 500;
+/// How far back single requests read. Some reach changes that have left the buffer, and across splits, moves and restarts.
+const READ_BACK_MS: [u64; 4] = [500, 500, 500, 10_000];
 /// Pairs of requests for the right half of a planned split, and the time between them. Some are at the moment of the split.
 const READS_OF_SPLIT: usize = 60;
 const SPLIT_READ_PAUSE: Duration = Duration::from_millis(2);
@@ -123,7 +123,8 @@ impl Reader {
 
     async fn read(&self, sender: &Arc<Sender>, start: Key, pause: Duration) {
         sleep(pause).await;
-        let after = Timestamp::from_wall(self.wall.wall_ms() - READ_BACK_MS);
+        let back_ms = READ_BACK_MS[Randomness.below(READ_BACK_MS.len() as u64) as usize];
+        let after = Timestamp::from_wall(self.wall.wall_ms() - back_ms);
         let Ok(followed) = follow(&Kv::new(Arc::clone(sender)), KeyRange { start, end: None }, after).await
         else {
             return;
@@ -157,9 +158,11 @@ async fn follow(kv: &Kv, range: KeyRange, after: Timestamp) -> Result<Claim> {
 }
 
 async fn read_changes(admin: &Admin, wanted: ReadChanges) -> Result<Claim> {
-    let page = admin.read_changes(wanted.clone(), Some(READ_PAUSE)).await?;
+    let mut page = admin.read_changes(wanted.clone(), Some(READ_PAUSE)).await?;
     let end = page.rest.map(|rest| rest.start).or(wanted.range.end);
     let range = KeyRange { start: wanted.range.start, end };
+    // A page can end between the versions of a key.
+    page.versions.retain(|version| range.contains(&version.key));
     Ok(Claim::new("ReadChanges", range, (wanted.after, wanted.up_to), &page.versions))
 }
 

@@ -25,6 +25,7 @@ use quorate::server::health::readiness_state::Readiness;
 use quorate::server::health::space::Space;
 use quorate::server::host_cell::HostCell;
 use quorate::server::start::assembly::Assembly;
+use quorate::shard::ChangeLimits;
 use quorate::testkit::disk::CrashDisk;
 use quorate::types::node::{Identity, Member, Role, StartId};
 use quorate::types::rule::{Label, Labels};
@@ -567,6 +568,7 @@ impl Machine {
                     idle_after: Duration::from_millis(300),
                     ..raft::Options::default()
                 },
+                changes: if sizes.has_tiny_lists { ChangeLimits::TINY } else { ChangeLimits::default() },
                 consensus: Handle::current(),
                 fail: Arc::new(failing),
             },

@@ -98,6 +98,8 @@ pub struct Sizes {
     pub flush_ms: u64,
     /// Without a buffer, each write of the engine is a step, and can survive a crash before its flush.
     pub has_buffer: bool,
+    /// Whether a node lists only its last few changes, so that most watches must catch up.
+    pub has_tiny_lists: bool,
 }
 
 /// An event at a certain time.
@@ -697,11 +699,14 @@ fn order(randomness: &mut Seeded, nodes: u64) -> What {
 }
 
 fn sizes(randomness: &mut Seeded) -> Sizes {
+    let entries_kept = [0, 0, 20, 200][randomness.below(4) as usize];
+    let segment_bytes = [SEGMENT_BYTES_MIN, SEGMENT_BYTES_MIN, 64 * 1024][randomness.below(3) as usize];
     Sizes {
-        entries_kept: [0, 0, 20, 200][randomness.below(4) as usize],
-        segment_bytes: [SEGMENT_BYTES_MIN, SEGMENT_BYTES_MIN, 64 * 1024][randomness.below(3) as usize],
+        entries_kept,
+        segment_bytes,
         flush_ms: [0, 30, 400][randomness.below(3) as usize],
         has_buffer: true,
+        has_tiny_lists: segment_bytes == SEGMENT_BYTES_MIN,
     }
 }
 

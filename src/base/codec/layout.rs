@@ -394,6 +394,17 @@ pub fn is_changing(key: &[u8]) -> bool {
     }
 }
 
+/// The timestamp of a newest version, which follows the format and the flags in its record. `None` for all other keys of the
+/// engine. A damaged record has the highest timestamp, so that no reader of changes skips it.
+pub fn newest_timestamp(key: &[u8], record: &[u8]) -> Option<Timestamp> {
+    if !is_in_slot(key) || without_slot(key).first() != Some(&(Family::Newest as u8)) {
+        return None;
+    }
+
+    let timestamp = record.get(2..).and_then(<[u8]>::first_chunk);
+    Some(timestamp.map_or(Timestamp::MAX, |bytes| Timestamp(u64::from_be_bytes(*bytes))))
+}
+
 const SLOT_BYTES: usize = 9;
 const TIMESTAMP_BYTES: usize = 8;
 const END_BYTES: usize = 8;

@@ -94,6 +94,11 @@ pub trait Files: Send + Sync + 'static {
     /// is durable on return, the name after [`Files::sync_dir`]. Fails if the file exists.
     fn create_zeroed(&self, path: &Path, bytes: u64) -> io::Result<Arc<dyn File>>;
 
+    /// Creates an empty file that need not survive a crash. Fails if the file exists.
+    fn create_unsynced(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.create_zeroed(path, 0)
+    }
+
     /// Opens a file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
 
@@ -187,6 +192,10 @@ impl Files for DiskFiles {
             let _ = fs::remove_file(path);
         }
         filled.map(|()| -> Arc<dyn File> { Arc::new(DiskFile(file)) })
+    }
+
+    fn create_unsynced(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        Ok(Arc::new(DiskFile(fs::File::create_new(path)?)))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {

@@ -13,6 +13,8 @@ use quorate_api::wire::request::{KeyRequest, RaiseTimestamp, recoveries};
 use quorate_base::types::read::{WatchShard, WatchedShard};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::node::replicas::watch::Watched;
+use quorate_storage::shard::watch::NextVersions;
 
 use crate::host::Host;
 use crate::keys::scan_part;
@@ -36,22 +38,38 @@ pub(crate) async fn watch(
         None => replica.begin_watch(&range).boxed().await?,
         Some(after) => {
             check_not_lost(replica, &range, after).boxed().await?;
-            let next = replica.watch(&range, after, wait).await?;
-            let is_recent = !next.versions.is_empty() || next.up_to >= replica.time_ago(wanted.age_max);
-            // Others that ask for the same soon do not need another entry.
-            let at_least = replica.time_ago(wanted.age_max / 2);
-            // Without a majority or with a full disk, the timestamp stays as it is.
-            match is_recent || raise(host, &range.start, at_least, until).boxed().await.is_err() {
-                true => next,
-                false => {
-                    replica.begin_watch(&range).boxed().await?;
-                    // The new entry may have removed the history between the two timestamps.
-                    replica.watch(&range, next.up_to, Duration::ZERO).boxed().await?
+            match replica.watch(&range, after, wait, until).await? {
+                Watched::Next(next)
+                    if next.versions.is_empty() && next.up_to < replica.time_ago(wanted.age_max) =>
+                {
+                    renew(host, replica, &range, next, wanted.age_max, until).boxed().await?
                 }
+                watched => watched.into_next(),
             }
         }
     };
     Ok(WatchedShard { versions: next.versions, up_to: next.up_to, end })
+}
+
+/// Replaces an empty answer whose timestamp is older than `age_max`.
+async fn renew(
+    host: &Host,
+    replica: &Replica,
+    range: &KeyRange,
+    old: NextVersions,
+    age_max: Duration,
+    until: Instant,
+) -> Result<NextVersions> {
+    // Other watches that ask for the same soon do not need another entry.
+    let at_least = replica.time_ago(age_max / 2);
+    // Without a majority or with a full disk, the timestamp stays as it is.
+    if raise(host, &range.start, at_least, until).await.is_err() {
+        return Ok(old);
+    }
+
+    // The new entry may have removed the history between the two timestamps.
+    replica.begin_watch(range).await?;
+    Ok(replica.watch(range, old.up_to, Duration::ZERO, until).await?.into_next())
 }
 
 /// A watch continues at a timestamp that a shard with these keys has reached. If the shard is not there, a recovery has lost

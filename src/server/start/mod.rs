@@ -528,6 +528,7 @@ fn boot(
             entries_kept: options.log_entries_kept,
             ..Default::default()
         },
+        changes: Default::default(),
         consensus: consensus.handle(),
         fail: exit_on_failure(),
     }

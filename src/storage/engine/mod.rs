@@ -17,6 +17,8 @@ pub mod sled;
 pub mod fjall;
 pub mod rewrite;
 mod delayed;
+pub mod scratch;
+pub(crate) mod sorted_run;
 pub mod buffer;
 
 pub use buffer::BufferedEngine;
@@ -24,10 +26,13 @@ pub use memory::MemoryEngine;
 pub use overlay::Overlay;
 pub use sled::SledEngine;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::codec::layout::Slot;
 use quorate_base::types::Timestamp;
+
+use crate::engine::scratch::Scratch;
 
 /// Why a call of the engine failed.
 #[derive(Debug, thiserror::Error)]
@@ -78,6 +83,8 @@ pub struct EndedRange {
     pub end: Vec<u8>,
     /// Versions that ended at or before this timestamp may be missing.
     pub after: Timestamp,
+    /// Versions with a timestamp above this one may be missing.
+    pub up_to: Timestamp,
     /// Whether all versions in the range belong to one user's key, and `start` has a timestamp.
     pub is_one_key: bool,
 }
@@ -95,6 +102,27 @@ pub struct EndedSpan {
 
 /// Whether a reader may request any of these versions.
 pub type IsNeeded<'a> = &'a dyn Fn(&EndedSpan) -> bool;
+
+/// Asks which newest versions (`codec/layout.rs`) between two keys have a timestamp above `after`.
+#[derive(Debug, Clone)]
+pub struct ChangedRange {
+    /// The first key.
+    pub start: Vec<u8>,
+    /// The end of the range, which is not included.
+    pub end: Vec<u8>,
+    pub after: Timestamp,
+    /// The answer ends after about so many changes. A key that has changed at several times counts several times.
+    pub changes_max: usize,
+}
+
+/// The answer for a [`ChangedRange`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ChangedKeys {
+    /// Keys of the engine, in ascending order.
+    pub keys: Vec<Vec<u8>>,
+    /// The first key that was not examined. `None` at the end of the range.
+    pub rest: Option<Vec<u8>>,
+}
 
 /// How much deferred work an engine has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,6 +171,16 @@ pub trait Engine: Send + Sync + 'static {
         range: &EndedRange,
     ) -> Box<dyn Iterator<Item = Result<Pair, EngineError>> + Send + 'a> {
         self.scan(&range.start, &range.end, false)
+    }
+
+    /// The first changed keys of a range, among those that were written since the engine was opened. `None`: they are not known.
+    fn changed_keys(&self, _range: &ChangedRange) -> Option<ChangedKeys> {
+        None
+    }
+
+    /// Where readers can put what does not fit into memory.
+    fn scratch(&self) -> Option<&Arc<Scratch>> {
+        None
     }
 
     /// Removes the ended versions that no reader can request. Call this after a flush. `is_needed` decides

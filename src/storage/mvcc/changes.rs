@@ -12,20 +12,30 @@ use quorate_base::codec::layout;
 use quorate_base::codec::layout::{Family, KeyParts, Slot};
 use quorate_base::types::read::ReadChanges;
 use quorate_base::types::request::{DELETE_RANGE_KEYS_MAX, KeyVersion};
-use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_base::types::{Key, Timestamp};
 
+use crate::engine::ChangedKeys;
 use crate::engine::overlay::View;
 use crate::machine::MachineError;
 use crate::mvcc::history;
+use crate::mvcc::history::{GroupHistory, Span};
 use crate::mvcc::read::read_chunks;
 use crate::mvcc::version::{Content, Header, Version};
 
-/// Most versions in one page.
-const VERSIONS_MAX: usize = 10_000;
-/// Most bytes of keys and values in one page. One version is returned even if it is longer.
-const BYTES_MAX: usize = 1024 * 1024;
 /// Most bytes that are searched for one page, so that few changes in much data do not take seconds.
 const SEARCHED_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// A get takes about as long as passing so many keys in a scan.
+const KEYS_PER_GET: usize = 16;
+/// Beginning a scan takes about as long as so many gets.
+const GETS_PER_SCAN: usize = 8;
+
+/// The size of a page.
+#[derive(Debug, Clone, Copy)]
+pub struct PageLimits {
+    pub versions: usize,
+    /// Of keys and values. One version is returned even if it is longer.
+    pub bytes: usize,
+}
 
 /// Where the next page begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,93 +47,168 @@ pub struct Rest {
 }
 
 /// The versions of one page, which can be in several slots.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ChangedVersions {
     /// Keys rise, and the versions of a key fall.
     pub versions: Vec<KeyVersion>,
+    limits: PageLimits,
     bytes: usize,
     searched_bytes: usize,
 }
 
+/// The newest versions of changed keys. All are read before their history.
+#[derive(Default)]
+struct Group {
+    newest: Vec<(Key, Vec<u8>)>,
+    bytes: usize,
+    /// The engine key at which the next group begins.
+    rest: Option<Vec<u8>>,
+}
+
+impl Group {
+    fn add_if_changed(
+        &mut self,
+        location: &[u8],
+        record: Vec<u8>,
+        after: Timestamp,
+    ) -> Result<(), MachineError> {
+        let header = Header::of(&record)?;
+        if header.author.timestamp > after {
+            let key = Key::from(KeyParts::of(location)?.key);
+            self.bytes += key.len() + header.value_bytes(&record)? as usize;
+            self.newest.push((key, record));
+        }
+        Ok(())
+    }
+
+    fn fills(&self, limits: PageLimits) -> bool {
+        self.newest.len() >= limits.versions || self.bytes >= limits.bytes
+    }
+}
+
 impl ChangedVersions {
-    /// Adds the versions of the wanted keys in a slot. Returns where to continue if the page is full.
+    pub fn new(limits: PageLimits) -> ChangedVersions {
+        ChangedVersions { versions: Vec::new(), limits, bytes: 0, searched_bytes: 0 }
+    }
+
+    /// Adds the versions of the wanted keys in a slot. Returns where to continue if the page ends within them. `known` must
+    /// include the first keys of the range that have changed.
     pub fn read<V: View + ?Sized>(
         &mut self,
         view: &V,
         slot: Slot,
         wanted: &ReadChanges,
+        known: Option<ChangedKeys>,
     ) -> Result<Option<Rest>, MachineError> {
+        let group = match known {
+            Some(known) => self.read_known(view, known, wanted.after)?,
+            None => self.search(view, slot, wanted)?,
+        };
+
+        let span = Span { after: wanted.after, up_to: wanted.up_to };
+        let mut history = GroupHistory::of(view, slot, group.newest.iter().map(|(key, _)| key), span);
+        for (key, newest) in group.newest {
+            if let Some(next) = self.add_key(view, slot, wanted, &key, newest, &mut history)? {
+                return Ok(Some(Rest { start: key, below: Some(next.plus(1)) }));
+            }
+        }
+
+        let Some(rest) = group.rest else { return Ok(None) };
+        Ok(Some(Rest { start: KeyParts::of(&rest)?.key.into(), below: None }))
+    }
+
+    /// Finds the next group among all keys.
+    fn search<V: View + ?Sized>(
+        &mut self,
+        view: &V,
+        slot: Slot,
+        wanted: &ReadChanges,
+    ) -> Result<Group, MachineError> {
+        let mut group = Group::default();
         let (start, end) = layout::family(slot, Family::Newest, &wanted.range);
         for pair in view.scan(&start, &end, false) {
-            let (location, newest) = pair?;
-            let has_changed = Header::of(&newest)?.author.timestamp > wanted.after;
-            let is_full = self.searched_bytes > SEARCHED_BYTES_MAX;
-            self.searched_bytes += location.len() + newest.len();
-            if !has_changed && !is_full {
-                continue;
+            let (location, record) = pair?;
+            if group.fills(self.limits) || self.searched_bytes > SEARCHED_BYTES_MAX {
+                return Ok(Group { rest: Some(location), ..group });
             }
-            let key = Key::from(KeyParts::of(&location)?.key);
-            if is_full {
-                return Ok(Some(Rest { start: key, below: None }));
-            }
-            if let Some(rest) = self.read_changed(view, slot, wanted, key, newest)? {
-                return Ok(Some(rest));
-            }
+
+            self.searched_bytes += location.len() + record.len();
+            group.add_if_changed(&location, record, wanted.after)?;
         }
-        Ok(None)
+        Ok(group)
     }
 
-    /// Like [`ChangedVersions::read`], for keys that have changed in the span of time. They must rise and be in the range.
-    pub fn read_keys<V: View + ?Sized>(
+    /// Reads the next group with a scan while its keys are close together, and then with gets.
+    fn read_known<V: View + ?Sized>(
+        &self,
+        view: &V,
+        known: ChangedKeys,
+        after: Timestamp,
+    ) -> Result<Group, MachineError> {
+        let mut group = Group::default();
+        let scanned = self.scan_known(view, &known.keys, after, &mut group)?;
+
+        for location in known.keys.into_iter().skip(scanned) {
+            if group.fills(self.limits) {
+                return Ok(Group { rest: Some(location), ..group });
+            }
+            if let Some(record) = view.get(&location)? {
+                group.add_if_changed(&location, record, after)?;
+            }
+        }
+        Ok(Group { rest: known.rest, ..group })
+    }
+
+    /// Adds the first keys to the group, as long as a scan is faster than gets. Returns their number.
+    fn scan_known<V: View + ?Sized>(
+        &self,
+        view: &V,
+        keys: &[Vec<u8>],
+        after: Timestamp,
+        group: &mut Group,
+    ) -> Result<usize, MachineError> {
+        if keys.len() <= GETS_PER_SCAN {
+            return Ok(0);
+        }
+
+        // The range excludes the last key, so `found` stays within the list.
+        let mut found = 0;
+        for (passed, pair) in view.scan(&keys[0], &keys[keys.len() - 1], false).enumerate() {
+            let (location, record) = pair?;
+            if group.fills(self.limits) || passed > (found + GETS_PER_SCAN) * KEYS_PER_GET {
+                break;
+            }
+            if location == keys[found] {
+                group.add_if_changed(&location, record, after)?;
+                found += 1;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Adds the wanted versions of a key. Returns the next one if the page is full.
+    fn add_key<V: View + ?Sized>(
         &mut self,
         view: &V,
         slot: Slot,
         wanted: &ReadChanges,
-        keys: impl Iterator<Item = Key>,
-    ) -> Result<Option<Rest>, MachineError> {
-        for key in keys {
-            if let Some(newest) = view.get(&layout::newest(slot, &key))?
-                && let Some(rest) = self.read_changed(view, slot, wanted, key, newest)?
-            {
-                return Ok(Some(rest));
-            }
-        }
-        Ok(None)
-    }
-
-    fn read_changed<V: View + ?Sized>(
-        &mut self,
-        view: &V,
-        slot: Slot,
-        wanted: &ReadChanges,
-        key: Key,
-        newest: Vec<u8>,
-    ) -> Result<Option<Rest>, MachineError> {
-        let below = wanted.below.filter(|_| key == wanted.range.start);
-        let up_to = below.map_or(wanted.up_to, |below| wanted.up_to.min(before(below)));
-        let left = self.read_key(view, slot, &key, newest, (wanted.after, up_to))?;
-        Ok(left.map(|left| Rest { start: key, below: Some(left.plus(1)) }))
-    }
-
-    /// Adds the versions of a key above the first timestamp, up to the second one. Returns the next one if the page is
-    /// full.
-    fn read_key<V: View + ?Sized>(
-        &mut self,
-        view: &V,
-        slot: Slot,
         key: &Key,
         newest: Vec<u8>,
-        (after, up_to): (Timestamp, Timestamp),
+        history: &mut GroupHistory<'_, V>,
     ) -> Result<Option<Timestamp>, MachineError> {
+        let below = wanted.below.filter(|_| *key == wanted.range.start);
+        let up_to = below.map_or(wanted.up_to, |below| wanted.up_to.min(before(below)));
         let newest_at = Header::of(&newest)?.author.timestamp;
         if newest_at <= up_to && !self.add(view, slot, key, newest)? {
             return Ok(Some(newest_at));
         }
-        let (start, _) = layout::history_from(slot, key, up_to.min(before(newest_at)));
-        let end = layout::history(slot, key, after);
-        for pair in history::between(view, (&start, &end), after, true) {
-            let older = pair?.1;
+
+        history.seek(key, up_to.min(before(newest_at)))?;
+        while let Some(older) = history.next_version()? {
             let timestamp = Header::of(&older)?.author.timestamp;
+            if timestamp <= wanted.after {
+                break;
+            }
             if !self.add(view, slot, key, older)? {
                 return Ok(Some(timestamp));
             }
@@ -140,7 +225,7 @@ impl ChangedVersions {
         record: Vec<u8>,
     ) -> Result<bool, MachineError> {
         let bytes = key.len() + Header::of(&record)?.value_bytes(&record)? as usize;
-        let is_full = self.bytes + bytes > BYTES_MAX || self.versions.len() >= VERSIONS_MAX;
+        let is_full = self.bytes + bytes > self.limits.bytes || self.versions.len() >= self.limits.versions;
         if is_full && !self.versions.is_empty() {
             return Ok(false);
         }
@@ -225,31 +310,6 @@ impl FirstVersions {
         }
     }
 
-    /// Searches the newest versions of a slot, and the history of the changed keys.
-    pub fn search<V: View + ?Sized>(
-        &mut self,
-        view: &V,
-        slot: Slot,
-        range: &KeyRange,
-    ) -> Result<(), MachineError> {
-        let (start, end) = layout::family(slot, Family::Newest, range);
-        for pair in view.scan(&start, &end, false) {
-            let (location, newest) = pair?;
-            let newest_at = Header::of(&newest)?.author.timestamp;
-            if newest_at <= self.after {
-                continue;
-            }
-            let key = Key::from(KeyParts::of(&location)?.key);
-            let (start, _) = layout::history_from(slot, &key, self.up_to.min(before(newest_at)));
-            let end = layout::history(slot, &key, self.after);
-            for older in history::between(view, (&start, &end), self.after, true) {
-                self.add(Header::of(&older?.1)?.author.timestamp, || key.clone());
-            }
-            self.add(newest_at, || key);
-        }
-        Ok(())
-    }
-
     /// The versions in their order, and the timestamp up to which they are complete.
     pub fn into_sorted(self) -> (Vec<(Timestamp, Key)>, Timestamp) {
         (self.found.into_sorted_vec(), self.up_to)
@@ -268,7 +328,7 @@ mod tests {
     use crate::engine::{Engine, MemoryEngine, Overlay};
     use crate::mvcc::Author;
     use crate::mvcc::write::Current;
-    use quorate_base::types::RequestId;
+    use quorate_base::types::{KeyRange, RequestId};
 
     const SLOT: Slot = Slot(1);
 
@@ -302,8 +362,8 @@ mod tests {
         let mut wanted = ReadChanges { range: KeyRange::ALL, after, up_to, below: None };
         let mut pages = Vec::new();
         loop {
-            let mut page = ChangedVersions::default();
-            let rest = page.read(engine, SLOT, &wanted).unwrap();
+            let mut page = ChangedVersions::new(PageLimits { versions: 10_000, bytes: 1024 * 1024 });
+            let rest = page.read(engine, SLOT, &wanted, None).unwrap();
             let versions = page.versions.iter().map(|KeyVersion { key, value, version, .. }| {
                 let sign = if value.is_some() { "" } else { "-" };
                 format!("{sign}{}@{}", key.escape_ascii(), version.0)
@@ -337,7 +397,9 @@ mod tests {
     fn the_first_versions_are_found_by_their_timestamps() {
         let engine = engine("a@1 b@2 a@4 -b@5 a@6 d@7 b@8", 10);
         let mut first = FirstVersions::new(Timestamp(2), Timestamp(7));
-        first.search(&engine, SLOT, &KeyRange::ALL).unwrap();
+        for (key, at) in [("a", 6), ("a", 4), ("a", 1), ("b", 8), ("b", 5), ("b", 2), ("d", 7)] {
+            first.add(Timestamp(at), || key.into());
+        }
         let (found, up_to) = first.into_sorted();
         let versions = found.iter().map(|(at, key)| version_at(&engine, SLOT, key, *at).unwrap().unwrap());
         let shown = versions.map(|one| format!("{}@{}", one.key.escape_ascii(), one.version.0));

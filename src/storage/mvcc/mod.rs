@@ -26,6 +26,7 @@
 pub mod version;
 pub mod write;
 pub mod history;
+mod past;
 pub mod read;
 pub mod changes;
 pub mod intent;

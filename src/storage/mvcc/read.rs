@@ -25,6 +25,7 @@ use crate::engine::overlay::View;
 use crate::engine::{EngineError, Pair};
 use crate::machine::MachineError;
 use crate::mvcc::history;
+use crate::mvcc::past::PastScan;
 use crate::mvcc::version::{Content, Header, Version};
 
 /// So many gets read fewer blocks of the engine than one scan.
@@ -140,30 +141,42 @@ pub fn scan<V: View + ?Sized>(
 ) -> Result<(ScanPage, Option<DeletedKeys>), MachineError> {
     let mut skipped = Skipped { range, reverse: limits.reverse, last: None, count: 0, most: None };
     let mut items: Vec<KeyValue> = Vec::new();
-    let (mut bytes, mut ttls) = (0, BTreeMap::new());
-    for (looked_at, pair) in newest_versions(view, slot, range, limits.reverse).enumerate() {
-        let (location, record) = pair?;
+    let mut ttls = BTreeMap::new();
+    let mut bytes = 0;
+
+    let newest = newest_versions(view, slot, range, limits.reverse);
+    let mut versions = PastScan::new(view, slot, newest, as_of, limits.reverse);
+    for looked_at in 0.. {
+        let Some((location, mut record)) = versions.next_newest()? else { break };
         let is_full = items.len() >= limits.keys_max || looked_at >= limits.looks_max;
+
         // Scans skip mostly deleted keys. Their metadata is sufficient.
         let header = Header::of(&record)?;
         if !is_full && header.is_tombstone() && header.author.timestamp <= as_of {
             skipped.count += 1;
             continue;
         }
+
         let key = Key::from(KeyParts::of(&location)?.key);
         skipped.end(Some(&key));
         let rest = || Some(rest_from(range, &key, limits.reverse));
         if is_full {
             return Ok((ScanPage { items, ttls, rest: rest() }, skipped.most));
         }
+
+        if header.author.timestamp > as_of {
+            // If many keys had no value at that time, many of the next ones have none either.
+            let keys_wanted = (limits.keys_max - items.len()).max(looked_at - items.len());
+            let Some(older) = versions.older(&key, keys_wanted)? else { continue };
+            record = older;
+        }
         let seen = if limits.keys_only {
-            resolve_key(view, slot, &key, &record, as_of)?
+            without_value(&record)?
         } else {
             resolve(view, slot, &key, record, as_of)?
         };
-        let Some((versioned, ttl)) = seen else {
-            continue;
-        };
+        let Some((versioned, ttl)) = seen else { continue };
+
         bytes += key.len() + versioned.value.len();
         if bytes > limits.bytes_max && !items.is_empty() {
             return Ok((ScanPage { items, ttls, rest: rest() }, skipped.most));
@@ -171,6 +184,7 @@ pub fn scan<V: View + ?Sized>(
         ttls.extend(ttl.map(|ttl| (key.clone(), ttl)));
         items.push(KeyValue { key, versioned });
     }
+
     skipped.end(None);
     Ok((ScanPage { items, ttls, rest: None }, skipped.most))
 }
@@ -208,7 +222,7 @@ pub(crate) fn after(key: &[u8]) -> Key {
     Key::from(next)
 }
 
-/// The value and time to live of a key whose newest version was just read.
+/// The value and time to live of a key. `newest` is its newest version, or the one in force.
 fn resolve<V: View + ?Sized>(
     view: &V,
     slot: Slot,
@@ -246,25 +260,13 @@ fn resolve<V: View + ?Sized>(
     Ok(None)
 }
 
-/// Like [`resolve`], but without the value.
-fn resolve_key<V: View + ?Sized>(
-    view: &V,
-    slot: Slot,
-    key: &[u8],
-    newest: &[u8],
-    as_of: Timestamp,
-) -> Result<Option<(Versioned, Option<Ttl>)>, MachineError> {
-    let mut header = Some(Header::of(newest)?);
-    if header.is_some_and(|header| header.author.timestamp > as_of) {
-        let older = older(view, slot, key, as_of)?;
-        header = older.map(|record| Header::of(&record)).transpose()?;
+/// The timestamp and the time to live of a version, unless it is a tombstone.
+fn without_value(record: &[u8]) -> Result<Option<(Versioned, Option<Ttl>)>, MachineError> {
+    let header = Header::of(record)?;
+    if header.is_tombstone() {
+        return Ok(None);
     }
-    Ok(match header {
-        Some(header) if !header.is_tombstone() => {
-            Some((Versioned { value: Bytes::new(), version: header.author.timestamp }, header.ttl))
-        }
-        _ => None,
-    })
+    Ok(Some((Versioned { value: Bytes::new(), version: header.author.timestamp }, header.ttl)))
 }
 
 fn in_force<V: View + ?Sized>(

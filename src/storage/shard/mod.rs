@@ -14,6 +14,7 @@
 //! | [`read`], [`measure`] | read and measure a replica while entries are applied |
 //! | `slow_disk` | tells which reads would wait for a slow disk |
 //! | [`recent`], [`watch`], [`interests`] | find the next versions of some keys, and who waits for them |
+//! | `changes`, [`catch_up`], `timeline`, [`change_limits`] | read the versions of a span of time, and sort them for late watches |
 //! | [`expiry`] | finds the keys with a time to live, and when they end |
 //! | [`repetition`] | tells a repeated write from another one with the same request id |
 //! | [`rolling_hash`] | hash of everything applied, to compare replicas at one position |
@@ -34,6 +35,7 @@ pub mod holds;
 pub mod row;
 mod gaps;
 mod old_versions;
+pub mod change_limits;
 pub mod recent;
 pub mod interests;
 mod clearing;
@@ -49,7 +51,10 @@ pub mod apply_transaction;
 pub mod apply_merge;
 pub mod read;
 mod slow_disk;
+mod changes;
 pub mod watch;
+mod timeline;
+pub mod catch_up;
 pub mod expiry;
 pub mod repetition;
 pub mod measure;
@@ -64,6 +69,7 @@ pub mod audit;
 mod tests;
 
 pub use apply::OtherReplicas;
+pub use change_limits::ChangeLimits;
 pub use command::Command;
 pub use machine::{
     Seed, ShardMachine, destroy, destroyed, empty, forget, holder, is_ending, replicas, rows, seed,

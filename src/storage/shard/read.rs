@@ -17,14 +17,13 @@ use xxhash_rust::xxh3::Xxh3;
 
 use quorate_base::codec::layout;
 use quorate_base::types::key::REQUEST_BYTES_MAX;
-use quorate_base::types::read::{ChangesPage, ReadChanges, Scan};
+use quorate_base::types::read::Scan;
 use quorate_base::types::request::{KeyValue, StoredValue};
 use quorate_base::types::shard::{HashAtPosition, ShardDescriptor};
 use quorate_base::types::{Key, KeyRange, Position, ReplicaId, Timestamp};
 
 use crate::engine::{Engine, overlay};
 use crate::machine::{Applied, MachineError};
-use crate::mvcc::changes::ChangedVersions;
 use crate::mvcc::read::{Limits, ScanPage};
 use crate::mvcc::version::Header;
 use crate::mvcc::{Seen, read};
@@ -166,7 +165,7 @@ impl ShardReader {
         replica: ReplicaId,
         row: Row,
     ) -> ShardReader {
-        let recent_changes = RecentChanges::new(slots.list_memory(), row.last_timestamp);
+        let recent_changes = RecentChanges::new(Arc::clone(slots.change_memory()), row.last_timestamp);
         ShardReader {
             engine,
             ended: slots.ended(replica),
@@ -360,43 +359,6 @@ impl ShardReader {
         let as_of = scan.snapshot.as_ref().map(|snapshot| snapshot.as_of);
         let scope = Scope::Range(&scan.range);
         self.read_stable(as_of, scope, |row, as_of| self.scan_slot_ranges(view, row, scan, looks_max, as_of))
-    }
-
-    /// Reads versions of a range, which must be within the shard's range.
-    pub fn changes(&self, wanted: &ReadChanges) -> Result<ChangesPage, ReadError> {
-        let applied = self.last_timestamp();
-        if wanted.up_to > applied {
-            return Err(ReadError::NotYet { as_of: wanted.up_to, applied });
-        }
-        let scope = Scope::Range(&wanted.range);
-        if !self.is_decided(scope, wanted.up_to) {
-            return Err(ReadError::Undecided);
-        }
-        // All versions above a readable timestamp are kept.
-        let read = self.read_stable(Some(wanted.after), scope, |row, _| self.changes_at(row, wanted))?;
-        Ok(read.value)
-    }
-
-    fn changes_at(&self, row: &Row, wanted: &ReadChanges) -> Result<ChangesPage, MachineError> {
-        let mut changed = ChangedVersions::default();
-        let known = self.recent_changes().keys(&wanted.range, wanted.after);
-        for SlotRange { range, slot } in row.slot_ranges_in(&wanted.range) {
-            let below = wanted.below.filter(|_| range.start == wanted.range.start);
-            let part = ReadChanges { range, below, ..wanted.clone() };
-            let rest = match &known {
-                Some(keys) => {
-                    let keys = keys.iter().filter(|key| part.range.contains(key)).cloned();
-                    changed.read_keys(&*self.engine, slot, &part, keys)?
-                }
-                None => changed.read(&*self.engine, slot, &part)?,
-            };
-            if let Some(rest) = rest {
-                let unread = KeyRange { start: rest.start, end: wanted.range.end.clone() };
-                let versions = changed.versions;
-                return Ok(ChangesPage { versions, rest: Some(unread), rest_below: rest.below });
-            }
-        }
-        Ok(ChangesPage { versions: changed.versions, rest: None, rest_below: None })
     }
 
     /// Hashes the whole state except for fields that differ between equal replicas. Does not block other

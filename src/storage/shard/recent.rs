@@ -1,6 +1,6 @@
 //! The latest changes of a shard, in memory. Pure.
 //!
-//! Who follows a shard finds its next versions here, without a search. The rules:
+//! A watch that keeps up finds its next versions here, without a search. The rules:
 //!
 //! - **A change is in the list before its row is published, and a read ends at the row that it has fetched first.**
 //!   Otherwise a change could appear at or below a timestamp up to which a reader has everything.
@@ -12,16 +12,17 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
 
 use crate::mvcc::changes::FirstVersions;
 use crate::mvcc::read::DeletedKeys;
+use crate::shard::change_limits::ChangeMemory;
 use crate::shard::gaps::Gaps;
 
-/// Bytes of all lists on a node, approximately. They can take twice as much while shares are divided anew.
-const BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Most changes that a reader looks at if it has another way. Entries cannot be applied meanwhile.
+const LOOKS_MAX: usize = 4_096;
 
 /// A version that was made.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,17 +32,10 @@ pub struct NewVersion {
     pub ttl: Option<Ttl>,
 }
 
-/// The memory of all lists on a node.
-#[derive(Debug, Default)]
-pub struct ListMemory {
-    bytes: AtomicUsize,
-    lists: AtomicUsize,
-}
-
 /// The latest changes of one replica.
 #[derive(Debug)]
 pub struct RecentChanges {
-    memory: Arc<ListMemory>,
+    memory: Arc<ChangeMemory>,
     changes: VecDeque<Change>,
     bytes: usize,
     /// Number of changes that were added, which are still in the list or not.
@@ -70,7 +64,7 @@ impl Change {
 
 impl RecentChanges {
     /// An empty list. `last` is the last timestamp that the replica has applied.
-    pub fn new(memory: Arc<ListMemory>, last: Timestamp) -> RecentChanges {
+    pub fn new(memory: Arc<ChangeMemory>, last: Timestamp) -> RecentChanges {
         memory.lists.fetch_add(1, Ordering::Relaxed);
         let gaps = Gaps::default();
         RecentChanges { memory, changes: VecDeque::new(), bytes: 0, added: 0, complete_above: last, gaps }
@@ -87,24 +81,25 @@ impl RecentChanges {
             self.changes.push_back(change);
             self.added += 1;
         }
-        let others = self.memory.bytes.fetch_add(self.bytes - before, Ordering::Relaxed) - before;
+        let others = self.memory.list_bytes.fetch_add(self.bytes - before, Ordering::Relaxed) - before;
         self.remove_oldest(others);
     }
 
     fn remove_oldest(&mut self, others: usize) {
-        let share = BYTES_MAX / self.memory.lists.load(Ordering::Relaxed).max(1);
+        let bytes_max = self.memory.limits.list_bytes;
+        let share = bytes_max / self.memory.lists.load(Ordering::Relaxed).max(1);
         let before = self.bytes;
-        while self.bytes > share && others + self.bytes > BYTES_MAX {
+        while self.bytes > share && others + self.bytes > bytes_max {
             let Some(oldest) = self.changes.pop_front() else { break };
             self.bytes -= oldest.bytes();
             self.complete_above = self.complete_above.max(oldest.timestamp);
         }
-        self.memory.bytes.fetch_sub(before - self.bytes, Ordering::Relaxed);
+        self.memory.list_bytes.fetch_sub(before - self.bytes, Ordering::Relaxed);
     }
 
     /// Begins again, because the replica has received keys in another way than from its log.
     pub fn restart(&mut self, last: Timestamp) {
-        self.memory.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.memory.list_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.changes.clear();
         self.bytes = 0;
         // Who waits for the next change must look at everything.
@@ -143,9 +138,15 @@ impl RecentChanges {
     }
 
     /// The changes that can be later than a timestamp.
-    fn since(&self, after: Timestamp) -> Option<impl Iterator<Item = &Change>> {
+    fn since(&self, after: Timestamp) -> Option<impl ExactSizeIterator<Item = &Change>> {
         let is_complete = after >= self.complete_above;
-        is_complete.then(|| self.changes.iter().rev().take_while(move |change| change.highest > after))
+        is_complete
+            .then(|| self.changes.range(self.changes.partition_point(|change| change.highest <= after)..))
+    }
+
+    /// Whether the list has all changes after a timestamp, and they are few.
+    pub fn has_few_after(&self, after: Timestamp) -> bool {
+        self.since(after).is_some_and(|changes| changes.len() <= LOOKS_MAX)
     }
 
     /// Number of changes so far, for [`RecentChanges::keys_since`].
@@ -170,16 +171,11 @@ impl RecentChanges {
         let count = usize::try_from(self.added - added).ok()?;
         Some(self.changes.range(self.changes.len().checked_sub(count)?..))
     }
-
-    /// Number of changes that a reader after this timestamp must look at.
-    pub fn count_after(&self, after: Timestamp) -> usize {
-        self.changes.len() - self.changes.partition_point(|change| change.highest <= after)
-    }
 }
 
 impl Drop for RecentChanges {
     fn drop(&mut self) {
-        self.memory.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.memory.list_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.memory.lists.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -212,7 +208,7 @@ mod tests {
         assert_eq!(shown(&list, 3, 9).unwrap(), "k3@4 k1@5 k2@8 k1@9");
         assert_eq!(shown(&list, 5, 8).unwrap(), "k2@8");
         assert_eq!(shown(&list, 2, 9), None);
-        assert_eq!(list.count_after(Timestamp(6)), 3);
+        assert!(list.has_few_after(Timestamp(3)) && !list.has_few_after(Timestamp(2)));
         assert_eq!(list.keys(&KeyRange::ALL, Timestamp(7)).unwrap().len(), 2);
         assert_eq!(list.keys_since(3).unwrap(), ["k3", "k1"]);
         list.restart(Timestamp(9));
@@ -221,7 +217,8 @@ mod tests {
 
     #[test]
     fn a_busy_shard_leaves_the_others_their_share() {
-        let memory = Arc::<ListMemory>::default();
+        let memory = Arc::<ChangeMemory>::default();
+        let bytes_max = memory.limits.list_bytes;
         let [mut busy, mut quiet] = [(); 2].map(|()| RecentChanges::new(memory.clone(), Timestamp::ZERO));
         let many = |first: u64| {
             (first..first + 200_000).map(|at| NewVersion {
@@ -231,12 +228,12 @@ mod tests {
             })
         };
         busy.add(many(1));
-        assert!(busy.bytes <= BYTES_MAX && busy.complete_above > Timestamp::ZERO);
+        assert!(busy.bytes <= bytes_max && busy.complete_above > Timestamp::ZERO);
         quiet.add(many(1));
-        assert!(quiet.bytes > BYTES_MAX / 3);
+        assert!(quiet.bytes > bytes_max / 3);
         busy.add(many(200_001));
-        assert!(memory.bytes.load(Ordering::Relaxed) <= BYTES_MAX + 200);
+        assert!(memory.list_bytes.load(Ordering::Relaxed) <= bytes_max + 200);
         drop((busy, quiet));
-        assert_eq!(memory.bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(memory.list_bytes.load(Ordering::Relaxed), 0);
     }
 }

@@ -18,10 +18,10 @@ use quorate_base::types::{KeyRange, ReplicaId, Timestamp};
 use crate::engine::{Batch, Engine};
 use crate::machine::MachineError;
 use crate::mvcc::Floors;
+use crate::shard::change_limits::{ChangeLimits, ChangeMemory};
 use crate::shard::clearing::Clearing;
 use crate::shard::gaps::Gaps;
-use crate::shard::recent::ListMemory;
-use crate::shard::row::SlotRange;
+use crate::shard::row::{Row, SlotRange};
 
 const CLEAR_FORMAT: u8 = 1;
 
@@ -31,7 +31,8 @@ pub struct Slots {
     state: Mutex<SlotsState>,
     /// The slot range that is being cleared.
     clearing: Mutex<Option<Clearing>>,
-    list_memory: Arc<ListMemory>,
+    change_memory: Arc<ChangeMemory>,
+    last_before_start: Timestamp,
 }
 
 #[derive(Default)]
@@ -65,15 +66,21 @@ fn overlap(held: &[SlotRange], slot_range: &SlotRange) -> bool {
 impl Slots {
     /// Loads the next slot number. Slots in use before a restart are not protected from clearing any more.
     pub fn open(engine: Arc<dyn Engine>) -> Result<Arc<Slots>, MachineError> {
+        Slots::open_with(engine, ChangeLimits::default())
+    }
+
+    /// Like [`Slots::open`], with other limits for readers of changes.
+    pub fn open_with(engine: Arc<dyn Engine>, limits: ChangeLimits) -> Result<Arc<Slots>, MachineError> {
         let next = match engine.get(&layout::next_slot())? {
             Some(bytes) => ordered::take_u64(&bytes)?.0,
             None => 1,
         };
         Ok(Arc::new(Slots {
+            last_before_start: last_timestamp(&*engine)?,
             engine,
             state: Mutex::new(SlotsState { next, ..SlotsState::default() }),
             clearing: Mutex::default(),
-            list_memory: Arc::default(),
+            change_memory: Arc::new(ChangeMemory { limits, ..ChangeMemory::default() }),
         }))
     }
 
@@ -101,9 +108,14 @@ impl Slots {
         UnfinishedSlots { in_use: in_use.collect(), next: Slot(state.next) }
     }
 
-    /// The memory that the replicas share for their lists of changes.
-    pub(super) fn list_memory(&self) -> Arc<ListMemory> {
-        Arc::clone(&self.list_memory)
+    /// The memory that the replicas share for readers of changes.
+    pub(super) fn change_memory(&self) -> &Arc<ChangeMemory> {
+        &self.change_memory
+    }
+
+    /// All versions above this timestamp were written since the start, so [`Engine::changed_keys`] can know them.
+    pub(super) fn last_before_start(&self) -> Timestamp {
+        self.last_before_start
     }
 
     /// A flag that is set when the replica ends.
@@ -227,6 +239,17 @@ impl Slots {
     fn lock(&self) -> MutexGuard<'_, SlotsState> {
         self.state.lock().expect("no holder of the lock panics")
     }
+}
+
+/// The highest timestamp that any replica has applied.
+fn last_timestamp(engine: &dyn Engine) -> Result<Timestamp, MachineError> {
+    let (start, end) = layout::rows();
+    let mut last = Timestamp::ZERO;
+    for pair in engine.scan(&start, &end, false) {
+        // Opening the replica reports a damaged row.
+        last = last.max(Row::decode(&pair?.1).map_or(Timestamp::MAX, |row| row.last_timestamp));
+    }
+    Ok(last)
 }
 
 pub(crate) fn whole(slot: Slot) -> SlotRange {

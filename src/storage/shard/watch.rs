@@ -2,26 +2,18 @@
 //!
 //! A timestamp is *resolved* for some keys when no further version of them can appear at or below it: the last timestamp
 //! that the replica has applied, or the one before the first undecided change.
+//!
+//! This file reads from the list of recent changes. A watch that is further behind needs a [catch-up](super::catch_up).
 
 use std::sync::Arc;
 
-use quorate_base::codec::layout;
-use quorate_base::codec::layout::Family;
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::machine::MachineError;
 use crate::mvcc::changes::{FirstVersions, version_at};
 use crate::shard::read::{ReadError, Scope, ShardReader, resolved};
-use crate::shard::row::{Row, SlotRange};
-
-/// Most bytes of keys and values in one answer. All versions of one write are returned, even if they are longer.
-const BYTES_MAX: usize = 1024 * 1024;
-
-/// Most changes in the list that a reader looks at without further checks. Entries cannot be applied meanwhile.
-const LISTED_MAX: usize = 4_096;
-/// A range with up to this many keys is searched sooner than a longer list.
-const FEW_KEYS: usize = 64;
+use crate::shard::row::Row;
 
 /// The next versions of some keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,14 +22,6 @@ pub struct NextVersions {
     pub versions: Vec<KeyVersion>,
     /// All versions up to this timestamp were returned, now or before.
     pub up_to: Timestamp,
-}
-
-/// Whether the versions may be searched among all keys if the list of recent changes does not have them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Search {
-    Allowed,
-    /// Returns `None` instead.
-    Refused,
 }
 
 impl ShardReader {
@@ -74,14 +58,25 @@ impl ShardReader {
     }
 
     /// Reads the versions of a range after a timestamp that was resolved before. The range must be within the shard's
-    /// range.
-    ///
-    /// Old versions are found as long as they exist. [`ReadError::TooOld`] means that some were collected.
+    /// range. `None`: the watch is too far behind for a short call.
     pub fn next_versions(
         &self,
         range: &KeyRange,
         after: Timestamp,
-        search: Search,
+    ) -> Result<Option<NextVersions>, ReadError> {
+        let is_resolved =
+            || Ok::<_, ReadError>(resolved(&*self.row_with(range)?, Scope::Range(range)) <= after);
+        let has_few = self.recent_changes().has_few_after(after);
+        if has_few || is_resolved()? { self.listed_versions(range, after) } else { Ok(None) }
+    }
+
+    /// The same for a list of any length. `None`: the list does not go back far enough.
+    ///
+    /// Versions below the floor are found as long as they exist. [`ReadError::TooOld`] means that some were collected.
+    pub(super) fn listed_versions(
+        &self,
+        range: &KeyRange,
+        after: Timestamp,
     ) -> Result<Option<NextVersions>, ReadError> {
         loop {
             let row = self.row_with(range)?;
@@ -90,35 +85,22 @@ impl ShardReader {
                 self.check_serves()?;
                 return Ok(Some(NextVersions { versions: Vec::new(), up_to: after }));
             }
-            let is_far_behind = self.recent_changes().count_after(after) > LISTED_MAX;
-            let listed = match (is_far_behind, search) {
-                (true, Search::Refused) => return Ok(None),
-                (true, Search::Allowed) if after >= row.floors.history && self.has_few_keys(&row, range) => {
-                    None
-                }
-                (true, Search::Allowed) | (false, _) => self.recent_changes().first(range, after, up_to),
-            };
-            let is_searched = listed.is_none();
-            let found = match (listed, search) {
-                (Some(listed), _) => Ok(listed),
-                (None, Search::Refused) => return Ok(None),
-                (None, Search::Allowed) => self.search(&row, range, FirstVersions::new(after, up_to)),
-            };
-            let read = found.and_then(|found| self.read_versions(&row, found));
+
+            let Some(listed) = self.recent_changes().first(range, after, up_to) else { return Ok(None) };
+            let read = self.read_versions(&row, listed);
+
+            // After a snapshot, the keys are in another slot.
             self.check_serves()?;
             let now = self.row();
-            // After a snapshot, the keys are in another slot.
             if now.slot_ranges_in(range) != row.slot_ranges_in(range) {
                 continue;
             }
-            let is_collected = after < now.floors.history;
+
+            let oldest = now.floors.history;
             return match read {
-                Ok(Some(next)) if !(is_searched && is_collected) => Ok(Some(next)),
-                Ok(Some(next)) if self.has_no_gap(range, after, &next) => Ok(Some(next)),
-                Ok(_) | Err(_) if is_collected => {
-                    Err(ReadError::TooOld { as_of: after, oldest: now.floors.history })
-                }
-                Ok(_) => {
+                Ok(Some(next)) => Ok(Some(next)),
+                Ok(None) | Err(_) if after < oldest => Err(ReadError::TooOld { as_of: after, oldest }),
+                Ok(None) => {
                     Err(MachineError("a version in the list of recent changes is missing".to_owned()).into())
                 }
                 Err(error) => Err(error.into()),
@@ -126,50 +108,26 @@ impl ShardReader {
         }
     }
 
-    /// Whether the range is one key whose value from `after` was still current just before the next versions. Then
-    /// collection has removed nothing in between, however long ago that is.
-    fn has_no_gap(&self, range: &KeyRange, after: Timestamp, next: &NextVersions) -> bool {
-        let before_next = next.versions.first().map_or(next.up_to, |first| Timestamp(first.version.0 - 1));
-        let current = || self.get(&range.start, Some(before_next)).ok()?.value.into_option();
-        // The reader can have received a version that was lost with a majority.
-        let is_continuous = after >= self.ceiling();
-        range.is_of_key() && is_continuous && current().is_some_and(|current| current.version <= after)
-    }
-
-    fn row_with(&self, range: &KeyRange) -> Result<Arc<Row>, ReadError> {
+    /// The row, if the shard has the whole range.
+    pub(super) fn row_with(&self, range: &KeyRange) -> Result<Arc<Row>, ReadError> {
         let row = self.row();
-        match row.descriptor.range.covers(range) {
-            true => Ok(row),
-            false => Err(ReadError::OutOfBounds { descriptor: Box::new(row.descriptor.clone()) }),
+        if !row.descriptor.range.covers(range) {
+            return Err(ReadError::OutOfBounds { descriptor: Box::new(row.descriptor.clone()) });
         }
-    }
-
-    fn has_few_keys(&self, row: &Row, range: &KeyRange) -> bool {
-        row.slot_ranges_in(range).into_iter().all(|SlotRange { range, slot }| {
-            let (start, end) = layout::family(slot, Family::Newest, &range);
-            self.engine().scan(&start, &end, false).nth(FEW_KEYS).is_none()
-        })
-    }
-
-    fn search(
-        &self,
-        row: &Row,
-        range: &KeyRange,
-        mut first: FirstVersions,
-    ) -> Result<FirstVersions, MachineError> {
-        for SlotRange { range, slot } in row.slot_ranges_in(range) {
-            first.search(&**self.engine(), slot, &range)?;
-        }
-        Ok(first)
+        Ok(row)
     }
 
     /// `None`: one of them was collected.
     fn read_versions(&self, row: &Row, found: FirstVersions) -> Result<Option<NextVersions>, MachineError> {
         let (found, mut up_to) = found.into_sorted();
-        let (mut versions, mut bytes) = (Vec::with_capacity(found.len()), 0);
+        let bytes_max = self.slots().change_memory().limits.page.bytes;
+        let mut versions = Vec::with_capacity(found.len());
+        let mut bytes = 0;
+
         for (at, key) in found {
+            // All versions of a write are in one answer.
             let last = versions.last().map(|last: &KeyVersion| last.version);
-            if let Some(last) = last.filter(|last| bytes > BYTES_MAX && *last < at) {
+            if let Some(last) = last.filter(|last| bytes > bytes_max && *last < at) {
                 up_to = last;
                 break;
             }

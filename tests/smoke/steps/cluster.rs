@@ -37,7 +37,13 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Timeout of one attempt of a request.
 const ATTEMPT_MAX: Duration = Duration::from_secs(1);
 /// A repeated test case may write 300 KiB in a single entry.
-const SIZES: Sizes = Sizes { entries_kept: 0, segment_bytes: 512 * 1024, flush_ms: 0, has_buffer: false };
+const SIZES: Sizes = Sizes {
+    entries_kept: 0,
+    segment_bytes: 512 * 1024,
+    flush_ms: 0,
+    has_buffer: false,
+    has_tiny_lists: false,
+};
 
 pub struct TestCluster(Cluster);
 

@@ -27,7 +27,7 @@ use quorate_base::types::{NodeId, Position, ReplicaId};
 use quorate_storage::engine::{Engine, EngineError};
 use quorate_storage::machine::{MachineError, Membership};
 use quorate_storage::shard;
-use quorate_storage::shard::Slots;
+use quorate_storage::shard::{ChangeLimits, Slots};
 use quorate_storage::wal;
 use quorate_storage::wal::{Wal, WalError, Writer};
 
@@ -106,6 +106,8 @@ pub struct Boot {
     pub wal: wal::Options,
     /// The options of all groups.
     pub raft: raft::Options,
+    /// The sizes with which watches and backups read changes.
+    pub changes: ChangeLimits,
     /// The runtime for the groups' tasks, which never block.
     pub consensus: Handle,
     /// Ends the process.
@@ -151,7 +153,7 @@ impl Boot {
         info!(duration_ms = began.elapsed().as_millis() as u64, "log opened");
         let writer = writer.spawn(&wal)?;
         self.watch_wal(&wal, tasks);
-        let slots = Slots::open(Arc::clone(&engine))?;
+        let slots = Slots::open_with(Arc::clone(&engine), self.changes)?;
         self.create_initial_replicas(&wal, was_initialized).await?;
         let registry = Arc::new(Registry::default());
         let (checkpoints, missing_children) = Checkpoints::new();
@@ -507,6 +509,7 @@ mod tests {
         tasks: &mut TaskSet,
     ) -> Result<Stores, BootError> {
         let boot = Boot {
+            changes: ChangeLimits::default(),
             node: NodeId(node),
             layout: InitialLayout {
                 members: Vec::new(),

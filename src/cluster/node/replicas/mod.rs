@@ -7,6 +7,7 @@
 //! | `proposer.rs`, `barrier.rs` | assigns timestamps and proposes log entries; shares quorum round trips among reads |
 //! | `load_counter.rs` | counts a replica's operations and samples their keys |
 //! | `decided.rs`, `watch.rs`, `watchers.rs` | waits for writes to several shards; waits for the next versions of keys |
+//! | `catch_up.rs` | reads and sorts the versions that a late watch has missed |
 //! | `reservations.rs`, `key_waits.rs` | orders requests that want the same keys; lets writes wait for their keys |
 //! | `fresh_reads.rs`, `freshness.rs` | answers reads that may be outdated by a given time |
 //! | `replica.rs`, `registry.rs` | one replica of a shard; all replicas, by group and by key |
@@ -28,11 +29,12 @@ pub mod proposer;
 pub mod load_counter;
 pub mod reservations;
 mod watchers;
+mod catch_up;
 mod freshness;
 pub mod replica;
 pub mod decided;
 pub mod key_waits;
-mod watch;
+pub mod watch;
 mod fresh_reads;
 pub mod registry;
 pub mod sweep;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
@@ -32,6 +32,7 @@ use quorate_storage::shard::read::Scope;
 use quorate_storage::shard::{ReadAt, ReadError, ShardReader};
 
 use crate::node::replicas::barrier::Barrier;
+use crate::node::replicas::catch_up::CatchUpDriver;
 use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::freshness::Freshness;
 use crate::node::replicas::load_counter::LoadCounter;
@@ -61,8 +62,7 @@ struct Inner {
     reservations: Arc<Reservations>,
     watchers: Watchers,
     freshness: Freshness,
-    /// For searches that take long.
-    searches: Semaphore,
+    catch_ups: CatchUpDriver,
     disk_reads: DiskReads,
 }
 
@@ -100,7 +100,7 @@ impl Replica {
             reservations: Arc::default(),
             watchers: Watchers::default(),
             freshness: Freshness::default(),
-            searches: Semaphore::new(1),
+            catch_ups: CatchUpDriver::new(),
             disk_reads,
         };
         let replica = Replica { inner: Arc::new(inner) };
@@ -150,8 +150,8 @@ impl Replica {
         &self.inner.freshness
     }
 
-    pub(super) fn searches(&self) -> &Semaphore {
-        &self.inner.searches
+    pub(super) fn catch_ups(&self) -> &CatchUpDriver {
+        &self.inner.catch_ups
     }
 
     /// Reads the applied state.

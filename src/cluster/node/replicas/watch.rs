@@ -10,15 +10,15 @@ use std::mem;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use quorate_api::error::{Error, Result};
-use quorate_base::env::tasks::{offload, spawn};
+use quorate_base::env::tasks::spawn;
 use quorate_base::types::request::{KeyVersion, ReadKind};
 use quorate_base::types::{KeyRange, Position, Timestamp};
 use quorate_storage::shard::ReadError;
 use quorate_storage::shard::read::Scope;
-use quorate_storage::shard::watch::{NextVersions, Search};
+use quorate_storage::shard::watch::NextVersions;
 
 use crate::node::replicas::replica::Replica;
 
@@ -31,6 +31,24 @@ const DECISION_CHECK: Duration = Duration::from_millis(10);
 /// How often a follower whose reads get versions asks for a read position. The leader then sends it each commit at once,
 /// and not with the next entry (`raft/commits.rs`).
 const REMINDER_INTERVAL: Duration = Duration::from_millis(500);
+/// How long one read works on a catch-up. The next one shows that the watcher is still there.
+const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// The result of a read.
+pub enum Watched {
+    Next(NextVersions),
+    /// The time was too short to find the next versions, which are above this timestamp. Another read continues the work.
+    CatchingUp(Timestamp),
+}
+
+impl Watched {
+    pub fn into_next(self) -> NextVersions {
+        match self {
+            Watched::Next(next) => next,
+            Watched::CatchingUp(up_to) => NextVersions { versions: Vec::new(), up_to },
+        }
+    }
+}
 
 impl Replica {
     /// A timestamp from which these keys can be followed. It is not below any write that was acknowledged before
@@ -44,18 +62,26 @@ impl Replica {
 
     /// The next versions of a range, which must be within the shard's range. Without any, waits for the given time. Then
     /// the answer has only a timestamp. Cancel-safe.
-    pub async fn watch(&self, range: &KeyRange, after: Timestamp, wait: Duration) -> Result<NextVersions> {
+    pub async fn watch(
+        &self,
+        range: &KeyRange,
+        mut after: Timestamp,
+        wait: Duration,
+        deadline: Instant,
+    ) -> Result<Watched> {
         let until = Instant::now() + wait;
         let waiting = self.watchers().add(range, || {
             let (seen, bounds) = (self.reader().changes_added(), self.reader().served_bounds());
             spawn(self.clone().wake_watchers(self.group().applied(), seen, bounds));
         });
         loop {
-            let next = self.next_versions(range, after).await?;
+            let watched = self.next_versions(range, after, deadline).await?;
             let now = Instant::now();
-            if !next.versions.is_empty() || now >= until {
-                return Ok(next);
+            match &watched {
+                Watched::Next(next) if next.versions.is_empty() && now < until => after = next.up_to,
+                Watched::Next(_) | Watched::CatchingUp(_) => return Ok(watched),
             }
+
             if !self.group().is_served(SILENCE_MAX) {
                 return Err(Error::unavailable(self.group().id(), "this replica does not hear its leader"));
             }
@@ -81,24 +107,37 @@ impl Replica {
         }
     }
 
-    async fn next_versions(&self, range: &KeyRange, after: Timestamp) -> Result<NextVersions> {
-        let found = self.reader().next_versions(range, after, Search::Refused);
-        let found = match found.map_err(|error| self.watch_error(error))? {
-            Some(found) => found,
-            None => {
-                // One at a time, so that many readers that are behind do not take all threads.
-                let _alone = self.searches().acquire().await;
-                let (reader, range) = (self.reader().clone(), range.clone());
-                let found = offload(move || reader.next_versions(&range, after, Search::Allowed)).await;
-                let found = found.map_err(|error| self.watch_error(error))?;
-                found.ok_or_else(|| Error::Internal("a search found no timestamp".to_owned()))?
+    /// An empty result reaches up to the present. A catch-up gets half of the time until the deadline of the request.
+    async fn next_versions(
+        &self,
+        range: &KeyRange,
+        mut after: Timestamp,
+        deadline: Instant,
+    ) -> Result<Watched> {
+        let now = Instant::now();
+        let until = now + CATCH_UP_TIME_MAX.min(deadline.saturating_duration_since(now) / 2);
+
+        let next = loop {
+            if let Some(next) =
+                self.reader().next_versions(range, after).map_err(|error| self.watch_error(error))?
+            {
+                break next;
             }
+
+            // Boxed, so that a waiting watch does not keep its memory.
+            let page = Box::pin(timeout_at(until, self.catch_ups().next_page(self.reader(), range, after)));
+            let Ok(page) = page.await else { return Ok(Watched::CatchingUp(after)) };
+            let page = page.map_err(|error| self.watch_error(error))?;
+            if !page.versions.is_empty() {
+                break page;
+            }
+            after = page.up_to;
         };
-        let bytes = found.versions.iter().map(KeyVersion::bytes);
-        if !found.versions.is_empty() {
-            self.load_counter().count(&range.start, bytes.sum());
+
+        if !next.versions.is_empty() {
+            self.load_counter().count(&range.start, next.versions.iter().map(KeyVersion::bytes).sum());
         }
-        Ok(found)
+        Ok(Watched::Next(next))
     }
 
     fn watch_error(&self, error: ReadError) -> Error {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread;
 
+use quorate_base::env::sync::Locked;
 use quorate_base::injected::is_injected;
 use quorate_base::types::Timestamp;
 
@@ -33,6 +34,8 @@ const SHORT_BATCH_PACE: usize = 4;
 const LONG_BATCH_BYTES: usize = 48 * 1024;
 /// The keys that one thread reads before their insertion.
 const KEYS_PER_READER: usize = 8;
+/// A key list with less than this part of a layer's size is not worth a file.
+const SHORT_LIST_PART: usize = 1_024;
 
 /// How much of the merged layer is inserted into the engine below.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,6 +162,7 @@ impl BufferedEngine {
                     let files = self.open_files(*first, *last);
                     kept.extend(files.map_err(|error| self.poison("open a file of the buffer", error))?);
                 }
+                self.list_keys(*last);
                 (merged, *last)
             }
             Insertion::Merged { last, .. } => (Arc::new(merged.without(*last)), self.emptied().up_to),
@@ -191,6 +195,14 @@ impl BufferedEngine {
         drop(unneeded);
         drop(replaced);
         Ok(())
+    }
+
+    /// Lists the changed keys of the frozen layers up to number `last`.
+    fn list_keys(&self, last: u64) {
+        let frozen = self.layers().frozen.clone();
+        for layer in frozen.iter().rev().filter(|layer| layer.number <= last) {
+            self.key_lists.locked().add(layer, &self.scratch, self.layer_bytes() / SHORT_LIST_PART);
+        }
     }
 
     /// The files `first` to `last` that have ended versions.

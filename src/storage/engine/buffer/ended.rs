@@ -10,12 +10,13 @@
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
-use std::iter;
+use std::collections::binary_heap::PeekMut;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::{iter, mem};
 
-use quorate_base::codec::layout;
 use quorate_base::codec::layout::Slot;
+use quorate_base::codec::{layout, ordered};
 use quorate_base::env::files::{File, Files};
 use quorate_base::types::Timestamp;
 
@@ -33,6 +34,8 @@ pub(super) struct KeptFile {
     file: Arc<dyn File>,
     /// All ended versions are in these. `None`: the file is from before the start.
     spans: Option<Vec<EndedSpan>>,
+    /// No ended version has a lower timestamp.
+    oldest: Timestamp,
     blocks: OnceLock<EndedBlocks>,
     keys: OnceLock<Filter>,
 }
@@ -50,7 +53,8 @@ impl KeptFile {
         }
 
         let blocks = layer.map(|layer| layer.ended_blocks.clone()).unwrap_or_default();
-        Ok(KeptFile { written, file, spans: layer.map(spans_of), blocks, keys: OnceLock::new() })
+        let oldest = layer.and_then(oldest_of).unwrap_or(Timestamp::ZERO);
+        Ok(KeptFile { written, file, spans: layer.map(spans_of), oldest, blocks, keys: OnceLock::new() })
     }
 
     /// The versions that a reader may request.
@@ -126,6 +130,16 @@ fn spans_of(layer: &Layer) -> Vec<EndedSpan> {
         Some(EndedSpan { first: first.to_vec(), last: last.to_vec(), up_to })
     };
     slots.filter_map(span).collect()
+}
+
+/// The lowest timestamp of the ended versions in a layer.
+fn oldest_of(layer: &Layer) -> Option<Timestamp> {
+    let timestamp_of = |key: &[u8]| {
+        layout::end_of(key)?;
+        let timestamp = ordered::take_timestamp_newest_first(&key[layout::ended_prefix(key).len()..]);
+        Some(timestamp.map_or(Timestamp::ZERO, |(timestamp, _)| timestamp))
+    };
+    layer.map().keys().filter_map(|key| timestamp_of(key)).min()
 }
 
 /// The span of one ended version.
@@ -204,7 +218,9 @@ impl<'a> EndedVersions<'a> {
         let mut merged = EndedVersions { heads: BinaryHeap::new(), failure: None };
         merged.add(below);
         let range = Arc::new(range.clone());
-        for kept in kept.iter().filter(|kept| kept.written.ended_up_to > range.after) {
+        for kept in
+            kept.iter().filter(|kept| kept.written.ended_up_to > range.after && kept.oldest <= range.up_to)
+        {
             match Arc::clone(kept).scan(Arc::clone(&range)) {
                 Ok(scan) => merged.add(scan),
                 Err(error) => merged.failure = Some(error),
@@ -229,9 +245,14 @@ impl Iterator for EndedVersions<'_> {
         if let Some(error) = self.failure.take() {
             return Some(Err(error));
         }
-        let Head { pair, rest } = self.heads.pop()?;
-        self.add(rest);
-        Some(Ok(pair))
+
+        let mut first = self.heads.peek_mut()?;
+        match first.rest.next() {
+            Some(Ok(next)) => return Some(Ok(mem::replace(&mut first.pair, next))),
+            Some(Err(error)) => self.failure = Some(error),
+            None => {}
+        }
+        Some(Ok(PeekMut::pop(first).pair))
     }
 }
 

@@ -11,7 +11,7 @@
 //! work_off    empties frozen layers: the values of changing keys go into the merged layer, ended versions stay in the
 //!             file (ended.rs), and everything else goes into the engine below. When the merged layer is too large, the
 //!             keys that have not changed for the longest time follow. Removes the files that are no longer needed
-//!             (emptying.rs)
+//!             (emptying.rs), and lists the changed keys (key_lists.rs)
 //! open        reads the remaining files into the merged layer and frozen layers
 //! ```
 //!
@@ -48,6 +48,7 @@ mod filter;
 mod emptying;
 mod ended;
 mod key;
+mod key_lists;
 mod layer;
 mod insertion;
 mod manifest;
@@ -73,12 +74,14 @@ use quorate_base::codec::layout::Slot;
 use quorate_base::env::file_shares::KEPT_FILES_MAX;
 use quorate_base::env::files::{DiskFiles, Files, copying_file_system};
 use quorate_base::env::read_delay::ReadDelay;
+use quorate_base::env::sync::Locked;
 use quorate_base::types::Timestamp;
 
 use crate::engine::buffer::emptying::Extent;
 use crate::engine::buffer::ended::{EndedVersions, KeptFile};
 use crate::engine::buffer::filter::KeyHash;
 use crate::engine::buffer::insertion::{EmptyingProgress, Insertion, excess};
+use crate::engine::buffer::key_lists::KeyLists;
 use crate::engine::buffer::layer::{Changes, Layer, Range};
 use crate::engine::buffer::manifest::Manifest;
 use crate::engine::buffer::opening::{open_kept, open_manifest, read_layers};
@@ -88,7 +91,10 @@ use crate::engine::delayed::DelayedEngine;
 use crate::engine::disk::{DiskEngine, EngineKind, OpenError, Options as DiskOptions, io_error, sibling};
 use crate::engine::hang::Calls;
 use crate::engine::overlay::Merged;
-use crate::engine::{Backlog, Batch, EndedRange, Engine, EngineError, IsNeeded, Pair, hang};
+use crate::engine::scratch::Scratch;
+use crate::engine::{
+    Backlog, Batch, ChangedKeys, ChangedRange, EndedRange, Engine, EngineError, IsNeeded, Pair, hang,
+};
 
 /// The buffer has memory for this many full layers. A full layer is frozen.
 const LAYERS_PER_BUFFER: usize = 4;
@@ -147,6 +153,9 @@ pub struct BufferedEngine {
     /// Counts the changes that short batches have to insert.
     paced_changes: AtomicUsize,
     reserve: Reserve,
+    scratch: Arc<Scratch>,
+    /// The changed keys of emptied layers. A layer gets its list before it is removed.
+    key_lists: Mutex<KeyLists>,
     /// The last result of [`Engine::set_aside`].
     set_aside: AtomicU64,
     /// Whether the last flush found no disk space.
@@ -193,6 +202,8 @@ impl BufferedEngine {
     ) -> Result<BufferedEngine, OpenError> {
         let (manifest, emptied) = open_manifest(&*below, &*files, directory)?;
         let (merged, frozen) = read_layers(&*files, directory, manifest.content(), emptied)?;
+        let scratch =
+            Scratch::open(Arc::clone(&files), directory).map_err(|error| io_error(directory, error))?;
 
         // A layer is frozen after the batch that fills it, so it can exceed its size by one batch.
         let layer_bytes = options.bytes / LAYERS_PER_BUFFER;
@@ -227,6 +238,8 @@ impl BufferedEngine {
             insertion: Mutex::default(),
             paced_changes: AtomicUsize::new(0),
             reserve,
+            scratch,
+            key_lists: Mutex::default(),
             set_aside: AtomicU64::new(u64::MAX),
             lacks_space: AtomicBool::new(false),
             is_disk_full: AtomicBool::new(false),
@@ -426,7 +439,30 @@ impl Engine for BufferedEngine {
         Box::new(Merged::new(EndedVersions::of(&kept, below, range), changes, false))
     }
 
+    fn changed_keys(&self, range: &ChangedRange) -> Option<ChangedKeys> {
+        if range.start >= range.end {
+            return Some(ChangedKeys::default());
+        }
+
+        let layers = self.layers();
+        let unlisted: Vec<Arc<Layer>> = layers.frozen.iter().chain([&layers.active]).cloned().collect();
+        drop(layers);
+
+        // The lists come last, because a layer can be emptied in between.
+        let key_lists = self.key_lists.locked().clone();
+        key_lists.find(&unlisted, range).unwrap_or_else(|error| {
+            warn!(%error, "a list of changed keys is lost; late watches and backups scan all keys instead");
+            self.key_lists.locked().forget(Timestamp::MAX);
+            None
+        })
+    }
+
+    fn scratch(&self) -> Option<&Arc<Scratch>> {
+        Some(&self.scratch)
+    }
+
     fn forget_ended(&self, up_to: Timestamp, is_needed: IsNeeded<'_>) -> Result<(), EngineError> {
+        self.key_lists.locked().set_unneeded(up_to);
         while let Some(kept) = self.unneeded_file(up_to) {
             self.forget_file(&kept, is_needed)?;
         }
@@ -508,7 +544,11 @@ impl Engine for BufferedEngine {
         let for_insertion = INSERTION_SPACE * in_memory as u64;
         let reserved = self.below.set_aside(bytes + for_insertion);
 
-        let is_full = self.files.free_bytes(&self.directory).is_ok_and(|free| free < bytes);
+        let free_bytes = self.files.free_bytes(&self.directory).unwrap_or(u64::MAX);
+        // The node sets half of its reserve aside.
+        self.scratch.protect_reserve(free_bytes, bytes.saturating_mul(2));
+
+        let is_full = free_bytes < bytes;
         self.is_disk_full.store(is_full, Ordering::Relaxed);
 
         let available_max = if self.lacks_space.load(Ordering::Relaxed) {

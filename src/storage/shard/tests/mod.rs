@@ -2,7 +2,9 @@
 //! entries, and a writer for tests with several threads.
 
 mod watch;
+mod counted_disk;
 mod gaps;
+mod late_readers;
 mod limits;
 mod merge;
 mod model;

@@ -1,0 +1,53 @@
+//! The sizes with which a node reads changes, and the memory that its replicas share for that. Pure.
+
+use std::sync::atomic::AtomicUsize;
+
+use crate::mvcc::changes::PageLimits;
+
+const MIB: usize = 1024 * 1024;
+
+/// Tests use tiny sizes, so that a few changes take the paths of millions.
+#[derive(Debug, Clone, Copy)]
+pub struct ChangeLimits {
+    /// All lists of recent changes on a node, approximately. They can take twice as much while shares are divided anew.
+    pub(super) list_bytes: usize,
+    /// One answer.
+    pub(super) page: PageLimits,
+    /// One step of a catch-up. Each step reads a block of every file in its span of time.
+    pub(super) step: PageLimits,
+    /// What a catch-up sorts in memory.
+    pub(super) run_bytes: usize,
+    /// All catch-ups on a node. Full: each keeps only about one page in memory.
+    pub(super) catch_up_bytes: usize,
+}
+
+impl ChangeLimits {
+    pub const TINY: ChangeLimits = ChangeLimits {
+        list_bytes: 256,
+        page: PageLimits { versions: 32, bytes: MIB },
+        step: PageLimits { versions: 16, bytes: MIB },
+        run_bytes: 8 * 1024,
+        catch_up_bytes: 64 * 1024,
+    };
+}
+
+impl Default for ChangeLimits {
+    fn default() -> ChangeLimits {
+        ChangeLimits {
+            list_bytes: 16 * MIB,
+            page: PageLimits { versions: 4_096, bytes: MIB },
+            step: PageLimits { versions: 12_288, bytes: 4 * MIB },
+            run_bytes: 32 * MIB,
+            catch_up_bytes: 64 * MIB,
+        }
+    }
+}
+
+/// The memory in use.
+#[derive(Debug, Default)]
+pub struct ChangeMemory {
+    pub(super) limits: ChangeLimits,
+    pub(super) lists: AtomicUsize,
+    pub(super) list_bytes: AtomicUsize,
+    pub(super) catch_up_bytes: AtomicUsize,
+}
