@@ -9,13 +9,14 @@ use tracing::warn;
 use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names;
 use quorate_api::wire::request::TypedRequest;
-use quorate_api::wire::request::{ConsistentSnapshot, Get, KeyRequest, Page, Scan};
+use quorate_api::wire::request::{ConsistentSnapshot, Get, KeyRequest, Page, Scan, WatchShard, WatchedShard};
 use quorate_base::env::clock::Clock;
 use quorate_base::env::rng::Randomness;
 use quorate_base::types::keyspace::Keyspace;
 use quorate_base::types::request::{KeyValue, ReadKind, StoredValue, Write, WriteAnswer, WriteKind};
 use quorate_base::types::{Key, KeyRange, RequestId, Timestamp};
 use quorate_client::retry;
+use quorate_client::watch::PROGRESS_DEFAULT;
 use quorate_cluster::node::replicas::replica::Replica;
 
 use crate::host::Host;
@@ -139,6 +140,26 @@ impl StoredKeys {
     /// The first page of a range that has keys. Each attempt may take as long as `within`.
     pub(super) async fn first_page(&self, scan: Scan, within: Duration) -> Result<Page> {
         first_with_keys(scan, |scan| self.page(scan, Instant::now() + within)).await
+    }
+
+    /// The next versions of a range. Without any, waits for the given time.
+    pub(super) async fn versions_after(
+        &self,
+        range: &KeyRange,
+        after: Timestamp,
+        wait: Duration,
+        until: Instant,
+    ) -> Result<WatchedShard> {
+        let keyspace = &self.0.keyspace;
+        let range = keyspace.stored_range(range);
+        let wanted =
+            WatchShard { range, part: KeyRange::ALL, after: Some(after), wait, age_max: PROGRESS_DEFAULT };
+        let mut next = ask(self.host()?, KeyRequest::watch_shard(wanted), until).await?;
+
+        for version in &mut next.versions {
+            version.key = keyspace.strip_prefix(&version.key).unwrap_or_default();
+        }
+        Ok(next)
     }
 
     /// Whether a range has any key.

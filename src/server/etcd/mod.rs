@@ -27,11 +27,13 @@
 //! | `answer_budget.rs` | limits the memory of large answers |
 //! | `key_counts.rs`, `key_counts_driver.rs` | count the keys of long ranges without reading them again |
 //! | `feed.rs`, `watch.rs` | read new revisions, and send their events to watchers |
+//! | `events.rs`, `missed_records.rs` | read the events of one watch |
 //! | `rights.rs`, `users.rs`, `users_driver.rs` | check callers, and manage users and roles |
 
 pub(crate) mod answer_budget;
 mod counting;
 mod defrag;
+mod events;
 mod keys;
 mod feed;
 mod key_counts;
@@ -39,6 +41,7 @@ mod key_counts_driver;
 mod leader_checks;
 mod long_requests;
 mod members;
+mod missed_records;
 mod range;
 mod rights;
 mod session;

@@ -4,35 +4,30 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::BoxStream;
-use futures::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
+use futures::{Stream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use quorate_api::error::{Error, Result};
-use quorate_api::etcd::names::Change;
-use quorate_api::etcd::watch::{Batch, Watch, canceled, compacted, created, event, not_created, progress};
+use quorate_api::error::Result;
+use quorate_api::etcd::watch::{Watch, canceled, compacted, created, not_created, progress};
 use quorate_api::wire::proto::etcd::watch_request::RequestUnion;
-use quorate_api::wire::proto::etcd::{Event, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse};
+use quorate_api::wire::proto::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
 use quorate_base::telemetry::traffic::OpenWatches;
 use quorate_base::types::Timestamp;
 
-use crate::etcd::feed::{Deleted, Feed, Revision, Subscription};
+use crate::etcd::events::{EventReader, Missing};
+use crate::etcd::feed::{Deleted, Feed, Subscription};
 use crate::etcd::range::Head;
 use crate::etcd::{EtcdApi, leader_checks};
 
 /// Watches of one stream. Further ones are refused.
 const WATCHES_MAX: usize = 10_000;
-/// Records that are read concurrently for one stream.
-const RECORDS_AT_ONCE: usize = 16;
 const READ_MAX: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a stream that requires a leader does without one.
 const NO_LEADER_MAX: Duration = Duration::from_secs(3);
 /// Pause before events are read again after an error.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Records replaced longer ago than this may be gone. History is kept for 10 minutes.
-const HISTORY_MS: u64 = 9 * 60 * 1_000;
 
 /// Why a stream ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,20 +55,6 @@ pub(crate) struct WatchStream {
     responses: mpsc::Sender<WatchResponse>,
     needs_leader: bool,
     leader_seen: Instant,
-}
-
-/// Why a watch has no events for a revision.
-enum Missing {
-    /// The history that it needs is gone.
-    Compacted,
-    /// The node cannot read now.
-    Unreadable(Error),
-}
-
-impl From<Error> for Missing {
-    fn from(error: Error) -> Missing {
-        Missing::Unreadable(error)
-    }
 }
 
 impl WatchStream {
@@ -227,12 +208,13 @@ impl WatchStream {
 
     /// Sends the events of a watch. Nothing before `first` concerns it, except what it has not read yet.
     async fn deliver_to(&mut self, id: i64, first: i64) -> Result<(), StreamEnd> {
+        let mut reader = EventReader::new(self.api.clone());
         while let (Some(watch), Some(head)) = (self.watches.get(&id), self.feed.head()) {
             let from = watch.next.max(first);
             if from > head {
                 return Ok(());
             }
-            match self.read(watch.clone(), from, head).await {
+            match reader.read(&self.feed, watch, from, head).await {
                 Ok((batch, next)) => {
                     let watch = self.watches.get_mut(&id).expect("only this task removes watches");
                     watch.next = next;
@@ -251,85 +233,6 @@ impl WatchStream {
             }
         }
         Ok(())
-    }
-
-    /// The events of a watch from a revision on, and the next revision to read.
-    async fn read(&self, watch: Watch, from: i64, head: i64) -> Result<(Batch, i64), Missing> {
-        let (mut batch, mut next) = (Batch::default(), from);
-        let revisions = match self.feed.recent(from, head) {
-            Some(recent) => recent,
-            None => {
-                let stored = self.api.lists_from(from, head).await?.ok_or(Missing::Compacted)?;
-                stored.into_iter().map(Arc::new).collect()
-            }
-        };
-        let mut events = self.events(&watch, &revisions);
-        for revision in &revisions {
-            let count = wanted(&watch, revision).count();
-            batch.add(events.by_ref().take(count).try_collect().await?);
-            next += 1;
-            if batch.is_full() {
-                break;
-            }
-        }
-        Ok((batch, next))
-    }
-
-    /// The events of these revisions, in order.
-    fn events<'a>(
-        &'a self,
-        watch: &'a Watch,
-        revisions: &'a [Arc<Revision>],
-    ) -> BoxStream<'a, Result<Event, Missing>> {
-        let reads = revisions.iter().flat_map(move |revision| {
-            wanted(watch, revision)
-                .map(move |change| self.event(change, revision, watch.needs_previous).boxed())
-        });
-        stream::iter(reads).buffered(RECORDS_AT_ONCE).boxed()
-    }
-
-    async fn event(&self, change: &Change, revision: &Revision, previous: bool) -> Result<Event, Missing> {
-        let key = change.key();
-        let current = match change {
-            Change::Put(_) => Some(self.put_record(change, revision).await?),
-            Change::Delete(_) => None,
-        };
-        let is_new = current.as_ref().is_some_and(|current| current.version == 1);
-        // If the record before is gone, the watch ends: the client would take the key for a new one.
-        let previous = match previous && !is_new {
-            true => self.record(key, Some(Timestamp(revision.timestamp.0 - 1))).await?.0,
-            false => None,
-        };
-        Ok(event(revision.number, change, current, previous))
-    }
-
-    /// The record that a put has stored. A record that was never replaced can be read at any age.
-    async fn put_record(&self, change: &Change, revision: &Revision) -> Result<KeyValue, Missing> {
-        let is_it = |found: &KeyValue| found.mod_revision == revision.number;
-        let oldest = Timestamp::from_wall(self.api.now_ms().saturating_sub(HISTORY_MS));
-        if revision.timestamp >= oldest {
-            let (found, _) = self.record(change.key(), Some(revision.timestamp)).await?;
-            return found.filter(is_it).ok_or(Missing::Compacted);
-        }
-        let (newest, as_of) = self.record(change.key(), None).await?;
-        if let Some(found) = newest.filter(is_it) {
-            return Ok(found);
-        }
-        let (found, _) = self.record(change.key(), Some(oldest.min(as_of))).await?;
-        found.filter(is_it).ok_or(Missing::Compacted)
-    }
-
-    /// A record, and the timestamp at which it was read.
-    async fn record(
-        &self,
-        key: &[u8],
-        as_of: Option<Timestamp>,
-    ) -> Result<(Option<KeyValue>, Timestamp), Missing> {
-        let (record, as_of) = self.api.record(key, as_of).await.map_err(|error| match error {
-            Error::Invalid { .. } => Missing::Compacted,
-            other => Missing::Unreadable(other),
-        })?;
-        Ok((record.map(|record| record.into_message(key.to_vec().into())), as_of))
     }
 
     /// Ends a watch whose history is gone, and tells the client from which revision on a watch works.
@@ -389,10 +292,6 @@ impl WatchStream {
     }
 }
 
-fn wanted<'a>(watch: &'a Watch, revision: &'a Revision) -> impl Iterator<Item = &'a Change> {
-    revision.changes.iter().filter(|change| watch.wants(revision.number, change))
-}
-
 /// Ticks of which the first one comes after the interval.
 async fn ticks(every: Duration) -> tokio::time::Interval {
     let mut ticks = interval(every);
@@ -403,6 +302,8 @@ async fn ticks(every: Duration) -> tokio::time::Interval {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
     use crate::etcd::EtcdApis;
     use crate::host_cell::HostCell;
