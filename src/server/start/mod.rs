@@ -76,6 +76,7 @@ use quorate_base::telemetry::{log, metrics};
 use quorate_base::types::node::{Identity, Member};
 use quorate_base::types::{Incarnation, NodeId, RequestId};
 use quorate_cluster::raft;
+use quorate_storage::shard::ChangeLimits;
 use quorate_storage::wal;
 use quorate_storage::wal::Wal;
 
@@ -221,6 +222,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     let mut boot =
         boot(&options, engine.clone(), me.node, layout, &directory, (channel, machine.clone()), &consensus);
     boot.raft = timeouts::adapt(boot.raft, round_trips.as_ref().map(|all| all.longest()));
+    boot.changes = ChangeLimits::within(memory_limit_bytes.unwrap_or(u64::MAX));
     let leader_timeout = boot.raft.election_timeout_max;
     let mut processors = Processors::over(10);
     let assembly = Assembly {
@@ -528,7 +530,7 @@ fn boot(
             entries_kept: options.log_entries_kept,
             ..Default::default()
         },
-        changes: Default::default(),
+        changes: ChangeLimits::default(),
         consensus: consensus.handle(),
         fail: exit_on_failure(),
     }

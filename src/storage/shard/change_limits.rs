@@ -5,6 +5,8 @@ use std::sync::atomic::AtomicUsize;
 use crate::mvcc::changes::PageLimits;
 
 const MIB: usize = 1024 * 1024;
+/// Catch-ups get at most this fraction of the memory limit.
+const CATCH_UP_DIVISOR: u64 = 32;
 
 /// Tests use tiny sizes, so that a few changes take the paths of millions.
 #[derive(Debug, Clone, Copy)]
@@ -29,6 +31,13 @@ impl ChangeLimits {
         run_bytes: 8 * 1024,
         catch_up_bytes: 64 * 1024,
     };
+
+    /// The sizes for a node with a limit on its memory. Smaller runs only make the merge for each page longer.
+    pub fn within(memory_bytes: u64) -> ChangeLimits {
+        let usual = ChangeLimits::default();
+        let catch_up_bytes = (memory_bytes / CATCH_UP_DIVISOR).min(usual.catch_up_bytes as u64) as usize;
+        ChangeLimits { run_bytes: catch_up_bytes / 2, catch_up_bytes, ..usual }
+    }
 }
 
 impl Default for ChangeLimits {
