@@ -491,7 +491,8 @@ pub struct ScanRequest {
     #[prost(uint64, tag = "9")]
     pub limit_bytes: u64,
     /// Stops at the end of the first consistent snapshot, which covers one shard. ScanResponse.resume is the
-    /// rest of the range. Default: reads the whole range.
+    /// rest of the range. Among very many deleted keys, it also stops when half of the call's deadline has passed; continue
+    /// with resume and resume_as_of. Default: reads the whole range.
     #[prost(bool, tag = "14")]
     pub one_cut: bool,
     /// The keyspace of the keys: 1 to 64 characters of a-z, 0-9, dot, underscore and dash. NOT_FOUND if it does
@@ -612,6 +613,7 @@ pub struct FollowRequest {
     #[prost(uint32, tag = "4")]
     pub wait_ms: u32,
     /// If after is given and there is no version, up_to is at most this old, in milliseconds; at least 100. Default: 60,000.
+    /// While the node is still collecting many missed versions, up_to stays older: send the next request to the same node.
     #[prost(uint32, tag = "5")]
     pub age_max_ms: u32,
     /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
