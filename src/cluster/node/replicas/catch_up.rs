@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{background, offload, spawn};
@@ -35,24 +35,27 @@ impl CatchUpDriver {
         CatchUpDriver { turn: Semaphore::new(1), shared: Arc::default() }
     }
 
-    /// The next page for a late watch. Cancel-safe: a later call continues the work.
+    /// The next page for a late watch. `None`: the time is over. Cancel-safe: a later call continues the work.
+    ///
+    /// A step that has begun is awaited. In a long queue, every watch gets its turn just before `until`, and would lose its page.
     pub(super) async fn next_page(
         &self,
         reader: &ShardReader,
         range: &KeyRange,
         after: Timestamp,
-    ) -> Result<NextVersions, ReadError> {
+        until: Instant,
+    ) -> Result<Option<NextVersions>, ReadError> {
         let mut is_long = false;
         loop {
-            let _turn = self.turn.acquire().await;
+            let Ok(_turn) = timeout_at(until, self.turn.acquire()).await else { return Ok(None) };
             let shared = Arc::clone(&self.shared);
             let reader = reader.clone();
             let range = range.clone();
             let work = move || step(&shared, &reader, &range, after);
 
             // Long work leaves a busy node to its writers.
-            let page = if is_long { background(work).await } else { offload(work).await };
-            if let Some(page) = page? {
+            let page = if is_long { background(work).await? } else { offload(work).await? };
+            if page.is_some() || Instant::now() >= until {
                 return Ok(page);
             }
             is_long = true;
@@ -92,5 +95,40 @@ async fn expire_all(shared: Weak<Mutex<Shared>>) {
         if !has_more.await {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_base::types::shard::{Epoch, ShardDescriptor};
+    use quorate_base::types::{ReplicaId, ShardId};
+    use quorate_storage::engine::{Engine, MemoryEngine};
+    use quorate_storage::shard::{ShardMachine, Slots, empty};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_time_limit_ends_the_wait_for_a_turn_but_not_a_step() {
+        let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
+        let slots = Slots::open(Arc::clone(&engine)).unwrap();
+        let range = KeyRange::ALL;
+        let shard = ShardDescriptor {
+            id: ShardId(1),
+            range: KeyRange::ALL,
+            epoch: Epoch::default(),
+            replicas: Vec::new(),
+        };
+        empty(&engine, &slots, ReplicaId(1), shard).unwrap();
+        let machine = ShardMachine::open(engine, slots, ReplicaId(1), Arc::new(|_| false));
+        let reader = machine.unwrap().unwrap().reader();
+
+        let driver = CatchUpDriver::new();
+        let until = Instant::now();
+        let turn = driver.turn.acquire().await;
+        assert_eq!(driver.next_page(&reader, &range, Timestamp::ZERO, until).await.unwrap(), None);
+
+        drop(turn);
+        let page = driver.next_page(&reader, &range, Timestamp::ZERO, until).await.unwrap();
+        assert_eq!(page, Some(NextVersions { versions: Vec::new(), up_to: Timestamp::ZERO }));
     }
 }

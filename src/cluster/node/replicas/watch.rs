@@ -10,7 +10,7 @@ use std::mem;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use quorate_api::error::{Error, Result};
 use quorate_base::env::tasks::spawn;
@@ -125,13 +125,18 @@ impl Replica {
             }
 
             // Boxed, so that a waiting watch does not keep its memory.
-            let page = Box::pin(timeout_at(until, self.catch_ups().next_page(self.reader(), range, after)));
-            let Ok(page) = page.await else { return Ok(Watched::CatchingUp(after)) };
-            let page = page.map_err(|error| self.watch_error(error))?;
+            let page = Box::pin(self.catch_ups().next_page(self.reader(), range, after, until)).await;
+            let Some(page) = page.map_err(|error| self.watch_error(error))? else {
+                return Ok(Watched::CatchingUp(after));
+            };
             if !page.versions.is_empty() {
                 break page;
             }
+
             after = page.up_to;
+            if Instant::now() >= until {
+                return Ok(Watched::CatchingUp(after));
+            }
         };
 
         if !next.versions.is_empty() {
