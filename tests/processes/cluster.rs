@@ -23,6 +23,7 @@ use quorate::wire::request::{
     TypedRequest,
 };
 use support::counters::Counters;
+use support::workload::Workload;
 use support::{READY, Rig};
 
 /// The nodes that are killed in a round.
@@ -230,8 +231,7 @@ async fn a_joined_node_without_replicas_serves_all_keys_and_restarts() {
     let through_it: Nodes = vec![rig.nodes[joined].clone()];
     let writers = support::write(&through_it, "joined/", 5);
     support::wait_acknowledged(&writers, 100, "through the new node").await;
-    let leader = rig.leader().await;
-    assert_routes_to(&through_it[0], leader).await;
+    let leader = routed_leader(&mut rig, &through_it[0], &writers).await;
     rig.processes.kill(leader).unwrap();
     support::wait_acknowledged(&writers, 100, "with the leader dead").await;
     rig.processes.start(leader).unwrap();
@@ -255,20 +255,33 @@ async fn a_joined_node_without_replicas_serves_all_keys_and_restarts() {
     assert_eq!(wiped.member.name, before.member.name);
 }
 
-/// A node without a replica returns the shard's descriptor and leader, both in answers and in the route
-/// stream.
-async fn assert_routes_to(node: &Arc<dyn Service>, leader: usize) {
-    let call = |request| Call { request, deadline: READY, forwarded: false, cluster: None };
-    let located = match node.call(call(Request::Routing(RoutingRequest::Locate(Bytes::new())))).await.unwrap()
-    {
-        Response::Routing(RoutingResponse::Locate(route)) => route,
-        other => panic!("locate was answered {other:?}"),
+/// Waits until a node without a replica names the shard's leader, both in answers and in the route stream. A route is a hint:
+/// the node forgets the leader when that fails a request, and learns it again from the next answer.
+async fn routed_leader(rig: &mut Rig, node: &Arc<dyn Service>, writers: &Workload) -> usize {
+    let ask = async |request| {
+        let call =
+            Call { request: Request::Routing(request), deadline: READY, forwarded: false, cluster: None };
+        match node.call(call).await.unwrap() {
+            Response::Routing(RoutingResponse::Locate(route)) => vec![route],
+            Response::Routing(RoutingResponse::Routes(_, routes)) => routes,
+            other => panic!("a request for routes was answered {other:?}"),
+        }
     };
-    assert_eq!(located.shard.range, KeyRange::ALL);
-    assert_eq!(located.leader, Some(NodeId(leader as u64 + 1)));
-    match node.call(call(Request::Routing(RoutingRequest::Routes(0)))).await.unwrap() {
-        Response::Routing(RoutingResponse::Routes(_, routes)) => assert_eq!(routes, [located]),
-        other => panic!("a watch was answered {other:?}"),
+
+    let began = tokio::time::Instant::now();
+    loop {
+        let leader = rig.leader().await;
+        let located = ask(RoutingRequest::Locate(Bytes::new())).await;
+        let streamed = ask(RoutingRequest::Routes(0)).await;
+        assert_eq!(located[0].shard.range, KeyRange::ALL);
+        if located[0].leader == Some(NodeId(leader as u64 + 1)) && streamed == located {
+            return leader;
+        }
+        assert!(
+            began.elapsed() < READY,
+            "node {leader} leads, but the routes are {located:?} and {streamed:?}"
+        );
+        support::wait_acknowledged(writers, 10, "through the new node").await;
     }
 }
 
